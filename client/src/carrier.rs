@@ -11,7 +11,13 @@
 //!
 //! This is not for programs: it may change from one version to the next.
 
-use std::{fmt::Debug, sync::Arc};
+use std::{
+    fmt::Debug,
+    future::poll_fn,
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll, ready},
+};
 
 use tokio::sync::mpsc;
 
@@ -32,6 +38,18 @@ pub trait Carrier: Debug + Send + Sync {
 
     /// The time of day. Milliseconds since 1970.
     fn wall_clock_ms(&self) -> i64;
+
+    /// Pending while the process of the client is frozen.
+    fn poll_awake(&self, context: &mut Context<'_>) -> Poll<()>;
+}
+
+/// Runs a task of a process that can be frozen.
+pub async fn awake<T>(carrier: Arc<dyn Carrier>, mut task: Pin<Box<dyn Future<Output = T> + Send>>) -> T {
+    poll_fn(|context| {
+        ready!(carrier.poll_awake(context));
+        task.as_mut().poll(context)
+    })
+    .await
 }
 
 /// One connection of it. That it is dropped closes it.

@@ -4,6 +4,7 @@ use std::{pin::Pin, sync::Arc, time::Duration};
 
 use tokio::{
     sync::{Semaphore, mpsc, oneshot, watch},
+    task::JoinHandle,
     time::{Instant, timeout},
 };
 
@@ -403,6 +404,14 @@ impl Client {
         let (reply, answer) = oneshot::channel();
         self.send(command(reply)).await?;
         answer.await.ok()
+    }
+
+    /// Starts a task with a handle of this client.
+    pub(crate) fn spawn<F>(&self, task: impl FnOnce(Self) -> F) -> JoinHandle<F::Output>
+    where
+        F: Future<Output: Send> + Send + 'static,
+    {
+        self.shared.config.spawn(task(self.clone()))
     }
 
     /// The task that keeps this client's leases alive.

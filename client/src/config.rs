@@ -206,6 +206,18 @@ impl Config {
         rand::random()
     }
 
+    /// Starts a task of the client. In virtual time, the task stands still while its process is frozen.
+    pub(crate) fn spawn<T: Send + 'static>(
+        &self,
+        task: impl Future<Output = T> + Send + 'static,
+    ) -> tokio::task::JoinHandle<T> {
+        #[cfg(feature = "carrier")]
+        if let Some(carrier) = self.carrier.clone() {
+            return tokio::spawn(crate::carrier::awake(carrier, Box::pin(task)));
+        }
+        tokio::spawn(task)
+    }
+
     /// Whether a carrier provides virtual time.
     pub(crate) fn is_virtual(&self) -> bool {
         #[cfg(feature = "carrier")]

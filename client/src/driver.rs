@@ -87,6 +87,7 @@ pub(crate) fn start(
     let (news_out, news) = mpsc::channel(NEWS_MAX);
     let driver = Driver {
         session: Session::new(settings, config.seed(), Time(0)),
+        config: config.clone(),
         start,
         network: Arc::new(network),
         hello: ClientHello {
@@ -107,13 +108,14 @@ pub(crate) fn start(
         tails: BTreeMap::new(),
         closing: None,
     };
-    tokio::spawn(driver.run(commands, released, news));
+    config.spawn(driver.run(commands, released, news));
 }
 
 /// Invariants: `links` has an entry for each broker that the session believes connecting or connected; each entry of
 /// `opening`, `calls` and `tails` stands for a key whose last event has not come yet.
 struct Driver {
     session: Session,
+    config: Config,
     start: Instant,
     network: Arc<Network>,
     hello: ClientHello,
@@ -378,7 +380,7 @@ impl Driver {
         let number = self.last_link;
         let (network, hello, news) = (Arc::clone(&self.network), self.hello.clone(), self.news_out.clone());
         let dial = Dial { broker, link: number, address: address.clone(), network, hello, news };
-        let task = tokio::spawn(dial.run()).abort_handle();
+        let task = self.config.spawn(dial.run()).abort_handle();
         self.links.insert(broker, Link { number, address, lines: None, task, streams: BTreeMap::new() });
     }
 
@@ -412,7 +414,7 @@ impl Driver {
         let Some(lines) = &link.lines else { return };
         let (source, news) = (lines.source(), self.news_out.clone());
         let follow = Follow { broker, link: link.number, id, subscribe: frame, source, places, news };
-        link.streams.insert(id, tokio::spawn(follow.run()).abort_handle());
+        link.streams.insert(id, self.config.spawn(follow.run()).abort_handle());
     }
 
     /// Hands events to whom they concern. A delivery takes its place along.

@@ -341,7 +341,7 @@ impl Supply {
         loop {
             if self.fetching.is_none() && self.left.end - self.left.start <= self.block / 2 {
                 let (ids, block) = (self.ids.clone(), self.block);
-                self.fetching = Some(tokio::spawn(async move { ids.take(block).await }));
+                self.fetching = Some(self.ids.client.spawn(|_| async move { ids.take(block).await }));
             }
             if let Some(next) = self.left.next() {
                 return Ok(next);

@@ -65,10 +65,7 @@ impl Keeper {
         match state.next {
             Some(next) if next <= due => return,
             Some(_) => self.changed.notify_one(),
-            None => {
-                let client = client.clone();
-                tokio::spawn(async move { client.keeper().run(&client).await });
-            }
+            None => _ = client.spawn(|client| async move { client.keeper().run(&client).await }),
         }
         state.next = Some(due);
     }
@@ -88,8 +85,8 @@ impl Keeper {
             tokio::select! {
                 () = self.changed.notified() => {}
                 () = sleep_until(next) => {
-                    let (client, due) = (client.clone(), self.take_due());
-                    tokio::spawn(async move { client.keeper().renew(&client, due).await });
+                    let due = self.take_due();
+                    client.spawn(|client| async move { client.keeper().renew(&client, due).await });
                 }
             }
         }
@@ -99,8 +96,7 @@ impl Keeper {
     fn next(&self, client: &Client) -> Option<Instant> {
         let mut state = self.state();
         for id in std::mem::take(&mut state.unwanted) {
-            let client = client.clone();
-            tokio::spawn(async move {
+            client.spawn(|client| async move {
                 // If nobody hears of it, it ends by itself.
                 let _unheard = timeout(FAREWELL, client.revoke(id)).await;
                 client.farewell(true);

@@ -341,9 +341,9 @@ impl Kv {
         let mut writing = Arc::clone(&self.writing).lock_owned().await;
         if matches!(*writing, Writing::Once) && transaction.numbers() == 1 {
             *writing = Writing::Several;
-            let (client, deadline) = (self.client.clone(), Instant::now() + self.client.config().deadline);
+            let deadline = Instant::now() + self.client.config().deadline;
             // If the caller loses interest, the next write still waits for the end of this one.
-            let alone = tokio::spawn(async move {
+            let alone = self.client.spawn(|client| async move {
                 let done = client.command(|reply| Command::Once { transaction, deadline, reply }).await;
                 drop(writing);
                 done.unwrap_or(Err(CallError::Closed))

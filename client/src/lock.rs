@@ -321,7 +321,7 @@ impl Locking {
         let (losses, lost) = watch::channel(false);
         let (watching, own) = (kv.clone(), Watch::new(Keys::One(key.clone())).since(Revision(token.0 + 1)));
         // The lease tells the holder, too, if this watch cannot be had.
-        let watching = tokio::spawn(async move {
+        let watching = self.client.spawn(|_| async move {
             if let Ok(watcher) = watching.watch(own).await
                 && is_deleted(watcher).await
             {

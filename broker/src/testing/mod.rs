@@ -86,5 +86,5 @@ pub mod simulation;
 mod socket;
 
 #[cfg(feature = "virtual")]
-pub use self::simulation::{SimulatedCluster, Simulation, Weather, simulate};
+pub use self::simulation::{SimulatedCluster, SimulatedProcess, Simulation, Weather, simulate};
 pub use self::{builder::Builder, cluster::Cluster, error::ClusterError};

@@ -9,7 +9,7 @@ use sequor_client::{
 };
 use tokio::time::timeout;
 
-use super::{stage::Stage, weather::Weather, wire::Wires};
+use super::{process::SimulatedProcess, stage::Stage, weather::Weather, wire::Wires};
 use crate::{
     sim::embedded::{Embedded, Ending},
     testing::{
@@ -42,11 +42,21 @@ impl SimulatedCluster {
     /// change its deadline and limits; `tls` and `mtu` have no effect here.
     #[must_use]
     pub fn client_config(&self) -> Config {
+        self.process().client_config()
+    }
+
+    /// A new process, whose clients and tasks can be frozen or cut off.
+    #[must_use]
+    pub fn process(&self) -> SimulatedProcess {
+        SimulatedProcess::new(self.clone(), Arc::clone(&self.stage))
+    }
+
+    pub(super) fn config_with(&self, wires: Arc<Wires>) -> Config {
         let none = PathBuf::new;
         let tls = TlsFiles { ca: none(), cert: none(), key: none() };
         let (cluster, brokers) = self.stage.with(|world| (world.cluster(), world.members()));
         let mut config = Config::new(cluster, brokers, tls);
-        config.carrier = Some(Arc::new(Wires(Arc::clone(&self.stage))));
+        config.carrier = Some(wires);
         config
     }
 

@@ -75,6 +75,7 @@
 //! | [`break_connections`] | all clients must reconnect |
 //! | [`hang_disk`], [`fill_disk`] | a disk takes seconds, or is full |
 //! | [`jump_clock`] | the clock jumps, as after a virtual machine was suspended |
+//! | [`SimulatedProcess::freeze`], [`SimulatedProcess::cut_off`] | a *client* stands still, or has no network |
 //!
 //! [`kill`]: SimulatedCluster::kill
 //! [`kill_leader`]: SimulatedCluster::kill_leader
@@ -96,11 +97,13 @@
 //! | file | what it holds |
 //! |---|---|
 //! | `cluster.rs` | the cluster as the program sees it |
+//! | `process.rs` | a part of the program that can be frozen or cut off |
 //! | `stage.rs` | connects the world and the program: one lock, and tokio's clock |
 //! | `wire.rs` | the connections between clients and brokers |
 //! | `weather.rs` | the quality of the network |
 
 mod cluster;
+mod process;
 mod stage;
 mod weather;
 mod wire;
@@ -110,7 +113,7 @@ use std::{sync::Arc, time::Duration};
 use sequor_client::protocol::limits::MEMBERS_MAX;
 
 use self::stage::{Curtain, Stage};
-pub use self::{cluster::SimulatedCluster, weather::Weather};
+pub use self::{cluster::SimulatedCluster, process::SimulatedProcess, weather::Weather};
 
 /// Default limit of virtual time for a program. A program that runs longer probably waits for something that
 /// never comes.

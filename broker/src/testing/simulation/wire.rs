@@ -3,7 +3,8 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
+    task::{Context, Poll},
 };
 
 use sequor_client::{
@@ -11,48 +12,80 @@ use sequor_client::{
     protocol::{BrokerId, RequestId, Response, ServerHello, frame::Frame},
 };
 
-use super::stage::Stage;
+use super::{process::Condition, stage::Stage};
 use crate::sim::embedded::{Embedded, Port};
 
-/// The network as the client sees it.
+/// The network as the clients of one process see it.
 #[derive(Debug)]
-pub(super) struct Wires(pub(super) Arc<Stage>);
+pub(super) struct Wires {
+    pub(super) stage: Arc<Stage>,
+    pub(super) condition: Arc<Condition>,
+}
 
 impl Carrier for Wires {
     fn connect(&self, broker: BrokerId, arrivals: Arrivals) -> Arc<dyn Wire> {
-        let readers = Arc::default();
-        let port = Box::new(Inbox { arrivals, readers: Arc::clone(&readers) });
-        let connection = self.0.with(|world| world.connect(broker.0, port));
-        Arc::new(Line { stage: Arc::clone(&self.0), connection, readers })
+        let ends = Arc::new(Ends {
+            condition: Arc::clone(&self.condition),
+            connection: OnceLock::new(),
+            readers: Mutex::default(),
+        });
+        let port = Box::new(Inbox { arrivals, ends: Arc::clone(&ends) });
+        let connection =
+            *ends.connection.get_or_init(|| self.stage.with(|world| world.connect(broker.0, port)));
+        self.condition.connects(connection);
+        Arc::new(Line { stage: Arc::clone(&self.stage), connection, ends })
     }
 
     fn seed(&self) -> u64 {
-        self.0.with(Embedded::draw)
+        self.stage.with(Embedded::draw)
     }
 
     fn wall_clock_ms(&self) -> i64 {
-        i64::try_from(self.0.with(|world| world.wall_ms())).unwrap_or(i64::MAX)
+        i64::try_from(self.stage.with(|world| world.wall_ms())).unwrap_or(i64::MAX)
+    }
+
+    fn poll_awake(&self, context: &mut Context<'_>) -> Poll<()> {
+        self.condition.poll_awake(context)
     }
 }
 
-/// The readers of the subscriptions on a connection.
-type Readers = Arc<Mutex<BTreeMap<RequestId, Arrivals>>>;
+/// What both ends of a connection know.
+#[derive(Debug)]
+struct Ends {
+    condition: Arc<Condition>,
+    /// Its number in the world.
+    connection: OnceLock<u64>,
+    /// The readers of its subscriptions.
+    readers: Mutex<BTreeMap<RequestId, Arrivals>>,
+}
+
+impl Ends {
+    fn carries(&self) -> bool {
+        self.connection.get().is_some_and(|connection| self.condition.carries(*connection))
+    }
+
+    fn readers(&self) -> MutexGuard<'_, BTreeMap<RequestId, Arrivals>> {
+        self.readers.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
 
 /// A connection as the client sees it.
 #[derive(Debug)]
 struct Line {
     stage: Arc<Stage>,
     connection: u64,
-    readers: Readers,
+    ends: Arc<Ends>,
 }
 
 impl Wire for Line {
     fn send(&self, frame: Frame) {
-        self.stage.with(|world| world.send(self.connection, frame));
+        if self.ends.carries() {
+            self.stage.with(|world| world.send(self.connection, frame));
+        }
     }
 
     fn subscribe(&self, id: RequestId, frame: Frame, arrivals: Arrivals) {
-        self.readers.lock().unwrap_or_else(PoisonError::into_inner).insert(id, arrivals);
+        self.ends.readers().insert(id, arrivals);
         self.send(frame);
     }
 
@@ -61,12 +94,13 @@ impl Wire for Line {
     }
 
     fn unsubscribe(&self, id: RequestId) {
-        if self.readers.lock().unwrap_or_else(PoisonError::into_inner).remove(&id).is_some() {
+        if self.ends.readers().remove(&id).is_some() {
             self.stage.with_if_open(|world| world.unsubscribe(self.connection, id));
         }
     }
 
     fn close(&self) {
+        self.ends.condition.closes(self.connection);
         self.stage.with_if_open(|world| world.close(self.connection));
     }
 }
@@ -81,17 +115,22 @@ impl Drop for Line {
 #[derive(Debug)]
 struct Inbox {
     arrivals: Arrivals,
-    readers: Readers,
+    ends: Arc<Ends>,
 }
 
 impl Port for Inbox {
     fn greet(&mut self, hello: Box<ServerHello>) {
-        // This fails only if the client is gone, which is fine. The same holds below.
-        let _gone = self.arrivals.send(Arrival::Hello(hello));
+        if self.ends.carries() {
+            // This fails only if the client is gone, which is fine. The same holds below.
+            let _gone = self.arrivals.send(Arrival::Hello(hello));
+        }
     }
 
     fn take(&mut self, id: RequestId, response: Response) {
-        let mut readers = self.readers.lock().unwrap_or_else(PoisonError::into_inner);
+        if !self.ends.carries() {
+            return;
+        }
+        let mut readers = self.ends.readers();
         let is_last = matches!(response, Response::Refused(_));
         let arrival = Arrival::Response(id, response);
         let _gone = match readers.get(&id) {
@@ -107,6 +146,6 @@ impl Port for Inbox {
 impl Drop for Inbox {
     /// The connection is over, and so are all subscriptions on it.
     fn drop(&mut self) {
-        self.readers.lock().unwrap_or_else(PoisonError::into_inner).clear();
+        self.ends.readers().clear();
     }
 }

@@ -1,0 +1,161 @@
+//! A process of the program in virtual time: its clients and tasks can be frozen or cut off together.
+
+use std::{
+    mem,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    task::{Context, Poll, Waker},
+    time::Duration,
+};
+
+use sequor_client::{Client, Config, ConnectError, carrier::awake};
+use tokio::{task::JoinHandle, time::sleep};
+
+use super::{cluster::SimulatedCluster, stage::Stage, wire::Wires};
+
+/// After this much silence, both ends give a connection up.
+const PATIENCE: Duration = Duration::from_secs(5);
+
+/// A process that uses the cluster, from [`SimulatedCluster::process`]. Cloning is cheap, and all clones are the same
+/// process.
+///
+/// ```
+/// use std::time::Duration;
+/// use sequor_broker::testing::simulate;
+///
+/// simulate(7, 3, |cluster| async move {
+///     let process = cluster.process();
+///     let lock = process.client().await.unwrap().lock("deploy").acquire().await.unwrap();
+///     process.freeze();
+///     // The lease of the frozen process ends after 10 s.
+///     let next = cluster.client().await.unwrap().lock("deploy").acquire().await.unwrap();
+///     assert!(next.token() > lock.token() && lock.lease().left() == Duration::ZERO);
+/// });
+/// ```
+#[derive(Clone, Debug)]
+pub struct SimulatedProcess {
+    cluster: SimulatedCluster,
+    wires: Arc<Wires>,
+}
+
+/// What has befallen a process. Its connections and tasks look at it.
+#[derive(Debug, Default)]
+pub(super) struct Condition(Mutex<State>);
+
+#[derive(Debug, Default)]
+struct State {
+    /// Which freeze this is, counted from 1. None while the process runs.
+    frozen: Option<u64>,
+    freezes: u64,
+    /// The tasks that wait for the end of the freeze.
+    sleepers: Vec<Waker>,
+    is_cut_off: bool,
+    /// The connections that carry frames.
+    connections: Vec<u64>,
+}
+
+impl Condition {
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn poll_awake(&self, context: &mut Context<'_>) -> Poll<()> {
+        let mut state = self.state();
+        if state.frozen.is_none() {
+            return Poll::Ready(());
+        }
+        state.sleepers.push(context.waker().clone());
+        Poll::Pending
+    }
+
+    /// Takes note of a new connection. It carries nothing if the process is cut off.
+    pub(super) fn connects(&self, connection: u64) {
+        let mut state = self.state();
+        if !state.is_cut_off {
+            state.connections.push(connection);
+        }
+    }
+
+    pub(super) fn closes(&self, connection: u64) {
+        self.state().connections.retain(|open| *open != connection);
+    }
+
+    /// Whether frames travel on a connection.
+    pub(super) fn carries(&self, connection: u64) -> bool {
+        self.state().connections.contains(&connection)
+    }
+}
+
+impl SimulatedProcess {
+    pub(super) fn new(cluster: SimulatedCluster, stage: Arc<Stage>) -> Self {
+        Self { cluster, wires: Arc::new(Wires { stage, condition: Arc::default() }) }
+    }
+
+    /// As [`SimulatedCluster::client_config`], for a client of this process.
+    #[must_use]
+    pub fn client_config(&self) -> Config {
+        self.cluster.config_with(Arc::clone(&self.wires))
+    }
+
+    /// Makes a new client of this process, with the default limits.
+    ///
+    /// # Errors
+    ///
+    /// As [`SimulatedCluster::client`].
+    pub async fn client(&self) -> Result<Client, ConnectError> {
+        Client::connect(&self.client_config()).await
+    }
+
+    /// Starts a task of this process. A task that `tokio::spawn` starts belongs to no process, and is never frozen.
+    pub fn spawn<T: Send + 'static>(&self, task: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
+        tokio::spawn(awake(Arc::clone(&self.wires) as _, Box::pin(task)))
+    }
+
+    /// Freezes the process as SIGSTOP does: its tasks and its clients stand still, and its clock goes on. After 5 s the
+    /// brokers give its connections up. To the cluster, a process that never wakes up is a killed one.
+    pub fn freeze(&self) {
+        let mut state = self.wires.condition.state();
+        if state.frozen.is_some() {
+            return;
+        }
+        state.freezes += 1;
+        state.frozen = Some(state.freezes);
+        let (freeze, process) = (state.frozen, self.clone());
+        tokio::spawn(async move {
+            sleep(PATIENCE).await;
+            if process.wires.condition.state().frozen == freeze {
+                process.close(&process.silence());
+            }
+        });
+    }
+
+    /// Lets a frozen process go on. Has no effect on another one.
+    pub fn thaw(&self) {
+        let mut state = self.wires.condition.state();
+        state.frozen = None;
+        state.sleepers.drain(..).for_each(Waker::wake);
+    }
+
+    /// Takes the network away from the process. Everything on its connections is lost. Its clients notice it after 5 s.
+    pub fn cut_off(&self) {
+        self.wires.condition.state().is_cut_off = true;
+        let (silent, process) = (self.silence(), self.clone());
+        tokio::spawn(async move {
+            sleep(PATIENCE).await;
+            process.close(&silent);
+        });
+    }
+
+    /// Gives the network back. The clients make new connections by themselves.
+    pub fn reconnect(&self) {
+        self.wires.condition.state().is_cut_off = false;
+    }
+
+    /// Lets the present connections carry nothing any more, and returns them.
+    fn silence(&self) -> Vec<u64> {
+        mem::take(&mut self.wires.condition.state().connections)
+    }
+
+    fn close(&self, connections: &[u64]) {
+        self.wires.stage.with(|world| connections.iter().for_each(|connection| world.close(*connection)));
+    }
+}
