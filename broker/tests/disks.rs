@@ -241,6 +241,21 @@ fn a_leader_whose_disk_hangs_is_left_once_the_disks_of_a_majority_work() {
 }
 
 #[test]
+fn a_leader_whose_disk_hangs_stays_while_the_others_need_a_broker_that_catches_up() {
+    let mut trio = Trio::with_leader();
+    let producer = trio.open("a");
+    let is_on_its_way =
+        |message: &Message| message.to == 2 && message.get_msg_type() == MessageType::MsgAppend;
+    trio.ask(append(producer, 0, "missed"));
+    hang_and_lose(&mut trio, 50, &[1, 2, 3], is_on_its_way);
+    trio.ask(append(producer, 1, "x"));
+    hang_and_lose(&mut trio, 2000, &[2, 3], is_on_its_way);
+    assert!(trio.core(1).leads(), "brokers 2 and 3 could not commit anything yet");
+    hang(&mut trio, 400, &[2, 3]);
+    assert!(!trio.core(1).leads() && (2..=3).any(|id| trio.core(id).leads()), "now they can");
+}
+
+#[test]
 fn a_peer_that_is_not_heard_of_any_more_is_not_taken_for_one_whose_disk_hangs() {
     let (mut trio, _) = asked();
     hang(&mut trio, 300, &[3]);

@@ -348,6 +348,13 @@ impl Node {
         self.raw.raft.prs().get(peer).map_or(0, |progress| progress.matched)
     }
 
+    /// Whether a peer answers this leader, and lacks entries that are committed and durable here.
+    pub(in crate::core) fn is_catching_up(&self, peer: u64) -> bool {
+        let (raft, stored) = (&self.raw.raft, self.commit().min(self.log().durable()));
+        let progress = raft.prs().get(peer).filter(|_| self.leads() && peer != raft.id);
+        progress.is_some_and(|progress| progress.recent_active && progress.matched < stored)
+    }
+
     /// Proposes an entry. Returns its index and term, or `None` if raft does not take it now. Only for a leader.
     pub(in crate::core) fn propose(&mut self, data: Bytes) -> Option<(Index, Term)> {
         debug_assert!(self.leads(), "a follower would forward the proposal around admission");

@@ -12,7 +12,9 @@
 //! | a hundred | steps down, whatever its peers say of their disks |
 //!
 //! The first and the last of these times begin with the sync. The other two begin when this broker becomes
-//! *replaceable*: when the other brokers, without those that say that their disks hang, too, are a majority.
+//! *replaceable*: when the other brokers are a majority, without those that say that their disks hang, too, and without
+//! those that are catching up. Nobody could commit anything with these. And a broker that catches up writes so much that
+//! it may be the very reason why the leader's syncs wait.
 //!
 //! All brokers may share one disk and hang together. Then it helps nobody if the leader steps down. The others cannot
 //! vote before the disk answers, and after that the cluster would have to wait for an election as well. So the leader
@@ -175,8 +177,10 @@ impl Replica {
     fn is_replaceable(&self, now: Time, members: &Members) -> bool {
         // Every pass asks this, so it must not allocate.
         let voters = || members.voters();
-        let hung = self.hung_peers(now).filter(|peer| voters().any(|voter| voter == *peer));
-        is_majority_without_one(voters().count(), hung.count())
+        let is_of_no_help = |peer: &BrokerId| {
+            self.node.is_catching_up(peer.0) || self.hung_peers(now).any(|hung| hung == *peer)
+        };
+        is_majority_without_one(voters().count(), voters().filter(is_of_no_help).count())
     }
 
     /// Lets the answer to a heartbeat say whether the disk of this broker hangs. Raft itself does not use that field.
