@@ -15,6 +15,9 @@
 //! There is no timer between an event and its pass, and there is not one pass per event. One pass handles
 //! everything that has gathered since the last one. So under load each pass handles many requests, and at
 //! rest each request has its own pass.
+//!
+//! A reader of old records always has more to read, and does not wait for any socket if its filter leaves them out. So
+//! readers get the thread in slices. After a slice the runtime looks at the sockets, and what has come there goes first.
 
 use std::{
     collections::BTreeSet,
@@ -40,8 +43,8 @@ use super::{
     close::Close,
     host::Host,
     limits::{
-        DELIVERED_PER_PASS_BYTES_MAX, DELIVERY_BYTES, ELECTIONS_PER_HAND_OVER, FAREWELL_TIMEOUT,
-        LAST_SYNC_TIMEOUT, SERVING_PER_PASS_MAX, STALL_TOLD_AFTER,
+        DELIVERED_PER_PASS_BYTES_MAX, DELIVERY_BYTES, DELIVERY_SLICE, ELECTIONS_PER_HAND_OVER,
+        FAREWELL_TIMEOUT, LAST_SYNC_TIMEOUT, SERVING_PER_PASS_MAX, STALL_TOLD_AFTER,
     },
     monitor::{Monitor, Seen},
     scrubs::Scrubs,
@@ -85,6 +88,10 @@ pub(super) struct Driver<'a> {
     syncs: Spread,
     /// The last pass left some work undone.
     has_more: bool,
+    /// The time that readers and watchers have taken since the runtime has last looked at the sockets.
+    delivering: Duration,
+    /// When the last slice of readers and watchers ended.
+    delivered: Instant,
     /// The term and the leader that this process has last logged.
     told: (u64, Option<BrokerId>),
     /// When the disk began to hang, and whether this process has logged it.
@@ -123,6 +130,8 @@ impl<'a> Driver<'a> {
             syncing: None,
             syncs: Spread::default(),
             has_more: false,
+            delivering: Duration::ZERO,
+            delivered: Instant::now(),
             told: (0, None),
             stall: None,
             told_of_pace: false,
@@ -143,6 +152,11 @@ impl<'a> Driver<'a> {
         let mut due = self.pass()?;
         let mut tick = pin!(sleep_until(due.into()));
         while !self.is_done() {
+            if self.delivering >= DELIVERY_SLICE {
+                self.delivering = Duration::ZERO;
+                // The runtime wakes this task only after it has looked at its sockets and timers.
+                yield_now().await;
+            }
             tokio::select! {
                 biased;
                 () = self.broker.rung() => {}
@@ -224,7 +238,7 @@ impl<'a> Driver<'a> {
             self.broker.announce(&Response::MembersChanged(members));
         }
         let status = core.status();
-        self.tell_of_leadership(&status);
+        self.tell_of_leadership(&status, core.is_stalled());
         self.tell_of_stall(core);
         self.tell_of_pace(core);
         self.tell_of_clock(core);
@@ -280,13 +294,19 @@ impl<'a> Driver<'a> {
         true
     }
 
-    /// Sends the next pieces to the readers of the log and to watchers. `false` if there may be more.
-    fn deliver(&self, core: &mut Core) -> bool {
+    /// Sends the next pieces to the readers of the log and to watchers. `false` if there may be more. They get as much
+    /// time as everything else has had since their last slice, so they keep up with any number of writers.
+    fn deliver(&mut self, core: &mut Core) -> bool {
         let (begin, mut bytes) = (Instant::now(), 0);
+        let slice = (begin - self.delivered).clamp(DELIVERY_SLICE, SERVING_PER_PASS_MAX);
+        let delivering = self.delivering;
         while let Some(delivery) = core.poll_delivery(DELIVERY_BYTES) {
             bytes += content_bytes(&delivery.response);
             self.hand_out(core, delivery);
-            if bytes >= DELIVERED_PER_PASS_BYTES_MAX || begin.elapsed() >= SERVING_PER_PASS_MAX {
+            self.delivered = Instant::now();
+            let took = self.delivered - begin;
+            self.delivering = delivering + took;
+            if bytes >= DELIVERED_PER_PASS_BYTES_MAX || took >= slice {
                 return false;
             }
         }
@@ -308,10 +328,13 @@ impl<'a> Driver<'a> {
     }
 
     /// Logs one line for each change of leader: operators look for this first.
-    fn tell_of_leadership(&mut self, status: &Status) {
+    fn tell_of_leadership(&mut self, status: &Status, is_stalled: bool) {
         let now = (status.term, status.leader);
         if now == self.told {
             return;
+        }
+        if is_stalled && self.told.1 == Some(status.id) {
+            tracing::warn!("this broker gives up leading, because its disk hangs or is full");
         }
         self.told = now;
         match status.leader {

@@ -22,7 +22,9 @@ const TOLD_MAX: usize = 4096;
 const NAMES_BYTES_MAX: usize = 32 << 10;
 /// A delivery ends after the broker has left out so much of the log. Its reader learns then how far the broker has
 /// looked, and others have their turn. Bytes.
-const LEFT_OUT_BYTES_MAX: usize = 1 << 20;
+const LEFT_OUT_BYTES_MAX: usize = 256 << 10;
+/// To look at the key of a record takes as long as to leave out so much of the log unseen. Bytes.
+const KEY_LOOK_BYTES: usize = 64;
 /// Size of a name in a delivery, beyond its text. Bytes.
 const NAME_OVERHEAD_BYTES: usize = 16;
 
@@ -131,7 +133,8 @@ impl Parcel<'_> {
                 None => self.filter.may_take(&format!("#{}", batch.producer()), batch, written.stamp.offset),
             };
         if !is_wanted {
-            self.left_out_bytes += bytes;
+            let has_looked = self.filter.keys.is_some() || self.filter.partition.is_some();
+            self.left_out_bytes += bytes + usize::from(has_looked) * batch.count() as usize * KEY_LOOK_BYTES;
             self.full = self.left_out_bytes >= LEFT_OUT_BYTES_MAX;
             self.delivery.next = after;
             return false;

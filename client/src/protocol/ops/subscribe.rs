@@ -73,8 +73,11 @@ impl Filter {
     /// Whether it takes a record with this producer and key, at this offset.
     #[must_use]
     pub fn takes(&self, producer: &str, key: Option<&[u8]>, offset: Offset) -> bool {
-        self.takes_producer(producer)
-            && self.keys.as_ref().is_none_or(|prefix| key.is_some_and(|key| key.starts_with(prefix)))
+        self.takes_producer(producer) && self.takes_key(key, offset)
+    }
+
+    fn takes_key(&self, key: Option<&[u8]>, offset: Offset) -> bool {
+        self.keys.as_ref().is_none_or(|prefix| key.is_some_and(|key| key.starts_with(prefix)))
             && self.partition.is_none_or(|partition| partition.takes(key, offset))
     }
 
@@ -104,7 +107,7 @@ impl Filter {
         }
         let Ok(batch) = batch.clone().unpacked() else { return true };
         let mut records = (first.0..).map(Offset).zip(batch.records().borrowed());
-        records.any(|(offset, record)| record.map_or(true, |record| self.takes(producer, record.key, offset)))
+        records.any(|(offset, record)| record.map_or(true, |record| self.takes_key(record.key, offset)))
     }
 }
 
