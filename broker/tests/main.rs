@@ -3,12 +3,14 @@
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+mod absences;
 mod access;
 mod bad_input;
 mod both_worlds;
 mod cold;
 mod core;
 mod corpus;
+mod counters;
 mod damage;
 mod disk_space;
 mod disks;
@@ -27,6 +29,7 @@ mod one_cluster;
 mod partitions;
 mod producers;
 mod quotas;
+mod repetitions;
 mod restarts;
 mod restoring;
 mod retention;

@@ -201,7 +201,9 @@ impl Callers {
     fn settle(&mut self, at: usize, parts: &[Part]) {
         let Some(mut caller) = self.waiting.remove(at) else { return };
         let outcome = whole(parts);
-        if let Err(why) = &outcome {
+        if let Err(why) = &outcome
+            && !parts.iter().all(Part::is_written)
+        {
             self.failure.get_or_insert_with(|| why.clone());
         }
         if !caller.tell(outcome) {

@@ -1,6 +1,13 @@
 //! The client's handle, with which a program uses its cluster.
 
-use std::{pin::Pin, sync::Arc, time::Duration};
+use std::{
+    pin::Pin,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
 
 use tokio::{
     sync::{Semaphore, mpsc, oneshot, watch},
@@ -70,6 +77,8 @@ struct Shared {
     /// Dropped leases that the cluster has not heard of yet. Count.
     farewells: watch::Sender<usize>,
     keeper: Keeper,
+    /// The highest token that this client has carried.
+    newest_token: AtomicU64,
 }
 
 impl Client {
@@ -90,9 +99,9 @@ impl Client {
         let (healthy, health) = watch::channel(Health::default());
         let (farewells, _) = watch::channel(0);
         driver::start(&config, network, command_queue, released_queue, healthy);
-        let keeper = Keeper::default();
-        let client =
-            Self { shared: Arc::new(Shared { config, commands, released, health, farewells, keeper }) };
+        let (keeper, newest_token) = Default::default();
+        let shared = Shared { config, commands, released, health, farewells, keeper, newest_token };
+        let client = Self { shared: Arc::new(shared) };
         client.wait_for_a_broker().await?;
         Ok(client)
     }
@@ -217,7 +226,13 @@ impl Client {
         self.ask(op, whom, self.shared.config.deadline).await
     }
 
-    async fn ask<O: Op>(&self, op: O, whom: Whom, patience: Duration) -> Result<O::Answer, CallError> {
+    /// Like [`Client::call`], for this long.
+    pub(crate) async fn ask<O: Op>(
+        &self,
+        op: O,
+        whom: Whom,
+        patience: Duration,
+    ) -> Result<O::Answer, CallError> {
         Ok(own_answer::<O>(self.answer(op.into(), whom, Vec::new(), patience).await?))
     }
 
@@ -422,6 +437,21 @@ impl Client {
     /// Counts the leases that must still be ended: one more, or one less if `is_over`.
     pub(crate) fn farewell(&self, is_over: bool) {
         self.shared.farewells.send_modify(|count| if is_over { *count -= 1 } else { *count += 1 });
+    }
+
+    /// Sends a token with all writes of this client from now on. The holder of the lock must have passed the token on.
+    ///
+    /// # Errors
+    ///
+    /// [`CallError::Closed`].
+    pub async fn carry(&self, token: Token) -> Result<(), CallError> {
+        self.shared.newest_token.fetch_max(token.0, Ordering::Relaxed);
+        self.command(|reply| Command::Carry { token, reply }).await.ok_or(CallError::Closed)
+    }
+
+    /// The highest token that this client has carried.
+    pub(crate) fn newest_token(&self) -> Token {
+        Token(self.shared.newest_token.load(Ordering::Relaxed))
     }
 
     /// Stops sending a token.

@@ -35,7 +35,9 @@ use crate::{
         self, BrokerId, ClientHello, Context, Request, RequestId, Response, StreamKind, VERSION,
         frame::encode_request,
     },
+    stopwatch::Stopwatch,
     tail::Delivered,
+    transport::IDLE_TIMEOUT,
     trouble::LinkError,
     watch::Told,
 };
@@ -89,6 +91,7 @@ pub(crate) fn start(
         session: Session::new(settings, config.seed(), Time(0)),
         config: config.clone(),
         start,
+        awake: Stopwatch::start(config),
         network: Arc::new(network),
         hello: ClientHello {
             version_min: VERSION,
@@ -117,6 +120,8 @@ struct Driver {
     session: Session,
     config: Config,
     start: Instant,
+    /// Started when the driver has last noticed that the machine had slept.
+    awake: Stopwatch,
     network: Arc<Network>,
     hello: ClientHello,
     links: BTreeMap<BrokerId, Link>,
@@ -238,6 +243,7 @@ impl Driver {
                 self.calls.insert(call, reply);
             }
             Command::Once { transaction, deadline, reply } => {
+                self.forget_links_after_sleep();
                 let call = self.session.transact_once(now, transaction, self.time(deadline));
                 self.calls.insert(call, reply);
             }
@@ -324,6 +330,16 @@ impl Driver {
         self.links.remove(&broker);
         self.note(broker, why);
         self.session.handle_disconnected(self.now(), broker);
+    }
+
+    /// The brokers have given up the connections of a machine that has slept. QUIC does not know it, because its clock
+    /// has slept, too. A write that is sent there would have an unknown outcome.
+    fn forget_links_after_sleep(&mut self) {
+        if self.awake.slept() > IDLE_TIMEOUT {
+            self.awake = Stopwatch::start(&self.config);
+            let brokers: Vec<_> = self.links.keys().copied().collect();
+            brokers.into_iter().for_each(|broker| self.lose(broker, LinkError::Ended));
+        }
     }
 
     fn note(&mut self, broker: BrokerId, why: LinkError) {

@@ -149,6 +149,11 @@ pub enum CallError {
         /// The last refusal of a broker for this call.
         last: Option<Refusal>,
     },
+    /// Other clients won each compare-and-set until the deadline had passed: see [`Contention`](crate::Contention).
+    #[error(
+        "nothing was written: other clients changed the same keys first, again and again until the deadline"
+    )]
+    Contended,
     /// The cluster has no such broker.
     #[error("the cluster has no broker {broker}")]
     NoSuchBroker {
@@ -158,6 +163,14 @@ pub enum CallError {
     /// The client was closed.
     #[error("the client was closed")]
     Closed,
+}
+
+impl CallError {
+    /// Whether the cluster has not answered in time.
+    #[must_use]
+    pub fn is_outage(&self) -> bool {
+        matches!(self, Self::Unanswered { .. } | Self::Unknown { .. })
+    }
 }
 
 /// Why a tail ended.

@@ -14,15 +14,16 @@ use std::{collections::BTreeSet, ops::Range, time::Duration};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
-use tokio::task::JoinHandle;
+use tokio::{task::JoinHandle, time::timeout};
 
 use crate::{
-    client::Client,
+    client::{Client, FAREWELL},
+    contention::Contention,
     core::Transaction,
     error::CallError,
     kv::{Kv, KvError},
     protocol::{
-        Compare, KeyValue, Keys, ProducerId, Query, Relation, Revision, Step, limits::NAME_BYTES_MAX,
+        Compare, KeyValue, Keys, ProducerId, Query, Refusal, Relation, Revision, Step, limits::NAME_BYTES_MAX,
     },
     recipe::{is_name, reserved},
 };
@@ -130,36 +131,12 @@ impl Ids {
     ///
     /// [`IdsError`].
     pub async fn take(&self, count: u64) -> Result<Range<u64>, IdsError> {
-        self.advance(count, |_| Vec::new()).await
-    }
-
-    /// Moves the first number that was never given out. `more` adds steps for the range to the transaction.
-    async fn advance(
-        &self,
-        count: u64,
-        more: impl Fn(&Range<u64>) -> Vec<Step>,
-    ) -> Result<Range<u64>, IdsError> {
-        let key = self.key();
-        if !is_name(&self.name) {
-            return Err(IdsError::Range);
-        }
-        let mut next = self.kv.get(key.clone()).await?;
-        loop {
-            let first = next.as_ref().map_or(Ok(0), number)?;
-            let range = first..first.checked_add(count.max(1)).ok_or(IdsError::Range)?;
-            let unmoved = match &next {
-                Some(item) => Compare::Modified(Keys::One(key.clone()), Relation::Equal, item.modified),
-                None => Compare::absent(key.clone()),
-            };
-            let moved = Step::put(key.clone(), range.end.to_string());
-            let take = more(&range)
-                .into_iter()
-                .fold(Transaction::new().when(unmoved).then(moved), Transaction::then);
-            match self.kv.transact(take).await?.unmet {
-                None => return Ok(range),
-                // Another client was faster. Continue at its number.
-                Some(unmet) => next = unmet.found,
-            }
+        let count = count.max(1);
+        let by = i64::try_from(count).ok().filter(|_| is_name(&self.name)).ok_or(IdsError::Range)?;
+        match self.kv.add(self.key(), by).await {
+            Ok(end) => Ok(end - count..end),
+            Err(error) if matches!(error.refusal(), Some(Refusal::NoCounter { .. })) => Err(IdsError::Range),
+            Err(error) => Err(error.into()),
         }
     }
 
@@ -170,30 +147,50 @@ impl Ids {
     ///
     /// [`IdsError`].
     pub async fn reserve(&self, count: u64, time: Duration) -> Result<Reserved, IdsError> {
-        let claim = self.client.grant(time).await?;
-        let claimed = |range: &Range<u64>| {
-            let own = Step::put(
-                self.range_key("open", range.start),
-                Claim { end: range.end, lease: claim }.value(),
-            );
-            vec![own, Step::put(self.range_key("kept", range.start), "").with_lease(claim)]
-        };
-        for Open { range, modified, .. } in self.open().await?.into_iter().filter(|open| !open.is_reserved) {
-            let ours = range.start..range.end.min(range.start.saturating_add(count.max(1)));
-            let key = Keys::One(self.range_key("open", range.start));
-            let mut steps = claimed(&ours);
-            if ours.end < range.end {
-                let rest = Claim { end: range.end, lease: ProducerId(0) };
-                steps.push(Step::put(self.range_key("open", ours.end), rest.value()));
-            }
-            let unmoved = Transaction::new().when(Compare::Modified(key, Relation::Equal, modified));
-            let take = steps.into_iter().fold(unmoved, Transaction::then);
-            if self.kv.transact(take).await?.unmet.is_none() {
-                return Ok(Reserved { range: ours, claim });
+        if !is_name(&self.name) {
+            return Err(IdsError::Range);
+        }
+        let (count, mut contention) = (count.max(1), Contention::new(&self.client));
+        let mut claim = self.client.grant(time).await?;
+        loop {
+            match self.try_to_reserve(count, claim).await {
+                Ok(Some(range)) => return Ok(Reserved { range, claim }),
+                Ok(None) => contention.pause().await?,
+                // Its time has passed while others were faster, or while this process was frozen.
+                Err(IdsError::Kv(error)) if matches!(error.refusal(), Some(Refusal::NoSuchLease { .. })) => {
+                    contention.pause().await?;
+                    claim = self.client.grant(time).await?;
+                }
+                Err(error) => return Err(error),
             }
         }
-        let range = self.advance(count, claimed).await?;
-        Ok(Reserved { range, claim })
+    }
+
+    /// Reserves a free range, or else new numbers. None if another client was faster.
+    async fn try_to_reserve(&self, count: u64, claim: ProducerId) -> Result<Option<Range<u64>>, IdsError> {
+        let open = |start, end, lease| Step::put(self.range_key("open", start), Claim { end, lease }.value());
+        let (range, take) = match self.open().await?.into_iter().find(|open| !open.is_reserved) {
+            Some(Open { range, modified, .. }) => {
+                let end = range.end.min(range.start.saturating_add(count));
+                let key = Keys::One(self.range_key("open", range.start));
+                let unmoved = Transaction::new().when(Compare::Modified(key, Relation::Equal, modified));
+                let rest = (end < range.end).then(|| open(end, range.end, ProducerId(0)));
+                (range.start..end, rest.into_iter().fold(unmoved, Transaction::then))
+            }
+            None => {
+                let next = self.kv.get(self.key()).await?;
+                let (start, modified) = match &next {
+                    Some(next) => (number(next)?, next.modified),
+                    None => (0, Revision(0)),
+                };
+                let end = start.checked_add(count).ok_or(IdsError::Range)?;
+                let unmoved = Compare::Modified(Keys::One(self.key()), Relation::Equal, modified);
+                (start..end, Transaction::new().when(unmoved).then(Step::put(self.key(), end.to_string())))
+            }
+        };
+        let kept = Step::put(self.range_key("kept", range.start), "").with_lease(claim);
+        let take = take.then(open(range.start, range.end, claim)).then(kept);
+        Ok(self.kv.transact(take).await?.unmet.is_none().then_some(range))
     }
 
     /// Confirms that reserved numbers are used. From then on nobody else gets them. It can be repeated as long as the
@@ -227,8 +224,9 @@ impl Ids {
     pub async fn give_back(&self, reserved: &Reserved) -> Result<(), IdsError> {
         let free = Claim { end: reserved.range.end, lease: ProducerId(0) };
         self.settle(reserved, Step::put(self.range_key("open", reserved.range.start), free.value())).await?;
-        // Nothing depends on its lease any more.
-        Ok(self.client.revoke(reserved.claim).await?)
+        // Nothing depends on its lease any more. If the cluster does not hear this, the lease ends by itself.
+        let _unheard = timeout(FAREWELL, self.client.revoke(reserved.claim)).await;
+        Ok(())
     }
 
     async fn settle(&self, Reserved { range, claim }: &Reserved, step: Step) -> Result<(), IdsError> {

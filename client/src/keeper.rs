@@ -16,6 +16,7 @@ use tokio::{
 
 use crate::{
     client::{Client, FAREWELL},
+    core::Whom,
     error::CallError,
     protocol::{KeepAlive, ProducerId, limits::RENEWALS_MAX},
     stopwatch::Stopwatch,
@@ -118,15 +119,17 @@ impl Keeper {
         .collect()
     }
 
-    async fn renew(&self, client: &Client, due: Vec<(ProducerId, Duration)>) {
-        let patience = due.iter().map(|(_, ttl)| *ttl).min().unwrap_or_default();
+    /// Renews these leases now. Each comes with its time to live.
+    pub(crate) async fn renew(&self, client: &Client, due: Vec<(ProducerId, Duration)>) {
+        let patience = due.iter().map(|(_, ttl)| *ttl).fold(client.config().deadline, Duration::min);
         let sessions: Vec<_> = due.into_iter().map(|(id, _)| id).collect();
         let asked = Stopwatch::start(client.config());
-        let ttls_ms = match timeout(patience, client.call(KeepAlive { sessions: sessions.clone() })).await {
-            Ok(Ok(alive)) => alive.ttls_ms,
-            Ok(Err(CallError::Closed)) => vec![0; sessions.len()],
+        let ttls_ms = match client.ask(KeepAlive { sessions: sessions.clone() }, Whom::Leader, patience).await
+        {
+            Ok(alive) => alive.ttls_ms,
+            Err(CallError::Closed) => vec![0; sessions.len()],
             // They may live on: time tells, and the next try.
-            Ok(Err(_)) | Err(_) => return,
+            Err(_) => return,
         };
         let mut state = self.state();
         for (id, ttl_ms) in sessions.into_iter().zip(ttls_ms) {

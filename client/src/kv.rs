@@ -9,6 +9,9 @@
 //! | the others | the numbers of a session, which is opened then | one each, and two for the session |
 //!
 //! So a program that writes once pays for one write. The others wait for the first one, to keep their order.
+//!
+//! The program never sees the session. If it has ended while the program was frozen or cut off, the handle opens another
+//! one. Only a write that was on its way at that time has an unknown outcome.
 
 use std::{sync::Arc, time::Duration};
 
@@ -20,18 +23,18 @@ use xxhash_rust::xxh3::xxh3_128;
 use crate::{
     client::Client,
     command::Command,
-    core::{Failure, Transaction},
+    core::{Failure, OpenFailure, Transaction},
     error::{AppendError, CallError, OpenError},
     producer::Producer,
     protocol::{
         Compare, GetEnd, Instance, KeepAlive, KeyValue, Keys, Moment, Offset, Purpose, Query, Range, Ranged,
-        Reads, Refusal, Relation, Response, Retain, Revision, Sequence, Step, StepResult, Transacted, Watch,
+        Reads, Refusal, Relation, Response, Retain, Revision, Step, StepResult, Transacted, Unmet, Watch,
     },
     watch::Watcher,
 };
 
 /// How long a session lives when nobody keeps it alive. After its end, the brokers refuse its late writes.
-const SESSION_TTL: Duration = Duration::from_secs(10);
+const SESSION_TTL: Duration = Duration::from_secs(30);
 /// Maximum number of transactions in flight. Others wait. Count.
 const IN_FLIGHT: usize = 1024;
 
@@ -125,13 +128,38 @@ impl KvError {
     /// The same error, of a write without a session.
     fn of_write(error: CallError) -> Self {
         match error {
-            CallError::Refused(Refusal::AlreadyCommitted { .. }) => {
-                Self::Write(AppendError::AlreadyCommitted { first: Sequence(0), last: Sequence(0) })
-            }
             CallError::Refused(refusal) => Self::Write(AppendError::Failed(Failure::Refused(refusal))),
             CallError::Unknown { last } => Self::Write(AppendError::Unknown { last }),
             CallError::Closed => Self::Write(AppendError::Closed),
             unanswered => Self::Read(unanswered),
+        }
+    }
+
+    /// Whether the cluster has not answered in time. A write may have happened all the same: see
+    /// [`KvError::is_unknown`].
+    #[must_use]
+    pub fn is_outage(&self) -> bool {
+        match self {
+            Self::Read(error) => error.is_outage(),
+            Self::Session(error) => matches!(error, OpenError::Failed(OpenFailure::DeadlinePassed { .. })),
+            Self::Write(error) => {
+                matches!(
+                    error,
+                    AppendError::Unknown { .. } | AppendError::Failed(Failure::DeadlinePassed { .. })
+                )
+            }
+            Self::NoSuchKey { .. } | Self::Unreadable { .. } => false,
+        }
+    }
+
+    /// The refusal of the brokers, if they have refused it.
+    #[must_use]
+    pub fn refusal(&self) -> Option<&Refusal> {
+        match self {
+            Self::Read(CallError::Refused(refusal))
+            | Self::Session(OpenError::Failed(OpenFailure::Refused(refusal)))
+            | Self::Write(AppendError::Failed(Failure::Refused(refusal))) => Some(refusal),
+            _ => None,
         }
     }
 
@@ -253,11 +281,12 @@ impl Kv {
             let put = Transaction::new().then(Step::put(key.clone(), value.clone()).with_lease(lease));
             let (renewed, done) =
                 tokio::join!(self.client.call(KeepAlive { sessions: vec![lease] }), self.transact(put));
-            if renewed?.ttls_ms != [0] {
-                return Ok(done?.revision);
-            }
-            if is_again {
-                return Err(CallError::Refused(Refusal::NoSuchLease { lease }).into());
+            match renewed {
+                Ok(alive) if alive.ttls_ms != [0] => return Ok(done?.revision),
+                // The key is written, but it may end as early as the last put said.
+                Err(error) => return Err(done.err().unwrap_or_else(|| KvError::of_write(error))),
+                Ok(_) if is_again => return Err(CallError::Refused(Refusal::NoSuchLease { lease }).into()),
+                Ok(_) => {}
             }
             // The lease of the last time has just ended, and the key with it.
             is_again = true;
@@ -274,7 +303,7 @@ impl Kv {
         self.swap(Compare::absent(key.clone()), Step::put(key, value)).await
     }
 
-    /// Sets the value of a key only if nobody has changed it since this revision.
+    /// Sets the value of a key only if nobody has changed it since this revision. The key keeps its lease.
     ///
     /// # Errors
     ///
@@ -287,11 +316,11 @@ impl Kv {
     ) -> Result<Swap, KvError> {
         let key = key.into();
         let unchanged = Compare::Modified(Keys::One(key.clone()), Relation::Equal, modified);
-        self.swap(unchanged, Step::put(key, value)).await
+        self.swap(unchanged, Step::put(key, value).keeping_lease()).await
     }
 
     /// Compare-and-set: sets the value of a key only if it has the expected value. With no expected value, the key must
-    /// not exist.
+    /// not exist. The key keeps its lease.
     ///
     /// # Errors
     ///
@@ -305,9 +334,23 @@ impl Kv {
         let key = key.into();
         let Some(expected) = expected else { return self.create(key, value).await };
         let same = Compare::Value(Keys::One(key.clone()), Relation::Equal, expected);
-        match self.swap(same, Step::put(key.clone(), value)).await? {
+        match self.swap(same, Step::put(key.clone(), value).keeping_lease()).await? {
             Swap::Unmet { found: None } => Err(KvError::NoSuchKey { key }),
             swap => Ok(swap),
+        }
+    }
+
+    /// Adds to a counter, and returns its new value: see [`Step::Add`]. Any number of clients can do that at once, and
+    /// none of them has to try again.
+    ///
+    /// # Errors
+    ///
+    /// [`KvError`], with [`Refusal::NoCounter`] if the value or the sum is no whole number from 0 to 2^64 - 1.
+    pub async fn add(&self, key: impl Into<Bytes>, by: i64) -> Result<u64, KvError> {
+        let key = key.into();
+        match self.transact(Transaction::new().then(Step::add(key.clone(), by))).await?.results[..] {
+            [StepResult::Added { sum }] => Ok(sum),
+            _ => Err(KvError::Unreadable { key }),
         }
     }
 
@@ -325,10 +368,15 @@ impl Kv {
     }
 
     async fn swap(&self, condition: Compare, step: Step) -> Result<Swap, KvError> {
+        let keys = condition.keys().cloned();
         let done = self.transact(Transaction::new().when(condition).then(step)).await?;
-        Ok(match done.unmet {
-            None => Swap::Done { revision: done.revision },
-            Some(unmet) => Swap::Unmet { found: unmet.found },
+        Ok(match (done.unmet, keys) {
+            (None, _) => Swap::Done { revision: done.revision },
+            // The brokers may have forgotten what the first attempt has found.
+            (Some(Unmet { found: None, .. }), Some(Keys::One(key))) if done.duplicate => {
+                Swap::Unmet { found: self.get(key).await? }
+            }
+            (Some(unmet), _) => Swap::Unmet { found: unmet.found },
         })
     }
 
@@ -337,11 +385,12 @@ impl Kv {
     /// # Errors
     ///
     /// [`KvError`].
-    pub async fn transact(&self, transaction: Transaction) -> Result<Transacted, KvError> {
+    pub async fn transact(&self, mut transaction: Transaction) -> Result<Transacted, KvError> {
+        let deadline = Instant::now() + self.client.config().deadline;
+        transaction.newest_token = Some(self.client.newest_token());
         let mut writing = Arc::clone(&self.writing).lock_owned().await;
         if matches!(*writing, Writing::Once) && transaction.numbers() == 1 {
             *writing = Writing::Several;
-            let deadline = Instant::now() + self.client.config().deadline;
             // If the caller loses interest, the next write still waits for the end of this one.
             let alone = self.client.spawn(|client| async move {
                 let done = client.command(|reply| Command::Once { transaction, deadline, reply }).await;
@@ -354,18 +403,21 @@ impl Kv {
                 Err(error) => Err(self.noted(KvError::of_write(error)).await),
             };
         }
-        let session = self.session(&mut writing).await?;
-        drop(writing);
-        match session.transact(transaction).await {
-            Ok(done) => Ok(done),
-            Err(error) => {
-                // The next write opens a new session, whatever is wrong with this one.
-                let mut writing = self.writing.lock().await;
-                if matches!(&*writing, Writing::Session(open) if Arc::ptr_eq(open, &session)) {
-                    *writing = Writing::Several;
-                }
+        loop {
+            let session = self.session(&mut writing, deadline).await?;
+            drop(writing);
+            let error = match session.transact_by(transaction.clone(), deadline).await {
+                Ok(done) => return Ok(done),
+                Err(error) => error,
+            };
+            // The next write opens a new session, whatever is wrong with this one.
+            writing = Arc::clone(&self.writing).lock_owned().await;
+            if matches!(&*writing, Writing::Session(open) if Arc::ptr_eq(open, &session)) {
+                *writing = Writing::Several;
+            }
+            if !is_for_the_session(&error) {
                 drop(writing);
-                Err(self.noted(error.into()).await)
+                return Err(self.noted(error.into()).await);
             }
         }
     }
@@ -380,15 +432,21 @@ impl Kv {
 
     /// Opens the session for writes, if there is none yet. Else the second write does it.
     pub(crate) async fn open(&self) -> Result<(), KvError> {
-        self.session(&mut *self.writing.lock().await).await?;
+        let deadline = Instant::now() + self.client.config().deadline;
+        self.session(&mut *self.writing.lock().await, deadline).await?;
         Ok(())
     }
 
-    async fn session(&self, writing: &mut Writing) -> Result<Arc<Producer>, OpenError> {
-        if let Writing::Session(open) = writing {
+    /// A session that lives: the one that is open, or a new one.
+    async fn session(&self, writing: &mut Writing, deadline: Instant) -> Result<Arc<Producer>, OpenError> {
+        let left = || deadline.saturating_duration_since(Instant::now());
+        if let Writing::Session(open) = writing
+            && open.is_alive_within(left()).await.unwrap_or(false)
+        {
             return Ok(Arc::clone(open));
         }
-        let open = Arc::new(self.client.session(SESSION_TTL).in_flight(IN_FLIGHT).open().await?);
+        let opening = self.client.session(SESSION_TTL).in_flight(IN_FLIGHT).deadline(left());
+        let open = Arc::new(opening.open().await?);
         *writing = Writing::Session(Arc::clone(&open));
         Ok(open)
     }
@@ -478,4 +536,13 @@ impl Kv {
         let end = self.client.end().await?;
         Ok((end.revision, end.end))
     }
+}
+
+/// Whether a write has certainly not happened, and only because its session is over or another write has broken it.
+fn is_for_the_session(error: &AppendError) -> bool {
+    matches!(
+        error,
+        AppendError::Broken
+            | AppendError::Failed(Failure::Abandoned | Failure::Refused(Refusal::SessionExpired))
+    )
 }

@@ -95,6 +95,20 @@ impl Lease {
         true
     }
 
+    /// Whether the lease lives for at least half of its time. Renews it if that is not certain.
+    pub(crate) async fn is_fresh(&self) -> bool {
+        if self.left() < self.ttl / 2 {
+            self.client.keeper().renew(&self.client, vec![(self.id, self.ttl)]).await;
+        }
+        self.left() >= self.ttl / 2
+    }
+
+    /// Waits until the cluster says that the lease has ended. [`Lease::lost`] does not wait for that.
+    pub(crate) async fn ended(&self) {
+        // Without a sender, nobody renews it any more.
+        let _closed = self.renewed.clone().wait_for(Option::is_none).await.is_err();
+    }
+
     /// Ends the lease now.
     ///
     /// # Errors

@@ -57,6 +57,8 @@ mod connection;
 #[cfg(feature = "driver")]
 mod consumer;
 #[cfg(feature = "driver")]
+mod contention;
+#[cfg(feature = "driver")]
 mod credentials;
 #[cfg(feature = "driver")]
 mod descent;
@@ -115,6 +117,7 @@ pub use self::{
     client::Client,
     config::{Config, ConfigError, ContextBroker, ContextFile, TlsFiles},
     consumer::{Consumer, ConsumerError, Joining},
+    contention::Contention,
     error::{AppendError, CallError, ConnectError, OpenError, TailError},
     group::Group,
     health::Health,

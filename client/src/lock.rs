@@ -9,6 +9,10 @@
 //!   \0step\0NAME\0STEP        ->         a step that was begun and not done
 //! ```
 //!
+//! While a client waits, its key has a short lease of its own, the *place*. So a waiter that dies holds nobody up for long,
+//! however long the lease is with which it would hold the lock. A waiter that has lost its place takes a new one at the
+//! end of the queue, however long it was frozen or cut off.
+//!
 //! All keys of a queue have the same number of slots. A client that says another one cannot join it.
 //!
 //! A lock alone does not stop a former holder from writing: a frozen process does not know that its lease has ended. A
@@ -23,14 +27,13 @@ use tokio::{sync::watch, task::AbortHandle, time::timeout};
 
 use crate::{
     client::{Client, FAREWELL},
-    command::Command,
-    core::{Failure, OpenFailure, Transaction},
-    error::{AppendError, CallError, OpenError, TailError},
+    core::Transaction,
+    error::{CallError, TailError},
     kv::{Kv, KvError},
     lease::Lease,
     protocol::{
-        Compare, KeyValue, Keys, Offset, ProducerId, Purpose, Query, Relation, Revision, Scope, Selection,
-        Step, StepResult, Token, Transacted, Unmet, Watch, limits::NAME_BYTES_MAX,
+        Compare, KeyValue, Keys, Offset, ProducerId, Purpose, Query, Refusal, Relation, Revision, Scope,
+        Selection, Step, StepResult, Token, Transacted, Unmet, Watch, limits::NAME_BYTES_MAX,
     },
     recipe::{is_name, reserved},
     watch::{Watched, Watcher},
@@ -38,6 +41,9 @@ use crate::{
 
 /// Default time to live of a lock.
 const TTL: Duration = Duration::from_secs(10);
+/// Time to live of a waiter's first place, unless that of the lock is shorter. It doubles with each place that the waiter
+/// loses, so that waiters on a busy machine come to rest.
+const PLACE_TTL: Duration = Duration::from_secs(3);
 /// Most slots of a lock. Each needs a lease of its own, and there cannot be so many.
 const SLOTS_MAX: usize = 1 << 30;
 
@@ -113,20 +119,13 @@ pub enum LockError {
 
 impl LockError {
     /// Whether the cluster could not be reached, or has heard nothing of this client for too long.
-    fn is_outage(&self) -> bool {
+    #[must_use]
+    pub fn is_outage(&self) -> bool {
         match self {
             Self::Lost => true,
-            Self::Call(error) | Self::Kv(KvError::Read(error)) => {
-                matches!(error, CallError::Unanswered { .. } | CallError::Unknown { .. })
-            }
-            Self::Kv(KvError::Session(OpenError::Failed(error))) => {
-                matches!(error, OpenFailure::DeadlinePassed { .. })
-            }
-            Self::Kv(KvError::Write(error)) => {
-                matches!(
-                    error,
-                    AppendError::Unknown { .. } | AppendError::Failed(Failure::DeadlinePassed { .. })
-                )
+            Self::Call(error) => error.is_outage(),
+            Self::Kv(error) => {
+                error.is_outage() || matches!(error.refusal(), Some(Refusal::NoSuchLease { .. }))
             }
             _ => false,
         }
@@ -192,7 +191,8 @@ impl Locking {
         self
     }
 
-    /// Takes the lock. Clients get it in the order in which they asked.
+    /// Takes the lock. Clients get it in the order in which they asked. A client waits on through any outage. If the
+    /// cluster has heard nothing of it for 3 s, those behind it come first.
     ///
     /// # Errors
     ///
@@ -202,69 +202,108 @@ impl Locking {
             return Err(LockError::Name);
         }
         let kv = self.client.kv();
-        // What both ask for travels together.
-        let (lease, opened) = tokio::join!(self.lease(), kv.open());
-        let (mut lease, ()) = (lease?, opened?);
+        let hold = loop {
+            // What both ask for travels together.
+            let (hold, opened) = tokio::join!(self.lease(self.ttl), kv.open());
+            match hold.map_err(LockError::from).and_then(|hold| Ok(opened.map(|()| hold)?)) {
+                Err(error) if error.is_outage() && self.wait.is_none() => {}
+                hold => break hold?,
+            }
+        };
+        let mut leases = Leases { hold, place: None };
         let deadline = match self.wait {
             None => Duration::MAX,
             Some(Duration::ZERO) => self.client.config().deadline,
             Some(wait) => wait,
         };
         let taking = async {
+            let mut place_ttl = PLACE_TTL;
             loop {
-                match self.take(&kv, &lease).await {
+                match Box::pin(self.take(&kv, &mut leases, place_ttl)).await {
                     // This process was frozen or cut off while it waited, and has lost its place in the queue.
-                    Err(error) if error.is_outage() => lease = self.lease_after_outage().await?,
+                    Err(error) if error.is_outage() => self.begin_anew(&mut leases).await?,
                     taken => return taken,
                 }
+                place_ttl = self.ttl.min(2 * place_ttl);
             }
         };
         let taking = timeout(deadline, taking).await;
         match taking.unwrap_or(Err(LockError::TooLate)) {
-            Ok(grant) => self.taken(kv, lease, grant).await,
+            Ok(grant) => self.taken(kv, leases.hold, grant).await,
             Err(why) => {
-                // If the cluster does not get this request, the lease ends by itself.
-                let _unheard = timeout(FAREWELL, lease.revoke()).await;
+                // If the cluster does not get these requests, the leases end by themselves.
+                let Leases { hold, place } = leases;
+                let place = async { Some(place?.revoke().await) };
+                let _unheard = timeout(FAREWELL, async { tokio::join!(hold.revoke(), place) }).await;
                 Err(why)
             }
         }
     }
 
-    async fn lease(&self) -> Result<Lease, CallError> {
-        self.client.lease_for(Purpose::Lock, self.ttl).await
+    async fn lease(&self, ttl: Duration) -> Result<Lease, CallError> {
+        self.client.lease_for(Purpose::Lock, ttl).await
     }
 
-    /// Waits through an outage, however long it is: the wait for the lock has a limit of its own.
-    async fn lease_after_outage(&self) -> Result<Lease, CallError> {
+    /// Ends the leases of an attempt, which may have got the lock unawares, and begins another one. Waits through an
+    /// outage, however long it is: the wait for the lock has a limit of its own.
+    async fn begin_anew(&self, leases: &mut Leases) -> Result<(), CallError> {
         loop {
-            match self.lease().await {
-                Err(CallError::Unanswered { .. } | CallError::Unknown { .. }) => {}
-                lease => return lease,
+            let anew = async {
+                for old in leases.place.iter().chain([&leases.hold]).map(Lease::id).collect::<Vec<_>>() {
+                    self.client.revoke(old).await?;
+                }
+                self.lease(self.ttl).await
+            };
+            match anew.await {
+                Err(error) if error.is_outage() => {}
+                hold => {
+                    *leases = Leases { hold: hold?, place: None };
+                    return Ok(());
+                }
             }
         }
     }
 
-    async fn take(&self, kv: &Kv, lease: &Lease) -> Result<Grant, LockError> {
-        let queue = reserved("lock", &self.name);
+    /// One attempt: gets the lock, and makes sure that this process has not slept through its time since.
+    async fn take(&self, kv: &Kv, leases: &mut Leases, place_ttl: Duration) -> Result<Grant, LockError> {
+        let mut grant = self.wait_for_turn(kv, leases, place_ttl).await?;
+        if grant.open.rest.is_some() {
+            let steps = Query::new(Keys::prefix(reserved("step", &self.name))).keys_only();
+            grant.open = kv.all(steps).await?.selection;
+        }
+        if leases.hold.is_fresh().await { Ok(grant) } else { Err(LockError::Lost) }
+    }
+
+    async fn wait_for_turn(
+        &self,
+        kv: &Kv,
+        leases: &mut Leases,
+        place_ttl: Duration,
+    ) -> Result<Grant, LockError> {
+        let Leases { hold, place } = leases;
+        let (queue, hold) = (reserved("lock", &self.name), &*hold);
         // The keys of all who say the same number of slots are next to each other.
         let same = [&queue[..], format!("{:08x}", self.slots).as_bytes()].concat();
-        let key: Bytes = [&same[..], format!("{:016x}", lease.id().0).as_bytes()].concat().into();
+        let key: Bytes = [&same[..], format!("{:016x}", hold.id().0).as_bytes()].concat().into();
         let (slots_at, queue) = (queue.len(), Keys::prefix(queue));
-        let claim = |is_held| Claim { is_held, value: self.value.clone() }.step(&key, lease.id());
+        let claim =
+            |is_held, lease: &Lease| Claim { is_held, value: self.value.clone() }.step(&key, lease.id());
         let grant = |done: Transacted| Grant::of(key.clone(), done);
         let nobody = Compare::Version(queue.clone(), Relation::Equal, 0);
-        let asked = kv.transact(self.granting(nobody, lease, claim(true))).await?;
+        let asked = kv.transact(self.granting(nobody, hold, claim(true, hold))).await?;
         if asked.unmet.is_none() {
             return Ok(grant(asked));
         }
+        let place = if place_ttl < self.ttl { place.insert(self.lease(place_ttl).await?) } else { hold };
         let anybody = Step::get(Query::new(queue.clone()).keys_only().limit(1));
         let joining =
             others(&queue, &Keys::prefix(same)).into_iter().fold(Transaction::new(), |joining, others| {
                 joining.when(Compare::Version(others, Relation::Equal, 0))
             });
-        let joined = kv.transact(joining.then(claim(false)).otherwise(anybody)).await?;
+        let joined = kv.transact(joining.then(claim(false, place)).otherwise(anybody)).await?;
         if joined.unmet.is_some() {
-            return Err(LockError::Slots { slots: slots(&joined, slots_at).unwrap_or_default() });
+            // If the brokers have forgotten the number, the next attempt reads it again.
+            return Err(slots(&joined, slots_at).map_or(LockError::Lost, |slots| LockError::Slots { slots }));
         }
         let since = joined.revision;
         let turn = Turn { kv, queue, since, slots: self.slots };
@@ -275,8 +314,10 @@ impl Locking {
                     return Err(LockError::Held { holders: self.client.holders(&self.name).await? });
                 }
                 Some(obstacle) => tokio::select! {
+                    biased;
+                    () = place.ended() => return Err(LockError::Lost),
+                    () = hold.ended() => return Err(LockError::Lost),
                     is_free = turn.wait_for(&obstacle) => is_free?,
-                    () = lease.lost() => return Err(LockError::Lost),
                 },
                 None => true,
             };
@@ -285,7 +326,7 @@ impl Locking {
                 continue;
             }
             let still = Compare::Created(Keys::One(key.clone()), Relation::Equal, since);
-            let mut granting = self.granting(still, lease, claim(true));
+            let mut granting = self.granting(still, hold, claim(true, hold));
             if !is_free {
                 // With one slot, the transaction itself finds out whether somebody else still comes first.
                 granting = granting.when(turn.is_first());
@@ -311,10 +352,6 @@ impl Locking {
         let Grant { key, token, end, open } = grant;
         self.client.carry(token).await?;
         let steps = reserved("step", &self.name);
-        let open = match open.rest {
-            Some(_) => kv.all(Query::new(Keys::prefix(steps.clone())).keys_only()).await?.selection,
-            None => open,
-        };
         let left_open = open.items.iter();
         let left_open = left_open.map(|item| String::from_utf8_lossy(&item.key[steps.len()..]).into_owned());
         let left_open = left_open.collect();
@@ -342,6 +379,14 @@ impl Locking {
             left_open,
         })
     }
+}
+
+/// The leases of one attempt to take a lock.
+struct Leases {
+    /// The client holds the lock with it.
+    hold: Lease,
+    /// The client waits with it. None if it does not wait, or waits with the other one.
+    place: Option<Lease>,
 }
 
 /// The keys of a queue before and behind some of them.
@@ -654,14 +699,5 @@ impl Client {
             Some((String::from_utf8_lossy(name).into_owned(), claimant))
         };
         Ok(self.kv().all(Query::new(queues)).await?.selection.items.iter().filter_map(held).collect())
-    }
-
-    /// Sends a token with all writes of this client from now on. The holder of the lock must have passed the token on.
-    ///
-    /// # Errors
-    ///
-    /// [`CallError::Closed`].
-    pub async fn carry(&self, token: Token) -> Result<(), CallError> {
-        self.command(|reply| Command::Carry { token, reply }).await.ok_or(CallError::Closed)
     }
 }

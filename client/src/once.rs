@@ -88,7 +88,11 @@ impl Client {
             let written = producer.send(record).await?;
             if given == from {
                 // The others follow only if this is the one that is there.
-                written.await?;
+                match written.await {
+                    // The log is trimmed, and the record cannot be compared any more.
+                    Ok(_) | Err(AppendError::AlreadyCommitted { .. }) => {}
+                    Err(error) => return Err(error.into()),
+                }
             }
             (next, given) = (records.next(), given + 1);
         }

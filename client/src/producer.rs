@@ -2,7 +2,7 @@
 
 use std::{
     pin::Pin,
-    sync::Arc,
+    sync::{Arc, Mutex, PoisonError},
     task::{Context, Poll},
     time::Duration,
 };
@@ -16,14 +16,15 @@ use crate::{
     callers::{Answer, Caller, Outcome, Room},
     client::Client,
     command::{Command, Identity, Released},
-    core::{Numbers, ProducerKey, ProducerOptions, Transaction},
-    error::{AppendError, OpenError},
+    core::{Numbers, ProducerKey, ProducerOptions, Transaction, Whom},
+    error::{AppendError, CallError, OpenError},
     pipeline::Limits,
     protocol::{
-        self, Acks, Appended, Codec, Epoch, Offset, Sequence, Span, Transacted,
+        self, Acks, Appended, Codec, Epoch, KeepAlive, Offset, Sequence, Span, Transacted,
         batch::{BatchBuilder, Record},
         limits::{BATCH_BYTES_MAX, BATCH_RECORDS_MAX, IN_FLIGHT_BATCHES_MAX},
     },
+    stopwatch::Stopwatch,
 };
 
 /// What a record adds to `in_flight_bytes`, besides its content. Bytes.
@@ -238,11 +239,15 @@ impl OpenProducer {
     pub async fn open(self) -> Result<Producer, OpenError> {
         let Self { client, identity, deadline, in_flight_bytes, limits, style } = self;
         let until = Instant::now() + deadline;
+        let session = match identity {
+            Identity::Session(ttl) => Some((ttl, Mutex::new(Stopwatch::start(client.config())))),
+            Identity::Name(_) => None,
+        };
         let command = |reply| Command::Open { identity, style, deadline: until, limits, reply };
         let (key, opened) = client.command(command).await.ok_or(OpenError::Closed)??;
         let batches = Arc::new(Semaphore::new(style.in_flight_batches));
         let bytes = Arc::new(Semaphore::new(in_flight_bytes));
-        Ok(Producer { key, opened, client, deadline, in_flight_bytes, batches, bytes })
+        Ok(Producer { key, opened, session, client, deadline, in_flight_bytes, batches, bytes })
     }
 }
 
@@ -259,6 +264,8 @@ impl OpenProducer {
 pub struct Producer {
     key: ProducerKey,
     opened: protocol::Producer,
+    /// Of a session: its time to live, and the time since [`Producer::is_alive`] had it renewed, or since its opening.
+    session: Option<(Duration, Mutex<Stopwatch>)>,
     client: Client,
     deadline: Duration,
     in_flight_bytes: usize,
@@ -277,6 +284,33 @@ impl Producer {
     #[must_use]
     pub fn epoch(&self) -> Epoch {
         self.opened.epoch
+    }
+
+    /// Whether the session of this producer lives. True for a producer with a name. The answer comes at once if the
+    /// session has certainly two thirds of its time left. Otherwise this call asks the cluster, and renews the session.
+    ///
+    /// Call it before a write if the program may have been frozen or cut off. If the session has ended, nobody can tell
+    /// any more whether a write was done whose answer got lost. A new session has no such doubt.
+    ///
+    /// # Errors
+    ///
+    /// [`CallError`], if the cluster does not answer.
+    pub async fn is_alive(&self) -> Result<bool, CallError> {
+        self.is_alive_within(self.deadline).await
+    }
+
+    pub(crate) async fn is_alive_within(&self, patience: Duration) -> Result<bool, CallError> {
+        let Some((ttl, renewed)) = &self.session else { return Ok(true) };
+        let renewed = || renewed.lock().unwrap_or_else(PoisonError::into_inner);
+        if renewed().elapsed() > *ttl / 3 {
+            let asked = Stopwatch::start(self.client.config());
+            let renewal = KeepAlive { sessions: vec![self.opened.id] };
+            if self.client.ask(renewal, Whom::Leader, patience).await?.ttls_ms == [0] {
+                return Ok(false);
+            }
+            *renewed() = asked;
+        }
+        Ok(true)
     }
 
     /// Writes a record and waits for the outcome. A timestamp of 0 is replaced by the present time.
@@ -337,10 +371,16 @@ impl Producer {
     ///
     /// # Errors
     ///
-    /// [`AppendError`]. [`AppendError::AlreadyCommitted`] means that the transaction was carried out, and that the
-    /// brokers have forgotten its answer.
+    /// [`AppendError`].
     pub async fn transact(&self, transaction: Transaction) -> Result<Transacted, AppendError> {
-        let deadline = Instant::now() + self.deadline;
+        self.transact_by(transaction, Instant::now() + self.deadline).await
+    }
+
+    pub(crate) async fn transact_by(
+        &self,
+        transaction: Transaction,
+        deadline: Instant,
+    ) -> Result<Transacted, AppendError> {
         let permit = Arc::clone(&self.batches).acquire_owned().await;
         let permit = permit.map_err(|_| AppendError::Closed)?;
         let room = Room { bytes: self.room(transaction.bytes()).await?, batch: Some(permit) };
@@ -372,7 +412,7 @@ impl Producer {
     ///
     /// # Errors
     ///
-    /// The first failure since the last flush.
+    /// The first failure since the last flush. Records that were written long ago are no failure.
     pub async fn flush(&self) -> Result<(), AppendError> {
         let command = |reply| Command::Flush { producer: self.key, reply };
         self.client.command(command).await.unwrap_or(Err(AppendError::Closed))

@@ -133,9 +133,12 @@ impl RebootLock {
                 let taken = self.take_next(&lock, machine, slots, is_patient).await;
                 // If the cluster does not hear it, the lock ends by itself.
                 let _unheard = timeout(FAREWELL, lock.release()).await;
-                // This process was frozen or cut off, and has lost its place in the queue.
-                if !matches!(taken, Err(RebootLockError::Lock(LockError::Lost))) {
-                    return taken;
+                match taken {
+                    // This process was frozen or cut off, and has lost its place in the queue.
+                    Err(RebootLockError::Lock(error)) if error.is_outage() => {}
+                    Err(RebootLockError::Call(error)) if error.is_outage() => {}
+                    Err(RebootLockError::Kv(error)) if error.is_outage() => {}
+                    taken => return taken,
                 }
             }
         };

@@ -25,6 +25,11 @@ impl Stopwatch {
         let by_boot = self.begin_by_boot.map_or(Duration::ZERO, |begin| since_boot().saturating_sub(begin));
         self.begin.elapsed().max(by_boot)
     }
+
+    /// How much of that time the machine has slept.
+    pub(crate) fn slept(&self) -> Duration {
+        self.elapsed().saturating_sub(self.begin.elapsed())
+    }
 }
 
 #[cfg(target_os = "linux")]

@@ -13,7 +13,7 @@ use serde::Serialize;
 use tokio::time::{sleep, timeout};
 
 use sequor_client::{
-    Claimant, Client, Lock, LockError, Locking, Superseded,
+    CallError, Claimant, Client, Lock, LockError, Locking, Superseded,
     protocol::{Recipe, Scope},
 };
 
@@ -224,6 +224,8 @@ async fn take(
     interruptions: &mut Interruptions,
 ) -> Result<Lock, Failure> {
     let taking = async {
+        // Only a command that has reached the cluster waits through an outage.
+        let reached = async { client.end().await.err().filter(CallError::is_outage).map_or(Ok(()), Err) };
         if !global.tokens.is_empty() {
             let holders = client.holders(name).await?;
             let is_own =
@@ -234,7 +236,11 @@ async fn take(
                 )));
             }
         }
-        taking.await
+        tokio::select! {
+            biased;
+            lock = taking => lock,
+            Err(unanswered) = reached => Err(unanswered.into()),
+        }
     };
     let telling = async {
         // If nobody has it, something else holds this client up, such as a limit.

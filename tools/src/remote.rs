@@ -126,7 +126,7 @@ impl Verdict for CallError {
     fn exit(&self) -> Exit {
         match self {
             Self::Refused(refusal) => refused(refusal),
-            Self::Unanswered { .. } | Self::Unknown { .. } => Exit::Unreachable,
+            Self::Unanswered { .. } | Self::Unknown { .. } | Self::Contended => Exit::Unreachable,
             Self::NoSuchBroker { .. } | Self::Closed => Exit::Error,
         }
     }
@@ -165,6 +165,7 @@ fn refused(refusal: &Refusal) -> Exit {
         | Refusal::UnknownProducer
         | Refusal::OffsetOutOfRange { .. }
         | Refusal::NoSuchLease { .. }
+        | Refusal::NoCounter { .. }
         | Refusal::Guarded { .. }
         | Refusal::GuardOverlaps { .. }
         | Refusal::SessionExpired

@@ -106,7 +106,9 @@ fn request(step: &Step) -> Value {
             json!({"request_delete_range": delete})
         }
         Step::Get(query) => json!({"request_range": range(query)}),
-        Step::Guard { .. } | Step::Unguard(_) => unreachable!("etcd has no guards"),
+        Step::Guard { .. } | Step::Unguard(_) | Step::Add { .. } => {
+            unreachable!("etcd has neither guards nor counters")
+        }
     }
 }
 
@@ -146,7 +148,9 @@ fn result(said: &Value, step: &Step) -> StepResult {
             StepResult::Deleted { count: number(&said["deleted"]), previous }
         }
         Step::Get(query) => StepResult::Got(selection(&said["response_range"], query)),
-        Step::Guard { .. } | Step::Unguard(_) => unreachable!("etcd has no guards"),
+        Step::Guard { .. } | Step::Unguard(_) | Step::Add { .. } => {
+            unreachable!("etcd has neither guards nor counters")
+        }
     }
 }
 

@@ -256,6 +256,10 @@ fn of_transaction(asked: &Transact) -> Vec<Need> {
                     needs.push(Need::write(Keys::One(key.clone())));
                     needs.extend(lease.map(Need::Producer));
                 }
+                Step::Add { key, .. } => {
+                    let key = Keys::One(key.clone());
+                    needs.extend([Need::read(&key), Need::write(key)]);
+                }
                 Step::Delete { keys, .. } => needs.push(Need::write(keys.clone())),
                 Step::Guard { scope, lease } => needs.extend([of_scope(scope), Need::Producer(*lease)]),
                 Step::Unguard(scope) => needs.push(of_scope(scope)),

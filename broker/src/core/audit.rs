@@ -55,7 +55,7 @@ impl Task {
             Self::Change(Operation::Transact(transaction)) => {
                 let branches = [&transaction.asked.then, &transaction.asked.otherwise];
                 branches.into_iter().flat_map(|branch| &branch.steps).any(|step| match step {
-                    Step::Put { key, .. } => key.starts_with(b"\0"),
+                    Step::Put { key, .. } | Step::Add { key, .. } => key.starts_with(b"\0"),
                     Step::Delete { keys: Keys::One(key) | Keys::Between { from: key, .. }, .. } => {
                         key.first().is_none_or(|first| *first == 0)
                     }
@@ -178,6 +178,8 @@ impl Draft {
             once: None,
             digest: [0; 16],
             at,
+            unmet: None,
+            number: 0,
             written,
             guards: Vec::new(),
             values: values.into(),

@@ -9,9 +9,10 @@
 
 use imbl::OrdMap;
 use sequor_client::protocol::limits::DEADLINE_MS_MAX;
-use sequor_client::protocol::{Field, IdempotencyKey, Limited, Offset, Refusal, Revision, Sequence};
+use sequor_client::protocol::{Field, IdempotencyKey, Limited, Offset, Refusal, Sequence};
 use serde::{Deserialize, Serialize};
 
+use super::ops::Outcome;
 use super::producers::TransactionVerdict;
 use super::tally::{Tally, halves};
 
@@ -25,8 +26,8 @@ const AHEAD_MS_MAX: u64 = 2 * DEADLINE_MS_MAX as u64;
 pub(super) struct Known {
     /// Digest of everything that the client asked for.
     pub(super) digest: [u8; 16],
-    /// The revision at which it was decided, and the end of the log at that time.
-    pub(super) at: Revision,
+    pub(super) outcome: Outcome,
+    /// The end of the log when it was decided.
     pub(super) end: Offset,
 }
 
@@ -40,9 +41,9 @@ pub(super) struct IdempotencyKeys {
     tally: Tally,
 }
 
-fn tally(IdempotencyKey { id, until_ms }: IdempotencyKey, Known { digest, at, end }: Known) -> Tally {
+fn tally(IdempotencyKey { id, until_ms }: IdempotencyKey, Known { digest, outcome, end }: Known) -> Tally {
     let ([a, b], [c, d]) = (halves(id), halves(digest));
-    Tally::of([a, b, c, d, until_ms, at.0, end.0])
+    Tally::of([a, b, c, d, until_ms, outcome.tally().0, end.0])
 }
 
 impl IdempotencyKeys {
@@ -57,11 +58,11 @@ impl IdempotencyKeys {
         log_time_ms: u64,
     ) -> Result<TransactionVerdict, Refusal> {
         let IdempotencyKey { id, until_ms } = once;
-        if let Some(Known { digest: known, at, end }) = self.known.get(&(until_ms, id)) {
+        if let Some(Known { digest: known, outcome, end }) = self.known.get(&(until_ms, id)) {
             let is_same = *known == digest;
-            let (at, end) = (*at, *end);
+            let (outcome, end) = (*outcome, *end);
             let reused = Refusal::SequenceReused { first: Sequence(0), offset: end };
-            return if is_same { Ok(TransactionVerdict::Done { at, end }) } else { Err(reused) };
+            return if is_same { Ok(TransactionVerdict::Done { outcome, end }) } else { Err(reused) };
         }
         if until_ms <= log_time_ms {
             return Err(Refusal::DeadlinePassed { log_time_ms });
@@ -125,15 +126,18 @@ impl IdempotencyKeys {
 
 #[cfg(test)]
 mod tests {
+    use sequor_client::protocol::Revision;
+
     use super::*;
 
     #[test]
     fn a_transaction_is_done_once_and_its_id_is_kept_until_no_copy_can_be_done() {
         let (once, mut done) = (IdempotencyKey { id: [1; 16], until_ms: 500 }, IdempotencyKeys::default());
-        let known = Known { digest: [2; 16], at: Revision(7), end: Offset(3) };
+        let outcome = Outcome { at: Revision(7), unmet: None, writes: true, number: 0 };
+        let known = Known { digest: [2; 16], outcome, end: Offset(3) };
         assert_eq!(done.judge(once, known.digest, 100), Ok(TransactionVerdict::Next));
         done.absorb(once, known);
-        let again = Ok(TransactionVerdict::Done { at: known.at, end: known.end });
+        let again = Ok(TransactionVerdict::Done { outcome, end: known.end });
         assert_eq!(done.judge(once, known.digest, 499), again);
         let reused = Refusal::SequenceReused { first: Sequence(0), offset: known.end };
         assert_eq!(done.judge(once, [3; 16], 499), Err(reused), "it is another one");

@@ -250,7 +250,7 @@ impl Machine {
     pub(super) fn absorb_commit(&mut self, commit: &Commit) {
         match commit.once {
             Some(once) => {
-                let known = Known { digest: commit.digest, at: commit.at, end: self.end };
+                let known = Known { digest: commit.digest, outcome: commit.outcome(), end: self.end };
                 self.once.absorb(once, known);
             }
             None if commit.is_note() => {}

@@ -30,12 +30,11 @@ use sequor_client::protocol::limits::{
     IN_FLIGHT_BATCHES_MAX, SEAL_REACH_MAX, SEALS_MAX, SHOWN_BATCHES_MAX, SHOWN_SEALS_MAX,
 };
 use sequor_client::protocol::{
-    self as wire, Epoch, Instance, Offset, ProducerId, Refusal, Remembered, Resolved, Revision, Sequence,
-    Span,
+    self as wire, Epoch, Instance, Offset, ProducerId, Refusal, Remembered, Resolved, Sequence, Span,
 };
 use serde::{Deserialize, Serialize};
 
-use super::ops::Commit;
+use super::ops::{Commit, Outcome};
 use super::tally::{Tally, halves};
 use super::window::{Slot, Window};
 
@@ -77,9 +76,9 @@ pub enum TransactionVerdict {
     Next,
     /// It was done before.
     Done {
-        /// The revision at which it was decided.
-        at: Revision,
-        /// The end of the log at that time.
+        /// What came of it.
+        outcome: Outcome,
+        /// The end of the log when it was decided.
         end: Offset,
     },
 }
@@ -147,10 +146,10 @@ impl Producer {
         }
         match self.window.at(first) {
             None => Err(Refusal::AlreadyCommitted { next: self.next }),
-            Some(&Slot { first: begin, digest: known, at: Some(at), offset, .. })
+            Some(&Slot { first: begin, digest: known, outcome: Some(outcome), offset, .. })
                 if begin == first && known == digest =>
             {
-                Ok(TransactionVerdict::Done { at, end: offset })
+                Ok(TransactionVerdict::Done { outcome, end: offset })
             }
             Some(slot) => Err(Refusal::SequenceReused { first, offset: slot.offset }),
         }
@@ -209,7 +208,7 @@ impl Producer {
             return Err(Refusal::AlreadyCommitted { next: self.next });
         };
         let mut written = self.window.from(first).take_while(|slot| slot.first < end);
-        if let Some(commit) = written.find(|slot| slot.at.is_some()) {
+        if let Some(commit) = written.find(|slot| slot.outcome.is_some()) {
             return Err(Refusal::SequenceReused { first: commit.first.max(first), offset: commit.offset });
         }
         if slot.first != first || slot.count != batch.count() {
@@ -284,7 +283,7 @@ impl Producer {
         let slot = self.window.at(sequence);
         Ok(Resolved::Committed {
             offset: slot
-                .filter(|slot| slot.at.is_none())
+                .filter(|slot| slot.outcome.is_none())
                 .map(|slot| slot.offset.plus(sequence.0 - slot.first.0)),
             epoch: slot.map(|slot| slot.epoch).or((sequence >= self.own_from).then_some(self.epoch)),
         })
@@ -302,12 +301,13 @@ impl Producer {
         let (first, count) = (batch.first_sequence(), batch.count());
         debug_assert_eq!(first, self.next, "a batch is absorbed only where the table expects it");
         let (epoch, digest) = (batch.epoch(), batch.digest());
-        self.absorb(Slot { first, count, offset, epoch, at: None, digest }, settled);
+        self.absorb(Slot { first, count, offset, epoch, outcome: None, digest }, settled);
     }
 
     pub(super) fn absorb_commit(&mut self, commit: &Commit, offset: Offset) {
-        let Commit { first, count, epoch, digest, at, settled, .. } = *commit;
-        self.absorb(Slot { first, count, offset, epoch, at: Some(at), digest }, settled.min(first));
+        let Commit { first, count, epoch, digest, settled, .. } = *commit;
+        let outcome = Some(commit.outcome());
+        self.absorb(Slot { first, count, offset, epoch, outcome, digest }, settled.min(first));
     }
 
     fn absorb(&mut self, slot: Slot, settled: Sequence) {
@@ -338,7 +338,7 @@ impl Producer {
     }
 
     pub(super) fn show(&self, id: ProducerId) -> wire::Producer {
-        let batches = || self.window.iter().filter(|slot| slot.at.is_none());
+        let batches = || self.window.iter().filter(|slot| slot.outcome.is_none());
         let hidden = batches().count().saturating_sub(SHOWN_BATCHES_MAX);
         let batches = batches().skip(hidden).map(|slot| Remembered {
             first: slot.first,

@@ -10,7 +10,8 @@
 //!
 //! A client may repeat a transaction that was done before. Then the leader evaluates it again, at the revision of the
 //! first time. So the client gets exactly the same answer, even if a compare had failed, and the leader has to
-//! remember only a digest. If that revision is compacted, the client learns only that the transaction was done.
+//! remember only a digest and an [`Outcome`]. If that revision is compacted, or takes too long to read, the answer comes
+//! from the outcome: the client learns which branch was taken, but not what it has read.
 //!
 //! A step sees what the steps before it have done. The reader keeps those changes aside (`own`, `gone`), and the
 //! state stays as it is.
@@ -40,13 +41,17 @@ use super::kv::merged::{Merged, Source as Sorted};
 use super::kv::version::{Place, Value, Version};
 use super::kv::{Kv, Written, load_of};
 use super::machine::Machine;
-use super::ops::{Commit, Done, Effect, Verdict, Write};
+use super::ops::{Commit, Done, Effect, Outcome, Verdict, Write};
 use super::producers::TransactionVerdict;
 
 /// Size of an answer beyond its items, and of an item beyond its key and value. Bytes.
 const ITEM_BYTES: usize = 48;
 /// Maximum size of a written key in the log, beyond what the client sent. Bytes.
 const WRITTEN_BYTES: usize = 24;
+/// Longest value of a counter: the digits of `u64::MAX`. Bytes.
+const COUNTER_BYTES_MAX: usize = 20;
+/// Longest number of a lease in the log. Bytes.
+const LEASE_BYTES_MAX: usize = 10;
 /// Keys that a transaction may look at, deleted ones included. To count the keys of an interval is 64 times cheaper
 /// than to look at them. Count.
 const LOOKS_MAX: usize = 1 << 18;
@@ -122,7 +127,12 @@ impl Transaction {
         let steps = asked.then.steps.len().max(asked.otherwise.steps.len());
         let content = (&asked.when, &asked.then, &asked.otherwise);
         let bytes = sequor_client::protocol::encoding::size_of(&content);
-        let bytes_max = bytes + WRITTEN_BYTES * (steps + 4) + 64;
+        let taken_over = asked.then.steps.iter().chain(&asked.otherwise.steps).map(|step| match step {
+            Step::Add { .. } => COUNTER_BYTES_MAX + LEASE_BYTES_MAX,
+            Step::Put { keeps_lease: true, .. } => LEASE_BYTES_MAX,
+            _ => 0,
+        });
+        let bytes_max = bytes + taken_over.sum::<usize>() + WRITTEN_BYTES * (steps + 4) + 80;
         if bytes_max > KV_BYTES_MAX {
             let (found, limit) = (bytes_max as u64, KV_BYTES_MAX as u64);
             return Err(Refusal::TooLarge { what: Field::Transaction, found, limit });
@@ -142,6 +152,43 @@ impl Transaction {
 
     fn end(&self) -> Sequence {
         self.asked.first.plus(self.asked.count.into())
+    }
+
+    /// The branch that is taken if all conditions hold, or the other one; and its records.
+    fn branch(&self, holds: bool) -> (&Branch, Option<&Batch>) {
+        match holds {
+            true => (&self.asked.then, self.then.as_ref()),
+            false => (&self.asked.otherwise, self.otherwise.as_ref()),
+        }
+    }
+
+    /// The answer to a repetition, without a look at any key. `end` is where the log ended before the transaction.
+    fn recall(&self, Outcome { at, unmet, writes, number }: Outcome, end: Offset) -> Response {
+        let ((branch, batch), mut number) = (self.branch(unmet.is_none()), Some(number));
+        let result = |step: &Step| match step {
+            Step::Put { previous: false, .. } => Some(StepResult::Put { previous: None }),
+            Step::Delete { previous, .. } => {
+                let count = number.take().filter(|_| !previous)?;
+                Some(StepResult::Deleted { count, previous: Vec::new() })
+            }
+            Step::Add { .. } => Some(StepResult::Added { sum: number.take()? }),
+            Step::Guard { .. } => Some(StepResult::Guarded { token: token_after(at) }),
+            Step::Unguard(_) => Some(StepResult::Unguarded),
+            Step::Put { .. } | Step::Get(_) => None,
+        };
+        Response::Transacted(Transacted {
+            unmet: unmet.map(|compare| Unmet { compare, found: None }),
+            results: branch
+                .steps
+                .iter()
+                .map(result)
+                .map(|known| known.unwrap_or(StepResult::Forgotten))
+                .collect(),
+            revision: at.plus(writes.into()),
+            offset: batch.map(|_| end),
+            end: end.plus(batch.map_or(0, Batch::count).into()),
+            duplicate: true,
+        })
     }
 }
 
@@ -181,44 +228,47 @@ impl Machine {
         };
         let (at, log_end) = match standing {
             TransactionVerdict::Next => (self.kv.revision(), self.end),
-            // What the transaction had read is compacted. The leader can only say that it was done.
-            TransactionVerdict::Done { at, .. } if at < self.kv.oldest() => {
-                return Err(Refusal::AlreadyCommitted { next: end });
+            TransactionVerdict::Done { outcome, end } if outcome.at < self.kv.oldest() => {
+                return Ok(Verdict::Known(transaction.recall(outcome, end)));
             }
             TransactionVerdict::Done { .. } if sequor_wal::bugs::is_planted("retry-judged-anew") => {
                 (self.kv.revision(), self.end)
             }
-            TransactionVerdict::Done { at, end } => (at, end),
+            TransactionVerdict::Done { outcome, end } => (outcome.at, end),
         };
         let mut reader = Reader::new(&self.kv, at, values, LOOKS_MAX);
         let is_blind = sequor_wal::bugs::is_planted("commit-not-compared") && transaction.then.is_some();
         let unmet = if is_blind { None } else { reader.first_unmet(&asked.when, log_end)? };
-        let (branch, batch) = match unmet {
-            None => (&asked.then, &transaction.then),
-            Some(_) => (&asked.otherwise, &transaction.otherwise),
-        };
+        let (branch, batch) = transaction.branch(unmet.is_none());
         if standing == TransactionVerdict::Next {
             self.check_leases(&branch.steps)?;
         }
         let mut results = Vec::with_capacity(branch.steps.len());
-        for step in &branch.steps {
-            results.push(reader.take(step)?);
+        let taken =
+            branch.steps.iter().try_for_each(|step| reader.take(step).map(|result| results.push(result)));
+        match standing {
+            // The same transaction has found fewer versions in its way the first time.
+            TransactionVerdict::Done { outcome, end } if reader.is_spent() => {
+                return Ok(Verdict::Known(transaction.recall(outcome, end)));
+            }
+            _ => taken?,
         }
         if reader.is_spent() {
-            // The same transaction may have found fewer versions in its way the first time.
             let (found, limit) = (reader.looks.get() as u64, LOOKS_MAX as u64);
-            return Err(match standing {
-                TransactionVerdict::Next => Refusal::TooLarge { what: Field::Looks, found, limit },
-                TransactionVerdict::Done { .. } => Refusal::AlreadyCommitted { next: end },
-            });
+            return Err(Refusal::TooLarge { what: Field::Looks, found, limit });
         }
         let Reader { written, guards, put, .. } = reader;
-        let records = batch.as_ref().map_or(0, Batch::count);
+        let records = batch.map_or(0, Batch::count);
+        let number = results.iter().find_map(|result| match result {
+            StepResult::Deleted { count: number, .. } | StepResult::Added { sum: number } => Some(*number),
+            _ => None,
+        });
+        let failed = unmet.as_ref().map(|unmet| unmet.compare);
         let response = Response::Transacted(Transacted {
             unmet,
             results,
             revision: if written.is_empty() { at } else { at.plus(1) },
-            offset: batch.as_ref().map(|_| log_end),
+            offset: batch.map(|_| log_end),
             end: log_end.plus(records.into()),
             duplicate: standing != TransactionVerdict::Next,
         });
@@ -234,6 +284,8 @@ impl Machine {
             once: asked.once,
             digest: transaction.digest,
             at,
+            unmet: failed,
+            number: number.unwrap_or_default(),
             written,
             guards,
             values: put.into(),
@@ -596,21 +648,24 @@ impl<'a> Reader<'a> {
     fn take(&mut self, step: &Step) -> Result<StepResult, Refusal> {
         match step {
             Step::Get(query) => self.select(query).map(StepResult::Got),
-            Step::Put { key, value, previous, lease } => {
+            Step::Put { key, value, previous, lease, keeps_lease } => {
                 let before = self.find(key);
-                let (created, version) =
-                    before.as_ref().map_or((self.at.plus(1), 1), |found| (found.created, found.version + 1));
-                let previous = match before.filter(|_| *previous) {
-                    Some(found) => Some(self.must_show(key, &found)?),
+                let previous = match before.as_ref().filter(|_| *previous) {
+                    Some(found) => Some(self.must_show(key, found)?),
                     None => None,
                 };
-                let bytes = u32::try_from(value.len()).expect("a transaction is below 1 MiB");
-                let lease = *lease;
-                self.written.push(Written::Put { key: key.clone(), bytes, created, version, lease });
-                self.put.extend_from_slice(value);
-                let (modified, value) = (self.at.plus(1), Source::Own(value.clone()));
-                self.own.insert(key.clone(), Some(Found { created, modified, version, value, lease }));
+                let kept = before.as_ref().and_then(|found| found.lease).filter(|_| *keeps_lease);
+                self.write(key, before.as_ref(), value.clone(), lease.or(kept));
                 Ok(StepResult::Put { previous })
+            }
+            Step::Add { key, by } => {
+                let before = self.find(key);
+                let found = before.as_ref().map_or(Ok(Some(0)), |found| self.counter(found))?;
+                let sum = found.and_then(|found| found.checked_add_signed(*by));
+                let sum = sum.ok_or_else(|| Refusal::NoCounter { key: key.clone(), found })?;
+                let lease = before.as_ref().and_then(|found| found.lease);
+                self.write(key, before.as_ref(), sum.to_string().into(), lease);
+                Ok(StepResult::Added { sum })
             }
             Step::Delete { keys, previous } => {
                 let (count, previous) = match previous {
@@ -645,6 +700,28 @@ impl<'a> Reader<'a> {
                 Ok(StepResult::Unguarded)
             }
         }
+    }
+
+    /// Gives a key its next version.
+    fn write(&mut self, key: &Bytes, before: Option<&Found<'_>>, value: Bytes, lease: Option<ProducerId>) {
+        let modified = self.at.plus(1);
+        let (created, version) = before.map_or((modified, 1), |found| (found.created, found.version + 1));
+        let bytes = u32::try_from(value.len()).expect("a transaction is below 1 MiB");
+        self.written.push(Written::Put { key: key.clone(), bytes, created, version, lease });
+        self.put.extend_from_slice(&value);
+        self.own.insert(
+            key.clone(),
+            Some(Found { created, modified, version, value: Source::Own(value), lease }),
+        );
+    }
+
+    /// The value of a counter. `None` if the key is none.
+    fn counter(&self, found: &Found<'_>) -> Result<Option<u64>, Refusal> {
+        if matches!(&found.value, Source::State(value) if value.bytes() > COUNTER_BYTES_MAX) {
+            return Ok(None);
+        }
+        let digits = self.value(found)?;
+        Ok(str::from_utf8(&digits).ok().and_then(|digits| digits.parse().ok()))
     }
 
     fn must_show(&mut self, key: &Bytes, found: &Found<'_>) -> Result<KeyValue, Refusal> {

@@ -11,9 +11,10 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use sequor_client::protocol::{Epoch, Offset, Revision, Sequence};
+use sequor_client::protocol::{Epoch, Offset, Sequence};
 use serde::{Deserialize, Serialize};
 
+use super::ops::Outcome;
 use super::tally::{Tally, halves};
 
 /// Extra room for new batches in each copy. Count.
@@ -27,8 +28,8 @@ pub(super) struct Slot {
     pub(super) offset: Offset,
     /// The epoch that wrote it.
     pub(super) epoch: Epoch,
-    /// For a transaction, the revision at which it was decided. If it has records, they are the next batch.
-    pub(super) at: Option<Revision>,
+    /// For a transaction, what came of it. If it has records, they are the next batch.
+    pub(super) outcome: Option<Outcome>,
     pub(super) digest: [u8; 16],
 }
 
@@ -40,8 +41,8 @@ impl Slot {
 
     fn tally(&self) -> Tally {
         let [low, high] = halves(self.digest);
-        let at = self.at.map_or(0, |at| at.0);
-        Tally::of([self.first.0, self.count.into(), self.offset.0, self.epoch.0, at, low, high])
+        let outcome = self.outcome.map_or(0, |outcome| outcome.tally().0);
+        Tally::of([self.first.0, self.count.into(), self.offset.0, self.epoch.0, outcome, low, high])
     }
 }
 
@@ -117,7 +118,7 @@ mod tests {
 
     fn slot(first: u64, count: u32) -> Slot {
         let (first, offset) = (Sequence(first), Offset(100 + first));
-        Slot { first, count, offset, epoch: Epoch(1), at: None, digest: [0; 16] }
+        Slot { first, count, offset, epoch: Epoch(1), outcome: None, digest: [0; 16] }
     }
 
     fn firsts(window: &Window) -> Vec<u64> {

@@ -89,7 +89,8 @@ impl KeysEvent {
             _ => None,
         });
         let (revision, done) = (transacted.revision.0, transacted.unmet.is_none());
-        Self::Told { id, revision, done, read: read.collect(), token }
+        let read = (!transacted.results.contains(&StepResult::Forgotten)).then(|| read.collect());
+        Self::Told { id, revision, done, read, token }
     }
 
     /// The event for the answer to [`Asked::everything`].
@@ -97,7 +98,13 @@ impl KeysEvent {
     pub fn read(id: u64, at: Option<u64>, ranged: &Ranged) -> Self {
         let of = |key: &str| ranged.selection.items.iter().map(pair).find(|(found, _)| found == key);
         let read = KEYS.iter().map(|key| of(key).and_then(|(_, value)| value)).collect();
-        Self::Told { id, revision: at.unwrap_or(ranged.revision.0), done: true, read, token: None }
+        Self::Told {
+            id,
+            revision: at.unwrap_or(ranged.revision.0),
+            done: true,
+            read: Some(read),
+            token: None,
+        }
     }
 
     /// The event for a change that a watcher has received.

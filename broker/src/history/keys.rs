@@ -39,8 +39,8 @@ pub enum KeysEvent {
         revision: u64,
         /// True if all conditions held.
         done: bool,
-        /// The values that were read, in the order of the request.
-        read: Vec<Option<String>>,
+        /// The values that were read, in the order of the request. None if the brokers had forgotten them.
+        read: Option<Vec<Option<String>>>,
         /// The token, if the request guards something.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         token: Option<u64>,
@@ -116,7 +116,7 @@ pub struct Asked {
 enum Fate {
     Unknown,
     Refused,
-    Told { revision: u64, done: bool, read: Vec<Option<String>>, token: Option<u64> },
+    Told { revision: u64, done: bool, read: Option<Vec<Option<String>>>, token: Option<u64> },
 }
 
 /// What a watcher received between two `until` events.
@@ -259,7 +259,7 @@ impl KeysChecker {
                     if revision <= *known {
                         broken.push(KeysBroken::Stale { id, told: revision, known: *known });
                     }
-                    if let Fate::Told { read, .. } = fate
+                    if let Fate::Told { read: Some(read), .. } = fate
                         && *read != state.read(&asked.read)
                     {
                         broken.push(KeysBroken::Wrong { id, revision });
@@ -295,7 +295,9 @@ impl KeysChecker {
     fn check_answers(&self, ids: &[u64], state: &Model, broken: &mut Vec<KeysBroken>) {
         for id in ids {
             let (asked, _, Fate::Told { revision, done, read, .. }) = &self.asked[id] else { continue };
-            if *read != state.read(&asked.read) || *done != state.meets(&asked.when) {
+            if read.as_ref().is_some_and(|read| *read != state.read(&asked.read))
+                || *done != state.meets(&asked.when)
+            {
                 broken.push(KeysBroken::Wrong { id: *id, revision: *revision });
             }
         }
@@ -393,7 +395,7 @@ mod tests {
 
     fn told(id: u64, revision: u64, done: bool, read: &[&str]) -> KeysEvent {
         let read = read.iter().map(|value| pair("", value).1).collect();
-        KeysEvent::Told { id, revision, done, read, token: None }
+        KeysEvent::Told { id, revision, done, read: Some(read), token: None }
     }
 
     fn held(revision: u64, write: &[(&str, &str)]) -> KeysEvent {
@@ -460,7 +462,7 @@ mod tests {
     fn tokens_rise_in_the_order_of_the_log() {
         let granted = |id: u64, revision, token| {
             let asked = asked(id, &[], &[("a", &format!("{id}/x"))], &[]);
-            [asked, KeysEvent::Told { id, revision, done: true, read: Vec::new(), token: Some(token) }]
+            [asked, KeysEvent::Told { id, revision, done: true, read: Some(Vec::new()), token: Some(token) }]
         };
         let log = [held(2, &[("a", "1/x")]), held(3, &[("a", "2/x")])];
         let both = |one, other| broken(&[&granted(1, 2, one)[..], &granted(2, 3, other), &log].concat());

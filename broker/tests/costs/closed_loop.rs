@@ -298,10 +298,10 @@ impl Running {
 
 /// A single write, as `Kv::put` sends it.
 fn put(number: u64, value: Bytes) -> Request {
-    let key = format!("key/{:08}", number % KEYS).into();
+    let key = format!("key/{:08}", number % KEYS);
     let mut id = [0; 16];
     id[..8].copy_from_slice(&number.to_le_bytes());
-    let write = Step::Put { key, value, previous: false, lease: None };
+    let write = Step::put(key, value);
     Transact {
         producer: ProducerId(0),
         epoch: Epoch(0),

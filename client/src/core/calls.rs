@@ -21,7 +21,9 @@ use super::{
     routing::Route,
     session::{Owner, Session},
 };
-use crate::protocol::{BrokerId, Class, Reads, Refusal, Request, RequestId, Response, Token, Transact};
+use crate::protocol::{
+    BrokerId, Class, Field, Reads, Refusal, Request, RequestId, Response, Token, Transact,
+};
 
 /// Who wants an answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -188,10 +190,17 @@ impl Session {
         self.owners.remove(&id);
         let Some(asked) = self.calls.get_mut(&call) else { return };
         let routing = &mut self.routing;
-        let late = match &response {
-            Response::Refused(Refusal::DeadlinePassed { log_time_ms }) => Some(*log_time_ms),
+        let late = match (&response, &asked.request) {
+            (Response::Refused(Refusal::DeadlinePassed { log_time_ms }), _) => Some(*log_time_ms),
+            // Log time has stood still during an outage, and this client has counted on.
+            (
+                Response::Refused(Refusal::TooLarge { what: Field::Deadline, found, .. }),
+                Request::Transact(Transact { once: Some(once), .. }),
+            ) => Some(once.until_ms.saturating_sub(*found)),
             _ => None,
         };
+        let response =
+            late.map_or(response, |log_time_ms| Response::Refused(Refusal::DeadlinePassed { log_time_ms }));
         if let Some(outcome) = asked.answered(now, id, response, |pauses| routing.pause(pauses)) {
             return self.end_call(now, call, outcome);
         }
@@ -201,9 +210,9 @@ impl Session {
         }
     }
 
-    /// A transaction was refused as too late, though its deadline is not over: a broker without a leader had told an
-    /// old log time. Gives it another id and end, or ends it if an earlier copy may have been carried out: nobody will
-    /// ever know.
+    /// A transaction was refused for its end, though its deadline is not over: this client was wrong about log time. A
+    /// broker without a leader may have told an old one. Gives it another id and end, or ends it if an earlier copy may
+    /// have been carried out: nobody will ever know.
     fn extend(&mut self, now: Time, call: Call) {
         let Some(Asked { request: Request::Transact(Transact { once: Some(_), .. }), attempts, .. }) =
             self.calls.get(&call).map(|asked| &**asked)
@@ -293,7 +302,7 @@ fn told(call: Call, asked: &Asked, outcome: Outcome) -> Event {
     let may_be_done = asked.request.changes() && asked.attempts.is_open();
     match outcome {
         Outcome::Answered(response) => Event::Answered { call, response },
-        // The exception: it says that the request was carried out.
+        // The exception: it says that the numbers of a producer were written.
         Outcome::Refused(refusal @ Refusal::AlreadyCommitted { .. }) => {
             Event::CallFailed { call, why: Failure::Refused(refusal) }
         }

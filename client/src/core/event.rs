@@ -105,7 +105,6 @@ pub enum Fate {
     /// The transaction was carried out.
     Transacted(Transacted),
     /// The batch was written so long ago that the brokers have forgotten its digest, and could not compare its content.
-    /// Or the transaction was carried out, and the brokers have forgotten what it had read.
     Known,
     /// It is not written and never will be. If it was refused because its numbers hold something else
     /// ([`Refusal::SequenceReused`]), those from before its producer was opened may hold parts of it.

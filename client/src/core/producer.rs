@@ -319,11 +319,6 @@ impl Producer {
                 self.cut(at, &[up_to], news);
                 false
             }
-            // It was done, and what it had read is forgotten.
-            Refusal::Compacted { .. } => {
-                self.done(at, Fate::Known, news);
-                false
-            }
             Refusal::AlreadyCommitted { .. } => {
                 self.already_committed(at, news);
                 false

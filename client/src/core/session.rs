@@ -231,7 +231,9 @@ impl Session {
         deadline: Time,
     ) -> Result<Sequence, AppendRefused> {
         let open = self.producers.get_mut(&producer).ok_or(AppendRefused::NotOpen)?;
-        let first = open.transact(now, self.last_key, transaction, deadline)?;
+        let is_newer = |token: &Token| transaction.newest_token.is_some_and(|newest| *token > newest);
+        let newer = self.tokens.iter().filter(|(token, _)| is_newer(token)).map(|(_, came)| came - 1);
+        let first = open.transact(now, newer.min().unwrap_or(self.last_key), transaction, deadline)?;
         self.touch(now);
         Ok(first)
     }

@@ -1,7 +1,7 @@
 //! A transaction before it has numbers.
 
 use crate::protocol::{
-    Branch, Compare, Epoch, IdempotencyKey, ProducerId, Sequence, Step, Transact,
+    Branch, Compare, Epoch, IdempotencyKey, ProducerId, Sequence, Step, Token, Transact,
     batch::{BatchBuilder, PushError, Record},
     encoding::size_of,
 };
@@ -12,6 +12,9 @@ pub struct Transaction {
     when: Vec<Compare>,
     then: Part,
     otherwise: Part,
+    /// If it waits before it gets its numbers: the newest token that its client carried when the wait began. It gets no
+    /// newer one, because somebody else may have worked under another token in between.
+    pub(crate) newest_token: Option<Token>,
 }
 
 #[derive(Clone, Debug, Default)]

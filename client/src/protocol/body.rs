@@ -130,7 +130,10 @@ fn body_with_values(response: &Response) -> Option<Vec<Bytes>> {
                     StepResult::Put { previous } => Box::new(previous.iter()),
                     StepResult::Deleted { previous, .. } => Box::new(previous.iter()),
                     StepResult::Got(selection) => Box::new(all(selection)),
-                    StepResult::Guarded { .. } | StepResult::Unguarded => Box::new(std::iter::empty()),
+                    StepResult::Guarded { .. }
+                    | StepResult::Unguarded
+                    | StepResult::Added { .. }
+                    | StepResult::Forgotten => Box::new(std::iter::empty()),
                 }
             });
             in_pieces(done, values(found.chain(results)))

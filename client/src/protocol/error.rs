@@ -306,6 +306,14 @@ pub enum Refusal {
         /// What they would take: keys and values. Bytes.
         bytes: u64,
     },
+    /// A step adds to a key that is no counter, or the sum would be none.
+    #[error("nothing was written: {}", no_counter(.key, *.found))]
+    NoCounter {
+        /// The key.
+        key: Bytes,
+        /// Its value, if that is a number.
+        found: Option<u64>,
+    },
     /// Something that only a later version can say. It stays the last of this list: the others are numbered by their
     /// place.
     #[error("{text}")]
@@ -358,6 +366,7 @@ impl Refusal {
             | Self::NotAllowed { .. }
             | Self::Administrator { .. }
             | Self::NoRoom { .. }
+            | Self::NoCounter { .. }
             | Self::OtherLineage { .. } => Class::Final,
         }
     }
@@ -380,6 +389,16 @@ fn not_allowed(client: &str, lacks: &str) -> String {
         "{client} may not do this without the rule `{lacks}`: ask an administrator for \
          `sequor access grant {client} '{lacks}'`{narrower}"
     )
+}
+
+fn no_counter(key: &[u8], found: Option<u64>) -> String {
+    let key = key.escape_ascii();
+    match found {
+        Some(found) => format!("the counter {key} is {found}, and has to stay between 0 and {}", u64::MAX),
+        None => {
+            format!("the key {key} is no counter: its value has to be decimal digits, without a line feed")
+        }
+    }
 }
 
 /// What speaks against a change of the members.

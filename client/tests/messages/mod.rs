@@ -202,6 +202,7 @@ fn transact() -> Transact {
         Step::get(Query::new(key())),
         Step::Guard { scope: Scope::Prefix("jobs/".into()), lease: ProducerId(300) },
         Step::Unguard(Scope::Log),
+        Step::add("visits", -2),
     ];
     Transact {
         producer: ProducerId(0x0102),
@@ -325,6 +326,8 @@ pub(crate) fn responses() -> Vec<(&'static str, Response)> {
         StepResult::Put { previous: Some(key_value()) },
         StepResult::Deleted { count: 1, previous: vec![key_value()] },
         StepResult::Got(ranged().selection),
+        StepResult::Added { sum: 40 },
+        StepResult::Forgotten,
     ];
     let transacted = Transacted {
         unmet: Some(Unmet { compare: 1, found: Some(key_value()) }),
@@ -477,5 +480,6 @@ pub(crate) fn refusals() -> Vec<(&'static str, Refusal)> {
                 bytes: 100_000_007,
             },
         ),
+        ("no-counter", Refusal::NoCounter { key: "visits".into(), found: Some(1) }),
     ]
 }

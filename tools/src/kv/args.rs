@@ -40,6 +40,8 @@ pub(crate) struct KvArgs {
 pub(super) enum KvCommand {
     /// Set the value of a key.
     #[command(after_help = "\
+Without --ttl and --lease, the key stays for ever, also if it had a time to live before.
+
 Examples:
   sequor kv put config/mode fast
   sequor kv put picture - < picture.png
@@ -127,6 +129,8 @@ Examples:
     },
     /// Set the value of a key only if nobody has changed it since a revision.
     #[command(after_help = "\
+The key keeps its lease: if it was put with --ttl, it ends at the same time as before.
+
 Examples:
   sequor kv update config/mode safe --revision 17")]
     Update {
@@ -141,6 +145,8 @@ Examples:
     /// Compare-and-set: set the value of a key only if it has the expected value.
     #[command(after_help = "\
 A shell drops the line feed at the end of \"$(sequor kv get KEY)\". For a value that ends with one, use `sequor kv update`.
+
+The key keeps its lease: if it was put with --ttl, it ends at the same time as before.
 
 Examples:
   sequor kv cas counter 41 42
@@ -158,6 +164,26 @@ Examples:
         /// Set this value if the key does not exist.
         #[arg(long, value_name = "NEW", allow_negative_numbers = true, conflicts_with_all = ["expected", "new"])]
         absent: Option<OsString>,
+        #[command(flatten)]
+        output: Said,
+    },
+    /// Add to a counter, and print its new value.
+    #[command(after_help = "\
+A counter is a key whose value is a whole number from 0 to 18446744073709551615. A missing key counts as 0. Any number \
+of clients can add at once, and each gets another sum. The key keeps its time to live.
+
+Exit code 3: the value is no such number, or the sum would be none. Nothing was written.
+
+Examples:
+  sequor kv add visits                                adds 1
+  sequor kv add seats -2 && echo booked               never goes below 0")]
+    Add {
+        /// The key.
+        #[arg(value_parser = key())]
+        key: OsString,
+        /// What to add.
+        #[arg(value_name = "N", default_value_t = 1, allow_negative_numbers = true)]
+        by: i64,
         #[command(flatten)]
         output: Said,
     },

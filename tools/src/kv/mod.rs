@@ -55,6 +55,7 @@ enum Work {
     Range(Query, When, Shape),
     Count(Query, When),
     Swap(Write, Lines),
+    Add(Bytes, i64, Lines),
     Delete(Keys, Lines),
     History(Bytes, Shape),
     Watch(Watch, Option<u64>, Lines),
@@ -91,6 +92,7 @@ impl KvCommand {
                 };
                 Work::Swap(write, output.output)
             }
+            Self::Add { key, by, output } => Work::Add(bytes(key), by, output.output),
             Self::Get { key, when, output } => Work::Get(bytes(key), when, output),
             Self::Range { from, until, prefix, when, limit, descending, keys_only, count, output } => {
                 let keys = match from {
@@ -141,7 +143,7 @@ pub(crate) async fn run(args: KvArgs, global: &Global) -> Result<(), Failure> {
 }
 
 async fn carry_out(client: &Client, work: Work) -> Result<(), Failure> {
-    let writes = matches!(work, Work::Swap(..) | Work::Delete(..) | Work::Transact(..));
+    let writes = matches!(work, Work::Swap(..) | Work::Add(..) | Work::Delete(..) | Work::Transact(..));
     let kv = client.kv();
     let mut output = Output::new();
     let done = match work {
@@ -160,6 +162,14 @@ async fn carry_out(client: &Client, work: Work) -> Result<(), Failure> {
             Ok(())
         }
         Work::Swap(write, lines) => swap(&kv, write, lines, &mut output).await,
+        Work::Add(key, by, lines) => {
+            let sum = kv.add(key, by).await?;
+            match lines {
+                Lines::Json => output.push_json(&Written::Added { sum }),
+                Lines::Text => output.line(&sum.to_string()),
+            }
+            Ok(())
+        }
         Work::Delete(keys, lines) => delete(&kv, keys, lines, &mut output).await,
         Work::History(key, shape) => {
             let mut items: Vec<KeyValue> = Vec::new();
@@ -257,6 +267,7 @@ fn list(items: &[KeyValue], newest: Option<Revision>, shape: Shape, output: &mut
 enum Written<'a> {
     Done { done: bool, revision: u64 },
     Unmet { done: bool, found: Option<Item<'a>> },
+    Added { sum: u64 },
     Deleted { deleted: u64, revision: u64 },
 }
 
@@ -333,6 +344,9 @@ async fn transact(
             let condition = conditions.get(unmet.compare as usize).cloned().unwrap_or_default();
             let nothing = match condition.starts_with("end ") {
                 true => format!("the log ends at {}", done.end),
+                false if done.duplicate => {
+                    "the answer was lost, and the brokers know no value of that time".to_owned()
+                }
                 false => "there is no such key".to_owned(),
             };
             let (found, condition) = (line_of(unmet.found.as_ref(), &nothing), short(&visible(&condition)));

@@ -26,6 +26,8 @@ If all conditions below `when` hold, the brokers run the operations below `then`
   then
     put KEY VALUE
     put KEY VALUE --lease N        delete the key when the lease ends
+    put KEY VALUE --keep-lease     the key keeps its lease; otherwise it stays for ever
+    add KEY N                      add to a counter, as `sequor kv add` does
     del KEY
     get KEY
     append VALUE                   append a record to the log
@@ -79,8 +81,13 @@ const CONDITIONS: [(&str, &str); 7] = [
     ("lease", "lease KEY = N"),
     ("end", "end = OFFSET"),
 ];
-const STEPS: [(&str, &str); 4] =
-    [("put", "put KEY VALUE"), ("del", "del KEY"), ("get", "get KEY"), ("append", "append VALUE")];
+const STEPS: [(&str, &str); 5] = [
+    ("put", "put KEY VALUE"),
+    ("add", "add KEY N"),
+    ("del", "del KEY"),
+    ("get", "get KEY"),
+    ("append", "append VALUE"),
+];
 
 /// A transaction, and its conditions as they were written.
 #[derive(Debug, Default)]
@@ -237,7 +244,13 @@ fn step(words: &[String]) -> Option<Step> {
     {
         return Some(Step::put(key.clone(), value.clone()).with_lease(ProducerId(lease.parse().ok()?)));
     }
+    if let ("put", [key, value, flag]) = (&name[..], rest)
+        && flag == "--keep-lease"
+    {
+        return Some(Step::put(key.clone(), value.clone()).keeping_lease());
+    }
     match (&name[..], keys(rest)?) {
+        ("add", (Keys::One(key), [by])) => Some(Step::add(key, by.parse().ok()?)),
         ("del", (keys, [])) => Some(Step::delete(keys)),
         ("get", (keys, [])) => Some(Step::get(Query::new(keys))),
         _ => None,

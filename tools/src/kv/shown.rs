@@ -153,7 +153,10 @@ struct Unmet<'a> {
 #[serde(untagged)]
 enum Answer<'a> {
     Put { put: bool },
+    Added { sum: u64 },
     Deleted { deleted: u64 },
+    // An earlier attempt has done it, and the brokers have forgotten its result.
+    Forgotten { forgotten: bool },
     Guarded { token: u64 },
     Unguarded { unguarded: bool },
     // `more`: there are more keys than the answer had room for.
@@ -165,6 +168,8 @@ impl<'a> Outcome<'a> {
         let answer = |result: &'a StepResult| match result {
             StepResult::Put { .. } => Answer::Put { put: true },
             StepResult::Deleted { count, .. } => Answer::Deleted { deleted: *count },
+            StepResult::Added { sum } => Answer::Added { sum: *sum },
+            StepResult::Forgotten => Answer::Forgotten { forgotten: true },
             StepResult::Guarded { token } => Answer::Guarded { token: token.0 },
             StepResult::Unguarded => Answer::Unguarded { unguarded: true },
             StepResult::Got(selection) => Answer::Got {
@@ -192,6 +197,10 @@ impl fmt::Display for Outcome<'_> {
         for answer in &self.results {
             match answer {
                 Answer::Put { .. } | Answer::Unguarded { .. } => {}
+                Answer::Added { sum } => writeln!(f, "sum {sum}")?,
+                Answer::Forgotten { .. } => {
+                    writeln!(f, "done; the answer was lost, and the brokers have forgotten it")?
+                }
                 Answer::Guarded { token } => writeln!(f, "token {token}")?,
                 Answer::Deleted { deleted } => writeln!(f, "deleted {deleted}")?,
                 Answer::Got { got, more } => {
@@ -209,9 +218,12 @@ impl fmt::Display for Outcome<'_> {
             writeln!(f, "appended at offset {offset}")?;
         }
         let has_written = self.results.iter().any(|answer| match answer {
-            Answer::Put { .. } => true,
+            Answer::Put { .. } | Answer::Added { .. } => true,
             Answer::Deleted { deleted } => *deleted > 0,
-            Answer::Guarded { .. } | Answer::Unguarded { .. } | Answer::Got { .. } => false,
+            Answer::Guarded { .. }
+            | Answer::Unguarded { .. }
+            | Answer::Got { .. }
+            | Answer::Forgotten { .. } => false,
         });
         if has_written { writeln!(f, "revision {}", self.revision) } else { Ok(()) }
     }

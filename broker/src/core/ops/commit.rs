@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use super::{Change, Decision};
 use crate::core::kv::Written;
 use crate::core::machine::Machine;
+use crate::core::tally::Tally;
 
 /// See the file's header.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,6 +36,10 @@ pub struct Commit {
     pub digest: [u8; 16],
     /// The revision at which the leader decided it.
     pub at: Revision,
+    /// Which condition did not hold, counted from 0.
+    pub unmet: Option<u32>,
+    /// The result of the first step that counts: the number of deleted keys, or the sum of an addition.
+    pub number: u64,
     /// What it writes to keys, in the order of its steps.
     pub written: Vec<Written>,
     /// The scopes that it guards, each with the lease of the holder; `None` removes the guard. The token is the
@@ -48,9 +53,33 @@ pub struct Commit {
     pub values_at: usize,
 }
 
+/// What came of a transaction. With this, the leader can answer a repetition even if it cannot read any more what the
+/// transaction has read. The fields are those of [`Commit`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Outcome {
+    pub(in crate::core) at: Revision,
+    pub(in crate::core) unmet: Option<u32>,
+    /// Whether it has made a new revision.
+    pub(in crate::core) writes: bool,
+    pub(in crate::core) number: u64,
+}
+
+impl Outcome {
+    /// Its part of the state's hash.
+    pub(in crate::core) fn tally(self) -> Tally {
+        let unmet = self.unmet.map_or(0, |unmet| u64::from(unmet) + 1);
+        Tally::of([self.at.0, unmet, self.writes.into(), self.number])
+    }
+}
+
 impl Commit {
     /// Its number in the log.
     pub(super) const NUMBER: u16 = 0x4002;
+
+    /// What the state remembers of it.
+    pub(in crate::core) fn outcome(&self) -> Outcome {
+        Outcome { at: self.at, unmet: self.unmet, writes: !self.written.is_empty(), number: self.number }
+    }
 
     /// Whether the leader has written it by itself, and no client asked for it: see `audit.rs`.
     pub(crate) fn is_note(&self) -> bool {

@@ -60,7 +60,7 @@ use super::transaction::{Transaction, Values};
 
 pub use append::{Place, Write};
 pub use carry::{Carried, Carry};
-pub use commit::Commit;
+pub use commit::{Commit, Outcome};
 pub use end_session::EndSession;
 pub use open::Granted;
 pub use open_session::Begun;

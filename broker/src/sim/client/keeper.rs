@@ -9,11 +9,11 @@ use std::time::Duration;
 
 use rand_chacha::ChaCha8Rng;
 use sequor_client::core::{
-    Call, Event as News, Failure, Fate, ProducerKey, ProducerOptions, SubscriptionKey, Transaction, Whom,
+    Call, Event as News, Fate, ProducerKey, ProducerOptions, SubscriptionKey, Transaction, Whom,
 };
 use sequor_client::protocol::{
-    Changed, Changes, Keys, Offset, ProducerId, Query, Range, Ranged, Refusal, Response, Retain, Revision,
-    Sequence, StepResult, Token, Transacted, Trim, Watch,
+    Changed, Changes, Keys, Offset, ProducerId, Query, Range, Ranged, Response, Retain, Revision, Sequence,
+    StepResult, Token, Transacted, Trim, Watch,
 };
 
 use super::super::chance::{chance, within};
@@ -340,10 +340,8 @@ impl Client {
                     self.transacted(&pending, &transacted, recorder)?;
                 }
             }
-            News::CallFailed { call, why } if self.keeper.calls.contains_key(&call) => {
-                // The brokers may have forgotten what it read. It was done then.
-                let is_known = matches!(why, Failure::Refused(Refusal::AlreadyCommitted { .. }));
-                if let Some(Pending { id, .. }) = self.keeper.calls.remove(&call).filter(|_| !is_known) {
+            News::CallFailed { call, .. } if self.keeper.calls.contains_key(&call) => {
+                if let Some(Pending { id, .. }) = self.keeper.calls.remove(&call) {
                     recorder.record(&Event::Keys(KeysEvent::Refused { id }))?;
                 }
             }

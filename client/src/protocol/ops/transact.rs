@@ -71,6 +71,8 @@ pub enum Step {
         previous: bool,
         /// The session with which the key ends: it is deleted when that has ended, however that comes. None: it stays.
         lease: Option<ProducerId>,
+        /// Whether the key keeps the session that it has, if `lease` is none.
+        keeps_lease: bool,
     },
     /// Takes keys away.
     Delete {
@@ -92,13 +94,27 @@ pub enum Step {
     },
     /// Leaves a scope to all.
     Unguard(Scope),
+    /// Adds to a counter: a key whose value is a whole number from 0 to 2^64 - 1, in decimal digits. A missing key counts
+    /// as 0. The key keeps its lease. If the value or the sum is no such number, the brokers refuse the transaction.
+    Add {
+        /// The key.
+        key: Bytes,
+        /// What is added.
+        by: i64,
+    },
 }
 
 impl Step {
     /// Gives a key a value.
     #[must_use]
     pub fn put(key: impl Into<Bytes>, value: impl Into<Bytes>) -> Self {
-        Self::Put { key: key.into(), value: value.into(), previous: false, lease: None }
+        Self::Put { key: key.into(), value: value.into(), previous: false, lease: None, keeps_lease: false }
+    }
+
+    /// Adds to a counter.
+    #[must_use]
+    pub fn add(key: impl Into<Bytes>, by: i64) -> Self {
+        Self::Add { key: key.into(), by }
     }
 
     /// Takes keys away.
@@ -118,7 +134,7 @@ impl Step {
     pub fn with_previous(mut self) -> Self {
         match &mut self {
             Self::Put { previous, .. } | Self::Delete { previous, .. } => *previous = true,
-            Self::Get(_) | Self::Guard { .. } | Self::Unguard(_) => {}
+            Self::Get(_) | Self::Guard { .. } | Self::Unguard(_) | Self::Add { .. } => {}
         }
         self
     }
@@ -128,6 +144,15 @@ impl Step {
     pub fn with_lease(mut self, session: ProducerId) -> Self {
         if let Self::Put { lease, .. } = &mut self {
             *lease = Some(session);
+        }
+        self
+    }
+
+    /// Lets the key keep the lease that it has, and so its time to live. Otherwise a put makes the key stay for ever.
+    #[must_use]
+    pub fn keeping_lease(mut self) -> Self {
+        if let Self::Put { keeps_lease, .. } = &mut self {
+            *keeps_lease = true;
         }
         self
     }
@@ -219,7 +244,8 @@ pub struct Transacted {
 pub struct Unmet {
     /// Which of them, counted from 0.
     pub compare: u32,
-    /// What was found instead; none if there was no such key, or the condition is none on a key.
+    /// What was found instead; none if there was no such key, or the condition is none on a key. In the answer to a
+    /// repetition ([`Transacted::duplicate`]), also none if the brokers have forgotten it.
     pub found: Option<KeyValue>,
 }
 
@@ -247,6 +273,15 @@ pub enum StepResult {
     },
     /// The scope is left to all.
     Unguarded,
+    /// The counter has a new value.
+    Added {
+        /// That value.
+        sum: u64,
+    },
+    /// The step was carried out by an earlier attempt, and the brokers cannot read any more what it has found: the
+    /// revision is compacted, or it would take too long. They always remember the result of a put without `previous`, of a
+    /// guard, and of the first step that counts: a deletion without `previous`, or an addition.
+    Forgotten,
 }
 
 impl Op for Transact {
@@ -270,13 +305,13 @@ impl Branch {
         let audit = Keys::prefix(AUDIT);
         for step in &self.steps {
             match step {
-                Step::Put { key, .. } if key.starts_with(AUDIT) => {
+                Step::Put { key, .. } | Step::Add { key, .. } if key.starts_with(AUDIT) => {
                     return Err(Refusal::Malformed { what: Field::Audit });
                 }
                 Step::Delete { keys, .. } if keys.common(&audit).is_some() => {
                     return Err(Refusal::Malformed { what: Field::Audit });
                 }
-                Step::Put { key, .. } => {
+                Step::Put { key, .. } | Step::Add { key, .. } => {
                     check_key(key)?;
                     if !written.insert(&key[..]) {
                         return Err(Refusal::KeyTwice { key: key.clone() });
