@@ -41,10 +41,8 @@ pub async fn connect(global: &Global) -> Result<Client, Failure> {
     let is_dev = context::is_dev(&context::find(global)?);
     let hint = if is_dev { "is `sequor dev` running?" } else { "are they running?" };
     let client = match waiting::for_a_broker(&config.brokers, hint, Client::connect(&config)).await {
-        Err(source) if is_dev && is_absence(&source) => {
-            let text =
-                "the cluster of `sequor dev` does not answer: start it with `sequor dev`, in this directory";
-            return Err(source).context(|| text.to_owned());
+        Err(source) if let Some(why) = why_nobody_answers(&source).filter(|_| is_dev) => {
+            return Err(source).context(|| format!("the cluster of `sequor dev` does not answer: {why}"));
         }
         connected => connected?,
     };
@@ -61,14 +59,17 @@ pub fn own_name() -> String {
     format!("{}, process {}", host.nodename().to_string_lossy(), std::process::id())
 }
 
-/// Whether nobody has answered at all.
-fn is_absence(error: &ConnectError) -> bool {
-    match error {
-        ConnectError::NobodyThere { .. } | ConnectError::Unreachable { source: None, .. } => true,
-        ConnectError::Unreachable { source: Some(trouble), .. } => {
-            matches!(**trouble, LinkError::NobodyThere { .. } | LinkError::Silent { .. })
-        }
-        _ => false,
+/// What may be wrong with `sequor dev`, if nobody has answered at all. The system tells at once if it does not run.
+fn why_nobody_answers(error: &ConnectError) -> Option<&'static str> {
+    let trouble = match error {
+        ConnectError::NobodyThere { source, .. } => Some(&**source),
+        ConnectError::Unreachable { source, .. } => source.as_deref(),
+        _ => return None,
+    };
+    match trouble {
+        Some(LinkError::NobodyThere { .. }) => Some("start it with `sequor dev`, in this directory"),
+        None | Some(LinkError::Silent { .. }) => Some("it is frozen, or this machine has too much to do"),
+        Some(_) => None,
     }
 }
 

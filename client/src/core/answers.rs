@@ -20,8 +20,11 @@ impl Session {
     /// Takes the answer to an attempt, or a frame of a subscription.
     pub(super) fn answered(&mut self, now: Time, id: RequestId, owned: Owned, response: Response) {
         self.learn(now, owned, &response);
+        if !matches!(owned.owner, Owner::Subscription(_)) {
+            self.routing.took(owned.sent_at.until(now));
+        }
         match owned.owner {
-            Owner::Batch(key, first) => self.batch_answered(now, (key, first), id, owned, response),
+            Owner::Batch(key, first) => self.batch_answered(now, (key, first), id, response),
             Owner::Call(call) => self.call_answered(now, call, id, response),
             Owner::Subscription(key) => self.subscription_answered(now, key, owned, id, response),
         }
@@ -32,13 +35,11 @@ impl Session {
         now: Time,
         (key, first): (ProducerKey, Sequence),
         id: RequestId,
-        owned: Owned,
         response: Response,
     ) {
         if response.is_final() {
             self.owners.remove(&id);
         }
-        self.routing.took(owned.sent_at.until(now));
         let mut news = News::default();
         if let Some(producer) = self.producers.get_mut(&key) {
             let routing = &mut self.routing;

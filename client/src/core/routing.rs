@@ -12,6 +12,11 @@
 //! handshakes and subscriptions would hold up its first heartbeats. So what a client had there comes back at a random
 //! moment within [`RETURN_WITHIN`]. Requests on a connection that stands do not wait.
 //!
+//! Hundreds of new clients at once can take all processors of a broker's machine. If each gave up its handshake and began
+//! another one, none would ever end. So a *newcomer*, a client that has had no success yet, is patient. It waits longer
+//! for a connection, and pauses for longer the longer it has tried in vain. It expects answers to be as slow as its first
+//! handshake was. A client that is at work has leases to keep, and stays quick.
+//!
 //! A turn is *confirmed* when the target has done something that only a leader does, or has said in its hello that it
 //! leads. Until then a producer sends one batch as a scout, and not its whole window.
 //!
@@ -45,10 +50,14 @@ const PATIENCE: u32 = 4;
 const RETURN_WITHIN: Duration = Duration::from_millis(100);
 /// How long a connection may take before another broker is tried besides.
 const HEDGE: Duration = Duration::from_millis(250);
+/// A newcomer waits so many times as long for a connection.
+const NEWCOMER_PATIENCE: u32 = 2;
+/// Longest pause of a newcomer between two tries at one broker.
+const NEWCOMER_PAUSE_MAX: Duration = Duration::from_secs(5);
 /// How long a silent broker is not asked again while there are others: a few elections.
 const SUSPICION: Duration = Duration::from_secs(1);
 /// How long after its first success a client connects to the other brokers too: one that asks one thing and leaves has
-/// no use for them.
+/// no use for them. It is longer where answers take longer.
 const STAND_BY_AFTER: Duration = Duration::from_millis(100);
 
 /// How often in a row a broker that is not needed now may fail to come up before it is tried only once in
@@ -139,9 +148,9 @@ enum Link {
     Down {
         not_before: Time,
     },
-    /// Counts as failed at `until`; another broker is tried from `hedge` on.
+    /// Counts as failed at `until`; another broker is tried from [`HEDGE`] after `since` on.
     Connecting {
-        hedge: Time,
+        since: Time,
         until: Time,
     },
     Up,
@@ -217,8 +226,8 @@ impl Routing {
         if let Link::Down { not_before } = broker.link
             && not_before <= now
         {
-            let (hedge, until) = (now.after(HEDGE), now.after(self.connect_timeout));
-            broker.link = Link::Connecting { hedge, until };
+            let times = if self.stand_by_from.is_none() { NEWCOMER_PATIENCE } else { 1 };
+            broker.link = Link::Connecting { since: now, until: now.after(self.connect_timeout * times) };
             out.extend([Transmit::Connect { broker: id, address: broker.next_address().to_owned() }]);
         }
         broker.link == Link::Up
@@ -227,7 +236,7 @@ impl Routing {
     /// Asks for connections to the other brokers too, if this client is at work.
     pub(super) fn stand_by(&mut self, now: Time, out: &mut impl Extend<Transmit>) {
         if self.confirmed && self.stand_by_from.is_none() {
-            self.stand_by_from = Some(now.after(STAND_BY_AFTER));
+            self.stand_by_from = Some(now.after(STAND_BY_AFTER.max(self.usual * PATIENCE)));
         }
         if self.stands_by(now) {
             let due = |broker: &Broker| broker.stands_by_from().is_none_or(|from| from <= now);
@@ -280,12 +289,12 @@ impl Routing {
         members: &[Member],
         leader: Option<BrokerId>,
     ) -> bool {
-        match self.brokers.get_mut(&id) {
-            Some(broker) if matches!(broker.link, Link::Connecting { .. }) => {
-                broker.answers |= broker.next_address() == broker.address;
-                (broker.link, broker.unreached) = (Link::Up, 0);
-            }
-            _ => return false,
+        let Some(broker) = self.brokers.get_mut(&id) else { return false };
+        let Link::Connecting { since, .. } = broker.link else { return false };
+        broker.answers |= broker.next_address() == broker.address;
+        (broker.link, broker.unreached) = (Link::Up, 0);
+        if self.stand_by_from.is_none() && since.until(now) > HEDGE {
+            self.usual = since.until(now) / PATIENCE;
         }
         self.learn(members);
         self.heard(id);
@@ -364,12 +373,15 @@ impl Routing {
     /// A connection broke, or was not made.
     pub(super) fn disconnected(&mut self, now: Time, id: BrokerId) {
         let Some(broker) = self.brokers.get_mut(&id) else { return };
-        if matches!(broker.link, Link::Down { .. }) {
-            return;
-        }
         let pause = match broker.link {
+            Link::Down { .. } => return,
+            // Where nobody listens, a try fails at once, and costs nothing.
+            Link::Connecting { since, .. } if self.stand_by_from.is_none() && since.until(now) > HEDGE => {
+                Backoff { min: self.backoff.max, max: NEWCOMER_PAUSE_MAX }
+                    .pause(broker.unreached, &mut self.rng)
+            }
             Link::Up => self.backoff.pause_of_many(broker.failures, &mut self.rng),
-            _ => self.backoff.pause(broker.failures, &mut self.rng),
+            Link::Connecting { .. } => self.backoff.pause(broker.failures, &mut self.rng),
         };
         broker.failures = broker.failures.saturating_add(1);
         broker.unreached = broker.unreached.saturating_add(u32::from(broker.link != Link::Up));
@@ -383,7 +395,7 @@ impl Routing {
     /// Who did not come up in time; they count as disconnected from now on. A target that is merely slow to come up is
     /// left for another one.
     pub(super) fn overdue(&mut self, now: Time) -> Vec<BrokerId> {
-        let slow = |broker: &Broker| matches!(broker.link, Link::Connecting { hedge, .. } if hedge <= now);
+        let slow = |broker: &Broker| matches!(broker.link, Link::Connecting { since, .. } if since.after(HEDGE) <= now);
         if self.brokers.get(&self.target).is_some_and(slow) {
             let next = self.next_candidate(now);
             self.turn_to(now, next);
@@ -517,7 +529,9 @@ impl Routing {
         let stands_by = self.stands_by(now);
         let later = |at: Time| if at > now { at } else { Time::NEVER };
         let link = |(id, broker): (&BrokerId, &Broker)| match broker.link {
-            Link::Connecting { hedge, until } if *id == self.target && hedge > now => hedge.min(until),
+            Link::Connecting { since, until } if *id == self.target && since.after(HEDGE) > now => {
+                since.after(HEDGE).min(until)
+            }
             Link::Connecting { until, .. } => until,
             Link::Down { not_before } if *id == self.target || wanted.contains(id) => later(not_before),
             Link::Down { .. } if stands_by => broker.stands_by_from().map_or(Time::NEVER, later),

@@ -40,7 +40,7 @@ pub struct Config {
     pub cluster: ClusterId,
     /// Brokers to begin with, at least one. The others are learnt from them.
     pub brokers: Vec<Member>,
-    /// How long a connection may take to be made, hellos included.
+    /// How long a connection may take to be made, hellos included. Twice as long before the first success.
     pub connect_timeout: Duration,
     /// How long an answer may take at least before the request is sent again, elsewhere first. Longer where answers
     /// usually take long, and as long as nothing succeeds. A little more than an election is a good value.

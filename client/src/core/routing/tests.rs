@@ -323,3 +323,15 @@ fn who_says_that_it_leads_is_asked_at_once_while_the_target_does_not_answer() {
     assert_eq!(routing.route(now, &mut out).map(|route| route.broker), Some(leader));
     assert_eq!(routing.leader(), Some(leader));
 }
+
+/// Each handshake that is given up has cost the broker as much as one that succeeds.
+#[test]
+fn a_newcomer_begins_few_handshakes_with_brokers_that_have_too_much_to_do() {
+    let (mut routing, mut now, mut out) = (routing(), Time(0), Vec::new());
+    while now < Time(60_000_000) {
+        routing.overdue(now);
+        assert_eq!(routing.route(now, &mut out), None);
+        now = now.after(Duration::from_millis(10));
+    }
+    assert!((12..=40).contains(&out.len()), "{}", out.len());
+}
