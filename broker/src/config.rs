@@ -378,7 +378,8 @@ impl Layer {
                 value: value.to_string_lossy().into_owned(),
                 reason: reason.to_owned(),
             };
-            match value.to_str() {
+            // A value from a file ends with a line feed. With it, `data` would be another directory.
+            match value.to_str().map(str::trim_ascii) {
                 Some("") => {}
                 Some(text) => layer.set(key, text).map_err(|reason| wrong(&reason))?,
                 None => return Err(wrong("is not UTF-8")),

@@ -2,7 +2,7 @@
 //!
 //! A wrong flag is refused when the command line is read, because the user has just typed it. A wrong variable may have
 //! been set long ago, for another command. So only a command that uses its value refuses it. A flag overrides the
-//! variable.
+//! variable. A variable is often filled from a file, and so white space around its value does not count.
 
 use std::{env, ffi::OsStr};
 
@@ -80,7 +80,8 @@ impl<T: Clone + Send + Sync + 'static> TypedValueParser for Read<T> {
                 .parse_ref(command, arg, text)
                 .map(|value| Setting { value: Ok(value), is_default });
         };
-        let read = text.to_str().ok_or_else(|| "it is not UTF-8".to_owned()).and_then(self.0);
+        let read = text.to_str().ok_or_else(|| "it is not UTF-8".to_owned());
+        let read = read.map(str::trim_ascii).and_then(self.0);
         let value = read
             .map_err(|reason| wrong_variable(&variable.to_string_lossy(), &text.to_string_lossy(), &reason));
         Ok(Setting { value, is_default })

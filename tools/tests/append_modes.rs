@@ -337,3 +337,16 @@ fn the_newest_records_of_a_producer_are_found_wherever_they_are() {
         assert_eq!(String::from_utf8(printed).unwrap(), expected, "{flags:?}");
     }
 }
+
+#[test]
+fn the_end_of_a_line_in_the_variable_makes_no_other_producer() {
+    let cluster = Cluster::start();
+    let input = cluster.path("input");
+    std::fs::write(&input, "once\n").unwrap();
+    for name in ["import", "import\r\n"] {
+        let mut append = cluster.command(&["append", input.to_str().unwrap()]);
+        let output = append.env("SEQUOR_PRODUCER", name).output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+    }
+    assert_eq!(json(&cluster).len(), 1);
+}
