@@ -61,7 +61,8 @@ impl Verdict for MigratorError {
 
 pub(crate) async fn run(args: InstanceArgs, global: &Global) -> Result<(), Failure> {
     let client = remote::connect(global).await?;
-    let migrator = Migrator::new(&client, args.name);
+    // As `sequor migrate` reads it.
+    let migrator = Migrator::new(&client, args.name.trim_ascii());
     let Some(version) = args.version else {
         let versions =
             waiting::during(&client, Told::Person, async { Ok(migrator.versions().await?) }).await?;

@@ -85,13 +85,28 @@ impl Ledger {
     }
 }
 
-/// All events of a ledger, the oldest first.
-pub(super) async fn events<E: DeserializeOwned>(kv: &Kv, prefix: Bytes) -> Result<Vec<Noted<E>>, KvError> {
-    let all = kv.all(Query::new(Keys::prefix(prefix))).await?;
-    let noted = |(item, value): (KeyValue, Bytes)| match postcard::from_bytes(&value) {
-        Ok((at_ms, event)) => Ok(Noted { at_ms, revision: item.modified, event }),
-        // To leave it out could mean to do a step again.
-        Err(_) => Err(KvError::Unreadable { key: item.key }),
-    };
+/// The keys of a ledger's events. Other keys can have the same beginning, if a letter behind `f` follows it.
+pub(super) fn keys(prefix: &Bytes) -> Keys {
+    Keys::between(prefix.clone(), [prefix, &b"g"[..]].concat())
+}
+
+/// The events among these keys, the oldest first, each with its key.
+pub(super) async fn events<E: DeserializeOwned>(
+    kv: &Kv,
+    keys: Keys,
+) -> Result<Vec<(Bytes, Noted<E>)>, KvError> {
+    let all = kv.all(Query::new(keys)).await?;
+    let noted = |(item, value): (KeyValue, Bytes)| Ok((item.key.clone(), Noted::read(&item, &value)?));
     value::whole(all.selection.items)?.into_iter().map(noted).collect()
+}
+
+impl<E: DeserializeOwned> Noted<E> {
+    /// The event in the value of a key.
+    pub(super) fn read(item: &KeyValue, value: &[u8]) -> Result<Self, KvError> {
+        match postcard::from_bytes(value) {
+            Ok((at_ms, event)) => Ok(Self { at_ms, revision: item.modified, event }),
+            // To leave it out could mean to do a step again.
+            Err(_) => Err(KvError::Unreadable { key: item.key.clone() }),
+        }
+    }
 }

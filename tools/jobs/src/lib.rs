@@ -27,7 +27,7 @@ pub use self::{
     deciding::Decided,
     due::{Due, NotAllowed},
     ledger::Noted,
-    migrator::{Migration, MigrationEvent, Migrator, MigratorError, Run, Script},
+    migrator::{Identity, Migration, MigrationEvent, Migrator, MigratorError, News, Run, Script},
     runs::{JobRun, RunState, forget_runs, runs},
     schedule::{CatchUp, Interrupted, Outcome, Overlap, Past, Pause, Schedule},
     schedules::{ScheduleError, Schedules, Standing},

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //!   \0run\0JOB\0RUN\0…      -> StepEvent                            (see `ledger.rs`)
+//!   \0run\0JOB\0RUN\0last\0DIGEST -> the last event of the step whose name has this digest, without a result
 //!   \0runs\0JOB\0RUN\0      -> RunState                             (see `runs.rs`)
 //!   \0stop\0JOB\0RUN\0      ->             somebody wants it to end
 //!   lock run/JOB/RUN          held by who runs it
@@ -11,20 +12,23 @@
 //! not done, with the results of those before it. A step that was begun by a runner that is gone is *interrupted*: only
 //! whoever knows the step can say whether it may be done again.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use xxhash_rust::xxh3::xxh3_64;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
 use sequor_client::{
-    CallError, Client, Keys, KvError, Lock, LockError, Swap,
-    protocol::{Field, Refusal, Token},
+    CallError, Client, KeyValue, Keys, KvError, Lock, LockError, Query, Step, Swap,
+    protocol::{Field, Refusal, Revision, Token},
     recipe::reserved,
 };
 
 use crate::{
-    ledger::{Ledger, Noted, events},
+    ledger::{self, Ledger, Noted},
     runs::RunState,
     value::LONG_BYTES_MAX,
 };
@@ -137,8 +141,43 @@ impl Steps {
     ///
     /// [`KvError`].
     pub async fn events(&self) -> Result<Vec<Noted<StepEvent>>, KvError> {
-        let noted = events(&self.client.kv(), self.prefix()).await?;
-        Ok(self.forgotten().await?.into_iter().chain(noted).collect())
+        let noted = ledger::events(&self.client.kv(), ledger::keys(&self.prefix())).await?;
+        Ok(self.forgotten().await?.into_iter().chain(noted.into_iter().map(|(_, noted)| noted)).collect())
+    }
+
+    /// The last event of each step, in the order in which the steps were begun. Results are not read: they are empty.
+    ///
+    /// # Errors
+    ///
+    /// [`KvError`].
+    pub async fn last_events(&self) -> Result<Vec<Noted<StepEvent>>, KvError> {
+        let mut items = self.client.kv().all(Query::new(Keys::prefix(self.last("")))).await?.selection.items;
+        let forgotten = self.forgotten().await?;
+        if !forgotten.is_empty() {
+            return Ok(forgotten);
+        }
+        items.sort_unstable_by_key(|item| item.created);
+        items
+            .iter()
+            .map(|item: &KeyValue| Noted::read(item, item.value.as_deref().unwrap_or_default()))
+            .collect()
+    }
+
+    /// Writes an event as the last one of its step.
+    fn as_last(&self, event: &StepEvent) -> Step {
+        let short = match event {
+            StepEvent::Done { step, rest, .. } => {
+                &StepEvent::Done { step: step.clone(), result: Bytes::new(), rest: *rest }
+            }
+            other => other,
+        };
+        let value =
+            postcard::to_stdvec(&(self.client.wall_clock_ms(), short)).expect("it has a postcard form");
+        Step::put(self.last(&format!("{:032x}", xxh3_128(event.step().as_bytes()))), value)
+    }
+
+    fn last(&self, digest: &str) -> Bytes {
+        [&self.prefix()[..], b"last\0", digest.as_bytes()].concat().into()
     }
 
     /// False if the run is complete and had something else to do. Then it only has the same name.
@@ -174,13 +213,15 @@ impl Steps {
         let worker = worker.into();
         let lock = self.client.lock(self.lock()).ttl(ttl).value(worker.clone()).acquire().await?;
         let forgotten: Vec<_> = self.forgotten().await?.into_iter().map(|noted| noted.event).collect();
-        let known = self.events().await?.into_iter().map(|noted| noted.event).collect();
+        let events = self.events().await?;
+        let found = events.iter().map(|noted| (noted.event.step().to_owned(), noted.revision)).collect();
+        let known = events.into_iter().map(|noted| noted.event).collect();
         let mut run =
-            StepRun { steps: self.clone(), ledger: Ledger::new(self.prefix()), known, lock, worker };
+            StepRun { steps: self.clone(), ledger: Ledger::new(self.prefix()), known, found, lock, worker };
         if !forgotten.is_empty() {
             // They are events again before anything else happens.
             for event in &forgotten {
-                run.ledger.note(&run.lock, event, |note| note).await?;
+                run.ledger.note(&run.lock, event, |note| note.then(self.as_last(event))).await?;
             }
             if let Some((_, RunState::Complete { content, .. })) = self.standing().await? {
                 run.stand_complete(content).await?;
@@ -254,6 +295,7 @@ pub struct StepRun {
     steps: Steps,
     ledger: Ledger,
     known: Vec<StepEvent>,
+    found: BTreeMap<String, Revision>,
     lock: Lock,
     worker: String,
 }
@@ -274,6 +316,13 @@ impl StepRun {
     #[must_use]
     pub fn state(&self, step: &str) -> StepState {
         step_state(&self.known, step)
+    }
+
+    /// The revision of a step's last event when this runner had its turn. Compare it with [`Steps::last_events`] of
+    /// before the wait, and you know whether another runner has gone on with the step.
+    #[must_use]
+    pub fn found(&self, step: &str) -> Option<Revision> {
+        self.found.get(step).copied()
     }
 
     /// The steps that are begun or done. One that the job does not have any more may have another name now, and would
@@ -322,7 +371,8 @@ impl StepRun {
             return Err(CallError::Refused(Refusal::TooLarge { what, found, limit }).into());
         }
         let stands = self.steps.stands(self.steps.client.wall_clock_ms(), &RunState::after(&event));
-        self.ledger.note(&self.lock, &event, |note| note.then(stands.clone())).await?;
+        let last = self.steps.as_last(&event);
+        self.ledger.note(&self.lock, &event, |note| note.then(stands.clone()).then(last.clone())).await?;
         self.known.push(event);
         Ok(())
     }

@@ -5,13 +5,37 @@ use std::time::Duration;
 
 use sequor_broker::testing::simulate;
 use sequor_client::{CallError, Keys, LockError, Query, protocol::Refusal};
-use sequor_jobs::{LONG_BYTES_MAX, MigrationEvent, Migrator, MigratorError, Script, StepState, Steps, runs};
+use sequor_jobs::{
+    Identity, LONG_BYTES_MAX, MigrationEvent, Migrator, MigratorError, Script, StepEvent, StepState, Steps,
+    runs,
+};
 use tokio::time::{Instant, sleep};
 
 const TTL: Duration = Duration::from_secs(10);
 
 fn script(number: usize, up: &str) -> Script {
     Script { name: format!("{number:04}"), up: up.to_owned(), down: None }
+}
+
+fn database(id: u64) -> Identity {
+    Identity { id, address: "db/shop".to_owned() }
+}
+
+#[test]
+fn who_follows_the_runner_reads_each_event_once() {
+    simulate(1, 1, |cluster| async move {
+        let migrator = Migrator::new(&cluster.client().await.unwrap(), "shop");
+        let mut run = migrator.run("host", TTL).await.unwrap();
+        let done = |took_ms| MigrationEvent::Done { script: "a".into(), database: "b".into(), took_ms };
+        run.note(done(1)).await.unwrap();
+        let mut news = migrator.news().await.unwrap();
+        for took_ms in [2, 3] {
+            assert_eq!(news.read().await.unwrap(), []);
+            run.note(done(took_ms)).await.unwrap();
+            let read = news.read().await.unwrap();
+            assert!(read.into_iter().map(|noted| noted.event).eq([done(took_ms)]));
+        }
+    });
 }
 
 #[test]
@@ -57,12 +81,12 @@ fn a_script_that_was_begun_changes_only_if_its_rest_can_be_mended() {
         let migration = migrator.migrations().await.unwrap().remove(0);
         let mended = [script(1, "SELECT 1")];
 
-        run.begin(&migration, "db", None).await.unwrap();
-        run.fail(&migration, "db", "nobody knows".into(), false).await.unwrap();
+        run.begin(&migration, &database(1), None).await.unwrap();
+        run.fail(&migration, &database(1), "nobody knows".into(), false).await.unwrap();
         let refused = migrator.publish(&mended).await.unwrap_err();
         assert!(matches!(refused, MigratorError::Changed { .. }), "{refused}");
 
-        run.settle(&migration, "db", "it was not done".into(), true).await.unwrap();
+        run.settle(&migration, &database(1), "it was not done".into(), true).await.unwrap();
         assert_eq!(migrator.publish(&mended).await.unwrap(), 0);
         assert_eq!(migrator.migrations().await.unwrap()[0].script, mended[0]);
     });
@@ -76,16 +100,19 @@ fn a_script_changes_again_when_it_is_done_nowhere_any_more() {
         migrator.publish(&[script(1, "SELECT 1")]).await.unwrap();
         let mut run = migrator.run("host", TTL).await.unwrap();
         let migration = migrator.migrations().await.unwrap().remove(0);
-        for database in ["laptop", "test"] {
-            run.begin(&migration, database, None).await.unwrap();
-            let (script, database) = ("0001".to_owned(), database.to_owned());
+        for database in [database(1), database(2)] {
+            run.begin(&migration, &database, None).await.unwrap();
+            let (script, database) = ("0001".to_owned(), database.to_string());
             run.note(MigrationEvent::Done { script, database, took_ms: 1 }).await.unwrap();
         }
         let changed = [script(1, "SELECT 2")];
-        run.undo(&migration, "laptop", "taken back", |_| None).await.unwrap();
+        run.undo(&migration, &database(1), "taken back").await.unwrap();
         let refused = migrator.publish(&changed).await.unwrap_err().to_string();
-        assert!(refused.ends_with("changed after it had been run in test"), "{refused}");
-        run.undo(&migration, "test", "the database is gone", |_| None).await.unwrap();
+        assert!(
+            refused.ends_with("changed after it had been run in db/shop (0000000000000002)"),
+            "{refused}"
+        );
+        run.undo(&migration, &database(2), "the database is gone").await.unwrap();
         assert_eq!(migrator.publish(&changed).await.unwrap(), 0);
         assert_eq!(migrator.migrations().await.unwrap()[0].script, changed[0]);
     });
@@ -144,6 +171,8 @@ fn the_result_of_a_step_can_be_longer_than_a_transaction() {
         first.end().await.unwrap();
         let second = Steps::new(&client, "month", "1").run("host-2", TTL).await.unwrap();
         assert_eq!(second.state("list"), StepState::Done { result: result.into(), rest: 0 });
+        let last = second.steps().last_events().await.unwrap().into_iter().map(|noted| noted.event);
+        assert!(last.eq([StepEvent::Done { step: "list".into(), result: "".into(), rest: 0 }]));
         let runs = runs(&client, Some("month")).await.unwrap();
         assert_eq!(runs.iter().map(|run| &*run.id).collect::<Vec<_>>(), ["1"]);
     });

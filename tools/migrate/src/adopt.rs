@@ -13,12 +13,13 @@ use sequor_cli::{
 };
 
 use crate::{
-    Where, Which, connected, put,
+    Where, Which, connected, known,
+    publish::{Difference, of_folder},
+    script_name,
     scripts::{self, Wishes},
     target_database::History,
-    told,
-    up::{lead, no_such},
-    wanted,
+    turn::lead,
+    up::no_such,
 };
 
 #[derive(Debug, clap::Args)]
@@ -38,7 +39,7 @@ pub(crate) struct AdoptArgs {
     #[command(flatten)]
     place: Where,
     /// This script and all before it are done, whatever another tool says.
-    #[arg(long, value_name = "SCRIPT")]
+    #[arg(long, value_name = "SCRIPT", value_parser = script_name)]
     up_to: Option<String>,
 }
 
@@ -49,6 +50,7 @@ Examples:
   sequor migrate settle 0009_detach --again --name shop --database postgres://shop@db/shop")]
 pub(crate) struct SettleArgs {
     /// The script with the statement.
+    #[arg(value_parser = script_name)]
     script: String,
     #[command(flatten)]
     which: Which,
@@ -77,8 +79,6 @@ pub(crate) async fn run(args: AdoptArgs, global: &Global) -> Result<(), Failure>
 
 async fn adopt(args: AdoptArgs, folder: &[Script], client: &Client) -> Result<(), Failure> {
     let migrator = Migrator::new(client, &args.which.name);
-    put(&migrator, folder, true).await?;
-    let all = wanted(&migrator, Some(folder)).await?;
     let up_to = match &args.up_to {
         Some(name) => {
             let last = folder.iter().position(|script| script.name == *name);
@@ -87,16 +87,18 @@ async fn adopt(args: AdoptArgs, folder: &[Script], client: &Client) -> Result<()
         None => None,
     };
     let mut run = lead(&migrator, args.place.ttl).await?;
-    for address in &args.place.on.database {
-        let mut target = args.place.take_over(address, &args.which.name, &run).await?;
-        let other = target.other(all.iter().map(|migration| &migration.script)).await?;
-        let known = target.states().await?;
+    Difference::between(&migrator.migrations().await?, folder).put(&migrator, Some(&run), true).await?;
+    let published = migrator.migrations().await?;
+    let all = of_folder(&published, folder)?;
+    for address in args.place.on.addresses() {
+        let (mut target, seen) = args.place.take_over(address, &migrator, &mut run, &published).await?;
+        let other = target.other(folder.iter()).await?;
         let database = target.shown.clone();
         let (done, source): (Vec<&Migration>, String) = match (up_to, other) {
             (Some(last), _) => {
                 let done = folder[..=last].iter();
-                let done =
-                    done.filter_map(|script| all.iter().find(|known| known.script.name == script.name));
+                let done = done
+                    .filter_map(|script| all.iter().copied().find(|known| known.script.name == script.name));
                 (done.collect(), remote::own_name())
             }
             (None, None) => {
@@ -119,10 +121,12 @@ async fn adopt(args: AdoptArgs, folder: &[Script], client: &Client) -> Result<()
                 )));
             }
             (None, Some(history)) => {
-                (all.iter().filter(|known| history.has_done(&known.script)).collect(), history.tool)
+                (all.iter().copied().filter(|known| history.has_done(&known.script)).collect(), history.tool)
             }
         };
-        for migration in done.into_iter().filter(|migration| !known.contains_key(&migration.script.name)) {
+        for migration in
+            done.into_iter().filter(|migration| !seen.states.contains_key(&migration.script.name))
+        {
             target.adopt(&migration.script).await?;
             let script = &migration.script.name;
             let what = match up_to {
@@ -131,7 +135,7 @@ async fn adopt(args: AdoptArgs, folder: &[Script], client: &Client) -> Result<()
             };
             output::tell(&format!("{script}  {database}  {what}\n"))?;
             let least = Wishes::of(&migration.script.up).least;
-            run.adopt(migration, &database, &source, least).await.map_err(told)?;
+            run.adopt(migration, &seen.identity, &source, least).await?;
         }
     }
     Ok(())
@@ -143,24 +147,33 @@ pub(crate) async fn settle(args: SettleArgs, global: &Global) -> Result<(), Fail
 
 async fn note_found(args: SettleArgs, client: &Client) -> Result<(), Failure> {
     let migrator = Migrator::new(client, &args.which.name);
+    let mut before = Vec::new();
+    for address in args.place.on.addresses() {
+        before.push((address, known::look(address, &args.which.name).await?.remove(&args.script)));
+    }
+    let mut run = lead(&migrator, args.place.ttl).await?;
     let all = migrator.migrations().await?;
     let migration = all.iter().find(|migration| migration.script.name == args.script);
     let migration = migration.ok_or_else(|| no_such(&args.script))?;
-    let mut run = lead(&migrator, args.place.ttl).await?;
-    for address in &args.place.on.database {
-        let mut target = args.place.take_over_again(address, &args.which.name, &run).await?;
-        let (states, database) = (target.states().await?, target.shown.clone());
-        let script = args.script.clone();
-        let Some(state) = states.get(&script).filter(|state| state.is_open) else {
+    for (address, before) in before {
+        let (mut target, seen) = args.place.take_over(address, &migrator, &mut run, &all).await?;
+        let (script, database) = (&args.script, &target.shown);
+        let Some(state) = seen.states.get(script).filter(|state| state.is_open) else {
             return Err(Exit::Precondition.because(format!(
                 "{script} has no statement in {database} of which it is not known whether it was done"
             )));
         };
+        if before.as_ref() != Some(state) {
+            return Err(Exit::Precondition.because(format!(
+                "another runner has gone on with {script} in {database} while this command waited, and nothing was \
+                 noted: `sequor migrate up` shows which statement is open now"
+            )));
+        }
         target.settled(&migration.script, state, args.found.done).await?;
         let what = if args.found.done { "was done" } else { "is to be done again" };
         let found = format!("{} says that the open statement {what}", remote::own_name());
         // What was not done may be written anew.
-        run.settle(migration, &database, found, args.found.again).await.map_err(told)?;
+        run.settle(migration, &seen.identity, found, args.found.again).await?;
     }
     Ok(())
 }

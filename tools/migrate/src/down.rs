@@ -1,10 +1,10 @@
 //! `sequor migrate down`: takes scripts back. What does that is in the log, so an older binary finds it, too. And
 //! `forget`: a database is gone, with all that was done there.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::time::Duration;
 
 use sequor_client::Client;
-use sequor_jobs::{Migration, Migrator, Run};
+use sequor_jobs::{Identity, Migration, Migrator};
 
 use sequor_cli::{
     exit::{Context as _, Exit, Failure},
@@ -13,11 +13,10 @@ use sequor_cli::{
 };
 
 use crate::{
-    Where, Which, connected,
+    Where, Which, connected, known, say, script_name,
     scripts::Wishes,
-    target_database::Target,
-    told,
-    up::{lead, no_such, unpublished},
+    turn::{lead, patiently},
+    up::{no_such, unpublished},
 };
 
 #[derive(Debug, clap::Args)]
@@ -33,19 +32,20 @@ pub(crate) struct DownArgs {
     #[command(flatten)]
     place: Where,
     /// The script that is the newest one in the end.
-    #[arg(long, value_name = "SCRIPT")]
+    #[arg(long, value_name = "SCRIPT", value_parser = script_name)]
     to: Option<String>,
 }
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-A script that is done in no database can change. So tell the log if a database is gone that will not come back. If you have made \
-one anew under the same address, `sequor migrate up` sees that by itself.
+A script that is done in no database can change. So tell the log if a database is gone that will not come back. One that you have \
+made anew, or restored from a dump, is another database: the log cannot know that the old one is gone.
 
 Examples:
-  sequor migrate forget db.test/shop --name shop")]
+  sequor migrate forget db.test/shop --name shop
+  sequor migrate forget 5f3a90c1d2e4b786 --name shop      if several databases have had its address")]
 pub(crate) struct ForgetArgs {
-    /// The database, as `sequor migrate why` calls it.
+    /// The database: its address or its number, as `sequor migrate why` shows them.
     #[arg(required = true)]
     database: Vec<String>,
     #[command(flatten)]
@@ -61,10 +61,11 @@ pub(crate) async fn run(args: DownArgs, global: &Global) -> Result<(), Failure> 
 
 async fn take_back(args: DownArgs, client: &Client) -> Result<(), Failure> {
     let migrator = Migrator::new(client, &args.which.name);
-    let all = migrator.migrations().await?;
-    if all.is_empty() {
+    if migrator.migrations().await?.is_empty() {
         return Err(unpublished(&args.which.name));
     }
+    let mut run = lead(&migrator, args.place.ttl).await?;
+    let (all, mut undone) = (migrator.migrations().await?, Vec::new());
     let first = match &args.to {
         Some(to) => {
             let kept = all.iter().position(|migration| migration.script.name == *to);
@@ -72,10 +73,10 @@ async fn take_back(args: DownArgs, client: &Client) -> Result<(), Failure> {
         }
         None => None,
     };
-    let mut run = lead(&migrator, args.place.ttl).await?;
-    for address in &args.place.on.database {
-        let mut target = args.place.take_over_again(address, &args.which.name, &run).await?;
-        let states = target.states().await?;
+    for address in args.place.on.addresses() {
+        known::look(address, &args.which.name).await?;
+        let (mut target, seen) = args.place.take_over(address, &migrator, &mut run, &all).await?;
+        let states = &seen.states;
         let done = all.iter().skip(first.unwrap_or(0)).rev();
         let done = done.filter(|migration| states.contains_key(&migration.script.name));
         let wanted: Vec<_> = done.take(if first.is_some() { usize::MAX } else { 1 }).collect();
@@ -90,51 +91,46 @@ async fn take_back(args: DownArgs, client: &Client) -> Result<(), Failure> {
         for migration in wanted {
             let (script, database) = (migration.script.name.clone(), target.shown.clone());
             let down = migration.script.down.as_deref().unwrap_or_default();
-            target
-                .undo_script(&script, down, &states[&script])
-                .await
-                .context(|| format!("{script} in {database}"))?;
+            let place = format!("{script} in {database}");
+            patiently(&place, target.undo_script(&script, down, &states[&script])).await.context(|| place)?;
             output::tell(&format!("{script}  {database}  taken back\n"))?;
-            note(&mut run, &all, migration, &database, "taken back").await?;
+            run.undo(migration, &seen.identity, "taken back").await?;
+            if !undone.contains(&migration) {
+                undone.push(migration);
+            }
         }
+    }
+    for migration in undone {
+        tell_if_needed(&migrator, migration).await?;
     }
     Ok(())
 }
 
-/// Notes that a script is not done any more.
-async fn note(
-    run: &mut Run,
-    all: &[Migration],
-    migration: &Migration,
-    database: &str,
-    how: &str,
-) -> Result<(), Failure> {
-    let least = |name: &str| {
-        let known = all.iter().find(|migration| migration.script.name == name);
-        known.and_then(|migration| Wishes::of(&migration.script.up).least)
-    };
-    Ok(run.undo(migration, database, how, least).await.map_err(told)?)
+/// Says so if a script that was taken back still keeps old versions of the program from starting.
+async fn tell_if_needed(migrator: &Migrator, migration: &Migration) -> Result<(), Failure> {
+    let Some(least) = Wishes::of(&migration.script.up).least else { return Ok(()) };
+    let others = migrator.begun_in(migration).await?;
+    if !others.is_empty() {
+        say(&format!(
+            "versions below {least} still cannot start: {} is done in {}. Take it back there, too. Or, if that \
+             database is gone, say so: `sequor migrate forget {}`",
+            migration.script.name,
+            known::names(&others),
+            known::numbers(&others)
+        ));
+    }
+    Ok(())
 }
 
 pub(crate) async fn forget(args: ForgetArgs, global: &Global) -> Result<(), Failure> {
     connected(global, async |client| {
         let migrator = Migrator::new(client, &args.which.name);
         let mut run = lead(&migrator, args.ttl).await?;
-        let (all, places) = (migrator.migrations().await?, migrator.places().await?);
-        for database in &args.database {
-            let is_there =
-                |migration: &&Migration| places.contains(&(migration.script.name.clone(), database.clone()));
-            let there: Vec<_> = all.iter().filter(is_there).collect();
-            if there.is_empty() {
-                let known: BTreeSet<_> = places.iter().map(|(_, database)| &**database).collect();
-                return Err(Exit::Precondition.because(format!(
-                    "nothing is done in {database}, says the log. It knows these databases: {}",
-                    known.into_iter().collect::<Vec<_>>().join(", ")
-                )));
-            }
-            let how = format!("forgotten: {} says that this database is gone", remote::own_name());
-            for migration in there {
-                note(&mut run, &all, migration, database, &how).await?;
+        let all: Vec<_> = migrator.databases().await?.into_iter().map(|(known, _)| known).collect();
+        let gone: Result<Vec<_>, _> = args.database.iter().map(|name| named(name.trim(), &all)).collect();
+        let how = format!("forgotten: {} says that this database is gone", remote::own_name());
+        for database in gone? {
+            for migration in run.forget(&database, &how).await? {
                 output::tell(&format!("{}  {database}  forgotten\n", migration.script.name))?;
             }
         }
@@ -143,26 +139,20 @@ pub(crate) async fn forget(args: ForgetArgs, global: &Global) -> Result<(), Fail
     .await
 }
 
-/// Notes what databases do not know any more although the log says that it is done there: they were made anew, or
-/// restored. Whether there was any such script.
-///
-/// # Errors
-/// If a database cannot be reached, or somebody else has taken over.
-pub(crate) async fn forget_lost(migrator: &Migrator, name: &str, place: &Where) -> Result<bool, Failure> {
-    let mut run = lead(migrator, place.ttl).await?;
-    let (all, places, mut found) = (migrator.migrations().await?, migrator.places().await?, false);
-    for address in &place.on.database {
-        let mut target = Target::look(address, name).await?;
-        let states = target.states().await?;
-        for migration in all.iter().filter(|migration| !states.contains_key(&migration.script.name)) {
-            if places.contains(&(migration.script.name.clone(), target.shown.clone())) {
-                let how = "not done here any more: the database does not know it";
-                note(&mut run, &all, migration, &target.shown, how).await?;
-                found = true;
-            }
-        }
+/// The one database that has this address or this number.
+fn named(name: &str, all: &[Identity]) -> Result<Identity, Failure> {
+    let is_it =
+        |known: &&Identity| known.address == name || known.number() == name || known.to_string() == name;
+    match &all.iter().filter(is_it).cloned().collect::<Vec<_>>()[..] {
+        [one] => Ok(one.clone()),
+        [] => Err(Exit::Precondition.because(format!(
+            "nothing is done in {name}, says the log. It knows these databases: {}",
+            known::names(all)
+        ))),
+        several => Err(Exit::Precondition.because(format!(
+            "several databases have had this address: {}. Name those that are gone by their numbers; `sequor migrate \
+             why` shows what was done in each, and when",
+            known::names(several)
+        ))),
     }
-    // If nobody hears it, the next one waits a little.
-    let _unheard = run.end().await;
-    Ok(found)
 }

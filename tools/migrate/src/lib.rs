@@ -7,7 +7,9 @@
 //! | `sql/` | the statements of a script, and which of them cannot be part of a transaction |
 //! | `database/` | a connection: SQL as text there, rows as text back |
 //! | `target_database/` | one database, and what it says was done to it |
-//! | `up.rs`, `down.rs`, `adopt.rs`, `status.rs` | the commands |
+//! | `known.rs` | what the log knows of a database, and how it comes to agree with the database |
+//! | `turn.rs` | how a command waits until it is the runner, and says what takes long |
+//! | `publish.rs`, `up.rs`, `down.rs`, `adopt.rs`, `status.rs` | the commands |
 //!
 //! Order and scripts are in the log (`sequor_jobs::Migrator`), and so is the lock: a pooler cannot break it, and a
 //! runner that dies leaves nothing to be cleaned up. What was done is in the database, in the transaction that did it.
@@ -15,31 +17,31 @@
 mod adopt;
 mod database;
 mod down;
+mod known;
+mod publish;
 mod scripts;
 mod sql;
 mod status;
 mod target_database;
+mod turn;
 mod up;
 
-use std::{ffi::OsStr, path::PathBuf, process::ExitCode, time::Duration};
+use std::{convert::Infallible, ffi::OsStr, process::ExitCode, time::Duration};
 
-use clap::{Parser, Subcommand, ValueHint, builder::TypedValueParser, error::ErrorKind};
-use sequor_client::{Client, KvError};
-use sequor_jobs::{Migration, MigrationEvent, Migrator, MigratorError, Noted, Run, Script};
+use clap::{Parser, Subcommand, builder::TypedValueParser, error::ErrorKind};
+use sequor_client::Client;
+use sequor_jobs::{MigrationEvent, Noted};
 use tracing_subscriber::filter::LevelFilter;
 
 use sequor_cli::{
     block_on, cli,
-    exit::{Exit, Failure, Verdict},
+    exit::Failure,
     global::{Global, lifetime},
     output, remote,
     setting::unless_empty,
 };
 
-use crate::{
-    database::Address,
-    target_database::{Target, TargetError},
-};
+use crate::database::Address;
 
 const EXAMPLES: &str = "\
 Publish the scripts when they are merged, and run them when you deploy, from as many machines at once as you like. One runner \
@@ -66,7 +68,7 @@ struct Cli {
 enum Command {
     /// Put the scripts of a folder into the log, behind those that are there. Their order is the same everywhere from
     /// then on.
-    Publish(PublishArgs),
+    Publish(publish::PublishArgs),
     /// Run what is missing.
     Up(up::UpArgs),
     /// Take the newest script back, or several.
@@ -83,27 +85,11 @@ enum Command {
     Why(status::WhyArgs),
 }
 
-#[derive(Debug, clap::Args)]
-struct PublishArgs {
-    /// The folder: files such as 0001_create_orders.sql.
-    #[arg(value_hint = ValueHint::DirPath)]
-    folder: PathBuf,
-    #[command(flatten)]
-    which: Which,
-    /// Write the order that the scripts have in the log into the folder, for git: whoever begins with a new --name
-    /// has the same.
-    #[arg(long)]
-    save_order: bool,
-    /// A script that has the text or the number of one whose file is gone is another one.
-    #[arg(long)]
-    ignore_history: bool,
-}
-
 /// Which migrations.
 #[derive(Clone, Debug, clap::Args)]
 struct Which {
     /// What these migrations are called: one name for each program that has some.
-    #[arg(long, env = unless_empty("SEQUOR_MIGRATIONS"), value_name = "NAME")]
+    #[arg(long, env = unless_empty("SEQUOR_MIGRATIONS"), value_name = "NAME", value_parser = trimmed)]
     name: String,
 }
 
@@ -117,11 +103,16 @@ struct Databases {
         env = unless_empty("DATABASE_URL"),
         value_name = "URL",
         required = true,
-        value_delimiter = ' ',
         value_parser = AddressParser,
         hide_env_values = true
     )]
-    database: Vec<Address>,
+    database: Vec<Addresses>,
+}
+
+impl Databases {
+    fn addresses(&self) -> impl Iterator<Item = &Address> {
+        self.database.iter().flat_map(|addresses| &addresses.0)
+    }
 }
 
 /// Where they are run, and how.
@@ -140,41 +131,41 @@ struct Where {
     from_another_cluster: bool,
 }
 
-impl Where {
-    /// Takes a database over from the runner before.
-    async fn take_over(&self, address: &Address, name: &str, run: &Run) -> Result<Target, TargetError> {
-        Target::take_over(address, name, run, self.from_another_cluster, say).await
-    }
-
-    /// The same, if anything was done there. A wrong address is refused, and nothing is made there.
-    async fn take_over_again(&self, address: &Address, name: &str, run: &Run) -> Result<Target, Failure> {
-        if Target::look(address, name).await?.states().await?.is_empty() {
-            return Err(Exit::Precondition.because(format!(
-                "nothing of {name} is done in {}: look whether --name and --database are right",
-                address.shown()
-            )));
-        }
-        Ok(self.take_over(address, name, run).await?)
-    }
+/// Reads a name that may come from a file, with the end of its line.
+fn trimmed(text: &str) -> Result<String, Infallible> {
+    Ok(text.trim_ascii().to_owned())
 }
 
-/// Reads an address. The usual error would repeat it, with the password that may be in it.
+/// Reads the name of a script.
+fn script_name(text: &str) -> Result<String, Infallible> {
+    Ok(scripts::name(text))
+}
+
+/// What one `--database` names, or the variable. White space divides addresses, and is no part of one.
+#[derive(Clone, Debug)]
+struct Addresses(Vec<Address>);
+
+/// Reads addresses. The usual error would repeat them, with the password that may be in them.
 #[derive(Clone, Debug)]
 struct AddressParser;
 
 impl TypedValueParser for AddressParser {
-    type Value = Address;
+    type Value = Addresses;
 
     fn parse_ref(
         &self,
         command: &clap::Command,
         _: Option<&clap::Arg>,
         value: &OsStr,
-    ) -> Result<Address, clap::Error> {
+    ) -> Result<Addresses, clap::Error> {
         let wrong = |why: String| clap::Error::raw(ErrorKind::ValueValidation, why + "\n").with_cmd(command);
         let text =
             value.to_str().ok_or_else(|| wrong("the address of the database is no UTF-8".to_owned()))?;
-        text.parse().map_err(|error: database::DatabaseError| wrong(error.to_string()))
+        if text.trim().is_empty() {
+            return Err(wrong("the address of the database is empty".to_owned()));
+        }
+        let all: Result<_, database::DatabaseError> = text.split_whitespace().map(str::parse).collect();
+        all.map(Addresses).map_err(|error| wrong(error.to_string()))
     }
 }
 
@@ -207,7 +198,7 @@ async fn connected(
 async fn run(cli: Cli) -> Result<(), Failure> {
     let global = cli.global;
     match cli.command {
-        Command::Publish(args) => publish(&args, &global).await,
+        Command::Publish(args) => publish::run(args, &global).await,
         Command::Up(args) => up::run(args, &global).await,
         Command::Down(args) => down::run(args, &global).await,
         Command::Forget(args) => down::forget(args, &global).await,
@@ -216,148 +207,6 @@ async fn run(cli: Cli) -> Result<(), Failure> {
         Command::Settle(args) => adopt::settle(args, &global).await,
         Command::Why(args) => status::why(args, &global).await,
     }
-}
-
-async fn publish(args: &PublishArgs, global: &Global) -> Result<(), Failure> {
-    let scripts = scripts::read(&args.folder)?;
-    let client = remote::connect(global).await?;
-    let migrator = Migrator::new(&client, &args.which.name);
-    let (added, changed) = put(&migrator, &scripts, args.ignore_history).await?;
-    let changed = if changed == 0 { String::new() } else { format!(", {changed} changed") };
-    output::print(&format!("{added} of {} scripts are new{changed}\n", scripts.len()))?;
-    if args.save_order {
-        let all = wanted(&migrator, Some(&scripts)).await?;
-        let path = scripts::save_order(&args.folder, all.iter().map(|migration| &*migration.script.name))?;
-        output::print(&format!("their order is in {}\n", path.display()))?;
-    }
-    client.close().await;
-    Ok(())
-}
-
-/// Publishes the scripts of a folder, unless one of them may be an old one with another name. Those whose file is gone
-/// are withdrawn if they are done nowhere. How many are new, and how many have changed.
-async fn put(
-    migrator: &Migrator,
-    folder: &[Script],
-    ignores_history: bool,
-) -> Result<(usize, usize), LogError> {
-    if !ignores_history {
-        check_names(migrator, folder).await?;
-    }
-    // They go first: whoever is killed here leaves no script under two names.
-    for name in migrator.withdraw(folder).await.map_err(|error| told(error.into()))? {
-        say(&format!(
-            "{name} is withdrawn and will not run: it is done nowhere, and this folder has no file for it. If it is \
-             missing by mistake, publish a folder that has it"
-        ));
-    }
-    let before = migrator.migrations().await.map_err(|error| told(error.into()))?;
-    let added = migrator.publish(folder).await.map_err(told)?;
-    let is_other = |script: &&Script| {
-        before.iter().any(|known| known.script.name == script.name && known.script != **script)
-    };
-    let changed: Vec<_> = folder.iter().filter(is_other).collect();
-    for Script { name, .. } in &changed {
-        say(&format!("{name} has changed: the text of this folder replaces the one that was published"));
-    }
-    Ok((added, changed.len()))
-}
-
-/// Looks for files that have the text, or the number, of a published one that is gone.
-///
-/// # Errors
-/// [`LogError::Renamed`] or [`LogError::SameNumber`]: they would be run again. One that is done nowhere would not.
-async fn check_names(migrator: &Migrator, folder: &[Script]) -> Result<(), LogError> {
-    let failed = |error: KvError| told(error.into());
-    let published = migrator.migrations().await.map_err(failed)?;
-    let unused = migrator.unused(folder).await.map_err(failed)?;
-    let gone = |known: &&Migration| {
-        let is_it = |name: &str| name == known.script.name;
-        !folder.iter().any(|script| is_it(&script.name)) && !unused.iter().any(|one| is_it(&one.script.name))
-    };
-    let gone: Vec<_> = published.iter().filter(gone).collect();
-    let is_new = |script: &&Script| published.iter().all(|known| known.script.name != script.name);
-    for new in folder.iter().filter(is_new) {
-        let name = |known: &&Migration| (known.script.name.clone(), new.name.clone());
-        if let Some(known) = gone.iter().find(|known| known.script.digest() == new.digest()) {
-            let (old, new) = name(known);
-            return Err(LogError::Renamed { old, new });
-        }
-        let number = scripts::version(&new.name);
-        if let Some(known) = gone.iter().find(|known| scripts::version(&known.script.name) == number) {
-            let (old, new) = name(known);
-            return Err(LogError::SameNumber { old, new });
-        }
-    }
-    Ok(())
-}
-
-/// Why the log does not take or give migrations.
-#[derive(Debug, thiserror::Error)]
-enum LogError {
-    /// A script has changed.
-    #[error(
-        "{name} was changed after it had been run in {}. Put it back, and write what is new into another script. Or, \
-         if that database is gone, say so: `sequor migrate forget DATABASE`\n{difference}",
-        .databases.join(", ")
-    )]
-    Changed { name: String, databases: Vec<String>, difference: String },
-    /// A script has another name.
-    #[error(
-        "{new} has the text of {old}, whose file is gone: under another name it would be run again. Give the file its \
-         old name back. If it is another script, add --ignore-history"
-    )]
-    Renamed { old: String, new: String },
-    /// Two people have taken one number, or a script has another name and another text.
-    #[error(
-        "two scripts have the same number: {old}, which has run and has no file in this folder, and {new}. Give {new} \
-         the next free number. If it is {old} itself, give it the old name back. If both are right, add --ignore-history"
-    )]
-    SameNumber { old: String, new: String },
-    /// Anything else.
-    #[error(transparent)]
-    Other(MigratorError),
-}
-
-impl Verdict for LogError {
-    fn exit(&self) -> Exit {
-        match self {
-            Self::Changed { .. } | Self::Renamed { .. } | Self::SameNumber { .. } => Exit::Precondition,
-            Self::Other(error) => error.exit(),
-        }
-    }
-}
-
-/// What the log refuses, with the difference if a script has changed.
-fn told(error: MigratorError) -> LogError {
-    match error {
-        MigratorError::Changed { published, changed, databases } => {
-            let difference = difference(&published.up, &changed.up);
-            LogError::Changed { name: published.name, databases, difference }
-        }
-        other => LogError::Other(other),
-    }
-}
-
-/// The lines in which two texts differ, from the first to the last of them.
-fn difference(before: &str, after: &str) -> String {
-    let (before, after): (Vec<_>, Vec<_>) = (before.lines().collect(), after.lines().collect());
-    let same = |(one, other): &(&&str, &&str)| one.trim_end() == other.trim_end();
-    let first = before.iter().zip(&after).take_while(same).count();
-    let last = before[first..].iter().rev().zip(after[first..].iter().rev()).take_while(same).count();
-    let marked = |mark: &str, lines: &[&str]| {
-        lines[first..lines.len() - last].iter().map(|line| format!("  {mark} {line}\n")).collect::<String>()
-    };
-    marked("-", &before) + &marked("+", &after)
-}
-
-/// The published scripts, of which only those of a folder if there is one.
-async fn wanted(migrator: &Migrator, folder: Option<&[Script]>) -> Result<Vec<Migration>, Failure> {
-    let mut all = migrator.migrations().await?;
-    if let Some(folder) = folder {
-        all.retain(|migration| folder.iter().any(|script| script.name == migration.script.name));
-    }
-    Ok(all)
 }
 
 /// An event, as people read it.
@@ -386,9 +235,18 @@ mod tests {
     }
 
     #[test]
-    fn a_difference_has_the_lines_that_differ() {
-        assert_eq!(difference("a\nb\nc\n", "a\nB\nc\n"), "  - b\n  + B\n");
-        assert_eq!(difference("a\n", "a\nb"), "  + b\n");
-        assert_eq!(difference("a \r\n", "a"), "");
+    fn the_end_of_a_line_is_no_part_of_an_address_or_a_name() {
+        let read = |address: &str| {
+            let cli = Cli::try_parse_from(["migrate", "status", "--name", "shop\r\n", "--database", address])
+                .ok()?;
+            let Command::Status(status::StatusArgs { which, place, .. }) = cli.command else { return None };
+            assert_eq!(which.name, "shop");
+            Some(place.addresses().map(Address::shown).collect::<Vec<_>>())
+        };
+        for address in ["sqlite:/a.db\n", "sqlite:/a.db\r\n", " sqlite:/a.db \t\n", "sqlite:/a.db\u{a0}"] {
+            assert_eq!(read(address).unwrap(), ["/a.db"], "{address:?}");
+        }
+        assert_eq!(read("postgres://db/a\nmysql://db/b\n").unwrap(), ["db/a", "db/b"]);
+        assert_eq!(read("\n"), None);
     }
 }

@@ -10,13 +10,14 @@
 //! Their order is that of their numbers, unless the file `sequor.order` says another one.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     fs, io,
     path::{Path, PathBuf},
 };
 
 use sequor_cli::exit::{Exit, Failure};
 use sequor_jobs::Script;
+use unicode_normalization::UnicodeNormalization as _;
 
 /// Which way a file leads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,6 +38,11 @@ struct Name {
 
 /// The file with the order of a folder: a script on each line.
 const ORDER: &str = "sequor.order";
+
+/// The name of a script in the one form that counts. A Mac writes `ö` as two signs, and others as one.
+pub(crate) fn name(text: &str) -> String {
+    text.nfc().collect()
+}
 
 fn cannot(what: &str, path: &Path, error: &io::Error) -> Failure {
     Exit::Usage.because(format!("cannot {what} {}", path.display())).caused_by(error)
@@ -61,16 +67,18 @@ fn order(folder: &Path, scripts: &mut [Script]) -> Result<(), Failure> {
     let path = folder.join(ORDER);
     let text = match fs::read_to_string(&path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        read => read.map_err(|error| cannot("read", &path, &error))?,
+        read => name(&read.map_err(|error| cannot("read", &path, &error))?),
     };
     let lines: Vec<_> = text.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
-    if let Some(line) = lines.iter().find(|line| scripts.iter().all(|script| script.name != **line)) {
+    let names: BTreeSet<_> = scripts.iter().map(|script| &*script.name).collect();
+    if let Some(line) = lines.iter().find(|line| !names.contains(**line)) {
         return Err(Exit::Usage.because(format!(
             "{}: {line:?} is no script of this folder: write the order anew, with `sequor migrate publish --save-order`",
             path.display()
         )));
     }
-    scripts.sort_by_key(|script| lines.iter().position(|line| *line == script.name).unwrap_or(lines.len()));
+    let places: BTreeMap<_, _> = lines.iter().enumerate().rev().map(|(at, line)| (*line, at)).collect();
+    scripts.sort_by_key(|script| places.get(&*script.name).copied().unwrap_or(lines.len()));
     Ok(())
 }
 
@@ -88,7 +96,7 @@ pub(crate) fn read(folder: &Path) -> Result<Vec<Script>, Failure> {
     let mut downs: BTreeMap<(Vec<u64>, String), (String, PathBuf)> = BTreeMap::new();
     for entry in fs::read_dir(folder).map_err(unreadable(folder))? {
         let path = entry.map_err(unreadable(folder))?.path();
-        let file = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
+        let file = name(&path.file_name().unwrap_or_default().to_string_lossy());
         // Other tools read subfolders.
         if path.is_dir() {
             let mut within = fs::read_dir(&path).map_err(unreadable(&path))?.flatten();
@@ -282,6 +290,15 @@ mod tests {
         assert_eq!(names, ["1_a", "3_c", "2_late", "4_new"]);
         fs::write(dir.path().join(ORDER), "1_a\n<<<<<<< HEAD\n").unwrap();
         assert!(read(dir.path()).unwrap_err().to_string().contains("\"<<<<<<< HEAD\" is no script"));
+    }
+
+    #[test]
+    fn a_name_is_the_same_in_each_form_of_unicode() {
+        let (one_sign, two_signs) = ("1_gr\u{f6}sse", "1_gro\u{308}sse");
+        let dir = folder(&[(&format!("{two_signs}.up.sql"), ""), (&format!("{one_sign}.down.sql"), "")]);
+        save_order(dir.path(), [two_signs].into_iter()).unwrap();
+        let script = Script { name: one_sign.to_owned(), up: String::new(), down: Some(String::new()) };
+        assert_eq!(read(dir.path()).unwrap(), [script]);
     }
 
     #[test]

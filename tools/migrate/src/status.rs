@@ -12,7 +12,7 @@ use sequor_jobs::Migrator;
 use serde::Serialize;
 
 use crate::{
-    Databases, Which, line,
+    Databases, Which, line, script_name,
     target_database::Target,
     up::{no_such, unpublished},
 };
@@ -24,9 +24,9 @@ Examples:
   sequor migrate status --name shop --database sqlite:shop.db -o json")]
 pub(crate) struct StatusArgs {
     #[command(flatten)]
-    which: Which,
+    pub(crate) which: Which,
     #[command(flatten)]
-    place: Databases,
+    pub(crate) place: Databases,
     /// How to print it.
     #[arg(short, long, default_value = "table")]
     output: Shape,
@@ -38,6 +38,7 @@ Examples:
   sequor migrate why 0007_add_index --name shop")]
 pub(crate) struct WhyArgs {
     /// The script.
+    #[arg(value_parser = script_name)]
     script: String,
     #[command(flatten)]
     which: Which,
@@ -59,7 +60,7 @@ pub(crate) async fn run(args: StatusArgs, global: &Global) -> Result<(), Failure
         return Err(unpublished(&args.which.name));
     }
     let (mut output, mut table) = (Output::new(), Table::new(["script", "database", "state"]));
-    for address in &args.place.database {
+    for address in args.place.addresses() {
         let mut target = Target::look(address, &args.which.name).await?;
         let states = target.states().await?;
         for script in all.iter().map(|migration| &migration.script) {

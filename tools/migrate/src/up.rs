@@ -1,34 +1,36 @@
 //! `sequor migrate up`: runs what is missing, in the order of the log.
+//!
+//! If nothing is missing, it says so at once and waits for nobody. Else it waits for its turn, and only then reads the
+//! databases and publishes its folder. If it loses the turn while it waits for old instances, it begins anew.
 
 use std::{
-    collections::BTreeMap,
+    collections::BTreeSet,
     path::PathBuf,
     time::{Duration, Instant},
 };
 
 use clap::ValueHint;
-use sequor_jobs::{Migration, MigrationEvent, Migrator, MigratorError, Run, Script};
+use sequor_client::{Client, LockError};
+use sequor_jobs::{Identity, Migration, MigrationEvent, Migrator, MigratorError, Run, Script};
 use tokio::time::sleep;
 
 use sequor_cli::{
     exit::{Context as _, Exit, Failure},
     global::Global,
     interruption::Interruptions,
-    output, remote,
+    output,
 };
 
 use crate::{
-    LogError, Where, Which, check_names,
-    database::DatabaseError,
-    down::forget_lost,
-    line, put, say, scripts,
+    Where, Which, connected,
+    database::{Address, DatabaseError},
+    known::Seen,
+    publish::{Difference, of_folder},
+    say, script_name, scripts,
     scripts::Wishes,
-    target_database::{History, State, Target, TargetError},
-    told, wanted,
+    target_database::{History, Target, TargetError},
+    turn::{LOOK, is_outage, lead, patiently},
 };
-
-/// Pause between two looks at what another runner does, or whether old instances have ended.
-const LOOK: Duration = Duration::from_millis(500);
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -56,7 +58,7 @@ pub(crate) struct UpArgs {
     #[command(flatten)]
     place: Where,
     /// Stop after this script.
-    #[arg(long, value_name = "SCRIPT")]
+    #[arg(long, value_name = "SCRIPT", value_parser = script_name)]
     until: Option<String>,
     /// What seems to be done is not: the history of another tool in this database is not about these migrations, and a
     /// script that has the text or the number of one whose file is gone is another one.
@@ -81,242 +83,350 @@ pub(crate) fn no_such(script: &str) -> Failure {
 
 pub(crate) async fn run(args: UpArgs, global: &Global) -> Result<(), Failure> {
     let folder = args.folder.as_deref().map(scripts::read).transpose()?;
-    let client = remote::connect(global).await?;
-    let migrator = Migrator::new(&client, &args.which.name);
-    if let Some(folder) = folder.as_deref().filter(|_| !args.dry_run) {
-        let published = put(&migrator, folder, args.ignore_history).await;
-        let is_done_here = |databases: &[String]| {
-            args.place.on.database.iter().any(|address| databases.contains(&address.shown()))
+    connected(global, async |client| {
+        let migrator = Migrator::new(client, &args.which.name);
+        let mut up = Up { args: &args, folder: folder.as_deref(), migrator, count: 0, open: None };
+        if args.dry_run {
+            return up.dry_run().await;
+        }
+        let mut interruptions = Interruptions::listen()?;
+        tokio::select! {
+            biased;
+            interruption = interruptions.next() => Err(interruption.into()),
+            worked = Box::pin(up.work(client)) => worked,
+        }
+    })
+    .await
+}
+
+/// One `migrate up`.
+struct Up<'a> {
+    args: &'a UpArgs,
+    folder: Option<&'a [Script]>,
+    migrator: Migrator,
+    /// How often it has done a script.
+    count: usize,
+    /// Its one connection, and to which database. A server has few of them, and closes those that are idle.
+    open: Option<(u64, Target)>,
+}
+
+/// How a turn as the runner has ended.
+enum Turn {
+    Done,
+    /// It was lost while no script ran.
+    Lost,
+}
+
+impl<'a> Up<'a> {
+    /// How many of these scripts are to be done.
+    fn up_to<'n>(&self, mut names: impl ExactSizeIterator<Item = &'n String>) -> Result<usize, Failure> {
+        let Some(until) = &self.args.until else { return Ok(names.len()) };
+        names.position(|name| name == until).map(|last| last + 1).ok_or_else(|| no_such(until))
+    }
+
+    /// What is to be done, in its order.
+    fn chosen<'p>(&self, published: &'p [Migration]) -> Result<Vec<&'p Migration>, Failure> {
+        let mut all = match self.folder {
+            Some(folder) => of_folder(published, folder)?,
+            None if published.is_empty() => return Err(unpublished(&self.args.which.name)),
+            None => published.iter().collect(),
         };
-        match published {
-            // Perhaps the database was made anew, and the script is done nowhere.
-            Err(LogError::Changed { databases, .. })
-                if is_done_here(&databases)
-                    && forget_lost(&migrator, &args.which.name, &args.place).await? =>
-            {
-                put(&migrator, folder, args.ignore_history).await?
+        all.truncate(self.up_to(all.iter().map(|migration| &migration.script.name))?);
+        Ok(all)
+    }
+
+    async fn dry_run(&self) -> Result<(), Failure> {
+        let published = self.migrator.migrations().await?;
+        let mut names: Vec<_> = published.iter().map(|migration| &migration.script.name).collect();
+        if let Some(folder) = self.folder {
+            let difference = Difference::between(&published, folder);
+            if !self.args.ignore_history {
+                difference.check_names(&self.migrator).await?;
             }
-            published => published?,
+            let gone: BTreeSet<_> = difference.gone.iter().map(|gone| &gone.script.name).collect();
+            names.retain(|name| !gone.contains(name));
+            // What is new comes behind what is published.
+            names.extend(difference.new.iter().map(|script| &script.name));
+        }
+        names.truncate(self.up_to(names.iter().copied())?);
+        for address in self.args.place.on.addresses() {
+            let mut target = Target::look(address, &self.args.which.name).await?;
+            let states = target.states().await?;
+            for name in names.iter().filter(|name| states.get(**name).is_none_or(|state| !state.is_done)) {
+                output::print(&format!("{name}  {}  would be run\n", target.shown))?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn work(&mut self, client: &Client) -> Result<(), Failure> {
+        let before = self.migrator.migrations().await?;
+        // What is wrong is told in the turn: another runner may be about to mend it.
+        let mut is_done = self.is_done(client, &before).await.unwrap_or(false);
+        while !is_done {
+            let mut run = lead(&self.migrator, self.args.place.ttl).await?;
+            match self.turn(&mut run, &before).await? {
+                Turn::Done => {
+                    // If nobody hears it, the next one waits a little.
+                    let _unheard = run.end().await;
+                    is_done = true;
+                }
+                Turn::Lost => {
+                    say("has lost its turn while no script ran, and waits for the next one");
+                    self.open = None;
+                }
+            }
+        }
+        if self.count == 0 {
+            output::tell("nothing to do\n")?;
+        }
+        Ok(())
+    }
+
+    /// Whether a turn would change nothing, in the databases or in the log.
+    async fn is_done(&self, client: &Client, published: &[Migration]) -> Result<bool, Failure> {
+        let (chosen, known) = (self.chosen(published)?, self.migrator.databases().await?);
+        // While somebody runs them, the log is ahead of the databases, and no script is withdrawn.
+        let (is_idle, mut ids) = (self.migrator.runner().await?.is_none(), BTreeSet::new());
+        for address in self.args.place.on.addresses() {
+            let shown = address.shown();
+            if known.iter().all(|(known, _)| known.address != shown) {
+                return Ok(false);
+            }
+            let mut target = Target::look(address, &self.args.which.name).await?;
+            let Some(identity) = target.among(&known, client.config().cluster).await? else {
+                return Ok(false);
+            };
+            let ranks = self.migrator.ranks(Some(&identity)).await?;
+            let seen = Seen { identity, states: target.states().await? };
+            let differs = |it: &Migration| seen.is_news(it, &ranks) || (is_idle && seen.has_lost(it, &ranks));
+            let has_all = chosen.iter().all(|migration| seen.has_done(migration));
+            if !has_all || published.iter().any(differs) || !ids.insert(seen.identity.id) {
+                return Ok(false);
+            }
+        }
+        match self.folder.filter(|_| is_idle) {
+            Some(folder) => {
+                Ok(Difference::between(published, folder).unused(&self.migrator).await?.is_empty())
+            }
+            None => Ok(true),
+        }
+    }
+
+    /// Does what is missing. `before` is what was published when this command began.
+    async fn turn(&mut self, run: &mut Run, before: &[Migration]) -> Result<Turn, Failure> {
+        let mut published = self.migrator.migrations().await?;
+        let scripts: Vec<_> = match self.folder {
+            Some(folder) => folder.iter().collect(),
+            None => {
+                self.check_withdrawn(before, &published)?;
+                self.chosen(&published)?.into_iter().map(|migration| &migration.script).collect()
+            }
         };
-    }
-    if args.dry_run {
-        if !args.ignore_history {
-            check_names(&migrator, folder.as_deref().unwrap_or_default()).await?;
-        }
-        let published = wanted(&migrator, folder.as_deref()).await?;
-        let mut names: Vec<_> = published.into_iter().map(|migration| migration.script.name).collect();
-        // What is new comes behind what is published.
-        for script in folder.unwrap_or_default() {
-            if !names.contains(&script.name) {
-                names.push(script.name);
+        self.up_to(scripts.iter().map(|script| &script.name))?;
+        let databases = self.take_over(run, &published, &scripts).await?;
+        if let Some(folder) = self.folder {
+            let difference = Difference::between(&published, folder);
+            // An older folder leaves alone what others may wait to run.
+            let withdraws = !difference.new.is_empty() || self.migrator.waiting().await? == 0;
+            difference.put(&self.migrator, withdraws.then_some(run), self.args.ignore_history).await?;
+            if !difference.is_published() {
+                published = self.migrator.migrations().await?;
+                for (_, seen) in &databases {
+                    seen.tell(&self.migrator, run, &published).await?;
+                }
             }
         }
-        let count = up_to(args.until.as_deref(), names.iter().map(String::as_str))?;
-        return dry_run(&args, &names[..count]).await;
-    }
-    let mut interruptions = Interruptions::listen()?;
-    let worked = tokio::select! {
-        biased;
-        interruption = interruptions.next() => Err(interruption.into()),
-        worked = work(&migrator, &args, folder.as_deref()) => worked,
-    };
-    client.close().await;
-    worked
-}
-
-/// What is to be done, in its order.
-async fn chosen(
-    migrator: &Migrator,
-    folder: Option<&[Script]>,
-    until: Option<&str>,
-) -> Result<Vec<Migration>, Failure> {
-    let mut all = wanted(migrator, folder).await?;
-    all.truncate(up_to(until, all.iter().map(|migration| &*migration.script.name))?);
-    Ok(all)
-}
-
-/// How many scripts there are up to this one; all without it.
-fn up_to<'a>(until: Option<&str>, names: impl Iterator<Item = &'a str>) -> Result<usize, Failure> {
-    let names: Vec<_> = names.collect();
-    let Some(until) = until else { return Ok(names.len()) };
-    let last = names.iter().position(|name| *name == until);
-    last.map(|last| last + 1).ok_or_else(|| no_such(until))
-}
-
-async fn dry_run(args: &UpArgs, names: &[String]) -> Result<(), Failure> {
-    for address in &args.place.on.database {
-        let mut target = Target::look(address, &args.which.name).await?;
-        let states = target.states().await?;
-        for name in names.iter().filter(|name| states.get(*name).is_none_or(|state| !state.is_done)) {
-            output::print(&format!("{name}  {}  would be run\n", target.shown))?;
-        }
-    }
-    Ok(())
-}
-
-/// Waits until this is the one that runs migrations. Meanwhile it tells what the other one does.
-pub(crate) async fn lead(migrator: &Migrator, ttl: Duration) -> Result<Run, Failure> {
-    let follow = async {
-        let mut known = migrator.events().await?.len();
-        let mut told = None;
-        loop {
-            sleep(LOOK).await;
-            let runner = migrator.runner().await?;
-            if runner != told {
-                runner.iter().for_each(|runner| say(&format!("waits for {runner}")));
-                told = runner;
-            }
-            let events = migrator.events().await?;
-            events.iter().skip(known).for_each(|event| say(&line(event)));
-            known = events.len();
-        }
-    };
-    tokio::select! {
-        run = migrator.run(remote::own_name(), ttl) => Ok(run.map_err(told)?),
-        failed = follow => failed,
-    }
-}
-
-async fn work(migrator: &Migrator, args: &UpArgs, folder: Option<&[Script]>) -> Result<(), Failure> {
-    let mut run = lead(migrator, args.place.ttl).await?;
-    // Somebody may have published while this one waited.
-    let all = chosen(migrator, folder, args.until.as_deref()).await?;
-    if all.is_empty() && folder.is_none() {
-        return Err(unpublished(&args.which.name));
-    }
-    let mut targets: Vec<(Target, BTreeMap<String, State>)> = Vec::new();
-    for address in &args.place.on.database {
-        let mut target = args.place.take_over(address, &args.which.name, &run).await?;
-        let (states, scripts) = (target.states().await?, all.iter().map(|migration| &migration.script));
-        let other = match states.is_empty() && !args.ignore_history {
-            true => target.other(scripts.clone()).await?,
-            false => None,
-        };
-        // The history of another program in this database has other numbers.
-        let is_known = |other: &History| scripts.clone().any(|script| other.knows(script));
-        if let Some(other) = other.filter(is_known) {
-            return Err(Exit::Precondition.because(format!(
-                "{} has a history of {}: take it over first, with `sequor migrate adopt`, or its migrations would be run \
-                 again; if it is not about these migrations, say --ignore-history",
-                target.shown, other.tool
-            )));
-        }
-        targets.push((target, states));
-    }
-    let mut count = 0;
-    for mut migration in all {
-        for (target, states) in &mut targets {
-            let state = states.get(&migration.script.name);
-            if let Some(state) = state.filter(|state| state.is_done) {
-                if !target.knows(&migration.script, state) {
-                    let (script, database) = (&migration.script.name, &target.shown);
+        for migration in self.chosen(&published)? {
+            for (address, seen) in databases.iter().filter(|(_, seen)| !seen.has_done(migration)) {
+                let (script, database) = (&migration.script.name, &seen.identity.address);
+                if seen.states.get(script).is_some_and(|state| state.is_done) {
                     let text = format!("{script} is not the script that was run in {database}");
                     return Err(Exit::Precondition.because(text));
                 }
-                if !migration.is_begun {
-                    // The backup from which this cluster was restored is older than that, or it was another cluster.
-                    // This one has to know which versions of the program cannot start any more.
-                    let least = Wishes::of(&migration.script.up).least;
-                    run.adopt(&migration, &target.shown, "the database", least).await.map_err(told)?;
+                match self.begin(run, migration, &seen.identity).await {
+                    Err(MigratorError::Republished) => return Ok(Turn::Lost),
+                    Err(error) if is_outage(&error) => return Ok(Turn::Lost),
+                    begun => begun?,
                 }
-                continue;
+                self.apply(run, migration, address, seen).await?;
             }
-            begin(&mut run, migrator, &mut migration, &target.shown).await?;
-            let script = &migration.script;
-            if let Some(count) = target.steps(script) {
-                let name = &script.name;
+        }
+        Ok(Turn::Done)
+    }
+
+    /// Without a folder, nobody can publish again what was withdrawn during the wait.
+    fn check_withdrawn(&self, before: &[Migration], published: &[Migration]) -> Result<(), Failure> {
+        let names: BTreeSet<_> = published.iter().map(|migration| &migration.script.name).collect();
+        let wanted = self.chosen(before).unwrap_or_default();
+        match wanted.iter().find(|migration| !names.contains(&migration.script.name)) {
+            None => Ok(()),
+            Some(Migration { script, .. }) => Err(Exit::Precondition.because(format!(
+                "{} was withdrawn while this command waited, and has not run. If it has to run, publish a folder \
+                 that has it. Then run this command again",
+                script.name
+            ))),
+        }
+    }
+
+    /// Takes each database over, before any of them gets one of these scripts.
+    async fn take_over(
+        &mut self,
+        run: &mut Run,
+        published: &[Migration],
+        scripts: &[&Script],
+    ) -> Result<Vec<(&'a Address, Seen)>, Failure> {
+        let (args, mut databases) = (self.args, Vec::new());
+        for address in args.place.on.addresses() {
+            self.open = None;
+            let (mut target, seen) = args.place.take_over(address, &self.migrator, run, published).await?;
+            let other = match seen.states.is_empty() && !args.ignore_history {
+                true => target.other(scripts.iter().copied()).await?,
+                false => None,
+            };
+            // The history of another program in this database has other numbers.
+            let is_known = |other: &History| scripts.iter().any(|script| other.knows(script));
+            if let Some(other) = other.filter(is_known) {
+                return Err(Exit::Precondition.because(format!(
+                    "{} has a history of {}: take it over first, with `sequor migrate adopt`, or its migrations would \
+                     be run again; if it is not about these migrations, say --ignore-history",
+                    target.shown, other.tool
+                )));
+            }
+            self.open = Some((seen.identity.id, target));
+            databases.push((address, seen));
+        }
+        Ok(databases)
+    }
+
+    /// Notes that a script is begun. Waits for old instances of the program if it has to.
+    async fn begin(
+        &mut self,
+        run: &mut Run,
+        migration: &Migration,
+        database: &Identity,
+    ) -> Result<(), MigratorError> {
+        loop {
+            let least = match run.begin(migration, database, Wishes::of(&migration.script.up).least).await {
+                Err(MigratorError::OldVersion { least, .. }) => least,
+                begun => return begun,
+            };
+            // That may take hours.
+            self.open = None;
+            tokio::select! {
+                ended = self.wait_for_instances(&migration.script.name, least) => ended?,
+                () = run.lost() => return Err(LockError::Lost.into()),
+            }
+        }
+    }
+
+    /// Waits until no version of the program runs that is older than `least`.
+    async fn wait_for_instances(&self, script: &str, least: u64) -> Result<(), MigratorError> {
+        let mut told_of = None;
+        loop {
+            let mut versions = self.migrator.versions().await?;
+            versions.retain(|(version, _)| *version < least);
+            let Some(&(version, _)) = versions.first() else { return Ok(()) };
+            let old: usize = versions.iter().map(|(_, count)| count).sum();
+            if told_of.replace((version, old)) != Some((version, old)) {
                 say(&format!(
-                    "{name} is done in {count} steps: MariaDB keeps each, also if a later one fails"
+                    "{script} waits until no version below {least} runs: there are {old}, the oldest is {version}"
                 ));
             }
-            let begun = Instant::now();
-            let lost = run.lost();
-            let applied = tokio::select! {
-                applied = target.apply(script, state) => applied,
-                () = lost => return Err(Exit::Precondition.because(
-                    "another runner has taken over, because this one was not heard of for too long. What it has committed \
-                     counts",
-                )),
-            };
-            let (script, database) = (script.name.clone(), target.shown.clone());
-            match applied {
-                Ok(settled) => {
-                    if let Some(found) = settled {
-                        let (script, database) = (script.clone(), database.clone());
-                        run.note(MigrationEvent::Settled { script, database, found }).await.map_err(told)?;
-                    }
-                    let took_ms = u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX);
-                    output::tell(&format!("{script}  {database}  done in {took_ms} ms\n"))?;
-                    run.note(MigrationEvent::Done { script, database, took_ms }).await.map_err(told)?;
-                    count += 1;
+            sleep(LOOK).await;
+        }
+    }
+
+    /// A connection to a database that this runner has taken over: the one that is open, if it still answers.
+    async fn connect(&mut self, run: &Run, address: &Address, seen: &Seen) -> Result<Target, TargetError> {
+        if let Some((id, mut target)) = self.open.take()
+            && id == seen.identity.id
+            && target.answers().await
+        {
+            return Ok(target);
+        }
+        Target::come_back(address, &self.args.which.name, run).await
+    }
+
+    /// Does a script that is begun, and notes what became of it.
+    async fn apply(
+        &mut self,
+        run: &mut Run,
+        migration: &Migration,
+        address: &Address,
+        seen: &Seen,
+    ) -> Result<(), Failure> {
+        let (script, database) = (&migration.script.name, &seen.identity);
+        let mut place = format!("{script} in {}", database.address);
+        let connecting = patiently(&database.address, self.connect(run, address, seen));
+        let mut target = connecting.await.context(|| place.clone())?;
+        if let Some(count) = target.steps(&migration.script) {
+            say(&format!("{script} is done in {count} steps: MariaDB keeps each, also if a later one fails"));
+        }
+        let begun = Instant::now();
+        let applied = tokio::select! {
+            applied = patiently(&place, target.apply(&migration.script, seen.states.get(script))) => applied,
+            () = run.lost() => return Err(Exit::Precondition.because(
+                "another runner has taken over, because this one was not heard of for too long. What it has committed \
+                 counts",
+            )),
+        };
+        match applied {
+            Ok(settled) => {
+                self.open = Some((database.id, target));
+                self.count += 1;
+                note_done(run, script, database, settled, begun.elapsed()).await
+            }
+            Err(source) => {
+                note_failure(run, migration, database, &mut target, &source).await;
+                if seen.states.is_empty() && self.count == 0 && source.is_there_already() {
+                    place += ", where none of these scripts is noted as done. If what they make is there already, say \
+                              up to which one: `sequor migrate adopt DIR --up-to SCRIPT`";
                 }
-                Err(source) => {
-                    // What was refused as a whole may be mended. Who was replaced has nothing to say.
-                    let is_refused = matches!(
-                        source,
-                        TargetError::Sql(_)
-                            | TargetError::NoUndo(_)
-                            | TargetError::ChangedHalfWay
-                            | TargetError::Database(DatabaseError::Refused(_) | DatabaseError::Locked(_))
-                    );
-                    let later = target.states().await.map(|states| states.get(&script).cloned());
-                    let is_open = matches!(&later, Ok(Some(later)) if later.is_open);
-                    let may_change = is_refused && !is_open;
-                    let _replaced = run.fail(&migration, &database, source.to_string(), may_change).await;
-                    if may_change && later.is_ok_and(|later| later.is_none_or(|later| later.parts == 0)) {
-                        // So it can be withdrawn.
-                        let (script, database) = (script.clone(), database.clone());
-                        let how = "nothing of it is left in the database".to_owned();
-                        let _replaced = run.note(MigrationEvent::Undone { script, database, how }).await;
-                    }
-                    let _unheard = run.end().await;
-                    let mut text = format!("{script} in {database}");
-                    if states.is_empty() && count == 0 && source.is_there_already() {
-                        text += ", where none of these scripts is noted as done. If what they make is there already, say up \
-                                 to which one: `sequor migrate adopt DIR --up-to SCRIPT`";
-                    }
-                    return Err(source).context(|| text);
-                }
+                Err(source).context(|| place)
             }
         }
     }
-    // If nobody hears it, the next one waits a little.
-    let _unheard = run.end().await;
-    if count == 0 {
-        output::tell("nothing to do\n")?;
-    }
-    Ok(())
 }
 
-/// Notes that a script is begun. Waits for old instances of the program if it has to.
-async fn begin(
+async fn note_done(
     run: &mut Run,
-    migrator: &Migrator,
-    migration: &mut Migration,
-    database: &str,
+    script: &str,
+    database: &Identity,
+    settled: Option<String>,
+    took: Duration,
 ) -> Result<(), Failure> {
-    let mut told_of = None;
-    loop {
-        let least = Wishes::of(&migration.script.up).least;
-        match run.begin(migration, database, least).await {
-            Err(MigratorError::Republished) => {
-                let all = migrator.migrations().await?;
-                let newest = all.into_iter().find(|known| known.rank == migration.rank);
-                *migration = newest.ok_or_else(|| no_such(&migration.script.name))?;
-            }
-            Err(MigratorError::OldVersion { version, least }) => {
-                let versions = migrator.versions().await?;
-                let old: usize = versions.iter().filter(|(of, _)| *of < least).map(|(_, count)| count).sum();
-                if told_of != Some((version, old)) {
-                    let script = &migration.script.name;
-                    say(&format!(
-                        "{script} waits until no version below {least} runs: there are {old}, the oldest is {version}"
-                    ));
-                    told_of = Some((version, old));
-                }
-                sleep(LOOK).await;
-            }
-            begun => return Ok(begun.map_err(told)?),
-        }
+    let took_ms = u64::try_from(took.as_millis()).unwrap_or(u64::MAX);
+    output::tell(&format!("{script}  {}  done in {took_ms} ms\n", database.address))?;
+    let (script, database) = (script.to_owned(), database.to_string());
+    if let Some(found) = settled {
+        run.note(MigrationEvent::Settled { script: script.clone(), database: database.clone(), found })
+            .await?;
+    }
+    Ok(run.note(MigrationEvent::Done { script, database, took_ms }).await?)
+}
+
+/// What was refused as a whole may be mended. Who was replaced has nothing to say.
+async fn note_failure(
+    run: &mut Run,
+    migration: &Migration,
+    database: &Identity,
+    target: &mut Target,
+    error: &TargetError,
+) {
+    let is_refused = matches!(
+        error,
+        TargetError::Sql(_)
+            | TargetError::NoUndo(_)
+            | TargetError::ChangedHalfWay
+            | TargetError::Database(DatabaseError::Refused(_) | DatabaseError::Locked(_))
+    );
+    let later = target.states().await.map(|mut states| states.remove(&migration.script.name));
+    let is_open = matches!(&later, Ok(Some(later)) if later.is_open);
+    let may_change = is_refused && !is_open;
+    let _replaced = run.fail(migration, database, error.to_string(), may_change).await;
+    if may_change && later.is_ok_and(|later| later.is_none_or(|later| later.parts == 0)) {
+        // So it can be withdrawn.
+        let _replaced = run.undo(migration, database, "nothing of it is left in the database").await;
     }
 }

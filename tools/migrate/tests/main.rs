@@ -6,8 +6,10 @@
 
 #[path = "../../tests/databases.rs"]
 mod databases;
+mod identity;
 mod mariadb;
 mod tls;
+mod waits;
 
 /// What `databases.rs` asks of the tests around it.
 mod cluster {
@@ -44,6 +46,9 @@ use tokio::runtime::Runtime;
 
 use databases::{Databases, NOBODY, find};
 
+/// How long a lock or a lease of a test itself lives.
+const TTL: std::time::Duration = std::time::Duration::from_secs(10);
+
 /// A cluster, databases, and a folder with scripts.
 struct Place {
     runtime: Runtime,
@@ -73,10 +78,15 @@ impl Place {
         Client::connect(&self.cluster.client_config()).await.unwrap()
     }
 
+    fn migrator(&self) -> sequor_jobs::Migrator {
+        sequor_jobs::Migrator::new(&self.runtime.block_on(self.client()), "shop")
+    }
+
     /// The address of a database.
     fn url(&self, database: &str) -> String {
         let place = self.databases.place().display().to_string();
         match database {
+            address if address.contains(':') => address.to_owned(),
             "sqlite" => format!("sqlite:{place}/sqlite"),
             "mariadb" => self.mariadb.clone().unwrap(),
             "archive" => self.url("postgres") + "?options=-c%20search_path%3Darchive",
@@ -374,6 +384,9 @@ fn what_is_done_nowhere_any_more_can_change() {
     // Somebody makes the database anew.
     place.ask(first, "DROP TABLE notes; DROP TABLE sequor_migrations;");
     rows("('a'), ('b'), ('c')");
+    let told = said(&place.up(first).output().unwrap());
+    let advice = told.rsplit_once("`sequor migrate forget ").unwrap().1.split_once('`').unwrap().0;
+    ok(place.migrate("forget", "").arg(advice));
     ok(&mut place.up(first));
     assert_eq!(place.ask(first, "SELECT count(*) FROM notes;"), "3");
 
@@ -383,7 +396,11 @@ fn what_is_done_nowhere_any_more_can_change() {
     assert!(refused.status.code() == Some(3) && told.contains("migrate forget"), "{told}");
     let gone = told.split_once("run in ").unwrap().1.split_once(". Put").unwrap().0;
     let unknown = place.migrate("forget", "").arg("elsewhere").output().unwrap();
-    assert!(said(&unknown).contains(&format!("It knows these databases: {gone}")), "{}", said(&unknown));
+    assert!(
+        said(&unknown).contains("It knows these databases") && said(&unknown).contains(gone),
+        "{}",
+        said(&unknown)
+    );
     ok(place.migrate("forget", "").arg(gone));
     ok(&mut place.up(last));
     assert_eq!(place.ask(last, "SELECT count(*) FROM notes;"), "1");
@@ -395,7 +412,7 @@ fn a_database_of_another_cluster_is_taken_over_if_somebody_says_so() {
     let mut place = Place::new(&[FIRST]);
     for database in place.names() {
         // The tokens of the other cluster are lower than the last one here.
-        (0..3).for_each(|_| _ = ok(&mut place.up(&database)));
+        ok(&mut place.up(&database));
     }
     let take_over = |place: &Place| {
         for database in place.names() {

@@ -19,6 +19,7 @@ use super::{
     FIRST, Place, cluster,
     databases::{Databases, NOBODY, find},
     ok, rounds, said,
+    waits::hear,
 };
 
 /// Ends the server and removes its files when the tests have ended, however they did: then its input is closed.
@@ -180,6 +181,31 @@ fn a_frozen_runner_sends_no_other_statement_when_it_wakes_up() {
     assert_eq!(place.ask(DATABASE, "SELECT count(*) FROM notes WHERE note = 'slow';"), "3");
     let why = ok(place.migrate("why", "").arg("0002_slow"));
     assert!(why.contains("done by the runner before: ALTER TABLE big"), "{why}");
+    place.end();
+}
+
+#[test]
+fn a_user_who_cannot_see_or_end_the_runner_before_says_which_connection_it_is() {
+    let Some(place) =
+        place(&[("0001_slow.sql", "INSERT INTO pause VALUES (SLEEP(IF(USER() LIKE 'root%', 600, 0)));")])
+    else {
+        return;
+    };
+    place.ask(
+        DATABASE,
+        "CREATE TABLE pause (seconds int); CREATE USER other@localhost; GRANT ALL ON * TO other@localhost;",
+    );
+    let frozen = start(&place);
+    wait_for_statement(&place, "SLEEP(IF");
+    kill_process(Pid::from_child(&frozen), Signal::STOP).unwrap();
+    let mut other = place.up(&place.url(DATABASE).replace("root@", "other@"));
+    let mut other = other.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
+    let told = hear(&mut other, "KILL CONNECTION");
+    let advice = told.split('`').nth(1).unwrap();
+    place.ask(DATABASE, advice);
+    assert!(other.wait().unwrap().success());
+    assert_eq!(place.ask(DATABASE, "SELECT count(*) FROM pause;"), "1");
+    kill(frozen);
     place.end();
 }
 

@@ -4,9 +4,11 @@
 //!   \0migration\0NAME\0cluster          -> the clusters that had them, one `restore` after the other
 //!   \0migration\0NAME\0next             -> how many scripts were ever published: the next RANK
 //!   \0migration\0NAME\0script\0RANK     -> Script        in the order in which they were published (see `value.rs`)
-//!   \0migration\0NAME\0begun\0RANK      ->               it was begun and not taken back: it does not change
+//!   \0migration\0NAME\0database\0ID     -> its last address, and the token of the last runner there
+//!   \0migration\0NAME\0place\0ID\0RANK  ->               this database may have something of this script
+//!   \0migration\0NAME\0begun\0RANK\0ID  ->               because of this database, the script does not change
 //!   \0migration\0NAME\0event\0…         -> MigrationEvent                                        (see `ledger.rs`)
-//!   \0version\0NAME\0least              -> the oldest version of the program that may still start
+//!   \0version\0NAME\0least\0ID\0RANK    -> the oldest version of the program that can work with this database
 //!   \0version\0NAME\0live\0VERSION\0ID  ->               somebody runs it; the key ends with his lease
 //!   lock migration/NAME                 held by the runner
 //! ```
@@ -17,31 +19,34 @@
 //! | file | noun |
 //! |---|---|
 //! | `script.rs` | a script, and what became of it in a database |
+//! | `databases.rs` | the databases that the log knows, and what each of them has |
 //! | `run.rs` | the one that runs them |
 //! | `versions.rs` | the versions of the program that run, and those that may start |
 
+mod databases;
 mod run;
 mod script;
 mod versions;
 
-use std::{collections::BTreeSet, time::Duration};
+use std::time::Duration;
 
 use bytes::Bytes;
 use thiserror::Error;
 
 use self::versions::text_number;
 pub use self::{
+    databases::Identity,
     run::Run,
     script::{Migration, MigrationEvent, Script},
 };
 use sequor_client::{
     CallError, Client, Compare, KeyValue, Keys, KvError, LockError, Query, Relation, Step, Transaction,
-    protocol::{ClusterId, Revision, limits::NAME_BYTES_MAX},
+    protocol::{ClusterId, limits::NAME_BYTES_MAX},
     recipe::{is_name, reserved},
 };
 
 use crate::{
-    ledger::{Ledger, Noted, events},
+    ledger::{self, Ledger, Noted},
     value::{self, LONG_BYTES_MAX},
 };
 
@@ -54,14 +59,14 @@ pub enum MigratorError {
     )]
     Name,
     /// A script was changed after somebody had begun it.
-    #[error("{} was changed after it had been run in {}", .published.name, .databases.join(", "))]
+    #[error("{} was changed after it had been run in {}", .published.name, .databases.iter().map(Identity::to_string).collect::<Vec<_>>().join(", "))]
     Changed {
         /// What was published.
         published: Box<Script>,
         /// What it is now.
         changed: Box<Script>,
         /// Where it was run.
-        databases: Vec<String>,
+        databases: Vec<Identity>,
     },
     /// A script is too long.
     #[error(
@@ -109,7 +114,7 @@ pub enum MigratorError {
 /// The migrations of one program.
 ///
 /// ```no_run
-/// use sequor_jobs::{MigrationEvent, Migrator, Script};
+/// use sequor_jobs::{Identity, MigrationEvent, Migrator, Script};
 ///
 /// # fn run(sql: &str, token: u64) -> Result<(), std::io::Error> { Ok(()) }
 /// # async fn example(client: sequor_client::Client) -> Result<(), Box<dyn std::error::Error>> {
@@ -117,12 +122,13 @@ pub enum MigratorError {
 /// let up = "ALTER TABLE orders ADD COLUMN paid_at timestamptz".to_owned();
 /// migrator.publish(&[Script { name: "0007_paid_at".into(), up, down: None }]).await?;
 ///
+/// let database = Identity { id: 0x5f3a, address: "db/orders".into() }; // keep a random number in the database
 /// let mut runner = migrator.run("host-7", std::time::Duration::from_secs(10)).await?;
 /// for migration in migrator.migrations().await? {
 ///     let script = migration.script.name.clone();
-///     runner.begin(&migration, "orders-db", None).await?;
+///     runner.begin(&migration, &database, None).await?;
 ///     run(&migration.script.up, runner.token().0)?; // in a transaction that compares and writes the token
-///     runner.note(MigrationEvent::Done { script, database: "orders-db".into(), took_ms: 0 }).await?;
+///     runner.note(MigrationEvent::Done { script, database: database.to_string(), took_ms: 0 }).await?;
 /// }
 /// runner.end().await?;
 /// # Ok(())
@@ -139,6 +145,12 @@ impl Migrator {
     #[must_use]
     pub fn new(client: &Client, name: impl Into<String>) -> Self {
         Self { client: client.clone(), name: name.into() }
+    }
+
+    /// What they are called.
+    #[must_use]
+    pub fn name(&self) -> &str {
+        &self.name
     }
 
     /// Adds scripts behind those that are published, in the order in which they are given. Those that are there in the
@@ -172,9 +184,9 @@ impl Migrator {
                 };
                 if let Some(done) = done.filter(|done| done.unmet.is_none()) {
                     let (script, revision) = (script.clone(), done.revision);
-                    let now = Migration { rank, script, is_begun: false, revision };
+                    let now = Migration { rank, script, revision };
                     match published.iter_mut().find(|known| known.rank == rank) {
-                        Some(known) => *known = Migration { is_begun: known.is_begun, ..now },
+                        Some(known) => *known = now,
                         None => {
                             let key = Keys::One(self.key("next"));
                             next = (rank + 1, Compare::Modified(key, Relation::Equal, revision));
@@ -188,15 +200,12 @@ impl Migrator {
                 next = self.number(&kv, self.key("next")).await?;
                 published = self.migrations().await?;
                 let known = published.iter().find(|known| known.script.name == script.name);
-                if let Some(known) =
-                    known.filter(|known| known.is_begun && known.script.digest() != script.digest())
-                {
-                    let places = self.places().await?.into_iter();
-                    return Err(MigratorError::Changed {
-                        published: Box::new(known.script.clone()),
-                        changed: Box::new(script.clone()),
-                        databases: places.filter_map(|(of, at)| (of == script.name).then_some(at)).collect(),
-                    });
+                if let Some(known) = known.filter(|known| known.script.digest() != script.digest()) {
+                    let databases = self.begun_in(known).await?;
+                    if !databases.is_empty() {
+                        let (published, changed) = (Box::new(known.script.clone()), Box::new(script.clone()));
+                        return Err(MigratorError::Changed { published, changed, databases });
+                    }
                 }
             }
         }
@@ -222,64 +231,10 @@ impl Migrator {
         let mut conditions = Transaction::new().when(same);
         // How a script is taken back may change as long as it does the same.
         if known.script.digest() != script.digest() {
-            conditions = conditions.when(Compare::absent(self.begun(known.rank)));
+            conditions =
+                conditions.when(Compare::Version(Keys::prefix(self.begun(known.rank)), Relation::Equal, 0));
         }
         Some(Publication { rank: known.rank, conditions, raise: None })
-    }
-
-    /// The published scripts that are not among these, and of which no database has anything, says the log.
-    ///
-    /// # Errors
-    ///
-    /// [`KvError`].
-    pub async fn unused(&self, kept: &[Script]) -> Result<Vec<Migration>, KvError> {
-        Ok(self.unused_now(kept).await?.0)
-    }
-
-    /// The same, and a condition that holds as long as nothing has happened to any script.
-    async fn unused_now(&self, kept: &[Script]) -> Result<(Vec<Migration>, Compare), KvError> {
-        let (events, mut unused) = (self.events().await?, self.migrations().await?);
-        let mut places = BTreeSet::new();
-        for Noted { event, .. } in &events {
-            match event {
-                MigrationEvent::Undone { .. } => _ = places.remove(&event.place()),
-                // A script that has failed may have left a part of itself.
-                _ => _ = places.insert(event.place()),
-            }
-        }
-        unused.retain(|Migration { script, is_begun, .. }| {
-            let is_kept = kept.iter().any(|kept| kept.name == script.name);
-            !is_kept && !is_begun && places.iter().all(|(of, _)| *of != script.name)
-        });
-        let newest = events.iter().map(|noted| noted.revision.0).max().unwrap_or(0);
-        let events = Keys::prefix(self.key("event\0"));
-        Ok((unused, Compare::Modified(events, Relation::Less, Revision(newest + 1))))
-    }
-
-    /// Withdraws the published scripts that are not among these, if no database has anything of them: they never run,
-    /// unless somebody publishes them again. Their names.
-    ///
-    /// # Errors
-    ///
-    /// [`KvError`]; some may be withdrawn then.
-    pub async fn withdraw(&self, kept: &[Script]) -> Result<Vec<String>, KvError> {
-        let (kv, mut withdrawn) = (self.client.kv(), Vec::new());
-        loop {
-            let (unused, unmoved) = self.unused_now(kept).await?;
-            let Some(Migration { rank, script, revision, .. }) = unused.into_iter().next() else {
-                return Ok(withdrawn);
-            };
-            let key = self.script(rank);
-            let same = Compare::Modified(Keys::One(key.clone()), Relation::Equal, revision);
-            let idle = Compare::absent(self.begun(rank));
-            let conditions = Transaction::new().when(unmoved).when(same).when(idle);
-            // A long script has pieces behind its key.
-            let behind = [&key[..], b"\x01"].concat();
-            let delete = conditions.then(Step::delete(Keys::between(key, behind)));
-            if kv.transact(delete).await?.unmet.is_none() {
-                withdrawn.push(script.name);
-            }
-        }
     }
 
     /// The scripts that are published, in their order.
@@ -290,44 +245,16 @@ impl Migrator {
     pub async fn migrations(&self) -> Result<Vec<Migration>, KvError> {
         let kv = self.client.kv();
         let all = kv.all(Query::new(Keys::prefix(self.key("script\0")))).await?;
-        let begun = Query::new(Keys::prefix(self.key("begun\0"))).keys_only();
-        let begun = kv.all(Query { at: Some(all.revision), ..begun }).await?.selection.items;
-        let begun: BTreeSet<Bytes> = begun.into_iter().map(|item| item.key).collect();
         let first = self.key("script\0").len();
         let migration = |(item, value): (KeyValue, Bytes)| {
             let rank = item.key.get(first..).and_then(text_number);
             match (rank, postcard::from_bytes(&value)) {
-                (Some(rank), Ok(script)) => {
-                    let is_begun = begun.contains(&self.begun(rank));
-                    Ok(Migration { rank, script, is_begun, revision: item.modified })
-                }
+                (Some(rank), Ok(script)) => Ok(Migration { rank, script, revision: item.modified }),
                 // Without it, the others would be run in another order.
                 _ => Err(KvError::Unreadable { key: item.key }),
             }
         };
         value::whole(all.selection.items)?.into_iter().map(migration).collect()
-    }
-
-    /// Which scripts were begun or done, each with a database where nobody has taken it back.
-    ///
-    /// # Errors
-    ///
-    /// [`KvError`].
-    pub async fn places(&self) -> Result<BTreeSet<(String, String)>, KvError> {
-        let mut places = BTreeSet::new();
-        for Noted { event, .. } in self.events().await? {
-            let (script, database) = event.place();
-            let place = (script.to_owned(), database.to_owned());
-            match event {
-                MigrationEvent::Begun { .. }
-                | MigrationEvent::Done { .. }
-                | MigrationEvent::Adopted { .. } => _ = places.insert(place),
-                // The database itself knows what is left of a script that has failed.
-                MigrationEvent::Failed { .. } | MigrationEvent::Undone { .. } => _ = places.remove(&place),
-                MigrationEvent::Settled { .. } => {}
-            }
-        }
-        Ok(places)
     }
 
     /// All that happened, the oldest first.
@@ -336,7 +263,19 @@ impl Migrator {
     ///
     /// [`KvError`].
     pub async fn events(&self) -> Result<Vec<Noted<MigrationEvent>>, KvError> {
-        events(&self.client.kv(), self.key("event\0")).await
+        News { migrator: self.clone(), from: self.key("event\0") }.read().await
+    }
+
+    /// What happens from now on.
+    ///
+    /// # Errors
+    ///
+    /// [`KvError`].
+    pub async fn news(&self) -> Result<News, KvError> {
+        let first = self.key("event\0");
+        let newest = Query::new(ledger::keys(&first)).descending().keys_only().limit(1);
+        let newest = self.client.kv().all(newest).await?.selection.items.pop();
+        Ok(News { migrator: self.clone(), from: newest.map_or(first, |item| behind(&item.key)) })
     }
 
     /// Who runs them now; none if nobody does.
@@ -347,6 +286,16 @@ impl Migrator {
     pub async fn runner(&self) -> Result<Option<String>, KvError> {
         let holders = self.client.holders(&self.lock()).await?;
         Ok(holders.first().map(|holder| String::from_utf8_lossy(&holder.value).into_owned()))
+    }
+
+    /// How many wait for their turn to run them.
+    ///
+    /// # Errors
+    ///
+    /// [`KvError`].
+    pub async fn waiting(&self) -> Result<usize, KvError> {
+        let all = self.client.claimants(&self.lock()).await?;
+        Ok(all.iter().filter(|claimant| claimant.token.is_none()).count())
     }
 
     /// Waits until this is the one that runs them. Others are told its name. If it is not heard of for `ttl` (500 ms to
@@ -379,9 +328,33 @@ impl Migrator {
     fn script(&self, rank: u64) -> Bytes {
         self.key(&format!("script\0{rank:020}"))
     }
+}
 
-    fn begun(&self, rank: u64) -> Bytes {
-        self.key(&format!("begun\0{rank:020}"))
+/// The first key behind a value, which may have pieces.
+fn behind(key: &[u8]) -> Bytes {
+    [key, b"\x01"].concat().into()
+}
+
+/// The events of migrations that somebody has not read yet: [`Migrator::news`].
+#[derive(Debug)]
+pub struct News {
+    migrator: Migrator,
+    from: Bytes,
+}
+
+impl News {
+    /// What has happened since the last call, the oldest first.
+    ///
+    /// # Errors
+    ///
+    /// [`KvError`]; the next call misses nothing.
+    pub async fn read(&mut self) -> Result<Vec<Noted<MigrationEvent>>, KvError> {
+        let unread = ledger::keys(&self.migrator.key("event\0")).from(&self.from, false);
+        let events = ledger::events(&self.migrator.client.kv(), unread).await?;
+        if let Some((key, _)) = events.last() {
+            self.from = behind(key);
+        }
+        Ok(events.into_iter().map(|(_, noted)| noted).collect())
     }
 }
 

@@ -1,13 +1,11 @@
 //! The one that runs migrations. What it notes is refused when another one has taken over.
 
-use std::collections::BTreeSet;
-
 use sequor_client::{
-    CallError, Compare, Keys, KvError, Lock, Relation, Step, Transaction,
+    CallError, Compare, Keys, Lock, LockError, Relation, Step, Transaction,
     protocol::{ClusterId, Token},
 };
 
-use super::{Migration, MigrationEvent, Migrator, MigratorError};
+use super::{Identity, Migration, MigrationEvent, Migrator, MigratorError, behind};
 use crate::ledger::Ledger;
 
 /// The one that runs migrations now: [`Migrator::run`].
@@ -45,6 +43,59 @@ impl Run {
         self.lock.lost()
     }
 
+    /// Notes that this runner has taken a database over, and by which address.
+    ///
+    /// # Errors
+    ///
+    /// As of [`Run::note`].
+    pub async fn meet(&self, database: &Identity) -> Result<(), MigratorError> {
+        self.write(self.met(database)).await
+    }
+
+    fn met(&self, database: &Identity) -> Step {
+        let value =
+            postcard::to_stdvec(&(&database.address, self.token().0)).expect("it has a postcard form");
+        Step::put(self.migrator.database(database), value)
+    }
+
+    /// Notes that a database is gone, and `how` that is known. Gives the scripts that it had.
+    ///
+    /// # Errors
+    ///
+    /// As of [`Run::note`]; some of its scripts may be forgotten then.
+    pub async fn forget(&mut self, database: &Identity, how: &str) -> Result<Vec<Migration>, MigratorError> {
+        let (mut there, ranks) =
+            (self.migrator.migrations().await?, self.migrator.ranks(Some(database)).await?);
+        there.retain(|migration| ranks.contains(&migration.rank));
+        for migration in &there {
+            self.undo(migration, database, how).await?;
+        }
+        self.write(Step::delete(Keys::One(self.migrator.database(database)))).await?;
+        Ok(there)
+    }
+
+    /// Withdraws those of these scripts of which no database has anything: they never run, unless somebody publishes
+    /// them again. Their names.
+    ///
+    /// # Errors
+    ///
+    /// As of [`Run::note`]; some may be withdrawn then.
+    pub async fn withdraw(&self, migrations: &[&Migration]) -> Result<Vec<String>, MigratorError> {
+        let (used, mut withdrawn) = (self.migrator.ranks(None).await?, Vec::new());
+        for Migration { rank, script, .. } in migrations.iter().filter(|it| !used.contains(&it.rank)) {
+            let key = self.migrator.script(*rank);
+            self.write(Step::delete(Keys::between(key.clone(), behind(&key)))).await?;
+            withdrawn.push(script.name.clone());
+        }
+        Ok(withdrawn)
+    }
+
+    /// Writes something, if this is still the one that runs them.
+    async fn write(&self, step: Step) -> Result<(), MigratorError> {
+        let done = self.lock.kv().transact(self.lock.transaction().then(step)).await?;
+        done.unmet.map_or(Ok(()), |_| Err(LockError::Lost.into()))
+    }
+
     /// Notes that a script is begun. From now on it does not change. With `least`, only if no older version of the
     /// program runs; and from then on none can start.
     ///
@@ -55,7 +106,7 @@ impl Run {
     pub async fn begin(
         &mut self,
         migration: &Migration,
-        database: &str,
+        database: &Identity,
         least: Option<u64>,
     ) -> Result<(), MigratorError> {
         let migrator = &self.migrator;
@@ -64,15 +115,13 @@ impl Run {
             Relation::Equal,
             migration.revision,
         );
-        let begun = Step::put(migrator.begun(migration.rank), "");
-        let (script, database) = (migration.script.name.clone(), database.to_owned());
+        let begun = self.has(migration, database, least);
+        let (script, database) = (migration.script.name.clone(), database.to_string());
         let event = MigrationEvent::Begun { script, database, runner: self.runner.clone() };
-        let raised = self.raised(least).await?;
         let more = |note: Transaction| {
-            let note = note.when(same.clone()).then(begun.clone());
-            let note =
-                least.into_iter().map(|least| migrator.nobody_below(least)).fold(note, Transaction::when);
-            raised.iter().cloned().fold(note, Transaction::then)
+            let nobody = least.map(|least| migrator.nobody_below(least));
+            let note = nobody.into_iter().fold(note.when(same.clone()), Transaction::when);
+            begun.iter().cloned().fold(note, Transaction::then)
         };
         match self.ledger.note(&self.lock, &event, more).await? {
             None => Ok(()),
@@ -84,12 +133,12 @@ impl Run {
         }
     }
 
-    /// Keeps versions of the program from starting that are older than a script needs.
-    async fn raised(&self, least: Option<u64>) -> Result<Option<Step>, KvError> {
-        let Some(least) = least else { return Ok(None) };
-        // Another script may have asked for a newer one already.
-        let least = self.migrator.least(self.lock.kv()).await?.0.max(least);
-        Ok(Some(Step::put(self.migrator.version("least"), least.to_string())))
+    /// Says that a database has a script: it does not change, and no version starts that is older than `least`.
+    fn has(&self, migration: &Migration, database: &Identity, least: Option<u64>) -> Vec<Step> {
+        let (migrator, rank) = (&self.migrator, migration.rank);
+        let marks = [migrator.place(rank, database), migrator.begun_at(rank, database)];
+        let needs = least.map(|least| Step::put(migrator.needs(rank, database), least.to_string()));
+        marks.into_iter().map(|key| Step::put(key, "")).chain(needs).chain([self.met(database)]).collect()
     }
 
     /// Notes that a script has failed. If what was not done of it `may_change`, and it is not done in any other
@@ -101,13 +150,13 @@ impl Run {
     pub async fn fail(
         &mut self,
         migration: &Migration,
-        database: &str,
+        database: &Identity,
         reason: String,
         may_change: bool,
     ) -> Result<(), MigratorError> {
         let script = migration.script.name.clone();
-        let event = MigrationEvent::Failed { script, database: database.to_owned(), reason };
-        self.stop(migration, &event, may_change).await
+        let event = MigrationEvent::Failed { script, database: database.to_string(), reason };
+        self.stop(migration, database, &event, may_change).await
     }
 
     /// Notes what was found out about a statement whose end nobody has seen. `may_change` is that of [`Run::fail`].
@@ -118,33 +167,24 @@ impl Run {
     pub async fn settle(
         &mut self,
         migration: &Migration,
-        database: &str,
+        database: &Identity,
         found: String,
         may_change: bool,
     ) -> Result<(), MigratorError> {
         let script = migration.script.name.clone();
-        let event = MigrationEvent::Settled { script, database: database.to_owned(), found };
-        self.stop(migration, &event, may_change).await
+        let event = MigrationEvent::Settled { script, database: database.to_string(), found };
+        self.stop(migration, database, &event, may_change).await
     }
 
     async fn stop(
         &mut self,
         migration: &Migration,
+        database: &Identity,
         event: &MigrationEvent,
         may_change: bool,
     ) -> Result<(), MigratorError> {
-        let places = self.migrator.places().await?;
-        let free = self.free(migration, event.place().1, &places).filter(|_| may_change);
-        self.ledger
-            .note(&self.lock, event, |note| free.iter().cloned().fold(note, Transaction::then))
-            .await?;
-        Ok(())
-    }
-
-    /// Lets a script change again that is gone from this database; none if it is still in another one.
-    fn free(&self, migration: &Migration, gone: &str, places: &BTreeSet<(String, String)>) -> Option<Step> {
-        let is_elsewhere = places.iter().any(|(of, at)| *of == migration.script.name && at != gone);
-        (!is_elsewhere).then(|| Step::delete(Keys::One(self.migrator.begun(migration.rank))))
+        let free = Step::delete(Keys::One(self.migrator.begun_at(migration.rank, database)));
+        self.note_with(event, may_change.then_some(free).as_slice()).await
     }
 
     /// Notes that a script was done before, by somebody else. From now on it does not change, and with `least`, no
@@ -156,25 +196,21 @@ impl Run {
     pub async fn adopt(
         &mut self,
         migration: &Migration,
-        database: &str,
+        database: &Identity,
         source: &str,
         least: Option<u64>,
     ) -> Result<(), MigratorError> {
         let event = MigrationEvent::Adopted {
             script: migration.script.name.clone(),
-            database: database.to_owned(),
+            database: database.to_string(),
             source: source.to_owned(),
         };
-        let begun = Step::put(self.migrator.begun(migration.rank), "");
-        let raised = self.raised(least).await?;
-        let more = |note| [&begun].into_iter().chain(&raised).cloned().fold(note, Transaction::then);
-        self.ledger.note(&self.lock, &event, more).await?;
-        Ok(())
+        self.note_with(&event, &self.has(migration, database, least)).await
     }
 
     /// Notes that a script is not done any more in a database, and `how` that came. If it is done in no other, it may
     /// change again. The oldest version of the program that may start is then the one that the scripts need which are
-    /// still done somewhere; `least` says what each of them needs.
+    /// still done somewhere.
     ///
     /// # Errors
     ///
@@ -182,20 +218,18 @@ impl Run {
     pub async fn undo(
         &mut self,
         migration: &Migration,
-        database: &str,
+        database: &Identity,
         how: &str,
-        least: impl Fn(&str) -> Option<u64>,
     ) -> Result<(), MigratorError> {
-        let (script, database) = (migration.script.name.clone(), database.to_owned());
-        let mut places = self.migrator.places().await?;
-        let free = self.free(migration, &database, &places);
-        places.remove(&(script.clone(), database.clone()));
-        let least = places.iter().filter_map(|(script, _)| least(script)).max().unwrap_or(0);
-        let lowered = Step::put(self.migrator.version("least"), least.to_string());
+        let (migrator, rank) = (&self.migrator, migration.rank);
+        let keys = [
+            migrator.place(rank, database),
+            migrator.begun_at(rank, database),
+            migrator.needs(rank, database),
+        ];
+        let (script, database) = (migration.script.name.clone(), database.to_string());
         let event = MigrationEvent::Undone { script, database, how: how.to_owned() };
-        let more = |note| free.iter().chain([&lowered]).cloned().fold(note, Transaction::then);
-        self.ledger.note(&self.lock, &event, more).await?;
-        Ok(())
+        self.note_with(&event, &keys.map(|key| Step::delete(Keys::One(key)))).await
     }
 
     /// Notes what happened.
@@ -204,7 +238,13 @@ impl Run {
     ///
     /// [`MigratorError::Lock`] if somebody else runs the migrations now: nothing is noted then.
     pub async fn note(&mut self, event: MigrationEvent) -> Result<(), MigratorError> {
-        self.ledger.note(&self.lock, &event, |note| note).await?;
+        self.note_with(&event, &[]).await
+    }
+
+    async fn note_with(&mut self, event: &MigrationEvent, steps: &[Step]) -> Result<(), MigratorError> {
+        self.ledger
+            .note(&self.lock, event, |note| steps.iter().cloned().fold(note, Transaction::then))
+            .await?;
         Ok(())
     }
 

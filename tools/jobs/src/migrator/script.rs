@@ -32,8 +32,6 @@ pub struct Migration {
     pub rank: u64,
     /// What is to be done.
     pub script: Script,
-    /// Somebody has begun it, and it is not taken back everywhere: its text does not change any more.
-    pub is_begun: bool,
     /// The revision that published it in this form.
     pub(super) revision: Revision,
 }
@@ -45,7 +43,7 @@ pub enum MigrationEvent {
     Begun {
         /// The script.
         script: String,
-        /// The database, as its runner calls it.
+        /// The database, for people: its [`Identity`](super::Identity) as text.
         database: String,
         /// Who runs it.
         runner: String,

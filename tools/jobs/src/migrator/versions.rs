@@ -10,7 +10,7 @@ use sequor_client::{
     recipe::{is_name, reserved},
 };
 
-use super::{Migrator, MigratorError};
+use super::{Identity, Migrator, MigratorError};
 
 impl Migrator {
     /// Says that this version of the program runs, as long as the lease lives. Scripts that need it to be gone wait.
@@ -56,8 +56,18 @@ impl Migrator {
     }
 
     /// The oldest version that may start, and a condition that holds as long as nobody has raised it.
-    pub(super) async fn least(&self, kv: &Kv) -> Result<(u64, Compare), KvError> {
-        self.number(kv, self.version("least")).await
+    async fn least(&self, kv: &Kv) -> Result<(u64, Compare), KvError> {
+        let keys = Keys::prefix(self.version("least\0"));
+        let (all, mut least) = (kv.all(Query::new(keys.clone())).await?, 0);
+        for item in all.selection.items {
+            least = least.max(number(&item).ok_or(KvError::Unreadable { key: item.key })?);
+        }
+        Ok((least, Compare::Modified(keys, Relation::Less, all.revision.plus(1))))
+    }
+
+    /// The key with the oldest version that can work with what a script has done to a database.
+    pub(super) fn needs(&self, rank: u64, database: &Identity) -> Bytes {
+        self.version(&format!("least\0{}\0{rank:020}", database.number()))
     }
 
     /// The number that a key has, 0 without it, and a condition that holds as long as nobody has written it.

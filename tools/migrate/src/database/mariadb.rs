@@ -35,9 +35,19 @@ impl std::fmt::Debug for Mariadb {
 /// The session that has the lock.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Holder {
-    id: String,
-    /// The statement that it carries out, if that has to end by itself.
-    pub(crate) alone: Option<String>,
+    pub(crate) id: String,
+    pub(crate) doing: Doing,
+}
+
+/// What a session does.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Doing {
+    /// It carries out this statement, which has to end by itself.
+    Alone(String),
+    /// Nothing that must not be interrupted.
+    Other,
+    /// The server does not say: the session is that of another user, or it is just ending.
+    Hidden,
 }
 
 /// An address without the options that are for others, and these.
@@ -107,7 +117,7 @@ impl Mariadb {
     }
 
     /// The database that its address names.
-    pub(super) fn database(&self) -> &str {
+    pub(crate) fn database(&self) -> &str {
         &self.database
     }
 
@@ -142,16 +152,23 @@ impl Mariadb {
             return Ok(Err(None));
         };
         let runs = format!("SELECT info FROM information_schema.processlist WHERE id = {id}");
-        let alone = self.value(&runs).await?.and_then(|sql| sql.strip_prefix(ALONE).map(str::to_owned));
-        Ok(Err(Some(Holder { id, alone })))
+        let doing = match self.run(&runs).await?.rows.into_iter().flatten().next() {
+            None => Doing::Hidden,
+            Some(sql) => {
+                let alone = sql.as_deref().and_then(|sql| sql.strip_prefix(ALONE));
+                alone.map_or(Doing::Other, |sql| Doing::Alone(sql.to_owned()))
+            }
+        };
+        Ok(Err(Some(Holder { id, doing })))
     }
 
-    /// Ends another session. What it has not committed is undone.
-    pub(crate) async fn end(&mut self, holder: &Holder) -> Result<(), DatabaseError> {
+    /// Ends another session. What it has not committed is undone. False if this user may not.
+    pub(crate) async fn end(&mut self, holder: &Holder) -> Result<bool, DatabaseError> {
         match self.run(&format!("KILL CONNECTION {}", holder.id)).await {
             // It has ended by itself.
-            Err(DatabaseError::Refused(text)) if text.ends_with("(1094)") => Ok(()),
-            ended => ended.map(drop),
+            Err(DatabaseError::Refused(text)) if text.ends_with("(1094)") => Ok(true),
+            Err(DatabaseError::Refused(text)) if text.ends_with("(1095)") => Ok(false),
+            ended => ended.map(|_| true),
         }
     }
 
@@ -194,6 +211,9 @@ fn refused(error: Error) -> DatabaseError {
                 1205 | 1213 => DatabaseError::Locked(text),
                 // The next runner ends the connection, or somebody the server.
                 1053 | 1927 => DatabaseError::Broken(Error::Server(said).into()),
+                1969 => {
+                    DatabaseError::Refused(text + ". Begin the script with `SET max_statement_time = 0;`")
+                }
                 _ => DatabaseError::Refused(text),
             }
         }

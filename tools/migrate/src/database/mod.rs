@@ -18,7 +18,7 @@ use thiserror::Error;
 
 use crate::say;
 
-pub(crate) use self::mariadb::Mariadb;
+pub(crate) use self::mariadb::{Doing, Mariadb};
 use self::{postgres::Postgres, sqlite::Sqlite};
 
 /// Why a database did not do what it was asked.
@@ -266,15 +266,25 @@ impl Database {
     ///
     /// # Errors
     /// [`DatabaseError`]; [`DatabaseError::Refused`] if this user may not end it.
-    pub(crate) async fn end_older(
-        &mut self,
-        is_heir: bool,
-        tell: impl Fn(&str),
-    ) -> Result<(), DatabaseError> {
+    pub(crate) async fn end_older(&mut self, is_heir: bool) -> Result<(), DatabaseError> {
         match self {
-            Self::Postgres(postgres) => postgres.end_older(is_heir, tell).await,
+            Self::Postgres(postgres) => postgres.end_older(is_heir).await,
             // A file has no connections that outlive their process. For MariaDB, see `target_database/lock.rs`.
             Self::Sqlite(_) | Self::Mariadb(_) => Ok(()),
+        }
+    }
+
+    /// Who may keep others from writing to a table, as a sentence for people.
+    ///
+    /// # Errors
+    /// [`DatabaseError`].
+    pub(crate) async fn writers(&mut self, table: &str) -> Result<String, DatabaseError> {
+        match self {
+            Self::Postgres(postgres) => postgres.writers(table).await,
+            Self::Mariadb(_) => Ok(format!("A transaction that is open has written to {table}")),
+            Self::Sqlite(_) => {
+                Ok("Another process writes to the file, perhaps a runner that is frozen".to_owned())
+            }
         }
     }
 

@@ -1,17 +1,21 @@
 //! PostgreSQL, by the simple protocol: text there and back, nothing prepared, so that a pooler may stand between.
 
-use std::{env, time::Duration};
+use std::{collections::BTreeSet, env, time::Duration};
 
-use tokio::time::{Instant, sleep};
+use tokio::{
+    task::JoinHandle,
+    time::{Instant, sleep, timeout},
+};
 use tokio_postgres::{
     Client, NoTls, SimpleQueryMessage,
     config::Host,
-    error::{ErrorPosition, SqlState},
+    error::{ErrorPosition, Severity, SqlState},
 };
 use tokio_postgres_rustls::MakeRustlsConnect;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{Answer, DatabaseError, Mark, libpq::Options};
+use super::{Answer, DatabaseError, Mark, libpq::Options, quoted};
+use crate::{say, sql::TABLE};
 
 /// Longest wait until a connection that was ended is gone.
 const END_TIMEOUT: Duration = Duration::from_secs(30);
@@ -24,6 +28,8 @@ const SILENCE: Duration = Duration::from_secs(30);
 /// A connection.
 pub(crate) struct Postgres {
     client: Client,
+    /// It ends with the connection, and has the server's reason. None when that is told.
+    driver: Option<JoinHandle<Result<(), tokio_postgres::Error>>>,
     mark: Mark,
     /// The address names the schema.
     pub(crate) has_schema: bool,
@@ -48,7 +54,8 @@ impl Postgres {
             config.password(password);
         }
         config
-            .application_name("sequor migrate")
+            // Every user can read this of every connection.
+            .application_name(mark.text(false))
             .connect_timeout(Duration::from_secs(10))
             .keepalives_idle(SILENCE)
             .keepalives_interval(SILENCE / 3)
@@ -56,18 +63,17 @@ impl Postgres {
             .tcp_user_timeout(2 * SILENCE);
         // A connection ends with its client, and what went wrong is told to who asks next.
         let is_local = config.get_hosts().iter().all(|host| !matches!(host, Host::Tcp(_)));
-        let client = if is_local {
+        let (client, driver) = if is_local {
             // No server encrypts what does not leave the machine.
             let (client, driver) = config.connect(NoTls).await.map_err(|error| cannot(error.into()))?;
-            tokio::spawn(driver);
-            client
+            (client, tokio::spawn(driver))
         } else {
             let tls = MakeRustlsConnect::new(tls.config().map_err(cannot)?);
             let (client, driver) = config.connect(tls).await.map_err(|error| cannot(error.into()))?;
-            tokio::spawn(driver);
-            client
+            (client, tokio::spawn(driver))
         };
-        let mut postgres = Self { client, mark: mark.clone(), has_schema: schema.is_some() };
+        let mut postgres =
+            Self { client, driver: Some(driver), mark: mark.clone(), has_schema: schema.is_some() };
         postgres.run("SET standard_conforming_strings = on; SET client_min_messages = warning").await?;
         Ok(postgres)
     }
@@ -82,7 +88,11 @@ impl Postgres {
 
     async fn run_marked(&mut self, sql: &str) -> Result<Answer, DatabaseError> {
         let mut answer = Answer::default();
-        for message in self.client.simple_query(sql).await.map_err(|error| refused(error, sql))? {
+        let messages = match self.client.simple_query(sql).await {
+            Err(closed) if closed.is_closed() => return Err(self.closed(closed).await),
+            answered => answered.map_err(|error| refused(error, sql))?,
+        };
+        for message in messages {
             match message {
                 SimpleQueryMessage::Row(row) => {
                     let row = (0..row.len()).map(|at| row.get(at).map(str::to_owned));
@@ -95,47 +105,142 @@ impl Postgres {
         Ok(answer)
     }
 
+    /// The connection is closed: with the server's reason, if it has given one.
+    async fn closed(&mut self, error: tokio_postgres::Error) -> DatabaseError {
+        let Some(driver) = self.driver.take() else { return DatabaseError::Broken(error.into()) };
+        match timeout(LOOK, driver).await {
+            Ok(Ok(Err(reason))) => DatabaseError::Broken(reason.into()),
+            _ => DatabaseError::Broken(error.into()),
+        }
+    }
+
     /// A client that is killed does not end its statement: PostgreSQL goes on, and commits it if it stands alone.
-    pub(super) async fn end_older(
-        &mut self,
-        is_heir: bool,
-        tell: impl Fn(&str),
-    ) -> Result<(), DatabaseError> {
-        let (mut begun, mut is_told) = (Instant::now(), false);
+    pub(super) async fn end_older(&mut self, is_heir: bool) -> Result<(), DatabaseError> {
+        let (mut begun, mut told) = (Instant::now(), BTreeSet::new());
+        let mut tell = |news: String| {
+            if told.insert(news.clone()) {
+                say(&news);
+            }
+        };
         loop {
-            let others = self
-                .run(
-                    "SELECT pid, state, left(query, 400) FROM pg_stat_activity \
-                     WHERE datname = current_database() AND query LIKE '/* sequor-%' AND pid <> pg_backend_pid()",
-                )
-                .await?;
-            let older = others.rows.into_iter().filter_map(|row| {
-                let [pid, state, query] = <[Option<String>; 3]>::try_from(row).ok()?;
-                let (own, sql) = query.as_deref()?.strip_prefix("/* ")?.split_once(" */ ")?;
-                let stands_alone = self.mark.comes_after(own, is_heir)?;
-                Some((pid?, state.as_deref() == Some("active") && stands_alone, sql.to_owned()))
-            });
-            let older: Vec<_> = older.collect();
-            let Some((_, _, sql)) = older.first() else { return Ok(()) };
-            if let Some((_, _, sql)) = older.iter().find(|(_, is_waited_for, _)| *is_waited_for) {
-                if !is_told {
-                    tell(&format!("waits for what the runner before has begun: {sql}"));
-                    is_told = true;
-                }
-                // That may take hours.
-                begun = Instant::now();
+            let mut left = None;
+            for Older { pid, user, doing } in self.older(is_heir).await? {
+                let connection = format!("the connection {pid} of the runner before, of the user {user}");
+                let ask = format!("`SELECT pg_terminate_backend({pid})`");
+                let news = match &doing {
+                    Doing::Alone(sql) => {
+                        // That may take hours.
+                        begun = Instant::now();
+                        Some(match sql {
+                            Some(sql) => format!("waits for what the runner before has begun: {sql}"),
+                            None => {
+                                format!("waits for {connection}: it works, and this user cannot see on what")
+                            }
+                        })
+                    }
+                    _ if self.end(&pid).await? => None,
+                    Doing::Other => Some(format!(
+                        "waits for {connection}: this user needs the role pg_signal_backend to end it. Have somebody \
+                         end it: {ask}"
+                    )),
+                    Doing::Nothing => {
+                        tell(format!(
+                            "goes on beside {connection}: it is idle, and this user may not end it"
+                        ));
+                        continue;
+                    }
+                };
+                news.into_iter().for_each(&mut tell);
+                left = Some(format!("{connection} does not end. Have somebody end it: {ask}"));
             }
-            for (pid, ..) in older.iter().filter(|(_, is_waited_for, _)| !is_waited_for) {
-                self.run(&format!("SELECT pg_terminate_backend({pid})")).await?;
-            }
+            let Some(left) = left else { return Ok(()) };
             if begun.elapsed() > END_TIMEOUT {
-                return Err(DatabaseError::Refused(format!(
-                    "the connection of the runner before does not end: {sql}"
-                )));
+                return Err(DatabaseError::Refused(left));
             }
             sleep(LOOK).await;
         }
     }
+
+    /// The connections of runners before. PostgreSQL shows a statement only to a role that has the rights of its user:
+    /// so the user asks, and not the role under which he works. Of other users it shows the name and the locks.
+    async fn older(&mut self, is_heir: bool) -> Result<Vec<Older>, DatabaseError> {
+        let locks = "SELECT FROM pg_locks l LEFT JOIN pg_class c ON c.oid = l.relation WHERE l.pid = a.pid";
+        let others = format!(
+            "SET LOCAL ROLE NONE; SELECT pid, usename, application_name, state, left(query, 400), \
+             EXISTS ({locks} AND l.locktype <> 'virtualxid'), \
+             EXISTS ({locks} AND c.relname = '{TABLE}' AND l.mode = 'RowExclusiveLock') FROM pg_stat_activity a \
+             WHERE datname = current_database() AND pid <> pg_backend_pid() \
+             AND (query LIKE '/* sequor-%' OR application_name LIKE 'sequor-%')"
+        );
+        let rows = self.run(&others).await?.rows;
+        let older = |row: Vec<Option<String>>| {
+            let row = <[Option<String>; 7]>::try_from(row).ok()?.map(Option::unwrap_or_default);
+            let [pid, user, name, state, query, has_locks, writes_notes] = row;
+            let doing = if state.is_empty() || state == "disabled" {
+                self.mark.comes_after(&name, is_heir)?;
+                match (&*has_locks, &*writes_notes) {
+                    // Each transaction of a runner begins with that.
+                    (_, "t") => Doing::Other,
+                    ("t", _) => Doing::Alone(None),
+                    _ => Doing::Nothing,
+                }
+            } else {
+                let (mark, sql) = query.strip_prefix("/* ")?.split_once(" */ ")?;
+                match (&*state, self.mark.comes_after(mark, is_heir)?) {
+                    ("active", true) => Doing::Alone(Some(sql.to_owned())),
+                    ("idle", _) => Doing::Nothing,
+                    _ => Doing::Other,
+                }
+            };
+            Some(Older { pid, user, doing })
+        };
+        Ok(rows.into_iter().filter_map(older).collect())
+    }
+
+    /// Ends another connection, with the rights of the user or of his role. False if neither may.
+    async fn end(&mut self, pid: &str) -> Result<bool, DatabaseError> {
+        for who in ["SET LOCAL ROLE NONE;", ""] {
+            match self.run(&format!("{who} SELECT pg_terminate_backend({pid})")).await {
+                Err(DatabaseError::Refused(_)) => {}
+                ended => return ended.map(|_| true),
+            }
+        }
+        Ok(false)
+    }
+
+    /// Which connections write to a table, as a sentence for people.
+    pub(super) async fn writers(&mut self, table: &str) -> Result<String, DatabaseError> {
+        let writers = format!(
+            "SELECT DISTINCT concat(l.pid, ' of the user ', a.usename) FROM pg_locks l JOIN pg_stat_activity a \
+             USING (pid) WHERE l.relation = to_regclass({}) AND a.datname = current_database() AND l.granted \
+             AND l.mode <> 'AccessShareLock'",
+            quoted(table)
+        );
+        let writers: Vec<_> = self.run(&writers).await?.rows.into_iter().flatten().flatten().collect();
+        Ok(match writers.is_empty() {
+            true => format!("A transaction that is open has written to {table}"),
+            false => format!(
+                "These connections write to {table}, and `pg_terminate_backend` ends them: {}",
+                writers.join(", ")
+            ),
+        })
+    }
+}
+
+/// The connection of a runner before.
+struct Older {
+    pid: String,
+    user: String,
+    doing: Doing,
+}
+
+/// What a connection does.
+enum Doing {
+    /// It carries out a statement that has to end by itself; none if this user cannot see which.
+    Alone(Option<String>),
+    /// Something that is undone when the connection ends.
+    Other,
+    Nothing,
 }
 
 impl Mark {
@@ -174,8 +279,9 @@ fn refused(error: tokio_postgres::Error, sql: &str) -> DatabaseError {
     let text = detail.fold(said.message().to_owned(), |text, more| format!("{text}. {more}"));
     match said.code() {
         &SqlState::LOCK_NOT_AVAILABLE => DatabaseError::Locked(text),
-        // Somebody has ended this connection: the next runner does.
-        &SqlState::ADMIN_SHUTDOWN | &SqlState::CRASH_SHUTDOWN => DatabaseError::Broken(error.into()),
+        // The server has ended this connection: because the next runner wants it, or because it was idle.
+        _ if said.parsed_severity() == Some(Severity::Fatal) => DatabaseError::Broken(error.into()),
+        &SqlState::CRASH_SHUTDOWN => DatabaseError::Broken(error.into()),
         code => {
             let place = match said.position() {
                 Some(ErrorPosition::Original(at)) => line_at(sql, *at as usize),
@@ -188,11 +294,15 @@ fn refused(error: tokio_postgres::Error, sql: &str) -> DatabaseError {
 }
 
 /// What helps if PostgreSQL refuses something because it is in a transaction: a `COMMIT` in a procedure, a value of an
-/// enum that the same script has added, or a command that stands alone.
+/// enum that the same script has added, or a command that stands alone. Or because it takes too long.
 fn advice(code: &str) -> &'static str {
     match code {
         "2D000" | "55P04" | "25001" => {
             ". Write `-- sequor: no transaction` into the script, and each statement is followed by itself"
+        }
+        "57014" => {
+            ". If a statement_timeout has ended it, add `?options=-c%20statement_timeout%3D0` to the address of the \
+             database"
         }
         _ => "",
     }

@@ -1,6 +1,6 @@
 //! SQLite: a file. It works on a thread of its own, so that the lock of the migrations is kept alive meanwhile.
 
-use std::{path::Path, time::Duration};
+use std::{os::unix::fs::MetadataExt as _, path::Path, time::Duration};
 
 use rusqlite::{Connection, ErrorCode, fallible_iterator::FallibleIterator as _, types::ValueRef};
 use tokio::task::spawn_blocking;
@@ -10,9 +10,14 @@ use super::{Answer, DatabaseError};
 /// Longest wait for somebody else who writes.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A connection; it is elsewhere as long as it works.
+/// A connection.
 #[derive(Debug)]
-pub(crate) struct Sqlite(Option<Connection>);
+pub(crate) struct Sqlite {
+    /// It is elsewhere as long as it works.
+    connection: Option<Connection>,
+    /// That of the file; 0 if there is none.
+    pub(crate) inode: u64,
+}
 
 impl Sqlite {
     /// Opens the file, or an empty database in memory if there is none and `only_looks`.
@@ -31,13 +36,15 @@ impl Sqlite {
         let connection: Result<Connection, rusqlite::Error> = open();
         let database = file.display().to_string();
         match connection {
-            Ok(connection) => Ok(Self(Some(connection))),
+            Ok(connection) => {
+                Ok(Self { connection: Some(connection), inode: file.metadata().map_or(0, |file| file.ino()) })
+            }
             Err(source) => Err(DatabaseError::Connect { database, source: source.into() }),
         }
     }
 
     pub(super) async fn run(&mut self, sql: &str) -> Result<Answer, DatabaseError> {
-        let (connection, sql) = (self.0.take(), sql.to_owned());
+        let (connection, sql) = (self.connection.take(), sql.to_owned());
         let connection =
             connection.ok_or_else(|| DatabaseError::Broken("an earlier statement panicked".into()))?;
         let worked = spawn_blocking(move || {
@@ -45,7 +52,7 @@ impl Sqlite {
             (connection, answer)
         });
         let (connection, answer) = worked.await.map_err(|error| DatabaseError::Broken(error.into()))?;
-        self.0 = Some(connection);
+        self.connection = Some(connection);
         answer.map_err(|error| refused(&error))
     }
 }

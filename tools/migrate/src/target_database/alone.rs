@@ -105,7 +105,7 @@ impl Target {
             Database::Mariadb(_) => *trace != Trace::Halves,
             Database::Sqlite(_) => false,
         };
-        let (mut seconds, first) = (LOCK_SECONDS, Instant::now());
+        let (mut seconds, first, mut is_told) = (LOCK_SECONDS, Instant::now(), false);
         for tries in 1.. {
             if gives_up {
                 self.database.wait_for_locks(seconds).await?;
@@ -124,6 +124,7 @@ impl Target {
                     if tries > 1 && first.elapsed() > LOCK_TIMEOUT {
                         return Err(given_up(&text, first).into());
                     }
+                    self.tell_locked(&text, &mut is_told);
                     seconds = seconds.max(begun.elapsed().as_secs());
                     sleep(LOCK_PAUSE).await;
                 }

@@ -10,7 +10,8 @@
 //!     parts     how many parts of the script are done
 //!     alone     1 if the next part was begun and cannot be part of a transaction; below 0 while the script is taken
 //!               back: so many parts of the way back are done
-//!     evidence  what that part was about to change, as it was before; it begins with "back" on the way back
+//!     evidence  what that part was about to change, as it was before; it begins with "back" on the way back; in the
+//!               row without a script, the seed of the database (`identity.rs`)
 //!     done_at   when all of it was done; NULL before
 //! ```
 //!
@@ -22,13 +23,15 @@
 
 mod alone;
 mod histories;
+mod identity;
 mod lock;
 mod script;
 mod table;
 
 use std::{collections::BTreeMap, time::Duration};
 
-use sequor_jobs::Run;
+use sequor_client::protocol::Token;
+use sequor_jobs::{Identity, Run};
 use thiserror::Error;
 use tokio::time::{Instant, sleep};
 
@@ -43,6 +46,7 @@ use crate::{
     database::{Address, Database, DatabaseError, Mark},
     say,
     sql::{SqlError, TABLE},
+    turn::patiently,
 };
 
 /// How long a statement waits for a lock before it is undone and tried again: all others queue behind it.
@@ -51,8 +55,13 @@ const LOCK_SECONDS: u64 = 5;
 const LOCK_TIMEOUT: Duration = Duration::from_secs(360);
 /// Pause before it is begun again.
 const LOCK_PAUSE: Duration = Duration::from_secs(1);
-/// How often a runner tries to take a database over.
+/// How often a database may refuse a runner that wants to take it over.
 const TAKE_TRIES: usize = 60;
+
+/// What the statements of a run are marked with.
+fn mark(name: &str, run: &Run) -> Mark {
+    Mark { name: name.to_owned(), cluster: run.cluster().to_string(), token: run.token().0 }
+}
 
 /// A lock was not free for too long.
 fn given_up(text: &str, begun: Instant) -> DatabaseError {
@@ -85,7 +94,10 @@ pub(crate) enum TargetError {
     #[error(transparent)]
     Database(#[from] DatabaseError),
     /// Another runner has taken over.
-    #[error("another runner has taken over this database; nothing of this script was committed here")]
+    #[error(
+        "another runner has taken over this database, or its address leads to another one now; nothing of this script \
+         was committed here"
+    )]
     Superseded,
     /// Tokens of two clusters cannot be compared.
     #[error(
@@ -169,6 +181,15 @@ impl Verdict for TargetError {
     }
 }
 
+/// The newest runner of a database.
+#[derive(Debug)]
+struct Holder {
+    cluster: String,
+    token: u64,
+    /// That of the database.
+    seed: String,
+}
+
 /// See the file's header.
 #[derive(Debug)]
 pub(crate) struct Target {
@@ -178,6 +199,8 @@ pub(crate) struct Target {
     is_heir: bool,
     /// The table in this database, as it is written in a statement.
     table: String,
+    /// That of the database, once it is taken over.
+    seed: String,
     database: Database,
 }
 
@@ -187,18 +210,19 @@ impl Target {
     /// # Errors
     /// [`TargetError`].
     pub(crate) async fn look(address: &Address, name: &str) -> Result<Self, TargetError> {
-        Self::connect(address, Mark { name: name.to_owned(), ..Mark::default() }).await
+        let mark = Mark { name: name.to_owned(), ..Mark::default() };
+        patiently(&address.shown(), Box::pin(Self::connect(address, mark))).await
     }
 
     async fn connect(address: &Address, mark: Mark) -> Result<Self, TargetError> {
         let mut database = address.connect(&mark).await?;
         let table = table::find(&mut database, &mark.name).await?;
-        Ok(Self { shown: address.shown(), mark, is_heir: false, table, database })
+        Ok(Self { shown: address.shown(), mark, is_heir: false, table, seed: String::new(), database })
     }
 
     /// Takes the database over from the runner before: ends what it has left running, and keeps it from committing.
     /// One of another cluster is a runner before only for an heir. A cluster that was restored is the heir of the one
-    /// from whose backup it comes.
+    /// from whose backup it comes. The log knows the databases `known`; which one this is comes back.
     ///
     /// # Errors
     /// [`TargetError`].
@@ -207,18 +231,17 @@ impl Target {
         name: &str,
         run: &Run,
         is_heir: bool,
-        tell: impl Fn(&str),
-    ) -> Result<Self, TargetError> {
-        let (cluster, token) = (run.cluster().to_string(), run.token().0);
-        let mark = Mark { name: name.to_owned(), cluster, token };
-        let mut target = Self { is_heir, ..Self::connect(address, mark).await? };
-        if let Some((cluster, holder)) = target.holder().await? {
-            if cluster == target.mark.cluster && holder == token {
+        known: &[(Identity, Token)],
+    ) -> Result<(Self, Identity), TargetError> {
+        let mut target = Self { is_heir, ..Self::connect(address, mark(name, run)).await? };
+        let holder = target.holder().await?;
+        if let Some(holder @ Holder { cluster, .. }) = &holder {
+            if target.is_own(holder) {
                 // No other run has this token.
                 return Err(TargetError::Twice(target.shown));
             }
-            if run.earlier_clusters().iter().any(|earlier| earlier.to_string() == cluster) {
-                tell(&format!(
+            if run.earlier_clusters().iter().any(|earlier| earlier.to_string() == *cluster) {
+                say(&format!(
                     "takes {} over from the cluster {cluster}, from whose backup this one was restored. If that one \
                      still runs, it is refused there from now on",
                     target.shown
@@ -227,37 +250,80 @@ impl Target {
             }
         }
         target.check_cluster().await?;
-        for tries in 1.. {
-            target.database.end_older(target.is_heir, &tell).await?;
-            match target.raise().await {
-                // Two runners that make the table in one moment, or an old one that still holds the row.
-                Err(TargetError::Database(DatabaseError::Refused(_) | DatabaseError::Locked(_)))
-                    if tries < TAKE_TRIES =>
-                {
-                    target.undo().await;
-                    sleep(LOCK_PAUSE / 10).await;
-                }
-                raised => {
-                    raised?;
-                    break;
-                }
-            }
-        }
-        target.hold(&tell).await?;
-        Ok(target)
+        target.seed = target.seed(holder, known).await?;
+        target.displace().await?;
+        target.hold().await?;
+        let identity = target.identity(&target.seed.clone()).await?;
+        Ok((target, identity))
     }
 
-    /// The newest runner here: its cluster and its token.
-    async fn holder(&mut self) -> Result<Option<(String, u64)>, DatabaseError> {
+    /// Ends what older runners have left running, and raises the token.
+    async fn displace(&mut self) -> Result<(), TargetError> {
+        let (begun, mut refusals, mut is_told) = (Instant::now(), 0, false);
+        loop {
+            self.database.end_older(self.is_heir).await?;
+            let Err(error) = self.raise().await else { return Ok(()) };
+            self.undo().await;
+            match error {
+                // Two runners make the table in one moment.
+                TargetError::Database(DatabaseError::Refused(_)) if refusals < TAKE_TRIES => refusals += 1,
+                TargetError::Database(DatabaseError::Locked(text)) => {
+                    let text = format!("{text}. {}", self.database.writers(&self.table).await?);
+                    if begun.elapsed() > LOCK_TIMEOUT {
+                        return Err(DatabaseError::Locked(text).into());
+                    }
+                    self.tell_locked(&text, &mut is_told);
+                }
+                error => return Err(error),
+            }
+            sleep(LOCK_PAUSE / 10).await;
+        }
+    }
+
+    /// Says once that something waits for a lock in the database.
+    fn tell_locked(&self, text: &str, is_told: &mut bool) {
+        if !std::mem::replace(is_told, true) {
+            say(&format!(
+                "{}: somebody holds a lock that it needs: {text}. It is tried again for up to {}",
+                self.shown,
+                time(LOCK_TIMEOUT)
+            ));
+        }
+    }
+
+    /// Connects anew to a database that this run has taken over.
+    ///
+    /// # Errors
+    /// [`TargetError::Superseded`] if another runner has it now, or if the address leads to another database.
+    pub(crate) async fn come_back(address: &Address, name: &str, run: &Run) -> Result<Self, TargetError> {
+        let mut target = Self::connect(address, mark(name, run)).await?;
+        let holder = target.holder().await?.filter(|holder| target.is_own(holder));
+        Ok(Self { seed: holder.ok_or(TargetError::Superseded)?.seed, ..target })
+    }
+
+    /// Whether the connection is still there. A server closes one that is idle for too long.
+    pub(crate) async fn answers(&mut self) -> bool {
+        self.database.run("SELECT 1").await.is_ok()
+    }
+
+    /// The newest runner here.
+    async fn holder(&mut self) -> Result<Option<Holder>, DatabaseError> {
         if self.columns().await?.is_empty() {
             return Ok(None);
         }
-        let holder = format!("SELECT digest, token FROM {} WHERE {}", self.table, self.holder_row());
+        let holder =
+            format!("SELECT digest, token, evidence FROM {} WHERE {}", self.table, self.holder_row());
         let row = self.database.run(&holder).await?.rows.into_iter().next().unwrap_or_default();
-        Ok(match <[Option<String>; 2]>::try_from(row) {
-            Ok([Some(cluster), Some(token)]) => token.parse().ok().map(|token| (cluster, token)),
+        Ok(match <[Option<String>; 3]>::try_from(row) {
+            Ok([Some(cluster), Some(token), seed]) => {
+                token.parse().ok().map(|token| Holder { cluster, token, seed: seed.unwrap_or_default() })
+            }
             _ => None,
         })
+    }
+
+    fn is_own(&self, holder: &Holder) -> bool {
+        holder.cluster == self.mark.cluster && holder.token == self.mark.token
     }
 
     /// The row that names the newest runner.
@@ -274,7 +340,7 @@ impl Target {
     /// Leaves the database to the runners of another cluster, unless this is their heir.
     async fn check_cluster(&mut self) -> Result<(), TargetError> {
         match self.holder().await? {
-            Some((cluster, _)) if cluster != self.mark.cluster && !self.is_heir => {
+            Some(Holder { cluster, .. }) if cluster != self.mark.cluster && !self.is_heir => {
                 let (database, name) = (self.shown.clone(), self.mark.name.clone());
                 Err(TargetError::OtherCluster { database, name, cluster })
             }
@@ -282,11 +348,12 @@ impl Target {
         }
     }
 
-    /// Makes the table, and puts the token into it.
+    /// Makes the table, and puts the token and the seed into it.
     async fn raise(&mut self) -> Result<(), TargetError> {
         let columns = self.columns().await?;
         let (table, token) = (&self.table, self.mark.token);
-        let [name, cluster] = [&self.mark.name, &self.mark.cluster].map(|text| self.database.text(text));
+        let [name, cluster, seed] =
+            [&self.mark.name, &self.mark.cluster, &self.seed].map(|text| self.database.text(text));
         if columns.is_empty() {
             let (text, more) = self.database.text_of_a_key();
             let make = format!(
@@ -295,9 +362,6 @@ impl Target {
                  PRIMARY KEY (name, script)){more}"
             );
             self.database.run(&make).await?;
-        } else if !columns.iter().any(|column| column == "evidence") {
-            // An older version has made it.
-            self.database.run(&format!("ALTER TABLE {table} ADD COLUMN evidence text")).await?;
         }
         let (insert, more) = match self.database {
             Database::Mariadb(_) => ("INSERT IGNORE", ""),
@@ -312,10 +376,14 @@ impl Target {
             false => format!("digest = {cluster} AND token <= {token}"),
         };
         let raise = format!(
-            "UPDATE {table} SET token = {token}, digest = {cluster} WHERE {} AND {is_before}",
+            "UPDATE {table} SET token = {token}, digest = {cluster}, evidence = {seed} WHERE {} AND {is_before}",
             self.holder_row()
         );
+        let is_mariadb = matches!(self.database, Database::Mariadb(_));
         self.begin().await?;
+        if is_mariadb {
+            self.database.run(&format!("SET innodb_lock_wait_timeout = {LOCK_SECONDS}")).await?;
+        }
         self.database.run(&first).await?;
         if self.database.run(&raise).await?.changed != 1 {
             self.undo().await;
@@ -323,6 +391,9 @@ impl Target {
             return Err(TargetError::Superseded);
         }
         self.database.run("COMMIT").await?;
+        if is_mariadb {
+            self.database.run("SET innodb_lock_wait_timeout = DEFAULT").await?;
+        }
         Ok(())
     }
 
@@ -331,13 +402,11 @@ impl Target {
     /// # Errors
     /// [`DatabaseError`].
     pub(crate) async fn states(&mut self) -> Result<BTreeMap<String, State>, DatabaseError> {
-        let columns = self.columns().await?;
-        if columns.is_empty() {
+        if self.columns().await?.is_empty() {
             return Ok(BTreeMap::new());
         }
-        let evidence = if columns.iter().any(|column| column == "evidence") { "evidence" } else { "NULL" };
         let rows = format!(
-            "SELECT script, digest, parts, alone, {evidence}, done_at FROM {} WHERE name = {} AND script <> ''",
+            "SELECT script, digest, parts, alone, evidence, done_at FROM {} WHERE name = {} AND script <> ''",
             self.table,
             self.database.text(&self.mark.name)
         );
@@ -381,14 +450,7 @@ impl Target {
             if begun.elapsed() > LOCK_TIMEOUT {
                 return Err(given_up(&text, begun).into());
             }
-            if !is_told {
-                say(&format!(
-                    "{}: somebody holds a lock that it needs: {text}. It is tried again for up to {}",
-                    self.shown,
-                    time(LOCK_TIMEOUT)
-                ));
-                is_told = true;
-            }
+            self.tell_locked(&text, &mut is_told);
             sleep(LOCK_PAUSE).await;
         }
     }
