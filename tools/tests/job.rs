@@ -264,3 +264,28 @@ fn a_result_of_which_nobody_knows_is_asked_for() {
     assert_eq!(job.run(&["--settle", "list=done", "--result", "list"]).0, Some(0));
     assert_eq!(job.read("billed"), "customer 7\n");
 }
+
+#[test]
+fn a_settlement_is_about_the_step_as_it_was_before_the_wait() {
+    let cluster = Cluster::start();
+    let job = Job::new(&cluster);
+    job.write(&[("pay", "echo paid >> paid; while [ -e hold ]; do sleep 0.05; done", "")]);
+    let hold = job.1.with_file_name("hold");
+    fs::write(&hold, "").unwrap();
+    std::thread::scope(|threads| {
+        let first = threads.spawn(|| job.run(&["--id", "1"]));
+        wait_for("the step to run", || (job.read("paid") == "paid\n").then_some(()));
+        let second = threads.spawn(|| job.run(&["--id", "1", "--settle", "pay=again"]));
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        let config = sequor_client::Config::load(cluster.path("made/context.toml")).unwrap();
+        let client = runtime.block_on(sequor_client::Client::connect(&config)).unwrap();
+        wait_for("the second runner to wait", || {
+            (runtime.block_on(client.claimants("run/j/1")).unwrap().len() == 2).then_some(())
+        });
+        fs::remove_file(&hold).unwrap();
+        assert_eq!(first.join().unwrap().0, Some(0));
+        let (code, told) = second.join().unwrap();
+        assert!(code == Some(3) && told.contains("another runner has gone on with the step pay"), "{told}");
+    });
+    assert_eq!(job.read("paid"), "paid\n");
+}

@@ -138,7 +138,7 @@ pub(crate) async fn run(args: JobArgs, global: &Global) -> Result<(), Failure> {
     let mut output = Output::new();
     let known = async |name: &RunName| {
         let steps = Steps::new(&client, &name.job, &name.id);
-        let events = steps.events().await?;
+        let events = steps.last_events().await?;
         if events.is_empty() {
             let run = format!("run {} of {}", name.id, name.job);
             return Err(Exit::Precondition.because(format!("there is no {}", visible(&run))));
@@ -147,16 +147,19 @@ pub(crate) async fn run(args: JobArgs, global: &Global) -> Result<(), Failure> {
     };
     match command {
         JobCommand::Status(ShownRun { name, output: shape }) => {
-            let (steps, events) = known(&name).await?;
-            let last = |step: &str| events.iter().rfind(|noted| noted.event.step() == step);
-            let mut names: Vec<&str> = Vec::new();
-            for noted in &events {
-                if !names.contains(&noted.event.step()) {
-                    names.push(noted.event.step());
+            let (steps, mut last) = known(&name).await?;
+            if shape == Shape::Json {
+                // Only this form has the results.
+                for noted in steps.events().await? {
+                    if let Some(known) =
+                        last.iter_mut().find(|known| known.event.step() == noted.event.step())
+                    {
+                        *known = noted;
+                    }
                 }
             }
             let mut table = Table::new(["step", "state", "since"]);
-            for shown in names.into_iter().filter_map(last).map(Shown::new) {
+            for shown in last.iter().map(Shown::new) {
                 match shape {
                     Shape::Json => output.push_json(&shown),
                     Shape::Table => {
@@ -175,7 +178,7 @@ pub(crate) async fn run(args: JobArgs, global: &Global) -> Result<(), Failure> {
             }
         }
         JobCommand::Why(ShownRun { name, output: shape }) => {
-            for shown in known(&name).await?.1.iter().map(Shown::new) {
+            for shown in known(&name).await?.0.events().await?.iter().map(Shown::new) {
                 match shape {
                     Shape::Json => output.push_json(&shown),
                     Shape::Table => {

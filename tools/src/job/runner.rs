@@ -16,6 +16,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
+use sequor_client::protocol::Revision;
 use sequor_jobs::{LONG_BYTES_MAX, StepEvent, StepRun, StepState, Steps, forget_runs};
 
 use super::file::{Job, Kind, Step, variable};
@@ -83,6 +84,7 @@ pub(super) async fn run(mut args: RunArgs, global: &Global) -> Result<(), Failur
     let steps = Steps::new(&client, &job.name, args.id.as_deref().unwrap_or(FIRST));
     // Who cancels it from now on means this run, too.
     steps.resume().await?;
+    let settled = last_of_settled(&args, &steps).await?;
     let done = loop {
         let taking = async { Ok(steps.run(remote::own_name(), args.ttl).await?) };
         let mut run = tokio::select! {
@@ -90,12 +92,23 @@ pub(super) async fn run(mut args: RunArgs, global: &Global) -> Result<(), Failur
             interruption = interruptions.next() => return Err(interruption.into()),
         };
         let lost = run.lost();
+        let working = async {
+            if let Some((step, _)) = &args.settle
+                && run.found(step) != settled
+            {
+                return Err(Exit::Precondition.because(format!(
+                    "nothing was done: another runner has gone on with the step {step} while this one waited. Look again \
+                     whether it needs --settle: `sequor run status`"
+                )));
+            }
+            work(&job, &args, &mut run, global).await
+        };
         // A step that runs is killed if this does not wait for it, and counts as interrupted.
         let done = tokio::select! {
             biased;
             interruption = interruptions.next() => Some(Err(interruption.into())),
             () = lost => None,
-            done = work(&job, &args, &mut run, global) => Some(done),
+            done = working => Some(done),
         };
         let _unheard = timeout(Duration::from_secs(5), run.end()).await;
         if let Some(done) = done {
@@ -115,6 +128,17 @@ pub(super) async fn run(mut args: RunArgs, global: &Global) -> Result<(), Failur
     }
     client.close().await;
     done
+}
+
+/// The last event of the step that `--settle` names. What the user says is about this one, and no later one.
+async fn last_of_settled(args: &RunArgs, steps: &Steps) -> Result<Option<Revision>, Failure> {
+    let Some((step, _)) = &args.settle else { return Ok(None) };
+    Ok(steps
+        .last_events()
+        .await?
+        .into_iter()
+        .find(|noted| noted.event.step() == step)
+        .map(|noted| noted.revision))
 }
 
 fn failed(step: &str, reason: &str) -> Failure {
