@@ -1,6 +1,8 @@
 //! One worker at a time holds the lock `cron`, and decides for all. It opens the due times that have come. If nobody runs
 //! one of them, it writes what became of that.
 
+use std::collections::BTreeSet;
+
 use sequor_client::{
     Compare, Keys, KvError, Lock, LockError, Locking, Query, Relation, Step, Transaction, protocol::Revision,
 };
@@ -9,15 +11,11 @@ use crate::{
     calendar::CalendarError,
     due::{Due, NotAllowed, Progress},
     schedule::{Interrupted, LATE_MS, Outcome, Schedule},
-    schedules::{ScheduleError, Schedules, due_of, next, read, time, unchanged, value},
+    schedules::{ScheduleError, Schedules, due_of, key, next, read, time, unchanged, value},
 };
 
 /// Due times that one transaction decides about. Count.
-const TOGETHER_MAX: usize = 100;
-/// What they may have together. Bytes.
-const TOGETHER_BYTES: usize = 256 << 10;
-/// What a due time has beside its schedule, at most. Bytes.
-const DUE_BYTES: usize = 128;
+pub(crate) const TOGETHER_MAX: usize = 100;
 
 /// What was decided: [`Schedules::decide`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -42,36 +40,28 @@ impl Schedules {
     /// [`ScheduleError::Lock`] if another worker decides now.
     pub async fn decide(&self, lock: &Lock, now_ms: i64) -> Result<Decided, ScheduleError> {
         let known = self.all().await?;
-        for due in self.open().await? {
-            if due.worker.is_some() {
-                self.look_after(lock, &due).await?;
-            } else if due.schedule.pause.is_some() {
-                self.carry_out(due.done(lock.transaction(), &Outcome::Paused)).await?;
-            } else if due.schedule.gives_up(due.due_ms, now_ms) && !self.is_refused(&due).await? {
-                self.carry_out(due.done(lock.transaction(), &Outcome::Late)).await?;
-            }
-        }
-        let (open, mut decided) = (self.open().await?, Decided::default());
+        self.look_after(lock, now_ms).await?;
+        let busy: BTreeSet<_> = self.next().await?.into_iter().map(|due| due.name).collect();
+        let mut decided = Decided::default();
         for (name, mut schedule, mut revision) in known {
             // A clock may have gone back by some seconds: that is no reason. Nor are other time zones.
             if schedule.following(now_ms + LATE_MS).is_ok_and(|next_ms| next_ms < schedule.next_ms)
                 && schedule.is_due(schedule.next_ms)
             {
-                match self.take_back(lock, &name, schedule, revision, &open, now_ms).await? {
+                match self.take_back(lock, &name, schedule, revision, now_ms).await? {
                     Some(taken_back) => (schedule, revision) = taken_back,
                     None => continue,
                 }
             }
             let has_come = schedule.next_ms <= now_ms;
-            let begun =
-                if has_come { self.begun(&name, schedule.next_ms, now_ms).await? } else { Vec::new() };
-            let (mut is_busy, mut is_behind) = (open.iter().any(|due| due.name == name), false);
-            // A transaction has a limit, and a due time may have a long command.
-            let together =
-                (TOGETHER_BYTES / (value(&schedule).len() + name.len() + DUE_BYTES)).clamp(1, TOGETHER_MAX);
+            let mut is_busy = busy.contains(&name);
+            let mut begun = BTreeSet::new();
+            if has_come {
+                begun = self.begun(&name, schedule.next_ms, now_ms, is_busy).await?;
+            }
             while schedule.next_ms <= now_ms {
                 let mut step = lock.transaction().when(unchanged(&name, revision));
-                for _ in 0..together {
+                for _ in 0..TOGETHER_MAX {
                     let due_ms = schedule.next_ms;
                     if due_ms > now_ms {
                         break;
@@ -84,22 +74,15 @@ impl Schedules {
                             break;
                         }
                     }
-                    let is_open = || open.iter().any(|due| due.name == name && due.due_ms == due_ms);
-                    if begun.contains(&due_ms) || is_open() {
+                    if begun.contains(&due_ms) {
                         continue;
                     }
                     let time = |kind| time(kind, &name, due_ms);
-                    let skips = schedule.skips(due_ms, now_ms, is_busy, is_behind);
-                    is_behind |= skips.is_none() && schedule.next_ms <= now_ms;
-                    step = step.then(match skips {
+                    step = step.then(match schedule.skips(due_ms, now_ms, is_busy) {
                         Some(outcome) => Step::put(time("done"), value(&outcome)),
                         None => {
                             is_busy = true;
-                            let schedule = schedule.clone();
-                            Step::put(
-                                time("open"),
-                                value(&Progress { schedule, worker: None, interruptions: 0 }),
-                            )
+                            Step::put(time("open"), value(&Progress::new(schedule.next_ms)))
                         }
                     });
                 }
@@ -131,7 +114,6 @@ impl Schedules {
         name: &str,
         schedule: Schedule,
         revision: Revision,
-        open: &[Due],
         now_ms: i64,
     ) -> Result<Option<(Schedule, Revision)>, ScheduleError> {
         let unchanged = unchanged(name, revision);
@@ -144,7 +126,8 @@ impl Schedules {
         let is_last_skipped = skipped.first().is_some_and(|item| item.key == time("done", name, last_ms));
         let next_ms = if is_last_skipped { last_ms } else { schedule.following(now_ms)? };
         let schedule = Schedule { next_ms, ..schedule };
-        let is_waiting = |due: &&Due| due.name == name && due.worker.is_none() && due.due_ms > now_ms;
+        let open = self.open_of(name).await?;
+        let is_waiting = |due: &&Due| due.worker.is_none() && due.due_ms > now_ms;
         let waiting =
             open.iter().filter(is_waiting).map(|due| (time("open", name, due.due_ms), due.revision));
         let undone: Vec<_> =
@@ -165,33 +148,69 @@ impl Schedules {
         Ok(done.unmet.is_none().then_some((schedule, done.revision)))
     }
 
-    /// The due times between two others whose command has begun before they had come.
-    async fn begun(&self, name: &str, from_ms: i64, until_ms: i64) -> Result<Vec<i64>, KvError> {
-        let times = Keys::between(time("done", name, from_ms), time("done", name, until_ms + 1));
-        let decided = self.kv.all(Query::new(times)).await?.selection.items;
+    /// The due times between two others that were opened before they had come. With `is_busy`, some may still be open.
+    async fn begun(
+        &self,
+        name: &str,
+        from_ms: i64,
+        until_ms: i64,
+        is_busy: bool,
+    ) -> Result<BTreeSet<i64>, KvError> {
+        let times =
+            |kind| Query::new(Keys::between(time(kind, name, from_ms), time(kind, name, until_ms + 1)));
+        // They are read first: one that ends meanwhile is among the others then.
+        let open = if is_busy { self.kv.all(times("open")).await?.selection.items } else { Vec::new() };
+        let decided = self.kv.all(times("done")).await?.selection.items;
         let begun = decided.iter().filter(|item| read(item).is_some_and(|past: Outcome| !past.is_skip()));
-        Ok(begun.filter_map(|item| due_of(&item.key[item.key.len() - 16..])).collect())
+        Ok(begun.chain(&open).filter_map(|item| due_of(&item.key[item.key.len() - 16..])).collect())
     }
 
-    /// Writes what became of a due time whose worker is gone.
-    async fn look_after(&self, lock: &Lock, due: &Due) -> Result<(), ScheduleError> {
-        let gone = Compare::absent(time("alive", &due.name, due.due_ms));
-        let worker = due.worker.clone().unwrap_or_default();
-        let step = lock.transaction().when(gone);
-        let step = match due.schedule.interrupted {
-            Interrupted::Again if due.schedule.pause.is_none() => {
-                let progress = due.progress(due.schedule.clone(), None);
-                let progress = Progress { interruptions: due.interruptions + 1, ..progress };
-                let open = Step::put(time("open", &due.name, due.due_ms), value(&progress));
-                step.when(due.unchanged()).then(open)
+    /// Writes what became of the open due times that nobody runs: their worker is gone, or none is to take them.
+    async fn look_after(&self, lock: &Lock, now_ms: i64) -> Result<(), ScheduleError> {
+        let open = self.next().await?;
+        // A schedule whose command runs, or is to begin again, has a reason to let the next due time wait.
+        let is_begun = |due: &&Due| due.worker.is_some() || due.interruptions > 0;
+        let begun: BTreeSet<_> = open.iter().filter(is_begun).map(|due| &due.name).collect();
+        let mut alive = BTreeSet::new();
+        if !begun.is_empty() {
+            let all = self.kv.all(Query::new(Keys::prefix(key("alive", ""))).keys_only()).await?;
+            alive.extend(all.selection.items.into_iter().map(|item| item.key));
+        }
+        let mut paused = Vec::new();
+        for due in &open {
+            if let Some(worker) = due.worker.clone() {
+                let sign = time("alive", &due.name, due.due_ms);
+                if alive.contains(&sign) {
+                    continue;
+                }
+                let gone = lock.transaction().when(Compare::absent(sign));
+                let stop = time("stop", &due.name, due.due_ms);
+                let is_again = due.schedule.interrupted == Interrupted::Again
+                    && due.schedule.pause.is_none()
+                    && self.kv.get(stop.clone()).await?.is_none();
+                let step = match is_again {
+                    true => due.again(gone.when(Compare::absent(stop))),
+                    false => due.done(gone, &Outcome::Interrupted { worker }),
+                };
+                self.carry_out(step).await?;
+            } else if due.schedule.pause.is_some() {
+                paused.push(due);
+            } else if !begun.contains(&due.name)
+                && due.schedule.gives_up(due.due_ms, now_ms)
+                && !self.is_refused(due).await?
+            {
+                self.carry_out(due.done(lock.transaction(), &Outcome::Late)).await?;
             }
-            _ => due.done(step, &Outcome::Interrupted { worker }),
-        };
-        self.carry_out(step).await
+        }
+        for some in paused.chunks(TOGETHER_MAX) {
+            let skip = some.iter().fold(lock.transaction(), |step, due| due.done(step, &Outcome::Paused));
+            self.carry_out(skip).await?;
+        }
+        Ok(())
     }
 
     /// Ends the due times that expire. Some worker has refused each of them, and no other worker has taken it within
-    /// `patience_ms` after that.
+    /// `patience_ms` after that. One that waits for the command before it does not expire.
     ///
     /// # Errors
     ///
@@ -201,7 +220,10 @@ impl Schedules {
         if refusals.iter().all(|refused| now_ms - refused.since_ms < patience_ms) {
             return Ok(());
         }
-        for due in self.open().await?.iter().filter(|due| due.worker.is_none()) {
+        let open = self.next().await?;
+        let running: BTreeSet<_> =
+            open.iter().filter(|due| due.worker.is_some()).map(|due| &due.name).collect();
+        for due in open.iter().filter(|due| !running.contains(&due.name)) {
             let of_due = |refused: &&NotAllowed| refused.name == due.name && refused.due_ms == due.due_ms;
             let by: Vec<_> = refusals.iter().filter(of_due).collect();
             if by.iter().all(|refused| now_ms - refused.since_ms < patience_ms) {

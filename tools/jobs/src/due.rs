@@ -5,6 +5,11 @@
 //!    │                └──abandon, or the worker dies──► it begins again, or counts as interrupted
 //!    └──refuse──► if nobody else takes it, it expires
 //! ```
+//!
+//! After an outage, a month of due times may wait. Each of them is a short key, and workers read only the next few of
+//! each schedule. So a run costs the same, however many wait behind it.
+
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -19,6 +24,11 @@ use crate::{
     schedules::{ScheduleError, Schedules, due_of, key, read, time, times, value},
 };
 
+/// Due times of one schedule that wait and that [`Schedules::next`] gives. Count.
+const NEXT_MAX: usize = 64;
+/// Due times that it asks for at a time. Count.
+const PAGE_MAX: u32 = 128;
+
 /// A due time that has come and has no outcome yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Due {
@@ -32,17 +42,29 @@ pub struct Due {
     pub worker: Option<String>,
     /// How often it was begun before by a worker that was gone then.
     pub interruptions: u32,
+    /// The last of these workers.
+    interrupted_on: Option<String>,
     pub(crate) revision: Revision,
     /// The schedule may be as it was at this revision.
     read_at: Revision,
 }
 
 /// How a due time stands.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Progress {
-    pub(crate) schedule: Schedule,
-    pub(crate) worker: Option<String>,
-    pub(crate) interruptions: u32,
+    /// The due time after this one.
+    next_ms: i64,
+    /// Who runs it, and by which schedule. One that waits follows the schedule as it is now.
+    running: Option<(String, Schedule)>,
+    interruptions: u32,
+    interrupted_on: Option<String>,
+}
+
+impl Progress {
+    /// Of a due time that has just come, before the one at `next_ms`.
+    pub(crate) fn new(next_ms: i64) -> Self {
+        Self { next_ms, ..Self::default() }
+    }
 }
 
 /// A worker that may not run the command of a due time.
@@ -59,37 +81,79 @@ pub struct NotAllowed {
 }
 
 impl Schedules {
-    /// Due times that have no outcome yet, the oldest of each schedule first.
+    /// All due times that have no outcome yet, the oldest of each schedule first.
     ///
     /// # Errors
     ///
     /// [`KvError`].
     pub async fn open(&self) -> Result<Vec<Due>, KvError> {
-        let prefix = key("open", "");
-        let all = self.kv.all(Query::new(Keys::prefix(prefix.clone()))).await?;
-        if all.selection.items.is_empty() {
+        self.open_among(Keys::prefix(key("open", ""))).await
+    }
+
+    /// Those of one schedule.
+    pub(crate) async fn open_of(&self, name: &str) -> Result<Vec<Due>, KvError> {
+        self.open_among(Keys::prefix(times("open", name))).await
+    }
+
+    async fn open_among(&self, keys: Keys) -> Result<Vec<Due>, KvError> {
+        let all = self.kv.all(Query::new(keys)).await?;
+        self.dues(&all.selection.items, all.revision).await
+    }
+
+    /// What a worker needs of [`Schedules::open`]: the due times of each schedule up to the 64th that waits.
+    ///
+    /// # Errors
+    ///
+    /// [`KvError`].
+    pub async fn next(&self) -> Result<Vec<Due>, KvError> {
+        let (mut from, end) = (key("open", ""), key("open\x01", ""));
+        let (mut items, mut read_at) = (Vec::new(), None);
+        let mut waiting: BTreeMap<String, usize> = BTreeMap::new();
+        loop {
+            let page =
+                self.kv.all(Query::new(Keys::between(from.clone(), end.clone())).limit(PAGE_MAX)).await?;
+            let oldest = *read_at.get_or_insert(page.revision);
+            let is_last = page.selection.items.len() < PAGE_MAX as usize;
+            for item in page.selection.items {
+                from = [&item.key[..], b"\0"].concat().into();
+                let Some((name, _)) = name_and_time(&item.key) else { continue };
+                let waiting = waiting.entry(name.clone()).or_default();
+                if *waiting >= NEXT_MAX {
+                    from = from.max(key("open", &format!("{name}\x01")));
+                    continue;
+                }
+                *waiting += usize::from(read(&item).is_some_and(|it: Progress| it.running.is_none()));
+                items.push(item);
+            }
+            if is_last {
+                return self.dues(&items, oldest).await;
+            }
+        }
+    }
+
+    /// The due times of these keys, which were read at this revision or later.
+    async fn dues(&self, items: &[KeyValue], read_at: Revision) -> Result<Vec<Due>, KvError> {
+        if items.is_empty() {
             return Ok(Vec::new());
         }
-        let (known, read_at) = (self.all().await?, all.revision);
-        let due = |item: KeyValue| {
-            let rest = &item.key[prefix.len()..];
-            let at = rest.iter().position(|byte| *byte == 0)?;
-            let Progress { schedule, worker, interruptions } = read(&item)?;
-            let schedule = schedule.read_in(self.client.config().cluster);
-            let (name, due_ms) =
-                (String::from_utf8_lossy(&rest[..at]).into_owned(), due_of(&rest[at + 1..])?);
-            let now = known.iter().find(|(other, ..)| *other == name).map(|(_, now, _)| now);
-            let schedule = match &worker {
-                // If it is interrupted during a pause, it does not begin again.
-                Some(_) => {
-                    Schedule { pause: schedule.pause.or_else(|| now.and_then(|now| now.pause)), ..schedule }
+        let known: BTreeMap<_, _> = self.list().await?.into_iter().collect();
+        let due = |item: &KeyValue| {
+            let (name, due_ms) = name_and_time(&item.key)?;
+            let Progress { next_ms, running, interruptions, interrupted_on } = read(item)?;
+            let now = known.get(&name);
+            let (worker, schedule) = match running {
+                Some((worker, schedule)) => {
+                    let schedule = schedule.read_in(self.client.config().cluster);
+                    // If it is interrupted during a pause, it does not begin again.
+                    let pause = schedule.pause.or_else(|| now.and_then(|now| now.pause));
+                    (Some(worker), Schedule { pause, ..schedule })
                 }
-                None => Schedule { next_ms: schedule.next_ms, ..now?.clone() },
+                None => (None, Schedule { next_ms, ..now?.clone() }),
             };
             let revision = item.modified;
-            Some(Due { name, due_ms, schedule, worker, interruptions, revision, read_at })
+            Some(Due { name, due_ms, schedule, worker, interruptions, interrupted_on, revision, read_at })
         };
-        Ok(all.selection.items.into_iter().filter_map(due).collect())
+        Ok(items.iter().filter_map(due).collect())
     }
 
     /// Notes that this worker may not run the command of a due time. It expires if nobody else takes it.
@@ -137,7 +201,12 @@ impl Schedules {
             return Ok(None);
         }
         let alive = Step::put(time("alive", &due.name, due.due_ms), "").with_lease(lease.id());
-        let progress = due.progress(due.schedule.clone(), Some(worker.to_owned()));
+        let progress = Progress {
+            next_ms: due.schedule.next_ms,
+            running: Some((worker.to_owned(), due.schedule.clone())),
+            interruptions: due.interruptions,
+            interrupted_on: due.interrupted_on.clone(),
+        };
         let open = Step::put(time("open", &due.name, due.due_ms), value(&progress));
         // Whoever may write keys may write a due time. But the command is always that of the schedule.
         let schedule = Keys::One(key("schedule", &due.name));
@@ -148,7 +217,7 @@ impl Schedules {
             let before = Keys::between(times("open", &due.name), time("open", &due.name, due.due_ms));
             claim = claim.when(Compare::Version(before, Relation::Equal, 0));
         }
-        let done = self.kv.transact(claim).await?;
+        let done = self.kv.transact(claim.then(due.without_refusals())).await?;
         let worker = Some(worker.to_owned());
         Ok(done.unmet.is_none().then(|| Due { worker, revision: done.revision, ..due.clone() }))
     }
@@ -161,7 +230,10 @@ impl Schedules {
     /// [`KvError`]. Repeating it is harmless.
     pub async fn end(&self, due: &Due, outcome: Outcome) -> Result<bool, KvError> {
         let alive = Step::delete(Keys::One(time("alive", &due.name, due.due_ms)));
-        let done = self.kv.transact(due.done(Transaction::new(), &outcome).then(alive)).await?;
+        let done = self
+            .kv
+            .transact(due.done(Transaction::new(), &outcome).then(alive).then(due.without_refusals()))
+            .await?;
         Ok(done.unmet.is_none())
     }
 
@@ -184,7 +256,7 @@ impl Schedules {
     pub async fn cancel(&self, name: &str) -> Result<Vec<Due>, ScheduleError> {
         self.find(name).await?;
         let mut running = Vec::new();
-        for due in self.open().await?.into_iter().filter(|due| due.name == name && due.worker.is_some()) {
+        for due in self.open_of(name).await?.into_iter().filter(|due| due.worker.is_some()) {
             let stop = Step::put(time("stop", name, due.due_ms), "");
             if self.kv.transact(Transaction::new().when(due.unchanged()).then(stop)).await?.unmet.is_none() {
                 running.push(due);
@@ -217,12 +289,26 @@ impl Due {
         Compare::Modified(Keys::One(time("open", &self.name, self.due_ms)), Relation::Equal, self.revision)
     }
 
-    pub(crate) fn progress(&self, schedule: Schedule, worker: Option<String>) -> Progress {
-        Progress { schedule, worker, interruptions: self.interruptions }
+    /// Some worker runs the command of its schedule. So no later due time expires because of earlier refusals.
+    fn without_refusals(&self) -> Step {
+        Step::delete(Keys::prefix(times("refused", &self.name)))
     }
 
-    /// Gives it its outcome, if nobody has changed it.
+    /// Lets it wait for a worker again, if nobody has changed it. The one that ran it is gone.
+    pub(crate) fn again(&self, step: Transaction) -> Transaction {
+        let progress = Progress {
+            interruptions: self.interruptions + 1,
+            interrupted_on: self.worker.clone(),
+            ..Progress::new(self.schedule.next_ms)
+        };
+        step.when(self.unchanged()).then(Step::put(time("open", &self.name, self.due_ms), value(&progress)))
+    }
+
+    /// Gives it its outcome, if nobody has changed it. One whose command has begun is never called skipped.
     pub(crate) fn done(&self, step: Transaction, outcome: &Outcome) -> Transaction {
+        let begun_on = self.interrupted_on.clone().filter(|_| outcome.is_skip());
+        let interrupted = begun_on.map(|worker| Outcome::Interrupted { worker });
+        let outcome = interrupted.as_ref().unwrap_or(outcome);
         let time = |kind| time(kind, &self.name, self.due_ms);
         let done = step
             .when(self.unchanged())
@@ -237,6 +323,14 @@ impl Due {
             _ => done,
         }
     }
+}
+
+/// The schedule and the time in the key of an open due time.
+fn name_and_time(open: &[u8]) -> Option<(String, i64)> {
+    let mut parts = open.rsplitn(3, |byte| *byte == 0);
+    let due_ms = due_of(parts.next()?)?;
+    let name = String::from_utf8_lossy(parts.next()?).into_owned();
+    (open == time("open", &name, due_ms)).then_some((name, due_ms))
 }
 
 /// The key with which a worker refuses a due time.

@@ -19,7 +19,7 @@ pub enum CatchUp {
     /// Do the last of them.
     #[default]
     Last,
-    /// Do all of them, one after the other.
+    /// Do all of them. Nor is a later one skipped: [`Overlap::Skip`] counts as [`Overlap::Wait`].
     All,
 }
 
@@ -111,17 +111,17 @@ impl Schedule {
         Self { cluster, ..self }
     }
 
-    /// Why a due time is skipped; none if it is not. The schedule has the next one already. `is_behind` says that one
-    /// of those before it is late and comes only now.
-    pub(super) fn skips(&self, due_ms: i64, now_ms: i64, is_busy: bool, is_behind: bool) -> Option<Outcome> {
+    /// Why a due time is skipped; none if it is not. The schedule has the next one already. `is_busy` says that an
+    /// earlier one has no outcome yet.
+    pub(super) fn skips(&self, due_ms: i64, now_ms: i64, is_busy: bool) -> Option<Outcome> {
         let is_late = now_ms - due_ms > LATE_MS;
         let is_last = self.next_ms > now_ms;
         match (self.catch_up, self.overlap) {
             _ if self.pause.is_some() => Some(Outcome::Paused),
-            (CatchUp::None, _) if is_late => Some(Outcome::Late),
-            (CatchUp::Last, _) if is_late && !is_last => Some(Outcome::Late),
-            // Who wants all of them wants them one after the other.
-            (CatchUp::All, _) if is_late || is_behind => None,
+            (CatchUp::All, _) => None,
+            // Nobody knows whether a command ran when it came. So it waits for the one before.
+            (CatchUp::Last, _) if is_late && is_last => None,
+            _ if is_late => Some(Outcome::Late),
             (_, Overlap::Skip) if is_busy => Some(Outcome::Overlapped),
             _ => None,
         }

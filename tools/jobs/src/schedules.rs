@@ -44,6 +44,7 @@ use sequor_client::{
 
 use crate::{
     calendar::CalendarError,
+    deciding::TOGETHER_MAX,
     due::Due,
     schedule::{Outcome, Past, Pause, Schedule},
 };
@@ -141,7 +142,7 @@ pub enum ScheduleError {
 /// let lease = schedules.lease(Duration::from_secs(30)).await?;
 /// let lock = schedules.lead().acquire().await?;          // one worker decides what is due
 /// schedules.decide(&lock, client.time_ms().await?).await?;
-/// for due in schedules.open().await? {
+/// for due in schedules.next().await? {
 ///     if let Some(due) = schedules.claim(&due, "me", &lease).await? {
 ///         let code = run(&due.schedule.command);
 ///         let (last_line, interruptions) = (String::new(), due.interruptions);
@@ -219,15 +220,9 @@ impl Schedules {
             let is_same = (&old.calendar, &old.zone) == (&new.calendar, &new.zone);
             let next_ms = if is_same { old.next_ms } else { new.next_ms };
             let new = Schedule { pause: old.pause, next_ms, ..new.clone() };
-            if !self.put(name, &new, revision).await? {
-                continue;
+            if self.put(name, &new, revision).await? {
+                return Ok(new);
             }
-            for due in self.waiting(name).await? {
-                let progress = due.progress(new.clone(), None);
-                let open = Step::put(time("open", name, due.due_ms), value(&progress));
-                self.kv.transact(Transaction::new().when(due.unchanged()).then(open)).await?;
-            }
-            return Ok(new);
         }
     }
 
@@ -259,11 +254,13 @@ impl Schedules {
                 return Ok(());
             }
             // Perhaps no worker has decided since the pause.
-            for due in self.waiting(name).await? {
+            let mut is_skipped = true;
+            for some in self.waiting(name).await?.chunks(TOGETHER_MAX) {
                 let same = Transaction::new().when(unchanged(name, revision));
-                self.kv.transact(due.done(same, &Outcome::Paused)).await?;
+                let skip = some.iter().fold(same, |step, due| due.done(step, &Outcome::Paused));
+                is_skipped &= self.kv.transact(skip).await?.unmet.is_none();
             }
-            if self.put(name, &Schedule { pause: None, ..schedule }, revision).await? {
+            if is_skipped && self.put(name, &Schedule { pause: None, ..schedule }, revision).await? {
                 return Ok(());
             }
         }
@@ -271,8 +268,7 @@ impl Schedules {
 
     /// The due times of a schedule that have come and that nobody has begun.
     async fn waiting(&self, name: &str) -> Result<Vec<Due>, KvError> {
-        let open = self.open().await?.into_iter();
-        Ok(open.filter(|due| due.name == name && due.worker.is_none()).collect())
+        Ok(self.open_of(name).await?.into_iter().filter(|due| due.worker.is_none()).collect())
     }
 
     /// Writes a schedule, if nobody has changed it since this revision.
@@ -329,7 +325,7 @@ impl Schedules {
             None => Ok(()),
             Some(unmet) if unmet.compare == 0 => Err(ScheduleError::NoSuch(name.to_owned())),
             Some(_) => {
-                let mut open = self.open().await?.into_iter().filter(|due| due.name == name);
+                let mut open = self.open_of(name).await?.into_iter();
                 let worker = open.find_map(|due| due.worker).unwrap_or_else(|| "a machine".to_owned());
                 Err(ScheduleError::Runs { name: name.to_owned(), worker })
             }

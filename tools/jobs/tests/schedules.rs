@@ -58,6 +58,113 @@ fn what_came_while_no_worker_ran_follows_the_rule() {
     .unwrap();
 }
 
+/// A command that runs since minute 1, and what becomes of the newest due time when somebody decides in minute 2, or
+/// only an hour later.
+#[test]
+fn catch_up_comes_before_overlap() {
+    const MINUTE_MS: i64 = 60_000;
+    let rules = [
+        ("all", CatchUp::All, 2, None),
+        ("last", CatchUp::Last, 2, Some(Outcome::Overlapped)),
+        ("none", CatchUp::None, 2, Some(Outcome::Overlapped)),
+        ("late, all", CatchUp::All, 60, None),
+        ("late, last", CatchUp::Last, 60, None),
+        ("late, none", CatchUp::None, 60, Some(Outcome::Late)),
+    ];
+    simulate(1, 1, |cluster| async move {
+        let schedules = Schedules::new(&cluster.client().await.unwrap());
+        let lock = schedules.lead().acquire().await.unwrap();
+        let lease = schedules.lease(std::time::Duration::from_secs(30)).await.unwrap();
+        for (name, rule, minute, outcome) in rules {
+            schedules
+                .add(name, schedule(name, "1,2 * * * *", "UTC", rule, Overlap::Skip), START_MS)
+                .await
+                .unwrap();
+            schedules.decide(&lock, START_MS + MINUTE_MS).await.unwrap();
+            let first = schedules.next().await.unwrap().remove(0);
+            let first = schedules.claim(&first, "worker", &lease).await.unwrap().unwrap();
+            for _ in 0..2 {
+                schedules.decide(&lock, START_MS + minute * MINUTE_MS).await.unwrap();
+            }
+            let past = schedules.history(name, 10).await.unwrap().pop();
+            assert_eq!(past.map(|past| past.outcome), outcome, "{name}");
+            let open = schedules.next().await.unwrap();
+            assert_eq!(open.len(), 1 + usize::from(outcome.is_none()), "{name}");
+            for waiting in &open[1..] {
+                assert_eq!(schedules.claim(waiting, "worker", &lease).await.unwrap(), None, "{name}");
+            }
+            schedules.end(&first, ended(0)).await.unwrap();
+            schedules.remove(name).await.unwrap();
+        }
+    });
+}
+
+#[test]
+fn what_has_begun_is_never_called_skipped() {
+    simulate(1, 1, |cluster| async move {
+        let schedules = Schedules::new(&cluster.client().await.unwrap());
+        let lock = schedules.lead().acquire().await.unwrap();
+        let lease = schedules.lease(std::time::Duration::from_secs(30)).await.unwrap();
+        let daily = schedule("a", "0 1 * * *", "UTC", CatchUp::None, Overlap::Skip);
+        schedules.add("a", daily, START_MS).await.unwrap();
+        schedules.decide(&lock, START_MS + HOUR_MS).await.unwrap();
+        let due = schedules.next().await.unwrap().remove(0);
+        schedules.abandon(&schedules.claim(&due, "worker", &lease).await.unwrap().unwrap()).await.unwrap();
+        for _ in 0..2 {
+            schedules.decide(&lock, START_MS + 2 * HOUR_MS).await.unwrap();
+        }
+        assert_eq!(schedules.next().await.unwrap().len(), 1, "it is late, and begins again all the same");
+        schedules.pause("a").await.unwrap();
+        schedules.decide(&lock, START_MS + 2 * HOUR_MS).await.unwrap();
+        let past = schedules.history("a", 10).await.unwrap();
+        assert_eq!(past[0].outcome, Outcome::Interrupted { worker: "worker".into() });
+    });
+}
+
+#[test]
+fn what_waits_its_turn_does_not_expire_and_what_is_cancelled_does_not_begin_again() {
+    simulate(1, 1, |cluster| async move {
+        let schedules = Schedules::new(&cluster.client().await.unwrap());
+        let lock = schedules.lead().acquire().await.unwrap();
+        let lease = schedules.lease(std::time::Duration::from_secs(30)).await.unwrap();
+        let hourly = schedule("a", "0 * * * *", "UTC", CatchUp::All, Overlap::Wait);
+        schedules.add("a", hourly, START_MS).await.unwrap();
+        let now_ms = START_MS + 2 * HOUR_MS;
+        schedules.decide(&lock, now_ms).await.unwrap();
+        let open = schedules.next().await.unwrap();
+        let first = schedules.claim(&open[0], "worker", &lease).await.unwrap().unwrap();
+        schedules.refuse(&open[1], "another machine", START_MS).await.unwrap();
+        schedules.expire(&lock, now_ms, HOUR_MS).await.unwrap();
+        schedules.end(&first, ended(0)).await.unwrap();
+        schedules.expire(&lock, now_ms, HOUR_MS).await.unwrap();
+
+        let second = schedules.claim(&open[1], "worker", &lease).await.unwrap().expect("it has not expired");
+        schedules.cancel("a").await.unwrap();
+        schedules.abandon(&second).await.unwrap();
+        schedules.decide(&lock, now_ms).await.unwrap();
+        assert_eq!(schedules.next().await.unwrap(), []);
+    });
+}
+
+#[test]
+fn a_worker_reads_only_the_next_few_of_a_schedule_that_is_far_behind() {
+    simulate(1, 1, |cluster| async move {
+        let schedules = Schedules::new(&cluster.client().await.unwrap());
+        for (name, calendar) in [("a", "* * * * *"), ("a b", "0 1 * * *"), ("b", "* * * * *")] {
+            let made = schedule(name, calendar, "UTC", CatchUp::All, Overlap::Skip);
+            schedules.add(name, made, START_MS).await.unwrap();
+        }
+        let (lock, now_ms) = (schedules.lead().acquire().await.unwrap(), START_MS + 5 * HOUR_MS);
+        schedules.decide(&lock, now_ms).await.unwrap();
+        let (open, next) = (schedules.open().await.unwrap(), schedules.next().await.unwrap());
+        assert_eq!(open.len(), 601);
+        assert_eq!(next, [&open[..64], &open[300..365]].concat());
+        schedules.pause("a").await.unwrap();
+        schedules.resume("a", now_ms).await.unwrap();
+        assert_eq!(schedules.open().await.unwrap().len(), 301);
+    });
+}
+
 /// Who may write the keys of schedules can write a due time. What runs is in the history of changes all the same.
 #[test]
 fn a_due_time_that_somebody_has_written_runs_the_command_of_its_schedule() {

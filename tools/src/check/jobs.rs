@@ -89,6 +89,15 @@ fn judge_schedule(standing: &Standing, open: &[Open]) -> Vec<Finding> {
                       add --replace`";
         findings.push(warn(what, advice));
     }
+    // A schedule that skips nothing falls behind instead.
+    let waiting: Vec<_> = open.iter().filter(|open| open.state.starts_with("waits for")).collect();
+    if let [first, _, ..] = &waiting[..] {
+        let (times, since) = (plain_count(waiting.len() as u64, "due time"), moment(first.due_ms));
+        let what = format!("the schedule {name} is behind: {times} wait, the oldest since {since}");
+        let advice =
+            format!("see `sequor cron list`. If its command hangs, `sequor cron cancel {name}` ends it");
+        findings.push(warn(what, advice));
+    }
     findings
 }
 
@@ -132,6 +141,14 @@ mod tests {
         assert!(twice[0].starts_with("2 due times of the schedule report did not run"), "{twice:?}");
         assert_eq!(said(&standing(&[Outcome::Late])).len(), 1);
         assert_eq!(said(&standing(&[Outcome::Paused])), [""; 0]);
+    }
+
+    #[test]
+    fn a_schedule_that_falls_behind_is_told() {
+        let open = ["runs on w", "waits for the one before", "waits for the one before"];
+        let open = open.map(|state| Open { due_ms: 0, state: state.to_owned() });
+        assert!(judge_schedule(&standing(&[]), &open[..2]).is_empty());
+        assert!(judge_schedule(&standing(&[]), &open)[0].what.contains("is behind: 2 due times wait"));
     }
 
     #[test]

@@ -89,13 +89,15 @@ struct AddArgs {
     #[arg(long, value_name = "ZONE", default_value = "UTC")]
     timezone: String,
 
-    /// Due times that came while no worker ran: skip them, do the last one, or do all.
+    /// Due times that came while no worker ran: skip them, do the last one, or do all. With `all`, no later one is
+    /// skipped either: it waits for those before it.
     #[arg(long, value_name = "RULE", default_value = "last")]
     catch_up: CatchUpRule,
 
-    /// When the command of the due time before still runs: skip this one, wait, or run both.
-    #[arg(long, value_name = "RULE", default_value = "skip")]
-    overlap: OverlapRule,
+    /// When the command of the due time before still runs: skip this one, wait, or run both. Default: skip; with
+    /// --catch-up all, wait.
+    #[arg(long, value_name = "RULE")]
+    overlap: Option<OverlapRule>,
 
     /// When a machine dies while the command runs: leave it and say so, or run it again.
     #[arg(long, value_name = "RULE", default_value = "leave")]
@@ -261,9 +263,9 @@ async fn add(args: AddArgs, client: &Client) -> Result<(), Failure> {
             CatchUpRule::All => CatchUp::All,
         },
         overlap: match args.overlap {
-            OverlapRule::Skip => Overlap::Skip,
-            OverlapRule::Wait => Overlap::Wait,
-            OverlapRule::Allow => Overlap::Allow,
+            None | Some(OverlapRule::Skip) => Overlap::Skip,
+            Some(OverlapRule::Wait) => Overlap::Wait,
+            Some(OverlapRule::Allow) => Overlap::Allow,
         },
         interrupted: match args.interrupted {
             InterruptedRule::Leave => Interrupted::Leave,
@@ -288,6 +290,11 @@ async fn add(args: AddArgs, client: &Client) -> Result<(), Failure> {
         "{name} is due at {next} (time zones of {}){paused}\n",
         Calendar::zones_version()
     ))?;
+    if let (CatchUpRule::All, Some(OverlapRule::Skip)) = (args.catch_up, args.overlap) {
+        waiting::say(
+            "--catch-up all skips no due time: in spite of --overlap skip, each waits for the one before",
+        );
+    }
     if args.replace {
         let waits = |due: &&Due| due.name == args.name && due.worker.is_none();
         let waiting = schedules.open().await?.iter().filter(waits).count();

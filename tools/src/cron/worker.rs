@@ -267,14 +267,13 @@ impl Worker<'_> {
         is_stopping: &mut watch::Receiver<bool>,
     ) -> Result<(), KvError> {
         let (mut changes, mut told) = (self.schedules.watch().await?, BTreeSet::new());
-        // What may not run here, and since when this is known. None once the others know it, too.
-        let mut refused: BTreeMap<(String, i64), Option<Instant>> = BTreeMap::new();
+        // What may not run here, and since when this is known.
+        let mut refused: BTreeMap<(String, i64), Instant> = BTreeMap::new();
         loop {
+            let (mut tried, open) = (BTreeSet::new(), self.schedules.next().await?);
+            // The answer may have taken long.
             self.read_allowed();
-            let (mut tried, open) = (BTreeSet::new(), self.schedules.open().await?);
-            refused.retain(|(name, due_ms), _| {
-                open.iter().any(|due| due.name == *name && due.due_ms == *due_ms)
-            });
+            self.refuse(&open, &mut refused).await?;
             for due in open {
                 if *is_stopping.borrow() || commands.len() >= COMMANDS_MAX {
                     break;
@@ -282,13 +281,6 @@ impl Worker<'_> {
                 if due.worker.is_none() && !self.allowed.borrow().allows(&due.schedule.command) {
                     if told.insert(due.name.clone()) {
                         say(&format!("{}: its command may not run on this machine", due.name));
-                    }
-                    let since =
-                        refused.entry((due.name.clone(), due.due_ms)).or_insert_with(|| Some(Instant::now()));
-                    if since.is_some_and(|since| since.elapsed() >= REFUSED_AFTER) {
-                        let now_ms = self.client.time_ms().await?;
-                        self.schedules.refuse(&due, &self.name, now_ms).await?;
-                        *since = None;
                     }
                     continue;
                 }
@@ -313,6 +305,36 @@ impl Worker<'_> {
                 }
             }
         }
+    }
+
+    /// Tells the others which due times may not run here, if nobody has taken them for a while. `refused` says since
+    /// when. A schedule whose command runs somewhere needs no such word.
+    async fn refuse(
+        &self,
+        open: &[Due],
+        refused: &mut BTreeMap<(String, i64), Instant>,
+    ) -> Result<(), KvError> {
+        let running: BTreeSet<_> =
+            open.iter().filter(|due| due.worker.is_some()).map(|due| &due.name).collect();
+        let (before, mut overdue) = (std::mem::take(refused), Vec::new());
+        for due in open.iter().filter(|due| !running.contains(&due.name)) {
+            if !self.allowed.borrow().allows(&due.schedule.command) {
+                let which = (due.name.clone(), due.due_ms);
+                let since = before.get(&which).copied().unwrap_or_else(Instant::now);
+                overdue.extend((since.elapsed() >= REFUSED_AFTER).then_some(due));
+                refused.insert(which, since);
+            }
+        }
+        if overdue.is_empty() {
+            return Ok(());
+        }
+        let known = self.schedules.refusals().await?;
+        let own = known.iter().filter(|known| known.worker == self.name);
+        let told: BTreeSet<_> = own.map(|known| (&known.name, known.due_ms)).collect();
+        for due in overdue.into_iter().filter(|due| !told.contains(&(&due.name, due.due_ms))) {
+            self.schedules.refuse(due, &self.name, self.client.time_ms().await?).await?;
+        }
+        Ok(())
     }
 
     /// Runs a command and writes what became of it.
