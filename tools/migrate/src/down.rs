@@ -38,8 +38,8 @@ pub(crate) struct DownArgs {
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-A script that is done in no database can change. So tell the log if a database is gone that will not come back. One that you have \
-made anew, or restored from a dump, is another database: the log cannot know that the old one is gone.
+A script that is done in no database can change. So tell the log if a database is gone that will not come back. One \
+that you have made anew, or restored from a dump, is another database: the log cannot know that the old one is gone.
 
 Examples:
   sequor migrate forget db.test/shop --name shop

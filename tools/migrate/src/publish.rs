@@ -203,7 +203,8 @@ pub(crate) enum LogError {
     /// Two people have taken one number, or a script has another name and another text.
     #[error(
         "two scripts have the same number: {old}, which has run and has no file in this folder, and {new}. Give {new} \
-         the next free number. If it is {old} itself, give it the old name back. If both are right, add --ignore-history"
+         the next free number. If it is {old} itself, give it the old name back. If both are right, add \
+         --ignore-history"
     )]
     SameNumber { old: String, new: String },
     /// Anything else.

@@ -97,8 +97,8 @@ pub(super) async fn run(mut args: RunArgs, global: &Global) -> Result<(), Failur
                 && run.found(step) != settled
             {
                 return Err(Exit::Precondition.because(format!(
-                    "nothing was done: another runner has gone on with the step {step} while this one waited. Look again \
-                     whether it needs --settle: `sequor run status`"
+                    "nothing was done: another runner has gone on with the step {step} while this one waited. Look \
+                     again whether it needs --settle: `sequor run status`"
                 )));
             }
             work(&job, &args, &mut run, global).await

@@ -59,7 +59,11 @@ pub enum MigratorError {
     )]
     Name,
     /// A script was changed after somebody had begun it.
-    #[error("{} was changed after it had been run in {}", .published.name, .databases.iter().map(Identity::to_string).collect::<Vec<_>>().join(", "))]
+    #[error(
+        "{} was changed after it had been run in {}",
+        .published.name,
+        .databases.iter().map(Identity::to_string).collect::<Vec<_>>().join(", ")
+    )]
     Changed {
         /// What was published.
         published: Box<Script>,
