@@ -42,7 +42,10 @@ pub enum Address {
 
 /// A text that is no [`Address`].
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-#[error("{text:?} is not an address: write HOST:PORT, such as 10.0.0.1:7400, [::1]:7400 or db1.example:7400")]
+#[error(
+    "{text:?} is not an address: write HOST:PORT, such as 10.0.0.1:7400, [::1]:7400 or db1.example:7400{}",
+    if .text.contains('%') { ". Give an interface by its number, which `ip link` shows: [fe80::1%2]:7400" } else { "" }
+)]
 pub struct NotAnAddress {
     text: String,
 }
@@ -70,7 +73,11 @@ impl Address {
     #[must_use]
     pub fn with_port(&self, port: u16) -> Self {
         match self {
-            Self::Ip(address) => Self::Ip(SocketAddr::new(address.ip(), port)),
+            Self::Ip(address) => {
+                let mut other = *address;
+                other.set_port(port);
+                Self::Ip(other)
+            }
             Self::Name(name, _) => Self::Name(name.clone(), port),
         }
     }
@@ -86,6 +93,14 @@ impl Address {
             Self::Name(name, port) => some(lookup_host((name.as_str(), *port)).await?),
         }
     }
+}
+
+/// The one spelling of a place: an IPv4 address as such, also if an IPv6 socket has told it. An IPv6 address keeps its
+/// interface.
+#[must_use]
+pub fn canonical(place: SocketAddr) -> SocketAddr {
+    let ip = place.ip().to_canonical();
+    if ip.is_ipv4() { SocketAddr::new(ip, place.port()) } else { place }
 }
 
 /// A lookup that is under way, or whose result nobody has taken.
@@ -230,6 +245,8 @@ mod tests {
         for text in ["10.0.0.1:7400", "[::1]:7400", "localhost:1", "db1.example:7400", "db_1.ns.svc.:7400"] {
             assert_eq!(text.parse::<Address>().unwrap().to_string(), text);
         }
+        let on_a_link = "[fe80::1%2]:7400".parse::<Address>().unwrap().with_port(7401);
+        assert_eq!(canonical(on_a_link.ip().unwrap()).to_string(), "[fe80::1%2]:7401");
         assert!("10.0.0.1:7400".parse::<Address>().unwrap().ip().is_some());
         let long = format!("{}a:1", "a.".repeat(127));
         for wrong in [

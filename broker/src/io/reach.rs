@@ -6,7 +6,7 @@
 
 use std::net::SocketAddr;
 
-use sequor_client::Address;
+use sequor_client::{Address, address::canonical};
 
 /// Whether a broker that listens at `listens_on` answers at `place`. A broker on `0.0.0.0` or `[::]` listens
 /// at all addresses of its machine; this does not look up which ones these are.
@@ -44,12 +44,20 @@ pub(super) async fn warn_if_elsewhere(listens_on: SocketAddr, known_at: Address)
 /// Converts an address to the form that this socket needs, if the socket can reach it. An IPv4 socket reaches
 /// only IPv4 addresses; a socket on `[::]` reaches all.
 pub(super) fn from_here(listens_on: SocketAddr, place: SocketAddr) -> Option<SocketAddr> {
-    let ip = place.ip().to_canonical();
+    let mut place = canonical(place);
+    let ip = place.ip();
     let reaches = match listens_on.ip().to_canonical() {
         here if here.is_ipv4() => ip.is_ipv4(),
         here => here.is_unspecified() || ip.is_ipv6(),
     };
-    reaches.then(|| SocketAddr::new(ip, place.port()))
+    // Each machine numbers its interfaces itself. A socket on a link reaches only that link.
+    if let (SocketAddr::V6(here), SocketAddr::V6(there)) = (listens_on, &mut place)
+        && here.scope_id() != 0
+        && there.ip().is_unicast_link_local()
+    {
+        there.set_scope_id(here.scope_id());
+    }
+    reaches.then_some(place)
 }
 
 #[cfg(test)]
@@ -93,6 +101,13 @@ mod tests {
         }
         assert!(is_reached(place("10.0.0.1:7400"), &"db1:7400".parse().unwrap(), vec![]));
         assert!(!is_reached(place("10.0.0.1:7499"), &"db1:7400".parse().unwrap(), vec![]));
+    }
+
+    #[test]
+    fn a_peer_on_a_link_is_called_through_an_interface() {
+        let peer = place("[fe80::2%3]:7401");
+        assert_eq!(from_here(place("[::]:7400"), peer), Some(peer));
+        assert_eq!(from_here(place("[fe80::1%2]:7400"), peer), Some(place("[fe80::2%2]:7401")));
     }
 
     #[test]

@@ -9,7 +9,7 @@ use std::{
     net::{IpAddr, Ipv4Addr, SocketAddr},
 };
 
-use sequor_client::Address;
+use sequor_client::{Address, address};
 use thiserror::Error;
 
 /// Why the given addresses cannot be used.
@@ -48,6 +48,15 @@ pub enum AddressError {
         /// The address.
         address: Address,
     },
+    /// An address of a link does not say of which one.
+    #[error(
+        "{address} is an address of a link, and names no interface: add its number, which `ip link` shows, as in \
+         [fe80::1%2]:7400"
+    )]
+    NoInterface {
+        /// The address.
+        address: Address,
+    },
     /// Two brokers have the same address.
     #[error("{address} is given twice: each broker needs an address of its own")]
     Twice {
@@ -67,6 +76,13 @@ pub fn addresses(listen: &[Address], brokers: u64) -> Result<Vec<Address>, Addre
     if let Some(address) = listen.iter().find(is_nowhere) {
         return Err(AddressError::NoPlace { address: address.clone() });
     }
+    let lacks_interface = |address: &&Address| match address.ip() {
+        Some(SocketAddr::V6(ip)) => ip.ip().is_unicast_link_local() && ip.scope_id() == 0,
+        _ => false,
+    };
+    if let Some(address) = listen.iter().find(lacks_interface) {
+        return Err(AddressError::NoInterface { address: address.clone() });
+    }
     let addresses = one_for_each(listen, brokers)?;
     let mut seen = HashSet::new();
     match addresses.iter().find(|address| !seen.insert(canonical(address))) {
@@ -83,7 +99,7 @@ fn is_place(ip: IpAddr) -> bool {
 /// Converts different spellings of an address to the same form.
 fn canonical(address: &Address) -> Address {
     match address {
-        Address::Ip(ip) => SocketAddr::new(ip.ip().to_canonical(), ip.port()).into(),
+        Address::Ip(ip) => address::canonical(*ip).into(),
         Address::Name(name, port) => Address::Name(name.to_ascii_lowercase(), *port),
     }
 }
@@ -122,6 +138,8 @@ mod tests {
         assert_eq!(of("127.0.0.1:7400", 3).unwrap(), parse("127.0.0.1:7400,127.0.0.1:7401,127.0.0.1:7402"));
         assert_eq!(of("db1.example:7400", 2).unwrap(), parse("db1.example:7400,db1.example:7401"));
         assert_eq!(of("[::1]:9,127.0.0.1:9", 2).unwrap(), parse("[::1]:9,127.0.0.1:9"));
+        assert_eq!(of("[fe80::1%2]:7595", 2).unwrap(), parse("[fe80::1%2]:7595,[fe80::1%2]:7596"));
+        assert!(matches!(of("[fe80::1]:7595", 2), Err(AddressError::NoInterface { .. })));
         assert_eq!(of("127.0.0.1:65535", 1).unwrap(), parse("127.0.0.1:65535"));
         assert!(matches!(of("127.0.0.1:65534", 3), Err(AddressError::Ports { .. })));
         assert!(matches!(of("127.0.0.1:0", 1), Err(AddressError::Ports { .. })));

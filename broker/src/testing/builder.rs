@@ -233,5 +233,7 @@ fn http_of(first: SocketAddr, id: BrokerId) -> SocketAddr {
     let after = u16::try_from(id.0 - 1).unwrap_or(u16::MAX);
     // Port 0 stands for any free one. Where the ports end, the brokers find theirs taken, and say so.
     let port = if first.port() == 0 { 0 } else { first.port().saturating_add(after) };
-    SocketAddr::new(first.ip(), port)
+    let mut address = first;
+    address.set_port(port);
+    address
 }
