@@ -46,7 +46,8 @@ impl ClusterDir {
         if let Some(name) = names.iter().find(|name| !known.contains(name)) {
             return Err(SetupError::Unknown { name: name.clone(), dir: self.path().to_path_buf(), known });
         }
-        let names = if names.is_empty() { known } else { names.to_vec() };
+        let names: Vec<_> =
+            known.into_iter().filter(|name| names.is_empty() || names.contains(name)).collect();
         let (brokers, clients): (Vec<_>, Vec<_>) =
             names.iter().cloned().partition(|name| name.starts_with(BROKER));
         for (kind, names) in [(Kind::Peers, brokers), (Kind::Clients, clients)] {
@@ -71,15 +72,14 @@ impl ClusterDir {
         key: &Path,
     ) -> Result<(), SetupError> {
         let made = names.iter().map(|name| self.certify(name, valid, key)).collect::<Result<Vec<_>, _>>()?;
-        for (name, certified) in names.iter().zip(&made) {
-            replace(&self.path().join(format!("{name}.key")), &certified.key_pem(), Readers::Owner)?;
-            replace(
-                &self.path().join(format!("{name}.pem")),
-                &certified.certificate_pem(),
-                Readers::Everybody,
-            )?;
-        }
-        Ok(())
+        let files = names.iter().zip(&made).flat_map(|(name, certified)| {
+            let path = |kind| self.path().join(format!("{name}.{kind}"));
+            [
+                (path("key"), certified.key_pem(), Readers::Owner),
+                (path("pem"), certified.certificate_pem(), Readers::Everybody),
+            ]
+        });
+        replace_all(&files.collect::<Vec<_>>())
     }
 
     /// Makes the key, the certificate and the context file for one more client. The certificate is valid for so
@@ -87,18 +87,32 @@ impl ClusterDir {
     ///
     /// # Errors
     ///
-    /// See [`SetupError`].
+    /// See [`SetupError`]. Then nothing is left of the client. If the process is killed, the next call begins again.
     pub fn add_client(&self, name: &str, valid: Validity) -> Result<PathBuf, SetupError> {
         let _alone = self.lock()?;
-        let context = self.path().join(format!("{name}.toml"));
+        let [context, pem, key] =
+            ["toml", "pem", "key"].map(|kind| self.path().join(format!("{name}.{kind}")));
+        // The context file is written first under this name, and gets its own one last. While it is there, the key and
+        // the certificate are those of a call that was killed.
+        let begun = new_name(&context);
         let is_sound = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
-        let is_taken = || self.path().join(format!("{name}.pem")).exists() || context.exists();
-        if name.is_empty() || !is_sound || name.starts_with("ca-") || name.starts_with(BROKER) || is_taken() {
+        let is_own = name == CLIENT || name.starts_with("ca-") || name.starts_with(BROKER);
+        let is_taken = || context.exists() || !begun.exists() && (pem.exists() || key.exists());
+        if name.is_empty() || !is_sound || is_own || is_taken() {
             return Err(SetupError::ClientName { name: name.to_owned(), dir: self.path().to_path_buf() });
         }
-        write_certified(self.path(), name, &self.certify(name, valid, &self.of(Kind::Clients, "key"))?)?;
-        write(&context, &texts::context(self.cluster(), self.brokers(), name), Readers::Everybody)?;
-        Ok(context)
+        let certified = self.certify(name, valid, &self.of(Kind::Clients, "key"))?;
+        let take_back = || [&pem, &key, &begun].into_iter().try_for_each(|path| remove(path));
+        take_back()?;
+        let made = write(&begun, &texts::context(self.cluster(), self.brokers(), name), Readers::Everybody)
+            .and_then(|()| sync_folder(&begun))
+            .and_then(|()| write_certified(self.path(), name, &certified))
+            .and_then(|()| rename(&begun, &context));
+        if made.is_err() {
+            // What cannot be removed now, the next call removes.
+            let _left = take_back();
+        }
+        made.and_then(|()| sync_folder(&context)).map(|()| context)
     }
 
     /// The names with a certificate in this directory: the brokers, the first client, and all other clients
@@ -157,20 +171,51 @@ impl ClusterDir {
 
 /// Replaces a file and keeps its owner. A reader finds either the old or the new content, never a mix.
 pub(super) fn replace(path: &Path, content: &str, readers: Readers) -> Result<(), SetupError> {
-    let new = path.with_extension("new");
-    match fs::remove_file(&new) {
-        Err(source) if source.kind() != io::ErrorKind::NotFound => {
-            return Err(SetupError::Write { path: new, source });
-        }
+    replace_all(&[(path.to_path_buf(), content.to_owned(), readers)])
+}
+
+/// The same for several files. All are written before the first one is replaced, so a full disk changes none.
+fn replace_all(files: &[(PathBuf, String, Readers)]) -> Result<(), SetupError> {
+    let written = files.iter().try_for_each(|(path, content, readers)| {
+        let new = new_name(path);
         // A crash may have left this file behind. It is useless.
-        _ => {}
+        remove(&new)?;
+        write(&new, content, *readers)?;
+        keep_owner(path, &new).map_err(not_written(path))
+    });
+    if written.is_err() {
+        // What cannot be removed now, the next call removes.
+        files.iter().for_each(|(path, ..)| drop(remove(&new_name(path))));
     }
-    write(&new, content, readers)?;
+    written?;
+    files.iter().try_for_each(|(path, ..)| rename(&new_name(path), path))?;
+    files.first().map_or(Ok(()), |(path, ..)| sync_folder(path))
+}
+
+/// What a file is called while it is written.
+fn new_name(path: &Path) -> PathBuf {
+    path.with_added_extension("new")
+}
+
+fn not_written(path: &Path) -> impl FnOnce(io::Error) -> SetupError {
+    |source| SetupError::Write { path: path.to_path_buf(), source }
+}
+
+fn remove(path: &Path) -> Result<(), SetupError> {
+    match fs::remove_file(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed.map_err(not_written(path)),
+    }
+}
+
+fn rename(from: &Path, to: &Path) -> Result<(), SetupError> {
+    fs::rename(from, to).map_err(not_written(to))
+}
+
+/// Syncs the folder of a file.
+fn sync_folder(path: &Path) -> Result<(), SetupError> {
     let folder = path.parent().unwrap_or(Path::new("."));
-    keep_owner(path, &new)
-        .and_then(|()| fs::rename(&new, path))
-        .and_then(|()| File::open(folder)?.sync_all())
-        .map_err(|source| SetupError::Write { path: path.to_path_buf(), source })
+    File::open(folder).and_then(|folder| folder.sync_all()).map_err(not_written(path))
 }
 
 /// Gives the new file the owner and the permissions of the old one. So root can renew files that a broker
@@ -209,6 +254,33 @@ mod tests {
                 certificate.windows(key.public_key_raw().len()).any(|part| part == key.public_key_raw());
             assert!(is_its, "{name}");
         }
+    }
+
+    #[test]
+    fn a_client_that_was_left_half_made_is_made_again_and_files_of_others_stay() {
+        let dir = tempfile::tempdir().unwrap();
+        let address = "127.0.0.1:7400".parse::<std::net::SocketAddr>().unwrap();
+        let made = ClusterDir::create(&dir.path().join("new"), &[address]).unwrap();
+        let path = |name: &str| made.path().join(name);
+        let steps = ["toml.new", "pem", "key"];
+        for done in 1..=steps.len() {
+            let name = format!("killed-{done}");
+            steps[..done].iter().for_each(|kind| fs::write(path(&format!("{name}.{kind}")), "").unwrap());
+            let context = made.add_client(&name, Validity::default()).unwrap();
+            let files = sequor_client::Config::load(&context).unwrap().tls;
+            assert!(CertificateDer::from_pem_file(files.cert).is_ok());
+            assert!(rcgen::KeyPair::from_pem(&fs::read_to_string(files.key).unwrap()).is_ok());
+            assert!(!path(&format!("{name}.toml.new")).exists());
+        }
+        fs::write(path("web.key"), "precious").unwrap();
+        assert!(matches!(made.add_client("web", Validity::default()), Err(SetupError::ClientName { .. })));
+        assert!(fs::read(path("web.key")).unwrap() == b"precious" && !path("web.pem").exists());
+
+        // The last file cannot be written.
+        fs::create_dir(path("broker-1.pem.new")).unwrap();
+        let before = fs::read(path("broker-1.key")).unwrap();
+        assert!(made.renew(&[], Validity::default()).is_err());
+        assert!(fs::read(path("broker-1.key")).unwrap() == before && !path("broker-1.key.new").exists());
     }
 
     #[test]

@@ -86,7 +86,8 @@ impl ClusterDir {
                 // A crash may have left a part of one.
                 _ => {}
             }
-            self.make(&made, id, address, genesis)?;
+            // What cannot be removed now, the next call removes.
+            self.make(&made, id, address, genesis).inspect_err(|_| drop(fs::remove_dir_all(&made)))?;
             fs::rename(&made, &path).and_then(|()| File::open(self.path())?.sync_all()).map_err(wrong)?;
         }
         let pem = CertificateDer::from_pem_file(&certificate);
