@@ -33,7 +33,7 @@ const HEADER_BYTES_MAX: usize = 32 << 10;
 /// Headers that a web page may send.
 const ASKED: &str = "authorization, content-type, if-none-match, producer-id, producer-epoch, producer-seq, stream-seq, \
                      stream-ttl, stream-expires-at, stream-closed, stream-forked-from, stream-fork-offset, \
-                     stream-fork-sub-offset, fencing-token";
+                     stream-fork-sub-offset, fencing-token, record-key, record-key-field";
 /// Headers that a web page may see.
 const SHOWN: &str = "etag, location, producer-epoch, producer-seq, producer-expected-seq, producer-received-seq, \
                      stream-next-offset, stream-up-to-date, stream-cursor, stream-closed, stream-ttl, stream-expires-at, \

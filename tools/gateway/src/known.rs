@@ -74,6 +74,8 @@ struct Change {
 pub(crate) struct Plan {
     requests: Vec<Request>,
     data: Vec<Bytes>,
+    /// For each of `data`: the keys of its records.
+    keys: Vec<Vec<Bytes>>,
     end: u64,
     closed: Option<Option<Numbered>>,
     seq: Option<String>,
@@ -215,6 +217,7 @@ impl Known {
         let mut plan = Plan {
             requests: Vec::new(),
             data: Vec::new(),
+            keys: Vec::new(),
             end: self.end,
             closed: self.closed.clone(),
             seq: self.seq.clone(),
@@ -312,6 +315,7 @@ impl Known {
         });
         if !append.data.is_empty() {
             plan.data.push(append.data.clone());
+            plan.keys.push(append.keys.clone());
         }
         plan.seq = append.seq.clone().or(plan.seq.take());
         if append.closes {
@@ -399,6 +403,7 @@ impl Known {
         }
         plan.requests.clear();
         plan.data.clear();
+        plan.keys.clear();
         (plan.end, plan.closed, plan.seq) = (self.end, self.closed.clone(), self.seq.clone());
     }
 
@@ -431,8 +436,8 @@ impl Known {
         }
         self.contested = self.contested.saturating_sub(1);
         let mut transaction = draft.alone().otherwise(Step::get(Query::new(self.behind())));
-        for data in plan.data.iter().filter(|_| is_log) {
-            transaction = log::with_records(transaction, data, streams.shared.client.wall_clock_ms())?;
+        for (data, keys) in plan.data.iter().zip(&plan.keys).filter(|_| is_log) {
+            transaction = log::with_records(transaction, data, keys, streams.shared.client.wall_clock_ms())?;
         }
         let done = match is_log {
             true => self.write_records(streams, plan, transaction).await?,

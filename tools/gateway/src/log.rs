@@ -7,14 +7,19 @@
 //! The numbers of a producer are kept as those of any stream: the transaction that appends the records writes a chunk
 //! with the numbers, and without data, into a stream that nobody else sees. Each producer has one.
 
+use axum::http::HeaderMap;
 use bytes::Bytes;
 use sequor_client::{
     Record, TailBatch, TailError, TailRecord, Transaction,
     core::SubscriptionFailure,
-    protocol::{End, Offset as LogOffset, Revision, limits::NAME_BYTES_MAX},
+    protocol::{
+        End, Offset as LogOffset, Revision,
+        limits::{KEY_BYTES_MAX, NAME_BYTES_MAX},
+    },
 };
 use serde_json::value::RawValue;
-use std::sync::Arc;
+use std::{collections::HashMap, sync::Arc};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::{
     about::About,
@@ -103,9 +108,9 @@ impl Streams {
         if append.closes {
             return Err(Refusal::new(405, "the log cannot be closed"));
         }
-        if append.data.len() > PART_BYTES_MAX {
+        if append.bytes() > PART_BYTES_MAX {
             let text = format!(
-                "a request to the log has at most {PART_BYTES_MAX} bytes: send the records in several"
+                "a request to the log has at most {PART_BYTES_MAX} bytes, with its keys: send the records in several"
             );
             return Err(Refusal::new(413, text));
         }
@@ -126,6 +131,82 @@ impl Streams {
     }
 }
 
+/// Where the records of a request get their keys.
+#[derive(Debug)]
+pub(crate) enum Keying {
+    /// `Record-Key`: all have this one.
+    Same(Bytes),
+    /// `Record-Key-Field`: each is an object, and has its key in this field.
+    Field(String),
+}
+
+impl Keying {
+    /// What the headers say. None: the records have no keys.
+    ///
+    /// # Errors
+    /// If they say it twice.
+    pub(crate) fn of(headers: &HeaderMap) -> Result<Option<Self>, Refusal> {
+        let all = |name| headers.get_all(name).into_iter().map(axum::http::HeaderValue::as_bytes);
+        let same = all("record-key").map(|key| Self::Same(Bytes::copy_from_slice(key)));
+        let fields =
+            all("record-key-field").map(|name| Self::Field(String::from_utf8_lossy(name).into_owned()));
+        let mut said = same.chain(fields);
+        match (said.next(), said.next()) {
+            (first, None) => Ok(first),
+            _ => Err(Refusal::malformed("a request has one Record-Key or one Record-Key-Field")),
+        }
+    }
+
+    /// Part of the digest of a request: with other keys, it is another one.
+    pub(crate) fn digest(&self) -> u64 {
+        match self {
+            Self::Same(key) => xxh3_64_with_seed(key, 1),
+            Self::Field(name) => xxh3_64_with_seed(name.as_bytes(), 2),
+        }
+    }
+
+    /// The key of each of these messages, which are joined by commas.
+    ///
+    /// # Errors
+    /// If one has no key, or one that is too long.
+    pub(crate) fn keys(&self, messages: &[u8]) -> Result<Vec<Bytes>, Refusal> {
+        if messages.len() > PART_BYTES_MAX {
+            // The request is refused for its size.
+            return Ok(Vec::new());
+        }
+        let array = [b"[", messages, b"]"].concat();
+        let parsed: Vec<&RawValue> =
+            serde_json::from_slice(&array).map_err(|_| Refusal::malformed("the log takes JSON"))?;
+        let key = |(place, message): (usize, &RawValue)| {
+            let key = match self {
+                Self::Same(key) => key.clone(),
+                Self::Field(name) => field(message, name).ok_or_else(|| {
+                    Refusal::malformed(format!(
+                        "message {place} has no text and no number in the field {name:?}"
+                    ))
+                })?,
+            };
+            match key.len() {
+                ..=KEY_BYTES_MAX => Ok(key),
+                _ => Err(Refusal::malformed(format!(
+                    "the key of message {place} has more than {KEY_BYTES_MAX} bytes"
+                ))),
+            }
+        };
+        (1..).zip(parsed).map(key).collect()
+    }
+}
+
+/// A field of an object: a text without its quotes, or a number with all its digits.
+fn field(message: &RawValue, name: &str) -> Option<Bytes> {
+    let fields: HashMap<String, &RawValue> = serde_json::from_str(message.get()).ok()?;
+    let value = fields.get(name)?.get();
+    match value.starts_with(|first: char| first == '-' || first.is_ascii_digit()) {
+        true => Some(value.to_owned().into()),
+        false => serde_json::from_str::<String>(value).ok().map(Bytes::from),
+    }
+}
+
 /// Adds the messages of a request to a transaction, as records.
 ///
 /// # Errors
@@ -133,12 +214,14 @@ impl Streams {
 pub(crate) fn with_records(
     mut transaction: Transaction,
     messages: &Bytes,
+    keys: &[Bytes],
     timestamp: i64,
 ) -> Result<Transaction, Refusal> {
     let array = [b"[", &messages[..], b"]"].concat();
     let parsed: Vec<&RawValue> = serde_json::from_slice(&array).expect("it was parsed before");
-    for message in parsed {
-        let record = Record { timestamp, ..Record::new(message.get().to_owned()) };
+    for (at, message) in parsed.into_iter().enumerate() {
+        let record =
+            Record { timestamp, key: keys.get(at).cloned(), ..Record::new(message.get().to_owned()) };
         let larger = transaction.append(&record);
         transaction =
             larger.map_err(|error| Refusal::new(413, format!("this does not fit: {}", causes(&error))))?;

@@ -35,6 +35,7 @@ use crate::{
     door::{Caller, Door},
     feed::Next,
     json,
+    log::Keying,
     name::Name,
     offset::{Offset, Start},
     reading::{Page, joined},
@@ -259,11 +260,15 @@ impl Gateway {
         if !tokens.is_empty() && !to_log {
             return Err(Refusal::malformed("Fencing-Token is for `/v1/log`: nobody would compare it here"));
         }
+        let keying = Keying::of(&parts.headers)?;
+        if keying.is_some() && !to_log {
+            return Err(Refusal::malformed("keys are for `/v1/log`: the messages of a stream have none"));
+        }
         let (body, _room) = self.body(&parts.headers, body).await?;
         if body.is_empty() && !closes {
             return Err(Refusal::malformed("there is nothing to append: the body is empty"));
         }
-        let digest = xxh3_64(&body);
+        let digest = xxh3_64(&body) ^ keying.as_ref().map_or(0, Keying::digest);
         let (data, count) = match &content_type {
             _ if body.is_empty() => (body, 0),
             None => return Err(Refusal::malformed("a message needs the Content-Type of its stream")),
@@ -274,7 +279,9 @@ impl Gateway {
         }
         let numbered = producer.map(|(producer, epoch, number)| Numbered { producer, epoch, number, digest });
         let has_data = count > 0;
-        let append = Append { data, count, content_type, seq, numbered, closes, tokens, is_record: to_log };
+        let keys = keying.map_or(Ok(Vec::new()), |keying| keying.keys(&data))?;
+        let append =
+            Append { data, count, content_type, seq, numbered, closes, tokens, is_record: to_log, keys };
         let appended = match to_log {
             true => self.streams.append_to_log(append).await?,
             false => self.streams.append(name, append).await?,

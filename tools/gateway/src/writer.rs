@@ -60,6 +60,15 @@ pub(crate) struct Append {
     pub(crate) tokens: Vec<Token>,
     /// It goes to the log.
     pub(crate) is_record: bool,
+    /// The key of each record, or nothing.
+    pub(crate) keys: Vec<Bytes>,
+}
+
+impl Append {
+    /// The size of its data and its keys. Bytes.
+    pub(crate) fn bytes(&self) -> usize {
+        self.data.len() + self.keys.iter().map(Bytes::len).sum::<usize>()
+    }
 }
 
 /// An append that is in the stream.
@@ -105,7 +114,7 @@ impl Asked {
 
     fn bytes(&self) -> usize {
         let producer = self.append.numbered.as_ref().map_or(0, |one| one.producer.len());
-        self.append.data.len() + producer + REQUEST_BYTES
+        self.append.bytes() + producer + REQUEST_BYTES
     }
 }
 

@@ -95,3 +95,27 @@ async fn a_guarded_log_takes_the_token_of_the_lock() {
     assert_eq!(http.send(stream, "1").await.status, 400);
     cluster.stop().await.unwrap();
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn records_get_their_keys_from_a_header_or_from_a_field() {
+    let cluster = Cluster::start(1).await.unwrap();
+    let gateway = Gateway::start(&cluster);
+    let (http, url) = (Http::new(), format!("{}/v1/log", gateway.url));
+    let send = async |number, (name, value): (&str, &str), body: &str| {
+        http.send(numbered(&url, "shop", 0, number).header(name, value), body).await.status.as_u16()
+    };
+    let by_field = ("record-key-field", "customer");
+    assert_eq!(send(0, ("record-key", "eu"), "[1,2]").await, 200);
+    assert_eq!(send(0, ("record-key", "eu"), "[1,2]").await, 204, "it is repeated");
+    assert_eq!(send(0, ("record-key", "us"), "[1,2]").await, 403, "it is another request");
+    assert_eq!(send(1, by_field, r#"[{"customer":"a"},{"id":1}]"#).await, 400);
+    assert_eq!(send(1, by_field, r#"[{"customer":"ä"},{"customer":12345678901234567890123}]"#).await, 200);
+    let client = Client::connect(&cluster.client_config()).await.unwrap();
+    let mut tail = client.tail(Offset(0)).await.unwrap();
+    for key in ["eu", "eu", "ä", "12345678901234567890123"] {
+        assert_eq!(tail.next().await.unwrap().record.key.unwrap(), key);
+    }
+    let stream = Request::post(format!("{}/v1/stream/a", gateway.url)).header("record-key", "eu");
+    assert_eq!(http.send(stream, "1").await.status, 400);
+    cluster.stop().await.unwrap();
+}

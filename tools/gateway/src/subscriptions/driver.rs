@@ -253,6 +253,7 @@ impl Streams {
             closes: false,
             tokens: Vec::new(),
             is_record: false,
+            keys: Vec::new(),
         };
         self.append(&Name::new(wake_stream)?, append).await?;
         let changed = self.change(id, |now, _| {
