@@ -49,7 +49,7 @@ fn whoever_is_killed_each_log_is_rotated_once_and_keeps_its_lines() {
             let name = format!("round-{round}");
             let mut rotate =
                 cluster.command(&["rotate", &name, "--every", "month", "--compress", "--ttl", "1s"]);
-            rotate.args(if round % 2 == 0 { &["--shared"][..] } else { &["--copy"] }).args([&one, &two]);
+            rotate.args((round % 2 == 1).then_some("--copy")).args([&one, &two]);
             rotate.args(["--", "sh", "-c", &format!("echo \"$SEQUOR_ROTATED\" >> {}", told.display())]);
             rotate.stdout(Stdio::null());
             rotate
@@ -89,6 +89,7 @@ fn what_earlier_periods_have_left_is_done_in_the_next_one() {
     assert!(!logs.join("1.log").exists());
     let old = fs::File::create(logs.join("1.log-20200101")).unwrap();
     old.set_modified(std::time::SystemTime::UNIX_EPOCH).unwrap();
+    drop(old);
     // Its program has been started anew and has another log, and another period has begun.
     rotate("2.log", &["--every", "hour", "--max-age", "14d"]);
     let left = fs::read_dir(&logs).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
@@ -128,4 +129,20 @@ fn what_earlier_periods_have_left_is_done_in_the_next_one() {
     let mut rotate = cluster.command(&["rotate", "latin-1"]);
     assert!(rotate.args(&in_latin_1).stdout(Stdio::null()).status().unwrap().success());
     assert!(in_latin_1.iter().all(|log| fs::metadata(log).unwrap().len() == 0));
+}
+
+#[test]
+fn an_old_file_stays_for_as_long_as_a_program_writes_to_it() {
+    let cluster = Cluster::start();
+    cluster.leader();
+    let log = cluster.path("app.log");
+    for name in ["app.log", "app.log-20200101", "app.log-20200102", "app.log-20200103"] {
+        fs::write(cluster.path(name), "a line\n").unwrap();
+    }
+    let _writer = OpenOptions::new().append(true).open(cluster.path("app.log-20200101")).unwrap();
+    let _reader = fs::File::open(cluster.path("app.log-20200103")).unwrap();
+    let done = cluster.run(&["rotate", "app", "--compress", "--keep", "2", log.to_str().unwrap()]);
+    assert!(String::from_utf8_lossy(&done.stderr).contains("app.log-20200101 stays as it is"), "{done:?}");
+    let old: Vec<_> = lines(&log).into_keys().filter(|name| name.starts_with("-2020")).collect();
+    assert_eq!(old, ["-20200101", "-20200103.gz"]);
 }

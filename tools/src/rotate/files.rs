@@ -10,6 +10,7 @@
 //! somebody who sees in the names what is done, and does the rest.
 
 use std::{
+    collections::HashSet,
     fs::{self, File, OpenOptions},
     io::{self, Read as _, Seek as _, SeekFrom},
     os::unix::{
@@ -211,14 +212,16 @@ impl Log<'_> {
         Ok(taken)
     }
 
-    /// Compresses what was taken, except for the newest `left`.
+    /// Compresses what was taken, except for the newest `left`. Returns those that stay because they are in use.
     ///
     /// # Errors
     /// If there is no `gzip`, or it fails. It can be repeated.
-    pub(super) fn compress(self, left: usize) -> io::Result<()> {
+    pub(super) fn compress(self, left: usize) -> io::Result<Vec<PathBuf>> {
         let taken = self.taken()?;
         let plain = taken[..taken.len().saturating_sub(left)].iter();
-        for path in plain.filter(|path| path.extension().is_none_or(|extension| extension != "gz")) {
+        let plain = plain.filter(|path| path.extension().is_none_or(|extension| extension != "gz"));
+        let (in_use, free) = by_use(plain.cloned().collect());
+        for path in &free {
             // A half one of somebody who was killed is replaced.
             let mut gzip = Command::new("gzip");
             let ended = gzip.arg("-f").arg("--").arg(path).stdin(Stdio::null()).status();
@@ -228,23 +231,41 @@ impl Log<'_> {
                 return Err(io::Error::other(format!("gzip has failed for {}", path.display())));
             }
         }
-        Ok(())
+        Ok(in_use)
     }
 
-    /// Removes what was taken, except for the newest `kept`, and what is older than `oldest`.
+    /// Removes what was taken, except for the newest `kept`, and what is older than `oldest`. Returns those that stay
+    /// because they are in use.
     ///
     /// # Errors
     /// Of the file system. It can be repeated.
-    pub(super) fn prune(self, kept: usize, oldest: Option<&Oldest>) -> io::Result<()> {
+    pub(super) fn prune(self, kept: usize, oldest: Option<&Oldest>) -> io::Result<Vec<PathBuf>> {
         let taken = self.taken()?;
-        let spare = taken.len().saturating_sub(kept);
+        let (spare, mut old) = (taken.len().saturating_sub(kept), Vec::new());
         for (at, path) in taken.iter().enumerate() {
             if at < spare || oldest.map_or(Ok(false), |oldest| oldest.is_after(path))? {
-                fs::remove_file(path)?;
+                old.push(path.clone());
             }
         }
-        Ok(())
+        let (in_use, free) = by_use(old);
+        free.iter().try_for_each(fs::remove_file)?;
+        Ok(in_use)
     }
+}
+
+/// The files that a process has open for writing, and the others. One of several programs with the same log may not
+/// have heard of its new name. Only root sees the processes of other users.
+fn by_use(paths: Vec<PathBuf>) -> (Vec<PathBuf>, Vec<PathBuf>) {
+    if paths.is_empty() {
+        return Default::default();
+    }
+    let entries = |folder: PathBuf| fs::read_dir(folder).into_iter().flatten().flatten();
+    let identity = |path: &Path| fs::metadata(path).ok().map(|file| (file.dev(), file.ino()));
+    let open = entries("/proc".into()).flat_map(|process| entries(process.path().join("fd")));
+    // The permissions of the link say how the file was opened.
+    let written = open.filter(|link| link.metadata().is_ok_and(|link| link.mode() & 0o200 != 0));
+    let written: HashSet<_> = written.filter_map(|link| identity(&link.path())).collect();
+    paths.into_iter().partition(|path| identity(path).is_some_and(|file| written.contains(&file)))
 }
 
 /// A path as a text. Bytes that are not UTF-8 are written as `\xfc`, so that two files do not have the same one.

@@ -54,7 +54,8 @@ const COMMAND: &str = "command";
 #[command(after_help = "\
 The first run in a period renames each FILE to FILE-20261220 and makes an empty one. Then it runs the command, which tells \
 the program to open its log again. Further runs in the same period do nothing. If a run is killed, the next one does the rest; \
-only the command can run twice then. Empty files are left alone.
+only the command can run twice then. Empty files are left alone. An old file that a program of this machine \
+still writes to is neither compressed nor removed.
 
 Start it on each machine, by cron or a timer, more often than the period: a machine that was off catches up.
 
@@ -62,7 +63,7 @@ Examples:
   sequor rotate shop /var/log/shop/*.log --keep 14 --compress -- systemctl reload shop
   sequor rotate consul /var/log/consul/*.log --no-create --max-age 14d    each start of it begins another log
   sequor rotate legacy /var/log/legacy.log --copy         its program cannot open it again
-  sequor rotate billing /mnt/shared/billing.log --shared  one machine of many does it
+  sequor rotate billing /mnt/logs/$(hostname).log         on a shared disk, each machine has a log of its own
   sequor run history rotate/shop                          which periods are done, and where")]
 pub(crate) struct RotateArgs {
     /// What this rotation is called. Each set of files has a name of its own.
@@ -99,12 +100,8 @@ pub(crate) struct RotateArgs {
 
     /// Copy each log and then empty it, for a program that cannot open its log again. It has to append. Lines that it
     /// writes at the moment of emptying are lost.
-    #[arg(long, conflicts_with = "shared")]
-    copy: bool,
-
-    /// The files are the same on all machines, on a shared disk: one machine rotates them.
     #[arg(long)]
-    shared: bool,
+    copy: bool,
 
     /// How long the next run waits when this one is killed: from 500ms to 1h.
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = lifetime)]
@@ -147,14 +144,11 @@ impl Period {
 
 pub(crate) async fn run(args: RotateArgs, global: &Global) -> Result<(), Failure> {
     let client = remote::connect(global).await?;
-    let period = args.every.name(&args.timezone, client.time_ms().await?)?;
-    let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
-    let id = if args.shared { period.clone() } else { format!("{host}/{period}") };
     let mut interruptions = Interruptions::listen()?;
     let done = tokio::select! {
         biased;
         interruption = interruptions.next() => Err(interruption.into()),
-        done = rotate(&args, &client, &id, global) => done,
+        done = rotate(&args, &client, global) => done,
     };
     client.close().await;
     done
@@ -172,18 +166,33 @@ fn job(args: &RotateArgs) -> String {
     format!("rotate/{}", args.name)
 }
 
-async fn rotate(args: &RotateArgs, client: &Client, id: &str, global: &Global) -> Result<(), Failure> {
-    let steps = Steps::new(client, job(args), id);
-    if was_done(args, &steps, id).await? {
-        return Ok(());
-    }
-    let taking = async { Ok(steps.run(remote::own_name(), args.ttl).await?) };
-    let mut run = waiting::during(client, Told::Person, taking).await?;
+/// The id of this machine's run in the period that runs now.
+async fn id_now(args: &RotateArgs, client: &Client) -> Result<String, Failure> {
+    let period = args.every.name(&args.timezone, client.time_ms().await?)?;
+    Ok(format!("{}/{period}", rustix::system::uname().nodename().to_string_lossy()))
+}
+
+async fn rotate(args: &RotateArgs, client: &Client, global: &Global) -> Result<(), Failure> {
+    let mut id = id_now(args, client).await?;
+    let mut run = loop {
+        let steps = Steps::new(client, job(args), &id);
+        if was_done(args, &steps, &id).await? {
+            return Ok(());
+        }
+        let taking = async { Ok(steps.run(remote::own_name(), args.ttl).await?) };
+        let run = waiting::during(client, Told::Person, taking).await?;
+        // The period may have ended during the wait. Newer lines under its name would be the first to be removed.
+        let waited_for = std::mem::replace(&mut id, id_now(args, client).await?);
+        if waited_for == id {
+            break run;
+        }
+        let _unheard = run.end().await;
+    };
     let lost = run.lost();
     let worked = tokio::select! {
         biased;
         () = lost => Err(LockError::Lost.into()),
-        worked = work(args, client, id, &mut run, global) => worked,
+        worked = work(args, client, &id, &mut run, global) => worked,
     };
     // If nobody hears it, the next one waits a little.
     let _unheard = run.end().await;
@@ -293,6 +302,7 @@ async fn work(
         }
         None => None,
     };
+    let mut in_use = BTreeSet::new();
     for path in logs.into_iter().chain(&earlier).collect::<BTreeSet<_>>() {
         // That of an earlier log may be gone.
         if !path.parent().is_some_and(Path::is_dir) {
@@ -300,12 +310,20 @@ async fn work(
         }
         if args.compress {
             let left = usize::from(!args.copy);
-            file("compress the old files of", path, move |log| log.compress(left)).await?;
+            in_use.extend(file("compress the old files of", path, move |log| log.compress(left)).await?);
         }
         if args.keep.is_some() || oldest.is_some() {
             let (kept, oldest) = (args.keep.map_or(usize::MAX, |kept| kept as usize), oldest.clone());
-            file("remove the old files of", path, move |log| log.prune(kept, oldest.as_ref())).await?;
+            let prune = move |log: Log<'_>| log.prune(kept, oldest.as_ref());
+            in_use.extend(file("remove the old files of", path, prune).await?);
         }
+    }
+    for path in in_use {
+        let told = format!(
+            "{} stays as it is: a program still writes to it. Tell it to open its log again",
+            text(&path)
+        );
+        output::say("sequor rotate", &visible(&told));
     }
     // Perhaps the names are wrong: then the period must not be over.
     if is_there {
