@@ -31,7 +31,8 @@ pub enum AppendOnceError {
     Open(#[from] OpenError),
     /// The name has more records than were given, so these are not the ones that it began with. Nothing was written.
     #[error(
-        "{name} has {written} records already, and only {given} were given: other records need another name"
+        "{name} has {written} records already, and only {given} were given: give all of them, and new ones \
+         at the end. Under a new name, all that are given would be written"
     )]
     Fewer {
         /// The name.

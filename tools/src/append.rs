@@ -15,13 +15,16 @@
 //!
 //! With `--continue` a sequence does not depend on the input: the first piece gets the producer's next sequence. Within
 //! the run, each piece is still written once. A later run cannot tell which pieces this run wrote, so it skips nothing.
+//!
+//! With `--missing` it does not, either: the run compares contents instead of places (`append/missing.rs`).
 
 mod conditional;
+mod missing;
 
 use std::{
     env,
     future::ready,
-    io::{self, IsTerminal as _, Write as _},
+    io::{self, IsTerminal as _},
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -43,18 +46,20 @@ use sequor_client::{
     },
 };
 
+use self::missing::{Written, beyond_comparing};
 use crate::{
     confirmation::{Confirmation, Kind, OnItsWay, Print, Run},
     exit::{Context as _, Exit, Failure},
     form::Form,
     global::{Global, name, number},
-    input_check::{InputCheck, Suspect},
+    input_check::{InputCheck, Suspect, is_same},
     interruption::{Interruption, Interruptions},
+    output,
     past::Past,
-    pieces::{Pieces, wall_clock_ms},
+    pieces::{Pieces, Rules, Skipped, Unended, is_marked_unended, is_pipe, wall_clock_ms},
     remote,
     setting::{Read, Setting, unless_empty, wrong_variable},
-    shell,
+    shell, stderr,
     visible::visible_path,
     waiting::{self, Told},
     words::plain_count,
@@ -79,8 +84,15 @@ Before it writes, append compares the newest batches that the log remembers of t
 the input. With --verify it compares everything that the producer ever wrote. If a line differs, append writes \
 nothing and ends with exit code 3.
 
-A last line without a line feed is stored as it is. If the file grows on that line later, the line differs, and the \
-same command ends with exit code 3.
+If lines have come into the middle of the input, as rows do that a database commits late, add --missing. Then append \
+reads all that the producer wrote, and appends each line that it lacks. Equal lines are counted. You can repeat this \
+command, also after a crash. A line that has changed is a new line. One that is written out of its order gets \
+the header `late`.
+
+The program before a pipe may die within a line. So a last line without a line feed is not written if it comes from a \
+pipe: append writes the lines before it, and ends with exit code 1. `--unended take` writes it. So does a run that \
+cannot be repeated, if it is the only line: `printf a | sequor append`. The last line of a file is written as it is. \
+If it grows later, --missing goes on. A program that dies between two lines is not noticed: use `set -o pipefail`.
 
 With --length-prefixed, the same holds for records instead of lines. If the input ends within a record, append \
 writes the records before it and reports an error. Use the same --length-prefixed and --key-separator flags on every \
@@ -103,6 +115,7 @@ Examples:
   date | sequor append
   zcat dump.gz | sequor append --producer import/2 --batch 1000 -o json
   sequor append --producer table --key-separator '\\t' --verify rows.tsv
+  psql -Atc 'TABLE orders' | sequor append --producer orders --missing
   ./encode | sequor append --producer frames --length-prefixed
   date | sequor append --producer audit --continue
   date | sequor append --expect-end 42                only if the log still ends at offset 42")]
@@ -131,6 +144,18 @@ pub(crate) struct AppendArgs {
     /// below.
     #[arg(long = "continue", requires = "producer")]
     goes_on: bool,
+
+    /// Append the lines that the producer lacks, wherever they stand in the input. This reads the whole log.
+    #[arg(long, conflicts_with_all = ["goes_on", "verify"], requires = "producer")]
+    missing: bool,
+
+    /// What to do with a last line that has no line feed. Default: take that of a file, refuse that of a pipe.
+    #[arg(long, value_name = "WHAT", conflicts_with = "length_prefixed")]
+    unended: Option<LastLine>,
+
+    /// Leave out lines that are too long for a record, name each on stderr, and go on.
+    #[arg(long)]
+    skip_too_long: bool,
 
     /// Write only if the log ends at this offset: either the whole input at once, or nothing. Exit code 3: the log ends
     /// at another offset.
@@ -169,6 +194,15 @@ enum Acks {
     None,
 }
 
+/// What to do with a last line that has no line feed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum LastLine {
+    /// It is whole: write it.
+    Take,
+    /// It may be cut: write the lines before it, and end with exit code 1.
+    Refuse,
+}
+
 /// How batches are compressed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Compression {
@@ -183,6 +217,23 @@ fn up_to(most: usize) -> clap::builder::RangedU64ValueParser {
 impl AppendArgs {
     fn in_flight(&self) -> usize {
         usize::try_from(self.in_flight).expect("it has a limit")
+    }
+
+    /// The input file. None for stdin.
+    fn file(&self) -> Option<&Path> {
+        self.file.as_deref().filter(|path| path.as_os_str() != "-")
+    }
+
+    fn rules(&self) -> Rules {
+        let unended = match self.unended {
+            Some(LastLine::Take) => Unended::Taken,
+            Some(LastLine::Refuse) => Unended::Refused,
+            None if !is_pipe(self.file()) => Unended::Told,
+            // To run it again costs nothing.
+            None if self.producer.is_some() && !self.goes_on => Unended::Refused,
+            None => Unended::ToldIfAlone,
+        };
+        Rules { unended, skips_too_long: self.skip_too_long, tell: |text| output::say("sequor", text) }
     }
 
     fn codec(&self) -> Codec {
@@ -214,34 +265,46 @@ pub(crate) async fn run(args: AppendArgs, global: &Global) -> Result<(), Failure
     if name.is_none() && env::var_os(PRODUCER).is_some() {
         return Err(wrong_variable(PRODUCER, "", "it is empty. Unset it, or give it a value"));
     }
-    let (input, bytes) = open(args.file.as_deref()).await?;
-    let mut pieces = Pieces::new(BufReader::with_capacity(READ_BYTES, input), args.form.clone());
+    let (input, bytes) = open(args.file()).await?;
+    let mut pieces =
+        Pieces::new(BufReader::with_capacity(READ_BYTES, input), args.form.clone()).by(args.rules());
     let client = remote::connect(global).await?;
     if let Some(end) = args.expect_end {
         return conditional::append(client, &mut pieces, protocol::Offset(end)).await;
     }
     let opening = begin(&args, (name.as_deref(), global), &client, &mut pieces);
-    let (producer, compared) = waiting::during(&client, Told::Person, opening).await?;
+    let Begun { producer, compared, mut written } = waiting::during(&client, Told::Person, opening).await?;
     let pieces_word = pieces.word();
     let run = Run {
         producer: name.clone().unwrap_or_else(|| format!("#{}", producer.opened().id)),
         word: pieces.word(),
         identity: (producer.opened().id, producer.epoch()),
-        there: producer.opened().next.0,
+        there: written
+            .as_ref()
+            .map_or(producer.opened().next.0, |all| all.count() + all.trimmed(producer.opened())),
         compared,
+        skipped: pieces.skipped(),
         kind: match name {
             None => Kind::Session,
             Some(_) if args.goes_on => Kind::Rest,
+            Some(_) if written.is_some() => Kind::Missing,
             Some(_) => Kind::Whole,
         },
     };
     let confirmation = Confirmation::new(run.clone(), bytes, args.output);
     let mut interruptions = Interruptions::listen()?;
     let (stop, stopped) = watch::channel(None);
-    let writing = write(&args, &mut pieces, (&client, &producer), (run, confirmation), stopped);
+    let source = Source { pieces: &mut pieces, written: written.as_mut(), next: None };
+    let writing = write(&args, source, (&client, &producer), (run, confirmation), stopped);
     tokio::select! {
         written = waiting::during(&client, Told::Person, writing) => written?,
         abandoned = abandon(&mut interruptions, &stop, pieces_word) => return Err(abandoned),
+    }
+    if let Some(left @ 1..) = written.as_ref().map(Written::left) {
+        output::say(
+            "sequor",
+            &format!("the producer has {} that this input has not", plain_count(left, "record")),
+        );
     }
     client.close().await;
     Ok(())
@@ -250,14 +313,14 @@ pub(crate) async fn run(args: AppendArgs, global: &Global) -> Result<(), Failure
 /// Writes the pieces until the input ends or a signal stops the run. Then waits for the outcome of every batch.
 async fn write<R: AsyncBufRead + Unpin>(
     args: &AppendArgs,
-    pieces: &mut Pieces<R>,
+    source: Source<'_, R>,
     (client, producer): (&Client, &sequor_client::Producer),
     (run, confirmation): (Run, Confirmation),
     stopped: watch::Receiver<Option<Interruption>>,
 ) -> Result<(), Failure> {
     let (to_confirm, on_their_way) = mpsc::channel(args.in_flight());
     let (sent, confirmed) = tokio::join!(
-        send(args, pieces, producer, to_confirm, stopped),
+        send(args, source, producer, to_confirm, stopped),
         confirmation.run(on_their_way, client)
     );
     if args.acks != Acks::Quorum {
@@ -272,8 +335,8 @@ async fn write<R: AsyncBufRead + Unpin>(
         }
     }
     // An unconfirmed batch comes before a read error, because its outcome may be unknown.
-    let (confirmation, interruption) = (confirmed?, sent?);
-    match interruption {
+    let confirmation = confirmed?;
+    match sent.map_err(|failure| confirmation.unread(failure))? {
         Some(interruption) => Err(confirmation.interrupted(interruption)),
         None => Ok(()),
     }
@@ -289,11 +352,9 @@ async fn abandon(
     let second = match timeout(FAREWELL, interruptions.next()).await {
         Ok(second) => second,
         Err(_still_writing) => {
-            // If stderr is closed, nobody can read this.
-            let _ = writeln!(
-                io::stderr(),
+            stderr::line(&format!(
                 "waiting to hear what became of the {word}s that were sent; Ctrl-C again ends it at once"
-            );
+            ));
             interruptions.next().await
         }
     };
@@ -303,39 +364,57 @@ async fn abandon(
     ))
 }
 
-/// Opens the producer after comparing what it wrote with the input, or opens a session. Also returns how many of the
-/// newest records were compared.
+/// A run that is ready to write.
+struct Begun {
+    producer: sequor_client::Producer,
+    /// How many of the newest records were compared.
+    compared: u64,
+    /// The producer's records, if pieces are to be compared with them one by one.
+    written: Option<Written>,
+}
+
+/// Opens the producer after comparing what it wrote with the input, or opens a session.
 async fn begin<R: AsyncBufRead + Unpin>(
     args: &AppendArgs,
     (name, global): (Option<&str>, &Global),
     client: &Client,
     pieces: &mut Pieces<R>,
-) -> Result<(sequor_client::Producer, u64), Failure> {
+) -> Result<Begun, Failure> {
     let style = |producer: OpenProducer| producer.in_flight(args.in_flight()).acks(args.acks.into());
-    let Some(name) = name else { return Ok((style(client.session(SESSION_TTL)).open().await?, 0)) };
+    let Some(name) = name else {
+        let producer = style(client.session(SESSION_TTL)).open().await?;
+        return Ok(Begun { producer, compared: 0, written: None });
+    };
     let deadline = global.deadline.get()?;
-    let mut job =
-        Job { client, producer: name, deadline, past: args.verify.then(|| Past::new(client, deadline)) };
+    let past = (args.verify || args.missing).then(|| Past::new(client, deadline));
+    let (word, skipped, written) = (pieces.word(), pieces.skipped(), args.missing.then(Written::default));
+    let mut job = Job { client, producer: name, deadline, word, skipped, past, written };
     let mut compared_from = None;
     if !args.goes_on
         && let Some(known) = client.lookup(name).await?
     {
-        job.skip(pieces, &known).await?;
+        job.look(pieces, &known).await?;
         compared_from = Some(known.batches.first().map_or(known.next, |batch| batch.first).0);
     }
     let opened = style(client.producer(name)).keep_numbers().open().await;
     let producer = opened.context(|| format!("cannot write as producer {name:?}"))?;
     if !args.goes_on {
-        job.skip(pieces, producer.opened()).await?;
+        job.look(pieces, producer.opened()).await?;
+    }
+    if let Some(mut written) = job.written {
+        if let trimmed @ 1.. = written.trimmed(producer.opened()) {
+            written.skip_trimmed(pieces, trimmed, name).await?;
+        }
+        return Ok(Begun { producer, compared: written.count(), written: Some(written) });
     }
     let there = producer.opened().next.0;
     let from = if args.verify { 0 } else { compared_from.unwrap_or(0) };
-    Ok((producer, there - from.min(there)))
+    Ok(Begun { producer, compared: there - from.min(there), written: None })
 }
 
 /// Opens the input. Also returns its size in bytes if it is a file.
 async fn open(file: Option<&Path>) -> Result<(Box<dyn AsyncRead + Unpin>, Option<u64>), Failure> {
-    let Some(path) = file.filter(|path| path.as_os_str() != "-") else {
+    let Some(path) = file else {
         tell_who_types();
         return Ok((Box::new(stdin()), None));
     };
@@ -360,8 +439,7 @@ async fn open(file: Option<&Path>) -> Result<(Box<dyn AsyncRead + Unpin>, Option
 /// Tells a user at a terminal that the command reads what they type.
 fn tell_who_types() {
     if io::stdin().is_terminal() && io::stderr().is_terminal() {
-        // If stderr is closed, nobody can read this.
-        let _ = writeln!(io::stderr(), "reading what you type; Ctrl-D at the beginning of a line ends it");
+        stderr::line("reading what you type; Ctrl-D at the beginning of a line ends it");
     }
 }
 
@@ -371,13 +449,18 @@ struct Job<'a> {
     client: &'a Client,
     producer: &'a str,
     deadline: Duration,
-    /// Everything that the producer wrote, if `--verify` compares it.
+    /// What a piece is called.
+    word: &'static str,
+    skipped: Skipped,
+    /// Everything that the producer wrote, if `--verify` or `--missing` compares it.
     past: Option<Past<'a>>,
+    /// What `--missing` has read of that.
+    written: Option<Written>,
 }
 
 impl Job<'_> {
-    /// Skips the pieces that the log has according to `known`, and compares all of them or the newest.
-    async fn skip<R: AsyncBufRead + Unpin>(
+    /// Finds out which pieces the log has according to `known`.
+    async fn look<R: AsyncBufRead + Unpin>(
         &mut self,
         pieces: &mut Pieces<R>,
         known: &Producer,
@@ -386,47 +469,76 @@ impl Job<'_> {
         if known.retired {
             return Ok(());
         }
+        if let (Some(written), Some(past)) = (&mut self.written, &mut self.past) {
+            written.read(past, known).await?;
+            if written.count() > 0 || written.trimmed(known) == 0 {
+                return Ok(());
+            }
+            // All its records are trimmed. The brokers still remember the newest batches.
+            (self.written, self.past) = (None, None);
+        }
+        self.skip(pieces, known).await
+    }
+
+    /// Skips the pieces that the log has according to `known`, and compares all of them or the newest.
+    async fn skip<R: AsyncBufRead + Unpin>(
+        &mut self,
+        pieces: &mut Pieces<R>,
+        known: &Producer,
+    ) -> Result<(), Failure> {
+        let (word, producer) = (self.word, self.producer);
         if let Some((first, end)) = known.sealed.first() {
             return Err(Exit::Precondition.because(format!(
-                "{}s {} to {end} can never be written: producer {:?} has given their numbers up. Nothing was written. Use \
-                 another producer for this input",
-                pieces.word(),
-                first.0 + 1,
-                self.producer
+                "{word}s {} to {end} can never be written in their places: producer {producer:?} has given their \
+                 numbers up. Nothing was written. With --missing, the same command appends each {word} that the \
+                 producer lacks",
+                first.0 + 1
             )));
         }
         let mut input_check = InputCheck::new(&known.batches, pieces.number());
         while pieces.number() < known.next.0 {
             let Some(piece) = pieces.next().await? else {
-                let word = pieces.word();
                 return Err(Exit::Precondition.because(format!(
-                    "the input is another one: it ends after {}, and producer {:?} has written {}. Nothing was written. A \
-                     producer writes each {word} of one input once: use another producer for another input",
+                    "the input is another one: it ends after {}, and producer {producer:?} has written {}. Nothing was \
+                     written. {}",
                     plain_count(pieces.number(), word),
-                    self.producer,
-                    known.next
+                    known.next,
+                    self.way_on()
                 )));
             };
-            if let Some(past) = &mut self.past {
-                compare(past, known, self.producer, (pieces.number() - 1, piece), pieces.word()).await?;
-            } else if let Err(suspect) = input_check.take(piece) {
-                return Err(self.difference(&suspect, pieces.word()).await?);
+            let number = pieces.number() - 1;
+            let Some(past) = &mut self.past else {
+                match input_check.take(piece) {
+                    Ok(()) => continue,
+                    Err(suspect) => return Err(self.difference(&suspect).await?),
+                }
+            };
+            match past.next(known.id).await?.filter(|written| written.sequence.0 == number) {
+                Some(written) if is_same(&piece, &written.record) => {}
+                Some(written) => return Err(self.different(number, written.offset, &written.record)),
+                None => {
+                    return Err(Exit::Precondition.because(format!(
+                        "the log has no record of producer {producer:?} with sequence {number}, which was given up \
+                         or is no longer kept: the input cannot be compared with all that the producer wrote. Nothing \
+                         was written"
+                    )));
+                }
             }
         }
         Ok(())
     }
 
     /// Reads the records that the log has in the place of these pieces, and names the first piece that differs.
-    async fn difference(&self, suspect: &Suspect, word: &'static str) -> Result<Failure, Failure> {
-        let Remembered { first, offset, count, .. } = suspect.batch;
+    async fn difference(&self, suspect: &Suspect) -> Result<Failure, Failure> {
+        let (Remembered { first, offset, count, .. }, word) = (suspect.batch, self.word);
         if offset < self.client.end().await?.first {
             return Ok(Exit::Precondition.because(format!(
                 "the input is another one: between {word} {} and {word} {} it differs from what producer {:?} wrote, and \
-                 the log no longer holds that. Nothing was written. A producer writes each {word} of one input once: use \
-                 another producer for another input",
-                first.0 + 1,
-                first.0 + u64::from(count),
-                self.producer
+                 the log no longer holds that. Nothing was written. {}",
+                self.skipped.place(first.0 + 1),
+                self.skipped.place(first.0 + u64::from(count)),
+                self.producer,
+                beyond_comparing(word)
             )));
         }
         let mut tail = self.client.tail(offset).await?;
@@ -434,54 +546,78 @@ impl Job<'_> {
         while written.len() < count as usize {
             written.push(remote::within(self.deadline, tail.next()).await??.record);
         }
-        let number = suspect.first_difference(&written);
-        Ok(different(word, self.producer, number, offset.plus(number - first.0)))
+        // Only a time or a header can differ if no piece does.
+        let at = (suspect.first_difference(&written) - first.0).min(u64::from(count) - 1);
+        Ok(self.different(first.0 + at, offset.plus(at), &written[at as usize]))
+    }
+
+    /// The input is not the one from which the producer wrote this record.
+    fn different(&self, number: u64, offset: protocol::Offset, written: &Record) -> Failure {
+        let cut = if is_marked_unended(written) {
+            ". That line had no line feed, and may have been cut"
+        } else {
+            ""
+        };
+        Exit::Precondition.because(format!(
+            "the input is another one: {} {} is not what producer {:?} wrote as sequence {number} (offset \
+             {offset}){cut}. Nothing was written. {}",
+            self.word,
+            self.skipped.place(number + 1),
+            self.producer,
+            self.way_on()
+        ))
+    }
+
+    /// What a user can do whose input is another one.
+    fn way_on(&self) -> String {
+        format!(
+            "If the same import has got further {0}s, and --key-separator is as before, add --missing: that \
+             appends each {0} that the producer lacks, once. A new producer would \
+             write all {0}s, also those that are there",
+            self.word
+        )
     }
 }
 
-/// The input is not the one from which the producer wrote before.
-fn different(word: &str, producer: &str, number: u64, offset: protocol::Offset) -> Failure {
-    Exit::Precondition.because(format!(
-        "the input is another one: {word} {} is not what producer {producer:?} wrote as sequence {number} (offset \
-         {offset}). Nothing was written. A producer writes each {word} of one input once: use another producer for \
-         another input",
-        number + 1
-    ))
+/// The pieces that are to be written.
+struct Source<'a, R> {
+    pieces: &'a mut Pieces<R>,
+    /// The records that pieces are compared with one by one, if any.
+    written: Option<&'a mut Written>,
+    /// A piece that did not fit the last batch.
+    next: Option<Record>,
 }
 
-/// Compares a piece with the producer's next record in the log. Their numbers must be equal.
-async fn compare(
-    past: &mut Past<'_>,
-    known: &Producer,
-    producer: &str,
-    (number, piece): (u64, Record),
-    word: &'static str,
-) -> Result<(), Failure> {
-    let written = past.next(known.id).await?.filter(|written| written.sequence.0 == number);
-    match written {
-        None => Err(Exit::Precondition.because(format!(
-            "the log has no record of producer {producer:?} with sequence {number}, which was given up or is no longer \
-             kept: the input cannot be compared with all that the producer wrote. Nothing was written"
-        ))),
-        Some(written) if piece.with_timestamp(written.record.timestamp) == written.record => Ok(()),
-        Some(written) => Err(different(word, producer, number, written.offset)),
+impl<R: AsyncBufRead + Unpin> Source<'_, R> {
+    /// As [`Pieces::next`].
+    async fn next(&mut self) -> Result<Option<Record>, Failure> {
+        if let Some(piece) = self.next.take() {
+            return Ok(Some(piece));
+        }
+        while let Some(piece) = self.pieces.next().await? {
+            let Some(written) = &mut self.written else { return Ok(Some(piece)) };
+            if let Some(record) = written.unless_there(piece) {
+                return Ok(Some(record));
+            }
+        }
+        Ok(None)
     }
 }
 
 /// Sends pieces in batches until the input ends, confirmations stop, or a signal stops the run. Returns that signal.
 async fn send<R: AsyncBufRead + Unpin>(
     args: &AppendArgs,
-    pieces: &mut Pieces<R>,
+    mut source: Source<'_, R>,
     producer: &sequor_client::Producer,
     to_confirm: mpsc::Sender<OnItsWay>,
     mut stopped: watch::Receiver<Option<Interruption>>,
 ) -> Result<Option<Interruption>, Failure> {
-    let (mut next, mut interruption) = (None, None);
+    let mut interruption = None;
     let batch = usize::try_from(args.batch).expect("it has a limit");
     loop {
         let mut builder = BatchBuilder::with_limits(batch, BATCH_BYTES_MAX).packed(args.codec());
         let over = tokio::select! {
-            filled = fill(&mut builder, pieces, &mut next) => filled,
+            filled = fill(&mut builder, &mut source) => filled,
             () = to_confirm.closed() => return Ok(None),
             // Sends the pieces that were read completely, and drops a partial one.
             Ok(found) = stopped.wait_for(Option::is_some) => {
@@ -490,7 +626,7 @@ async fn send<R: AsyncBufRead + Unpin>(
             }
         };
         if !builder.is_empty() {
-            let (read, records) = (pieces.bytes(), builder.count() as u32);
+            let (read, records) = (source.pieces.bytes(), builder.count() as u32);
             let acknowledgement =
                 Some(producer.send_batch(builder).await?).filter(|_| args.acks != Acks::None);
             if to_confirm.send(OnItsWay { acknowledgement, records, read }).await.is_err() {
@@ -512,32 +648,23 @@ enum Filled {
 }
 
 /// Fills a batch until it is full or the input has no piece ready. A piece of a slow input therefore leaves at once,
-/// and pieces of a fast input gather while earlier batches are in flight. A piece that does not fit waits in `next`.
+/// and pieces of a fast input gather while earlier batches are in flight.
 async fn fill<R: AsyncBufRead + Unpin>(
     builder: &mut BatchBuilder,
-    pieces: &mut Pieces<R>,
-    next: &mut Option<Record>,
+    source: &mut Source<'_, R>,
 ) -> Result<Filled, Failure> {
     loop {
-        let piece = match next.take() {
-            Some(piece) => piece,
-            None => {
-                let read = tokio::select! {
-                    biased;
-                    read = pieces.next() => read?,
-                    () = ready(()), if !builder.is_empty() => return Ok(Filled::NothingReady),
-                };
-                match read {
-                    Some(piece) => piece,
-                    None => return Ok(Filled::InputOver),
-                }
-            }
+        let read = tokio::select! {
+            biased;
+            read = source.next() => read?,
+            () = ready(()), if !builder.is_empty() => return Ok(Filled::NothingReady),
         };
+        let Some(piece) = read else { return Ok(Filled::InputOver) };
         let piece = piece.with_timestamp(wall_clock_ms());
         match builder.push(&piece) {
             Ok(()) => {}
             Err(PushError::Full) => {
-                *next = Some(piece);
+                source.next = Some(piece);
                 return Ok(Filled::Full);
             }
             Err(PushError::Record(refusal)) => return Err(AppendError::Record(refusal).into()),

@@ -1,7 +1,7 @@
 //! What became of the batches of an `append`: each is waited for in order, told, and counted.
 
 use std::{
-    io::{self, IsTerminal as _, Write as _},
+    io::{self, IsTerminal as _},
     path::Path,
     time::{Duration, Instant},
 };
@@ -18,7 +18,8 @@ use sequor_client::{
 };
 
 use crate::{
-    exit::Failure, interruption::Interruption, output::Output, shell, visible::visible, words::plain_count,
+    exit::Failure, interruption::Interruption, output::Output, pieces::Skipped, shell, stderr,
+    visible::visible, words::plain_count,
 };
 
 /// How long it may take to settle how much of an input is written, when not all of it is.
@@ -58,6 +59,8 @@ pub(crate) struct Run {
     pub(crate) there: u64,
     /// How many of these, the newest ones, were compared with the input.
     pub(crate) compared: u64,
+    /// The pieces that were too long, and have no number.
+    pub(crate) skipped: Skipped,
     /// What the input is to the producer.
     pub(crate) kind: Kind,
 }
@@ -67,6 +70,8 @@ pub(crate) struct Run {
 pub(crate) enum Kind {
     /// All of its stream: the input can be appended again and again.
     Whole,
+    /// The same in any order: only the pieces that it lacks are written.
+    Missing,
     /// What comes after all that is there. It cannot be appended again.
     Rest,
     /// All that a session wrote. It cannot be appended again: nobody can go on under a session.
@@ -190,8 +195,12 @@ impl Confirmation {
 
     /// What of the input was lost, though it was confirmed.
     pub(crate) fn lost(run: &Run, lost: Lost) -> Failure {
+        if run.kind == Kind::Missing {
+            return Failure::from(lost.why).context(unfinished_missing(run));
+        }
         let before = if run.kind == Kind::Rest { run.there } else { 0 };
-        let (first, last) = (lost.first.0 - before + 1, lost.last.0 - before + 1);
+        let [first, last] =
+            [lost.first, lost.last].map(|sequence| run.skipped.place(sequence.0 - before + 1));
         Failure::from(lost.why).context(format!(
             "{}s {first} to {last} of this input were handed over, and are not known to be written",
             run.word
@@ -234,7 +243,7 @@ impl Confirmation {
                      name, {show} tells the last number that was written; the first {word} of this run had number {there}"
                 ),
             },
-            Kind::Whole | Kind::Session => self.unfinished(),
+            Kind::Whole | Kind::Missing | Kind::Session => self.unfinished(),
         }
     }
 
@@ -242,18 +251,38 @@ impl Confirmation {
     pub(crate) fn interrupted(&self, by: Interruption) -> Failure {
         Failure::from(by).context(match self.run.kind {
             Kind::Rest => self.partial(self.records),
-            Kind::Whole | Kind::Session => self.unfinished(),
+            Kind::Whole | Kind::Missing | Kind::Session => self.unfinished(),
         })
+    }
+
+    /// Adds how far it came to why the input was not read to its end. All that was read before has its outcome.
+    pub(crate) fn unread(&self, mut failure: Failure) -> Failure {
+        if let Failure::Told { text, .. } = &mut failure
+            && matches!(self.run.kind, Kind::Rest | Kind::Session)
+            && self.records > 0
+        {
+            let written = self.written();
+            *text += &format!(
+                ". The first {} of this input {} written: leave out what is written, or it is written once more",
+                plain_count(written, self.run.word),
+                is_or_are(written)
+            );
+        }
+        failure
     }
 
     /// The last piece of the input that is known to be written, counted from 1.
     fn written(&self) -> u64 {
-        if self.run.kind == Kind::Whole { self.run.there + self.records } else { self.records }
+        let before = if self.run.kind == Kind::Whole { self.run.there } else { 0 };
+        self.run.skipped.place(before + self.records)
     }
 
     /// An input that can be appended again, or that a session has written, is not written to its end.
     fn unfinished(&self) -> String {
         let (Run { producer, word, kind, .. }, written) = (&self.run, self.written());
+        if *kind == Kind::Missing {
+            return unfinished_missing(&self.run);
+        }
         if *kind == Kind::Whole {
             return format!(
                 "producer {producer:?}: only the {word}s up to {written} are known to be written. Run the same command \
@@ -262,14 +291,15 @@ impl Confirmation {
         }
         format!(
             "only the first {} of this input {} known to be written. Running the same command again would write them once \
-             more: with --producer NAME it would not",
+             more, also with --producer. A run that has --producer NAME from its start can be repeated",
             plain_count(written, word),
             is_or_are(written)
         )
     }
 
     /// An input that cannot be appended again was written up to here, and the rest of it never will be.
-    fn partial(&self, written: u64) -> String {
+    fn partial(&self, records: u64) -> String {
+        let written = self.run.skipped.place(records);
         format!(
             "producer {:?}: the first {} of this input {} written, and nothing after that. Do not run the same command \
              again: leave out what is written",
@@ -281,15 +311,14 @@ impl Confirmation {
 
     /// Tells on stderr what was there and what is there now.
     fn tell(&self) {
-        // With stderr closed there is nobody left to tell.
-        let _ = writeln!(io::stderr(), "{}", self.summary(self.start.elapsed()));
+        stderr::line(&self.summary(self.start.elapsed()));
     }
 
     fn summary(&self, took: Duration) -> String {
         let Self { records, batches, duplicates, .. } = *self;
         let Run { producer, word, there, compared, kind, .. } = &self.run;
         let before = match kind {
-            Kind::Whole => {
+            Kind::Whole | Kind::Missing => {
                 let doubt = match compared {
                     _ if compared >= there => String::new(),
                     0 => " (not compared)".to_owned(),
@@ -323,8 +352,20 @@ impl Confirmation {
                 was_or_were(duplicates)
             ),
         };
-        format!("{}: {before}{done}{again}", visible(producer))
+        let skipped = match self.run.skipped.count() {
+            0 => String::new(),
+            count => format!("; {} {} too long, and left out", plain_count(count, word), was_or_were(count)),
+        };
+        format!("{}: {before}{done}{again}{skipped}", visible(producer))
     }
+}
+
+/// What to tell when not all missing pieces are written.
+fn unfinished_missing(Run { producer, word, .. }: &Run) -> String {
+    format!(
+        "producer {producer:?}: not all missing {word}s are known to be written. Run the same command again: it writes \
+         nothing twice"
+    )
 }
 
 /// Whether another run has taken the name.
@@ -348,6 +389,7 @@ fn replaced_after(run: &Run, written: u64) -> String {
     };
     match run.kind {
         Kind::Rest => done + ". Runs at the same time need names of their own, or no name",
+        Kind::Missing => "this one has stopped".to_owned(),
         Kind::Whole | Kind::Session => done,
     }
 }
@@ -374,15 +416,11 @@ fn was_or_were(number: u64) -> &'static str {
 
 /// A bar on a terminal, nothing elsewhere.
 fn progress(bytes: Option<u64>) -> ProgressBar {
-    if !io::stderr().is_terminal() {
-        return ProgressBar::hidden();
-    }
     let style = |template| ProgressStyle::with_template(template).expect("the template is sound");
-    match bytes {
-        Some(bytes) => ProgressBar::new(bytes)
-            .with_style(style("{bar:40} {binary_bytes} of {binary_total_bytes}, {elapsed}, {eta} to go")),
-        None => ProgressBar::new_spinner().with_style(style("{spinner} {binary_bytes} appended, {elapsed}")),
-    }
+    stderr::bar(bytes).with_style(style(match bytes {
+        Some(_) => "{bar:40} {binary_bytes} of {binary_total_bytes}, {elapsed}, {eta} to go",
+        None => "{spinner} {binary_bytes} appended, {elapsed}",
+    }))
 }
 
 #[cfg(test)]
@@ -391,7 +429,8 @@ mod tests {
 
     fn run(producer: &str, there: u64, kind: Kind) -> Run {
         let identity = (ProducerId(1), Epoch(3));
-        Run { producer: producer.to_owned(), word: "line", identity, there, compared: there.min(100), kind }
+        let (producer, skipped) = (producer.to_owned(), Skipped::default());
+        Run { producer, word: "line", identity, there, compared: there.min(100), skipped, kind }
     }
 
     /// What is told of a producer when so many lines were there and these batches of one record each were confirmed.
@@ -461,7 +500,7 @@ mod tests {
         assert_eq!(
             stopped(Kind::Session),
             "only the first 2 lines of this input are known to be written. Running the same command again would write \
-             them once more: with --producer NAME it would not"
+             them once more, also with --producer. A run that has --producer NAME from its start can be repeated"
         );
     }
 }

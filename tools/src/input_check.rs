@@ -15,6 +15,8 @@ use sequor_client::protocol::{
     limits::BATCH_BYTES_MAX,
 };
 
+use crate::pieces::{is_marked_unended, marked_unended};
+
 /// Compares pieces with what a producer wrote.
 ///
 /// Invariants: `batches` ascend and do not overlap; `pieces` holds the pieces from the first number of the first batch
@@ -60,9 +62,21 @@ impl InputCheck {
         }
         let pieces = std::mem::take(&mut self.pieces);
         self.batches.pop_front();
-        match digest(&pieces) {
-            Some(digest) if digest == batch.digest => Ok(()),
-            _ => Err(Suspect { batch, pieces }),
+        let is_written = |pieces: &[Record]| digest(pieces) == Some(batch.digest);
+        // A line that lacked its newline was the last one of its batch. It may have got one since, or lost it.
+        let with_other_end = || {
+            let mut pieces = pieces.clone();
+            let last = pieces.pop().map(|last| match is_marked_unended(&last) {
+                true => Record { headers: Vec::new(), ..last },
+                false => marked_unended(last),
+            });
+            pieces.extend(last);
+            pieces
+        };
+        if is_written(&pieces) || is_written(&with_other_end()) {
+            Ok(())
+        } else {
+            Err(Suspect { batch, pieces })
         }
     }
 }
@@ -70,10 +84,16 @@ impl InputCheck {
 impl Suspect {
     /// The number of the first piece that is not what `written` says; `written` are the records of the batch.
     pub(crate) fn first_difference(&self, written: &[Record]) -> u64 {
-        let written = written.iter().map(|record| record.clone().with_timestamp(0));
-        let equal = self.pieces.iter().zip(written).take_while(|(piece, record)| *piece == record).count();
+        let equal =
+            self.pieces.iter().zip(written).take_while(|(piece, record)| is_same(piece, record)).count();
         self.batch.first.0 + equal as u64
     }
+}
+
+/// Whether a piece has become this record. A line is the same with its newline and without.
+pub(crate) fn is_same(piece: &Record, written: &Record) -> bool {
+    let has_own_headers = written.headers.len() > usize::from(is_marked_unended(written));
+    (&piece.key, &piece.value) == (&written.key, &written.value) && !has_own_headers
 }
 
 /// The digest of a batch of these pieces; none if they do not fit one.
@@ -136,11 +156,12 @@ mod tests {
     }
 
     #[test]
-    fn a_newline_that_was_added_later_is_a_difference() {
+    fn a_newline_that_was_added_later_is_no_difference() {
         let mut was = input(&["a", "b"]);
         was[1] = was[1].clone().with_header("line-end", "none");
-        let is = input(&["a", "b"]);
-        let suspect = compare(&[remembered(0, &was)], 0, &is).expect("the last line differs");
+        assert_eq!(compare(&[remembered(0, &was)], 0, &input(&["a", "b"])), None);
+        let is = input(&["a", "bc"]);
+        let suspect = compare(&[remembered(0, &was)], 0, &is).expect("the last line has grown");
         assert_eq!(suspect.first_difference(&written(&was)), 1);
     }
 

@@ -7,13 +7,22 @@
 //! header                             line-end: none
 //! ```
 //!
-//! A last line that does not end with a newline is marked by a header, so that `tail -o raw` gives back the input byte
-//! for byte. The mark is part of the content: a file that grew in the middle of its last line is another input.
+//! The end of a pipe is not the end of the data: its writer may have died within a line. So a caller can refuse a last
+//! line without a newline ([`Rules`]). If it is taken, a header marks it, so that `tail -o raw` gives back the input
+//! byte for byte.
 //!
 //! In binary, a piece is a length and as many bytes ([`Form`]). Where the input ends within one, there is no telling
 //! what the rest would have been: that is an error, and nothing of it becomes a record.
 
-use std::time::SystemTime;
+use std::{
+    cell::RefCell,
+    fs::{self, File},
+    io,
+    os::{fd::AsFd as _, unix::fs::FileTypeExt as _},
+    path::Path,
+    rc::Rc,
+    time::SystemTime,
+};
 
 use bytes::{Bytes, BytesMut};
 use tokio::io::{AsyncBufRead, AsyncBufReadExt as _};
@@ -44,6 +53,18 @@ pub(crate) fn is_marked_unended(record: &Record) -> bool {
     record.headers.iter().any(|header| header.name == LINE_END && header.value == NONE)
 }
 
+/// The record of the same line, had it been a last one without a newline.
+pub(crate) fn marked_unended(record: Record) -> Record {
+    if is_marked_unended(&record) { record } else { record.with_header(LINE_END, NONE) }
+}
+
+/// Whether this file, or else stdin, is written by a program that may die half way.
+pub(crate) fn is_pipe(file: Option<&Path>) -> bool {
+    let of_stdin = || File::from(io::stdin().as_fd().try_clone_to_owned()?).metadata();
+    let found = file.map_or_else(of_stdin, fs::metadata);
+    found.is_ok_and(|found| found.file_type().is_fifo() || found.file_type().is_socket())
+}
+
 /// Milliseconds since 1970, for the records of pieces that are read now; 0 on a machine whose clock stands before.
 /// Where there is a client, its clock counts: `Client::wall_clock_ms`.
 pub(crate) fn wall_clock_ms() -> i64 {
@@ -60,6 +81,44 @@ fn cut(length: Option<usize>, found: usize) -> String {
     }
 }
 
+/// What becomes of a last line without a newline.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Unended {
+    /// It is a piece.
+    Taken,
+    /// It is a piece, and the user is told.
+    Told,
+    /// The same if it is the only line. After lines with a newline it is an error.
+    ToldIfAlone,
+    /// It is an error.
+    Refused,
+}
+
+/// What becomes of pieces that are not as they should be.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Rules {
+    pub(crate) unended: Unended,
+    /// Whether a piece that fits no batch is left out, and the user is told. Else it is an error.
+    pub(crate) skips_too_long: bool,
+    /// Tells the user.
+    pub(crate) tell: fn(&str),
+}
+
+/// For each piece that was left out: how many pieces were taken before it.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Skipped(Rc<RefCell<Vec<u64>>>);
+
+impl Skipped {
+    pub(crate) fn count(&self) -> u64 {
+        self.0.borrow().len() as u64
+    }
+
+    /// Where the last of so many taken pieces stands in the input, counted from 1.
+    pub(crate) fn place(&self, taken: u64) -> u64 {
+        taken + self.0.borrow().partition_point(|before| *before < taken) as u64
+    }
+}
+
 /// The pieces of an input as records, one after the other.
 #[derive(Debug)]
 pub(crate) struct Pieces<R> {
@@ -69,11 +128,27 @@ pub(crate) struct Pieces<R> {
     bytes: u64,
     /// What is read of the current piece.
     partial: BytesMut,
+    rules: Rules,
+    skipped: Skipped,
+    /// What is left of a piece that is left out; of a line, it is not known. Bytes.
+    skipping: Option<usize>,
 }
 
 impl<R: AsyncBufRead + Unpin> Pieces<R> {
     pub(crate) fn new(input: R, form: Form) -> Self {
-        Self { input, form, number: 0, bytes: 0, partial: BytesMut::new() }
+        let rules = Rules { unended: Unended::Taken, skips_too_long: false, tell: |_| {} };
+        let (partial, skipped) = Default::default();
+        Self { input, form, number: 0, bytes: 0, partial, rules, skipped, skipping: None }
+    }
+
+    /// The same with other rules than these: a last line is taken, and a piece that is too long is an error.
+    pub(crate) fn by(self, rules: Rules) -> Self {
+        Self { rules, ..self }
+    }
+
+    /// The pieces that were left out, now and later.
+    pub(crate) fn skipped(&self) -> Skipped {
+        self.skipped.clone()
     }
 
     /// Number of the piece that comes next, counted from 0.
@@ -96,22 +171,70 @@ impl<R: AsyncBufRead + Unpin> Pieces<R> {
     /// # Errors
     /// If the input fails or ends within a piece, or a piece does not fit a batch.
     pub(crate) async fn next(&mut self) -> Result<Option<Record>, Failure> {
-        match self.form.length_prefixed {
-            true => self.next_record().await,
-            false => self.next_line().await,
+        loop {
+            self.skip_the_rest().await?;
+            let found = match self.form.length_prefixed {
+                true => self.next_record().await?,
+                false => self.next_line().await?,
+            };
+            match found {
+                Found::Piece(piece) => return Ok(Some(piece)),
+                Found::End => return Ok(None),
+                Found::TooLong(why) if self.rules.skips_too_long => {
+                    (self.rules.tell)(&format!("{why}: it is left out"));
+                    self.skipped.0.borrow_mut().push(self.number);
+                    self.partial.clear();
+                }
+                Found::TooLong(why) => {
+                    let text =
+                        format!("{why}. With --skip-too-long, `sequor append` leaves it out and goes on");
+                    return Err(Exit::Error.because(text));
+                }
+            }
         }
     }
 
-    async fn next_line(&mut self) -> Result<Option<Record>, Failure> {
-        loop {
-            let (word, number) = (self.word(), self.number);
+    /// Where the piece that comes next stands in the input, counted from 1.
+    fn place(&self) -> u64 {
+        self.number + self.skipped.count() + 1
+    }
+
+    /// Reads to the end of a piece that is left out, if there is one.
+    async fn skip_the_rest(&mut self) -> Result<(), Failure> {
+        while let Some(left) = self.skipping {
+            let (word, place) = (self.word(), self.place() - 1);
             let read = self.input.fill_buf().await;
-            let read = read.context(|| format!("cannot read {word} {} of the input", number + 1))?;
+            let read = read.context(|| format!("cannot read {word} {place} of the input"))?;
+            if read.is_empty() {
+                self.skipping = None;
+                if self.form.length_prefixed || !matches!(self.rules.unended, Unended::Taken | Unended::Told)
+                {
+                    return Err(Exit::Error.because(format!("the input ends within {word} {place}")));
+                }
+                break;
+            }
+            let end = match self.form.length_prefixed {
+                true => Some(left).filter(|left| *left <= read.len()),
+                false => read.iter().position(|byte| *byte == b'\n').map(|newline| newline + 1),
+            };
+            let taken = end.unwrap_or(read.len());
+            self.input.consume(taken);
+            self.bytes += taken as u64;
+            self.skipping = end.is_none().then(|| left.saturating_sub(taken));
+        }
+        Ok(())
+    }
+
+    async fn next_line(&mut self) -> Result<Found, Failure> {
+        let (word, place) = (self.word(), self.place());
+        loop {
+            let read = self.input.fill_buf().await;
+            let read = read.context(|| format!("cannot read {word} {place} of the input"))?;
             let newline = read.iter().position(|byte| *byte == b'\n');
             let taken = newline.unwrap_or(read.len());
             if self.partial.len() + taken > PIECE_BYTES_MAX {
-                let offset = self.bytes - self.partial.len() as u64;
-                return Err(too_long(word, number, offset));
+                self.skipping = Some(usize::MAX);
+                return Ok(too_long(word, place, self.bytes - self.partial.len() as u64));
             }
             let exhausted = read.is_empty();
             self.partial.extend_from_slice(&read[..taken]);
@@ -119,35 +242,56 @@ impl<R: AsyncBufRead + Unpin> Pieces<R> {
             self.input.consume(consumed);
             self.bytes += consumed as u64;
             if newline.is_some() {
-                return self.piece(true).map(Some);
+                return Ok(self.piece(true));
             }
             if exhausted {
-                return if self.partial.is_empty() { Ok(None) } else { self.piece(false).map(Some) };
+                return if self.partial.is_empty() { Ok(Found::End) } else { self.unended() };
             }
         }
     }
 
-    async fn next_record(&mut self) -> Result<Option<Record>, Failure> {
+    /// The input has ended within a line.
+    fn unended(&mut self) -> Result<Found, Failure> {
+        let (place, size) = (self.place(), plain_count(self.partial.len() as u64, "byte"));
+        match self.rules.unended {
+            Unended::Taken => {}
+            Unended::Told | Unended::ToldIfAlone if place == 1 || self.rules.unended == Unended::Told => {
+                (self.rules.tell)(&format!(
+                    "line {place} has no line feed: its {size} count as a whole line"
+                ));
+            }
+            _ => {
+                return Err(Exit::Error.because(format!(
+                    "the input ends within line {place}: it has {size} and no line feed, so its writer may have died. \
+                     Nothing of it was sent. If the line is whole, `--unended take` takes it"
+                )));
+            }
+        }
+        Ok(self.piece(false))
+    }
+
+    async fn next_record(&mut self) -> Result<Found, Failure> {
+        let (word, place) = (self.word(), self.place());
         loop {
-            let (word, number) = (self.word(), self.number);
             let (found, offset) = (self.partial.len(), self.bytes - self.partial.len() as u64);
             let length = self.partial.first_chunk().map(|length| u32::from_be_bytes(*length) as usize);
             if length.is_some_and(|length| length > PIECE_BYTES_MAX) {
-                return Err(too_long(word, number, offset));
+                self.skipping = length;
+                return Ok(too_long(word, place, offset));
             }
             let missing = LENGTH_BYTES + length.unwrap_or(0) - found;
             if length.is_some() && missing == 0 {
                 let _length = self.partial.split_to(LENGTH_BYTES);
-                return self.piece(true).map(Some);
+                return Ok(self.piece(true));
             }
             let read = self.input.fill_buf().await;
-            let read = read.context(|| format!("cannot read {word} {} of the input", number + 1))?;
+            let read = read.context(|| format!("cannot read {word} {place} of the input"))?;
             if read.is_empty() {
                 return match found {
-                    0 => Ok(None),
+                    0 => Ok(Found::End),
                     _ => Err(Exit::Error.because(format!(
-                        "the input ends within record {}: it begins at byte {offset} and {}. Nothing of it was sent",
-                        number + 1,
+                        "the input ends within record {place}: it begins at byte {offset} and {}. Nothing of it \
+                         was sent",
                         cut(length, found)
                     ))),
                 };
@@ -160,27 +304,33 @@ impl<R: AsyncBufRead + Unpin> Pieces<R> {
     }
 
     /// The piece that was read.
-    fn piece(&mut self, ended: bool) -> Result<Record, Failure> {
-        let (word, number) = (self.word(), self.number);
+    fn piece(&mut self, ended: bool) -> Found {
         let (key, value) = self.form.split(self.partial.split().freeze());
         let found = key.as_ref().map_or(0, Bytes::len);
         if found > KEY_BYTES_MAX {
-            return Err(Exit::Error.because(format!(
-                "the key of {word} {} of the input has {found} bytes, and may have {KEY_BYTES_MAX}",
-                number + 1
-            )));
+            let (word, place) = (self.word(), self.place());
+            return Found::TooLong(format!(
+                "the key of {word} {place} of the input has {found} bytes, and may have {KEY_BYTES_MAX}"
+            ));
         }
         self.number += 1;
         let record = Record { key, ..Record::new(value) };
-        Ok(if ended { record } else { record.with_header(LINE_END, NONE) })
+        Found::Piece(if ended { record } else { marked_unended(record) })
     }
 }
 
-fn too_long(word: &str, number: u64, offset: u64) -> Failure {
-    Exit::Error.because(format!(
-        "{word} {} of the input, which begins at byte {offset}, is longer than {PIECE_BYTES_MAX} bytes, the most that fits \
-         one batch",
-        number + 1
+/// What comes next in an input.
+enum Found {
+    Piece(Record),
+    /// A piece that fits no batch, and why.
+    TooLong(String),
+    End,
+}
+
+fn too_long(word: &str, place: u64, offset: u64) -> Found {
+    Found::TooLong(format!(
+        "{word} {place} of the input, which begins at byte {offset}, is longer than {PIECE_BYTES_MAX} bytes, the \
+         most that fits one batch"
     ))
 }
 
@@ -265,7 +415,7 @@ mod tests {
     }
 
     #[test]
-    fn the_missing_newline_is_part_of_the_content() {
+    fn the_missing_newline_is_marked() {
         assert_ne!(lines(b"a\n", 9).unwrap(), lines(b"a", 9).unwrap());
     }
 
@@ -275,14 +425,32 @@ mod tests {
         input.resize(input.len() + PIECE_BYTES_MAX, b'x');
         assert_eq!(lines(&input, 1 << 16).unwrap().len(), 2, "the longest that fits");
         input.push(b'x');
-        assert_eq!(lines(&input, 1 << 16).unwrap_err(), too_long("line", 1, 6));
+        let said = lines(&input, 1 << 16).unwrap_err().to_string();
+        assert!(said.starts_with("line 2 of the input, which begins at byte 6, is longer"), "{said}");
     }
 
     #[test]
     fn a_record_that_fits_no_batch_is_named_before_it_is_read() {
         let mut input = framed(&[b"short"]);
         input.extend_from_slice(&(PIECE_BYTES_MAX as u32 + 1).to_be_bytes());
-        assert_eq!(read(&Form::new(true, None), &input, 64).unwrap_err(), too_long("record", 1, 9));
+        let said = read(&Form::new(true, None), &input, 64).unwrap_err().to_string();
+        assert!(said.starts_with("record 2 of the input, which begins at byte 9, is longer"), "{said}");
+    }
+
+    #[tokio::test]
+    async fn pieces_that_are_too_long_can_be_left_out_and_keep_their_places() {
+        let (long, key) = (vec![b'x'; PIECE_BYTES_MAX + 1], [&[b'k'; KEY_BYTES_MAX + 1][..], b":v"].concat());
+        let all: [&[u8]; 5] = [b"a", &long, &key, b"b", &long];
+        for (is_binary, input) in [(false, [all.join(&b'\n'), vec![b'\n']].concat()), (true, framed(&all))] {
+            let rules = Rules { unended: Unended::Refused, skips_too_long: true, tell: |_| {} };
+            let input = BufReader::with_capacity(70_000, &input[..]);
+            let mut pieces = Pieces::new(input, Form::new(is_binary, Some(":"))).by(rules);
+            for expected in [Some("a"), Some("b"), None] {
+                assert_eq!(pieces.next().await.unwrap(), expected.map(Record::new));
+            }
+            let skipped = pieces.skipped();
+            assert_eq!((skipped.count(), skipped.place(1), skipped.place(2)), (3, 1, 4));
+        }
     }
 
     #[test]

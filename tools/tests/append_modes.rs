@@ -48,7 +48,8 @@ fn what_was_read_in_a_form_comes_back_in_it_byte_for_byte() {
     let mut start = 0;
     for (number, (form, input)) in forms.iter().enumerate() {
         let producer = format!("import/{number}");
-        let args = [&["--producer", &producer, "--batch", "2", "-o", "json"], *form].concat();
+        let last: &[&str] = if *input == lines { &["--unended", "take"] } else { &[] };
+        let args = [&["--producer", &producer, "--batch", "2", "-o", "json"], *form, last].concat();
         let (code, printed, said) = append(&cluster, &args, input);
         assert_eq!(code, 0, "{said}");
         let from = start.to_string();
@@ -349,4 +350,68 @@ fn the_end_of_a_line_in_the_variable_makes_no_other_producer() {
         assert!(output.status.success(), "{output:?}");
     }
     assert_eq!(json(&cluster).len(), 1);
+}
+
+#[test]
+fn the_end_of_a_pipe_is_not_the_end_of_a_line() {
+    let cluster = Cluster::start();
+    let run = |args: &[&str], input: &str| {
+        let (code, _, said) = append(&cluster, args, input.as_bytes());
+        (code, said)
+    };
+    let (code, said) = run(&["--producer", "in"], "order 1\nord");
+    assert!(code == 1 && said.contains("ends within line 2"), "{said}");
+    assert_eq!(run(&["--producer", "in"], "order 1\norder 2\n").0, 0);
+    let (code, said) = run(&[], "a\nb");
+    assert!(code == 1 && said.contains("The first 1 line of this input is written"), "{said}");
+    let (code, said) = run(&[], "alone");
+    assert!(code == 0 && said.contains("line 1 has no line feed"), "{said}");
+
+    // A file gets its line feed later, and then grows within a line.
+    let file = cluster.path("grows");
+    let of_file = |text: &str, more: &[&str]| {
+        std::fs::write(&file, text).unwrap();
+        run(&[&["--producer", "file", file.to_str().unwrap()], more].concat(), "")
+    };
+    assert_eq!(of_file("one", &[]).0, 0);
+    assert_eq!(of_file("one\ntw", &[]).0, 0);
+    let (code, said) = of_file("one\ntwo\n", &[]);
+    assert!(code == 3 && said.contains("may have been cut") && said.contains("--missing"), "{said}");
+    let (code, said) = of_file("one\ntwo\n", &["--missing"]);
+    assert!(code == 0 && said.contains("has 1 record that this input has not"), "{said}");
+
+    // A line that is too long has its place in what is told.
+    let input = format!("x\n{}\ny\nz", "w".repeat(1 << 20));
+    let (code, said) = run(&["--producer", "live", "--continue", "--skip-too-long"], &input);
+    assert!(code == 1 && said.contains("line 2 of the input, which begins at byte 2"), "{said}");
+    assert!(said.contains("The first 3 lines of this input are written"), "{said}");
+    assert_log_is(&cluster, b"order 1\norder 2\na\nalone\none\ntw\ntwo\nx\ny\n");
+}
+
+#[test]
+fn lines_that_come_late_are_written_once() {
+    let cluster = Cluster::start();
+    let (plain, missing) = (["--producer", "o"], ["--producer", "o", "--missing"]);
+    assert_eq!(append(&cluster, &plain, b"1\n3\n5\n").0, 0);
+    let (code, _, said) = append(&cluster, &plain, b"1\n2\n3\n4\n5\n");
+    assert!(code == 3 && said.contains("add --missing"), "{said}");
+
+    // A run is killed when it has written the first late line.
+    let mut killed = cluster.command(&["append", "-o", "json"]);
+    let mut killed = killed.args(missing).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+    killed.stdin.as_mut().unwrap().write_all(b"1\n2\n").unwrap();
+    BufReader::new(killed.stdout.take().unwrap()).read_line(&mut String::new()).unwrap();
+    killed.kill().unwrap();
+    killed.wait().unwrap();
+    for _ in 0..2 {
+        assert_eq!(append(&cluster, &missing, b"1\n2\n3\n4\n5\n5\n").0, 0);
+    }
+    assert_log_is(&cluster, b"1\n3\n5\n2\n4\n5\n");
+
+    cluster.ok(&["trim", "--before", "2", "--yes"]);
+    let (code, _, said) = append(&cluster, &missing, b"0\n1\n2\n3\n3.5\n3.7\n4\n5\n5\n");
+    assert!(code == 3 && said.contains("no longer holds the first 2 records"), "{said}");
+    let (code, _, said) = append(&cluster, &missing, b"1\n2\n3\n4\n5\n5.5\n5\n6\n");
+    assert!(code == 0 && said.contains("(the newest 4 compared)"), "{said}");
+    assert_eq!(tailed(&cluster, "2", &[]), b"5\n2\n4\n5\n5.5\n6\n");
 }

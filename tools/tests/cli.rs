@@ -78,7 +78,7 @@ fn help_and_version_are_data() {
     let text = words.join(" ");
     for truth in [
         "the newest batches that the log remembers of this producer",
-        "A last line without a line feed is stored as it is",
+        "a last line without a line feed is not written if it comes from a pipe",
     ] {
         assert!(text.contains(truth), "{truth} is not in the help of append: {text}");
     }

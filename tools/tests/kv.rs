@@ -83,6 +83,8 @@ fn a_condition_that_does_not_hold_ends_with_code_3() {
     assert_eq!((code, &done["done"], &done["offset"]), (0, &json!(true), &json!(0)));
     let (code, printed, said) = kv_with(&cluster, &["txn"], take);
     assert!(code == 3 && printed.contains("me"), "what is below else is done: {printed}{said}");
+    let (code, _, said) = kv_with(&cluster, &["txn"], b"then\n del --prefix l");
+    assert!(code == 2 && said.contains("no line feed"), "its writer has died: {said}");
     let (code, _, said) = kv_with(&cluster, &["txn"], b"then\n put lock\n");
     assert!(code == 2 && said.contains("line 2: it has to be: put KEY VALUE"), "{code}: {said}");
     assert_eq!(String::from_utf8(cluster.ok(&["tail", "-n", "1"])).unwrap().trim(), "it is mine");

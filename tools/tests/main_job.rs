@@ -37,8 +37,11 @@ fn every_input_comes_back_byte_for_byte() {
     ];
     let mut start = 0;
     for (number, input) in inputs.iter().enumerate() {
-        let (code, _, said) =
-            append(&cluster, &["--producer", &format!("input/{number}"), "--batch", "2"], input);
+        let (code, _, said) = append(
+            &cluster,
+            &["--producer", &format!("input/{number}"), "--batch", "2", "--unended", "take"],
+            input,
+        );
         assert_eq!(code, 0, "{said}");
         let tailed = cluster.ok(&["tail", "--from", &start.to_string(), "-o", "raw"]);
         assert!(tailed == *input, "input {number} came back as {} bytes, not {}", tailed.len(), input.len());
@@ -50,7 +53,7 @@ fn every_input_comes_back_byte_for_byte() {
 fn a_second_run_goes_on_and_another_input_is_refused() {
     let cluster = Cluster::start();
     let run = |producer: &str, input: &str| {
-        append(&cluster, &["--producer", producer, "-o", "json"], input.as_bytes())
+        append(&cluster, &["--producer", producer, "-o", "json", "--unended", "take"], input.as_bytes())
     };
 
     let (code, printed, said) = run("p", "a\nb\nc\n");
@@ -69,7 +72,7 @@ fn a_second_run_goes_on_and_another_input_is_refused() {
 
     for (input, words) in [
         ("a\nb\nc\nd\nE", ["line 5", "sequence 4"]),
-        ("a\nb\nc\nd\ne\n", ["line 5", "offset 4"]),
+        ("a\nb\nc\nd\nef\n", ["line 5", "offset 4"]),
         ("a\nb\n", ["ends after 2 lines", "has written 5"]),
     ] {
         let (code, printed, said) = run("p", input);

@@ -103,7 +103,10 @@ pub enum Refusal {
         end: Sequence,
     },
     /// The producer's name was retired. It can never write again.
-    #[error("the producer's name was retired: nothing can be written under it any more; choose another name")]
+    #[error(
+        "the producer's name was retired: nothing can be written under it any more. Give only what is not \
+         written yet to a new name"
+    )]
     Retired,
     /// The session that the producer belonged to has ended.
     #[error("the session, or lease, has ended")]

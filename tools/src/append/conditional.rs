@@ -8,7 +8,7 @@ use sequor_client::{
 };
 
 use crate::{
-    exit::{Exit, Failure},
+    exit::{Context as _, Exit, Failure},
     pieces::Pieces,
     waiting::{self, Told},
 };
@@ -24,7 +24,7 @@ pub(crate) async fn append<R: AsyncBufRead + Unpin>(
 ) -> Result<(), Failure> {
     let (mut transaction, timestamp) =
         (Transaction::new().when(Compare::End(Relation::Equal, expected)), client.wall_clock_ms());
-    while let Some(piece) = pieces.next().await? {
+    while let Some(piece) = pieces.next().await.context(|| "nothing was written".to_owned())? {
         transaction = transaction.append(&piece.with_timestamp(timestamp)).map_err(|_too_long| {
             Exit::Error.because(format!(
                 "nothing was written: with --expect-end the whole input has to fit {KV_BYTES_MAX} bytes"

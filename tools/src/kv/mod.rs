@@ -33,7 +33,7 @@ use crate::{
     exit::{Context as _, Exit, Failure},
     global::{Global, Shape},
     output::{Output, Reader},
-    pieces::wall_clock_ms,
+    pieces::{is_pipe, wall_clock_ms},
     remote,
     table::{Table, Tone},
     visible::visible,
@@ -125,6 +125,14 @@ impl KvCommand {
             Self::Txn { file, output } => {
                 let file = file.filter(|file| file != Path::new("-"));
                 let text = input(file.as_deref(), SCRIPT_BYTES_MAX)?;
+                // JSON says itself where it ends. Half of `del --prefix user/7` would delete much more.
+                let is_whole = text.ends_with(b"\n") || text.trim_ascii_start().starts_with(b"{");
+                if !is_whole && !text.is_empty() && is_pipe(file.as_deref()) {
+                    return Err(Exit::Usage.because(
+                        "nothing was done: the last line of the transaction has no line feed, so its writer may have \
+                         died. End it with one",
+                    ));
+                }
                 let script = script::parse(&text, wall_clock_ms());
                 let from = || format!("cannot read the transaction from {}", name_of(file.as_deref()));
                 Work::Transact(script.map_err(|wrong| Exit::Usage.because(wrong)).context(from)?, output)

@@ -61,7 +61,17 @@ impl Appending {
     pub(crate) fn start(cluster: &Cluster, producer: &str, batch: usize, input: &Input) -> Self {
         let errors = cluster.path("append.err");
         let mut child = cluster
-            .command(&["append", "-o", "json", "--producer", producer, "--batch", &batch.to_string()])
+            .command(&[
+                "append",
+                "--unended",
+                "take",
+                "-o",
+                "json",
+                "--producer",
+                producer,
+                "--batch",
+                &batch.to_string(),
+            ])
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(File::create(&errors).unwrap())
