@@ -75,12 +75,27 @@ groups:
           description: Look for restarts, for a slow disk, and for losses on the network between the brokers.
 
       - alert: SequorClientsNearlyAtLimit
-        expr: sequor_clients_connected / sequor_clients_max > 0.8
+        expr: sequor_clients_connected / sequor_clients_max >= 0.8
         for: 5m
         labels: { severity: warning }
         annotations:
           summary: The broker {{ $labels.instance }} has {{ $value | humanizePercentage }} of the clients that it takes.
           description: Further ones will be turned away. Raise `connections_max`, or look who opens so many connections.
+
+      - alert: SequorClientsTurnedAway
+        expr: increase(sequor_clients_turned_away_total[5m]) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: The broker {{ $labels.instance }} turns clients away ({{ $labels.reason }}).
+          description: "`sequor check` names the last one, and says what to do."
+
+      - alert: SequorBrokerTurnedAway
+        expr: max by (job, peer) (sequor_peer_turned_away) == 1
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: Other brokers refuse the certificate or the data of broker {{ $labels.peer }}.
+          description: "`sequor check` says why, and what to do."
 
       - alert: SequorLimitNearlyReached
         expr: max by (job, of, client) (sequor_state_used / sequor_state_max) > 0.8

@@ -48,6 +48,30 @@ tests:
         alertname: SequorScheduleFails
         exp_alerts: []
 
+  - name: a broker turns clients away for a moment, and a peer for good
+    interval: 1m
+    input_series:
+      - { series: 'sequor_clients_turned_away_total{reason="no_place", instance="a"}', values: "0 0 7x10" }
+      - { series: 'sequor_peer_turned_away{job="sequor", peer="1", instance="a"}', values: "0 1x10" }
+    alert_rule_test:
+      - eval_time: 3m
+        alertname: SequorClientsTurnedAway
+        exp_alerts:
+          - exp_labels: { severity: warning, reason: no_place, instance: a }
+            exp_annotations:
+              summary: The broker a turns clients away (no_place).
+              description: "`sequor check` names the last one, and says what to do."
+      - eval_time: 9m
+        alertname: SequorClientsTurnedAway
+        exp_alerts: []
+      - eval_time: 9m
+        alertname: SequorBrokerTurnedAway
+        exp_alerts:
+          - exp_labels: { severity: warning, job: sequor, peer: "1" }
+            exp_annotations:
+              summary: Other brokers refuse the certificate or the data of broker 1.
+              description: "`sequor check` says why, and what to do."
+
   - name: a certificate expires, and another one does not
     interval: 1h
     input_series:

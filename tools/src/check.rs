@@ -5,6 +5,7 @@
 //!
 //! Every finding says what to do about it. One that needs no hand, such as an election, is gone at the next look.
 
+mod callers;
 mod groups;
 mod jobs;
 
@@ -16,7 +17,7 @@ use std::{
 use rustls::pki_types::{CertificateDer, pem::PemObject as _};
 use sequor_broker::io::certificate::expires;
 use sequor_client::{
-    Client, Config, ConnectError,
+    Client, Config, ConnectError, LinkError,
     protocol::{BrokerHealth, BrokerId, Certified, Member, Readiness, Usage},
 };
 use serde::Serialize;
@@ -25,7 +26,7 @@ use tokio::{task::JoinSet, time::sleep};
 use crate::{
     exit::{Exit, Failure},
     global::{Global, Shape},
-    output, remote,
+    outlet, output, remote,
     status::{self, ANSWER_TIMEOUT, Members, Row},
     visible::{visible, visible_lines},
     words::{clock_differs, plain_count},
@@ -122,7 +123,8 @@ pub(crate) async fn run(args: CheckArgs, global: &Global) -> Result<(), Failure>
         Shape::Table => report.text(),
         Shape::Json => serde_json::to_string(&report).expect("it has string keys") + "\n",
     });
-    if let Err(failure) = printed {
+    let printed = printed.and_then(|()| outlet::finish_stdout());
+    if let Err(failure @ Failure::Told { .. }) = printed {
         // The usual code for that would be a warning.
         let _told = failure.report("sequor");
         return Err(Failure::Code(UNKNOWN));
@@ -148,7 +150,10 @@ async fn look(args: &CheckArgs, global: &Global) -> Result<Report, Failure> {
                 commit_of_leader(&rows).filter(|goal| rows.iter().any(|row| is_below(row, *goal)))
             {
                 sleep(APPLIED_WITHIN).await;
-                findings.extend(judge_lag(&members.ask(&client, config.deadline).await, goal));
+                let mut later = members.ask(&client, config.deadline).await;
+                let turned_away = callers::judge_peers(&rows, &healths);
+                later.retain(|row| !turned_away.contains_key(&row.id));
+                findings.extend(judge_lag(&later, goal));
             }
             // Without a leader nobody can say how they are.
             if status::leader(&rows).is_ok() {
@@ -171,6 +176,13 @@ async fn look(args: &CheckArgs, global: &Global) -> Result<Report, Failure> {
         // Without a certificate or a broker to ask there is nothing to say of the cluster.
         Err(error @ (ConnectError::Tls(_) | ConnectError::NoBroker | ConnectError::Socket(_))) => {
             return Err(error.into());
+        }
+        Err(ConnectError::Unreachable { source: Some(why), .. })
+            if matches!(*why, LinkError::Busy { .. }) =>
+        {
+            let what = "the brokers turn clients away for want of a place, also this one";
+            findings.push(Finding::new(Level::Critical, what, callers::ADVICE_NO_PLACE));
+            String::new()
         }
         Err(error) => {
             let brokers = plain_count(config.brokers.len() as u64, "broker");
@@ -268,11 +280,13 @@ fn judge_healths(
     args: &CheckArgs,
 ) -> Vec<Finding> {
     let leader = status::leader(rows).ok();
-    let mut findings = Vec::new();
+    let turned_away = callers::judge_peers(rows, healths);
+    let mut findings: Vec<_> = turned_away.values().cloned().collect();
     for (id, health) in healths {
+        findings.extend(callers::judge_clients(*id, &health.callers));
         let of_leader = if leader == Some(*id) { Level::Critical } else { Level::Warning };
-        // Of one that did not answer a moment ago, that is said already.
-        if !rows.iter().any(|row| row.id == *id && !row.reachable) {
+        // Of one that did not answer a moment ago, or is turned away, that is said already.
+        if !rows.iter().any(|row| row.id == *id && !row.reachable) && !turned_away.contains_key(id) {
             findings.extend(judge_readiness(*id, health.readiness, of_leader, leader.is_some()));
         }
         if let Some(room) = health.room
@@ -323,14 +337,16 @@ fn judge_clock(whose: &str, ahead_ms: i64) -> Option<Finding> {
     Some(Finding::new(Level::Warning, what, advice))
 }
 
+/// How bad it is that so much of a limit is used up.
+fn level_of_use(count: u64, limit: u64) -> Option<Level> {
+    let is_near = u128::from(count) * 100 >= u128::from(limit) * u128::from(USED_PERCENT);
+    is_near.then_some(if count >= limit { Level::Critical } else { Level::Warning })
+}
+
 /// Whether the cluster can soon hold no more of something.
 fn judge_usage(usage: &Usage) -> Option<Finding> {
     let Usage { of, ref client, count, limit } = *usage;
-    let level = match u128::from(count) * 100 {
-        _ if count >= limit => Level::Critical,
-        used if used >= u128::from(limit) * u128::from(USED_PERCENT) => Level::Warning,
-        _ => return None,
-    };
+    let level = level_of_use(count, limit)?;
     let whose =
         client.as_ref().map_or_else(|| "the cluster".to_owned(), |client| format!("the client {client}"));
     Some(Finding::new(level, format!("{whose} has {count} {of}, and can have {limit}"), of.way_out()))
@@ -418,7 +434,7 @@ pub(crate) fn now_s() -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use sequor_client::protocol::{Certificate, Clock, Limited, LogKeeper, Resource, Role, Room};
+    use sequor_client::protocol::{Callers, Certificate, Clock, Limited, LogKeeper, Resource, Role, Room};
 
     use super::*;
 
@@ -473,6 +489,7 @@ mod tests {
             usage: Vec::new(),
             log_kept_by: LogKeeper::Readers,
             clock: Clock { now_ms: 0, ahead_ms: 0 },
+            callers: Callers { clients_max: 1000, ..Callers::default() },
         };
         let full = Readiness::Full(Resource::Disk);
         let healths = BTreeMap::from([

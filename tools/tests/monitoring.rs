@@ -270,3 +270,61 @@ fn a_broker_that_repairs_itself_says_for_whom_it_waits() {
     cluster.whole();
     wait_for("it to be ready", || (get(address, "/readyz").0 == "200 OK").then_some(()));
 }
+
+#[test]
+fn a_monitor_is_told_of_clients_that_are_turned_away() {
+    let mut cluster = Cluster::make("127.0.0.1");
+    for broker in 0..3 {
+        let path = cluster.path(&format!("made/broker-{}.toml", broker + 1));
+        let made = fs::read_to_string(&path).unwrap();
+        fs::write(&path, format!("connections_max = 1\nhttp = '127.0.0.1:0'\n{made}")).unwrap();
+        cluster.launch(broker);
+    }
+    cluster.leader();
+    cluster.ok(&["certs", "add-client", cluster.path("made").to_str().unwrap(), "shop"]);
+    let mut holder = cluster.command(&["tail", "-f"]).spawn().unwrap();
+    let check = || printed(&cluster.run(&["check"]));
+    wait_for("all places to be taken", || {
+        Some(check()).filter(|said| said.starts_with("CRITICAL") && said.contains("has places for 1"))
+    });
+    // It tries again and again.
+    let mut shop = sequor();
+    shop.arg("--context").arg(cluster.path("made/shop.toml")).args(["kv", "get", "key"]);
+    let mut shop = shop.stderr(Stdio::null()).spawn().unwrap();
+    let refusals = |broker: &usize| {
+        let metrics = get(http(&cluster, *broker), "/metrics").1;
+        value(&metrics, "sequor_clients_turned_away_total{reason=\"no_place\"}")
+    };
+    let broker = wait_for("several refusals", || (0..3).find(|broker| refusals(broker) >= 3.0));
+    for child in [&mut shop, &mut holder] {
+        child.kill().unwrap();
+        child.wait().unwrap();
+    }
+    assert!(check().contains("has turned clients away for want of a place"), "{}", check());
+    let log = fs::read_to_string(cluster.path(&format!("made/broker-{}.log", broker + 1))).unwrap();
+    assert_eq!(log.matches("a client was turned away").count(), 1, "{log}");
+}
+
+#[test]
+fn a_monitor_is_told_why_a_broker_is_turned_away() {
+    let mut cluster = Cluster::make("127.0.0.1");
+    let (data, first) = (cluster.path("made/broker-1"), cluster.path("first"));
+    assert!(Command::new("cp").arg("-a").args([&data, &first]).status().unwrap().success());
+    (0..3).for_each(|broker| cluster.launch(broker));
+    let log =
+        |cluster: &Cluster, id| fs::read_to_string(cluster.path(&format!("made/broker-{id}.log"))).unwrap();
+    let knows_it = |line: &str| line.contains("connected") && line.contains("\"peer\":\"1\"");
+    wait_for("both to know it", || {
+        [2, 3].iter().all(|id| log(&cluster, *id).lines().any(knows_it)).then_some(())
+    });
+    cluster.kill(0);
+    fs::remove_dir_all(&data).unwrap();
+    fs::rename(&first, &data).unwrap();
+    cluster.launch(0);
+    let said = wait_for("the true reason", || {
+        let said = printed(&cluster.run(&["check"]));
+        said.starts_with("WARNING: broker 1 is turned away by broker 2 and broker 3\n").then_some(said)
+    });
+    assert!(said.contains("`sequor member replace 1`") && !said.contains("UDP"), "{said}");
+    assert!(log(&cluster, 2).matches("a peer was turned away").count() <= 1);
+}

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use sequor_client::protocol::{
-    self as wire, BrokerHealth, Certificate, Clock, Counters, Member, Offset, Room, ServerHello, Status,
-    Usage,
+    self as wire, BrokerHealth, Callers, Certificate, Clock, Counters, Member, Offset, Room, ServerHello,
+    Status, Usage,
 };
 
 use super::{Core, PEER_VERSIONS, PeerHello};
@@ -36,6 +36,8 @@ pub struct Surroundings {
     pub room: Option<Room>,
     /// The certificates that the broker uses.
     pub certificates: Vec<Certificate>,
+    /// Who is connected, and who is turned away.
+    pub callers: Callers,
 }
 
 impl Core {
@@ -52,10 +54,10 @@ impl Core {
     /// Says whether this broker takes part in writes, and names what could soon stop it.
     #[must_use]
     pub fn health(&self) -> BrokerHealth {
-        let Surroundings { room, certificates } = self.surroundings.clone();
+        let Surroundings { room, certificates, callers } = self.surroundings.clone();
         let (readiness, usage) = (self.readiness(), self.usage());
         let (log_kept_by, clock) = (self.log_kept_by(), self.clock());
-        BrokerHealth { readiness, room, certificates, usage, log_kept_by, clock }
+        BrokerHealth { readiness, room, certificates, usage, log_kept_by, clock, callers }
     }
 
     /// The time of day on which the brokers agree, and how the clock of this machine differs from it.

@@ -20,7 +20,7 @@ use quinn::{Connecting, ConnectionError, Endpoint, Incoming, ServerConfig};
 use rustls::pki_types::CertificateDer;
 use sequor_client::Address;
 use sequor_client::protocol::{
-    BrokerId, Context, Incarnation, Refusal, Request, Response, ServerHello, StreamKind,
+    BrokerId, Callers, Context, Incarnation, Obstacle, Refusal, Request, Response, ServerHello, StreamKind,
 };
 use sequor_client::transport::{self, Profile};
 use sequor_wal::Disk;
@@ -32,6 +32,7 @@ use super::{
     certificate::{common_name, expires},
     counted_socket::CountedSocket,
     credentials::Credentials,
+    door::Door,
     exchange::{Budget, Exchange},
     limits::{ADMINISTRATORS_MORE, TOTAL_IN_FLIGHT_BYTES_MAX},
     passes::Passes,
@@ -121,6 +122,7 @@ pub(super) struct Broker {
     pub(super) handshakes: Gauge,
     /// Connected clients.
     pub(super) clients: Gauge,
+    door: RefCell<Door>,
     /// The end and the name of each client's certificate, and on how many connections it is in use.
     certificates: RefCell<BTreeMap<(u64, String), usize>>,
 }
@@ -149,6 +151,7 @@ impl Broker {
             panicked: Cell::new(false),
             handshakes: Gauge::default(),
             clients: Gauge::default(),
+            door: RefCell::default(),
             certificates: RefCell::default(),
         })
     }
@@ -219,7 +222,8 @@ impl Broker {
         impersonates: Option<&str>,
     ) -> Result<Guest, Refusal> {
         let name = name_of(chain);
-        let id = self.core().meet(&name, impersonates)?;
+        let met = self.core().meet(&name, impersonates);
+        let id = met.inspect_err(|_| self.turn_away(Obstacle::Limit, impersonates.unwrap_or(&name)))?;
         let certificate = (chain.first().and_then(expires).unwrap_or(0), name);
         *self.certificates.borrow_mut().entry(certificate.clone()).or_default() += 1;
         Ok(Guest { broker: Rc::clone(self), id, certificate })
@@ -229,6 +233,27 @@ impl Broker {
     pub(super) fn has_place(&self, chain: &[CertificateDer<'_>]) -> bool {
         let free = (self.clients_max() + ADMINISTRATORS_MORE).saturating_sub(self.clients.count());
         free > ADMINISTRATORS_MORE || free > 0 && self.core().is_administrator(&name_of(chain))
+    }
+
+    /// Whom this broker has turned away.
+    pub(super) fn door(&self) -> std::cell::RefMut<'_, Door> {
+        self.door.borrow_mut()
+    }
+
+    /// Notes that a client does not get in.
+    pub(super) fn turn_away(&self, by: Obstacle, who: impl fmt::Display) {
+        self.door().turn_away(by, who.to_string(), Instant::now());
+    }
+
+    /// Who is connected, and who is turned away.
+    pub(super) fn callers(&self) -> Callers {
+        let (door, now) = (self.door(), Instant::now());
+        Callers {
+            clients: self.clients.count() as u64,
+            clients_max: self.clients_max() as u64,
+            clients_turned_away: door.clients(now),
+            peers_turned_away: door.peers(now),
+        }
     }
 
     /// The certificates of connected clients, those that expire first: the time in seconds since 1970, and the client's

@@ -260,7 +260,8 @@ impl<'a> Driver<'a> {
     fn tell_monitor(&mut self, core: &mut Core, status: Status) {
         let broker = &self.broker;
         let credentials = broker.network().credentials();
-        self.monitor.tell_core(core, &credentials.certificates());
+        let callers = broker.callers();
+        self.monitor.tell_core(core, credentials.certificates(), callers.clone());
         let peers = broker.peers().connected_to();
         self.monitor.tell(Seen {
             at: Instant::now(),
@@ -271,8 +272,8 @@ impl<'a> Driver<'a> {
             clock: core.clock(),
             usage: core.usage(),
             is_behind: false,
-            clients: broker.clients.count(),
-            clients_max: broker.clients_max(),
+            callers,
+            turned_away: broker.door().totals(),
             peers,
             certificates: credentials.certificates(),
             client_certificates: broker.client_certificates(),

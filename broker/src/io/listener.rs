@@ -11,7 +11,7 @@
 use std::{net::SocketAddr, rc::Rc};
 
 use quinn::{Connection, ConnectionError, Incoming};
-use sequor_client::flaw::Flaw;
+use sequor_client::{flaw::Flaw, protocol::Obstacle};
 use tokio::time::timeout;
 
 use super::{
@@ -50,7 +50,7 @@ async fn receive(broker: &Rc<Broker>, incoming: Incoming) {
     let shaken = async { broker.network().accept(incoming)?.await };
     let connection = match timeout(HANDSHAKE_TIMEOUT, shaken).await {
         Ok(Ok(connection)) => connection,
-        Ok(Err(error)) => return tell_of_failure(address, &error),
+        Ok(Err(error)) => return tell_of_failure(broker, address, &error),
         Err(_) => return tracing::info!(%address, "a handshake took too long"),
     };
     drop(handshake);
@@ -75,11 +75,17 @@ async fn receive(broker: &Rc<Broker>, incoming: Incoming) {
 }
 
 /// Logs why a handshake failed: in plain words, if one side refused the certificate of the other.
-fn tell_of_failure(address: SocketAddr, error: &ConnectionError) {
+fn tell_of_failure(broker: &Broker, address: SocketAddr, error: &ConnectionError) {
     let (flaw, error_too) = (Flaw::in_text(&error.to_string()), with_causes(error));
     match (flaw, error) {
         (Some(flaw), ConnectionError::TransportError(_)) => {
             tracing::warn!(%address, %flaw, error = error_too, "a caller was refused for its certificate");
+            if !broker.peers().are_at(address) {
+                broker.turn_away(
+                    Obstacle::Certificate,
+                    format_args!("{} ({flaw})", address.ip().to_canonical()),
+                );
+            }
         }
         (Some(flaw), _) => {
             tracing::warn!(%address, %flaw, error = error_too, "a caller does not take this broker's certificate");
@@ -92,6 +98,7 @@ async fn receive_client(broker: &Rc<Broker>, connection: Connection) {
     if !broker.has_place(&chain_of(&connection)) {
         tracing::warn!(client = %connection.remote_address(), limit = broker.clients_max(),
             "a client was turned away: `connections_max` is reached");
+        broker.turn_away(Obstacle::NoPlace, connection.remote_address().ip().to_canonical());
         return Close::Busy.close(&connection, "too many clients are connected");
     }
     let _place = broker.clients.enter();

@@ -28,7 +28,7 @@
 //! | `repair.rs`, `recovering.rs`, `repair_requests.rs` | mends damage with the help of the peers, while the broker does not serve |
 //! | `causes.rs` | an error as one line of the log |
 //! | `broker.rs` | what all tasks of a broker share |
-//! | `listener.rs` | who may connect, and in which role |
+//! | `listener.rs`, `door.rs` | who may connect, and in which role; who was turned away |
 //! | `client_connection.rs`, `requests.rs`, `exchange.rs`, `subscription.rs`, `client_stream.rs` | one client, and its streams |
 //! | `peer_link.rs`, `peer_inbox.rs`, `peer_hello.rs`, `peer_stream.rs` | connections to a peer and from it |
 //! | `peers.rs` | the links, which follow the members |
@@ -52,6 +52,7 @@ mod client_connection;
 mod client_stream;
 mod counted_socket;
 mod credentials;
+mod door;
 mod driver;
 mod exchange;
 #[cfg(feature = "fuzzing")]

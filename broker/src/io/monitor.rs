@@ -24,7 +24,9 @@ use std::{
 };
 
 use rustix::fs::statvfs;
-use sequor_client::protocol::{BrokerId, Certificate, Clock, ClusterId, Offset, Room, Status, Usage};
+use sequor_client::protocol::{
+    BrokerId, Callers, Certificate, Clock, ClusterId, Obstacle, Offset, Room, Status, Usage,
+};
 use tokio::{
     sync::{oneshot, watch},
     time::interval,
@@ -60,8 +62,9 @@ pub(super) struct Seen {
     pub(super) usage: Vec<Usage>,
     /// What was committed more than [`APPLIED_WITHIN`] ago is not applied yet.
     pub(super) is_behind: bool,
-    pub(super) clients: usize,
-    pub(super) clients_max: usize,
+    pub(super) callers: Callers,
+    /// How often clients were turned away since the start.
+    pub(super) turned_away: [(Obstacle, u64); 3],
     /// Whether this broker has a connection to each of its peers.
     pub(super) peers: Vec<(BrokerId, bool)>,
     pub(super) certificates: Vec<Certificate>,
@@ -168,12 +171,9 @@ impl Monitor {
         self.told.is_none_or(|told| told.elapsed() >= MONITORED_EVERY)
     }
 
-    /// Tells the core what is new about its machine.
-    pub(super) fn tell_core(&mut self, core: &mut Core, certificates: &[Certificate]) {
-        if self.told.is_none() || self.room.has_changed().unwrap_or(false) {
-            let room = *self.room.borrow_and_update();
-            core.handle_surroundings(Surroundings { room, certificates: certificates.to_vec() });
-        }
+    /// Tells the core how its machine is.
+    pub(super) fn tell_core(&self, core: &mut Core, certificates: Vec<Certificate>, callers: Callers) {
+        core.handle_surroundings(Surroundings { room: *self.room.borrow(), certificates, callers });
     }
 
     /// Puts this on the board, unless somebody is just reading there.

@@ -73,6 +73,11 @@ pub(super) enum GreetingError {
 }
 
 impl GreetingError {
+    /// Whether this broker has heard the peer, and does not speak with it.
+    pub(super) fn is_refusal(&self) -> bool {
+        matches!(self.close(), Close::Hello | Close::OtherIncarnation)
+    }
+
     /// The close code that the peer gets.
     pub(super) fn close(&self) -> Close {
         match self {

@@ -4,7 +4,7 @@
 //! A peer has only one such connection, and a newer one replaces the older one. A peer opens a new connection
 //! only after it has started again or given up the old one.
 
-use std::rc::Rc;
+use std::{rc::Rc, time::Instant};
 
 use quinn::{Connection, RecvStream};
 use sequor_client::protocol::BrokerId;
@@ -43,10 +43,14 @@ pub(super) async fn serve(broker: &Rc<Broker>, peer: BrokerId, connection: Conne
         Ok(life) => life,
         Err(error) => {
             tracing::warn!(%peer, error = with_causes(&error), "a peer was turned away");
+            if error.is_refusal() {
+                broker.door().turn_peer_away(peer, with_causes(&error), Instant::now());
+            }
             return error.close().close(&connection, &with_causes(&error));
         }
     };
     tracing::info!(%peer, address = %connection.remote_address(), "peer connected");
+    broker.door().let_in(peer);
     broker.peers().connected(broker, peer, life, &connection);
     broker.spawn(repair_requests::answer(broker.clone(), broker.disk(), connection.clone()));
     while let Ok(recv) = connection.accept_uni().await {

@@ -28,7 +28,7 @@ use std::{
     net::SocketAddr,
     pin::pin,
     rc::Rc,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use bytes::Bytes;
@@ -61,6 +61,9 @@ use super::{
     tls::{WrongRole, chain_of, server_name},
 };
 use crate::core::{Lane, PeerMessage};
+
+/// Whose certificate it is, if this broker refuses one.
+const THE_PEER: &str = "the peer";
 
 /// Why there is no connection to a peer.
 #[derive(Debug, Error)]
@@ -262,6 +265,9 @@ impl PeerLink {
             self.go_down(&broker, was_up);
             if matches!(error, LinkError::Dismissed) {
                 broker.handle_dismissal();
+            }
+            if let Some(why) = own_refusal(&error) {
+                broker.door().turn_peer_away(self.peer, why, Instant::now());
             }
             // Log the same error only once, because a peer that is away would fill the log. At a stop, all
             // links end anyway.
@@ -465,12 +471,21 @@ impl Queue {
 /// What it means if the handshake ended because of a certificate.
 fn refusal(source: ConnectionError) -> Option<LinkError> {
     let whose = match &source {
-        ConnectionError::TransportError(_) => "the peer",
+        ConnectionError::TransportError(_) => THE_PEER,
         ConnectionError::ConnectionClosed(_) => "this broker",
         _ => return None,
     };
     let flaw = Flaw::in_text(&source.to_string())?;
     Some(LinkError::Certificate { whose, flaw, source })
+}
+
+/// Why this broker does not speak with the peer, if it is this broker that refuses.
+fn own_refusal(error: &LinkError) -> Option<String> {
+    match error {
+        LinkError::Greeting(refusal) if refusal.is_refusal() => Some(with_causes(refusal)),
+        LinkError::WrongRole(_) | LinkError::Certificate { whose: THE_PEER, .. } => Some(with_causes(error)),
+        _ => None,
+    }
 }
 
 /// Whether the peer says that it stops because it was told to. That is not an error.

@@ -5,17 +5,17 @@ use std::num::NonZeroU32;
 use bytes::Bytes;
 use sequor_client::core::Transaction;
 use sequor_client::protocol::{
-    Acks, Alive, Annotate, Append, Appended, Branch, BrokerHealth, BrokerId, Certificate, Certified,
-    ChangeMember, Changed, Changes, ClientHello, Clock, ClusterId, Codec, Compare, Context, CopyPiece,
-    Counters, Delivery, End, Epoch, Feature, Field, Filter, Genesis, GetEnd, GetStatus, Guard, Guards,
-    IdempotencyKey, Incarnation, Instance, KeepAlive, KeyValue, Keys, LeaderChanged, Lease, Leases, Limited,
-    Lineage, ListGuards, ListLeases, ListMembers, ListProducers, LogKeeper, LogPiece, Member, MemberChange,
-    Members, Moment, Objection, Offset, Open, OpenSession, Partition, Piece, Placed, Producer, ProducerId,
-    Producers, Purpose, Query, Range, Ranged, Readiness, Reads, Refusal, Relation, Remembered, Report,
-    Request, Resolve, Resolved, Resource, Response, Retain, Retained, Retire, Retired, Revision, Revoke,
-    Role, Room, Scope, Seat, Seated, SeenUpTo, Selection, Sequence, ServerHello, Span, StateHash, StatePiece,
-    Status, Step, StepResult, Subscribe, Token, Transact, Transacted, Trim, Trimmed, Unmet, Usage, Watch,
-    Watching,
+    Acks, Alive, Annotate, Append, Appended, Branch, BrokerHealth, BrokerId, Callers, Certificate, Certified,
+    ChangeMember, Changed, Changes, ClientHello, ClientsTurnedAway, Clock, ClusterId, Codec, Compare,
+    Context, CopyPiece, Counters, Delivery, End, Epoch, Feature, Field, Filter, Genesis, GetEnd, GetStatus,
+    Guard, Guards, IdempotencyKey, Incarnation, Instance, KeepAlive, KeyValue, Keys, LeaderChanged, Lease,
+    Leases, Limited, Lineage, ListGuards, ListLeases, ListMembers, ListProducers, LogKeeper, LogPiece,
+    Member, MemberChange, Members, Moment, Objection, Obstacle, Offset, Open, OpenSession, Partition,
+    PeerTurnedAway, Piece, Placed, Producer, ProducerId, Producers, Purpose, Query, Range, Ranged, Readiness,
+    Reads, Refusal, Relation, Remembered, Report, Request, Resolve, Resolved, Resource, Response, Retain,
+    Retained, Retire, Retired, Revision, Revoke, Role, Room, Scope, Seat, Seated, SeenUpTo, Selection,
+    Sequence, ServerHello, Span, StateHash, StatePiece, Status, Step, StepResult, Subscribe, Token, Transact,
+    Transacted, Trim, Trimmed, Unmet, Usage, Watch, Watching,
     batch::{BatchBuilder, Record},
 };
 
@@ -291,6 +291,16 @@ pub(crate) fn responses() -> Vec<(&'static str, Response)> {
         usage: vec![Usage { of: Limited::Leases, client: Some("billing".into()), count: 7, limit: 200_000 }],
         log_kept_by: LogKeeper::Changes,
         clock: Clock { now_ms: 1_800_000_000_000, ahead_ms: -7 },
+        callers: Callers {
+            clients: 5,
+            clients_max: 4,
+            clients_turned_away: vec![ClientsTurnedAway {
+                by: Obstacle::Limit,
+                times: 3,
+                last: "shop".into(),
+            }],
+            peers_turned_away: vec![PeerTurnedAway { peer: BrokerId(1), why: "why".into() }],
+        },
     };
     let hashes = vec![StateHash { index: 1000, hash: 0x0123 }];
     let status = Status {

@@ -10,7 +10,7 @@ use rustix::{
     process::{Resource, getrlimit},
     time::{ClockId, clock_gettime},
 };
-use sequor_client::protocol::{Certified, Limited, Role, Usage};
+use sequor_client::protocol::{Certified, Limited, Obstacle, Role, Usage};
 
 use super::{Board, Seen};
 use crate::{core::Readiness, io::spread::Spread};
@@ -174,8 +174,24 @@ impl Families {
     }
 
     fn network(&mut self, seen: &Seen) {
-        self.one("sequor_clients_connected", "Clients that are connected.", seen.clients as u64);
-        self.one("sequor_clients_max", "Clients that may be connected at once.", seen.clients_max as u64);
+        self.one("sequor_clients_connected", "Clients that are connected.", seen.callers.clients);
+        self.one("sequor_clients_max", "Clients that may be connected at once.", seen.callers.clients_max);
+        let tries = seen.turned_away.map(|(by, times)| {
+            let by = match by {
+                Obstacle::NoPlace => "no_place",
+                Obstacle::Limit => "limit",
+                Obstacle::Certificate => "certificate",
+            };
+            ("", vec![("reason", by.to_owned())], times as f64)
+        });
+        let help = "Tries of clients to connect that this broker has refused.";
+        self.put("sequor_clients_turned_away_total", help, "counter", tries);
+        let refused = seen.peers.iter().map(|(peer, _)| {
+            let is_refused = seen.callers.peers_turned_away.iter().any(|refused| refused.peer == *peer);
+            ([("peer", peer.to_string())], u64::from(is_refused))
+        });
+        let help = "Whether this broker refuses the certificate or the data of the peer.";
+        self.gauge("sequor_peer_turned_away", help, refused);
         let peers = seen.peers.iter().map(|(peer, is_up)| ([("peer", peer.to_string())], u64::from(*is_up)));
         self.gauge("sequor_peer_connected", "Whether this broker has a connection to the peer.", peers);
         let counted = &seen.status.counters;

@@ -4,7 +4,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::Resource;
-use crate::protocol::Usage;
+use crate::protocol::{BrokerId, Usage};
 
 /// How a broker is.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -21,6 +21,52 @@ pub struct BrokerHealth {
     pub log_kept_by: LogKeeper,
     /// The clock of its machine.
     pub clock: Clock,
+    /// Who is connected, and who is turned away.
+    pub callers: Callers,
+}
+
+/// Who is connected to a broker, and whom it turns away.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Callers {
+    /// Clients that are connected.
+    pub clients: u64,
+    /// How many may be. A few administrators get in beyond that.
+    pub clients_max: u64,
+    /// For each obstacle that a client has met in the last minute.
+    pub clients_turned_away: Vec<ClientsTurnedAway>,
+    /// The brokers with which this one does not speak.
+    pub peers_turned_away: Vec<PeerTurnedAway>,
+}
+
+/// Clients that a broker has turned away for one reason.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClientsTurnedAway {
+    /// The reason.
+    pub by: Obstacle,
+    /// How many tries have failed since the last minute without one.
+    pub times: u64,
+    /// What is known of the last client, for people.
+    pub last: String,
+}
+
+/// Why a client does not get in.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Obstacle {
+    /// The broker has as many clients as it takes.
+    NoPlace,
+    /// The client has as many connections as its rules allow.
+    Limit,
+    /// The broker does not take its certificate.
+    Certificate,
+}
+
+/// A broker whose certificate or data another one does not take.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PeerTurnedAway {
+    /// Which one.
+    pub peer: BrokerId,
+    /// Why, and what to do, for people.
+    pub why: String,
 }
 
 /// The time of day on which the brokers agree, and how the clock of one machine differs from it. The clocks of a

@@ -47,7 +47,10 @@ pub use change_member::{ChangeMember, MemberChange};
 pub use copy_piece::{CopyPiece, LogPiece, Piece, StatePiece};
 pub use get_end::{End, GetEnd, Moment};
 pub use get_status::{Counters, GetStatus, Report, Resource, Role, StateHash, Status};
-pub use health::{BrokerHealth, Certificate, Certified, Clock, LogKeeper, Readiness, Room};
+pub use health::{
+    BrokerHealth, Callers, Certificate, Certified, ClientsTurnedAway, Clock, LogKeeper, Obstacle,
+    PeerTurnedAway, Readiness, Room,
+};
 pub use keep_alive::{Alive, KeepAlive};
 pub use list_guards::{Guard, Guards, ListGuards};
 pub use list_leases::{Lease, Leases, ListLeases};
