@@ -22,7 +22,10 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use crate::exit::{Exit, Failure};
+use crate::{
+    exit::{Exit, Failure},
+    stderr,
+};
 
 /// Pause between two looks whether a process has ended.
 const LOOK: Duration = Duration::from_millis(20);
@@ -87,9 +90,7 @@ pub(super) async fn start(dir: &Path) -> Result<Value, Failure> {
         }
         Err(_) => {
             let ended = child.wait().await.map_err(failed)?;
-            let why = fs::read(log.path()).map_err(failed)?;
-            // With stderr closed there is nobody to tell.
-            let _nobody = io::stderr().write_all(&why);
+            stderr::write(fs::read(log.path()).map_err(failed)?);
             let code = ended.code().and_then(|code| u8::try_from(code).ok());
             Err(Failure::Code(code.filter(|code| *code > 0).unwrap_or(Exit::Error as u8)))
         }

@@ -11,19 +11,19 @@ mod background;
 
 use std::{
     ffi::OsString,
-    io::{self, IsTerminal as _, Write as _},
+    io::{self, IsTerminal as _},
     net::{IpAddr, Ipv4Addr, SocketAddr},
     path::{Path, PathBuf},
     time::Duration,
 };
 
-use indicatif::ProgressBar;
+use indicatif::{ProgressBar, ProgressStyle};
 use serde::Serialize;
 use tokio::time::timeout;
 
 use sequor_broker::{
     config::{self, Layer},
-    io::ServeError,
+    io::{ServeError, signals},
     setup::ClusterDir,
     testing::{Cluster, ClusterError},
 };
@@ -34,16 +34,15 @@ use sequor_client::{
 use sequor_wal::disk::mmap::OpenDirError;
 
 use crate::{
-    bound::Work,
     cluster::PLACE_KEYS,
     context,
     exit::{Exit, Failure, Verdict, cannot},
-    gateway,
+    gateway::Beside,
     global::{Global, Shape},
     interruption::Interruptions,
     output, serve,
     setting::unless_empty,
-    shell,
+    shell, stderr,
     visible::visible_path,
     words::plain_count,
 };
@@ -65,7 +64,8 @@ segment_bytes to change that. While `dev` is stopped, `serve` can run the same b
 process each.
 
 If sequor-gateway is installed beside this program, a cluster at the default address also serves streams over HTTP, at \
-http://127.0.0.1:4437/v1/stream/NAME.
+http://127.0.0.1:4437/v1/stream/NAME. SEQUOR_GATEWAY_LISTEN names another address, for any cluster. A gateway that \
+ends is started again.
 
 Examples:
   sequor dev                                              three brokers, data in ./sequor-dev
@@ -166,6 +166,10 @@ pub(crate) async fn run(args: DevArgs, global: &Global) -> Result<(), Failure> {
         let dir = ClusterDir::find(&args.data)?.expect("a cluster runs in it");
         drop(waiting);
         let leader = BrokerId(ready["leader"].as_u64().unwrap_or_default());
+        // In the foreground, the gateway says it itself.
+        if let Some(url) = ready["gateway"].as_str().filter(|_| args.output == Shape::Table) {
+            output::say("sequor gateway", &format!("streams are at {url}/v1/stream/NAME"));
+        }
         return announce(&args, global, &dir, leader, &ready.to_string());
     }
     let mut stop = Interruptions::listen()?;
@@ -176,39 +180,26 @@ pub(crate) async fn run(args: DevArgs, global: &Global) -> Result<(), Failure> {
     };
     // The address of the gateway is as usual as that of the cluster. Who has several clusters starts others by hand.
     let is_usual = cluster.dir().brokers().first().is_some_and(|(_, address)| *address == LISTEN.into());
-    let mut gateway = if is_usual { gateway::beside(&cluster.dir().context(), global).await? } else { None };
-    let ready = json(cluster.dir(), leader);
+    let mut gateway = Beside::start(&cluster.dir().context(), is_usual, global).await?;
+    let ready = json(cluster.dir(), leader, gateway.as_ref().map(Beside::url));
     let noted = background::note(cluster.dir().path(), &ready);
     let _running = noted.map_err(cannot("write down in the directory that the cluster runs"))?;
     announce(&args, global, cluster.dir(), leader, &ready)?;
-    let failure = loop {
-        tokio::select! {
-            biased;
-            _ = stop.next() => break None,
-            failure = cluster.failure() => break Some(failure),
-            () = ended(gateway.as_mut()) => {
-                gateway = None;
-                output::say("sequor", "the gateway of streams has ended: `sequor gateway` starts another one");
-            }
-        }
+    let failure = tokio::select! {
+        biased;
+        _ = stop.next() => None,
+        failure = cluster.failure() => Some(failure),
+        Some(never) = async { Some(gateway.as_mut()?.keep(global).await) } => match never {},
     };
     let failed = |error| failed(&args.data, error);
     match failure {
         None => tokio::select! {
             stopped = cluster.stop() => Ok(stopped.map_err(failed)?),
             // What is on disk is safe at any moment.
-            again = stop.again() => std::process::exit(again.exit() as i32),
+            again = stop.again() => signals::exit(again.exit() as i32),
         },
         // What still runs is killed: its log is as safe as that of the one that failed is not.
         Some(failure) => Err(failed(failure)),
-    }
-}
-
-/// Waits for the end of a gateway, if there is one.
-async fn ended(gateway: Option<&mut Work>) {
-    match gateway {
-        Some(gateway) => drop(gateway.ended().await),
-        None => std::future::pending().await,
     }
 }
 
@@ -247,8 +238,7 @@ async fn readable(cluster: &Cluster, full: ClusterError) -> Result<BrokerId, Clu
     let is_led = cluster.wait_until("a leader that answers", |brokers| brokers.values().any(answers));
     match timeout(LEADS_WITHIN, async { is_led.await.and(cluster.leader().await) }).await {
         Ok(Ok(leader)) => {
-            // With stderr closed there is nobody to tell.
-            let _nobody = writeln!(io::stderr(), "sequor: {full}; what is there can be read");
+            output::say("sequor", &format!("{full}; what is there can be read"));
             Ok(leader)
         }
         _ => Err(full),
@@ -297,13 +287,11 @@ fn announce(
                 is_detached: args.detach,
                 program: &shell::program(),
             };
-            // With stderr closed there is nobody to tell, and the cluster is there all the same.
-            let _nobody = io::stderr().write_all(words.text().as_bytes());
+            stderr::write(words.text());
             Ok(())
         }
         Shape::Table => {
-            let ready = headline(dir.brokers().len(), dir.path(), leader);
-            let _nobody = io::stderr().write_all(ready.as_bytes());
+            stderr::write(headline(dir.brokers().len(), dir.path(), leader));
             Ok(())
         }
     }
@@ -323,6 +311,8 @@ struct Ready {
     leader: u64,
     pid: u32,
     brokers: Vec<Place>,
+    /// Where streams are served over HTTP.
+    gateway: Option<String>,
 }
 
 #[derive(Serialize)]
@@ -331,7 +321,7 @@ struct Place {
     address: String,
 }
 
-fn json(dir: &ClusterDir, leader: BrokerId) -> String {
+fn json(dir: &ClusterDir, leader: BrokerId, gateway: Option<String>) -> String {
     let place = |(id, address): &(BrokerId, Address)| Place { id: id.0, address: address.to_string() };
     let ready = Ready {
         ready: true,
@@ -340,6 +330,7 @@ fn json(dir: &ClusterDir, leader: BrokerId) -> String {
         leader: leader.0,
         pid: std::process::id(),
         brokers: dir.brokers().iter().map(place).collect(),
+        gateway,
     };
     serde_json::to_string(&ready).expect("it has string keys")
 }
@@ -400,11 +391,10 @@ struct Waiting(ProgressBar);
 
 impl Waiting {
     fn begin(what: &'static str) -> Self {
-        if !io::stderr().is_terminal() {
-            return Self(ProgressBar::hidden());
+        let bar = stderr::bar(None).with_style(ProgressStyle::default_spinner()).with_message(what);
+        if !bar.is_hidden() {
+            bar.enable_steady_tick(STEP);
         }
-        let bar = ProgressBar::new_spinner().with_message(what);
-        bar.enable_steady_tick(STEP);
         Self(bar)
     }
 }
@@ -463,10 +453,10 @@ mod tests {
     fn a_script_is_told_where_it_is() {
         let place = tempfile::tempdir().unwrap();
         let made = ClusterDir::create(&place.path().join("made"), &[LISTEN]).unwrap();
-        let told: serde_json::Value = serde_json::from_str(&json(&made, BrokerId(1))).unwrap();
+        let told: serde_json::Value = serde_json::from_str(&json(&made, BrokerId(1), None)).unwrap();
         let expected = serde_json::json!({
             "ready": true, "cluster": made.cluster().to_string(), "context": made.context(), "leader": 1,
-            "pid": std::process::id(),
+            "pid": std::process::id(), "gateway": null,
             "brokers": [{ "id": 1, "address": "127.0.0.1:7400" }],
         });
         assert_eq!(told, expected);
