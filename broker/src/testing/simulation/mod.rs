@@ -37,9 +37,9 @@
 //! sees whole milliseconds, like all timers of tokio. Between brokers, and on the way to them, time has
 //! microseconds.
 //!
-//! The simulator skips periods in which the brokers would exchange only heartbeats. So an idle day takes no
-//! real time at all, and a busy hour takes seconds. Unoptimised code takes ten times as long, so add this to
-//! your `Cargo.toml`:
+//! The simulator skips periods in which the brokers would exchange only heartbeats. So idle time is cheap, but
+//! not free: each timer of a client still fires. A busy hour takes seconds. Unoptimised code takes ten
+//! times as long, so add this to your `Cargo.toml`:
 //!
 //! ```toml
 //! [profile.dev.package."*"]
