@@ -88,8 +88,8 @@ pub fn main() -> ExitCode {
         Command::Serve(_) => LevelFilter::INFO,
         _ => LevelFilter::WARN,
     };
-    let log = cli.global.log.clone();
-    sequor_cli::program("sequor-lab", log.as_ref(), Some(usual), || run(cli))
+    let global = cli.global.clone();
+    sequor_cli::program("sequor-lab", &global, Some(usual), || run(cli))
 }
 
 fn run(cli: Cli) -> Result<(), Failure> {

@@ -2,11 +2,7 @@
 //!
 //! `quickstart` prints the same table. `sequor-lab bench` has all other measurements.
 
-use std::{
-    io::{self, IsTerminal as _},
-    path::PathBuf,
-    time::Duration,
-};
+use std::{path::PathBuf, time::Duration};
 
 use clap::ValueHint;
 use indicatif::{ProgressBar, ProgressStyle};
@@ -156,11 +152,8 @@ impl Sweep {
 
 /// A progress bar on a terminal; elsewhere nothing.
 pub(crate) fn bar(template: &str) -> ProgressBar {
-    if !io::stderr().is_terminal() {
-        return ProgressBar::hidden();
-    }
     let style = ProgressStyle::with_template(template).expect("the template is sound");
-    ProgressBar::new(0).with_style(style)
+    crate::stderr::bar(Some(0)).with_style(style)
 }
 
 fn seconds(text: &str) -> Result<Duration, String> {

@@ -5,10 +5,7 @@
 mod list;
 mod rotation;
 
-use std::{
-    io::{self, Write as _},
-    path::{Path, PathBuf},
-};
+use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
 
@@ -17,7 +14,7 @@ use sequor_client::Address;
 
 use crate::{
     exit::{Exit, Failure, Verdict},
-    output, shell,
+    output, shell, stderr,
     visible::visible_path,
 };
 
@@ -201,11 +198,9 @@ pub(crate) fn run(args: CertsArgs) -> Result<(), Failure> {
 pub(crate) fn tell_of_remains(dir: &Path) {
     if remains_of_another(dir) {
         let dir = visible_path(dir);
-        // With stderr closed there is nobody to tell.
-        let _nobody = writeln!(
-            io::stderr(),
+        stderr::line(&format!(
             "removing the unfinished cluster that an interrupted command has left in {dir}"
-        );
+        ));
     }
 }
 

@@ -45,7 +45,7 @@ use crate::{
     lock::{ElectArgs, LockArgs},
     man::ManArgs,
     member::MemberArgs,
-    migrate, output,
+    migrate, outlet, output,
     producer::ProducerArgs,
     quickstart::QuickstartArgs,
     reboot_lock::RebootLockArgs,
@@ -53,6 +53,7 @@ use crate::{
     rotate::RotateArgs,
     serve::ServeArgs,
     status::StatusArgs,
+    stderr,
     tail::TailArgs,
     trim::TrimArgs,
     wal::WalArgs,
@@ -174,21 +175,30 @@ fn is_help(said: &clap::Error) -> bool {
 
 /// Prints the help or the version to stdout, or a usage error to stderr. Returns the exit code.
 fn say(said: &clap::Error) -> ExitCode {
+    let code = match said.use_stderr() {
+        true => {
+            stderr::write(usage(said));
+            Exit::Usage.into()
+        }
+        false => match said.print().and_then(|()| io::stdout().flush()) {
+            Ok(()) => Exit::Ok.into(),
+            Err(error) => output::failed(error).report("sequor"),
+        },
+    };
+    outlet::finish_stderr();
+    code
+}
+
+/// What a user is told who has typed something wrong, or nothing.
+fn usage(said: &clap::Error) -> String {
     if said.kind() == ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand && env::args_os().len() == 1 {
-        // With stderr closed, the exit code alone reports it.
-        let _nobody = io::stderr().write_all(FIRST_STEPS.as_bytes());
-        return Exit::Usage.into();
+        return FIRST_STEPS.to_owned();
     }
-    let printed = said.print().and_then(|()| io::stdout().flush());
-    if let Some(ContextValue::String(name)) = said.get(ContextKind::InvalidSubcommand) {
-        // With stderr closed, the exit code alone reports it.
-        let _nobody = io::stderr().write_all(elsewhere(name).as_bytes());
-    }
-    match printed {
-        // If stderr is closed, the exit code alone reports the error.
-        _ if said.use_stderr() => Exit::Usage.into(),
-        Ok(()) => Exit::Ok.into(),
-        Err(error) => output::failed(error).report("sequor"),
+    let has_colours = stderr::is_screen() && env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
+    let text = if has_colours { said.render().ansi().to_string() } else { said.render().to_string() };
+    match said.get(ContextKind::InvalidSubcommand) {
+        Some(ContextValue::String(name)) => text + &elsewhere(name),
+        _ => text,
     }
 }
 

@@ -7,6 +7,7 @@ use crate::{
     context,
     exit::{Context as _, Failure},
     global::Global,
+    logging,
 };
 
 /// A program beside this one.
@@ -48,6 +49,7 @@ impl Companion {
         if global.deadline.is_given() {
             command.env("SEQUOR_DEADLINE", humantime::format_duration(global.deadline.get()?).to_string());
         }
+        command.envs(logging::variables(global)?);
         Err(command.exec()).context(|| {
             format!(
                 "cannot start {program}, which {purpose}: install it beside this program, with `cargo install --locked \

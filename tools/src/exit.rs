@@ -10,14 +10,7 @@
 //!
 //! Errors of libraries get their code by [`Verdict`]. A type of its own is for an error on which some caller decides.
 
-use std::{
-    error::Error,
-    fmt,
-    io::{self, Write as _},
-    process::ExitCode,
-};
-
-use crate::visible::visible_lines;
+use std::{error::Error, fmt, io, process::ExitCode};
 
 /// What the program says with its exit code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -184,20 +177,5 @@ impl Failure {
             causes.extend(state());
         }
         self
-    }
-
-    /// Tells the user on stderr, in which nothing of others commands the terminal: one line for the error and one for
-    /// each cause, and gives the code to end with.
-    pub fn report(self, program: &str) -> ExitCode {
-        let (exit, text, causes) = match self {
-            Self::ReaderGone => return Exit::Ok.into(),
-            Self::Code(code) => return code.into(),
-            Self::Told { exit, text, causes } => (exit, text, causes),
-        };
-        let mut said = format!("{program}: {text}\n");
-        causes.iter().for_each(|cause| said += &format!("  because: {cause}\n"));
-        // With stderr closed there is nobody left to tell; the code still says it.
-        let _ = io::stderr().write_all(visible_lines(&said).as_bytes());
-        exit.into()
     }
 }

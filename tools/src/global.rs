@@ -9,7 +9,7 @@ use sequor_client::protocol::limits::{
 use tracing_subscriber::filter::Targets;
 
 use crate::{
-    logging,
+    logging::{self, LogFormat},
     setting::{Read, Setting, unless_empty},
 };
 
@@ -36,9 +36,14 @@ pub struct Global {
 
     /// What to log on stderr: error, warn, info, debug, trace, or a filter such as `warn,sequor_broker=debug`.
     ///
-    /// Default: info for `serve`, warn for other commands. The log is text on a terminal and JSON elsewhere.
+    /// Default: info for `serve`, warn for other commands.
     #[arg(long, global = true, env = unless_empty("SEQUOR_LOG"), value_name = "LEVEL", value_parser = Read(logging::filter))]
     pub log: Option<Setting<Targets>>,
+
+    /// How to write the log: text or json. Default: text on a terminal, and json elsewhere.
+    #[arg(long, global = true, env = unless_empty("SEQUOR_LOG_FORMAT"), value_name = "FORMAT",
+          value_parser = Read(logging::format))]
+    pub log_format: Option<Setting<LogFormat>>,
 }
 
 /// How to print a result that is not a stream.

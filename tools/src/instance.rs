@@ -1,6 +1,6 @@
 //! `sequor instance`: runs a program and says which version it is, so that migrations wait for the last old one.
 
-use std::{ffi::OsString, io::Write as _, time::Duration};
+use std::{ffi::OsString, time::Duration};
 
 use tokio::time::timeout;
 
@@ -77,9 +77,7 @@ pub(crate) async fn run(args: InstanceArgs, global: &Global) -> Result<(), Failu
     let done = run_while(run, global, &mut interruptions, &lease, bounds).await;
     if !matches!(timeout(FAREWELL, lease.revoke()).await, Ok(Ok(()))) {
         let ttl = humantime::format_duration(args.ttl);
-        // With stderr closed there is nobody to tell.
-        let _ =
-            writeln!(std::io::stderr(), "sequor: migrations may wait for this instance for another {ttl}");
+        crate::output::say("sequor", &format!("migrations may wait for this instance for another {ttl}"));
     }
     client.close().await;
     done

@@ -4,14 +4,18 @@
 //! Without this module, the system would end the program at once. The exit code is the one that a shell reports for a
 //! signal: 128 plus the number of the signal.
 
-use std::time::Instant;
+use std::{sync::Arc, time::Instant};
 
+use signal_hook::flag::register_usize;
 use thiserror::Error;
 use tokio::signal::unix::{Signal, SignalKind};
 
 use sequor_broker::io::signals::{SAME_SIGNAL, received, unless_ignored};
 
-use crate::exit::{Exit, Failure, Verdict, cannot};
+use crate::{
+    exit::{Exit, Failure, Verdict, cannot},
+    outlet,
+};
 
 /// A signal that ends a command. As an error: the command is not done.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
@@ -59,7 +63,16 @@ impl Interruptions {
     /// # Errors
     /// If the system does not let us.
     pub fn listen() -> Result<Self, Failure> {
-        let listen = |kind| unless_ignored(kind).map_err(cannot("listen for signals"));
+        let listen = |kind: SignalKind| {
+            let (signal, number) = (unless_ignored(kind), kind.as_raw_value());
+            let signal = signal.map_err(cannot("listen for signals"))?;
+            if signal.is_some() {
+                // The end of the program waits for readers when no runtime listens any more.
+                register_usize(number, Arc::clone(&outlet::SIGNAL), number.unsigned_abs() as usize)
+                    .map_err(cannot("listen for signals"))?;
+            }
+            Ok::<_, Failure>(signal)
+        };
         Ok(Self {
             hangup: listen(SignalKind::hangup())?,
             interrupt: listen(SignalKind::interrupt())?,

@@ -33,7 +33,8 @@
 //! | `cluster.rs`, `place.rs`, `interruption.rs` | a cluster of processes, where it lives, and the signal that ends it |
 //! | `ports.rs` | free ports for such a cluster |
 //! | `context.rs`, `remote.rs`, `waiting.rs` | which cluster a command talks to, how its answers become exit codes, and what is said while it is silent |
-//! | `exit.rs`, `interruption.rs`, `output.rs`, `logging.rs` | exit codes, signals, stdout, stderr |
+//! | `exit.rs`, `interruption.rs` | exit codes, signals |
+//! | `output.rs`, `stderr.rs`, `logging.rs`, `outlet.rs` | stdout, stderr, the log, and their queues |
 //! | `descriptors.rs` | how many files may be open |
 //! | `words.rs`, `table.rs`, `visible.rs`, `shell.rs` | numbers and tables for people, text of others, paths to paste |
 //!
@@ -79,6 +80,7 @@ mod man;
 mod member;
 mod migrate;
 mod moment;
+mod outlet;
 pub mod output;
 mod past;
 mod pieces;
@@ -96,6 +98,7 @@ pub mod serve;
 pub mod setting;
 mod shell;
 pub mod status;
+mod stderr;
 pub mod table;
 mod tail;
 mod trim;
@@ -110,13 +113,14 @@ use std::{
 };
 
 use clap::CommandFactory as _;
+use sequor_broker::io::signals::before_exit;
 use signal_hook::low_level::emulate_default_handler;
 use tokio::{runtime, signal::unix::SignalKind};
-use tracing_subscriber::filter::{LevelFilter, Targets};
+use tracing_subscriber::filter::LevelFilter;
 
 use cli::{Cli, Command};
 use exit::{Exit, Failure, cannot};
-use setting::Setting;
+use global::Global;
 
 /// The memory of all programs that use this library, also of `sequor-migrate` and `sequor-gateway`. A write needs many
 /// small pieces: with the allocators of glibc and musl, brokers need 20 to 30 % more processor time.
@@ -133,33 +137,44 @@ pub fn main() -> ExitCode {
         }
         Err(exit) => return exit,
     };
-    let (log, usual) = (cli.global.log.clone(), cli.usual_level());
-    program("sequor", log.as_ref(), usual, || run(cli))
+    program("sequor", &cli.global.clone(), cli.usual_level(), || run(cli))
 }
 
 /// Runs a command of the program of this name. Logs as asked, or from the usual level on; not at all without one. Tells
 /// on stderr what went wrong, and gives the code to end with.
 pub fn program(
     name: &str,
-    log: Option<&Setting<Targets>>,
+    global: &Global,
     usual: Option<LevelFilter>,
     command: impl FnOnce() -> Result<(), Failure>,
 ) -> ExitCode {
-    let outcome = usual.map_or(Ok(()), |usual| logging::start(log, usual)).and_then(|()| {
+    stderr::take_panics();
+    before_exit(|| {
+        outlet::hurry();
+        logging::tell_the_rest();
+        last_words();
+    });
+    let outcome = usual.map_or(Ok(()), |usual| logging::start(global, usual)).and_then(|()| {
         descriptors::raise_limit();
         command()
     });
-    match outcome {
+    logging::tell_the_rest();
+    let code = match outcome.and_then(|()| outlet::finish_stdout()) {
         Ok(()) => Exit::Ok.into(),
-        Err(failure) => {
-            let code = failure.report(name);
-            if code == Exit::Interrupted.into() {
-                // A shell ends its script at Ctrl-C only if the command has died of it.
-                let _still_here = emulate_default_handler(SignalKind::interrupt().as_raw_value());
-            }
-            code
-        }
+        Err(failure) => failure.report(name),
+    };
+    last_words();
+    if code == Exit::Interrupted.into() {
+        // A shell ends its script at Ctrl-C only if the command has died of it.
+        let _still_here = emulate_default_handler(SignalKind::interrupt().as_raw_value());
     }
+    code
+}
+
+/// Waits for the readers of what is still queued. The exit code is decided.
+fn last_words() {
+    let _decided = outlet::finish_stdout();
+    outlet::finish_stderr();
 }
 
 fn run(cli: Cli) -> Result<(), Failure> {

@@ -5,7 +5,6 @@ use std::{
     convert::Infallible,
     ffi::OsString,
     future::pending,
-    io::{self, Write as _},
     time::{Duration, UNIX_EPOCH},
 };
 
@@ -22,7 +21,7 @@ use crate::{
     exit::{Exit, Failure, Verdict},
     global::{Global, Shape, duration, lifetime},
     interruption::Interruptions,
-    output::{Output, Reader},
+    output::{self, Output, Reader},
     remote,
     scope::{scope, scope_word},
     table::{Table, Tone},
@@ -288,11 +287,7 @@ async fn hold(
     }
     if !matches!(timeout(FAREWELL, lock.release()).await, Ok(Ok(()))) {
         let ttl = humantime::format_duration(ttl);
-        // If stderr is closed, nobody can read this.
-        let _ = writeln!(
-            io::stderr(),
-            "sequor: the cluster was not told that the lock is free: others may wait for {ttl}"
-        );
+        say(&format!("sequor: the cluster was not told that the lock is free: others may wait for {ttl}"));
     }
     client.close().await;
     done
@@ -323,12 +318,12 @@ async fn keep(
     shape: Shape,
     interruptions: &mut Interruptions,
 ) -> Result<(), Failure> {
-    let mut output = Output::new();
-    match shape {
-        Shape::Table => output.line(&format!("it is yours until Ctrl-C, with token {}", lock.token())),
-        Shape::Json => output.push_json(&Held { held: true, token: lock.token().0 }),
-    }
-    output.flush().await?;
+    let (token, held) = (lock.token(), Held { held: true, token: lock.token().0 });
+    // It does not wait for the reader: the lock may be lost meanwhile.
+    output::print(&match shape {
+        Shape::Table => format!("it is yours until Ctrl-C, with token {token}\n"),
+        Shape::Json => serde_json::to_string(&held).expect("it has string keys") + "\n",
+    })?;
     tokio::select! {
         // If the cluster is gone, the command must still end.
         () = lock.lost() => Err(LockError::Lost.into()),

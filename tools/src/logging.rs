@@ -1,6 +1,11 @@
-//! Logs: on stderr, as text on a terminal and as JSON otherwise, never with a client's keys or values.
+//! Logs: on stderr, as text or as JSON, never with a client's keys or values.
 
-use std::io::{IsTerminal as _, stderr};
+mod repeats;
+
+use std::{
+    io::{self, IsTerminal as _},
+    sync::OnceLock,
+};
 
 use tracing_subscriber::{
     Layer as _,
@@ -11,25 +16,91 @@ use tracing_subscriber::{
     util::SubscriberInitExt as _,
 };
 
-use crate::{exit::Failure, setting::Setting};
+use self::repeats::Repeats;
+pub(crate) use self::repeats::tell_the_rest;
+use crate::{exit::Failure, global::Global, stderr, words::plain_count};
+
+/// How a line of the log looks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LogFormat {
+    /// For people.
+    Text,
+    /// One object on each line.
+    Json,
+}
+
+/// The format of this process, if it has a log.
+static FORMAT: OnceLock<LogFormat> = OnceLock::new();
 
 /// Sends the log of the whole process to stderr: what was asked for, else from the usual level on.
 ///
 /// # Errors
-/// If SEQUOR_LOG names a level that is none.
-pub(crate) fn start(asked: Option<&Setting<Targets>>, usual: LevelFilter) -> Result<(), Failure> {
-    let filter = match asked {
+/// If SEQUOR_LOG names a level that is none, or SEQUOR_LOG_FORMAT a format.
+pub(crate) fn start(global: &Global, usual: LevelFilter) -> Result<(), Failure> {
+    let filter = match &global.log {
         Some(filter) => filter.get()?,
         None => Targets::new().with_default(usual),
     };
-    // A closed stderr is no reason to panic: `log_internal_errors` would print to it.
-    let log = fmt::layer().with_writer(stderr).log_internal_errors(false);
-    let log = match stderr().is_terminal() {
-        true => log.with_target(false).boxed(),
-        false => log.json().flatten_event(true).boxed(),
+    let is_terminal = io::stderr().is_terminal();
+    let format = match &global.log_format {
+        Some(format) => format.get()?,
+        None if is_terminal => LogFormat::Text,
+        None => LogFormat::Json,
     };
-    registry().with(log).with(filter).init();
+    // `log_internal_errors` would print past the queue.
+    let log = fmt::layer().with_writer(|| stderr::Log).log_internal_errors(false);
+    let log = match FORMAT.get_or_init(|| format) {
+        LogFormat::Text if is_terminal => log.with_target(false).boxed(),
+        LogFormat::Text => log.with_target(false).with_ansi(false).boxed(),
+        LogFormat::Json => log.json().flatten_event(true).boxed(),
+    };
+    // Only what has passed the filter is counted.
+    registry().with(log).with(Repeats).with(filter.with_target(repeats::TARGET, LevelFilter::WARN)).init();
     Ok(())
+}
+
+/// The variables by which a program beside this one logs as this one was asked to.
+///
+/// # Errors
+/// As [`start`].
+pub(crate) fn variables(global: &Global) -> Result<Vec<(&'static str, String)>, Failure> {
+    let mut variables = Vec::new();
+    if let Some(filter) = &global.log {
+        variables.push(("SEQUOR_LOG", filter.get()?.to_string()));
+    }
+    if let Some(format) = &global.log_format {
+        let word = if format.get()? == LogFormat::Text { "text" } else { "json" };
+        variables.push(("SEQUOR_LOG_FORMAT", word.to_owned()));
+    }
+    Ok(variables)
+}
+
+/// The line that stands in the place of what was dropped.
+pub(crate) fn dropped(lines: usize, bytes: usize) -> String {
+    let (some, size) = (plain_count(lines as u64, "line"), plain_count(bytes as u64, "byte"));
+    let message = format!("dropped {some} ({size}) here: standard error was not read in time");
+    match FORMAT.get() {
+        Some(LogFormat::Json) => {
+            let timestamp = jiff::Timestamp::now().to_string();
+            let line = serde_json::json!({
+                "timestamp": timestamp, "level": "WARN", "message": message, "lines": lines, "bytes": bytes,
+            });
+            line.to_string()
+        }
+        _ => format!("sequor: {message}"),
+    }
+}
+
+/// Reads a format.
+///
+/// # Errors
+/// In words, if it is none.
+pub(crate) fn format(text: &str) -> Result<LogFormat, String> {
+    match text {
+        "text" => Ok(LogFormat::Text),
+        "json" => Ok(LogFormat::Json),
+        _ => Err("it is text or json".to_owned()),
+    }
 }
 
 /// Reads levels by commas: for all, or for one part of the program. To the library's own reader a word that is no level

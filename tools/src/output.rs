@@ -1,7 +1,7 @@
 //! Standard output: collected in memory, written in large pieces, and silent when its reader is gone.
 //!
 //! Stdout may be a pipe into a slow reader. A write from the thread that drives the connections would delay their
-//! keep-alives. So tokio writes on a thread of its own.
+//! keep-alives. So all of it passes the queue of `outlet.rs`.
 //!
 //! Only a write notices that the reader is gone. A command that may wait long before its next write must also ask the
 //! system ([`Reader`]). Otherwise `sequor tail | head -1` would run until the second record.
@@ -12,12 +12,13 @@ use std::{
     os::fd::AsFd as _,
 };
 
-use tokio::{
-    io::{AsyncWriteExt as _, Interest, Stdout, stdout},
-    net::unix::pipe::Sender,
-};
+use tokio::{io::Interest, net::unix::pipe::Sender};
 
-use crate::exit::{Failure, cannot};
+use crate::{
+    exit::{Failure, cannot},
+    outlet::{self, Stream},
+    stderr,
+};
 
 /// What is collected before it is written. Bytes.
 const PIECE_BYTES: usize = 256 << 10;
@@ -26,7 +27,6 @@ const PIECE_BYTES: usize = 256 << 10;
 #[derive(Debug)]
 pub struct Output {
     pending: Vec<u8>,
-    out: Stdout,
 }
 
 impl Default for Output {
@@ -38,7 +38,7 @@ impl Default for Output {
 impl Output {
     /// With nothing collected.
     pub fn new() -> Self {
-        Self { pending: Vec::with_capacity(PIECE_BYTES), out: stdout() }
+        Self { pending: Vec::with_capacity(PIECE_BYTES) }
     }
 
     /// What is collected, to add bytes to.
@@ -72,13 +72,9 @@ impl Output {
     /// # Errors
     /// [`Failure::ReaderGone`] when the other end of a pipe was closed.
     pub async fn flush(&mut self) -> Result<(), Failure> {
-        let written = async {
-            self.out.write_all(&self.pending).await?;
-            self.out.flush().await
-        };
-        let result = written.await;
+        Stream::Out.push(&self.pending);
         self.pending.clear();
-        result.map_err(failed)
+        outlet::written().await
     }
 }
 
@@ -117,8 +113,7 @@ impl Reader {
 
 /// Says something on stderr, for people who wait: `sequor cron: it waits`.
 pub fn say(program: &str, text: &str) {
-    // With stderr closed there is nobody to tell.
-    let _nobody = io::Write::write_all(&mut io::stderr(), format!("{program}: {text}\n").as_bytes());
+    stderr::line(&format!("{program}: {text}"));
 }
 
 /// As [`print`], and goes on when the reader has gone: for a command whose verdict counts also when nobody reads along.
@@ -132,11 +127,13 @@ pub fn tell(text: &str) -> Result<(), Failure> {
     }
 }
 
-/// Writes `text` to stdout at once: for the commands that run without a runtime.
+/// Hands `text` to stdout, and does not wait for the reader: the end of the program does. For a few lines; data go
+/// through an [`Output`].
 ///
 /// # Errors
-/// As [`Output::flush`].
+/// As [`Output::flush`], of what was printed before.
 pub fn print(text: &str) -> Result<(), Failure> {
-    let mut out = io::stdout().lock();
-    io::Write::write_all(&mut out, text.as_bytes()).and_then(|()| io::Write::flush(&mut out)).map_err(failed)
+    outlet::refused()?;
+    Stream::Out.push(text.as_bytes());
+    Ok(())
 }

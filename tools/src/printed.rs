@@ -1,17 +1,18 @@
 //! What a command prints: passed on as it comes, with its last line kept. Many programs say there what is wrong.
 
 use std::{
+    os::fd::AsFd,
     sync::{Arc, Mutex, PoisonError},
     time::Duration,
 };
 
 use tokio::{
-    io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, stderr, stdout},
+    io::{AsyncRead, AsyncReadExt as _},
     task::JoinHandle,
     time::timeout,
 };
 
-use crate::bound::Work;
+use crate::{bound::Work, outlet::Stream};
 
 /// How long the last words of a command are waited for that has ended.
 pub(crate) const LAST_WORDS: Duration = Duration::from_millis(200);
@@ -33,8 +34,10 @@ impl Printed {
     pub(crate) fn by(work: &mut Work) -> Self {
         let ends = <[Arc<Mutex<Vec<u8>>>; 2]>::default();
         let [end_of_stderr, end_of_stdout] = ends.clone();
-        let of_stderr = work.stderr.take().map(|from| tokio::spawn(pass_on(from, stderr(), end_of_stderr)));
-        let of_stdout = work.stdout.take().map(|from| tokio::spawn(pass_on(from, stdout(), end_of_stdout)));
+        let of_stderr =
+            work.stderr.take().map(|from| tokio::spawn(pass_on(from, Stream::Err, end_of_stderr)));
+        let of_stdout =
+            work.stdout.take().map(|from| tokio::spawn(pass_on(from, Stream::Out, end_of_stdout)));
         Self { ends, passing: of_stderr.into_iter().chain(of_stdout).collect() }
     }
 
@@ -52,11 +55,7 @@ impl Printed {
     }
 }
 
-async fn pass_on(
-    mut from: impl AsyncRead + Unpin,
-    mut to: impl AsyncWrite + Unpin,
-    end: Arc<Mutex<Vec<u8>>>,
-) {
+async fn pass_on(mut from: impl AsyncRead + AsFd + Unpin, to: Stream, end: Arc<Mutex<Vec<u8>>>) {
     let mut buffer = vec![0; END_BYTES];
     while let Ok(count @ 1..) = from.read(&mut buffer).await {
         {
@@ -65,9 +64,7 @@ async fn pass_on(
             let spare = end.len().saturating_sub(END_BYTES);
             end.drain(..spare);
         }
-        // With ours closed there is nobody to tell, and the command goes on.
-        let _nobody = to.write_all(&buffer[..count]).await;
-        let _nobody = to.flush().await;
+        to.pass_on(&buffer[..count], from.as_fd()).await;
     }
 }
 

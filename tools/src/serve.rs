@@ -14,6 +14,7 @@ use sequor_wal::disk::mmap::OpenDirError;
 
 use crate::{
     exit::{Exit, Failure},
+    outlet,
     setting::unless_empty,
     visible::visible_path,
 };
@@ -70,7 +71,10 @@ pub fn run(args: ServeArgs) -> Result<(), Failure> {
     if args.die_with_stdin {
         thread::spawn(die_with_stdin);
     }
-    io::run(&config).map_err(|error| {
+    let served = io::run(&config);
+    // The broker has taken the signals, and is told to stop by them.
+    outlet::hurry();
+    served.map_err(|error| {
         let exit = match error {
             // Another process holds the lock of the directory. The broker itself has not failed.
             io::ServeError::Directory(OpenDirError::InUse { .. }) => Exit::Precondition,
@@ -96,5 +100,5 @@ pub fn assignment(text: &str) -> Result<(String, String), String> {
 /// warning.
 fn die_with_stdin() {
     let _over = std::io::copy(&mut std::io::stdin(), &mut std::io::sink());
-    std::process::exit(Exit::Error as i32);
+    io::signals::exit(Exit::Error as i32);
 }

@@ -7,7 +7,7 @@
 use std::{
     convert::Infallible,
     future::pending,
-    io::{self, IsTerminal as _, Write as _},
+    io::{self, IsTerminal as _},
     pin::{Pin, pin},
     time::Duration,
 };
@@ -16,7 +16,7 @@ use tokio::{sync::watch, time::timeout};
 
 use sequor_client::{Client, Health, protocol::Member};
 
-use crate::{exit::Failure, visible::visible};
+use crate::{exit::Failure, stderr, visible::visible};
 
 /// Longest silence towards somebody who looks on.
 pub(crate) const SILENCE: Duration = Duration::from_secs(1);
@@ -43,8 +43,7 @@ impl Told {
 pub(crate) fn say(text: &str) {
     // A bar may stand in the line.
     let clear = if io::stderr().is_terminal() { "\r\u{1b}[K" } else { "" };
-    // With stderr closed there is nobody to tell.
-    let _nobody = io::stderr().write_all(format!("{clear}{}\n", visible(text)).as_bytes());
+    stderr::line(&format!("{clear}{}", visible(text)));
 }
 
 /// Waits for the first connection. `hint` says what may be wrong.

@@ -176,7 +176,6 @@ fn who_is_refused_hears_why_and_the_broker_logs_it() {
         ),
         (ALPN_PEER, Some("broker-3"), "removed from the cluster", "that was removed from the cluster"),
     ] {
-        let before = logged(&cluster).matches(log).count();
         let said = match shown {
             Some(shown) if alpn == ALPN_CLIENT => refused_client(&cluster, shown),
             _ => {
@@ -185,9 +184,8 @@ fn who_is_refused_hears_why_and_the_broker_logs_it() {
             }
         };
         assert!(said.contains(heard), "{shown:?}: {said}");
-        wait_for(&format!("{shown:?} to be logged: {log}"), || {
-            (logged(&cluster).matches(log).count() > before).then_some(())
-        });
+        // The same warning for a second caller is only counted.
+        wait_for(&format!("{shown:?} to be logged: {log}"), || logged(&cluster).contains(log).then_some(()));
     }
     // Those who are not refused are served all the while.
     cluster.ok(&["kv", "put", "key", "value"]);

@@ -30,6 +30,7 @@ mod reboots;
 mod rotate;
 mod service;
 mod trim;
+mod unread;
 mod waiting;
 mod wal;
 mod zombies;

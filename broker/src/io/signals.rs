@@ -20,7 +20,7 @@ use std::{
     future::pending,
     io, process,
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicBool, Ordering},
     },
     thread,
@@ -42,6 +42,22 @@ use super::service::{EXTEND_EVERY, Line};
 pub const SAME_SIGNAL: Duration = Duration::from_millis(200);
 /// A shell adds this to the number of the signal that ended a program, and uses the sum as the exit code.
 const SIGNALLED: i32 = 128;
+
+/// What the program does before [`exit`] ends it.
+static BEFORE_EXIT: OnceLock<fn()> = OnceLock::new();
+
+/// Has [`exit`] call this first. A program whose log passes a queue empties it there. It must return soon.
+pub fn before_exit(last_words: fn()) {
+    BEFORE_EXIT.get_or_init(|| last_words);
+}
+
+/// Ends the process with this code, and waits for no other thread.
+pub fn exit(code: i32) -> ! {
+    if let Some(last_words) = BEFORE_EXIT.get() {
+        last_words();
+    }
+    process::exit(code)
+}
 
 /// The link between the signal thread and the broker.
 #[derive(Debug)]
@@ -141,13 +157,13 @@ impl Listeners {
                 }
                 Some(_) => {
                     tracing::info!("stopped before it served");
-                    process::exit(0);
+                    exit(0);
                 }
                 // A service manager may send SIGHUP right after SIGTERM, because shells need it.
                 None if told.elapsed() < SAME_SIGNAL || kind == SignalKind::hangup() => {}
                 None => {
                     tracing::warn!("told to stop again: ending at once");
-                    process::exit(SIGNALLED + kind.as_raw_value());
+                    exit(SIGNALLED + kind.as_raw_value());
                 }
             }
         }

@@ -9,8 +9,6 @@ mod form;
 mod judge;
 #[path = "../../src/pieces.rs"]
 mod pieces;
-#[path = "../../src/visible.rs"]
-mod visible;
 #[path = "../../src/words.rs"]
 mod words;
 

@@ -125,8 +125,8 @@ pub fn main() -> ExitCode {
         Ok(cli) => cli,
         Err(exit) => return exit,
     };
-    let log = cli.global.log.clone();
-    sequor_cli::program("sequor gateway", log.as_ref(), Some(LevelFilter::WARN), || {
+    let global = cli.global.clone();
+    sequor_cli::program("sequor gateway", &global, Some(LevelFilter::WARN), || {
         let runtime = runtime::Builder::new_multi_thread().enable_all().build();
         let runtime = runtime.map_err(cannot("start the runtime"))?;
         let done = runtime.block_on(run(cli));

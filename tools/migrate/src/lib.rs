@@ -175,8 +175,8 @@ pub fn main() -> ExitCode {
         Ok(cli) => cli,
         Err(exit) => return exit,
     };
-    let log = cli.global.log.clone();
-    sequor_cli::program("sequor migrate", log.as_ref(), Some(LevelFilter::WARN), || block_on(run(cli)))
+    let global = cli.global.clone();
+    sequor_cli::program("sequor migrate", &global, Some(LevelFilter::WARN), || block_on(run(cli)))
 }
 
 /// A line for people who wait.

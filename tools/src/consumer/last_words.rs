@@ -1,16 +1,14 @@
 //! What a command says last on stderr: many programs print there what is wrong. All of it is passed on at once.
 
 use std::{
+    os::fd::AsFd as _,
     sync::{Arc, Mutex, PoisonError},
     time::Duration,
 };
 
-use tokio::{
-    io::{AsyncReadExt as _, AsyncWriteExt as _},
-    process::ChildStderr,
-    task::JoinHandle,
-    time::timeout,
-};
+use tokio::{io::AsyncReadExt as _, process::ChildStderr, task::JoinHandle, time::timeout};
+
+use crate::outlet::Stream;
 
 /// How much of the last line is kept. Bytes.
 const LINE_BYTES_MAX: usize = 1000;
@@ -30,8 +28,7 @@ impl LastWords {
             let mut piece = [0; 4096];
             while let Ok(count @ 1..) = stderr.read(&mut piece).await {
                 let piece = &piece[..count];
-                // With our stderr closed, the command can speak on.
-                let _nobody = tokio::io::stderr().write_all(piece).await;
+                Stream::Err.pass_on(piece, stderr.as_fd()).await;
                 let mut heard = hear.lock().unwrap_or_else(PoisonError::into_inner);
                 heard.extend(piece);
                 let old = heard.len().saturating_sub(LINE_BYTES_MAX);

@@ -2,7 +2,7 @@
 
 use std::{
     fs::{self, Permissions},
-    io::{IsTerminal as _, Write as _, stderr},
+    io::{IsTerminal as _, stderr},
     os::unix::fs::PermissionsExt as _,
     path::PathBuf,
     process::Stdio,
@@ -292,9 +292,7 @@ async fn attempt(job: &Job, step: &Step, run: &mut StepRun, global: &Global) -> 
         if left == 0 {
             return Err(failed(name, &reason));
         }
-        // With stderr closed there is nobody to tell.
-        let _ =
-            writeln!(std::io::stderr(), "sequor run: {name} has failed ({reason}); again in {}", time(pause));
+        output::say("sequor run", &format!("{name} has failed ({reason}); again in {}", time(pause)));
         sleep(pause).await;
         pause = pause.saturating_mul(2).min(Duration::from_secs(3600));
     }
@@ -354,9 +352,7 @@ async fn command(words: &[String], job: &Job, step: &Step, run: &StepRun, global
     let mut work = match started {
         Ok(work) => work,
         Err(error) => {
-            // With stderr closed there is nobody to tell.
-            let why = crate::visible::visible(&error.to_string());
-            let _ = writeln!(std::io::stderr(), "sequor run: {why}");
+            output::say("sequor run", &crate::visible::visible(&error.to_string()));
             return Ended::Code(127, Printed::default());
         }
     };
@@ -375,8 +371,9 @@ async fn command(words: &[String], job: &Job, step: &Step, run: &StepRun, global
             // The last output may still be in the pipe.
             let _last = timeout(LAST_WORDS, read(&mut stdout, &mut printed, most)).await;
             printed.cut(most);
+            // This also passes on the end of what it has said.
+            let line = said.last_line().await;
             if code != 0 {
-                let line = said.last_line().await;
                 // Of a failure, the last line is told, and most programs write it to stderr.
                 printed.kept = if line.is_empty() { printed.kept } else { line.into() };
             }

@@ -12,8 +12,6 @@ mod exit;
 mod form;
 #[path = "../../src/pieces.rs"]
 mod pieces;
-#[path = "../../src/visible.rs"]
-mod visible;
 #[path = "../../src/words.rs"]
 mod words;
 
