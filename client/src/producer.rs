@@ -305,10 +305,13 @@ impl Producer {
         if renewed().elapsed() > *ttl / 3 {
             let asked = Stopwatch::start(self.client.config());
             let renewal = KeepAlive { sessions: vec![self.opened.id] };
-            if self.client.ask(renewal, Whom::Leader, patience).await?.ttls_ms == [0] {
-                return Ok(false);
+            match self.client.ask(renewal, Whom::Leader, patience).await {
+                Ok(alive) if alive.ttls_ms == [0] => return Ok(false),
+                Ok(_) => *renewed() = asked,
+                // The caller has asked a question, and no write.
+                Err(CallError::Unknown { last }) => return Err(CallError::Unanswered { last, source: None }),
+                Err(error) => return Err(error),
             }
-            *renewed() = asked;
         }
         Ok(true)
     }

@@ -38,7 +38,7 @@ use tokio::{
 };
 
 use sequor_client::{
-    AppendError, Client, OpenProducer,
+    Acknowledgement, AppendError, Client, Lost, OpenProducer,
     protocol::{
         self, Codec, Producer, Remembered,
         batch::{BatchBuilder, PushError, Record},
@@ -215,6 +215,10 @@ fn up_to(most: usize) -> clap::builder::RangedU64ValueParser {
 }
 
 impl AppendArgs {
+    fn style(&self, producer: OpenProducer) -> OpenProducer {
+        producer.in_flight(self.in_flight()).acks(self.acks.into())
+    }
+
     fn in_flight(&self) -> usize {
         usize::try_from(self.in_flight).expect("it has a limit")
     }
@@ -295,7 +299,7 @@ pub(crate) async fn run(args: AppendArgs, global: &Global) -> Result<(), Failure
     let mut interruptions = Interruptions::listen()?;
     let (stop, stopped) = watch::channel(None);
     let source = Source { pieces: &mut pieces, written: written.as_mut(), next: None };
-    let writing = write(&args, source, (&client, &producer), (run, confirmation), stopped);
+    let writing = write(&args, source, (&client, producer), (run, confirmation), stopped);
     tokio::select! {
         written = waiting::during(&client, Told::Person, writing) => written?,
         abandoned = abandon(&mut interruptions, &stop, pieces_word) => return Err(abandoned),
@@ -314,21 +318,24 @@ pub(crate) async fn run(args: AppendArgs, global: &Global) -> Result<(), Failure
 async fn write<R: AsyncBufRead + Unpin>(
     args: &AppendArgs,
     source: Source<'_, R>,
-    (client, producer): (&Client, &sequor_client::Producer),
+    (client, producer): (&Client, sequor_client::Producer),
     (run, confirmation): (Run, Confirmation),
     stopped: watch::Receiver<Option<Interruption>>,
 ) -> Result<(), Failure> {
     let (to_confirm, on_their_way) = mpsc::channel(args.in_flight());
+    let mut writer = Writer { client, producer, sent: 0, earlier: 0 };
     let (sent, confirmed) = tokio::join!(
-        send(args, source, producer, to_confirm, stopped),
+        send(args, source, &mut writer, to_confirm, stopped),
         confirmation.run(on_their_way, client)
     );
+    let Writer { producer, earlier, .. } = writer;
     if args.acks != Acks::Quorum {
         // `flush` has the outcome of batches that were confirmed early. A lost batch explains more than a general
         // failure.
         let flushed = producer.flush().await;
         if let Some(lost) = producer.lost().await?.into_iter().next() {
-            return Err(Confirmation::lost(&run, lost));
+            let (first, last) = (lost.first.plus(earlier), lost.last.plus(earlier));
+            return Err(Confirmation::lost(&run, Lost { first, last, ..lost }));
         }
         if confirmed.is_ok() {
             flushed?;
@@ -364,6 +371,29 @@ async fn abandon(
     ))
 }
 
+/// Sends the batches of a run. Without a name, it opens another session if one has ended between two batches, because
+/// this process was frozen or cut off.
+struct Writer<'a> {
+    client: &'a Client,
+    producer: sequor_client::Producer,
+    /// Records that were sent, and how many of them in earlier sessions. Count.
+    sent: u64,
+    earlier: u64,
+}
+
+impl Writer<'_> {
+    async fn send(&mut self, args: &AppendArgs, batch: BatchBuilder) -> Result<Acknowledgement, Failure> {
+        if !self.producer.is_alive().await? {
+            // No record may follow one that is not known to be written.
+            self.producer.flush().await?;
+            self.producer = args.style(self.client.session(SESSION_TTL)).open().await?;
+            self.earlier = self.sent;
+        }
+        self.sent += batch.count() as u64;
+        Ok(self.producer.send_batch(batch).await?)
+    }
+}
+
 /// A run that is ready to write.
 struct Begun {
     producer: sequor_client::Producer,
@@ -380,9 +410,8 @@ async fn begin<R: AsyncBufRead + Unpin>(
     client: &Client,
     pieces: &mut Pieces<R>,
 ) -> Result<Begun, Failure> {
-    let style = |producer: OpenProducer| producer.in_flight(args.in_flight()).acks(args.acks.into());
     let Some(name) = name else {
-        let producer = style(client.session(SESSION_TTL)).open().await?;
+        let producer = args.style(client.session(SESSION_TTL)).open().await?;
         return Ok(Begun { producer, compared: 0, written: None });
     };
     let deadline = global.deadline.get()?;
@@ -396,7 +425,7 @@ async fn begin<R: AsyncBufRead + Unpin>(
         job.look(pieces, &known).await?;
         compared_from = Some(known.batches.first().map_or(known.next, |batch| batch.first).0);
     }
-    let opened = style(client.producer(name)).keep_numbers().open().await;
+    let opened = args.style(client.producer(name)).keep_numbers().open().await;
     let producer = opened.context(|| format!("cannot write as producer {name:?}"))?;
     if !args.goes_on {
         job.look(pieces, producer.opened()).await?;
@@ -608,7 +637,7 @@ impl<R: AsyncBufRead + Unpin> Source<'_, R> {
 async fn send<R: AsyncBufRead + Unpin>(
     args: &AppendArgs,
     mut source: Source<'_, R>,
-    producer: &sequor_client::Producer,
+    writer: &mut Writer<'_>,
     to_confirm: mpsc::Sender<OnItsWay>,
     mut stopped: watch::Receiver<Option<Interruption>>,
 ) -> Result<Option<Interruption>, Failure> {
@@ -627,8 +656,7 @@ async fn send<R: AsyncBufRead + Unpin>(
         };
         if !builder.is_empty() {
             let (read, records) = (source.pieces.bytes(), builder.count() as u32);
-            let acknowledgement =
-                Some(producer.send_batch(builder).await?).filter(|_| args.acks != Acks::None);
+            let acknowledgement = Some(writer.send(args, builder).await?).filter(|_| args.acks != Acks::None);
             if to_confirm.send(OnItsWay { acknowledgement, records, read }).await.is_err() {
                 return Ok(None);
             }

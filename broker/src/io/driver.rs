@@ -149,13 +149,11 @@ impl<'a> Driver<'a> {
     /// not end the whole process.
     pub(super) async fn run(mut self, stop: impl Future<Output = ()>) -> Result<(), ServeError> {
         let mut stop = pin!(stop);
-        let mut due = self.pass()?;
+        let mut due = self.pass(true)?;
         let mut tick = pin!(sleep_until(due.into()));
         while !self.is_done() {
             if self.delivering >= DELIVERY_SLICE {
-                self.delivering = Duration::ZERO;
-                // The runtime wakes this task only after it has looked at its sockets and timers.
-                yield_now().await;
+                self.let_others_go_first().await?;
             }
             tokio::select! {
                 biased;
@@ -168,7 +166,7 @@ impl<'a> Driver<'a> {
                 () = &mut stop, if self.phase == Phase::Serving => self.begin_to_stop(),
                 () = yield_now(), if self.has_more => {}
             }
-            let next = self.pass()?;
+            let next = self.pass(true)?;
             if next != due {
                 due = next;
                 tick.as_mut().reset(due.into());
@@ -178,9 +176,22 @@ impl<'a> Driver<'a> {
         Ok(())
     }
 
+    /// Serves everybody else before readers get their next slice. A task that yields goes on when the runtime has run
+    /// the other tasks, and has looked at its sockets and timers.
+    async fn let_others_go_first(&mut self) -> Result<(), ServeError> {
+        self.delivering = Duration::ZERO;
+        // The sockets are looked at, and then the tasks run that read them.
+        yield_now().await;
+        yield_now().await;
+        self.pass(false)?;
+        // What the pass has to say is sent.
+        yield_now().await;
+        Ok(())
+    }
+
     /// Hands the gathered events to the core, runs one pass, and carries out the results. Returns when the
     /// next tick is due.
-    fn pass(&mut self) -> Result<Instant, ServeError> {
+    fn pass(&mut self, delivers: bool) -> Result<Instant, ServeError> {
         while let Some(done) = self.syncer.try_report() {
             self.handle_synced(done?);
         }
@@ -206,7 +217,7 @@ impl<'a> Driver<'a> {
         })?;
         self.carry_out(&mut core);
         broker.peers().follow(&broker, Arc::clone(core.state().members()));
-        let has_served_all = self.answer(&mut core) & self.deliver(&mut core);
+        let has_served_all = self.answer(&mut core) & (delivers && self.deliver(&mut core));
         self.order_reads(&mut core);
         self.go_on_stopping(&mut core);
         broker.passes().end(Duration::from_micros(core.heartbeat_us()));

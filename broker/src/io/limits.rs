@@ -116,7 +116,7 @@ pub(super) const DELIVERY_BYTES: usize = 256 << 10;
 /// Most that readers of the log and watchers get before the driver looks for new events. Bytes.
 pub(super) const DELIVERED_PER_PASS_BYTES_MAX: usize = 2 << 20;
 /// Time for which readers and watchers may take the thread at once, however little else there is to do. A lone write
-/// needs the thread three times, and takes about five such slices in all.
+/// needs the thread three times, and may have to wait for a slice each time.
 pub(super) const DELIVERY_SLICE: Duration = Duration::from_micros(100);
 /// Most time for the answers to clients, and for what readers and watchers get, before the driver looks for new events.
 pub(super) const SERVING_PER_PASS_MAX: Duration = Duration::from_millis(2);

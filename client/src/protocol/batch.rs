@@ -326,6 +326,7 @@ impl<'a> Records<'a> {
     }
 
     /// Where the parts of the next record lie, and its timestamp.
+    #[inline(always)]
     fn next_shape(&mut self) -> Option<Result<(Shape, i64), Refusal>> {
         let end = self.batch.records_end();
         if self.failed {

@@ -177,6 +177,7 @@ pub(super) struct Shape {
 
 impl Shape {
     /// Reads the shape of the record at `at`; it must end within `bytes`. Allocates nothing.
+    #[inline(always)]
     pub(super) fn read(bytes: &[u8], at: usize) -> Result<Self, Refusal> {
         let mut cursor = Cursor { bytes, at };
         let flags = cursor.byte(Field::Records)?;
@@ -243,12 +244,14 @@ struct Cursor<'a> {
 }
 
 impl Cursor<'_> {
+    #[inline(always)]
     fn byte(&mut self, what: Field) -> Result<u8, Refusal> {
         let byte = *self.bytes.get(self.at).ok_or(Refusal::Malformed { what })?;
         self.at += 1;
         Ok(byte)
     }
 
+    #[inline(always)]
     fn varint(&mut self, what: Field) -> Result<usize, Refusal> {
         let mut value = 0u64;
         for shift in [0, 7, 14, 21, 28] {
@@ -264,6 +267,7 @@ impl Cursor<'_> {
     }
 
     /// A length and as many bytes.
+    #[inline(always)]
     fn run(&mut self, what: Field, limit: usize) -> Result<Range<usize>, Refusal> {
         let len = self.varint(what)?;
         within(what, len, limit)?;

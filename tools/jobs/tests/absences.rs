@@ -84,7 +84,10 @@ impl Scene {
         let (now, own) = (Instant::now(), lease.id());
         if !lease.left().is_zero() {
             let before = self.seen().holders.insert(what.to_owned(), (own, now + lease.left()));
-            assert!(before.is_none_or(|(other, until)| other == own || until <= now), "TWO HOLDERS of {what}");
+            assert!(
+                before.is_none_or(|(other, until)| other == own || until <= now),
+                "TWO HOLDERS of {what}"
+            );
         }
         sleep(self.time(ms)).await;
     }
@@ -96,7 +99,12 @@ impl Scene {
 
     /// The orders without a result, each once for each group that takes it.
     fn open(&self) -> Vec<Offset> {
-        self.seen().results.iter().filter(|(_, results)| **results == 0).map(|((_, order), _)| *order).collect()
+        self.seen()
+            .results
+            .iter()
+            .filter(|(_, results)| **results == 0)
+            .map(|((_, order), _)| *order)
+            .collect()
     }
 }
 
@@ -217,8 +225,11 @@ async fn run_due_times(scene: Scene, client: Client) {
                     for _ in 0..3 {
                         scene.work(&format!("due time {}", due.due_ms), &lease, 0..2000).await;
                     }
-                    let (worker, last_line, interruptions) = (String::new(), String::new(), due.interruptions);
-                    schedules.end(&due, Outcome::Ran { worker, code: 0, took_ms: 0, last_line, interruptions }).await?;
+                    let (worker, last_line, interruptions) =
+                        (String::new(), String::new(), due.interruptions);
+                    schedules
+                        .end(&due, Outcome::Ran { worker, code: 0, took_ms: 0, last_line, interruptions })
+                        .await?;
                 } else {
                     sleep(2 * SECOND).await;
                 }
@@ -271,8 +282,9 @@ async fn operate(scene: Scene, client: Client) {
     loop {
         sleep(scene.time(0..8000)).await;
         let (read, is_lossy) = {
- let seen = scene.seen();
- (seen.read, seen.is_lossy) };
+            let seen = scene.seen();
+            (seen.read, seen.is_lossy)
+        };
         let unread = scene.open().into_iter().min().filter(|_| !is_lossy);
         client.trim(unread.unwrap_or(read)).await.unwrap();
         sleep(scene.time(0..8000)).await;
@@ -338,7 +350,11 @@ async fn run(scene: Scene, cluster: SimulatedCluster) {
     joining(&client, GROUPS[0]).join().await.unwrap().leave().await.unwrap();
     drop(joining(&client, GROUPS[1]).share(PARTITIONS).await.unwrap());
     let (schedules, now_ms) = (Schedules::new(&client), client.time_ms().await.unwrap());
-    let bill = Schedule { catch_up: CatchUp::All, interrupted: Interrupted::Again, ..Schedule::new("* * * * *", ["bill"]) };
+    let bill = Schedule {
+        catch_up: CatchUp::All,
+        interrupted: Interrupted::Again,
+        ..Schedule::new("* * * * *", ["bill"])
+    };
     schedules.add("bill", bill, now_ms - DUE_TIMES * 60_000).await.unwrap();
 
     // The first end by themselves, and so do the faults. The others work until the run is over.
@@ -379,7 +395,10 @@ async fn run(scene: Scene, cluster: SimulatedCluster) {
     let finished = finished.await;
     assert!(endless.iter().all(|task| !task.is_finished()), "a process has ended: see above");
     let (open, (left_out, is_exact)) = (scene.open(), scene.seen().left_out);
-    assert!(finished.is_ok(), "LOST WAITER, or SKIPPED: {open:?} have no result, and {left_out} were left out");
+    assert!(
+        finished.is_ok(),
+        "LOST WAITER, or SKIPPED: {open:?} have no result, and {left_out} were left out"
+    );
     assert!(!is_exact || open.len() as u64 == left_out, "FALSE ALARM: {left_out} were left out, of {open:?}");
     let history = schedules.history("bill", 100).await.unwrap();
     assert!(history.iter().all(|past| matches!(past.outcome, Outcome::Ran { .. })), "SKIPPED: {history:?}");

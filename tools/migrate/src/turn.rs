@@ -1,10 +1,9 @@
 //! How a command waits until it is the runner, and how it says what takes long.
 //!
-//! Whoever gets the turn reads anew what he has read before: other runners have worked meanwhile.
+//! A command that gets the turn reads anew what it has read before: other runners have worked meanwhile.
 
 use std::{convert::Infallible, pin::pin, time::Duration};
 
-use sequor_client::LockError;
 use sequor_jobs::{Migrator, MigratorError, Run};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -23,7 +22,7 @@ const SILENCE: Duration = Duration::from_secs(15);
 
 /// Whether the cluster could not be reached, or has heard nothing of this process for too long.
 pub(crate) fn is_outage(error: &MigratorError) -> bool {
-    matches!(error, MigratorError::Lock(LockError::Lost)) || error.exit() == Exit::Unreachable
+    matches!(error, MigratorError::Lock(error) if error.is_outage()) || error.exit() == Exit::Unreachable
 }
 
 /// Waits until this is the one that runs migrations, also through an outage. Meanwhile it tells what the other one
