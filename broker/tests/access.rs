@@ -4,10 +4,10 @@ use bytes::Bytes;
 use sequor_broker::core::ClientId;
 use sequor_client::protocol::{
     AUDIT, AUDITED_MAX, Annotate, Audited, Branch, BrokerId, ChangeMember, Compare, CopyPiece, Epoch, Field,
-    GetEnd, GetStatus, IdempotencyKey, Instance, KeepAlive, Keys, ListGuards, ListLeases, ListMembers,
-    ListProducers, MemberChange, OPERATIONS, Offset, OpenSession, ProducerId, Purpose, Query, RULES, Range,
-    Refusal, Relation, Request, Resolve, Response, Retain, Retire, Revision, Revoke, Rule, Scope, Sequence,
-    Step, Subscribe, Transact, Trim, Watch,
+    GetEnd, GetStatus, IdempotencyKey, Instance, KeepAlive, Keys, ListGroups, ListGuards, ListLeases,
+    ListMembers, ListProducers, MemberChange, OPERATIONS, Offset, OpenSession, ProducerId, Purpose, Query,
+    RULES, Range, Refusal, Relation, Request, Resolve, Response, Retain, Retire, Revision, Revoke, Rule,
+    Scope, Sequence, Step, Subscribe, Transact, Trim, Watch,
 };
 
 use crate::trio::*;
@@ -63,6 +63,7 @@ fn operations(producer: ProducerId) -> Vec<(Request, &'static str)> {
         (ListMembers.into(), "read log"),
         (change.into(), "admin"),
         (CopyPiece::State { index: None, at: 0 }.into(), "admin"),
+        (ListGroups { keys: Keys::one("\0position\0billing\0") }.into(), "group billing"),
     ]
 }
 

@@ -17,6 +17,7 @@ mod disks;
 mod embedded;
 mod interrupted;
 mod keys;
+mod lags;
 mod leases;
 mod levels;
 mod limits;

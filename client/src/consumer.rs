@@ -15,6 +15,7 @@ use std::{
     collections::VecDeque,
     future::{pending, poll_fn},
     num::NonZeroU32,
+    ops::Range,
     pin::pin,
     task::Poll,
     time::Duration,
@@ -22,23 +23,23 @@ use std::{
 
 use bytes::Bytes;
 use thiserror::Error;
-use tokio::sync::watch;
+use tokio::{sync::watch, task::JoinHandle};
 
 use crate::{
     client::Client,
     core::{Failure, Transaction},
     descent::{self, Descent},
     error::{AppendError, CallError, OpenError, TailError},
-    group::Group,
-    kv::{KvError, Swap},
+    kv::KvError,
+    lag::Counting,
     lock::{Lock, LockError, Locking},
     producer::Producer,
     protocol::{
-        Compare, Field, Filter, Keys, Offset, Refusal, Relation, Scope, Sequence, Step,
+        Compare, Field, Filter, Group, Keys, Lag, Offset, Refusal, Relation, Scope, Step,
         batch::{PushError, Record},
         limits::{KV_BYTES_MAX, TOKENS_MAX},
     },
-    set_aside::{SetAside, first_retried, forgetting},
+    set_aside::{SetAside, first_retried, forgetting, forgetting_rests},
     tail::{Tail, TailRecord},
 };
 
@@ -47,6 +48,10 @@ pub(crate) const PARTITIONS_MAX: u32 = 60;
 const _: () = assert!((PARTITIONS_MAX as usize) < TOKENS_MAX);
 /// Largest commit: brokers add a little to a transaction. Bytes.
 const COMMIT_BYTES_MAX: usize = KV_BYTES_MAX - (1 << 10);
+/// Longest text that a group keeps about a failure. Bytes.
+const FAULT_BYTES_MAX: usize = 256;
+/// Longest reason for which a record is set aside. Bytes.
+const REASON_BYTES_MAX: usize = 4 << 10;
 
 /// Why a consumer has no next record, or could not move its position.
 #[derive(Clone, Debug, Error)]
@@ -66,6 +71,21 @@ pub enum ConsumerError {
     /// `billing/1` and so on.
     #[error("the name {0} is taken: another group has it, or a partition of one")]
     Taken(String),
+    /// The log was trimmed beyond records that the group had not processed. [`Client::skip_trimmed`] lets it go on.
+    #[error(
+        "records were trimmed before this group had processed them: {}{records} of those from offset {} to {}",
+        if *.is_counted { "" } else { "up to " }, .offsets.start, .offsets.end.0 - 1
+    )]
+    Trimmed {
+        /// The group. For a partition, the one that it belongs to.
+        group: String,
+        /// How many records it has missed. Count.
+        records: u64,
+        /// If not, that is an upper bound.
+        is_counted: bool,
+        /// Where they were.
+        offsets: Range<Offset>,
+    },
     /// A member could not hold so many partitions.
     #[error("a group has at most {PARTITIONS_MAX} partitions")]
     TooMany,
@@ -111,6 +131,17 @@ pub struct Joining {
     pub(crate) from_end: bool,
     pub(crate) ttl: Duration,
     pub(crate) value: Bytes,
+}
+
+/// What a member knows of its group before it has the lock.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Age {
+    /// Nothing: the group may have to be begun.
+    Unknown,
+    /// This member has just begun it at the first record of the log.
+    New,
+    /// It was there. If it is gone, somebody has deleted it, and a new one would process everything again.
+    Old,
 }
 
 impl Joining {
@@ -163,11 +194,12 @@ impl Joining {
     pub async fn join(self) -> Result<Consumer, ConsumerError> {
         let group = Group { name: self.group.clone(), ..Group::default() };
         // Who would wait for the active member in vain hears it at once. If nobody answers, the lock waits.
-        if let Ok(Some(there)) = self.client.kv().get(group.key()).await {
-            self.fits(&Group::of(&group.name, &there)?, None)?;
+        let before = self.client.kv().get(group.key()).await.ok().flatten();
+        if let Some(there) = &before {
+            self.fits(&Group::of(there)?, None)?;
         }
         let lock = self.lock(&group).guard(Scope::Producer(group.own())).acquire().await?;
-        self.activate(lock, None).await
+        self.activate(lock, None, if before.is_some() { Age::Old } else { Age::Unknown }).await
     }
 
     /// The lock of a group.
@@ -194,56 +226,101 @@ impl Joining {
         self,
         lock: Lock,
         revoked: Option<watch::Receiver<bool>>,
+        age: Age,
     ) -> Result<Consumer, ConsumerError> {
-        let group = Group { name: self.group.clone(), ..Group::default() };
-        let client = self.client.clone();
-        let writer = client.producer(group.own()).open().await?;
-        let (kv, key) = (lock.kv(), group.key());
-        let (there, state) = tokio::try_join!(kv.get(key.clone()), kv.get(group.state_key()))?;
-        let known = there.as_ref().map(|there| Group::of(&group.name, there)).transpose()?;
+        let new = Group { name: self.group.clone(), filter: self.filter.clone(), ..Group::default() };
+        let (client, kv) = (self.client.clone(), lock.kv());
+        let (there, state) = tokio::try_join!(kv.get(new.key()), kv.get(new.state_key()))?;
+        let known = there.as_ref().map(Group::of).transpose()?;
         known.as_ref().map_or(Ok(()), |known| self.fits(known, None))?;
-        let Self { filter, from_end, .. } = self;
-        if known.is_none() && filter.partition.is_some() {
-            // Somebody has deleted the group, or divided it anew.
+        if known.is_none() && age != Age::Unknown {
+            // Somebody has deleted the group, or divided it anew. The lock has guarded its producer once more.
+            client.unguard(Scope::Producer(new.own())).await?;
             return Err(ConsumerError::Superseded);
         }
-        let log = client.end().await?;
-        let mut group = match known.clone() {
-            Some(known) if known.filter == filter => known,
-            Some(Group { position, .. }) => Group { position, filter, ..group },
+        let writer = client.producer(new.own()).open().await?;
+        let is_new = known.as_ref().map_or(!self.from_end, |known| age == Age::New && known.is_placed);
+        let position = match &known {
+            Some(known) if known.filter == new.filter => None,
+            Some(known) => Some(known.position),
             // The first member sets the position, so a later `from_end` has no effect.
-            None => Group { position: if from_end { log.end } else { log.first }, filter, ..group },
+            None => Some(client.end().await.map(|log| if self.from_end { log.end } else { log.first })?),
         };
-        if group.position < log.first && client.missed(&group, &log).await? == 0 {
-            group.position = log.first;
+        let mut lag = match position {
+            Some(position) => place(&client, &lock, known.as_ref(), (&new, position), is_new).await?,
+            None => client.lag(&new).await?,
+        };
+        let missed = client.missed(std::slice::from_ref(&lag)).await?[0];
+        if missed > 0 && is_new {
+            lag = place(&client, &lock, Some(&lag.group), (&new, lag.first), is_new).await?;
+        } else if missed > 0 {
+            return Err(ConsumerError::trimmed(&lag, missed));
         }
-        if known.as_ref() != Some(&group) {
-            group.moved_ms = client.wall_clock_ms();
-            let written = match there {
-                None => kv.create(key, group.value()).await?,
-                Some(there) => kv.update(key, group.value(), there.modified).await?,
-            };
-            if let Swap::Unmet { .. } = written {
-                return Err(ConsumerError::Superseded);
-            }
-        }
-        let tail = client.tail_filtered(group.position, group.filter.clone()).await?;
-        let state = state.and_then(|state| state.value);
-        let (descent, taken, next_state, retried) = (Descent::default(), VecDeque::new(), None, None);
-        Ok(Consumer {
+        // The log has nothing for the group before that.
+        let from = if is_new && !lag.is_counted { lag.first } else { lag.open.max(lag.first) };
+        let tail = client.tail_filtered(from.max(lag.group.position), new.filter).await?;
+        let mut consumer = Consumer {
             client,
             lock,
             revoked,
             writer,
             tail,
-            group,
-            descent,
-            taken,
-            state,
-            next_state,
-            retried,
-        })
+            overtaken: None,
+            group: lag.group,
+            since: lag.since,
+            descent: Descent::default(),
+            taken: VecDeque::new(),
+            state: state.and_then(|state| state.value),
+            next_state: None,
+            retried: None,
+        };
+        if consumer.group.fault.is_some() && lag.records == 0 {
+            // No record could show that the group works again.
+            consumer.write(Group { fault: None, ..consumer.group.clone() }, Vec::new(), &[]).await?;
+        }
+        Ok(consumer)
     }
+}
+
+/// Puts a group at a position, if it is as `known`, and counts its records.
+async fn place(
+    client: &Client,
+    lock: &Lock,
+    known: Option<&Group>,
+    (group, position): (&Group, Offset),
+    is_new: bool,
+) -> Result<Lag, ConsumerError> {
+    let absent = Compare::Version(Keys::One(group.key()), Relation::Equal, 0);
+    let put = Step::put(group.key(), group.placed(position, client.wall_clock_ms()).value());
+    let place = Transaction::new().when(known.map_or(absent, Group::unmoved)).then(put);
+    if lock.kv().transact(place).await?.unmet.is_some() {
+        return Err(ConsumerError::Superseded);
+    }
+    let mut lag = [client.lag(group).await?];
+    client.count_lags(&mut lag, if is_new { Counting::New } else { Counting::Briefly }).await?;
+    let [lag] = lag;
+    Ok(lag)
+}
+
+/// Where a member goes on that was overtaken by a trim at the offset `read`, if it has missed nothing. It has seen so
+/// many of the records that its group counts as passed.
+async fn resume(client: Client, group: Group, read: Offset, seen: u64) -> Result<Offset, ConsumerError> {
+    let mut lag = client.lag(&group).await?;
+    let passed = lag.group.passed.earlier + lag.group.passed.later;
+    (lag.records, lag.open) = ((lag.records + passed).saturating_sub(seen), lag.open.max(read));
+    match client.missed(std::slice::from_ref(&lag)).await?[0] {
+        0 => Ok(lag.first),
+        missed => Err(ConsumerError::trimmed(&lag, missed)),
+    }
+}
+
+/// The beginning of a text, with a mark if it was longer than so many bytes.
+fn shortened(mut text: String, bytes_max: usize) -> String {
+    if text.len() > bytes_max {
+        text.truncate(text.floor_char_boundary(bytes_max));
+        text.push('…');
+    }
+    text
 }
 
 /// The active member of a group.
@@ -275,11 +352,15 @@ pub struct Consumer {
     revoked: Option<watch::Receiver<bool>>,
     writer: Producer,
     tail: Tail,
+    /// Finds out where the tail goes on, after a trim has overtaken it. A task, so that `next` stays cancel safe.
+    overtaken: Option<JoinHandle<Result<Offset, ConsumerError>>>,
     /// The group as this member left it.
     group: Group,
+    /// See [`Lag::since`].
+    since: Offset,
     descent: Descent,
-    /// The records that were taken and not committed, each with the number after it, if [`Group::next`] is known.
-    taken: VecDeque<(Offset, Sequence)>,
+    /// The records that were taken and not committed.
+    taken: VecDeque<Offset>,
     state: Option<Bytes>,
     /// The state that the next commit writes.
     next_state: Option<Bytes>,
@@ -293,7 +374,7 @@ impl Consumer {
     ///
     /// # Errors
     ///
-    /// [`ConsumerError::Tail`]; [`ConsumerError::Superseded`] once this member has lost its lock.
+    /// [`ConsumerError::Tail`]; [`ConsumerError::Trimmed`]; [`ConsumerError::Superseded`] once this member has lost its lock.
     pub async fn next(&mut self) -> Result<TailRecord, ConsumerError> {
         loop {
             if let Some(record) = self.next_before(Offset(u64::MAX)).await? {
@@ -309,6 +390,13 @@ impl Consumer {
     /// As of [`Consumer::next`].
     pub async fn next_before(&mut self, end: Offset) -> Result<Option<TailRecord>, ConsumerError> {
         loop {
+            if let Some(overtaken) = &mut self.overtaken {
+                let from = overtaken.await.unwrap_or(Err(TailError::Closed.into()));
+                // If this call ends before it has another tail, the next one gets the same answer.
+                self.overtaken = Some(tokio::spawn(std::future::ready(from.clone())));
+                self.tail = self.client.tail_filtered(from?, self.group.filter.clone()).await?;
+                self.overtaken = None;
+            }
             let lease = self.lock.lease();
             let is_idle = self.descent.is_empty() && self.retried.is_none();
             if !lease.lives().await || (is_idle && self.is_revoked()) {
@@ -320,21 +408,30 @@ impl Consumer {
                     _ => pending().await,
                 }
             };
-            let (mut next, mut revoked) = (pin!(self.tail.next_before(end)), pin!(revoked));
-            // This process may have been frozen since the last look. A record that is taken has to be returned, so this
-            // looks first.
-            let next = poll_fn(|context| {
-                if lease.left().is_zero() || revoked.as_mut().poll(context).is_ready() {
-                    return Poll::Ready(None);
-                }
-                next.as_mut().poll(context).map(Some)
-            });
-            let Some(next) = next.await else { continue };
+            let next = {
+                let (mut next, mut revoked) = (pin!(self.tail.next_before(end)), pin!(revoked));
+                // This process may have been frozen since the last look. A record that is taken has to be returned, so this
+                // looks first.
+                poll_fn(|context| {
+                    if lease.left().is_zero() || revoked.as_mut().poll(context).is_ready() {
+                        return Poll::Ready(None);
+                    }
+                    next.as_mut().poll(context).map(Some)
+                })
+                .await
+            };
+            let Some(next) = next else { continue };
+            if next.as_ref().is_err_and(|error| error.trimmed_before().is_some()) {
+                let seen = self.group.passed.earlier + self.group.passed.later + self.taken.len() as u64;
+                let resume = resume(self.client.clone(), self.group.clone(), self.read(), seen);
+                self.overtaken = Some(tokio::spawn(resume));
+                continue;
+            }
             let Some(record) = next? else { return Ok(None) };
             let groups = descent::groups(&record.record);
-            if !groups.contains(self.group.family().as_bytes()) {
+            if !groups.contains(self.group.family().as_bytes()) && record.offset >= self.group.position {
                 self.descent.note(record.offset, groups);
-                self.taken.extend(self.group.after(&record).map(|after| (record.offset, after)));
+                self.taken.push_back(record.offset);
                 return Ok(Some(record));
             }
         }
@@ -448,13 +545,12 @@ impl Consumer {
         }
         let state = self.next_state.take();
         steps.extend(state.clone().map(|state| Step::put(self.group.state_key(), state)));
-        let done = self.taken.partition_point(|(offset, _)| *offset < position);
-        let next = done.checked_sub(1).map_or(self.group.next, |last| Some(self.taken[last].1));
-        // Who passes records that the group skips has not processed its first one.
-        let failures = if self.descent.has_taken(position) { 0 } else { self.group.failures };
-        self.write(Group { position, next, failures, ..self.group.clone() }, steps, &all).await?;
-        self.descent.forget(position);
-        self.taken.drain(..done);
+        let group = self.moved(position);
+        if self.group.failures > 0 && group.failures == 0 {
+            // A member may have died while it set the record aside.
+            steps.push(forgetting_rests(&group.name, self.group.position));
+        }
+        self.write(group, steps, &all).await?;
         (self.retried, self.state) = (None, state.or(self.state.take()));
         Ok(())
     }
@@ -466,10 +562,9 @@ impl Consumer {
         steps: Vec<Step>,
         records: &[Record],
     ) -> Result<(), ConsumerError> {
-        let group = Group { moved_ms: self.client.wall_clock_ms(), ..group };
-        let there = Keys::One(self.group.key());
-        let unmoved = Compare::Value(there, Relation::Equal, self.group.value());
-        let write = self.lock.transaction().when(unmoved).then(Step::put(group.key(), group.value()));
+        let group = Group { is_placed: false, moved_ms: self.client.wall_clock_ms(), ..group };
+        let write =
+            self.lock.transaction().when(self.group.unmoved()).then(Step::put(group.key(), group.value()));
         let alone = write.bytes();
         let mut write = steps.into_iter().fold(write, Transaction::then);
         let kept = write.bytes() - alone;
@@ -503,8 +598,34 @@ impl Consumer {
             }
             Err(error) => return Err(error.into()),
         }
+        self.descent.forget(group.position);
+        self.taken.drain(..self.taken.partition_point(|offset| *offset < group.position));
         self.group = group;
         Ok(())
+    }
+
+    /// The group once it has passed the records before an offset. It goes on to the next record that this member has
+    /// taken, so a trim up to there is known to do no harm.
+    fn moved(&self, end: Offset) -> Group {
+        let done = self.taken.partition_point(|offset| *offset < end);
+        let earlier = self.taken.partition_point(|offset| *offset < end.min(self.since));
+        let position = self.taken.get(done).copied().unwrap_or(end).max(self.group.position);
+        let mut group = Group { position, ..self.group.clone() };
+        group.passed.earlier += earlier as u64;
+        group.passed.later += (done - earlier) as u64;
+        // Who passes records that the group skips has not processed its first one.
+        if done > 0 { Group { failures: 0, fault: None, ..group } } else { group }
+    }
+
+    /// Notes why this member does not get on. `sequor check` and the metrics tell of it until the group has processed a
+    /// record.
+    ///
+    /// # Errors
+    ///
+    /// As of [`Consumer::commit`].
+    pub async fn report(&mut self, fault: impl Into<String>) -> Result<(), ConsumerError> {
+        let fault = Some(shortened(fault.into(), FAULT_BYTES_MAX));
+        self.write(Group { fault, ..self.moved(self.group.position) }, Vec::new(), &[]).await
     }
 
     /// Notes that the first record which is not committed could not be processed. Returns how often that has happened,
@@ -515,7 +636,7 @@ impl Consumer {
     /// As of [`Consumer::commit`].
     pub async fn fail(&mut self) -> Result<u32, ConsumerError> {
         let failures = self.group.failures.saturating_add(1);
-        self.write(Group { failures, ..self.group.clone() }, Vec::new(), &[]).await?;
+        self.write(Group { failures, ..self.moved(self.group.position) }, Vec::new(), &[]).await?;
         Ok(failures)
     }
 
@@ -530,18 +651,23 @@ impl Consumer {
         offset: Offset,
         reason: impl Into<String>,
     ) -> Result<(), ConsumerError> {
-        let (reason, at_ms) = (reason.into(), self.client.wall_clock_ms());
+        let (reason, at_ms) = (shortened(reason.into(), REASON_BYTES_MAX), self.client.wall_clock_ms());
         let (record, group) = match self.retried.clone() {
             Some(retried) => (retried, self.group.clone()),
             None => {
                 let record = self.client.tail(offset).await?.next().await?;
-                let (position, next) = (offset.plus(1), self.group.after(&record));
-                (record, Group { position, next, failures: 0, ..self.group.clone() })
+                // After a rewind, this member has not taken it again.
+                if let Err(at) = self.taken.binary_search(&offset) {
+                    self.taken.insert(at, offset);
+                }
+                (record, self.moved(offset.plus(1)))
             }
         };
-        let aside = SetAside { record, reason, at_ms, is_retried: false };
-        let steps = aside.steps(&self.group.name)?.into();
-        self.write(group, steps, &[]).await?;
+        let (rest, steps) = SetAside { record, reason, at_ms, is_retried: false }.steps(&self.group.name)?;
+        if let Some(rest) = rest {
+            self.write(self.group.clone(), vec![rest], &[]).await?;
+        }
+        self.write(group, steps.into(), &[]).await?;
         self.retried = None;
         Ok(())
     }
@@ -553,7 +679,8 @@ impl Consumer {
     /// [`ConsumerError`].
     pub async fn rewind(&mut self) -> Result<(), ConsumerError> {
         self.tail = self.client.tail_filtered(self.group.position, self.group.filter.clone()).await?;
-        (self.descent, self.next_state, self.retried) = (Descent::default(), None, None);
+        (self.descent, self.next_state, self.retried, self.overtaken) =
+            (Descent::default(), None, None, None);
         self.taken.clear();
         Ok(())
     }

@@ -13,11 +13,8 @@ use bytes::Bytes;
 
 use crate::{
     Header,
-    protocol::{Offset, batch::Record},
+    protocol::{GROUP_HEADER as GROUP, Offset, batch::Record},
 };
-
-/// Name of the headers. The value of each is the name of a group.
-const GROUP: &[u8] = b"sequor-group";
 
 /// Names of groups.
 pub(crate) type Groups = BTreeSet<Bytes>;
@@ -62,11 +59,6 @@ impl Descent {
     /// Whether everything is committed that the member has taken.
     pub(crate) fn is_empty(&self) -> bool {
         self.runs.is_empty()
-    }
-
-    /// Whether the member has taken a record before an offset.
-    pub(crate) fn has_taken(&self, end: Offset) -> bool {
-        self.runs.front().is_some_and(|(first, ..)| *first < end)
     }
 
     /// Forgets the records before an offset.

@@ -8,7 +8,7 @@ use thiserror::Error;
 
 use crate::{
     core::{Failure, OpenFailure, SubscriptionFailure},
-    protocol::{BrokerId, Epoch, Refusal, Sequence},
+    protocol::{BrokerId, Epoch, Offset, Refusal, Sequence},
     tls::TlsError,
     trouble::LinkError,
 };
@@ -182,4 +182,17 @@ pub enum TailError {
     /// The client was closed.
     #[error("the client was closed")]
     Closed,
+}
+
+impl TailError {
+    /// The first offset of the log, if the tail has ended because its next record was trimmed.
+    #[must_use]
+    pub fn trimmed_before(&self) -> Option<Offset> {
+        match self {
+            Self::Failed(SubscriptionFailure::Refused(Refusal::OffsetOutOfRange {
+                asked, first, ..
+            })) => (asked < first).then_some(*first),
+            _ => None,
+        }
+    }
 }

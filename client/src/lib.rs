@@ -79,6 +79,8 @@ mod keeper;
 #[cfg(feature = "driver")]
 mod kv;
 #[cfg(feature = "driver")]
+mod lag;
+#[cfg(feature = "driver")]
 mod lease;
 #[cfg(feature = "driver")]
 mod lock;
@@ -119,7 +121,6 @@ pub use self::{
     consumer::{Consumer, ConsumerError, Joining},
     contention::Contention,
     error::{AppendError, CallError, ConnectError, OpenError, TailError},
-    group::Group,
     health::Health,
     ids::{Ids, IdsError, Reserved, Supply, Tally},
     kv::{Kv, KvError, Swap},
@@ -140,6 +141,6 @@ pub use self::{
 };
 pub use core::Transaction;
 pub use protocol::{
-    Compare, KeyValue, Keys, Query, Relation, Step, Watch,
+    Compare, Group, KeyValue, Keys, Lag, Query, Relation, Step, Watch,
     batch::{Header, Record, RecordRef},
 };

@@ -12,15 +12,18 @@
 
 use std::{collections::BTreeMap, future::pending, num::NonZeroU32, time::Duration};
 
-use tokio::{sync::watch, time::sleep};
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep},
+};
 
 use crate::{
-    consumer::{Consumer, ConsumerError, Joining, PARTITIONS_MAX},
+    consumer::{Age, Consumer, ConsumerError, Joining, PARTITIONS_MAX},
     core::Transaction,
-    error::TailError,
-    group::Group,
+    error::{CallError, TailError},
+    lag::Counting,
     lock::{Lock, LockError},
-    protocol::{Compare, End, Keys, Offset, Relation, Scope, Step, Watch},
+    protocol::{Compare, End, Group, Keys, Offset, Relation, Scope, Step, Watch},
     recipe::reserved,
     set_aside::first_retried,
     watch::{Watched, Watcher},
@@ -28,6 +31,10 @@ use crate::{
 
 /// How often a member that goes to an end looks whether the others have reached it.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
+/// Pause before a member tries again to divide its group: it doubles each time.
+const PAUSE_MIN: Duration = Duration::from_millis(10);
+/// For so long after a member has begun a group, its partitions begin at the first record that is left.
+const NEW_FOR: Duration = Duration::from_secs(60);
 
 impl Joining {
     /// Shares the work with other members. The group has this number of partitions, at most 60. Each member gets its
@@ -45,27 +52,51 @@ impl Joining {
             return Err(ConsumerError::TooMany);
         }
         let group = Group { name: self.group.clone(), filter: self.filter.clone(), ..Group::default() };
+        // If nobody answers, the lock waits.
+        let was_there = matches!(self.client.kv().get(group.key()).await, Ok(Some(_)));
         let member = self.lock(&group).slots(partitions.get() as usize).acquire().await?;
-        self.divide(&group, partitions).await?;
+        let counting = self.divide(&group, partitions, was_there).await?;
+        if let Some(counting) = counting {
+            self.client.count_lags(&mut self.client.lags_of(&group.name).await?, counting).await?;
+        }
+        let begun = (counting == Some(Counting::New)).then(Instant::now);
         let watch =
             async |prefix| self.client.kv().watch(Watch::new(Keys::prefix(prefix)).with_snapshot()).await;
         let members = watch(reserved("lock", &group.own())).await?;
         let locks = watch([b"\0lock\0", group.own().as_bytes(), b"/"].concat().into()).await?;
-        Ok(Partitions { joining: self, group, of: partitions, member, members, locks, held: BTreeMap::new() })
+        Ok(Partitions {
+            joining: self,
+            group,
+            of: partitions,
+            begun,
+            member,
+            members,
+            locks,
+            held: BTreeMap::new(),
+        })
     }
 
-    /// Divides the group into partitions, unless it is divided like that already.
-    async fn divide(&self, group: &Group, of: NonZeroU32) -> Result<(), ConsumerError> {
+    /// Divides the group into partitions, unless it is divided like that already. Returns how the records of the
+    /// new partitions are to be counted, if there are any.
+    async fn divide(
+        &self,
+        group: &Group,
+        of: NonZeroU32,
+        was_there: bool,
+    ) -> Result<Option<Counting>, ConsumerError> {
         let (client, kv) = (&self.client, self.client.kv());
+        let (deadline, mut pause) = (Instant::now() + client.deadline(), PAUSE_MIN);
         loop {
             let there = kv.get(group.key()).await?;
-            let known = there.as_ref().map(|there| Group::of(&group.name, there)).transpose()?;
+            let known = there.as_ref().map(Group::of).transpose()?;
             let (before, log) = (client.partitions(&group.name).await?, client.end().await?);
             let position = match &known {
+                // Somebody has deleted it while this member waited. A new group would process everything again.
+                None if was_there => return Err(ConsumerError::Superseded),
                 None if self.from_end => Some(log.end),
                 None => Some(log.first),
                 Some(known) => match self.fits(known, Some(of)) {
-                    Ok(()) if known.filter == group.filter => return Ok(()),
+                    Ok(()) if known.filter == group.filter => return Ok(None),
                     // Only the filter changes, and each partition goes on where it is.
                     Ok(()) => None,
                     Err(ConsumerError::Divided(partitions)) => {
@@ -75,8 +106,8 @@ impl Joining {
                     Err(error) => return Err(error),
                 },
             };
-            let mut divide = Transaction::new().when(match known {
-                Some(known) => Compare::Value(Keys::One(known.key()), Relation::Equal, known.value()),
+            let mut divide = Transaction::new().when(match &known {
+                Some(known) => known.unmoved(),
                 None => Compare::Version(Keys::One(group.key()), Relation::Equal, 0),
             });
             let new: Vec<_> = (0..of.get()).map(|number| group.partition(number, of)).collect();
@@ -87,8 +118,7 @@ impl Joining {
                 return Err(ConsumerError::Taken(other.name.clone()));
             }
             for before in &before {
-                let unmoved = Compare::Value(Keys::One(before.key()), Relation::Equal, before.value());
-                divide = divide.when(unmoved);
+                divide = divide.when(before.unmoved());
                 if before.name != group.name && new.iter().all(|new| new.name != before.name) {
                     divide = before.deleting().fold(divide, Transaction::then);
                 }
@@ -96,24 +126,44 @@ impl Joining {
             for new in new {
                 let own = before.iter().find(|before| before.name == new.name).map(|before| before.position);
                 let (position, moved_ms) = (position.or(own).unwrap_or(log.first), client.wall_clock_ms());
-                divide = divide.then(Step::put(new.key(), Group { position, moved_ms, ..new }.value()));
+                divide = divide.then(Step::put(new.key(), new.placed(position, moved_ms).value()));
             }
             let whole = Group { partitions: Some(of), ..group.clone() };
             divide = divide.then(Step::put(whole.key(), whole.value()));
             if kv.transact(divide).await?.unmet.is_none() {
-                return Ok(());
+                return Ok(Some(if known.is_none() && !self.from_end {
+                    Counting::New
+                } else {
+                    Counting::Briefly
+                }));
             }
+            // Another member was first, or one that is at work has moved its partition.
+            if Instant::now() + pause > deadline {
+                return Err(CallError::Unanswered { last: None, source: None }.into());
+            }
+            sleep(pause).await;
+            pause = (pause * 2).min(LOOK_EVERY);
         }
     }
 
     /// The offset from which on all partitions, or the group itself, can go on as others. None if there is none.
     async fn common_position(&self, all: &[Group], log: End) -> Result<Option<Offset>, ConsumerError> {
-        let end = all.iter().map(|group| group.position).max().unwrap_or_default();
+        let end = all.iter().map(|group| group.position).max().unwrap_or_default().max(log.first);
         let log = End { end, ..log };
         for group in all {
+            let lag = self.client.lag(group).await?;
+            // New partitions would not know that these are missing.
+            let missed = self.client.missed(std::slice::from_ref(&lag)).await?[0];
+            if missed > 0 {
+                return Err(ConsumerError::trimmed(&lag, missed));
+            }
             if self.client.kv().get(group.state_key()).await?.is_some()
-                || self.client.count_set_aside(&group.name).await? > 0
-                || self.client.first_open(group, &log).await?.is_some()
+                || lag.set_aside > 0
+                || self
+                    .client
+                    .first_open(&Group { position: lag.open, ..group.clone() }, &log)
+                    .await?
+                    .is_some()
             {
                 return Ok(None);
             }
@@ -151,6 +201,8 @@ pub struct Partitions {
     joining: Joining,
     group: Group,
     of: NonZeroU32,
+    /// When this member has begun the group at the first record of the log, if it has.
+    begun: Option<Instant>,
     /// The slot that makes this client a member.
     member: Lock,
     /// Tells when members come or go.
@@ -264,7 +316,8 @@ impl Partitions {
             lock => lock?,
         };
         let (revoke, revoked) = watch::channel(false);
-        let consumer = joining.activate(lock, Some(revoked)).await?;
+        let age = if self.begun.is_some_and(|begun| begun.elapsed() < NEW_FOR) { Age::New } else { Age::Old };
+        let consumer = joining.activate(lock, Some(revoked), age).await?;
         self.held.extend(partition.filter.partition.map(|partition| (partition.number, revoke)));
         Ok(Some(consumer))
     }

@@ -112,6 +112,43 @@ groups:
           summary: The certificate `{{ $labels.certificate }}` of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}.
           description: "`sequor certs renew` makes another one: docs/certificates.md."
 
+      - alert: SequorGroupFails
+        expr: max by (job, group) (sequor_group_failed) > 0
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: The command of the consumer group {{ $labels.group }} has failed.
+          description: "`sequor check` says how, and where the group stands."
+
+      - alert: SequorGroupNotRun
+        expr: max by (job, group) (sequor_group_waiting_seconds and sequor_group_members == 0) > 300
+        labels: { severity: warning }
+        annotations:
+          summary: Records wait for the consumer group {{ $labels.group }}, and nobody runs it.
+          description: "Start its `sequor consumer run`. `sequor consumer delete {{ $labels.group }}` removes a group that nobody needs."
+
+      - alert: SequorGroupStandsStill
+        expr: max by (job, group) (sequor_group_waiting_seconds and sequor_group_members > 0) > 300
+        labels: { severity: warning }
+        annotations:
+          summary: The consumer group {{ $labels.group }} has a member, and processes none of its records.
+          description: "`sequor consumer list` names the member. With --timeout, it ends a command that hangs."
+
+      - alert: SequorGroupSetAside
+        expr: max by (job, group) (sequor_group_set_aside_records) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: The consumer group {{ $labels.group }} has set records aside.
+          description: "`sequor consumer set-aside {{ $labels.group }}` says why, and --retry has them tried again."
+
+      - alert: SequorGroupLostRecords
+        expr: max by (job, group) (sequor_group_trimmed) > 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: The log is trimmed beyond what the consumer group {{ $labels.group }} has processed.
+          description: "`sequor check` says how many records it has lost, and how it goes on."
+
       - alert: SequorScheduleFails
         expr: max by (schedule) (sequor_schedule_failures) > 0
         labels: { severity: warning }

@@ -72,6 +72,61 @@ tests:
               summary: Other brokers refuse the certificate or the data of broker 1.
               description: "`sequor check` says why, and what to do."
 
+  - name: one partition of a group fails, another group is not run, a third one hangs, and a fourth one is well
+    interval: 1m
+    input_series:
+      - { series: 'sequor_group_failed{job="sequor", group="bills", partition="0"}', values: "0x10" }
+      - { series: 'sequor_group_failed{job="sequor", group="bills", partition="1"}', values: "0 1x9" }
+      - { series: 'sequor_group_set_aside_records{job="sequor", group="bills", partition="1"}', values: "0x4 1x5" }
+      - { series: 'sequor_group_waiting_seconds{job="sequor", group="mails"}', values: "0+60x10" }
+      - { series: 'sequor_group_members{job="sequor", group="mails"}', values: "0x10" }
+      - { series: 'sequor_group_trimmed{job="sequor", group="mails"}', values: "0x4 1x5" }
+      - { series: 'sequor_group_waiting_seconds{job="sequor", group="stuck"}', values: "0+60x10" }
+      - { series: 'sequor_group_members{job="sequor", group="stuck"}', values: "1x10" }
+      - { series: 'sequor_group_waiting_seconds{job="sequor", group="idle"}', values: "0x10" }
+      - { series: 'sequor_group_members{job="sequor", group="idle"}', values: "0x10" }
+    alert_rule_test:
+      - { eval_time: 1m, alertname: SequorGroupFails, exp_alerts: [] }
+      - eval_time: 7m
+        alertname: SequorGroupFails
+        exp_alerts:
+          - exp_labels: { severity: warning, job: sequor, group: bills }
+            exp_annotations:
+              summary: The command of the consumer group bills has failed.
+              description: "`sequor check` says how, and where the group stands."
+      - { eval_time: 4m, alertname: SequorGroupNotRun, exp_alerts: [] }
+      - eval_time: 7m
+        alertname: SequorGroupNotRun
+        exp_alerts:
+          - exp_labels: { severity: warning, job: sequor, group: mails }
+            exp_annotations:
+              summary: Records wait for the consumer group mails, and nobody runs it.
+              description: "Start its `sequor consumer run`. `sequor consumer delete mails` removes a group that nobody needs."
+      - { eval_time: 4m, alertname: SequorGroupStandsStill, exp_alerts: [] }
+      - eval_time: 7m
+        alertname: SequorGroupStandsStill
+        exp_alerts:
+          - exp_labels: { severity: warning, job: sequor, group: stuck }
+            exp_annotations:
+              summary: The consumer group stuck has a member, and processes none of its records.
+              description: "`sequor consumer list` names the member. With --timeout, it ends a command that hangs."
+      - { eval_time: 4m, alertname: SequorGroupSetAside, exp_alerts: [] }
+      - eval_time: 7m
+        alertname: SequorGroupSetAside
+        exp_alerts:
+          - exp_labels: { severity: warning, job: sequor, group: bills }
+            exp_annotations:
+              summary: The consumer group bills has set records aside.
+              description: "`sequor consumer set-aside bills` says why, and --retry has them tried again."
+      - { eval_time: 4m, alertname: SequorGroupLostRecords, exp_alerts: [] }
+      - eval_time: 7m
+        alertname: SequorGroupLostRecords
+        exp_alerts:
+          - exp_labels: { severity: critical, job: sequor, group: mails }
+            exp_annotations:
+              summary: The log is trimmed beyond what the consumer group mails has processed.
+              description: "`sequor check` says how many records it has lost, and how it goes on."
+
   - name: a certificate expires, and another one does not
     interval: 1h
     input_series:

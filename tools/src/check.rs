@@ -62,6 +62,11 @@ pub(crate) struct CheckArgs {
     #[arg(long, value_name = "PERCENT", default_value_t = 10, value_parser = clap::value_parser!(u64).range(0..=100))]
     disk_free: u64,
 
+    /// Warn if records have waited so long for a consumer group that nobody runs. For a group that has a member, it is
+    /// at least 5min.
+    #[arg(long, value_name = "TIME", default_value = "0s", value_parser = crate::global::duration)]
+    group_wait: Duration,
+
     /// How to print the findings.
     #[arg(short, long, default_value = "table")]
     output: Shape,
@@ -157,7 +162,7 @@ async fn look(args: &CheckArgs, global: &Global) -> Result<Report, Failure> {
             }
             // Without a leader nobody can say how they are.
             if status::leader(&rows).is_ok() {
-                match tokio::try_join!(jobs::look(&client), groups::look(&client)) {
+                match tokio::try_join!(jobs::look(&client), groups::look(&client, args.group_wait)) {
                     Ok((jobs, groups)) => findings.extend(jobs.into_iter().chain(groups)),
                     // What is wrong with the brokers is the cause.
                     Err(_) if !findings.is_empty() => {}
@@ -438,7 +443,8 @@ mod tests {
 
     use super::*;
 
-    const ARGS: CheckArgs = CheckArgs { expiry_days: 30, disk_free: 10, output: Shape::Table };
+    const ARGS: CheckArgs =
+        CheckArgs { expiry_days: 30, disk_free: 10, group_wait: Duration::ZERO, output: Shape::Table };
 
     /// Three brokers, of which the first leads. Those that are named do not answer.
     fn rows(silent: &[u64]) -> Vec<Row> {

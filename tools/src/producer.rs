@@ -8,7 +8,6 @@ use sequor_client::{
 };
 
 use crate::{
-    consumer::check_readers,
     exit::{Exit, Failure},
     global::{Global, Shape, number},
     output::{self, Output},
@@ -312,7 +311,6 @@ fn portrait(known: &protocol::Producer) -> String {
 async fn retire(client: &Client, name: &str, forget: bool) -> Result<(), Failure> {
     let known = known(client, name).await?;
     if forget {
-        check_readers(client, name).await?;
         client.forget(known.id, known.epoch).await?;
         return output::tell(&format!("{} is forgotten: the name is free\n", visible(name)));
     }

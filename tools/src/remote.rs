@@ -169,6 +169,7 @@ fn refused(refusal: &Refusal) -> Exit {
         | Refusal::NoCounter { .. }
         | Refusal::Guarded { .. }
         | Refusal::GuardOverlaps { .. }
+        | Refusal::Unprocessed { .. }
         | Refusal::SessionExpired
         | Refusal::Member { .. }
         | Refusal::OtherLineage { .. } => Exit::Precondition,

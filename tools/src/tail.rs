@@ -13,6 +13,9 @@
 //! The log ends where a majority says, asked after the command began. An offset that the log does not hold is refused,
 //! except for its end, where the next record will be.
 //!
+//! A trim can overtake a reader. If it has printed nothing and was given no offset, it begins at the first record that
+//! is left. If it reads one producer, the numbers tell whether it has missed a record. Else it cannot know, and ends.
+//!
 //! `text` prints each record as a line of its own, whatever it ends with: records of many producers follow one another,
 //! and whoever reads lines has to see each. `raw` gives back byte for byte what one `append` read, so only the last
 //! record may lack the line feed that its input lacked ([`Form`]). `json` prints one object a line:
@@ -34,7 +37,7 @@ use tokio::time::timeout;
 
 use sequor_client::{
     Client, TailRecord,
-    protocol::{End, Filter, Offset},
+    protocol::{End, Filter, Offset, ProducerId, Sequence},
 };
 
 use crate::{
@@ -228,13 +231,18 @@ pub(crate) async fn run(args: TailArgs, global: &Global) -> Result<(), Failure> 
             Some(since) => Some(since.offset(&client).await?),
             None => None,
         };
+        // Not every reader may ask for that.
+        let producer = match args.filter().one_producer().filter(|_| args.follow) {
+            Some(name) => client.lookup(name).await.ok().flatten().map(|it| (it.id, it.next)),
+            None => None,
+        };
         let log = client.end().await?;
         let mut extent = args.extent(&log, since)?;
         if let (None, None, false) = (args.from, args.since, args.filter().takes_all()) {
             extent.first = newest_first(&args, deadline, &client, &log).await?;
         }
         let mut output = Output::new();
-        let printed = print(&args, deadline, &client, extent, &mut output).await;
+        let printed = print(&args, deadline, &client, (extent, log.end, producer), &mut output).await;
         // What came before that which ended it is printed, too.
         let flushed = output.flush().await;
         let count = printed?;
@@ -258,7 +266,7 @@ async fn newest_first(
     args: &TailArgs,
     deadline: Duration,
     client: &Client,
-    &End { first, end, .. }: &End,
+    &End { mut first, end, .. }: &End,
 ) -> Result<Offset, Failure> {
     let count = usize::try_from(args.count.or(args.newest).unwrap_or(NEWEST)).unwrap_or(usize::MAX);
     let (mut begin, mut stretch, mut found) = (end, STRETCH, VecDeque::new());
@@ -267,7 +275,17 @@ async fn newest_first(
         begin = Offset(begin.0.saturating_sub(stretch)).max(first);
         let mut tail = client.tail_filtered(begin, args.filter()).await?;
         let mut earlier = VecDeque::new();
-        while let Some(record) = remote::within(deadline, tail.next_before(until)).await?? {
+        loop {
+            let record = match remote::within(deadline, tail.next_before(until)).await? {
+                Ok(Some(record)) => record,
+                Ok(None) => break,
+                Err(error) => {
+                    // The log begins later now.
+                    first = error.trimmed_before().ok_or(error)?;
+                    (tail, earlier) = (client.tail_filtered(first, args.filter()).await?, VecDeque::new());
+                    continue;
+                }
+            };
             earlier.push_back(record.offset);
             if earlier.len() + found.len() > count {
                 earlier.pop_front();
@@ -281,11 +299,13 @@ async fn newest_first(
 
 /// Prints records. For those that are there already, who does not follow waits until the deadline; for others, and who
 /// follows, as long as it takes. How many there were.
+///
+/// `begun` is where the log ended at the start. `before` is the one producer that is read, with its next number then.
 async fn print(
     args: &TailArgs,
     deadline: Duration,
     client: &Client,
-    Extent { first, end, most }: Extent,
+    (Extent { first, end, most }, begun, before): (Extent, Offset, Option<(ProducerId, Sequence)>),
     output: &mut Output,
 ) -> Result<u64, Failure> {
     let mut count = 0;
@@ -296,20 +316,36 @@ async fn print(
     let mut writer = Writer::new(&args.form, args.output == Format::Raw);
     let filter = args.filter();
     let mut tail = client.tail_filtered(first, filter.clone()).await?;
+    let mut seen = None;
     while count < most {
         let next = async {
             let mut next = pin!(tail.next_batch_before(end));
             if let Ok(batch) = timeout(HELD_BACK, &mut next).await {
-                return Ok(batch?);
+                return Ok(batch);
             }
             output.flush().await?;
             tokio::select! {
-                batch = next => Ok(batch?),
+                batch = next => Ok(batch),
                 gone = reader.gone() => Err(gone),
             }
         };
         let batch = if args.follow { next.await? } else { remote::within(deadline, next).await?? };
-        let Some(batch) = batch else { break };
+        let batch = match batch {
+            Ok(Some(batch)) => batch,
+            Ok(None) => break,
+            Err(error) => {
+                let Some(left) = error.trimmed_before() else { return Err(error.into()) };
+                let begins_anywhere =
+                    count == 0 && left <= begun && !matches!(args.from, Some(From::Offset(_)));
+                let next = seen.max(before.filter(|_| tail.position() >= begun));
+                if !begins_anywhere && !goes_on_with(client, &filter, next, left).await? {
+                    return Err(overtaken(&filter, tail.position(), left));
+                }
+                tail = client.tail_filtered(left, filter.clone()).await?;
+                continue;
+            }
+        };
+        seen = Some((batch.batch.producer(), batch.batch.end_sequence()));
         let wanted = |record: &TailRecord| record.is_taken_by(&filter);
         let records = batch.records().take_while(|record| record.offset < end).filter(wanted);
         for record in records.take(usize::try_from(most - count).unwrap_or(usize::MAX)) {
@@ -323,6 +359,38 @@ async fn print(
         if tail.position() >= tail.end() { output.flush().await? } else { output.settle().await? }
     }
     Ok(count)
+}
+
+/// Whether the one producer that a filter takes goes on with this id and number, from the offset `first` on.
+async fn goes_on_with(
+    client: &Client,
+    filter: &Filter,
+    next: Option<(ProducerId, Sequence)>,
+    first: Offset,
+) -> Result<bool, Failure> {
+    let (Some(name), Some(next)) = (filter.one_producer(), next) else { return Ok(false) };
+    if client.lookup(name).await.ok().flatten().is_some_and(|it| (it.id, it.next) == next) {
+        return Ok(true);
+    }
+    let end = client.end().await?.end;
+    let mut all = client.tail_filtered(first, Filter { keys: None, ..filter.clone() }).await?;
+    let following = all.next_batch_before(end).await?;
+    Ok(following
+        .is_some_and(|it| (it.batch.producer(), it.batch.first_sequence().plus(it.skip.into())) == next))
+}
+
+/// The error of a reader that may have missed the records between two offsets.
+fn overtaken(filter: &Filter, from: Offset, first: Offset) -> Failure {
+    let whose = if filter.takes_all() {
+        ""
+    } else {
+        ". They can be those of others: the brokers count records only for consumer groups"
+    };
+    Exit::Precondition.because(format!(
+        "the records from offset {from} to {} were trimmed before they were read{whose}. `--from {first}` goes on behind \
+         them",
+        first.0 - 1
+    ))
 }
 
 /// One line of `-o json`.

@@ -10,14 +10,14 @@ use std::{
 };
 
 use sequor_client::{
-    Client, Group,
+    Client, ConsumerError, Group, Lag,
     protocol::{Counters, LogKeeper, Offset},
 };
 use tokio::time::sleep;
 
 use crate::{
     check,
-    consumer::first_open,
+    consumer::{Unprocessed, all_lags},
     exit::{Exit, Failure},
     global::{Global, number},
     output::Output,
@@ -25,7 +25,6 @@ use crate::{
     status::{self, ANSWER_TIMEOUT, Row},
     visible::visible,
     waiting::{self, SILENCE, Told, say},
-    words::count,
 };
 
 /// Time between two looks at the brokers.
@@ -81,10 +80,10 @@ pub(crate) async fn run(args: TrimArgs, global: &Global) -> Result<(), Failure> 
                 return Err(Exit::Precondition.because(format!(
                     "nothing was trimmed: {}. --keep-unread keeps what they need, --yes forgets it, and `sequor consumer \
                      delete` removes a group that nobody needs",
-                    lacks(&holding, before)
+                    lacks(&holding)
                 )));
             }
-            before = holding.first().map_or(before, |group| group.position);
+            before = holding.first().map_or(before, |(_, open)| open.from);
             holding.iter().for_each(|group| say(&held_by(group)));
         }
         let begun = look(&client).await?;
@@ -102,29 +101,36 @@ pub(crate) async fn run(args: TrimArgs, global: &Global) -> Result<(), Failure> 
     Ok(())
 }
 
-/// The groups that still have to process a record before an offset, with the first such record as their position. The
-/// one that is furthest behind comes first. Notes of all others that they do not need these records.
-async fn holding(client: &Client, before: Offset) -> Result<Vec<Group>, Failure> {
-    let (mut holding, log) = (Vec::new(), client.end().await?);
-    for group in client.groups().await? {
-        match first_open(client, &group, &log).await? {
-            Some((position, _)) if position < before => holding.push(Group { position, ..group }),
-            _ => client.let_go(&group, &log, before).await?,
+/// The groups that still have to process records before an offset. The one that is furthest behind comes first.
+async fn holding(client: &Client, before: Offset) -> Result<Vec<(Group, Unprocessed)>, Failure> {
+    let mut lags = all_lags(client).await?;
+    // After the trim, nobody could tell any more whose records they were.
+    lags.retain(|lag| lag.open < before);
+    match client.count(&mut lags).await {
+        // A full disk takes no write, and needs this trim.
+        Err(ConsumerError::Kv(error)) => say(&format!("some groups may take this trim for a loss: {error}")),
+        counted => counted?,
+    }
+    let mut holding = Vec::new();
+    for lag in lags {
+        // What a group has lost already holds nothing back.
+        let mut left = Lag { is_counted: lag.is_counted && !lag.may_have_missed(), ..lag.clone() };
+        (left.open, left.group.position) = (lag.open.max(lag.first), lag.group.position.max(lag.first));
+        if left.open < left.until
+            && let Some(open) = Unprocessed::before(client, &left, before).await?
+        {
+            holding.push((left.group, open));
         }
     }
-    holding.sort_by_key(|group| group.position);
+    holding.sort_by_key(|(_, open)| open.from);
     Ok(holding)
 }
 
 /// What these groups would lose. It names some of them.
-fn lacks(holding: &[Group], before: Offset) -> String {
-    let lack = |group: &Group| {
-        let records = count(before.0 - group.position.0, "record");
-        format!(
-            "the consumer group {} has not processed {records}, from offset {} on",
-            visible(&group.name),
-            group.position
-        )
+fn lacks(holding: &[(Group, Unprocessed)]) -> String {
+    let lack = |(group, open): &(Group, Unprocessed)| {
+        let (name, records, from) = (visible(&group.name), open.words(), open.from);
+        format!("the consumer group {name} has not processed {records}, from offset {from} on")
     };
     let named: Vec<_> = holding.iter().take(NAMED_MAX).map(lack).collect();
     match holding.len() - named.len() {
@@ -133,8 +139,8 @@ fn lacks(holding: &[Group], before: Offset) -> String {
     }
 }
 
-fn held_by(group: &Group) -> String {
-    let (name, family, position) = (visible(&group.name), visible(group.family()), group.position);
+fn held_by((group, open): &(Group, Unprocessed)) -> String {
+    let (name, family, position) = (visible(&group.name), visible(group.family()), open.from);
     format!(
         "the records from offset {position} on stay for the consumer group {name}. `sequor consumer delete {family}` \
          removes a group that nobody needs"

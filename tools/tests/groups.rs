@@ -247,9 +247,9 @@ fn a_group_passes_what_it_skips_and_is_told_what_was_trimmed() {
     cluster.ok(&["trim", "--before", &end.to_string(), "--yes"]);
     let refused = cluster.run(&args);
     let said = String::from_utf8(refused.stderr).unwrap();
-    assert!(refused.status.code() == Some(1) && said.contains(&format!("consumer seek g {end}")), "{said}");
+    assert!(refused.status.code() == Some(1) && said.contains("consumer seek g --skip-trimmed"), "{said}");
     let lag = String::from_utf8(cluster.ok(&["consumer", "lag", "g", "-o", "json"])).unwrap();
-    assert_eq!(serde_json::from_str::<Value>(&lag).unwrap()["trimmed"], end - 4, "{lag}");
+    assert_eq!(serde_json::from_str::<Value>(&lag).unwrap()["trimmed"], 1, "{lag}");
     assert_eq!(cluster.run(&["consumer", "seek", "g", "0"]).status.code(), Some(3), "that is gone");
 }
 
@@ -577,6 +577,157 @@ fn a_group_leaves_out_and_repeats_nothing_that_nobody_asked_for() {
     assert!(left.status.code() == Some(1) && said.contains("the command has ended"), "{said}");
     let said = refused(&["trim", "--before", "99999999"]);
     assert!(said.contains("has not processed 5 records, from offset 0 on"), "{said}");
+}
+
+/// Appends lines under a name, behind those that it has.
+fn append(cluster: &Cluster, producer: &str, lines: &str) {
+    let input = cluster.path("input");
+    fs::write(&input, lines).unwrap();
+    cluster.ok(&[
+        "append",
+        "--producer",
+        producer,
+        "--continue",
+        "--key-separator",
+        "\t",
+        input.to_str().unwrap(),
+    ]);
+}
+
+/// Trims the whole log as the brokers do it: nobody looks at the groups.
+async fn trim_all(cluster: &Cluster) {
+    let client = Client::connect(&Config::load(cluster.path("made/context.toml")).unwrap()).await.unwrap();
+    client.trim(client.end().await.unwrap().end).await.unwrap();
+    client.close().await;
+}
+
+/// What `check` finds of consumer groups.
+fn findings(cluster: &Cluster, flags: &[&str]) -> Vec<String> {
+    let report = cluster.run(&[&["check", "-o", "json"], flags].concat());
+    let report: Value = serde_json::from_slice(&report.stdout).unwrap();
+    let all = report["findings"].as_array().unwrap().iter();
+    all.filter_map(|it| Some(it["what"].as_str()?.strip_prefix("the consumer group ")?.to_owned())).collect()
+}
+
+#[tokio::test]
+async fn only_a_group_that_has_missed_records_stops_and_it_goes_on_without_a_repetition() {
+    let cluster = Cluster::start();
+    let groups = [
+        ("parted", &["--producer", "daily", "--partitions", "2"][..]),
+        ("keyed", &["--key", "eu"]),
+        ("starred", &["--producer", "dai*"]),
+        ("plain", &["--producer", "daily"]),
+    ];
+    append(&cluster, "daily", "eu\tmonday\n");
+    for (group, flags) in groups {
+        assert_eq!(step(&cluster, group, flags).0, 0);
+    }
+    append(&cluster, "noise", &"us\tnoise\n".repeat(50));
+    trim_all(&cluster).await;
+    assert_eq!(findings(&cluster, &[]), [""; 0]);
+    for (group, flags) in groups {
+        assert_eq!(step(&cluster, group, flags), (0, String::new()), "{group} has missed nothing");
+    }
+
+    // Another producer has the name, and as many records as the first one.
+    cluster.ok(&["producer", "retire", "daily", "--forget", "--yes"]);
+    append(&cluster, "daily", "eu\ttuesday\n");
+    trim_all(&cluster).await;
+    append(&cluster, "daily", "eu\twednesday\n");
+    let found = findings(&cluster, &[]);
+    assert!(found.len() == 4 && found.iter().all(|it| it.contains("has lost 1 record:")), "{found:?}");
+    for (group, flags) in groups {
+        let (code, said) = step(&cluster, group, flags);
+        assert!(
+            code == 1 && said.contains(&format!("`sequor consumer seek {group} --skip-trimmed`")),
+            "{said}"
+        );
+        let skipped =
+            String::from_utf8(cluster.run(&["consumer", "seek", group, "--skip-trimmed"]).stderr).unwrap();
+        assert!(skipped.contains("leaves out 1 record that"), "{skipped}");
+        assert_eq!(step(&cluster, group, flags).0, 0);
+        assert_eq!(
+            values(&cluster, &["--producer", &format!("consumer/{group}*")]),
+            [format!("wednesday>{group}")]
+        );
+    }
+    assert_eq!(findings(&cluster, &[]), [""; 0]);
+}
+
+#[test]
+fn check_tells_of_a_group_that_stands_still_and_its_lag_is_its_own_records() {
+    let cluster = Cluster::start();
+    let noise = || append(&cluster, "b", &"k\tnoise\n".repeat(100));
+    noise();
+    append(&cluster, "a", &"k\torder\n".repeat(10));
+    assert_eq!(
+        cluster.run(&["consumer", "run", "g", "--producer", "a", "--", "false"]).status.code(),
+        Some(1)
+    );
+    noise();
+    assert_eq!(json(&cluster, &["consumer", "list"])[0]["lag"], 10);
+    let found = findings(&cluster, &["--group-wait", "25h"]);
+    assert!(found.len() == 1 && found[0].ends_with("the command has ended with exit code 1"), "{found:?}");
+
+    assert_eq!(step(&cluster, "g", &["--producer", "a"]).0, 0);
+    noise();
+    assert_eq!(findings(&cluster, &[]), [""; 0]);
+    append(&cluster, "a", "k\torder\n");
+    let found = findings(&cluster, &[]);
+    assert!(
+        found.len() == 1 && found[0].contains("1 record to process") && found[0].ends_with("nobody runs it"),
+        "{found:?}"
+    );
+    assert_eq!(findings(&cluster, &["--group-wait", "25h"]), [""; 0]);
+}
+
+#[test]
+fn the_largest_record_is_set_aside_and_outlasts_a_trim() {
+    let cluster = Cluster::start();
+    let (input, value) = (cluster.path("large"), format!("bad{}", "x".repeat(982_909)));
+    fs::write(&input, format!("{value}\n")).unwrap();
+    cluster.ok(&["append", "--producer", "large", input.to_str().unwrap()]);
+    let run = |program: &str| {
+        let flags =
+            ["--producer", "large", "--until-end", "--set-aside-after", "1", "--", "python3", "-c", program];
+        cluster.run(&[&["consumer", "run", "g"], &flags[..]].concat())
+    };
+    let said = String::from_utf8(run("import sys; sys.exit(bool(sys.stdin.readline()))").stderr).unwrap();
+    assert!(said.contains("has set aside 1 record") && !said.contains("--set-aside-after"), "{said}");
+    cluster.ok(&["trim", "--no-wait", "--before", "1"]);
+    assert!(json(&cluster, &["consumer", "set-aside", "g"])[0]["record"]["value"] == value);
+    cluster.ok(&["consumer", "set-aside", "g", "--retry"]);
+    let measure = "import sys, json\nfor line in sys.stdin: \
+        print(json.dumps({'ack': 0, 'results': [str(len(json.loads(line)['value']))]}), flush=True)";
+    assert!(run(measure).status.success());
+    assert_eq!(values(&cluster, &["--producer", "consumer/g"]), ["982912"]);
+    assert_eq!(findings(&cluster, &[]), [""; 0]);
+}
+
+#[tokio::test]
+async fn a_reader_of_one_producer_that_a_trim_overtakes_ends_only_if_it_has_missed_a_record() {
+    let mut cluster = Cluster::start();
+    append(&cluster, "orders", "k\t1\n");
+    let printed = cluster.path("printed");
+    let mut tail = cluster.command(&["tail", "-f", "--producer", "orders"]);
+    let tail = tail.stdout(fs::File::create(&printed).unwrap()).stderr(Stdio::piped()).spawn().unwrap();
+    let has =
+        |lines: &str| wait_for(lines, || (fs::read_to_string(&printed).unwrap() == lines).then_some(()));
+    has("1\n");
+    for is_missed in [false, true] {
+        // It is away while the log goes on: the brokers that it was connected to are gone.
+        kill_process(Pid::from_child(&tail), Signal::STOP).unwrap();
+        cluster.kill_all();
+        (0..3).for_each(|broker| cluster.launch(broker));
+        append(&cluster, if is_missed { "orders" } else { "noise" }, "k\tgone\n");
+        trim_all(&cluster).await;
+        append(&cluster, "orders", "k\t2\n");
+        kill_process(Pid::from_child(&tail), Signal::CONT).unwrap();
+        has("1\n2\n");
+    }
+    let ended = tail.wait_with_output().unwrap();
+    let said = String::from_utf8(ended.stderr).unwrap();
+    assert!(ended.status.code() == Some(3) && said.contains("from offset 3 to 3 were trimmed"), "{said}");
 }
 
 #[test]

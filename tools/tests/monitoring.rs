@@ -111,6 +111,7 @@ fn dashboard_alerts_and_page_name_what_a_broker_tells() {
     let before = appended(&pages());
     let input = cluster.path("lines");
     fs::write(&input, "a\nb\nc\n").unwrap();
+    cluster.ok(&["consumer", "run", "g", "--producer", "p", "--until-end", "--", "cat"]);
     // Another broker may lead meanwhile. It has answered requests, too, once these lines are sent again.
     let metrics =
         wait_for("a leader that is ready and tells of requests, and the records in the metrics", || {
@@ -121,6 +122,8 @@ fn dashboard_alerts_and_page_name_what_a_broker_tells() {
             let leads = |page: &String| {
                 value(page, "sequor_is_leader") == 1.0
                     && value(page, "sequor_ready") == 1.0
+                    && page.contains("sequor_group_lag_records{group=\"g\",partition=\"\"} 3\n")
+                    && page.contains("sequor_group_members{group=\"g\",partition=\"\"} 0\n")
                     && page.contains("sequor_request_duration_seconds_bucket{stream=\"requests\",le=\"10\"}")
             };
             pages.into_iter().find(leads).filter(|_| added == 3.0)

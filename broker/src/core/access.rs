@@ -217,6 +217,7 @@ impl Question {
             Request::Subscribe(_) => Need::READ_LOG,
             Request::Range(asked) => Need::read(&asked.query.keys),
             Request::Watch(asked) => Need::read(&asked.keys),
+            Request::ListGroups(asked) => Need::read(&asked.keys),
             Request::Resolve(asked) => Need::Producer(asked.producer),
             Request::ListProducers(_) | Request::ListLeases(_) => Need::READ_STATE,
             Request::CopyPiece(_) => Need::EVERYTHING,

@@ -11,6 +11,7 @@
 //! 8  guards        scopes, and the token that a client needs to write there
 //! 9  seats         the present members, each with its part
 //! 10 once          transactions without a producer that may still be repeated
+//! 12 groups        consumer groups, and the records that were counted for them; only if there is a group
 //! ```
 //!
 //! The state before the first entry has only the sections 1 and 2.
@@ -26,6 +27,7 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use super::genesis::{Genesis, GenesisError, MEMBERS, SETTINGS, read, read_first, section};
+use super::groups::Groups;
 use super::guards::Guards;
 use super::idempotency::IdempotencyKeys;
 use super::kv::Kv;
@@ -43,6 +45,7 @@ const KEYS: u32 = 7;
 const GUARDS: u32 = 8;
 const SEATS: u32 = 9;
 const ONCE: u32 = 10;
+const GROUPS: u32 = 12;
 
 #[derive(Debug, Serialize, Deserialize)]
 struct Counters {
@@ -94,7 +97,10 @@ impl Machine {
         let mut sections = sections.map(|(id, content)| Section::new(id, content)).to_vec();
         let keys = sections.iter_mut().find(|section| section.id == KEYS).expect("it is one of these");
         keys.pieces.extend(blocks);
+        let groups = self.groups.image();
+        sections.extend((!self.groups.is_empty()).then(|| Section::new(GROUPS, section(&groups))));
         let again = Self {
+            groups: Groups::from_image(groups),
             producers: Producers::from_images(producers),
             sessions: Sessions::from_images(sessions),
             kv: self.kv.counted_again(),
@@ -113,6 +119,7 @@ impl Machine {
     pub fn decode(sections: impl IntoIterator<Item = (u32, Bytes)>) -> Result<Self, StateError> {
         let (mut genesis, mut counters, mut seats, mut once) = (Vec::new(), None, None, None);
         let (mut producers, mut sessions, mut keys, mut guards) = (None, None, None, None);
+        let mut groups = Groups::default();
         for (id, content) in sections {
             match id {
                 COUNTERS => counters = Some(read::<Counters>(id, &content)?),
@@ -126,6 +133,7 @@ impl Machine {
                 GUARDS => guards = Some(read(id, &content)?),
                 SEATS => seats = Some(read::<Members>(id, &content)?),
                 ONCE => once = Some(read(id, &content)?),
+                GROUPS => groups = Groups::from_image(read(id, &content)?),
                 _ => genesis.push((id, content)),
             }
         }
@@ -139,8 +147,20 @@ impl Machine {
         let guards = Guards::from_images(guards.ok_or(GenesisError::Missing { id: GUARDS })?);
         let (producers, sessions) = (Producers::from_images(producers), Sessions::from_images(sessions));
         let once = IdempotencyKeys::from_images(once.ok_or(GenesisError::Missing { id: ONCE })?);
-        let state =
-            Self { level, log_time_ms, first, end, tokens, producers, sessions, kv, guards, once, ..genesis };
+        let state = Self {
+            level,
+            log_time_ms,
+            first,
+            end,
+            tokens,
+            producers,
+            sessions,
+            kv,
+            guards,
+            groups,
+            once,
+            ..genesis
+        };
         check(hash, state.hash())?;
         Ok(state)
     }
@@ -156,7 +176,9 @@ impl Machine {
         let numbers = [self.log_time_ms, self.first.0, self.end.0, self.tokens.0, self.level.into()];
         let [log_time_ms, first, end, tokens, level] = numbers;
         let log = Tally::of([log_time_ms, first, end, tokens, level]).0;
-        Tally::of([genesis, members, log, producers, sessions, keys, guards, once]).0
+        Tally::of([genesis, members, log, producers, sessions, keys, guards, once])
+            .0
+            .wrapping_add(self.groups.tally().0)
     }
 }
 

@@ -20,6 +20,7 @@ use sequor_wal::Index;
 use thiserror::Error;
 
 use super::genesis::Genesis;
+use super::groups::Groups;
 use super::guards::{Guards, token_after};
 use super::idempotency::{IdempotencyKeys, Known, ONCE_MAX};
 use super::kv::Kv;
@@ -58,6 +59,7 @@ pub struct Machine {
     pub(super) sessions: Sessions,
     pub(super) kv: Kv,
     pub(super) guards: Guards,
+    pub(super) groups: Groups,
     pub(super) once: IdempotencyKeys,
     /// Raft index of the last entry after which the state needs less of the log. 0 if it is in the checkpoint from
     /// which this broker has started.
@@ -97,6 +99,7 @@ impl Machine {
             sessions: Sessions::default(),
             kv: Kv::default(),
             guards: Guards::default(),
+            groups: Groups::default(),
             once: IdempotencyKeys::default(),
             freed_at: 0,
             is_space_wanted: false,
@@ -256,6 +259,7 @@ impl Machine {
             None if commit.is_note() => {}
             None => self.producers.absorb_commit(commit, self.end),
         }
+        self.groups.absorb_commit(commit, self.end, self.log_time_ms);
         let token = token_after(commit.at);
         commit.guards.iter().for_each(|(scope, lease)| self.guards.absorb(scope, *lease, token));
     }

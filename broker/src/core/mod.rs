@@ -48,6 +48,7 @@ pub mod effect;
 mod events;
 mod follower;
 pub mod genesis;
+mod groups;
 mod guards;
 mod halt;
 mod idempotency;

@@ -7,6 +7,7 @@ use sequor_client::protocol::{
     Status, Usage,
 };
 
+use super::machine::Machine;
 use super::{Core, PEER_VERSIONS, PeerHello};
 
 /// What passed the socket of a broker since it started. Counts.
@@ -70,6 +71,12 @@ impl Core {
     #[must_use]
     pub fn usage(&self) -> Vec<Usage> {
         self.state.machine().usage()
+    }
+
+    /// The applied state, and the log time. Another thread can read it: the copy shares its memory with the core.
+    #[must_use]
+    pub fn state_now(&self) -> (Machine, u64) {
+        (self.state.machine().clone(), self.replica.log_time_ms(self.replica.next_tick()))
     }
 
     /// The status of this broker, as it sees itself.

@@ -282,6 +282,7 @@ impl<'a> Driver<'a> {
             first: core.first_offset(),
             clock: core.clock(),
             usage: core.usage(),
+            state: core.state_now(),
             is_behind: false,
             callers,
             turned_away: broker.door().totals(),

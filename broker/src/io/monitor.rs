@@ -42,7 +42,7 @@ use super::{
     new_runtime, service,
     spread::Spread,
 };
-use crate::core::{Core, Readiness, Surroundings};
+use crate::core::{Core, Readiness, Surroundings, machine::Machine};
 
 /// What a broker does before it serves.
 pub(super) const READING: &str = "reads its log";
@@ -60,6 +60,8 @@ pub(super) struct Seen {
     pub(super) clock: Clock,
     /// How much of each limit of the state is used up.
     pub(super) usage: Vec<Usage>,
+    /// The applied state, and the log time in milliseconds.
+    pub(super) state: (Machine, u64),
     /// What was committed more than [`APPLIED_WITHIN`] ago is not applied yet.
     pub(super) is_behind: bool,
     pub(super) callers: Callers,
@@ -233,7 +235,7 @@ fn listen(address: SocketAddr) -> Result<TcpListener, ServeError> {
 ///
 /// | path | answer |
 /// |---|---|
-/// | `/metrics` | 200, and the metrics as text for Prometheus. They tell nothing that clients wrote |
+/// | `/metrics` | 200, and the metrics as text for Prometheus. They hold no key and no record |
 /// | `/livez` | 200, or 503 if the broker's own thread is stuck: it has to be started again |
 /// | `/readyz` | 200 if the broker takes part, or 503 and what it waits for |
 fn answer(path: &str, board: &Board) -> Answer {

@@ -317,6 +317,19 @@ pub enum Refusal {
         /// Its value, if that is a number.
         found: Option<u64>,
     },
+    /// The name of a producer cannot be forgotten: a consumer group finds records by it.
+    #[error(
+        "the consumer group {group} still has to process records of {producer}, from offset {offset} on, and finds \
+         them by that name. Let it process them, or delete it first: `sequor consumer delete {group}`"
+    )]
+    Unprocessed {
+        /// The group.
+        group: String,
+        /// The producer's name.
+        producer: String,
+        /// The group has processed the records before this offset.
+        offset: Offset,
+    },
     /// Something that only a later version can say. It stays the last of this list: the others are numbered by their
     /// place.
     #[error("{text}")]
@@ -361,6 +374,7 @@ impl Refusal {
             | Self::NoSuchLease { .. }
             | Self::Guarded { .. }
             | Self::GuardOverlaps { .. }
+            | Self::Unprocessed { .. }
             | Self::OffsetOutOfRange { .. }
             | Self::TooLarge { .. }
             | Self::BadChecksum { .. }

@@ -8,6 +8,8 @@
 //! | `batch.rs` | a batch of records: what a producer says |
 //! | `kv.rs` | keys, what they have, and how some of them are chosen |
 //! | `scope.rs` | what a guard covers |
+//! | `group.rs` | a consumer group |
+//! | `sieve.rs` | which records of a batch many filters take |
 //! | `rule.rs` | what a client may do |
 //! | `audit.rs` | who has changed what others rely on |
 //! | `limited.rs` | what the state can hold only so many of |
@@ -29,6 +31,7 @@ mod codec;
 pub mod encoding;
 mod error;
 pub mod frame;
+mod group;
 mod ids;
 mod kv;
 mod limited;
@@ -39,10 +42,12 @@ pub mod placed;
 mod record;
 mod rule;
 mod scope;
+mod sieve;
 
 pub use audit::{AUDIT, AUDITED_MAX, Audited};
 pub use codec::Codec;
 pub use error::*;
+pub use group::{COUNTED, Counted, GROUP_HEADER, Group, POSITIONS, Passed};
 pub use ids::*;
 pub use kv::{KeyValue, Keys, Query, Selection};
 pub use limited::{Limited, Usage};
@@ -51,3 +56,4 @@ pub use ops::*;
 pub use placed::Placed;
 pub use rule::{ADMINISTRATOR, Grant, Names, NoRule, Quota, RULES, Recipe, Rule};
 pub use scope::Scope;
+pub use sieve::{Sieve, Sifted};

@@ -152,7 +152,7 @@ impl Recipe {
     pub(crate) fn kinds(self) -> &'static [&'static str] {
         match self {
             Self::Lock => &["lock", "step"],
-            Self::Group => &["position", "state", "trimmed", "set-aside", "retry"],
+            Self::Group => &["position", "state", "counted", "set-aside", "set-aside-rest", "retry"],
             Self::Ids => &["ids"],
             Self::Job => &["run", "runs", "stop"],
             Self::Migrate => &["migration", "version"],

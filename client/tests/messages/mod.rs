@@ -8,14 +8,14 @@ use sequor_client::protocol::{
     Acks, Alive, Annotate, Append, Appended, Branch, BrokerHealth, BrokerId, Callers, Certificate, Certified,
     ChangeMember, Changed, Changes, ClientHello, ClientsTurnedAway, Clock, ClusterId, Codec, Compare,
     Context, CopyPiece, Counters, Delivery, End, Epoch, Feature, Field, Filter, Genesis, GetEnd, GetStatus,
-    Guard, Guards, IdempotencyKey, Incarnation, Instance, KeepAlive, KeyValue, Keys, LeaderChanged, Lease,
-    Leases, Limited, Lineage, ListGuards, ListLeases, ListMembers, ListProducers, LogKeeper, LogPiece,
-    Member, MemberChange, Members, Moment, Objection, Obstacle, Offset, Open, OpenSession, Partition,
-    PeerTurnedAway, Piece, Placed, Producer, ProducerId, Producers, Purpose, Query, Range, Ranged, Readiness,
-    Reads, Refusal, Relation, Remembered, Report, Request, Resolve, Resolved, Resource, Response, Retain,
-    Retained, Retire, Retired, Revision, Revoke, Role, Room, Scope, Seat, Seated, SeenUpTo, Selection,
-    Sequence, ServerHello, Span, StateHash, StatePiece, Status, Step, StepResult, Subscribe, Token, Transact,
-    Transacted, Trim, Trimmed, Unmet, Usage, Watch, Watching,
+    Group, Groups, Guard, Guards, IdempotencyKey, Incarnation, Instance, KeepAlive, KeyValue, Keys, Lag,
+    LeaderChanged, Lease, Leases, Limited, Lineage, ListGroups, ListGuards, ListLeases, ListMembers,
+    ListProducers, LogKeeper, LogPiece, Member, MemberChange, Members, Moment, Objection, Obstacle, Offset,
+    Open, OpenSession, Partition, Passed, PeerTurnedAway, Piece, Placed, Producer, ProducerId, Producers,
+    Purpose, Query, Range, Ranged, Readiness, Reads, Refusal, Relation, Remembered, Report, Request, Resolve,
+    Resolved, Resource, Response, Retain, Retained, Retire, Retired, Revision, Revoke, Role, Room, Scope,
+    Seat, Seated, SeenUpTo, Selection, Sequence, ServerHello, Span, StateHash, StatePiece, Status, Step,
+    StepResult, Subscribe, Token, Transact, Transacted, Trim, Trimmed, Unmet, Usage, Watch, Watching,
     batch::{BatchBuilder, Record},
 };
 
@@ -148,6 +148,11 @@ pub(crate) fn requests() -> Vec<(&'static str, Context, Request)> {
             "list-guards",
             plain.clone(),
             Request::ListGuards(ListGuards { from: Some(Scope::Log), limit: 100 }),
+        ),
+        (
+            "list-groups",
+            plain.clone(),
+            Request::ListGroups(ListGroups { keys: Keys::prefix("\0position\0") }),
         ),
         ("end-at-offset", plain.clone(), end_at(Moment::Offset(Offset(1_000)))),
         ("end-at-time", plain.clone(), end_at(Moment::Time(1_700_000_000_000))),
@@ -401,6 +406,7 @@ pub(crate) fn responses() -> Vec<(&'static str, Response)> {
         ("log-piece", Response::Piece(Piece::Log(log_piece))),
         ("leases", Response::Leases(Leases { leases: vec![lease], next: Some(ProducerId(302)) })),
         ("guards", Response::Guards(Guards { guards: vec![guard], next: Some(Scope::Log) })),
+        ("groups", Response::Groups(Groups { lags: vec![lag()], next: Some("\0position\0mails\0".into()) })),
         ("watching", Response::Watching(Watching { revision: Revision(9), oldest: Revision(7) })),
         ("changes", Response::Changes(changes)),
         ("session-opened", Response::SessionOpened(producer())),
@@ -491,5 +497,35 @@ pub(crate) fn refusals() -> Vec<(&'static str, Refusal)> {
             },
         ),
         ("no-counter", Refusal::NoCounter { key: "visits".into(), found: Some(1) }),
+        (
+            "unprocessed",
+            Refusal::Unprocessed { group: "billing".into(), producer: "orders".into(), offset: Offset(7) },
+        ),
     ]
+}
+
+fn lag() -> Lag {
+    let group = Group {
+        name: "billing".into(),
+        position: Offset(7),
+        filter: Filter { producer: Some("orders".into()), ..Filter::default() },
+        passed: Passed { earlier: 2, later: 3 },
+        failures: 1,
+        fault: Some("exit code 1".into()),
+        moved_ms: 1_700_000_000_000,
+        ..Group::default()
+    };
+    Lag {
+        group,
+        records: 10,
+        is_counted: true,
+        open: Offset(9),
+        until: Offset(900),
+        first: Offset(5),
+        waiting_ms: 1500,
+        members: 2,
+        set_aside: 1,
+        placed: Revision(4),
+        since: Offset(3),
+    }
 }

@@ -1,87 +1,119 @@
 //! What `check` says of consumer groups: records without a result, and groups that do not get on.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
-use sequor_client::{Client, Group, protocol::Offset};
+use sequor_client::Client;
 
 use super::{Finding, Level};
 use crate::{
-    consumer::first_open,
+    consumer::{Standing, all_lags, standings, time},
     exit::Failure,
     shell,
     visible::visible,
-    words::{moment, plain_count},
+    words::plain_count,
 };
 
-/// How long a record may wait for its group: some groups run once a day.
-const WAIT_MAX: Duration = Duration::from_hours(25);
+/// How long a member may have records and process none.
+const HANGS_AFTER: Duration = Duration::from_mins(5);
 
-/// What is wrong with the groups of a cluster.
-pub(super) async fn look(client: &Client) -> Result<Vec<Finding>, Failure> {
-    let (mut findings, log) = (Vec::new(), client.end().await?);
-    let waits_long = |since_ms: i64| {
-        let waited_ms = u64::try_from(client.wall_clock_ms() - since_ms).unwrap_or_default();
-        Duration::from_millis(waited_ms) > WAIT_MAX
-    };
-    for group in client.groups().await? {
-        let open = match waits_long(group.moved_ms) {
-            true => first_open(client, &group, &log).await?,
-            false => None,
-        };
-        let waiting = open.and_then(|(offset, written_ms)| Some((offset, written_ms?)));
-        let waiting = waiting.filter(|(_, written_ms)| waits_long(*written_ms));
-        findings.extend(judge(&group, client.count_set_aside(&group.name).await?, waiting));
+/// What is wrong with the groups of a cluster. Records may `wait` so long for a group that nobody runs.
+pub(super) async fn look(client: &Client, wait: Duration) -> Result<Vec<Finding>, Failure> {
+    let mut families = BTreeMap::<_, Vec<_>>::new();
+    for standing in standings(client, all_lags(client).await?).await? {
+        families.entry(standing.lag.group.family().to_owned()).or_default().push(standing);
     }
-    Ok(findings)
+    Ok(families.iter().flat_map(|(family, partitions)| judge(family, partitions, wait)).collect())
 }
 
-/// What is wrong with a group that has set aside so many records, and for which this one has waited too long.
-fn judge(group: &Group, set_aside: u64, waiting: Option<(Offset, i64)>) -> Vec<Finding> {
-    let (name, word) = (visible(&group.name), shell::word(group.family().as_ref()));
-    let warn = |what: String, advice: String| Finding::new(Level::Warning, what, advice);
-    let aside = (set_aside > 0).then(|| {
-        let records = plain_count(set_aside, "record");
-        let advice = format!("`sequor consumer set-aside {word}` says why, and --retry has them tried again");
-        warn(format!("the consumer group {name} has set aside {records}, without a result"), advice)
-    });
-    let standing = if group.failures > 0 {
-        let times = plain_count(group.failures.into(), "time");
-        let what = format!(
-            "the consumer group {name} stands at offset {}: its command has failed there {times}",
-            group.position
-        );
-        Some(warn(what, "see what its command says".to_owned()))
-    } else {
-        waiting.map(|(offset, written_ms)| {
-            let what = format!(
-                "the consumer group {name} stands at offset {offset}, which was written at {}",
-                moment(written_ms)
-            );
-            let advice = format!(
-                "start its `sequor consumer run`; `sequor consumer delete {word}` \
-                 removes a group that nobody needs"
-            );
-            warn(what, advice)
-        })
+/// What is wrong with a group, or with all partitions of one.
+fn judge(family: &str, all: &[Standing], wait: Duration) -> Vec<Finding> {
+    let (name, word) = (visible(family), shell::word(family.as_ref()));
+    let mut findings = Vec::new();
+    let mut find = |level, what: String, advice: String| {
+        findings.push(Finding::new(level, format!("the consumer group {name} {what}"), advice));
     };
-    aside.into_iter().chain(standing).collect()
+    let records = |count: fn(&Standing) -> u64, is_counted: fn(&Standing) -> bool| {
+        let most = if all.iter().all(|it| count(it) == 0 || is_counted(it)) { "" } else { "up to " };
+        let sum = all.iter().map(count).sum();
+        (sum > 0).then(|| format!("{most}{}", plain_count(sum, "record")))
+    };
+    let missed = records(|it| it.missed, |it| it.is_missed_counted);
+    if let Some(missed) = &missed {
+        let what = format!("has lost {missed}: the log was trimmed before the group had processed them");
+        find(
+            Level::Critical,
+            what,
+            format!("`sequor consumer seek {word} --skip-trimmed` lets it go on without them"),
+        );
+    }
+    if let Some(aside) = records(|it| it.lag.set_aside, |_| true) {
+        let advice = format!("`sequor consumer set-aside {word}` says why, and --retry has them tried again");
+        find(Level::Warning, format!("has set aside {aside}, without a result"), advice);
+    }
+    let lags = || all.iter().map(|standing| &standing.lag);
+    let delete = format!("`sequor consumer delete {word}` removes a group that nobody needs");
+    let waiting_ms = lags().map(|lag| lag.waiting_ms).max().unwrap_or_default();
+    let (waits, waited) = (Duration::from_millis(waiting_ms), time(waiting_ms));
+    if let Some(group) = lags().map(|lag| &lag.group).find(|it| it.fault.is_some() || it.failures > 0) {
+        let why = match &group.fault {
+            Some(fault) => visible(fault),
+            None => format!("its record has failed {}", plain_count(group.failures.into(), "time")),
+        };
+        let advice =
+            format!("see what its command says, and run the group again when that is mended; {delete}");
+        find(Level::Warning, format!("stands at offset {}: {why}", group.position), advice);
+    } else if let Some(open) =
+        records(|it| it.lag.records, |it| it.lag.is_counted).filter(|_| missed.is_none())
+    {
+        let has_members = lags().any(|lag| lag.members > 0);
+        if !has_members && waits >= wait {
+            let advice = format!(
+                "start its `sequor consumer run`; `sequor check --group-wait 25h` has patience with groups that run \
+                 once a day; {delete}"
+            );
+            find(
+                Level::Warning,
+                format!("has had {open} to process for {waited}, and nobody runs it"),
+                advice,
+            );
+        } else if has_members && waits >= wait.max(HANGS_AFTER) {
+            let advice =
+                "`sequor consumer list` names its member. With --timeout, it ends a command that hangs";
+            find(
+                Level::Warning,
+                format!("has {open} to process, and has stood still for {waited}"),
+                advice.into(),
+            );
+        }
+    }
+    findings
 }
 
 #[cfg(test)]
 mod tests {
+    use sequor_client::Lag;
+
     use super::*;
 
     #[test]
-    fn records_without_a_result_are_told() {
-        let said = |failures: u32, set_aside: u64, waiting: Option<(Offset, i64)>| {
-            let group = Group { name: "g".to_owned(), position: Offset(7), failures, ..Group::default() };
-            judge(&group, set_aside, waiting).into_iter().map(|finding| finding.what).collect::<Vec<_>>()
+    fn records_may_wait_for_a_while() {
+        let said = |members: u64, waiting_s: u64, wait_s: u64| {
+            let lag =
+                Lag { records: 2, is_counted: true, members, waiting_ms: waiting_s * 1000, ..Lag::default() };
+            let partitions = [lag.clone(), lag].map(|lag| Standing { lag, ..Standing::default() });
+            let findings = judge("g", &partitions, Duration::from_secs(wait_s));
+            findings.into_iter().map(|finding| finding.what).collect::<Vec<_>>()
         };
-        assert_eq!(said(0, 0, None), [""; 0]);
-        let aside = "the consumer group g has set aside 1 record, without a result";
-        let failed = "the consumer group g stands at offset 7: its command has failed there 2 times";
-        assert_eq!(said(2, 1, None), [aside, failed]);
-        let waits = "the consumer group g stands at offset 9, which was written at 1970-01-01T00:00:00Z";
-        assert_eq!(said(0, 0, Some((Offset(9), 0))), [waits]);
+        assert_eq!(
+            said(0, 3, 0),
+            ["the consumer group g has had 4 records to process for 3s, and nobody runs it"]
+        );
+        assert_eq!(
+            said(1, 300, 0),
+            ["the consumer group g has 4 records to process, and has stood still for 5m"]
+        );
+        for (members, waiting_s, wait_s) in [(0, 59, 60), (1, 299, 0), (1, 599, 600)] {
+            assert_eq!(said(members, waiting_s, wait_s), [""; 0]);
+        }
     }
 }

@@ -23,7 +23,7 @@ use super::{
     acknowledgements::{Done, Ledger, Lines, fit_together},
     fault::Fault,
     last_words::LastWords,
-    member::Way,
+    member::{Way, stopped},
 };
 use crate::{
     bound::{self, Work},
@@ -303,9 +303,11 @@ pub(super) async fn attempt(
                 }
                 let is_idle = ledger.open.is_empty();
                 let looked = async {
-                    if is_idle && consumer.group().position < consumer.read() {
+                    // Partitions stay together at the end of a run, so that the group can get another number of them.
+                    let read = way.end.map_or(consumer.read(), |end| end.min(consumer.read()));
+                    if is_idle && consumer.group().position < read {
                         // The position can also pass the records that the group has skipped since.
-                        consumer.commit([]).await?;
+                        consumer.commit_up_to(read, []).await?;
                     } else if !consumer.is_current().await? {
                         return Err(ConsumerError::Superseded);
                     }
@@ -321,7 +323,7 @@ pub(super) async fn attempt(
                 Ok(Some(record)) => (left, given) = (left - 1, Some(record)),
                 Ok(None) => is_at_end = true,
                 Err(ConsumerError::Superseded) if consumer.is_revoked() => left = 0,
-                Err(error) => return Err(error.into()),
+                Err(error) => return Err(stopped(error)),
             },
         }
     };

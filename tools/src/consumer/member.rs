@@ -182,6 +182,13 @@ fn flags(filter: &Filter) -> String {
     }
 }
 
+/// Why a member cannot go on. If its group has lost records, also how the group goes on.
+pub(super) fn stopped(error: ConsumerError) -> Failure {
+    let ConsumerError::Trimmed { group, .. } = &error else { return error.into() };
+    let word = shell::word(group.as_ref());
+    Exit::Error.because(format!("{error}. `sequor consumer seek {word} --skip-trimmed` leaves them out"))
+}
+
 /// Why this member cannot join its group.
 fn refused(group: &str, error: ConsumerError) -> Failure {
     let shown = visible(group);
@@ -222,7 +229,7 @@ fn refused(group: &str, error: ConsumerError) -> Failure {
                 "other members of group {shown} were started {has}, so start this one like them, or stop them first"
             )
         }
-        error => return error.into(),
+        error => return stopped(error),
     };
     Exit::Precondition.because(format!("nothing was done: {why}"))
 }

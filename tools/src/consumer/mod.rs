@@ -25,7 +25,7 @@ use sequor_client::{
     protocol::{Filter, Offset},
 };
 
-pub(crate) use self::lag::{check_readers, first_open};
+pub(crate) use self::lag::{Standing, Unprocessed, all_lags, standings, time};
 use self::{
     aside::AsideArgs,
     member::{Member, Prefetch, Way},
@@ -39,7 +39,6 @@ use crate::{
     remote, shell,
     visible::visible,
     waiting::{self, Told, say},
-    words::count,
 };
 
 #[derive(Debug, clap::Args)]
@@ -152,8 +151,8 @@ Examples:
     },
     /// List all groups, and how far they are.
     #[command(after_help = "\
-The lag is the number of records from the first one on that the group still has to process. \"Last commit\" is the \
-time since the group has moved: if that is long and there is a lag, its command hangs, or nobody runs it.
+The lag is the number of records that the group still has to process. Records that it does not take do not count. \
+\"Last commit\" is the time since the group has moved. `sequor check` warns of groups that stand still.
 
 Examples:
   sequor consumer list -o json | jq 'select(.lag > 1000)'")]
@@ -164,8 +163,8 @@ Examples:
     },
     /// Show how far a group is behind the end of the log, in records and in time.
     #[command(after_help = "\
-The lag is the number of records from the first one on that the group still has to process, with those behind it that \
-the group will skip. It is 0 if the group has processed all its records. The time is the age of that first record.
+The lag is the number of records that the group still has to process, in all of its partitions. Records that it does \
+not take do not count. The time is the age of the first one.
 
 Exit code 3: there is no such group.
 
@@ -190,18 +189,23 @@ Exit code 3: there is no such group or offset, or --yes is missing.
 Examples:
   sequor consumer seek billing 8                      leave out what lies before offset 8
   sequor consumer seek billing 0 --yes                process the whole log again
-  sequor consumer seek billing --since 2h --yes       process the last two hours again")]
+  sequor consumer seek billing --since 2h --yes       process the last two hours again
+  sequor consumer seek billing --skip-trimmed         go on without the records that were trimmed")]
     Seek {
         /// Name of the group.
         group: String,
         /// Offset of the next record for the group.
-        #[arg(value_parser = number, required_unless_present = "since")]
+        #[arg(value_parser = number, required_unless_present_any = ["since", "skip_trimmed"])]
         offset: Option<u64>,
         /// Go on with the first record that was written at or after this time: how long ago, such as 10m or 2h, or a
         /// date and time with its zone, such as 2026-12-20T12:00:00Z. The clock of the broker that led at that time
         /// counts.
         #[arg(long, value_name = "TIME", value_parser = moment, conflicts_with = "offset")]
         since: Option<Moment>,
+        /// Leave out the records that were trimmed before the group had processed them, and no others. Partitions that
+        /// have missed nothing stay where they are.
+        #[arg(long, conflicts_with_all = ["offset", "since"])]
+        skip_trimmed: bool,
         /// Go back, and process records again.
         #[arg(long)]
         yes: bool,
@@ -252,7 +256,7 @@ impl Verdict for ConsumerError {
             Self::Call(error) => error.exit(),
             Self::Tail(error) => error.exit(),
             Self::Write(error) => error.exit(),
-            Self::TooLarge { .. } | Self::Record(_) => Exit::Error,
+            Self::TooLarge { .. } | Self::Record(_) | Self::Trimmed { .. } => Exit::Error,
         }
     }
 }
@@ -320,7 +324,8 @@ pub(crate) async fn run(args: ConsumerArgs, global: &Global) -> Result<(), Failu
             }
             ConsumerCommand::List { output } => lag::list(&client, output).await,
             ConsumerCommand::Lag { group, output } => lag::one(&client, &group, output).await,
-            ConsumerCommand::Seek { group, offset, since, yes } => {
+            ConsumerCommand::Seek { group, skip_trimmed: true, .. } => skip_trimmed(&client, &group).await,
+            ConsumerCommand::Seek { group, offset, since, yes, .. } => {
                 let offset = match (offset, since) {
                     (None, Some(since)) => since.offset(&client).await?,
                     (offset, _) => Offset(offset.expect("clap wants one of the two")),
@@ -338,7 +343,6 @@ pub(crate) async fn run(args: ConsumerArgs, global: &Global) -> Result<(), Failu
                             shell::word(there.family().as_ref())
                         )));
                     }
-                    check_readers(&client, &there.own()).await?;
                 }
                 // Somebody else may have been first.
                 client.forget_group(&group).await?;
@@ -363,13 +367,16 @@ fn absent(group: &str) -> Failure {
 }
 
 async fn seek(client: &Client, group: String, offset: Offset, yes: bool) -> Result<(), Failure> {
-    let before = known(client, &group).await?;
-    let position = before.iter().map(|group| group.position).max().unwrap_or_default();
+    let before = client.lags_of(&group).await?;
+    let position = before.iter().map(|lag| lag.group.position).max().ok_or_else(|| absent(&group))?;
     let log = client.end().await?;
     let wrong = if offset > log.end {
         Some(format!("the log ends at offset {}, and has no {offset}", log.end))
     } else if offset < log.first {
-        Some(format!("offset {offset} was trimmed, and the log begins at offset {}", log.first))
+        let first = log.first;
+        Some(format!(
+            "offset {offset} was trimmed, and the log begins at offset {first}. --skip-trimmed goes on there"
+        ))
     } else if offset < position && !yes {
         Some(format!(
             "group {} stands at offset {position}. It would process the records from offset {offset} on again, and write \
@@ -382,21 +389,43 @@ async fn seek(client: &Client, group: String, offset: Offset, yes: bool) -> Resu
     if let Some(wrong) = wrong {
         return Err(Exit::Precondition.because(format!("nothing was done: {wrong}")));
     }
+    let mut left_out = Vec::new();
+    for lag in &before {
+        left_out.extend(Unprocessed::before(client, lag, offset).await?);
+    }
     if !client.seek(&group, offset).await? {
         return Err(absent(&group));
     }
-    let mut left_out = None;
-    for group in before.iter().filter(|group| group.position < offset) {
-        let open = first_open(client, group, &log).await?.map(|(open, _)| open).filter(|open| *open < offset);
-        left_out = left_out.into_iter().chain(open).min();
+    say_left_out(left_out);
+    Ok(())
+}
+
+async fn skip_trimmed(client: &Client, group: &str) -> Result<(), Failure> {
+    known(client, group).await?;
+    let moved = client.skip_trimmed(group).await?;
+    if moved.is_empty() {
+        say("the group has missed nothing, and stays where it is");
     }
-    if let Some(open) = left_out {
-        // The group may have skipped some of those after the first one.
-        let most = if offset.0 - open.0 > 1 { "up to " } else { "" };
-        let records = count(offset.0 - open.0, "record");
+    say_left_out(moved.iter().map(|(lag, missed)| Unprocessed {
+        from: lag.open,
+        records: *missed,
+        is_counted: lag.is_counted,
+    }));
+    Ok(())
+}
+
+/// Says what the partitions of a group leave out, if they do.
+fn say_left_out(all: impl IntoIterator<Item = Unprocessed>) {
+    let sum = |sum: Unprocessed, other: Unprocessed| Unprocessed {
+        from: sum.from.min(other.from),
+        records: sum.records + other.records,
+        is_counted: sum.is_counted && other.is_counted,
+    };
+    if let Some(all) = all.into_iter().reduce(sum) {
         say(&format!(
-            "the group leaves out {most}{records} that it has not processed, from offset {open} on"
+            "the group leaves out {} that it has not processed, from offset {} on",
+            all.words(),
+            all.from
         ));
     }
-    Ok(())
 }

@@ -12,7 +12,7 @@
 
 use std::{ffi::OsString, sync::atomic::Ordering, time::Duration};
 
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use sequor_client::{Client, Consumer, ConsumerError, protocol::Offset};
 
@@ -24,7 +24,6 @@ use crate::{
     exit::{Exit, Failure, causes},
     global::Global,
     interruption::Interruptions,
-    shell,
     visible::visible,
     waiting::say,
     words::{count, time},
@@ -33,6 +32,8 @@ use crate::{
 /// Pause before the command is started again: it doubles with each failure.
 const PAUSE_MIN: Duration = Duration::from_millis(500);
 const PAUSE_MAX: Duration = Duration::from_secs(60);
+/// How long a member waits for the cluster to note that its command has failed.
+const REPORTED_WITHIN: Duration = Duration::from_secs(5);
 /// So many records at a time are as good as no limit. Count.
 const RECORDS_ENOUGH: usize = 1000;
 
@@ -46,15 +47,6 @@ pub(super) async fn process(
 ) -> Result<(), Failure> {
     let group = consumer.group().name.clone();
     let is_partition = consumer.group().filter.partition.is_some();
-    let (position, first) = (consumer.group().position, client.end().await?.first);
-    if position < first {
-        return Err(Exit::Error.because(format!(
-            "the records from offset {position} to {} were trimmed before this group had processed them. `sequor \
-             consumer seek {} {first}` leaves them out",
-            first.0 - 1,
-            shell::word(group.as_ref())
-        )));
-    }
     if way.state.is_none() && consumer.state().is_some() {
         return Err(Exit::Precondition.because(format!(
             "nothing was done: group {} keeps a state, and its command would not get it. Start it with --state, as before",
@@ -104,6 +96,8 @@ pub(super) async fn process(
             consumer.rewind().await?;
             continue;
         }
+        // If the cluster does not hear it, `check` still finds records that wait.
+        let _unheard = timeout(REPORTED_WITHIN, consumer.report(blame.fault.to_string())).await;
         let Some(limit) = way.set_aside_after.filter(|_| !is_lasting) else {
             return Err(blame.told(&group, consumer.group().position));
         };
@@ -121,13 +115,7 @@ pub(super) async fn process(
                 say("the command fails also without a record, so none is set aside");
                 return Err(broken.told(&group, consumer.group().position));
             }
-            match consumer.set_aside(record, blame.reason()).await {
-                // Its copy has no room beside what belongs to it.
-                Err(ConsumerError::TooLarge { .. }) => {
-                    return Err(blame.told(&group, consumer.group().position));
-                }
-                set_aside => set_aside?,
-            }
+            consumer.set_aside(record, blame.reason()).await?;
             consumer.rewind().await?;
             tell(format!(
                 "{}: offset {record} is set aside after {}",

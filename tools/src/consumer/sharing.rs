@@ -6,7 +6,10 @@ use tokio::task::JoinSet;
 
 use sequor_client::{Client, ConsumerError, LockError, Partitions, protocol::Offset};
 
-use super::{member::Way, processing::process};
+use super::{
+    member::{Way, stopped},
+    processing::process,
+};
 use crate::{exit::Failure, global::Global, interruption::Interruptions};
 
 /// Processes the partitions that this member gets. If the command fails in one of them, the others end in peace.
@@ -51,7 +54,7 @@ pub(super) async fn share(
                 Err(error) => {
                     failure.get_or_insert(match error {
                         ConsumerError::Lock(LockError::Lost) => way.unheard(),
-                        error => error.into(),
+                        error => stopped(error),
                     });
                     partitions = None;
                 }

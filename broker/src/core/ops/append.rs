@@ -87,6 +87,11 @@ impl Change for Write {
         // A number that is not written yet cannot be settled.
         let settled = self.settled.min(self.batch.first_sequence());
         state.producers.absorb_append(&self.batch, settled, offset);
+        if !state.groups.is_empty() {
+            let id = self.batch.producer();
+            let name = state.producers.name(id).cloned().unwrap_or_else(|| format!("#{id}").into());
+            state.groups.absorb_append(&name, &self.batch, offset, state.log_time_ms);
+        }
         state.end = state.end.plus(count.into());
         Response::Appended(state.appended(Span { offset, count, epoch }, false, Vec::new()))
     }

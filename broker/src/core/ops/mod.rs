@@ -20,6 +20,7 @@ mod commit;
 mod end_session;
 mod get_end;
 mod keep_alive;
+mod list_groups;
 mod list_guards;
 mod list_leases;
 mod list_members;
@@ -44,9 +45,9 @@ use sequor_client::protocol::encoding::size_of;
 use sequor_client::protocol::limits::LEASE_KEYS_BYTES_MAX;
 use sequor_client::protocol::ops::Known;
 use sequor_client::protocol::{
-    Annotate, ChangeMember, Epoch, Feature, GetEnd, KeepAlive, Lineage, ListGuards, ListLeases, ListMembers,
-    ListProducers, Op, Open, OpenSession, Range, Refusal, Request, Resolve, Resolved, Response, Retain,
-    Retire, Revision, Revoke, Subscribe, Trim, Watch, placed,
+    Annotate, ChangeMember, Epoch, Feature, GetEnd, KeepAlive, Lineage, ListGroups, ListGuards, ListLeases,
+    ListMembers, ListProducers, Op, Open, OpenSession, Range, Refusal, Request, Resolve, Resolved, Response,
+    Retain, Retire, Revision, Revoke, Subscribe, Trim, Watch, placed,
 };
 
 use serde::de::DeserializeOwned;
@@ -461,7 +462,7 @@ impl Effect {
 operations! {
     changes: Open Resolve Annotate Retire OpenSession KeepAlive Retain Trim ChangeMember;
     own: EndSession RaiseLevel Commit Carry SettleMembers;
-    questions: GetEnd Resolve ListProducers Subscribe Range Watch Retain ListLeases ListGuards ListMembers;
+    questions: GetEnd Resolve ListProducers Subscribe Range Watch Retain ListLeases ListGuards ListMembers ListGroups;
     broker: GetStatus CopyPiece;
 }
 

@@ -2,6 +2,8 @@
 //!
 //! A name that was removed is free. What somebody still sends under its old id is refused for ever, as for a session
 //! that has ended: the id is not above the token counter, and not in the table.
+//!
+//! Readers find records by the name that their producer has now. So a name stays while a consumer group needs it.
 
 use sequor_client::protocol::{Epoch, Refusal, Response, Retire, Retired, Sequence};
 
@@ -25,6 +27,7 @@ impl Change for Retire {
             Err(Refusal::SessionExpired) if self.forget => {
                 Ok(Decision::Known(Response::Retired(Retired { next: Sequence(0) })))
             }
+            Ok(_) if self.forget => state.check_processed(self.producer).map(Decision::Write),
             judged => judged.map(|_| Decision::Write(())),
         }
     }

@@ -1,7 +1,7 @@
 //! The metrics of a broker, in the text format of Prometheus.
 //!
 //! Their names are a promise: dashboards and alerts use them. `docs/monitoring.md` explains them, and a test compares.
-//! None of a broker's holds what a client wrote: no name, no key.
+//! They hold the names of clients and of consumer groups, but no key and no record.
 
 use std::{fs, time::UNIX_EPOCH};
 
@@ -10,7 +10,7 @@ use rustix::{
     process::{Resource, getrlimit},
     time::{ClockId, clock_gettime},
 };
-use sequor_client::protocol::{Certified, Limited, Obstacle, Role, Usage};
+use sequor_client::protocol::{Certified, Keys, Lag, Limited, Obstacle, Role, Usage};
 
 use super::{Board, Seen};
 use crate::{core::Readiness, io::spread::Spread};
@@ -40,6 +40,7 @@ pub(super) fn text(board: &Board) -> String {
     if let Some(seen) = board.seen() {
         families.raft(&seen);
         families.state(&seen);
+        families.groups(&seen);
         families.work(&seen);
         families.network(&seen);
     }
@@ -123,6 +124,49 @@ impl Families {
         let help = "What the state of the cluster holds, for all that has a limit.";
         self.gauge("sequor_state_used", help, all(|usage| usage.count));
         self.gauge("sequor_state_max", "How much of it the state can hold.", all(|usage| usage.limit));
+    }
+
+    /// Only the leader tells of consumer groups: a broker that is cut off would tell how they were long ago.
+    fn groups(&mut self, seen: &Seen) {
+        if seen.status.role != Role::Leader {
+            return;
+        }
+        let (state, log_time_ms) = &seen.state;
+        let lags: Vec<_> = state.lags(&Keys::all(), *log_time_ms).collect();
+        let mut of_each = |name, help, value: fn(&Lag) -> u64| {
+            let labelled = |lag: &Lag| {
+                let partition = lag.group.filter.partition.map(|partition| partition.number.to_string());
+                (
+                    [("group", lag.group.family().to_owned()), ("partition", partition.unwrap_or_default())],
+                    value(lag),
+                )
+            };
+            self.gauge(name, help, lags.iter().map(labelled));
+        };
+        of_each("sequor_group_lag_records", "Records that the group still has to process.", |lag| {
+            lag.records
+        });
+        of_each(
+            "sequor_group_waiting_seconds",
+            "For how long records have waited, and it has processed none.",
+            |lag| lag.waiting_ms / 1000,
+        );
+        of_each("sequor_group_members", "Members of the group that are active or stand by.", |lag| {
+            lag.members
+        });
+        of_each(
+            "sequor_group_failed",
+            "Whether its command has failed, and it has processed nothing since.",
+            |lag| (lag.group.fault.is_some() || lag.group.failures > 0).into(),
+        );
+        of_each("sequor_group_set_aside_records", "Records that the group has set aside.", |lag| {
+            lag.set_aside
+        });
+        of_each(
+            "sequor_group_trimmed",
+            "Whether the log is trimmed beyond what the group has processed.",
+            |lag| lag.may_have_missed().into(),
+        );
     }
 
     fn work(&mut self, seen: &Seen) {

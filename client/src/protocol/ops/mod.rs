@@ -15,6 +15,7 @@ mod get_end;
 mod get_status;
 mod health;
 mod keep_alive;
+mod list_groups;
 mod list_guards;
 mod list_leases;
 mod list_members;
@@ -52,6 +53,7 @@ pub use health::{
     PeerTurnedAway, Readiness, Room,
 };
 pub use keep_alive::{Alive, KeepAlive};
+pub use list_groups::{Groups, Lag, ListGroups};
 pub use list_guards::{Guard, Guards, ListGuards};
 pub use list_leases::{Lease, Leases, ListLeases};
 pub use list_members::{Genesis, ListMembers, Members, Seat, Seated};
@@ -292,6 +294,7 @@ ops! {
     0x0023 ListMembers => Members(Members),
     0x0024 ChangeMember => MemberChanged(()),
     0x0025 CopyPiece => Piece(Piece),
+    0x0026 ListGroups => Groups(Groups),
 }
 
 impl Response {

@@ -33,7 +33,7 @@ impl Subscribe {
 }
 
 /// One of several parts of the log. All records with the same key are in the same partition.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Partition {
     /// Its number: 0 to `of` - 1.
     pub number: u32,
@@ -46,13 +46,21 @@ impl Partition {
     /// record without a key, its offset takes the place of the CRC-32.
     #[must_use]
     pub fn takes(&self, key: Option<&[u8]>, offset: Offset) -> bool {
+        Self::number_of(key, offset, self.of) == self.number
+    }
+
+    /// The number of the partition that has a record, if there are so many.
+    pub(crate) fn number_of(key: Option<&[u8]>, offset: Offset, of: NonZeroU32) -> u32 {
+        if of == NonZeroU32::MIN {
+            return 0;
+        }
         let dividend = key.map_or(offset.0, |key| crc32fast::hash(key).into());
-        dividend % u64::from(self.of.get()) == self.number.into()
+        (dividend % u64::from(of.get())) as u32
     }
 }
 
 /// Takes records that meet every condition that is set.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Filter {
     /// Only records of this producer, or of all whose names have this beginning if it ends with `*`. A session is `#`
     /// and its number.
