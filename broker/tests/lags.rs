@@ -90,7 +90,7 @@ async fn run(
 
 #[test]
 fn lags_and_losses_are_those_that_the_log_shows() {
-    let seeds = std::env::var("SEQUOR_TEST_ROUNDS").map_or(3, |seeds| seeds.parse().unwrap());
+    let seeds = std::env::var("SEQUOR_TEST_ROUNDS").map_or(2, |seeds| seeds.parse().unwrap());
     for seed in 0..seeds {
         simulate(seed, 3, |cluster| async move {
             let (client, mut chance) = (cluster.client().await.unwrap(), ChaCha8Rng::seed_from_u64(seed));

@@ -349,9 +349,11 @@ impl Client {
     /// any more. Whoever opens the name later gets a new producer: the brokers then do not notice if it writes the same
     /// records again. `epoch` must be the current one. Repeating the call is harmless.
     ///
+    /// If the producer has written over HTTP, delete its [numbers there](protocol::http_numbers) afterwards.
+    ///
     /// # Errors
     ///
-    /// [`CallError`].
+    /// [`CallError`], with [`Unprocessed`](protocol::Refusal::Unprocessed) while a consumer group needs the name.
     pub async fn forget(&self, producer: ProducerId, epoch: Epoch) -> Result<Retired, CallError> {
         self.call(Retire { producer, epoch, forget: true }).await
     }

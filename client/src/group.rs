@@ -156,7 +156,7 @@ impl Client {
         if all.is_empty() || self.kv().transact(seek).await?.unmet.is_some() {
             return Ok(false);
         }
-        self.count_lags(&mut self.lags_of(group).await?, Counting::Briefly).await?;
+        self.count_moved(group).await;
         Ok(true)
     }
 
@@ -180,8 +180,16 @@ impl Client {
         if !moved.is_empty() && self.kv().transact(skip).await?.unmet.is_some() {
             return Err(ConsumerError::Superseded);
         }
-        self.count_lags(&mut self.lags_of(group).await?, Counting::Briefly).await?;
+        self.count_moved(group).await;
         Ok(moved)
+    }
+
+    /// Counts the records of a group that was moved. If that fails, the group is moved all the same, and its lag is an
+    /// upper bound.
+    async fn count_moved(&self, group: &str) {
+        if let Ok(mut lags) = self.lags_of(group).await {
+            let _uncounted = self.count_lags(&mut lags, Counting::Briefly).await;
+        }
     }
 
     /// Deletes a group, with its partitions, its state and the records that it has set aside. False if there was none,
@@ -199,10 +207,12 @@ impl Client {
         let itself = Group { name: group.to_owned(), ..Group::default() };
         let all: Vec<_> = there.iter().filter(|there| there.name != group).chain([&itself]).collect();
         for group in &all {
-            self.unguard(Scope::Producer(group.own())).await?;
             if let Some(producer) = self.lookup(&group.own()).await? {
                 self.forget(producer.id, producer.epoch).await?;
             }
+        }
+        for group in &all {
+            self.unguard(Scope::Producer(group.own())).await?;
         }
         let delete = all.iter().flat_map(|group| group.deleting());
         self.kv().transact(delete.fold(Transaction::new(), Transaction::then)).await?;

@@ -3,8 +3,8 @@
 use serde::Serialize;
 
 use sequor_client::{
-    Client,
-    protocol::{self, Annotate, Resolved, Sequence},
+    CallError, Client, Step, Transaction,
+    protocol::{self, Annotate, Refusal, Resolved, Sequence, StepResult},
 };
 
 use crate::{
@@ -80,7 +80,8 @@ Examples:
     ///
     /// Its records stay in the log. The brokers remember the name, so nobody can create a new producer with it.
     #[command(after_help = "\
-Exit code 3: there is no such producer, or somebody else opened it at the same moment.
+Exit code 3: there is no such producer, or somebody else opened it at the same moment. With --forget also: a \
+consumer group still has to process its records.
 
 Examples:
   sequor producer retire import/1 --yes")]
@@ -266,12 +267,12 @@ fn tone(retired: bool) -> Tone {
 /// # Errors
 /// If there is no such producer.
 pub(crate) async fn known(client: &Client, name: &str) -> Result<protocol::Producer, Failure> {
-    let known = client.lookup(name).await?;
-    known.ok_or_else(|| {
-        Exit::Precondition.because(format!(
-            "there is no producer {name:?}: `sequor producer list` shows those that there are"
-        ))
-    })
+    client.lookup(name).await?.ok_or_else(|| absent(name))
+}
+
+fn absent(name: &str) -> Failure {
+    Exit::Precondition
+        .because(format!("there is no producer {name:?}: `sequor producer list` shows those that there are"))
 }
 
 async fn show(client: &Client, name: &str, shape: Shape) -> Result<(), Failure> {
@@ -308,12 +309,32 @@ fn portrait(known: &protocol::Producer) -> String {
     facts.text(0..0)
 }
 
-async fn retire(client: &Client, name: &str, forget: bool) -> Result<(), Failure> {
-    let known = known(client, name).await?;
-    if forget {
-        client.forget(known.id, known.epoch).await?;
-        return output::tell(&format!("{} is forgotten: the name is free\n", visible(name)));
+/// Why a name is not forgotten.
+pub(crate) fn not_forgotten(error: CallError) -> Failure {
+    match error {
+        CallError::Refused(why @ Refusal::Unprocessed { .. }) => {
+            Exit::Precondition.because(format!("nothing was done: {why}"))
+        }
+        error => error.into(),
     }
+}
+
+async fn retire(client: &Client, name: &str, forget: bool) -> Result<(), Failure> {
+    if forget {
+        let known = client.lookup(name).await?;
+        if let Some(known) = &known {
+            client.forget(known.id, known.epoch).await.map_err(not_forgotten)?;
+        }
+        // A gateway would take the records of the next holder for repetitions. An earlier run may have ended before this.
+        let numbers = protocol::http_numbers(name).map(Step::delete);
+        let has_deleted = |result: &StepResult| matches!(result, StepResult::Deleted { count: 1.., .. });
+        let deleted = client.kv().transact(numbers.fold(Transaction::new(), Transaction::then)).await?;
+        if known.is_some() || deleted.results.iter().any(has_deleted) {
+            return output::tell(&format!("{} is forgotten: the name is free\n", visible(name)));
+        }
+        return Err(absent(name));
+    }
+    let known = known(client, name).await?;
     let retired = client.retire(known.id, known.epoch).await?;
     let records = plain_count(retired.next.0, "number");
     output::tell(&format!("{} is retired: {records} used, and none will follow\n", visible(name)))

@@ -54,6 +54,6 @@ pub use limited::{Limited, Usage};
 pub use message::*;
 pub use ops::*;
 pub use placed::Placed;
-pub use rule::{ADMINISTRATOR, Grant, Names, NoRule, Quota, RULES, Recipe, Rule};
+pub use rule::{ADMINISTRATOR, Grant, Names, NoRule, Quota, RULES, Recipe, Rule, http_numbers};
 pub use scope::Scope;
 pub use sieve::{Sieve, Sifted};

@@ -283,6 +283,13 @@ impl Names {
     }
 }
 
+/// The keys in which gateways keep the numbers of a producer that appends to the log over HTTP.
+pub fn http_numbers(producer: &str) -> impl Iterator<Item = Keys> {
+    let stream = format!("{LOG}/{}", producer.replace('/', SLASH));
+    let below = OF_STREAMS.map(|kind| Keys::prefix(format!("{STREAMS}{kind}/{stream}//")));
+    below.into_iter().chain([Keys::one(format!("{STREAMS}{ABOUT}/{stream}"))])
+}
+
 /// The rule for the group whose lock or producer has this name, if one does.
 fn of_group(name: &str) -> Option<Rule> {
     let group = name.strip_prefix(Recipe::Group.locks()?)?;

@@ -4,7 +4,7 @@ use axum::http::Request;
 use sequor_broker::testing::Cluster;
 use sequor_client::{
     Client, Record,
-    protocol::{Offset, Scope},
+    protocol::{Offset, Scope, http_numbers},
 };
 
 use crate::gateway::{Gateway, Http, numbered};
@@ -53,6 +53,14 @@ async fn a_producer_has_one_name_over_http_and_in_the_cluster() {
     let shop = client.lookup("shop/eu").await.unwrap().unwrap();
     client.retire(shop.id, shop.epoch).await.unwrap();
     assert_eq!(send(0, 1, 2, "1").await.0, 410);
+
+    // After the name is forgotten, the same request is a new one.
+    client.forget(shop.id, shop.epoch).await.unwrap();
+    for numbers in http_numbers("shop/eu") {
+        client.kv().delete(numbers).await.unwrap();
+    }
+    assert_eq!(send(0, 1, 0, "\"back\"").await, (200, current(1)));
+    assert_eq!(send(1, 1, 0, "\"back\"").await, (204, current(1)));
     cluster.stop().await.unwrap();
 }
 

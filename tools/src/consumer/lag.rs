@@ -91,8 +91,8 @@ impl Unprocessed {
             from = first_open(client, lag).await?.map_or(from, |open| open.offset);
         }
         let records = lag.records.min(end.0.saturating_sub(from.0));
-        let is_counted =
-            lag.is_counted && (lag.until <= end || records == 1 || lag.records == lag.until.0 - from.0);
+        let is_counted = lag.is_counted
+            && (lag.until <= end || records == 1 || lag.records == lag.until.0.saturating_sub(from.0));
         Ok((records > 0).then_some(Self { from, records, is_counted }))
     }
 

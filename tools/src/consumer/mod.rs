@@ -21,7 +21,7 @@ use clap::ValueEnum;
 use serde::de::IgnoredAny;
 
 use sequor_client::{
-    Client, ConsumerError, Group,
+    Client, ConsumerError, Group, LockError,
     protocol::{Filter, Offset},
 };
 
@@ -36,6 +36,7 @@ use crate::{
     global::{Global, Shape, duration, lifetime, number},
     interruption::Interruptions,
     moment::{Moment, moment},
+    producer::not_forgotten,
     remote, shell,
     visible::visible,
     waiting::{self, Told, say},
@@ -345,8 +346,11 @@ pub(crate) async fn run(args: ConsumerArgs, global: &Global) -> Result<(), Failu
                     }
                 }
                 // Somebody else may have been first.
-                client.forget_group(&group).await?;
-                Ok(())
+                match client.forget_group(&group).await {
+                    Ok(_) => Ok(()),
+                    Err(LockError::Call(error)) => Err(not_forgotten(error)),
+                    Err(error) => Err(error.into()),
+                }
             }
         }
     };

@@ -10,7 +10,7 @@ use rustix::{
     process::{Resource, getrlimit},
     time::{ClockId, clock_gettime},
 };
-use sequor_client::protocol::{Certified, Keys, Lag, Limited, Obstacle, Role, Usage};
+use sequor_client::protocol::{Certified, Keys, Lag, Limited, Obstacle, POSITIONS, Role, Usage};
 
 use super::{Board, Seen};
 use crate::{core::Readiness, io::spread::Spread};
@@ -132,7 +132,7 @@ impl Families {
             return;
         }
         let (state, log_time_ms) = &seen.state;
-        let lags: Vec<_> = state.lags(&Keys::all(), *log_time_ms).collect();
+        let lags: Vec<_> = state.lags(&Keys::prefix(POSITIONS), *log_time_ms).collect();
         let mut of_each = |name, help, value: fn(&Lag) -> u64| {
             let labelled = |lag: &Lag| {
                 let partition = lag.group.filter.partition.map(|partition| partition.number.to_string());
