@@ -151,11 +151,6 @@ impl Client {
         OpenProducer::new(self.clone(), Identity::Session(ttl))
     }
 
-    /// How long a call may take.
-    pub(crate) fn deadline(&self) -> Duration {
-        self.shared.config.deadline
-    }
-
     /// The key-value view of the cluster.
     #[must_use]
     pub fn kv(&self) -> Kv {

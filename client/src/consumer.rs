@@ -23,11 +23,11 @@ use std::{
 
 use bytes::Bytes;
 use thiserror::Error;
-use tokio::{sync::watch, task::JoinHandle};
+use tokio::{sync::watch, task::JoinHandle, time::timeout};
 
 use crate::{
     client::Client,
-    core::{Failure, Transaction},
+    core::{Failure, OpenFailure, Transaction},
     descent::{self, Descent},
     error::{AppendError, CallError, OpenError, TailError},
     kv::KvError,
@@ -120,6 +120,24 @@ pub enum ConsumerError {
     Record(#[from] PushError),
 }
 
+impl ConsumerError {
+    /// Whether the cluster could not be reached, or has heard nothing of this member for so long that it has lost its
+    /// lock. Nothing is wrong with the group: join it again.
+    #[must_use]
+    pub fn is_outage(&self) -> bool {
+        match self {
+            Self::Lock(error) => error.is_outage(),
+            Self::Call(error) => error.is_outage(),
+            Self::Kv(error) => error.is_outage(),
+            // The producer is guarded by the member's lock.
+            Self::Open(OpenError::Failed(OpenFailure::Refused(Refusal::Guarded { .. }))) => true,
+            Self::Open(error) => KvError::from(error.clone()).is_outage(),
+            Self::Write(error) => KvError::from(error.clone()).is_outage(),
+            _ => false,
+        }
+    }
+}
+
 /// A group that is not joined yet, from [`Client::consumer`].
 #[derive(Clone, Debug)]
 #[must_use = "nothing happens before `join`"]
@@ -186,7 +204,8 @@ impl Joining {
         self
     }
 
-    /// Waits until this member is the active one, and continues at the group's position.
+    /// Waits until this member is the active one, and continues at the group's position. It waits on through any
+    /// outage.
     ///
     /// # Errors
     ///
@@ -198,8 +217,17 @@ impl Joining {
         if let Some(there) = &before {
             self.fits(&Group::of(there)?, None)?;
         }
-        let lock = self.lock(&group).guard(Scope::Producer(group.own())).acquire().await?;
-        self.activate(lock, None, if before.is_some() { Age::Old } else { Age::Unknown }).await
+        let age = if before.is_some() { Age::Old } else { Age::Unknown };
+        loop {
+            let lock = self.lock(&group).guard(Scope::Producer(group.own())).acquire().await?;
+            let lost = lock.lost();
+            match self.clone().activate(lock, None, age).await {
+                Err(error) if error.is_outage() => {}
+                // Another member has worked while this one was away.
+                Err(ConsumerError::Superseded) if timeout(Duration::ZERO, lost).await.is_ok() => {}
+                joined => return joined,
+            }
+        }
     }
 
     /// The lock of a group.
@@ -393,7 +421,7 @@ impl Consumer {
             if let Some(overtaken) = &mut self.overtaken {
                 let from = overtaken.await.unwrap_or(Err(TailError::Closed.into()));
                 // If this call ends before it has another tail, the next one gets the same answer.
-                self.overtaken = Some(tokio::spawn(std::future::ready(from.clone())));
+                self.overtaken = Some(self.client.config().spawn(std::future::ready(from.clone())));
                 self.tail = self.client.tail_filtered(from?, self.group.filter.clone()).await?;
                 self.overtaken = None;
             }
@@ -424,7 +452,7 @@ impl Consumer {
             if next.as_ref().is_err_and(|error| error.trimmed_before().is_some()) {
                 let seen = self.group.passed.earlier + self.group.passed.later + self.taken.len() as u64;
                 let resume = resume(self.client.clone(), self.group.clone(), self.read(), seen);
-                self.overtaken = Some(tokio::spawn(resume));
+                self.overtaken = Some(self.client.config().spawn(resume));
                 continue;
             }
             let Some(record) = next? else { return Ok(None) };

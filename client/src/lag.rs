@@ -171,7 +171,7 @@ impl Client {
             {
                 return Ok(None);
             }
-            let batch = match timeout(self.deadline(), tail.next_batch_before(until)).await {
+            let batch = match timeout(self.config().deadline, tail.next_batch_before(until)).await {
                 Ok(Ok(Some(batch))) if batch.first_offset < until => batch,
                 Ok(Ok(_)) => return Ok(Some(all)),
                 Ok(Err(error)) => {

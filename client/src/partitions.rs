@@ -19,8 +19,9 @@ use tokio::{
 
 use crate::{
     consumer::{Age, Consumer, ConsumerError, Joining, PARTITIONS_MAX},
+    contention::Contention,
     core::Transaction,
-    error::{CallError, TailError},
+    error::TailError,
     lag::Counting,
     lock::{Lock, LockError},
     protocol::{Compare, End, Group, Keys, Offset, Relation, Scope, Step, Watch},
@@ -31,15 +32,13 @@ use crate::{
 
 /// How often a member that goes to an end looks whether the others have reached it.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// Pause before a member tries again to divide its group: it doubles each time.
-const PAUSE_MIN: Duration = Duration::from_millis(10);
 /// For so long after a member has begun a group, its partitions begin at the first record that is left.
 const NEW_FOR: Duration = Duration::from_secs(60);
 
 impl Joining {
     /// Shares the work with other members. The group has this number of partitions, at most 60. Each member gets its
     /// part of them. Records with the same key are in one partition, and stay in their order. If there are more members
-    /// than partitions, the last ones wait.
+    /// than partitions, the last ones wait, also through an outage.
     ///
     /// An existing group can get another number of partitions, if no member uses the old one, all partitions have
     /// processed the same records, and the group has neither a state nor records that are set aside.
@@ -54,16 +53,14 @@ impl Joining {
         let group = Group { name: self.group.clone(), filter: self.filter.clone(), ..Group::default() };
         // If nobody answers, the lock waits.
         let was_there = matches!(self.client.kv().get(group.key()).await, Ok(Some(_)));
-        let member = self.lock(&group).slots(partitions.get() as usize).acquire().await?;
-        let counting = self.divide(&group, partitions, was_there).await?;
-        if let Some(counting) = counting {
-            self.client.count_lags(&mut self.client.lags_of(&group.name).await?, counting).await?;
-        }
-        let begun = (counting == Some(Counting::New)).then(Instant::now);
-        let watch =
-            async |prefix| self.client.kv().watch(Watch::new(Keys::prefix(prefix)).with_snapshot()).await;
-        let members = watch(reserved("lock", &group.own())).await?;
-        let locks = watch([b"\0lock\0", group.own().as_bytes(), b"/"].concat().into()).await?;
+        let (member, begun, members, locks) = loop {
+            let member = self.lock(&group).slots(partitions.get() as usize).acquire().await?;
+            match self.begin(&group, partitions, was_there).await {
+                Ok((begun, members, locks)) => break (member, begun, members, locks),
+                Err(error) if error.is_outage() => {}
+                Err(error) => return Err(error),
+            }
+        };
         Ok(Partitions {
             joining: self,
             group,
@@ -76,6 +73,25 @@ impl Joining {
         })
     }
 
+    /// Divides the group, and watches its members and the locks of its partitions. Also returns when this member has
+    /// begun the group, if it has.
+    async fn begin(
+        &self,
+        group: &Group,
+        of: NonZeroU32,
+        was_there: bool,
+    ) -> Result<(Option<Instant>, Watcher, Watcher), ConsumerError> {
+        let counting = self.divide(group, of, was_there).await?;
+        if let Some(counting) = counting {
+            self.client.count_lags(&mut self.client.lags_of(&group.name).await?, counting).await?;
+        }
+        let begun = (counting == Some(Counting::New)).then(Instant::now);
+        let watch =
+            async |prefix| self.client.kv().watch(Watch::new(Keys::prefix(prefix)).with_snapshot()).await;
+        let members = watch(reserved("lock", &group.own())).await?;
+        Ok((begun, members, watch([b"\0lock\0", group.own().as_bytes(), b"/"].concat().into()).await?))
+    }
+
     /// Divides the group into partitions, unless it is divided like that already. Returns how the records of the
     /// new partitions are to be counted, if there are any.
     async fn divide(
@@ -85,7 +101,7 @@ impl Joining {
         was_there: bool,
     ) -> Result<Option<Counting>, ConsumerError> {
         let (client, kv) = (&self.client, self.client.kv());
-        let (deadline, mut pause) = (Instant::now() + client.deadline(), PAUSE_MIN);
+        let mut contention = Contention::new(client);
         loop {
             let there = kv.get(group.key()).await?;
             let known = there.as_ref().map(Group::of).transpose()?;
@@ -138,11 +154,7 @@ impl Joining {
                 }));
             }
             // Another member was first, or one that is at work has moved its partition.
-            if Instant::now() + pause > deadline {
-                return Err(CallError::Unanswered { last: None, source: None }.into());
-            }
-            sleep(pause).await;
-            pause = (pause * 2).min(LOOK_EVERY);
+            contention.pause().await?;
         }
     }
 
@@ -312,7 +324,7 @@ impl Partitions {
         let joining = Joining { group, filter, may_change: false, ..self.joining.clone() };
         let lock = joining.lock(partition).guard(Scope::Producer(partition.own())).wait(Duration::ZERO);
         let lock = match lock.acquire().await {
-            Err(LockError::Held { .. }) => return Ok(None),
+            Err(LockError::Held { .. } | LockError::TooLate) => return Ok(None),
             lock => lock?,
         };
         let (revoke, revoked) = watch::channel(false);

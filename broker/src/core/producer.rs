@@ -177,7 +177,7 @@ impl Producer {
 
     /// None of its records lies at or behind this offset. None if it is retired, and has forgotten that.
     pub(super) fn reach(&self) -> Option<Offset> {
-        let end = |slot: &Slot| slot.offset.plus(if slot.at.is_none() { slot.count.into() } else { 0 });
+        let end = |slot: &Slot| slot.offset.plus(if slot.outcome.is_none() { slot.count.into() } else { 0 });
         (!self.retired).then(|| self.window.iter().last().map(end).unwrap_or_default())
     }
 

@@ -78,6 +78,13 @@ impl Member<'_> {
         command: (&[OsString], &Global),
         interruptions: &mut Interruptions,
     ) -> Result<(), Failure> {
+        if way.until_end {
+            // To join would be to wait through any outage. Who waits for an end has to hear that there is no cluster.
+            tokio::select! {
+                reached = self.client.end() => drop(reached?),
+                interruption = interruptions.next() => return Err(interruption.into()),
+            }
+        }
         let mut way = Arc::new(way);
         while let Err(failure) = self.take_part(&mut way, command, interruptions).await {
             if !way.is_over(&failure) {

@@ -4,13 +4,17 @@ use std::{ffi::OsString, future::pending, panic::resume_unwind, sync::Arc};
 
 use tokio::task::JoinSet;
 
-use sequor_client::{Client, ConsumerError, LockError, Partitions, protocol::Offset};
+use sequor_client::{Client, Partitions, protocol::Offset};
 
 use super::{
     member::{Way, stopped},
     processing::process,
 };
-use crate::{exit::Failure, global::Global, interruption::Interruptions};
+use crate::{
+    exit::{Exit, Failure, Verdict as _},
+    global::Global,
+    interruption::Interruptions,
+};
 
 /// Processes the partitions that this member gets. If the command fails in one of them, the others end in peace.
 pub(super) async fn share(
@@ -53,7 +57,7 @@ pub(super) async fn share(
                 Ok(None) => partitions = None,
                 Err(error) => {
                     failure.get_or_insert(match error {
-                        ConsumerError::Lock(LockError::Lost) => way.unheard(),
+                        error if error.is_outage() && error.exit() != Exit::Unreachable => way.unheard(),
                         error => stopped(error),
                     });
                     partitions = None;
