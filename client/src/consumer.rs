@@ -402,7 +402,8 @@ impl Consumer {
     ///
     /// # Errors
     ///
-    /// [`ConsumerError::Tail`]; [`ConsumerError::Trimmed`]; [`ConsumerError::Superseded`] once this member has lost its lock.
+    /// [`ConsumerError::Tail`]; [`ConsumerError::Trimmed`]; [`ConsumerError::Superseded`] once this member has lost
+    /// its lock.
     pub async fn next(&mut self) -> Result<TailRecord, ConsumerError> {
         loop {
             if let Some(record) = self.next_before(Offset(u64::MAX)).await? {
@@ -438,8 +439,8 @@ impl Consumer {
             };
             let next = {
                 let (mut next, mut revoked) = (pin!(self.tail.next_before(end)), pin!(revoked));
-                // This process may have been frozen since the last look. A record that is taken has to be returned, so this
-                // looks first.
+                // This process may have been frozen since the last look. A record that is taken has to be returned, so
+                // this looks first.
                 poll_fn(|context| {
                     if lease.left().is_zero() || revoked.as_mut().poll(context).is_ready() {
                         return Poll::Ready(None);

@@ -18,13 +18,13 @@ use crate::{
     consumer::ConsumerError,
     core::Transaction,
     descent,
-    error::TailError,
+    error::{CallError, TailError},
     kv::KvError,
     lag::Counting,
     lock::LockError,
     protocol::{
         Compare, End, Filter, Group, KeyValue, Keys, Lag, Offset, POSITIONS, Partition, Passed, Query,
-        Recipe, Relation, Scope, Step,
+        Recipe, Refusal, Relation, Scope, Step,
     },
     recipe::reserved,
     set_aside::forgetting_from,
@@ -206,13 +206,18 @@ impl Client {
         // One that was never joined can have a guard and a producer, too.
         let itself = Group { name: group.to_owned(), ..Group::default() };
         let all: Vec<_> = there.iter().filter(|there| there.name != group).chain([&itself]).collect();
-        for group in &all {
-            if let Some(producer) = self.lookup(&group.own()).await? {
-                self.forget(producer.id, producer.epoch).await?;
+        // The brokers look for other groups before they look at the guard. So the guards stay if one is refused.
+        for is_unguarded in [false, true] {
+            for group in &all {
+                if is_unguarded {
+                    self.unguard(Scope::Producer(group.own())).await?;
+                }
+                let Some(producer) = self.lookup(&group.own()).await? else { continue };
+                match self.forget(producer.id, producer.epoch).await {
+                    Err(CallError::Refused(Refusal::Guarded { .. })) if !is_unguarded => {}
+                    forgotten => _ = forgotten?,
+                }
             }
-        }
-        for group in &all {
-            self.unguard(Scope::Producer(group.own())).await?;
         }
         let delete = all.iter().flat_map(|group| group.deleting());
         self.kv().transact(delete.fold(Transaction::new(), Transaction::then)).await?;

@@ -325,7 +325,8 @@ async fn retire(client: &Client, name: &str, forget: bool) -> Result<(), Failure
         if let Some(known) = &known {
             client.forget(known.id, known.epoch).await.map_err(not_forgotten)?;
         }
-        // A gateway would take the records of the next holder for repetitions. An earlier run may have ended before this.
+        // A gateway would take the records of the next holder for repetitions. An earlier run may have ended
+        // before this.
         let numbers = protocol::http_numbers(name).map(Step::delete);
         let has_deleted = |result: &StepResult| matches!(result, StepResult::Deleted { count: 1.., .. });
         let deleted = client.kv().transact(numbers.fold(Transaction::new(), Transaction::then)).await?;

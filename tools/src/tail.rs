@@ -387,8 +387,8 @@ fn overtaken(filter: &Filter, from: Offset, first: Offset) -> Failure {
         ". They can be those of others: the brokers count records only for consumer groups"
     };
     Exit::Precondition.because(format!(
-        "the records from offset {from} to {} were trimmed before they were read{whose}. `--from {first}` goes on behind \
-         them",
+        "the records from offset {from} to {} were trimmed before they were read{whose}. `--from {first}` goes on \
+         behind them",
         first.0 - 1
     ))
 }

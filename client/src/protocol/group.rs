@@ -1,5 +1,5 @@
-//! A consumer group, as the values of two keys. Clients write them. Brokers read them, too, and count for each group the
-//! records that it still has to process.
+//! A consumer group, as the values of two keys. Clients write them. Brokers read them, too, and count for each group
+//! the records that it still has to process.
 //!
 //! ```text
 //!   \0position\0GROUP\0   -> Group
