@@ -235,7 +235,7 @@ fn a_member_that_stood_by_does_not_begin_a_deleted_group_anew() {
         let all = async {
             tokio::join!(joining(&other, "one").join(), joining(&other, "parted").share(one), deletes)
         };
-        let (alone, sharing, ()) = timeout(60 * SECOND, all).await.unwrap();
+        let (alone, sharing, ()) = timeout(60 * SECOND, Box::pin(all)).await.unwrap();
         for joined in [alone.map(drop), sharing.map(drop)] {
             assert!(matches!(joined, Err(ConsumerError::Superseded)), "{joined:?}");
         }

@@ -162,7 +162,8 @@ impl Client {
         let (from, until) =
             (wanted().map(|(_, part)| part.start).min(), wanted().map(|(_, part)| part.end).max());
         let (Some(from), Some(until)) = (from, until) else { return Ok(Some(all)) };
-        let filter = wanted().map(|(group, _)| group.filter.clone()).reduce(either).unwrap_or_default();
+        let filter = wanted().next().map(|(group, _)| group.filter.clone()).unwrap_or_default();
+        let filter = wanted().fold(filter, |filter, (group, _)| either(filter, &group.filter));
         let sieve = Sieve::new(parts.iter().map(|(group, _)| &group.filter));
         let (mut tail, begun) = (self.tail_filtered(from, filter.clone()).await?, Instant::now());
         let mut reached = from;
@@ -203,11 +204,10 @@ impl Client {
 }
 
 /// A filter that takes all that one of these two takes.
-fn either(one: Filter, other: Filter) -> Filter {
-    let Filter { producer, keys, partition } = other;
+fn either(one: Filter, other: &Filter) -> Filter {
     Filter {
-        producer: producer.filter(|it| Some(it) == one.producer.as_ref()),
-        keys: keys.filter(|it| Some(it) == one.keys.as_ref()),
-        partition: partition.filter(|it| Some(*it) == one.partition),
+        producer: one.producer.filter(|it| Some(it) == other.producer.as_ref()),
+        keys: one.keys.filter(|it| Some(it) == other.keys.as_ref()),
+        partition: one.partition.filter(|it| Some(*it) == other.partition),
     }
 }

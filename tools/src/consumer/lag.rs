@@ -200,8 +200,12 @@ pub(super) async fn list(client: &Client, shape: Shape) -> Result<(), Failure> {
         let member = holder.map(|holder| visible(&String::from_utf8_lossy(&holder.value)));
         let tone = if member.is_some() { Tone::Plain } else { Tone::Faint };
         let member = member.unwrap_or_else(|| "nobody".to_owned());
-        let most = if shown.at_most { "at most " } else { "" };
-        let trimmed = if shown.trimmed > 0 { format!(" ({} trimmed)", shown.trimmed) } else { String::new() };
+        let most = if standing.lag.is_counted { "" } else { "at most " };
+        let trimmed = match shown.trimmed {
+            0 => String::new(),
+            trimmed if standing.is_missed_counted => format!(" ({trimmed} trimmed)"),
+            trimmed => format!(" (up to {trimmed} trimmed)"),
+        };
         let (position, set_aside) = (shown.position.to_string(), shown.set_aside.to_string());
         let (behind, moved) = (format!("{most}{}{trimmed}", shown.lag), time(shown.last_commit_ms) + " ago");
         table.row(tone, [visible(shown.group), position, behind, set_aside, moved, member]);
