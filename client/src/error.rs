@@ -169,8 +169,14 @@ impl CallError {
     /// Whether the cluster has not answered in time.
     #[must_use]
     pub fn is_outage(&self) -> bool {
-        matches!(self, Self::Unanswered { .. } | Self::Unknown { .. })
+        matches!(self, Self::Unanswered { last, .. } | Self::Unknown { last } if is_outage(last.as_ref()))
     }
+}
+
+/// Whether a deadline has passed because of the cluster, if that is what a broker said last. A client that is at one of
+/// its own limits has to hear of that.
+pub(crate) fn is_outage(last: Option<&Refusal>) -> bool {
+    !matches!(last, Some(Refusal::AtLimit { .. }))
 }
 
 /// Why a tail ended.

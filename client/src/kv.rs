@@ -24,7 +24,7 @@ use crate::{
     client::Client,
     command::Command,
     core::{Failure, OpenFailure, Transaction},
-    error::{AppendError, CallError, OpenError},
+    error::{AppendError, CallError, OpenError, is_outage},
     producer::Producer,
     protocol::{
         Compare, GetEnd, Instance, KeepAlive, KeyValue, Keys, Moment, Offset, Purpose, Query, Range, Ranged,
@@ -141,14 +141,11 @@ impl KvError {
     pub fn is_outage(&self) -> bool {
         match self {
             Self::Read(error) => error.is_outage(),
-            Self::Session(error) => matches!(error, OpenError::Failed(OpenFailure::DeadlinePassed { .. })),
-            Self::Write(error) => {
-                matches!(
-                    error,
-                    AppendError::Unknown { .. } | AppendError::Failed(Failure::DeadlinePassed { .. })
-                )
-            }
-            Self::NoSuchKey { .. } | Self::Unreadable { .. } => false,
+            Self::Session(OpenError::Failed(OpenFailure::DeadlinePassed { last }))
+            | Self::Write(
+                AppendError::Unknown { last } | AppendError::Failed(Failure::DeadlinePassed { last }),
+            ) => is_outage(last.as_ref()),
+            _ => false,
         }
     }
 

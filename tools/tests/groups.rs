@@ -727,7 +727,11 @@ async fn a_reader_of_one_producer_that_a_trim_overtakes_ends_only_if_it_has_miss
     }
     let ended = tail.wait_with_output().unwrap();
     let said = String::from_utf8(ended.stderr).unwrap();
-    assert!(ended.status.code() == Some(3) && said.contains("from offset 3 to 3 were trimmed"), "{said}");
+    assert!(
+        ended.status.code() == Some(3) && said.contains("from offset 3 to 3 were trimmed"),
+        "{}: {said}",
+        ended.status
+    );
 }
 
 #[test]

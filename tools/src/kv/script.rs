@@ -312,7 +312,7 @@ mod tests {
             ("when\n", "it is empty: nothing to do"),
             ("put a b", "line 1: it has to begin with `when` or `then`"),
             ("then\n put a", "line 2: it has to be: put KEY VALUE"),
-            ("then\n\n set a b", "line 3: there is no `set` here, only put, del, get, append"),
+            ("then\n\n set a b", "line 3: there is no `set` here, only put, add, del, get, append"),
             ("when\n version a = x", "line 2: it has to be: version KEY = N"),
             ("when\n value a == x", "line 2: it has to be: value KEY = VALUE"),
             ("then\n put a 'b", "line 2: a quote is not closed"),

@@ -199,7 +199,7 @@ impl fmt::Display for Outcome<'_> {
                 Answer::Put { .. } | Answer::Unguarded { .. } => {}
                 Answer::Added { sum } => writeln!(f, "sum {sum}")?,
                 Answer::Forgotten { .. } => {
-                    writeln!(f, "done; the answer was lost, and the brokers have forgotten it")?
+                    writeln!(f, "done; the answer was lost, and the brokers have forgotten it")?;
                 }
                 Answer::Guarded { token } => writeln!(f, "token {token}")?,
                 Answer::Deleted { deleted } => writeln!(f, "deleted {deleted}")?,
