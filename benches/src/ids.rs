@@ -1,8 +1,9 @@
 //! `sequor-lab ids`: takes unique numbers as fast as it can. `benches/ids` runs several of it while leaders are killed.
 
-use std::{path::PathBuf, time::Instant};
+use std::{collections::BTreeSet, path::PathBuf, time::Instant};
 
 use sequor_client::{Client, Config};
+use tokio::task::JoinSet;
 
 use sequor_cli::{
     exit::{Exit, Failure},
@@ -24,12 +25,26 @@ pub(crate) struct IdsArgs {
     /// How many the library fetches at once.
     #[arg(long, default_value = "10000")]
     block: u64,
+    /// Let each number have a caller of its own, and all of them ask at once.
+    #[arg(long, conflicts_with = "block")]
+    at_once: bool,
 }
 
 pub(crate) async fn run(args: &IdsArgs) -> Result<(), Failure> {
     let client = Client::connect(&Config::load(&args.context)?).await?;
-    let mut supply = client.ids(&args.name).supply(args.block);
-    let (begun, mut last) = (Instant::now(), None);
+    let begun = Instant::now();
+    if args.at_once {
+        at_once(&client, args).await?
+    } else {
+        in_a_row(&client, args).await?
+    }
+    let rate = args.count as f64 / begun.elapsed().as_secs_f64();
+    client.close().await;
+    output::print(&format!("{} numbers, {} a second\n", grouped(args.count), grouped(rate as u64)))
+}
+
+async fn in_a_row(client: &Client, args: &IdsArgs) -> Result<(), Failure> {
+    let (mut supply, mut last) = (client.ids(&args.name).supply(args.block), None);
     for _ in 0..args.count {
         let next = supply.next().await?;
         if let Some(last) = last.filter(|last| next <= *last) {
@@ -37,7 +52,18 @@ pub(crate) async fn run(args: &IdsArgs) -> Result<(), Failure> {
         }
         last = Some(next);
     }
-    let rate = args.count as f64 / begun.elapsed().as_secs_f64();
-    client.close().await;
-    output::print(&format!("{} numbers, {} a second\n", grouped(args.count), grouped(rate as u64)))
+    Ok(())
+}
+
+async fn at_once(client: &Client, args: &IdsArgs) -> Result<(), Failure> {
+    let callers = (0..args.count).map(|_| client.ids(&args.name));
+    let callers: JoinSet<_> = callers.map(|ids| async move { ids.take(1).await }).collect();
+    let mut numbers = BTreeSet::new();
+    for taken in callers.join_all().await {
+        let number = taken?.start;
+        if !numbers.insert(number) {
+            return Err(Exit::Error.because(format!("{number} was given twice")));
+        }
+    }
+    Ok(())
 }

@@ -117,7 +117,7 @@ pub(super) const DELIVERY_BYTES: usize = 256 << 10;
 pub(super) const DELIVERED_PER_PASS_BYTES_MAX: usize = 2 << 20;
 /// Time for which readers and watchers may take the thread at once, however little else there is to do. A lone write
 /// needs the thread three times, and may have to wait for a slice each time.
-pub(super) const DELIVERY_SLICE: Duration = Duration::from_micros(100);
+pub(super) const DELIVERY_SLICE: Duration = Duration::from_micros(60);
 /// Most time for the answers to clients, and for what readers and watchers get, before the driver looks for new events.
 pub(super) const SERVING_PER_PASS_MAX: Duration = Duration::from_millis(2);
 

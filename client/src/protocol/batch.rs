@@ -153,6 +153,20 @@ impl Batch {
         Self::trusted(bytes.freeze())
     }
 
+    /// Whether a record has a place and a key that are wanted. The batch must be unpacked. This looks at nothing but keys,
+    /// because a broker does it for millions of records.
+    pub(crate) fn has_key(&self, is_wanted: impl Fn(u32, Option<&[u8]>) -> bool) -> Result<bool, Refusal> {
+        let (records, mut at) = (&self.bytes[..self.records_end()], HEADER_BYTES);
+        for place in 0..self.count() {
+            let shape = Shape::read(records, at)?;
+            if is_wanted(place, shape.key(records)) {
+                return Ok(true);
+            }
+            at = shape.end;
+        }
+        Ok(false)
+    }
+
     /// The batch, byte for byte.
     #[must_use]
     pub fn into_bytes(self) -> Bytes {
@@ -326,7 +340,6 @@ impl<'a> Records<'a> {
     }
 
     /// Where the parts of the next record lie, and its timestamp.
-    #[inline(always)]
     fn next_shape(&mut self) -> Option<Result<(Shape, i64), Refusal>> {
         let end = self.batch.records_end();
         if self.failed {

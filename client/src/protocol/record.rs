@@ -200,6 +200,11 @@ impl Shape {
         Ok(Self { key, header_count, headers_at, value, end: cursor.at })
     }
 
+    /// Its key, from the same bytes that the shape was read from.
+    pub(super) fn key<'a>(&self, bytes: &'a [u8]) -> Option<&'a [u8]> {
+        self.key.clone().map(|range| &bytes[range])
+    }
+
     /// The record itself: slices of `bytes`, the same bytes the shape was read from.
     pub(super) fn record(&self, bytes: &Bytes, timestamp: i64) -> Record {
         Record {
@@ -214,7 +219,7 @@ impl Shape {
     pub(super) fn borrowed<'a>(&self, bytes: &'a [u8], timestamp: i64) -> RecordRef<'a> {
         RecordRef {
             timestamp,
-            key: self.key.clone().map(|range| &bytes[range]),
+            key: self.key(bytes),
             value: self.value.clone().map(|range| &bytes[range]),
             header_count: self.header_count,
             headers: &bytes[self.headers_at..self.end],
@@ -246,7 +251,8 @@ struct Cursor<'a> {
 impl Cursor<'_> {
     #[inline(always)]
     fn byte(&mut self, what: Field) -> Result<u8, Refusal> {
-        let byte = *self.bytes.get(self.at).ok_or(Refusal::Malformed { what })?;
+        // With `ok_or`, each byte would build a refusal and drop it.
+        let Some(&byte) = self.bytes.get(self.at) else { return Err(Refusal::Malformed { what }) };
         self.at += 1;
         Ok(byte)
     }
@@ -259,8 +265,10 @@ impl Cursor<'_> {
             value |= u64::from(byte & 0x7f) << shift;
             if byte & 0x80 == 0 {
                 let overlong = byte == 0 && shift != 0;
-                let value = u32::try_from(value).ok().filter(|_| !overlong);
-                return value.map(|value| value as usize).ok_or(Refusal::Malformed { what });
+                return match u32::try_from(value) {
+                    Ok(value) if !overlong => Ok(value as usize),
+                    _ => Err(Refusal::Malformed { what }),
+                };
             }
         }
         Err(Refusal::Malformed { what })

@@ -113,9 +113,8 @@ impl Filter {
         if self.keys.is_none() && self.partition.is_none() {
             return true;
         }
-        let Ok(batch) = batch.clone().unpacked() else { return true };
-        let mut records = (first.0..).map(Offset).zip(batch.records().borrowed());
-        records.any(|(offset, record)| record.map_or(true, |record| self.takes_key(record.key, offset)))
+        let is_taken = |place: u32, key: Option<&[u8]>| self.takes_key(key, first.plus(place.into()));
+        batch.unpacked().and_then(|batch| batch.has_key(is_taken)).unwrap_or(true)
     }
 }
 
