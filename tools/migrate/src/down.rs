@@ -13,7 +13,9 @@ use sequor_cli::{
 };
 
 use crate::{
-    Where, Which, connected, known, say, script_name,
+    Where, Which, connected,
+    database::Address,
+    known, say, script_name,
     scripts::Wishes,
     turn::{lead, patiently},
     up::{no_such, unpublished},
@@ -45,7 +47,7 @@ Examples:
   sequor migrate forget db.test/shop --name shop
   sequor migrate forget 5f3a90c1d2e4b786 --name shop      if several databases have had its address")]
 pub(crate) struct ForgetArgs {
-    /// The database: its address or its number, as `sequor migrate why` shows them.
+    /// The database: as for --database, or its address or its number, as `sequor migrate why` shows them.
     #[arg(required = true)]
     database: Vec<String>,
     #[command(flatten)]
@@ -85,6 +87,7 @@ async fn take_back(args: DownArgs, client: &Client) -> Result<(), Failure> {
             let text = format!("{} has no way back: no script says how to undo it", stuck.script.name);
             return Err(Exit::Precondition.because(text));
         }
+        wanted.iter().try_for_each(|migration| seen.check_text(migration))?;
         if wanted.is_empty() {
             output::tell(&format!("{}  nothing to take back\n", target.shown))?;
         }
@@ -113,7 +116,7 @@ async fn tell_if_needed(migrator: &Migrator, migration: &Migration) -> Result<()
     if !others.is_empty() {
         say(&format!(
             "versions below {least} still cannot start: {} is done in {}. Take it back there, too. Or, if that \
-             database is gone, say so: `sequor migrate forget {}`",
+             database is gone, say so under the same --name: `sequor migrate forget {}`",
             migration.script.name,
             known::names(&others),
             known::numbers(&others)
@@ -141,6 +144,8 @@ pub(crate) async fn forget(args: ForgetArgs, global: &Global) -> Result<(), Fail
 
 /// The one database that has this address or this number.
 fn named(name: &str, all: &[Identity]) -> Result<Identity, Failure> {
+    let shown = name.parse::<Address>().map(|address| address.shown());
+    let name = shown.as_deref().unwrap_or(name);
     let is_it =
         |known: &&Identity| known.address == name || known.number() == name || known.to_string() == name;
     match &all.iter().filter(is_it).cloned().collect::<Vec<_>>()[..] {

@@ -32,6 +32,28 @@ impl Seen {
         state.is_some_and(|state| state.is_done && state.digest == migration.script.digest())
     }
 
+    /// The name under which a script with this very text is done there, if no published script has that name.
+    pub(crate) fn former_name(&self, migration: &Migration, published: &[Migration]) -> Option<&String> {
+        let digest = migration.script.digest();
+        let mut same = self.states.iter().filter(|(_, state)| state.digest == digest).map(|(name, _)| name);
+        same.find(|name| published.iter().all(|other| other.script.name != **name))
+    }
+
+    /// Refuses a script that is done there with another text.
+    ///
+    /// # Errors
+    /// If it is.
+    pub(crate) fn check_text(&self, migration: &Migration) -> Result<(), Failure> {
+        let (script, database) = (&migration.script.name, &self.identity.address);
+        if self.states.get(script).is_some_and(|state| state.is_done) && !self.has_done(migration) {
+            return Err(Exit::Precondition.because(format!(
+                "{script} is not the script that was run in {database}: this database has an older text of it, perhaps \
+                 from a backup. Nothing was done there. Use a database that has the present text, or none of this script"
+            )));
+        }
+        Ok(())
+    }
+
     /// Whether a script is done there, and is not among the `ranks` that the log has for this database.
     pub(crate) fn is_news(&self, migration: &Migration, ranks: &BTreeSet<u64>) -> bool {
         !ranks.contains(&migration.rank) && self.has_done(migration)
@@ -86,7 +108,7 @@ impl Where {
             if let Some((before, _)) = same.max_by_key(|(_, token)| *token) {
                 say(&format!(
                     "{} is another database than the one that had this address before. The log keeps what was done \
-                     there. If that one is gone, say so: `sequor migrate forget {}`",
+                     there. If that one is gone, say so under the same --name: `sequor migrate forget {}`",
                     identity.address,
                     before.number()
                 ));

@@ -74,13 +74,21 @@ pub(crate) fn of_folder<'a>(
     published: &'a [Migration],
     folder: &[Script],
 ) -> Result<Vec<&'a Migration>, Failure> {
-    let Difference { new, changed, .. } = Difference::between(published, folder);
+    let Difference { new, changed, .. } = Difference::to_run(published, folder);
     if let Some(Script { name, .. }) = new.first().or(changed.first()) {
         let text = format!("somebody has withdrawn or replaced {name} just now: run this command again");
         return Err(Exit::Precondition.because(text));
     }
     let names: BTreeSet<_> = folder.iter().map(|script| &script.name).collect();
     Ok(published.iter().filter(|migration| names.contains(&migration.script.name)).collect())
+}
+
+/// Whether a script is published, and with another way back.
+pub(crate) fn has_other_way_back(published: &[Migration], script: &Script) -> bool {
+    let known = published.iter().map(|known| &known.script).find(|known| known.name == script.name);
+    known.is_some_and(|known| {
+        known.down.is_some() && known.down != script.down && known.digest() == script.digest()
+    })
 }
 
 /// In what a folder differs from the published scripts.
@@ -106,6 +114,14 @@ impl<'a> Difference<'a> {
             }
         }
         Self { new, changed, gone: gone.into_values().collect() }
+    }
+
+    /// The same for a command that runs the scripts. It leaves a published way back as it is: every old version of a
+    /// program runs it, too, and would put back a way back that somebody has mended.
+    pub(crate) fn to_run(published: &'a [Migration], folder: &'a [Script]) -> Self {
+        let mut difference = Self::between(published, folder);
+        difference.changed.retain(|script| !has_other_way_back(published, script));
+        difference
     }
 
     /// Whether each script of the folder is published as it is.
@@ -189,7 +205,7 @@ pub(crate) enum LogError {
     /// A script has changed.
     #[error(
         "{name} was changed after it had been run in {}. Put it back, and write what is new into another script. Or, \
-         if that database is gone or was made anew, say so: `sequor migrate forget {}`\n{difference}",
+         if that database is gone or was made anew, say so under the same --name: `sequor migrate forget {}`\n{difference}",
         known::names(.databases),
         known::numbers(.databases)
     )]

@@ -25,7 +25,7 @@ use crate::{
     Where, Which, connected,
     database::{Address, DatabaseError},
     known::Seen,
-    publish::{Difference, of_folder},
+    publish::{Difference, LogError, has_other_way_back, of_folder},
     say, script_name, scripts,
     scripts::Wishes,
     target_database::{History, Target, TargetError},
@@ -139,7 +139,7 @@ impl<'a> Up<'a> {
         let published = self.migrator.migrations().await?;
         let mut names: Vec<_> = published.iter().map(|migration| &migration.script.name).collect();
         if let Some(folder) = self.folder {
-            let difference = Difference::between(&published, folder);
+            let difference = Difference::to_run(&published, folder);
             if !self.args.ignore_history {
                 difference.check_names(&self.migrator).await?;
             }
@@ -161,6 +161,13 @@ impl<'a> Up<'a> {
 
     async fn work(&mut self, client: &Client) -> Result<(), Failure> {
         let before = self.migrator.migrations().await?;
+        let differs = |script: &&Script| script.down.is_some() && has_other_way_back(&before, script);
+        for Script { name, .. } in self.folder.unwrap_or_default().iter().filter(differs) {
+            say(&format!(
+                "the down script of {name} in this folder is not the published one, which stays. If it is newer, \
+                 `sequor migrate publish` replaces that"
+            ));
+        }
         // What is wrong is told in the turn: another runner may be about to mend it.
         let mut is_done = self.is_done(client, &before).await.unwrap_or(false);
         while !is_done {
@@ -207,7 +214,7 @@ impl<'a> Up<'a> {
         }
         match self.folder.filter(|_| is_idle) {
             Some(folder) => {
-                Ok(Difference::between(published, folder).unused(&self.migrator).await?.is_empty())
+                Ok(Difference::to_run(published, folder).unused(&self.migrator).await?.is_empty())
             }
             None => Ok(true),
         }
@@ -226,7 +233,7 @@ impl<'a> Up<'a> {
         self.up_to(scripts.iter().map(|script| &script.name))?;
         let databases = self.take_over(run, &published, &scripts).await?;
         if let Some(folder) = self.folder {
-            let difference = Difference::between(&published, folder);
+            let difference = Difference::to_run(&published, folder);
             // An older folder leaves alone what others may wait to run.
             let withdraws = !difference.new.is_empty() || self.migrator.waiting().await? == 0;
             difference.put(&self.migrator, withdraws.then_some(run), self.args.ignore_history).await?;
@@ -239,10 +246,14 @@ impl<'a> Up<'a> {
         }
         for migration in self.chosen(&published)? {
             for (address, seen) in databases.iter().filter(|(_, seen)| !seen.has_done(migration)) {
-                let (script, database) = (&migration.script.name, &seen.identity.address);
-                if seen.states.get(script).is_some_and(|state| state.is_done) {
-                    let text = format!("{script} is not the script that was run in {database}");
-                    return Err(Exit::Precondition.because(text));
+                seen.check_text(migration)?;
+                // The log does not know what a copy or a restored dump has done under names of their time.
+                if let Some(old) =
+                    seen.former_name(migration, &published).filter(|_| !self.args.ignore_history)
+                {
+                    return Err(
+                        LogError::Renamed { old: old.clone(), new: migration.script.name.clone() }.into()
+                    );
                 }
                 match self.begin(run, migration, &seen.identity).await {
                     Err(MigratorError::Republished) => return Ok(Turn::Lost),

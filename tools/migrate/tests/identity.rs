@@ -79,3 +79,45 @@ fn an_old_version_starts_only_if_each_database_has_what_it_needs() {
     }
     place.end();
 }
+
+#[test]
+fn a_copy_runs_no_script_again_and_takes_none_back_that_it_has_with_another_text() {
+    let insert = ("2_row.up.sql", "INSERT INTO users VALUES (1, '');");
+    let place = Place::new(&[SCRIPTS[0], insert, ("2_row.down.sql", "DELETE FROM users;")]);
+    let (shop, file) = (place.databases.place().join("sqlite"), |name| place.folder.path().join(name));
+    let copy = format!("sqlite:{}", shop.with_file_name("copy").display());
+    let refused = |command: &mut std::process::Command, why: &str| {
+        let output = command.output().unwrap();
+        assert!(output.status.code() == Some(3) && said(&output).contains(why), "{}", said(&output));
+    };
+    ok(&mut place.up("sqlite"));
+    fs::copy(&shop, shop.with_file_name("copy")).unwrap();
+    down(&place, "sqlite");
+
+    place.write("2_row.up.sql", "INSERT INTO users VALUES (2, '');");
+    ok(&mut place.up("sqlite"));
+    refused(&mut place.migrate("down", &copy), "2_row is not the script that was run");
+    down(&place, "sqlite");
+
+    ["2_row.up.sql", "2_row.down.sql"].into_iter().for_each(|name| fs::remove_file(file(name)).unwrap());
+    place.write("3_row.sql", insert.1);
+    ok(&mut place.up("sqlite"));
+    refused(&mut place.up(&copy), "3_row has the text of 2_row");
+    ok(place.migrate("forget", "").arg(place.url("sqlite")));
+    place.end();
+}
+
+#[test]
+fn an_old_version_does_not_put_back_a_way_back_that_was_mended() {
+    let wrong = ("2_row.down.sql", "DELETE FROM users;");
+    let place = Place::new(&[SCRIPTS[0], ("2_row.up.sql", "INSERT INTO users VALUES (1, '');"), wrong]);
+    ok(&mut place.up("sqlite"));
+    place.ask("sqlite", "INSERT INTO users VALUES (99, '');");
+    place.write(wrong.0, "DELETE FROM users WHERE id = 1;");
+    ok(place.migrate("publish", "").arg(place.folder.path()));
+    place.write(wrong.0, wrong.1);
+    assert!(said(&place.up("sqlite").output().unwrap()).contains("is not the published one, which stays"));
+    down(&place, "sqlite");
+    assert_eq!(place.ask("sqlite", "SELECT id FROM users;"), "99");
+    place.end();
+}
