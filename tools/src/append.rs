@@ -90,9 +90,10 @@ command, also after a crash. A line that has changed is a new line. One that is 
 the header `late`.
 
 The program before a pipe may die within a line. So a last line without a line feed is not written if it comes from a \
-pipe: append writes the lines before it, and ends with exit code 1. `--unended take` writes it. So does a run that \
-cannot be repeated, if it is the only line: `printf a | sequor append`. The last line of a file is written as it is. \
-If it grows later, --missing goes on. A program that dies between two lines is not noticed: use `set -o pipefail`.
+pipe: append writes the lines before it, and ends with exit code 1. `--unended take` writes it. One exception: \
+without --producer or with --continue, a single line is written, as in `printf a | sequor append`. The last line of a \
+file is written as it is. If that line grows later, --missing writes it again in full, and the cut one stays in the \
+log. A program that dies between two lines is not noticed: use `set -o pipefail`.
 
 With --length-prefixed, the same holds for records instead of lines. If the input ends within a record, append \
 writes the records before it and reports an error. Use the same --length-prefixed and --key-separator flags on every \
@@ -431,8 +432,9 @@ async fn begin<R: AsyncBufRead + Unpin>(
         job.look(pieces, producer.opened()).await?;
     }
     if let Some(mut written) = job.written {
-        if let trimmed @ 1.. = written.trimmed(producer.opened()) {
-            written.skip_trimmed(pieces, trimmed, name).await?;
+        match written.trimmed(producer.opened()) {
+            0 => written.recognise(pieces, name).await?,
+            trimmed => written.skip_trimmed(pieces, trimmed, name).await?,
         }
         return Ok(Begun { producer, compared: written.count(), written: Some(written) });
     }
@@ -623,13 +625,10 @@ impl<R: AsyncBufRead + Unpin> Source<'_, R> {
         if let Some(piece) = self.next.take() {
             return Ok(Some(piece));
         }
-        while let Some(piece) = self.pieces.next().await? {
-            let Some(written) = &mut self.written else { return Ok(Some(piece)) };
-            if let Some(record) = written.unless_there(piece) {
-                return Ok(Some(record));
-            }
+        match &mut self.written {
+            Some(written) => written.next_missing(self.pieces).await,
+            None => self.pieces.next().await,
         }
-        Ok(None)
     }
 }
 

@@ -257,7 +257,7 @@ impl<R: AsyncBufRead + Unpin> Pieces<R> {
             Unended::Taken => {}
             Unended::Told | Unended::ToldIfAlone if place == 1 || self.rules.unended == Unended::Told => {
                 (self.rules.tell)(&format!(
-                    "line {place} has no line feed: its {size} count as a whole line"
+                    "line {place} has no line feed: it counts as a whole line, of {size}"
                 ));
             }
             _ => {

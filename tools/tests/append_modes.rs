@@ -396,6 +396,9 @@ fn lines_that_come_late_are_written_once() {
     let (code, _, said) = append(&cluster, &plain, b"1\n2\n3\n4\n5\n");
     assert!(code == 3 && said.contains("add --missing"), "{said}");
 
+    let (code, _, said) = append(&cluster, &missing, b"1\r\n3\r\n5\r\n");
+    assert!(code == 3 && said.contains("has written none of the first 3 lines"), "{said}");
+
     // A run is killed when it has written the first late line.
     let mut killed = cluster.command(&["append", "-o", "json"]);
     let mut killed = killed.args(missing).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();

@@ -14,7 +14,7 @@
 //! trimmed, and exactly N pieces before such a record are not in the log, these are the trimmed ones. If there are more
 //! or fewer, the input has changed among them, and nobody can tell where.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, VecDeque};
 
 use tokio::io::AsyncBufRead;
 use xxhash_rust::xxh3::Xxh3Default;
@@ -24,12 +24,15 @@ use sequor_client::{Record, protocol::Producer};
 use crate::{
     exit::{Exit, Failure},
     past::Past,
-    pieces::Pieces,
+    pieces::{Pieces, is_marked_unended},
     words::plain_count,
 };
 
 /// How many different records of a producer are kept in mind, in about 1 GB. Count.
 const RECORDS_MAX: usize = 25_000_000;
+
+/// What an input may have before its first piece that the producer has written. Bytes.
+const AHEAD_BYTES_MAX: u64 = 8 << 20;
 
 /// The header of a record that stands before older ones in the input.
 const LATE: (&[u8], &[u8]) = (b"late", b"true");
@@ -53,6 +56,10 @@ pub(super) struct Written {
     read: u64,
     /// How many of them no piece has stood for.
     left: u64,
+    /// Whether one of them is a whole piece, and not a line that may have been cut.
+    has_whole: bool,
+    /// The records to write that were read before it was known whether this is the producer's input.
+    ahead: VecDeque<Record>,
 }
 
 impl Written {
@@ -76,6 +83,7 @@ impl Written {
     fn add(&mut self, record: &Record) {
         let equal = self.contents.entry(digest(record)).or_default();
         equal.left += 1;
+        self.has_whole |= !is_marked_unended(record);
         equal.is_late |= record.headers.iter().any(|header| header.name == LATE.0);
         (self.read, self.left) = (self.read + 1, self.left + 1);
     }
@@ -92,8 +100,52 @@ impl Written {
         oldest - given_up.sum::<u64>()
     }
 
+    /// Reads the input up to its first piece that the producer has written.
+    ///
+    /// # Errors
+    /// If it has none. It is another input then, or the same in another form, and all of it would be written again.
+    pub(super) async fn recognise<R: AsyncBufRead + Unpin>(
+        &mut self,
+        pieces: &mut Pieces<R>,
+        producer: &str,
+    ) -> Result<(), Failure> {
+        if !self.has_whole {
+            return Ok(());
+        }
+        while pieces.bytes() < AHEAD_BYTES_MAX
+            && let Some(piece) = pieces.next().await?
+        {
+            let Some(record) = self.unless_there(piece) else { return Ok(()) };
+            self.ahead.push_back(record);
+        }
+        Err(Exit::Precondition.because(format!(
+            "nothing was written: producer {producer:?} has written none of the first {} of this input. Look whether it is \
+             the same input, with the same ends of lines and the same flags. If all of it is new, use --continue",
+            plain_count(self.ahead.len() as u64, pieces.word())
+        )))
+    }
+
+    /// The next record to write. Cancel safe.
+    ///
+    /// # Errors
+    /// As [`Pieces::next`].
+    pub(super) async fn next_missing<R: AsyncBufRead + Unpin>(
+        &mut self,
+        pieces: &mut Pieces<R>,
+    ) -> Result<Option<Record>, Failure> {
+        if let Some(record) = self.ahead.pop_front() {
+            return Ok(Some(record));
+        }
+        while let Some(piece) = pieces.next().await? {
+            if let Some(record) = self.unless_there(piece) {
+                return Ok(Some(record));
+            }
+        }
+        Ok(None)
+    }
+
     /// The record to write for this piece. None if the producer has it.
-    pub(super) fn unless_there(&mut self, piece: Record) -> Option<Record> {
+    fn unless_there(&mut self, piece: Record) -> Option<Record> {
         match self.take(&piece) {
             Some(_) => None,
             None if self.left > 0 => Some(piece.with_header(LATE.0, LATE.1)),
