@@ -44,6 +44,18 @@ fn line(from: &mut impl std::io::BufRead) -> String {
     line.trim().to_owned()
 }
 
+/// As under cron or systemd, the script leads a session without a terminal.
+#[test]
+fn the_end_of_a_command_does_not_hang_up_on_a_frozen_process_of_the_same_script() {
+    let cluster = Cluster::start();
+    let script = r#"sleep 60 & kill -STOP $!; "$0" lock l -- sleep 0.3; kill -KILL $!; wait $!; echo $?"#;
+    let mut session = Command::new("setsid");
+    session
+        .args(["--wait", "sh", "-c", script, SEQUOR])
+        .env("SEQUOR_CONTEXT", cluster.path("made/context.toml"));
+    assert_eq!(String::from_utf8(session.output().unwrap().stdout).unwrap(), "137\n");
+}
+
 #[test]
 fn a_lock_runs_one_command_at_a_time_and_passes_its_code_on() {
     let cluster = Cluster::start();

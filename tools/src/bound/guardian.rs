@@ -13,6 +13,7 @@
 
 use std::{
     ffi::OsString,
+    fs::File,
     future::pending,
     io,
     os::unix::process::CommandExt as _,
@@ -114,7 +115,11 @@ async fn guard(args: &BoundArgs) -> Result<(), Failure> {
     let command = pid(command.id());
     // What a terminal sends to the group reaches the command anyway. Only what is passed on is to come here. The
     // command has to be there before: nobody can be put into a group that began outside of this PID namespace.
-    let _leads_a_session = setpgid(None, None);
+    // Without a terminal, this process leaves the session, too. The group of a script may have no other tie to it. When
+    // the command ended, the system would then send SIGHUP to the whole group if any process of it is frozen.
+    if File::open("/dev/tty").is_ok() || setsid().is_err() {
+        let _leads_a_session = setpgid(None, None);
+    }
 
     // How the command has ended, and when to say that others still run.
     let mut ended: Option<(WaitStatus, Instant)> = None;
