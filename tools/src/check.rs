@@ -62,8 +62,8 @@ pub(crate) struct CheckArgs {
     #[arg(long, value_name = "PERCENT", default_value_t = 10, value_parser = clap::value_parser!(u64).range(0..=100))]
     disk_free: u64,
 
-    /// Warn if records have waited so long for a consumer group that nobody runs. For a group that has a member, it is
-    /// at least 5min.
+    /// Warn if records have waited so long for a consumer group that nobody runs. A group that has a member
+    /// gets this time, too, but at least 5min.
     #[arg(long, value_name = "TIME", default_value = "0s", value_parser = crate::global::duration)]
     group_wait: Duration,
 
