@@ -2,6 +2,9 @@
 //!
 //! A client with a thousand leases sends hardly more than a client with one. The task starts with the first lease, and
 //! ends with the last one.
+//!
+//! A lease that is given up during an outage is ended after it, as soon as the cluster has granted or renewed another
+//! one. Else a program would wait for its own old lock.
 
 use std::{
     collections::BTreeMap,
@@ -42,6 +45,8 @@ struct State {
     leases: BTreeMap<ProducerId, Kept>,
     /// Dropped, and the cluster does not know.
     unwanted: Vec<ProducerId>,
+    /// Given up, and the cluster has not answered to that.
+    unheard: Vec<ProducerId>,
     /// When the task looks next; none if it does not run.
     next: Option<Instant>,
 }
@@ -53,6 +58,15 @@ struct Kept {
     renewals: Renewals,
 }
 
+/// Notes a lease as unheard when it is dropped, unless the lease was taken out.
+struct Ending<'a>(&'a Keeper, Option<ProducerId>);
+
+impl Drop for Ending<'_> {
+    fn drop(&mut self) {
+        self.0.state().unheard.extend(self.1);
+    }
+}
+
 impl Keeper {
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().expect("nothing panics while it is held")
@@ -60,6 +74,7 @@ impl Keeper {
 
     /// Keeps a lease alive from now on.
     pub(crate) fn keep(&self, client: &Client, id: ProducerId, ttl: Duration, renewals: Renewals) {
+        self.end_unheard(client);
         let due = Instant::now() + ttl / SHARE;
         let mut state = self.state();
         state.leases.insert(id, Kept { due, ttl, renewals });
@@ -72,12 +87,31 @@ impl Keeper {
     }
 
     /// Keeps it alive no more, and ends it unless somebody else does.
-    pub(crate) fn let_go(&self, id: ProducerId, ends: bool) {
+    pub(crate) fn let_go(&self, client: &Client, id: ProducerId, ends: bool) {
         let mut state = self.state();
-        state.leases.remove(&id);
-        state.unwanted.extend(ends.then_some(id));
+        let ends = state.leases.remove(&id).is_some() && ends;
+        if ends {
+            client.farewell(false);
+            state.unwanted.push(id);
+        }
         if ends || state.leases.is_empty() {
             self.changed.notify_one();
+        }
+    }
+
+    /// Ends a lease. It is tried again later if the cluster is away, or if the caller does not wait for the answer.
+    pub(crate) async fn revoke(&self, client: &Client, id: ProducerId) -> Result<(), CallError> {
+        let mut ending = Ending(self, Some(id));
+        let revoked = client.revoke(id).await;
+        ending.1.take_if(|_| !revoked.as_ref().is_err_and(CallError::is_outage));
+        revoked
+    }
+
+    /// The cluster answers again.
+    fn end_unheard(&self, client: &Client) {
+        let unheard = std::mem::take(&mut self.state().unheard);
+        for id in unheard {
+            client.spawn(|client| async move { client.keeper().revoke(&client, id).await });
         }
     }
 
@@ -98,8 +132,7 @@ impl Keeper {
         let mut state = self.state();
         for id in std::mem::take(&mut state.unwanted) {
             client.spawn(|client| async move {
-                // If nobody hears of it, it ends by itself.
-                let _unheard = timeout(FAREWELL, client.revoke(id)).await;
+                let _unheard = timeout(FAREWELL, client.keeper().revoke(&client, id)).await;
                 client.farewell(true);
             });
         }
@@ -131,6 +164,7 @@ impl Keeper {
             // They may live on: time tells, and the next try.
             Err(_) => return,
         };
+        self.end_unheard(client);
         let mut state = self.state();
         for (id, ttl_ms) in sessions.into_iter().zip(ttls_ms) {
             let Some(kept) = state.leases.get_mut(&id) else { continue };

@@ -113,12 +113,12 @@ impl Lease {
     ///
     /// # Errors
     ///
-    /// [`CallError`]; the lease then ends by itself.
+    /// [`CallError`]; the lease then ends by itself, or when the cluster grants or renews another one of this client.
     pub async fn revoke(mut self) -> Result<(), CallError> {
         // From now on, nobody renews the lease or revokes it a second time.
         self.is_revoked = true;
-        self.client.keeper().let_go(self.id, false);
-        self.client.revoke(self.id).await
+        self.client.keeper().let_go(&self.client, self.id, false);
+        self.client.keeper().revoke(&self.client, self.id).await
     }
 }
 
@@ -130,8 +130,7 @@ fn left(renewed: &watch::Receiver<Option<Stopwatch>>, ttl: Duration) -> Duration
 impl Drop for Lease {
     fn drop(&mut self) {
         if !self.is_revoked {
-            self.client.farewell(false);
-            self.client.keeper().let_go(self.id, true);
+            self.client.keeper().let_go(&self.client, self.id, true);
         }
     }
 }
