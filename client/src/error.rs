@@ -8,7 +8,7 @@ use thiserror::Error;
 
 use crate::{
     core::{Failure, OpenFailure, SubscriptionFailure},
-    protocol::{BrokerId, Epoch, Offset, Refusal, Sequence},
+    protocol::{BrokerId, Epoch, Offset, Quota, Refusal, Rule, Sequence},
     tls::TlsError,
     trouble::LinkError,
 };
@@ -173,10 +173,11 @@ impl CallError {
     }
 }
 
-/// Whether a deadline has passed because of the cluster, if that is what a broker said last. A client that is at one of
-/// its own limits has to hear of that.
+/// Whether a deadline has passed because of the cluster, if that is what a broker said last. A client that has as many
+/// leases as it may has to hear of that: unlike with a limit of its rate, waiting does not help.
 pub(crate) fn is_outage(last: Option<&Refusal>) -> bool {
-    !matches!(last, Some(Refusal::AtLimit { .. }))
+    let Some(Refusal::AtLimit { limit, .. }) = last else { return true };
+    !matches!(limit.parse(), Ok(Rule::Limit(Quota::Leases, _)))
 }
 
 /// Why a tail ended.
