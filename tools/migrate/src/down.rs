@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use sequor_client::Client;
-use sequor_jobs::{Identity, Migration, Migrator};
+use sequor_jobs::{Identity, Migration, MigrationEvent, Migrator};
 
 use sequor_cli::{
     exit::{Context as _, Exit, Failure},
@@ -23,7 +23,8 @@ use crate::{
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-Without --to, it takes back the newest script that is done.
+Without --to, it takes back the newest script that is done. If another run changes that while this one waits for its \
+turn, it takes back nothing (exit code 3).
 
 Examples:
   sequor migrate down --name shop --database sqlite:shop.db
@@ -66,7 +67,9 @@ async fn take_back(args: DownArgs, client: &Client) -> Result<(), Failure> {
     if migrator.migrations().await?.is_empty() {
         return Err(unpublished(&args.which.name));
     }
+    let mut news = migrator.news().await?;
     let mut run = lead(&migrator, args.place.ttl).await?;
+    let meanwhile = news.read().await?;
     let (all, mut undone) = (migrator.migrations().await?, Vec::new());
     let first = match &args.to {
         Some(to) => {
@@ -78,6 +81,19 @@ async fn take_back(args: DownArgs, client: &Client) -> Result<(), Failure> {
     for address in args.place.on.addresses() {
         known::look(address, &args.which.name).await?;
         let (mut target, seen) = args.place.take_over(address, &migrator, &mut run, &all).await?;
+        let changes = meanwhile.iter().filter_map(|noted| match &noted.event {
+            MigrationEvent::Begun { .. } | MigrationEvent::Failed { .. } => None,
+            change => Some(change.place()),
+        });
+        let mut changes =
+            changes.filter(|(_, database)| first.is_none() && *database == seen.identity.to_string());
+        if let Some((script, _)) = changes.next_back() {
+            return Err(Exit::Precondition.because(format!(
+                "nothing was taken back in {}: another run has done or taken back {script} while this one waited. Look at \
+                 `sequor migrate status`, and say with --to which script is to be the newest",
+                target.shown
+            )));
+        }
         let states = &seen.states;
         let done = all.iter().skip(first.unwrap_or(0)).rev();
         let done = done.filter(|migration| states.contains_key(&migration.script.name));

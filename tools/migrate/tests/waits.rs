@@ -77,10 +77,21 @@ fn what_others_have_done_during_the_wait_counts() {
     let up = up.wait_with_output().unwrap();
     assert!(up.status.code() == Some(3) && said(&up).contains("0002_more was withdrawn"), "{}", said(&up));
 
-    in_turn(&place, [place.up("sqlite"), place.migrate("down", "sqlite")], publish)
-        .into_iter()
-        .for_each(end_well);
-    assert_eq!(place.ask("sqlite", COUNT), "1", "`down` takes back what is the newest by then");
+    for (first, count) in [(place.up("sqlite"), "2"), (place.migrate("down", "sqlite"), "1")] {
+        let [first, down] = in_turn(&place, [first, place.migrate("down", "sqlite")], publish);
+        end_well(first);
+        let down = down.wait_with_output().unwrap();
+        assert!(
+            down.status.code() == Some(3) && said(&down).contains("while this one waited"),
+            "{}",
+            said(&down)
+        );
+        assert_eq!(
+            place.ask("sqlite", COUNT),
+            count,
+            "`down` takes back no other script than it was meant to"
+        );
+    }
     place.end();
 }
 
