@@ -1,10 +1,10 @@
 //! Clients that are frozen or cut off for longer than their sessions and leases live, in virtual time.
 
-use std::time::Duration;
+use std::{num::NonZeroU32, time::Duration};
 
 use sequor_broker::testing::{SimulatedCluster, SimulatedProcess, simulate};
 use sequor_client::{
-    LockError, Machine,
+    ConsumerError, LockError, Machine,
     protocol::{Refusal, Scope},
 };
 use tokio::time::{sleep, timeout};
@@ -168,4 +168,46 @@ fn dead_waiters_keep_a_free_lock_closed_for_seconds_and_not_for_their_ttl() {
             assert_eq!(client.holders("nightly").await.unwrap()[0].lease, next.lease().id());
         });
     }
+}
+
+#[test]
+fn a_client_does_not_wait_for_the_lock_that_it_has_given_up_during_an_outage() {
+    each_absence(async |cluster, absence, length| {
+        let process = cluster.process();
+        let client = process.client().await.unwrap();
+        let locks = ["dropped", "released"].map(|name| client.lock(name).ttl(HOUR));
+        let dropped = locks[0].clone().acquire().await.unwrap();
+        let released = locks[1].clone().acquire().await.unwrap();
+        let again = process.spawn(async move {
+            sleep(SECOND).await;
+            drop(dropped);
+            let _unheard = timeout(SECOND, released.release()).await;
+            for lock in locks {
+                lock.acquire().await.unwrap();
+            }
+        });
+        absence.lasts(length, &cluster, &process).await;
+        timeout(20 * SECOND, again).await.unwrap_or_else(|_| panic!("{absence:?}, {length:?}")).unwrap();
+    });
+}
+
+#[test]
+fn a_member_that_comes_back_takes_no_change_of_its_group_back() {
+    simulate(1, 1, async |cluster| {
+        let client = cluster.client().await.unwrap();
+        let version = |group: &str, producer: &str| client.consumer(group).producer(producer).change_filter();
+        let old = version("filtered", "a");
+        old.clone().join().await.unwrap().leave().await.unwrap();
+        version("filtered", "b").join().await.unwrap().leave().await.unwrap();
+        assert!(matches!(old.join().await, Err(ConsumerError::Changed)));
+
+        let (old, [two, four]) =
+            (version("shared", "a"), [2, 4].map(|count| NonZeroU32::new(count).unwrap()));
+        for (member, partitions) in [(old.clone(), two), (version("shared", "a"), four)] {
+            drop(member.share(partitions).await.unwrap());
+            sleep(SECOND).await;
+        }
+        assert!(matches!(old.share(two).await, Err(ConsumerError::Changed)));
+        assert_eq!(client.partitions("shared").await.unwrap().len(), 4);
+    });
 }

@@ -17,6 +17,7 @@ use std::{
     num::NonZeroU32,
     ops::Range,
     pin::pin,
+    sync::{Arc, Mutex},
     task::Poll,
     time::Duration,
 };
@@ -67,6 +68,10 @@ pub enum ConsumerError {
     /// [`Joining::change_filter`] gives it another one.
     #[error("the group has another filter")]
     OtherFilter(Filter),
+    /// Somebody has given the group another filter or another number of partitions since this member has first seen it.
+    /// The member leaves it so: it may be an old version of the program.
+    #[error("somebody has given the group another filter or another number of partitions meanwhile")]
+    Changed,
     /// Another group, or a partition of one, has this name. The partitions of `billing` are called `billing/0`,
     /// `billing/1` and so on.
     #[error("the name {0} is taken: another group has it, or a partition of one")]
@@ -149,7 +154,12 @@ pub struct Joining {
     pub(crate) from_end: bool,
     pub(crate) ttl: Duration,
     pub(crate) value: Bytes,
+    /// The group as this member has first seen it, or has last joined it. Clones share it: they join again.
+    pub(crate) seen: Arc<Mutex<Option<Shape>>>,
 }
+
+/// The filter of a group, and its number of partitions.
+type Shape = (Filter, Option<NonZeroU32>);
 
 /// What a member knows of its group before it has the lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -176,7 +186,8 @@ impl Joining {
     }
 
     /// Gives the group this filter if it has another one. It goes on at its position: what it has passed with the old
-    /// filter, it does not process. Default: [`ConsumerError::OtherFilter`].
+    /// filter, it does not process. Default: [`ConsumerError::OtherFilter`]. A member takes no later change back:
+    /// [`ConsumerError::Changed`].
     pub fn change_filter(mut self) -> Self {
         self.may_change = true;
         self
@@ -243,10 +254,25 @@ impl Joining {
         if !self.may_change && known.filter != self.filter {
             return Err(ConsumerError::OtherFilter(known.filter.clone()));
         }
+        let is_changed = self.is_changed(known);
+        if is_changed && (&known.filter, known.partitions) != (&self.filter, partitions) {
+            return Err(ConsumerError::Changed);
+        }
         match known.partitions == partitions {
             true => Ok(()),
             false => Err(ConsumerError::Divided(known.partitions)),
         }
+    }
+
+    /// Whether the group had another shape when this member has seen it first, or has joined it.
+    pub(crate) fn is_changed(&self, known: &Group) -> bool {
+        let shape = (known.filter.clone(), known.partitions);
+        *self.seen.lock().expect("nothing panics while it is held").get_or_insert(shape.clone()) != shape
+    }
+
+    /// Notes that the group has the shape that this member wants.
+    pub(crate) fn has_joined(&self, partitions: Option<NonZeroU32>) {
+        *self.seen.lock().expect("nothing panics while it is held") = Some((self.filter.clone(), partitions));
     }
 
     /// Makes the holder of the group's lock its active member.
@@ -278,6 +304,7 @@ impl Joining {
             Some(position) => place(&client, &lock, known.as_ref(), (&new, position), is_new).await?,
             None => client.lag(&new).await?,
         };
+        self.has_joined(None);
         let missed = client.missed(std::slice::from_ref(&lag)).await?[0];
         if missed > 0 && is_new {
             lag = place(&client, &lock, Some(&lag.group), (&new, lag.first), is_new).await?;
@@ -746,6 +773,7 @@ impl Client {
             from_end: false,
             ttl,
             value: Bytes::new(),
+            seen: Arc::default(),
         }
     }
 }

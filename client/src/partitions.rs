@@ -10,7 +10,7 @@
 //! Each member looks how many there are, and takes or gives up partitions until it has its share. It needs nobody who
 //! assigns them. If two disagree for a moment, the lock of the partition decides.
 
-use std::{collections::BTreeMap, future::pending, num::NonZeroU32, time::Duration};
+use std::{collections::BTreeMap, future::pending, num::NonZeroU32, sync::Arc, time::Duration};
 
 use tokio::{
     sync::watch,
@@ -46,13 +46,19 @@ impl Joining {
     /// # Errors
     ///
     /// [`ConsumerError`]; [`ConsumerError::Divided`] if the group has another number of partitions and has to keep it.
+    /// [`ConsumerError::Changed`] if it has got that number while this member was away.
     pub async fn share(self, partitions: NonZeroU32) -> Result<Partitions, ConsumerError> {
         if partitions.get() > PARTITIONS_MAX {
             return Err(ConsumerError::TooMany);
         }
         let group = Group { name: self.group.clone(), filter: self.filter.clone(), ..Group::default() };
         // If nobody answers, the lock waits.
-        let was_there = matches!(self.client.kv().get(group.key()).await, Ok(Some(_)));
+        let before = self.client.kv().get(group.key()).await.ok().flatten();
+        if let Some(there) = &before {
+            // Before the wait, so that a change during it is noticed.
+            self.is_changed(&Group::of(there)?);
+        }
+        let was_there = before.is_some();
         let (member, begun, members, locks) = loop {
             let member = self.lock(&group).slots(partitions.get() as usize).acquire().await?;
             match self.begin(&group, partitions, was_there).await {
@@ -82,6 +88,7 @@ impl Joining {
         was_there: bool,
     ) -> Result<(Option<Instant>, Watcher, Watcher), ConsumerError> {
         let counting = self.divide(group, of, was_there).await?;
+        self.has_joined(Some(of));
         if let Some(counting) = counting {
             self.client.count_lags(&mut self.client.lags_of(&group.name).await?, counting).await?;
         }
@@ -321,7 +328,8 @@ impl Partitions {
     /// Makes this client the active member of a partition. None if somebody else is.
     async fn take(&mut self, partition: &Group) -> Result<Option<Consumer>, ConsumerError> {
         let (group, filter) = (partition.name.clone(), partition.filter.clone());
-        let joining = Joining { group, filter, may_change: false, ..self.joining.clone() };
+        let joining =
+            Joining { group, filter, may_change: false, seen: Arc::default(), ..self.joining.clone() };
         let lock = joining.lock(partition).guard(Scope::Producer(partition.own())).wait(Duration::ZERO);
         let lock = match lock.acquire().await {
             Err(LockError::Held { .. } | LockError::TooLate) => return Ok(None),

@@ -94,7 +94,9 @@ impl Member<'_> {
                 is_there = self.is_there(&way) => match is_there? {
                     true => say(&format!("joining group {} again: {failure}", visible(self.group))),
                     // To join it would be to begin it anew.
-                    false => return Err(failure),
+                    false => {
+                        return Err(failure.context(format!("somebody has deleted group {}", visible(self.group))));
+                    }
                 },
                 interruption = interruptions.next() => return Err(interruption.into()),
             }
@@ -216,6 +218,12 @@ fn refused(group: &str, error: ConsumerError) -> Failure {
                  its members, and run it once as before with --until-end. A group with a state, or with records that are \
                  set aside, keeps its number"
             )
+        }
+        ConsumerError::Changed => {
+            return Exit::Precondition.because(format!(
+                "somebody has given group {shown} another filter or another number of partitions while this member \
+                 waited or was away. It ends, and leaves the group so. `sequor consumer list` shows how"
+            ));
         }
         ConsumerError::Taken(name) if name == group => {
             format!("{shown} is a partition of another group, which processes it")

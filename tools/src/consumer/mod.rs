@@ -249,7 +249,9 @@ enum Mode {
 impl Verdict for ConsumerError {
     fn exit(&self) -> Exit {
         match self {
-            Self::Superseded | Self::OtherFilter(_) | Self::Divided(_) | Self::Taken(_) => Exit::Precondition,
+            Self::Superseded | Self::Changed | Self::OtherFilter(_) | Self::Divided(_) | Self::Taken(_) => {
+                Exit::Precondition
+            }
             Self::TooMany => Exit::Usage,
             Self::Lock(error) => error.exit(),
             Self::Open(error) => error.exit(),
