@@ -34,9 +34,9 @@ pub(crate) async fn run(args: &IdsArgs) -> Result<(), Failure> {
     let client = Client::connect(&Config::load(&args.context)?).await?;
     let begun = Instant::now();
     if args.at_once {
-        at_once(&client, args).await?
+        at_once(&client, args).await?;
     } else {
-        in_a_row(&client, args).await?
+        in_a_row(&client, args).await?;
     }
     let rate = args.count as f64 / begun.elapsed().as_secs_f64();
     client.close().await;
