@@ -12,7 +12,7 @@
 //! Trimmed records cannot be compared, only counted. For that, a record that is written out of its order gets the
 //! header `late`. Of any other record it is known that all older ones stand before it in the input. So if N records are
 //! trimmed, and exactly N pieces before such a record are not in the log, these are the trimmed ones. If there are more
-//! or fewer, the input has changed among them, and nobody can tell where.
+//! or fewer, the input has changed among them, and nobody can tell where. One piece less and one more cancel out.
 
 use std::collections::{HashMap, VecDeque};
 
@@ -188,7 +188,7 @@ impl Written {
         }
         Err(Exit::Precondition.because(format!(
             "nothing was written: the log no longer holds the first {} of producer {producer:?}, and the input has \
-             changed among them. {}",
+             changed among them or right after them. {}",
             plain_count(trimmed, "record"),
             beyond_comparing(pieces.word())
         )))
