@@ -153,7 +153,7 @@ pub(crate) fn wake(holder: &Child) {
     send(holder, Signal::CONT);
 }
 
-fn guardian(holder: &Child) -> impl Iterator<Item = Pid> {
+pub(crate) fn guardian(holder: &Child) -> impl Iterator<Item = Pid> {
     processes(&["bound", &holder.id().to_string()]).into_iter()
 }
 

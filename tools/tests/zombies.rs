@@ -93,8 +93,9 @@ impl Holder {
 
 impl Drop for Holder {
     fn drop(&mut self) {
-        // Its command ends with it.
+        // Its command ends with it, unless the guardian stays frozen.
         let _ended = self.lock.kill();
+        locks::guardian(&self.lock).for_each(|guardian| _ = kill_process(guardian, Signal::CONT));
         let _ = self.lock.wait();
     }
 }
