@@ -134,8 +134,10 @@ impl ConsumerError {
             Self::Lock(error) => error.is_outage(),
             Self::Call(error) => error.is_outage(),
             Self::Kv(error) => error.is_outage(),
-            // The producer is guarded by the member's lock.
-            Self::Open(OpenError::Failed(OpenFailure::Refused(Refusal::Guarded { .. }))) => true,
+            // The next holder of the lock guards the group's producer, or has opened it.
+            Self::Open(OpenError::Failed(OpenFailure::Refused(
+                Refusal::Guarded { .. } | Refusal::Fenced { .. },
+            ))) => true,
             Self::Open(error) => KvError::from(error.clone()).is_outage(),
             Self::Write(error) => KvError::from(error.clone()).is_outage(),
             _ => false,

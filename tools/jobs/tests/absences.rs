@@ -33,6 +33,8 @@ use tokio::{
 };
 
 const SEEDS: Range<u64> = 0..20;
+/// These have found faults.
+const OLD_SEEDS: [u64; 2] = [970, 1365];
 const SECOND: Duration = Duration::from_secs(1);
 /// For so long faults begin, and orders come.
 const STORM: Duration = Duration::from_secs(40);
@@ -406,10 +408,11 @@ async fn run(scene: Scene, cluster: SimulatedCluster) {
 
 #[test]
 fn nothing_is_lost_or_doubled_while_clients_are_away() {
-    let seeds = std::env::var("SEQUOR_TEST_SEEDS").map_or(SEEDS, |seeds| {
-        let (from, until) = seeds.split_once("..").expect("SEQUOR_TEST_SEEDS has the form 100..200");
-        from.parse().unwrap()..until.parse().unwrap()
-    });
+    let seeds: Vec<u64> =
+        std::env::var("SEQUOR_TEST_SEEDS").map_or(SEEDS.chain(OLD_SEEDS).collect(), |seeds| {
+            let (from, until) = seeds.split_once("..").expect("SEQUOR_TEST_SEEDS has the form 100..200");
+            (from.parse::<u64>().unwrap()..until.parse().unwrap()).collect()
+        });
     for seed in seeds {
         let seen = Seen {
             random: ChaCha8Rng::seed_from_u64(seed),
