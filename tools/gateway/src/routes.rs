@@ -111,7 +111,9 @@ impl Site {
         if let Some(call) = etcd::Call::of(&request) {
             return call.answer(&self.door, &self.gateway, guest, request).await;
         }
-        self.door.guard(guest, request, async |request, caller| self.found(request, caller).await).await
+        // Each request copies its future several times. Without the box, that of etcd's calls would have 10 kB.
+        Box::pin(self.door.guard(guest, request, async |request, caller| self.found(request, caller).await))
+            .await
     }
 
     /// Streams do without axum's router, which would allocate memory for each message.

@@ -131,14 +131,16 @@ impl Call {
             return refusal.into_response();
         }
         let own = Asker::of(gateway, request.headers());
-        let Asked::Method(form, name) = self.0 else { return cluster::page(own, request.uri()).await };
+        let Asked::Method(form, name) = self.0 else {
+            return Box::pin(cluster::page(own, request.uri())).await;
+        };
         match &*name {
             "" => form.refuse(Status::not_found("Not Found")),
             _ if request.method() != Method::POST => form.refuse(Status::unimplemented("Method Not Allowed")),
-            "Health/Check" => form.unary(request, |Empty {}| cluster::check(own)).await,
+            "Health/Check" => Box::pin(form.unary(request, |Empty {}| cluster::check(own))).await,
             "Auth/Authenticate" => {
                 let door = door.clone();
-                form.unary(request, |asked| authenticate(own, door, asked)).await
+                Box::pin(form.unary(request, |asked| authenticate(own, door, asked))).await
             }
             name => match asker(door, gateway, request.headers()).await {
                 Ok(asker) => {
@@ -160,7 +162,7 @@ async fn asker(door: &Door, gateway: &Gateway, headers: &HeaderMap) -> Result<As
     let token = token.and_then(|token| token.to_str().ok()).ok_or_else(|| invalid("user name is empty"))?;
     let caller = door.owner(token.strip_prefix("Bearer ").unwrap_or(token));
     let caller = caller.ok_or_else(|| error(Code::Unauthenticated, "invalid auth token"))?;
-    Ok(Asker::of(&gateway.of(&caller).await.map_err(|_| no_leader())?, headers))
+    Ok(Asker::of(&Box::pin(gateway.of(&caller)).await.map_err(|_| no_leader())?, headers))
 }
 
 /// A user is a name of the gateway's file, and its password is that name's token. So each gateway knows each token.

@@ -7,14 +7,16 @@ use std::{convert::Infallible, future::ready, marker::PhantomData};
 use axum::{
     body::Body,
     extract::Request,
-    http::{HeaderValue, StatusCode, header},
+    http::{HeaderMap, HeaderValue, StatusCode, header},
     response::{IntoResponse as _, Response},
 };
-use bytes::Bytes;
+use bytes::{Buf as _, BufMut as _, Bytes};
 use futures_util::{
     StreamExt as _, TryStreamExt as _,
     stream::{self, BoxStream},
 };
+use http_body_util::{BodyExt as _, LengthLimitError, Limited, StreamBody};
+use hyper::body::Frame;
 use serde_json::{Deserializer, Value, json};
 use tonic::{
     Code, Status, Streaming,
@@ -29,6 +31,8 @@ use super::{errors::Result, json::Json};
 const REQUEST_BYTES_MAX: usize = 2 << 20;
 /// The same in base64. Bytes.
 const JSON_BYTES_MAX: usize = REQUEST_BYTES_MAX / 3 * 4;
+/// What stands before each message of gRPC. Bytes.
+const PREFIX_BYTES: usize = 5;
 /// Most messages are small, and each call has two buffers. Bytes.
 const BUFFER_BYTES: usize = 512;
 /// Messages of a stream that are ready are sent together, up to this size. Bytes.
@@ -55,26 +59,18 @@ impl Form {
     where
         F: Future<Output = Result<A>> + Send,
     {
-        match self {
-            Self::Grpc => {
-                let answer = async |mut requests: Streaming<Q>| {
-                    let first = requests.message().await.map_err(too_large)?;
-                    // A stream that is not read to its end is reset.
-                    requests.trailers().await?;
-                    let first = first.ok_or_else(|| Status::internal("the call has no request"))?;
-                    Ok(stream::iter([Ok(handle(first).await?)]))
-                };
-                grpc(request, answer).await
-            }
-            Self::Json => {
-                let answer = async {
-                    let first = parsed(request.into_body()).try_next().await?;
-                    handle(first.unwrap_or_default()).await
-                };
-                answer
-                    .await
-                    .map_or_else(|status| self.refuse(status), |answer| of_json(text("", &answer, "").into()))
-            }
+        let asked = match self {
+            Self::Grpc => only(request.into_body()).await,
+            Self::Json => parsed(request.into_body()).try_next().await.map(Option::unwrap_or_default),
+        };
+        let answer = match asked {
+            Ok(asked) => handle(asked).await,
+            Err(status) => Err(status),
+        };
+        match (self, answer) {
+            (_, Err(status)) => self.refuse(status),
+            (Self::Grpc, Ok(answer)) => of_grpc(&answer),
+            (Self::Json, Ok(answer)) => of_json(text("", &answer, "").into()),
         }
     }
 
@@ -85,9 +81,7 @@ impl Form {
         handle: impl FnOnce(Messages<Q>) -> Messages<A> + Send + 'static,
     ) -> Response {
         match self {
-            Self::Grpc => {
-                grpc(request, |requests| ready(Ok(handle(requests.map_err(too_large).boxed())))).await
-            }
+            Self::Grpc => streamed(request, handle).await,
             Self::Json => {
                 let lines = handle(parsed(request.into_body())).scan(false, |has_failed, answer| {
                     let line = match answer {
@@ -124,18 +118,48 @@ impl Form {
     }
 }
 
-async fn grpc<Q: Message, A: Message, S, F>(
+/// The one message of a call: a byte that says "not compressed", four bytes of length, and protobuf.
+///
+/// Such calls do without the streams of tonic, which took an eighth of the gateway's time.
+async fn only<Q: Message>(body: Body) -> Result<Q> {
+    let mut bytes = Limited::new(body, PREFIX_BYTES + REQUEST_BYTES_MAX)
+        .collect()
+        .await
+        .map_err(|error| match error.is::<LengthLimitError>() {
+            true => Status::resource_exhausted(format!("a request has {REQUEST_BYTES_MAX} bytes at most")),
+            false => Status::cancelled(error.to_string()),
+        })?
+        .to_bytes();
+    match (bytes.try_get_u8(), bytes.try_get_u32()) {
+        (Ok(0), Ok(length)) if length as usize == bytes.len() => {
+            Q::decode(bytes).map_err(|error| Status::internal(error.to_string()))
+        }
+        (Ok(1), _) => Err(Status::unimplemented("sequor takes no compressed requests")),
+        _ => Err(Status::internal("the call has not one whole request")),
+    }
+}
+
+fn of_grpc(answer: &impl Message) -> Response {
+    let length = answer.encoded_len();
+    let mut bytes = Vec::with_capacity(PREFIX_BYTES + length);
+    bytes.put_u8(0);
+    bytes.put_u32(length as u32);
+    answer.encode_raw(&mut bytes);
+    let done = HeaderMap::from_iter([(Status::GRPC_STATUS, HeaderValue::from_static("0"))]);
+    let frames = [Frame::data(Bytes::from(bytes)), Frame::trailers(done)].map(Ok::<_, Infallible>);
+    let mut response = Response::new(Body::new(StreamBody::new(stream::iter(frames))));
+    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
+    response
+}
+
+async fn streamed<Q: Message, A: Message>(
     request: Request,
-    answer: impl FnOnce(Streaming<Q>) -> F + Send,
-) -> Response
-where
-    F: Future<Output = Result<S>> + Send,
-    S: stream::Stream<Item = Result<A>> + Send + 'static,
-{
-    let mut answer = Some(answer);
+    handle: impl FnOnce(Messages<Q>) -> Messages<A> + Send,
+) -> Response {
+    let mut handle = Some(handle);
     let service = tower::service_fn(move |request: tonic::Request<Streaming<Q>>| {
-        let answered = answer.take().expect("a request is one call")(request.into_inner());
-        async { answered.await.map(tonic::Response::new) }
+        let requests = request.into_inner().map_err(too_large).boxed();
+        ready(Ok(tonic::Response::new(handle.take().expect("a request is one call")(requests))))
     });
     let mut server = Grpc::new(Protobuf(PhantomData)).max_decoding_message_size(REQUEST_BYTES_MAX);
     server.streaming(service, request).await.map(Body::new)
