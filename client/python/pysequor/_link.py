@@ -22,54 +22,27 @@ _links: set["Link"] = set()
 """Those that may have something to write, or a failure to tell. After a fork, also those of the parent."""
 
 
-_BRIEF = 0.001
-"""A thread that sleeps for less than this loses much of the time by waking up. Seconds."""
-
-
-class _Waits:
-    """The waits of one process."""
-
-    def __init__(self) -> None:
-        self.idle: list[_native.Bell] = []
-        self.busy: set[_native.Bell] = set()
-        self.was_brief = False
-
-
-_waits: dict[int, _Waits] = {}
+_bells: dict[int, list[_native.Bell]] = {}
+"""For each process, those that nobody waits for now."""
 
 
 def wait(call: _native.Call, timeout: float | None = None) -> bool:
-    """Waits for the outcome of a call, for `timeout` at most. Returns whether it is there.
-
-    If the last wait was brief, and no other thread waits, this one stays awake for as long.
-    """
+    """Waits for the outcome of a call, for `timeout` at most. Returns whether it is there."""
     if call.is_done():
         return True
-    waits = _waits.get(os.getpid()) or _waits.setdefault(os.getpid(), _Waits())
+    idle = _bells.setdefault(os.getpid(), [])
     try:
-        bell = waits.idle.pop()
+        bell = idle.pop()
     except IndexError:
         bell = _native.Bell()
-    begun, poll = time.monotonic(), select.poll()
+    end, poll = None if timeout is None else time.monotonic() + timeout, select.poll()
     poll.register(bell.fileno(), select.POLLIN)
     call.ring(bell, 0)
-    try:
-        waits.busy.add(bell)
-        # A call that was given up may ring it, too.
-        while not call.is_done():
-            waited = time.monotonic() - begun
-            if timeout is not None and waited >= timeout:
-                break
-            if waits.was_brief and waited < _BRIEF and len(waits.busy) == 1:
-                sleep = 0.0
-            else:
-                sleep = 3600 if timeout is None else min(timeout - waited, 3600)
-            if poll.poll(1000 * sleep):
-                bell.take()
-    finally:
-        waits.busy.discard(bell)
-    waits.was_brief = time.monotonic() - begun < _BRIEF
-    waits.idle.append(bell)
+    # A call that was given up may ring it, too.
+    while not call.is_done() and (end is None or time.monotonic() < end):
+        poll.poll(None if end is None else 1000 * max(0, min(end - time.monotonic(), 3600)))
+        bell.take()
+    idle.append(bell)
     return call.is_done()
 
 
