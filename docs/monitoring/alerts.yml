@@ -149,6 +149,27 @@ groups:
           summary: The log is trimmed beyond what the consumer group {{ $labels.group }} has processed.
           description: "`sequor check` says how many records it has lost, and how it goes on."
 
+      - alert: SequorCaptureSilent
+        expr: max by (job, capture) (sequor_capture_silent_seconds) > 300
+        labels: { severity: critical }
+        annotations:
+          summary: The capture {{ $labels.capture }} does not read, and the disk of its database is filling.
+          description: "`sequor check` says since when, and why. `sequor capture delete {{ $labels.capture }}` removes a capture that nobody needs."
+
+      - alert: SequorCaptureBehind
+        expr: max by (job, capture) (sequor_capture_lag_seconds) > 300
+        labels: { severity: warning }
+        annotations:
+          summary: Changes wait for the capture {{ $labels.capture }}.
+          description: "`sequor capture list` shows whether it catches up."
+
+      - alert: SequorCaptureHoldsWal
+        expr: max by (job, capture) (sequor_capture_held_bytes) > 4 * 2^30
+        labels: { severity: warning }
+        annotations:
+          summary: The database keeps more than 4 GiB of WAL for the capture {{ $labels.capture }}.
+          description: "If it is not behind, look in pg_stat_activity for a transaction that has been open for long."
+
       - alert: SequorScheduleFails
         expr: max by (schedule) (sequor_schedule_failures) > 0
         labels: { severity: warning }

@@ -143,3 +143,35 @@ tests:
             exp_annotations:
               summary: The certificate `broker` of a expires in 29d 23h 0m 0s.
               description: "`sequor certs renew` makes another one: docs/certificates.md."
+
+  - name: a capture that does not get on
+    interval: 1m
+    input_series:
+      - { series: 'sequor_capture_silent_seconds{job="sequor", capture="orders"}', values: "0+60x10" }
+      - { series: 'sequor_capture_lag_seconds{job="sequor", capture="orders"}', values: "0+60x10" }
+      - { series: 'sequor_capture_held_bytes{job="sequor", capture="orders"}', values: "0+800000000x10" }
+    alert_rule_test:
+      - { eval_time: 4m, alertname: SequorCaptureSilent, exp_alerts: [] }
+      - eval_time: 7m
+        alertname: SequorCaptureSilent
+        exp_alerts:
+          - exp_labels: { severity: critical, job: sequor, capture: orders }
+            exp_annotations:
+              summary: The capture orders does not read, and the disk of its database is filling.
+              description: "`sequor check` says since when, and why. `sequor capture delete orders` removes a capture that nobody needs."
+      - { eval_time: 4m, alertname: SequorCaptureBehind, exp_alerts: [] }
+      - eval_time: 7m
+        alertname: SequorCaptureBehind
+        exp_alerts:
+          - exp_labels: { severity: warning, job: sequor, capture: orders }
+            exp_annotations:
+              summary: Changes wait for the capture orders.
+              description: "`sequor capture list` shows whether it catches up."
+      - { eval_time: 4m, alertname: SequorCaptureHoldsWal, exp_alerts: [] }
+      - eval_time: 7m
+        alertname: SequorCaptureHoldsWal
+        exp_alerts:
+          - exp_labels: { severity: warning, job: sequor, capture: orders }
+            exp_annotations:
+              summary: The database keeps more than 4 GiB of WAL for the capture orders.
+              description: "If it is not behind, look in pg_stat_activity for a transaction that has been open for long."

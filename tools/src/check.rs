@@ -6,6 +6,7 @@
 //! Every finding says what to do about it. One that needs no hand, such as an election, is gone at the next look.
 
 mod callers;
+mod captures;
 mod groups;
 mod jobs;
 
@@ -162,8 +163,12 @@ async fn look(args: &CheckArgs, global: &Global) -> Result<Report, Failure> {
             }
             // Without a leader nobody can say how they are.
             if status::leader(&rows).is_ok() {
-                match tokio::try_join!(jobs::look(&client), groups::look(&client, args.group_wait)) {
-                    Ok((jobs, groups)) => findings.extend(jobs.into_iter().chain(groups)),
+                match tokio::try_join!(
+                    jobs::look(&client),
+                    groups::look(&client, args.group_wait),
+                    captures::look(&client)
+                ) {
+                    Ok((jobs, groups, captures)) => findings.extend([jobs, groups, captures].concat()),
                     // What is wrong with the brokers is the cause.
                     Err(_) if !findings.is_empty() => {}
                     // The brokers name the rule that the first question lacks, and not the one for all of them.

@@ -31,6 +31,7 @@ use crate::{
     completions::CompletionsArgs,
     consumer::ConsumerArgs,
     cron::CronArgs,
+    databases,
     dev::DevArgs,
     exit::Exit,
     gateway,
@@ -44,7 +45,7 @@ use crate::{
     lock::{ElectArgs, LockArgs},
     man::ManArgs,
     member::MemberArgs,
-    migrate, outlet, output,
+    outlet, output,
     producer::ProducerArgs,
     quickstart::QuickstartArgs,
     reboot_lock::RebootLockArgs,
@@ -113,6 +114,7 @@ const GROUPS: [(&str, &[&str]); 5] = [
             "reboot-lock",
             "elect",
             "migrate",
+            "capture",
             "rotate",
             "instance",
             "consumer",
@@ -273,8 +275,11 @@ pub(crate) enum Command {
     /// Take the logs of a program away once in each period, on each machine or on one of many.
     Rotate(RotateArgs),
     /// Run schema migrations: each script once in each database.
-    #[command(disable_help_flag = true, after_help = migrate::HELP)]
+    #[command(disable_help_flag = true, after_help = databases::MIGRATE_HELP)]
     Migrate(CompanionArgs),
+    /// Copy the changes of a PostgreSQL database into the log, each exactly once.
+    #[command(disable_help_flag = true, after_help = databases::CAPTURE_HELP)]
+    Capture(CompanionArgs),
     /// Serve exactly-once streams over HTTP, for programs in any language.
     #[command(disable_help_flag = true, after_help = gateway::HELP)]
     Gateway(CompanionArgs),

@@ -3,11 +3,14 @@
 //! ```json
 //! "key":null,"value":"text"
 //! "key":"text","value":"//4=","value_encoding":"base64"
+//! "key":"text","value":null,"headers":{"op":"d","seen":["once","twice"]}
 //! ```
 //!
-//! An absent key, and the value of a tombstone, are `null`.
+//! An absent key, and the value of a tombstone, are `null`. A record without headers has no such field. A name that
+//! several headers share has a list. If one header is no text, all their names and values are in base64, and
+//! `headers_encoding` says so. The headers by which groups know their own results are left out.
 
-use std::{fmt, str};
+use std::{collections::BTreeMap, fmt, str};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
@@ -16,9 +19,9 @@ use serde::{
     de::{Error as _, IgnoredAny},
 };
 
-use sequor_client::Record;
+use sequor_client::{Record, protocol::GROUP_HEADER};
 
-/// Key and value, as fields of a JSON object.
+/// Key, value and headers, as fields of a JSON object.
 #[derive(Debug, Serialize)]
 pub(crate) struct Content<'a> {
     key: Option<Text<'a>>,
@@ -27,6 +30,27 @@ pub(crate) struct Content<'a> {
     value: Option<Text<'a>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     value_encoding: Option<&'static str>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    headers: BTreeMap<String, Values>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    headers_encoding: Option<&'static str>,
+}
+
+/// What the headers of one name have.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(untagged, expecting = "a header has a text, or a list of texts")]
+enum Values {
+    One(String),
+    Several(Vec<String>),
+}
+
+impl Values {
+    fn all(self) -> Vec<String> {
+        match self {
+            Self::One(one) => vec![one],
+            Self::Several(several) => several,
+        }
+    }
 }
 
 /// Bytes as JSON can hold them.
@@ -49,7 +73,22 @@ impl<'a> Text<'a> {
 
 impl<'a> Content<'a> {
     pub(crate) fn new(record: &'a Record) -> Self {
-        Self::of(record.key.as_ref(), record.value.as_ref())
+        let shown = || record.headers.iter().filter(|header| header.name != GROUP_HEADER);
+        let is_text = shown().all(|it| str::from_utf8(&it.name).and(str::from_utf8(&it.value)).is_ok());
+        let text = |bytes: &Bytes| match is_text {
+            true => String::from_utf8_lossy(bytes).into_owned(),
+            false => STANDARD.encode(bytes),
+        };
+        let mut headers = BTreeMap::<_, Values>::new();
+        for (name, value) in shown().map(|header| (text(&header.name), text(&header.value))) {
+            let values = match headers.remove(&name) {
+                None => Values::One(value),
+                Some(before) => Values::Several([before.all(), vec![value]].concat()),
+            };
+            headers.insert(name, values);
+        }
+        let headers_encoding = (!is_text).then_some("base64");
+        Self { headers, headers_encoding, ..Self::of(record.key.as_ref(), record.value.as_ref()) }
     }
 
     pub(crate) fn of(key: Option<&'a Bytes>, value: Option<&'a Bytes>) -> Self {
@@ -59,6 +98,8 @@ impl<'a> Content<'a> {
             key,
             value_encoding: value.as_ref().and_then(Text::encoding),
             value,
+            headers: BTreeMap::new(),
+            headers_encoding: None,
         }
     }
 }
@@ -95,6 +136,10 @@ struct Fields {
     value: Option<String>,
     #[serde(default)]
     value_encoding: Option<Encoding>,
+    #[serde(default)]
+    headers: BTreeMap<String, Values>,
+    #[serde(default)]
+    headers_encoding: Option<Encoding>,
     // Who copies a record gives these back. The log decides them anew.
     #[serde(default, rename = "offset")]
     _offset: IgnoredAny,
@@ -125,6 +170,15 @@ impl<'de> Deserialize<'de> for Given {
         let mut record = Record::new("");
         record.value = fields.value.map(|value| bytes(value, fields.value_encoding)).transpose()?;
         record.key = fields.key.map(|key| bytes(key, fields.key_encoding)).transpose()?;
+        for (name, values) in fields.headers {
+            let name = bytes(name, fields.headers_encoding)?;
+            if name == GROUP_HEADER {
+                return Err(D::Error::custom("sequor itself writes the header `sequor-group`"));
+            }
+            for value in values.all() {
+                record = record.with_header(name.clone(), bytes(value, fields.headers_encoding)?);
+            }
+        }
         Ok(Self { record })
     }
 }
@@ -146,6 +200,8 @@ mod tests {
         let given = |text: &str| serde_json::from_str::<Given>(text).map(|given| given.record);
         for record in [
             Record::new("text"),
+            Record::new("").with_header("op", "i").with_header("seen", "once").with_header("seen", "twice"),
+            Record::new("").with_header("sum", vec![0xff]),
             Record::new(vec![0xff, 0xfe]).with_key(vec![0x80]),
             Record { value: None, ..Record::new("").with_key("k") },
         ] {
@@ -155,6 +211,7 @@ mod tests {
         assert_eq!(given(r#"{"offset":7,"value":"v","timestamp":1}"#).unwrap(), Record::new("v"));
         for (wrong, told) in [
             (r#"{"kye":"eu","value":"v"}"#, "kye"),
+            (r#"{"value":"v","headers":{"n":1}}"#, "a header has a text"),
             (r#"{"key":"eu"}"#, "missing field `value`"),
             (r#"{"value":"v","value_encoding":"hex"}"#, "hex"),
         ] {

@@ -18,7 +18,7 @@
 //! | `job/` | `once`: a command that is done once; `run`: a job of several steps |
 //! | `cron/` | `cron`: commands that are due at certain times |
 //! | `rotate/` | `rotate`: logs, taken away once in each period |
-//! | `migrate.rs`, `instance.rs` | `migrate`: schema migrations, by the program in `tools/migrate`; `instance`: which versions run |
+//! | `databases.rs`, `instance.rs` | `migrate`, `capture`: schema migrations and changes of a database, by the programs in `tools/migrate`; `instance`: which versions run |
 //! | `gateway.rs`, `companion.rs` | `gateway`: streams over HTTP, by the program in `tools/gateway`; how such a program is found |
 //! | `access.rs` | `access`: who may do what |
 //! | `supervisor/` | every command that sequor starts: it ends with its lock, and so does all that it has started |
@@ -58,6 +58,7 @@ mod consumer;
 mod content;
 mod context;
 mod cron;
+mod databases;
 mod descriptors;
 mod dev;
 pub mod exit;
@@ -77,7 +78,6 @@ mod lock;
 mod logging;
 mod man;
 mod member;
-mod migrate;
 mod moment;
 mod outlet;
 pub mod output;
@@ -99,7 +99,7 @@ pub mod status;
 mod stderr;
 mod supervisor;
 pub mod table;
-mod tail;
+pub mod tail;
 mod trim;
 pub mod visible;
 mod waiting;
@@ -199,7 +199,8 @@ fn run(cli: Cli) -> Result<(), Failure> {
         Command::Run(args) => block_on(job::run(args, &global)),
         Command::Cron(args) => block_on(cron::run(args, &global)),
         Command::Rotate(args) => block_on(rotate::run(args, &global)),
-        Command::Migrate(args) => migrate::MIGRATE.run(&args, &global),
+        Command::Migrate(args) => databases::MIGRATE.run(&args, &global),
+        Command::Capture(args) => databases::CAPTURE.run(&args, &global),
         Command::Gateway(args) => gateway::GATEWAY.run(&args, &global),
         Command::Instance(args) => block_on(instance::run(args, &global)),
         Command::Watchdog(args) => supervisor::watch(&args),

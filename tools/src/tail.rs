@@ -395,7 +395,7 @@ fn overtaken(filter: &Filter, from: Offset, first: Offset) -> Failure {
 
 /// One line of `-o json`.
 #[derive(Debug, Serialize)]
-pub(crate) struct Printed<'a> {
+pub struct Printed<'a> {
     offset: u64,
     producer: &'a str,
     sequence: u64,
@@ -405,7 +405,9 @@ pub(crate) struct Printed<'a> {
 }
 
 impl<'a> Printed<'a> {
-    pub(crate) fn new(record: &'a TailRecord) -> Self {
+    /// That of a record.
+    #[must_use]
+    pub fn new(record: &'a TailRecord) -> Self {
         Self {
             offset: record.offset.0,
             producer: &record.producer,

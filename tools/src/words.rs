@@ -37,6 +37,11 @@ fn things(number: u64, thing: &str) -> String {
     format!("{thing}{ending}")
 }
 
+/// A size: 12 B, 1.50 MiB.
+pub fn bytes(bytes: u64) -> String {
+    indicatif::BinaryBytes(bytes).to_string()
+}
+
 /// A time: 312 ms, 1.24 s.
 pub fn time(time: Duration) -> String {
     if time < Duration::from_secs(1) {

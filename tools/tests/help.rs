@@ -43,7 +43,7 @@ fn all() -> Vec<(Vec<String>, String)> {
             let command = [&command[..], &[name.to_owned()]].concat();
             // `migrate --help` is that of another program, which need not be there.
             let args: Vec<_> = match name {
-                "migrate" | "gateway" => vec!["help", name],
+                "migrate" | "capture" | "gateway" => vec!["help", name],
                 _ => command.iter().map(String::as_str).chain(["--help"]).collect(),
             };
             let help = printed(&args);

@@ -11,6 +11,11 @@ use std::{
     time::Instant,
 };
 
+use sequor_client::{
+    Client, Config, Transaction,
+    protocol::{Captured, Revision},
+};
+use sequor_jobs::Capture;
 use serde_json::Value;
 
 use crate::{
@@ -98,6 +103,17 @@ fn promtool(args: &[&str], input: &str) {
     assert!(output.status.success(), "{args:?}: {output:?}");
 }
 
+/// Writes what a capture leaves behind that has ended long ago.
+fn leave_a_capture(cluster: &Cluster) {
+    let capture = Capture { name: "orders".to_owned(), ..Capture::default() };
+    let note = Captured { at_s: 60, held_kib: 2, ..Captured::default() };
+    let config = Config::load(cluster.path("made/context.toml")).unwrap();
+    tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
+        let kv = Client::connect(&config).await.unwrap().kv();
+        kv.transact(capture.write(Revision(0), Some(note), Transaction::new())).await.unwrap();
+    });
+}
+
 #[test]
 fn dashboard_alerts_and_page_name_what_a_broker_tells() {
     let cluster = watched();
@@ -112,6 +128,9 @@ fn dashboard_alerts_and_page_name_what_a_broker_tells() {
     let input = cluster.path("lines");
     fs::write(&input, "a\nb\nc\n").unwrap();
     cluster.ok(&["consumer", "run", "g", "--producer", "p", "--until-end", "--", "cat"]);
+    leave_a_capture(&cluster);
+    let told = printed(&cluster.run(&["check"]));
+    assert!(told.contains("nobody has run the capture orders since 1970-01-01T00:01:00Z"), "{told}");
     // Another broker may lead meanwhile. It has answered requests, too, once these lines are sent again.
     let metrics =
         wait_for("a leader that is ready and tells of requests, and the records in the metrics", || {
@@ -123,6 +142,7 @@ fn dashboard_alerts_and_page_name_what_a_broker_tells() {
                 value(page, "sequor_is_leader") == 1.0
                     && value(page, "sequor_ready") == 1.0
                     && page.contains("sequor_group_lag_records{group=\"g\",partition=\"\"} 3\n")
+                    && page.contains("sequor_capture_held_bytes{capture=\"orders\"} 2048\n")
                     && page.contains("sequor_group_members{group=\"g\",partition=\"\"} 0\n")
                     && page.contains("sequor_request_duration_seconds_bucket{stream=\"requests\",le=\"10\"}")
             };

@@ -14,8 +14,8 @@ use std::sync::Arc;
 use sequor_client::protocol::batch::Batch;
 use sequor_client::protocol::limits::GUARDS_MAX;
 use sequor_client::protocol::{
-    Appended, Limited, Offset, OpenSession, ProducerId, Purpose, Refusal, Resolved, Response, Sequence, Span,
-    Token, Usage,
+    Appended, CAPTURED, Captured, Keys, Limited, Offset, OpenSession, ProducerId, Purpose, Refusal, Resolved,
+    Response, Sequence, Span, Token, Usage,
 };
 use sequor_wal::Index;
 use thiserror::Error;
@@ -24,7 +24,7 @@ use super::genesis::Genesis;
 use super::groups::Groups;
 use super::guards::{Guards, token_after};
 use super::idempotency::{IdempotencyKeys, Known, ONCE_MAX};
-use super::kv::Kv;
+use super::kv::{Kv, version::Value};
 use super::members::Members;
 use super::ops::Commit;
 pub use super::ops::{Effect, Operation, Verdict};
@@ -177,6 +177,17 @@ impl Machine {
     #[must_use]
     pub fn kv(&self) -> &Kv {
         &self.kv
+    }
+
+    /// The captures of databases, each with its last note.
+    #[must_use]
+    pub fn captures(&self) -> Vec<(String, Captured)> {
+        let all = self.kv.select(&Keys::prefix(CAPTURED), self.kv.revision(), false);
+        all.filter_map(|(key, version)| {
+            let Value::Here(value) = version?.value else { return None };
+            Captured::decode(&key, value).map(|(name, note)| (name.to_owned(), note))
+        })
+        .collect()
     }
 
     /// The sessions that are alive.

@@ -9,6 +9,7 @@
 //! | `kv.rs` | keys, what they have, and how some of them are chosen |
 //! | `scope.rs` | what a guard covers |
 //! | `group.rs` | a consumer group |
+//! | `capture.rs` | how far a capture of a database is behind |
 //! | `sieve.rs` | which records of a batch many filters take |
 //! | `rule.rs` | what a client may do |
 //! | `audit.rs` | who has changed what others rely on |
@@ -27,6 +28,7 @@ pub mod array;
 mod audit;
 pub mod batch;
 mod body;
+mod capture;
 mod codec;
 pub mod encoding;
 mod error;
@@ -45,6 +47,7 @@ mod scope;
 mod sieve;
 
 pub use audit::{AUDIT, AUDITED_MAX, Audited};
+pub use capture::{CAPTURED, Captured};
 pub use codec::Codec;
 pub use error::*;
 pub use group::{COUNTED, Counted, GROUP_HEADER, Group, POSITIONS, Passed};

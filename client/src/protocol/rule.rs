@@ -90,6 +90,8 @@ pub enum Recipe {
     Job,
     /// Schema migrations.
     Migrate,
+    /// Captures of databases.
+    Capture,
     /// The machines of a fleet that are down.
     RebootLock,
     /// Schedules.
@@ -125,14 +127,22 @@ pub enum Grant {
 #[error(
     "`{0}` is no rule. Rules are `admin`, `read state`, `read log`, `append log`, `append producer:NAME`, `read keys:PREFIX`, \
      `write keys:PREFIX`, `read stream:NAME`, `write stream:NAME`, `cron`, and `lock`, `group`, `ids`, `job`, `migrate`, \
-     `reboot-lock` or `impersonate` with a NAME. Limits are `limit requests:N/s`, `limit bytes:NMB/s`, `limit connections:N`, \
-     `limit leases:N` and `limit keys:NMB`"
+     `capture`, `reboot-lock` or `impersonate` with a NAME. Limits are `limit requests:N/s`, `limit bytes:NMB/s`, \
+     `limit connections:N`, `limit leases:N` and `limit keys:NMB`"
 )]
 pub struct NoRule(String);
 
 impl Recipe {
-    const ALL: [Self; 7] =
-        [Self::Lock, Self::Group, Self::Ids, Self::Job, Self::Migrate, Self::RebootLock, Self::Cron];
+    const ALL: [Self; 8] = [
+        Self::Lock,
+        Self::Group,
+        Self::Ids,
+        Self::Job,
+        Self::Migrate,
+        Self::Capture,
+        Self::RebootLock,
+        Self::Cron,
+    ];
 
     /// Its word in a rule.
     #[must_use]
@@ -143,6 +153,7 @@ impl Recipe {
             Self::Ids => "ids",
             Self::Job => "job",
             Self::Migrate => "migrate",
+            Self::Capture => "capture",
             Self::RebootLock => "reboot-lock",
             Self::Cron => "cron",
         }
@@ -156,6 +167,7 @@ impl Recipe {
             Self::Ids => &["ids"],
             Self::Job => &["run", "runs", "stop", "kept"],
             Self::Migrate => &["migration", "version"],
+            Self::Capture => &["capture", "captured"],
             Self::RebootLock => &["down"],
             Self::Cron => &["cron"],
         }
@@ -168,6 +180,7 @@ impl Recipe {
             Self::Group => Some("consumer/"),
             Self::Job => Some("run/"),
             Self::Migrate => Some("migration/"),
+            Self::Capture => Some("capture/"),
             Self::RebootLock => Some("reboot/"),
             Self::Cron => Some("cron"),
         }
@@ -296,10 +309,10 @@ pub fn http_numbers(producer: &str) -> impl Iterator<Item = Keys> {
     below.into_iter().chain([Keys::one(format!("{STREAMS}{ABOUT}/{stream}"))])
 }
 
-/// The rule for the group whose lock or producer has this name, if one does.
-fn of_group(name: &str) -> Option<Rule> {
-    let group = name.strip_prefix(Recipe::Group.locks()?)?;
-    Some(Rule::Use(Recipe::Group, group.into()))
+/// The rule for the group or the capture whose lock or producer has this name, if one does.
+fn of_owner(name: &str) -> Option<Rule> {
+    let owner = |recipe: Recipe| Some(Rule::Use(recipe, name.strip_prefix(recipe.locks()?)?.into()));
+    owner(Recipe::Group).or_else(|| owner(Recipe::Capture))
 }
 
 impl Rule {
@@ -353,6 +366,9 @@ impl Rule {
             grants.push(Grant::ReadLog);
             grants.extend(owns.iter().map(|names| Grant::Producers(Names(format!("consumer/{}", names.0)))));
         }
+        if recipe == Recipe::Capture {
+            grants.push(Grant::Producers(Names(format!("capture/{}", names.0))));
+        }
         grants
     }
 
@@ -365,7 +381,7 @@ impl Rule {
             Grant::ReadLog => return Self::ReadLog,
             Grant::AppendLog => return Self::AppendLog,
             Grant::Producers(names) => {
-                return of_group(&names.0).unwrap_or_else(|| Self::Append(names.clone()));
+                return of_owner(&names.0).unwrap_or_else(|| Self::Append(names.clone()));
             }
             Grant::Impersonate(names) => return Self::Impersonate(names.clone()),
             Grant::Keys { keys: Keys::One(first) | Keys::Between { from: first, .. }, write } => {
@@ -388,7 +404,7 @@ impl Rule {
         match recipe {
             // Who may use schedules can start commands on every machine.
             Some(Recipe::Cron) if !write => Self::ReadState,
-            Some(Recipe::Lock) if let Some(rule) = of_group(&name) => rule,
+            Some(Recipe::Lock) if let Some(rule) = of_owner(&name) => rule,
             Some(recipe) => Self::Use(recipe, Names(name.into_owned())),
             None if write => Self::Admin,
             None => Self::ReadState,

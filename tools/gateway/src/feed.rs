@@ -130,7 +130,7 @@ async fn feed_readers(
 ) {
     let told = async {
         match found.place.is_log() {
-            true => tail(&streams, since.0, &feed).await,
+            true => tail(&streams, &found.place, since.0, &feed).await,
             false => watch_data(&streams, &found, since.1, &feed).await,
         }
     };
@@ -145,11 +145,11 @@ async fn feed_readers(
 }
 
 /// Follows the log.
-async fn tail(streams: &Streams, from: u64, feed: &watch::Sender<News>) -> Result<(), String> {
+async fn tail(streams: &Streams, place: &Place, from: u64, feed: &watch::Sender<News>) -> Result<(), String> {
     let mut tail = streams.shared.client.tail(Offset(from)).await.map_err(|error| causes(&error))?;
     loop {
         let batch = tail.next_batch().await.map_err(|error| causes(&error))?;
-        feed.send_modify(|news| news.take(log::chunk(&batch), batch.end_offset().0));
+        feed.send_modify(|news| news.take(log::chunk(place, &batch), batch.end_offset().0));
     }
 }
 

@@ -1,7 +1,8 @@
 //! The log itself, as a stream at `/v1/log`: its records are the messages. What `sequor append` writes is read there,
 //! and what is appended there is printed by `sequor tail`.
 //!
-//! A record whose value is JSON is that message. Any other is a text. The offsets are those of the log, and their
+//! A record whose value is JSON is that message. Any other is a text. With `show=records`, a message is the whole
+//! record, as `sequor tail -o json` prints it. The offsets are those of the log, and their
 //! second part is the history of the cluster: a restored one has another.
 //!
 //! The numbers of a producer are kept as those of any stream: the transaction that appends the records writes a chunk
@@ -9,6 +10,7 @@
 
 use axum::http::HeaderMap;
 use bytes::Bytes;
+use sequor_cli::tail::Printed;
 use sequor_client::{
     Record, TailBatch, TailError, TailRecord, Transaction,
     core::SubscriptionFailure,
@@ -37,6 +39,9 @@ use crate::{
 /// The type of its messages.
 const JSON: &str = "application/json";
 
+/// The id of the log as a stream of whole records. Its readers have a feed of their own.
+pub(crate) const WHOLE: u64 = 1;
+
 impl Streams {
     /// The log, as a reader finds it.
     ///
@@ -58,7 +63,7 @@ impl Streams {
     ///
     /// # Errors
     /// 410 if they were trimmed, or if the cluster does not answer.
-    pub(crate) async fn read_log(&self, from: u64) -> Result<Page, Refusal> {
+    pub(crate) async fn read_log(&self, place: &Place, from: u64) -> Result<Page, Refusal> {
         let (_, End { first, end, revision, .. }) = self.log().await?;
         let next = if from == 0 { first.0 } else { from };
         if next < first.0 {
@@ -84,7 +89,7 @@ impl Streams {
         while bytes < PAGE_BYTES
             && let Some(batch) = tail.next_batch_before(end).await.map_err(failed)?
         {
-            let chunk = chunk(&batch);
+            let chunk = chunk(place, &batch);
             bytes += chunk.data.len();
             page.next = batch.end_offset().0;
             page.parts.push(chunk.data);
@@ -230,8 +235,12 @@ pub(crate) fn with_records(
 }
 
 /// The records of a batch, as messages.
-pub(crate) fn chunk(batch: &TailBatch) -> Chunk {
-    Chunk::of_messages(batch.first_offset.0, batch.records().map(|TailRecord { record, .. }| message(record)))
+pub(crate) fn chunk(place: &Place, batch: &TailBatch) -> Chunk {
+    let shown = |record: TailRecord| match place.id {
+        WHOLE => serde_json::to_string(&Printed::new(&record)).expect("it has a JSON form"),
+        _ => message(record.record),
+    };
+    Chunk::of_messages(batch.first_offset.0, batch.records().map(shown))
 }
 
 /// A record as JSON: its value, if that is JSON, or else a text. A tombstone is null.

@@ -35,7 +35,7 @@ impl Streams {
     /// If the cluster does not answer.
     pub(crate) async fn read(&self, found: &Found, from: u64) -> Result<Page, Refusal> {
         if found.place.is_log() {
-            return self.read_log(from).await;
+            return self.read_log(&found.place, from).await;
         }
         let mut page = Page {
             parts: Vec::new(),

@@ -36,7 +36,7 @@ use crate::{
     etcd,
     feed::Next,
     json,
-    log::Keying,
+    log::{self, Keying},
     name::Name,
     offset::{Offset, Start},
     reading::{Page, joined},
@@ -348,7 +348,10 @@ impl Gateway {
     async fn read_log(&self, request: Request) -> Result<Response, Refusal> {
         let asked = Asked::parse(request.uri().query().unwrap_or_default())?;
         let headers = request.into_parts().0.headers;
-        let (found, end) = self.streams.log().await?;
+        let (mut found, end) = self.streams.log().await?;
+        if asked.shows_records {
+            found.place.id = log::WHOLE;
+        }
         self.read_from(found, &asked, end.end.0, &headers).await
     }
 
@@ -547,11 +550,13 @@ struct Asked {
     start: Option<Start>,
     live: Live,
     cursor: Option<u64>,
+    /// Of the log, whole records are wanted, and not their values alone.
+    shows_records: bool,
 }
 
 impl Asked {
     fn parse(query: &str) -> Result<Self, Refusal> {
-        let mut asked = Self { start: None, live: Live::No, cursor: None };
+        let mut asked = Self { start: None, live: Live::No, cursor: None, shows_records: false };
         for pair in query.split('&') {
             let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
             let value = value.replace('+', " ");
@@ -566,6 +571,7 @@ impl Asked {
                         _ => return Err(Refusal::malformed("`live` is `long-poll` or `sse`")),
                     }
                 }
+                "show" if value == "records" => asked.shows_records = true,
                 "cursor" => asked.cursor = value.parse().ok(),
                 _ => {}
             }

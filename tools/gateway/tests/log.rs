@@ -7,7 +7,7 @@ use sequor_client::{
     protocol::{Offset, Scope, http_numbers},
 };
 
-use crate::gateway::{Gateway, Http, numbered};
+use crate::gateway::{Gateway, Http, numbered, until};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_producer_has_one_name_over_http_and_in_the_cluster() {
@@ -125,5 +125,26 @@ async fn records_get_their_keys_from_a_header_or_from_a_field() {
     }
     let stream = Request::post(format!("{}/v1/stream/a", gateway.url)).header("record-key", "eu");
     assert_eq!(http.send(stream, "1").await.status, 400);
+    cluster.stop().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_reader_can_ask_for_whole_records_beside_one_who_reads_values() {
+    let cluster = Cluster::start(1).await.unwrap();
+    let gateway = Gateway::start(&cluster);
+    let (http, url) = (Http::new(), format!("{}/v1/log?offset=-1", gateway.url));
+    let live = async |more: &str| {
+        http.open(Request::get(format!("{url}&live=sse{more}")), "").await.unwrap().into_body()
+    };
+    let (mut values, mut records) = (live("").await, live("&show=records").await);
+    until(&mut values, "upToDate").await;
+    until(&mut records, "upToDate").await;
+    let client = Client::connect(&cluster.client_config()).await.unwrap();
+    let record = Record::new("7").with_key("k").with_header("op", "i").with_timestamp(5);
+    client.producer("shop").open().await.unwrap().append(record).await.unwrap();
+    let whole = r#"[{"offset":0,"producer":"shop","sequence":0,"timestamp":5,"key":"k","value":"7","headers":{"op":"i"}}]"#;
+    until(&mut values, "[7]").await;
+    until(&mut records, whole).await;
+    assert_eq!(http.send(Request::get(format!("{url}&show=records")), "").await.body, whole);
     cluster.stop().await.unwrap();
 }

@@ -10,11 +10,13 @@
 //! | `known.rs` | what the log knows of a database, and how it comes to agree with the database |
 //! | `turn.rs` | how a command waits until it is the runner, and says what takes long |
 //! | `publish.rs`, `up.rs`, `down.rs`, `adopt.rs`, `status.rs` | the commands |
+//! | `capture/` | `sequor capture`, the other program that needs a driver |
 //!
 //! Order and scripts are in the log (`sequor_jobs::Migrator`), and so is the lock: a pooler cannot break it, and a
 //! runner that dies leaves nothing to be cleaned up. What was done is in the database, in the transaction that did it.
 
 mod adopt;
+pub mod capture;
 mod database;
 mod down;
 mod known;
@@ -26,7 +28,7 @@ mod target_database;
 mod turn;
 mod up;
 
-use std::{convert::Infallible, ffi::OsStr, process::ExitCode, time::Duration};
+use std::{convert::Infallible, ffi::OsStr, process::ExitCode, sync::OnceLock, time::Duration};
 
 use clap::{Parser, Subcommand, builder::TypedValueParser, error::ErrorKind};
 use sequor_client::Client;
@@ -180,9 +182,12 @@ pub fn main() -> ExitCode {
     sequor_cli::program("sequor migrate", &global, Some(LevelFilter::WARN), || block_on(run(cli)))
 }
 
+/// Who speaks, if that is not `sequor migrate`.
+static PROGRAM: OnceLock<&str> = OnceLock::new();
+
 /// A line for people who wait.
 fn say(text: &str) {
-    output::say("sequor migrate", text);
+    output::say(PROGRAM.get().unwrap_or(&"sequor migrate"), text);
 }
 
 /// Works with a client. After an error the client says goodbye, too: so the next runner need not wait for the lock.

@@ -4,6 +4,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+mod capture;
 #[path = "../../tests/databases.rs"]
 mod databases;
 mod identity;

@@ -51,7 +51,18 @@ impl Server {
         initdb.args(["-U", "shop", "--auth=scram-sha-256", "--pwfile=password", "--no-sync", "--no-locale"]);
         ok(&mut initdb);
         let mut server = command("postgres");
-        server.args(["-c", "listen_addresses=127.0.0.1", "-c", "fsync=off", "-c", "ssl=on"]).arg("-p");
+        server
+            .args([
+                "-c",
+                "listen_addresses=127.0.0.1",
+                "-c",
+                "fsync=off",
+                "-c",
+                "ssl=on",
+                "-c",
+                "wal_level=logical",
+            ])
+            .arg("-p");
         server.arg(port.to_string()).arg("-k").arg(folder);
         for (setting, file) in [("ssl_cert_file", "root.pem"), ("ssl_key_file", "key.pem")] {
             server.arg("-c").arg(format!("{setting}={}", folder.join(file).display()));
@@ -79,10 +90,14 @@ fn a_server_is_who_the_address_asks_for() {
     let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
     let _server = Server::start(&postgres, folder.path(), port);
     let root = format!("sslrootcert={}", folder.path().join("root.pem").display());
-    let up = |host: &str, options: &str| {
-        let url = format!("postgres://shop@{host}:{port}/postgres?{options}");
+    let capture = |url: &str| {
+        let mut check = Command::new(env!("CARGO_BIN_EXE_sequor-capture"));
+        check.args(["check", "--database", url, "--password-file"]).arg(folder.path().join("password"));
+        check.output().unwrap()
+    };
+    let up = |url: &str| {
         let mut up = place.up(&place.names()[0]);
-        up.env("PGPASSWORD", "secret").args(["--name", "tls", "--ignore-history", "--database", &url]);
+        up.env("PGPASSWORD", "secret").args(["--name", "tls", "--ignore-history", "--database", url]);
         up.output().unwrap()
     };
     let mut is_ready = Command::new(postgres.with_file_name("pg_isready"));
@@ -91,14 +106,18 @@ fn a_server_is_who_the_address_asks_for() {
     for (host, options, refused) in [
         ("127.0.0.1", String::new(), ""),
         ("localhost", format!("sslmode=verify-full&{root}"), ""),
+        ("127.0.0.1", "sslmode=require&channel_binding=require".to_owned(), ""),
+        ("127.0.0.1", "sslmode=disable&channel_binding=require".to_owned(), "channel binding"),
         ("127.0.0.1", format!("sslmode=verify-ca&{root}"), ""),
         ("127.0.0.1", format!("sslmode=verify-full&{root}"), "not valid for name"),
         ("localhost", "sslmode=verify-full".to_owned(), "UnknownIssuer"),
     ] {
-        let output = up(host, &options);
-        let told = said(&output);
-        assert_eq!(output.status.success(), refused.is_empty(), "{options}: {told}");
-        assert!(told.contains(refused), "{options}: {told}");
+        let url = format!("postgres://shop@{host}:{port}/postgres?{options}");
+        for output in [capture(&url), up(&url)] {
+            let told = said(&output);
+            assert_eq!(output.status.success(), refused.is_empty(), "{options}: {told}");
+            assert!(told.contains(refused), "{options}: {told}");
+        }
     }
     place.end();
 }

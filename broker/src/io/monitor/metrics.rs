@@ -10,7 +10,7 @@ use rustix::{
     process::{Resource, getrlimit},
     time::{ClockId, clock_gettime},
 };
-use sequor_client::protocol::{Certified, Keys, Lag, Limited, Obstacle, POSITIONS, Role, Usage};
+use sequor_client::protocol::{Captured, Certified, Keys, Lag, Limited, Obstacle, POSITIONS, Role, Usage};
 
 use super::{Board, Seen};
 use crate::{core::Readiness, io::spread::Spread};
@@ -41,6 +41,7 @@ pub(super) fn text(board: &Board) -> String {
         families.raft(&seen);
         families.state(&seen);
         families.groups(&seen);
+        families.captures(&seen);
         families.work(&seen);
         families.network(&seen);
     }
@@ -167,6 +168,29 @@ impl Families {
             "Whether the log is trimmed beyond what the group has processed.",
             |lag| lag.may_have_missed().into(),
         );
+    }
+
+    /// The same for captures of databases.
+    fn captures(&mut self, seen: &Seen) {
+        if seen.status.role != Role::Leader {
+            return;
+        }
+        let all = seen.state.0.captures();
+        let mut of_each = |name, help, value: &dyn Fn(Captured) -> u64| {
+            self.gauge(name, help, all.iter().map(|(name, it)| ([("capture", name.clone())], value(*it))));
+        };
+        of_each(
+            "sequor_capture_silent_seconds",
+            "For how long the capture has not read from its database.",
+            &|it| it.age_s(seen.clock.now_ms),
+        );
+        of_each("sequor_capture_lag_seconds", "For how long changes had waited then.", &|it| it.lag_s.into());
+        of_each("sequor_capture_lag_bytes", "WAL of the database that it had not read then.", &|it| {
+            u64::from(it.lag_kib) << 10
+        });
+        of_each("sequor_capture_held_bytes", "WAL that the database kept for it then.", &|it| {
+            u64::from(it.held_kib) << 10
+        });
     }
 
     fn work(&mut self, seen: &Seen) {

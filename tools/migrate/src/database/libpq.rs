@@ -43,18 +43,18 @@ const KNOWN: [&str; 18] = [
 
 /// See the file's header.
 #[derive(Debug)]
-pub(super) struct Options {
-    pub(super) config: Config,
-    pub(super) tls: Tls,
+pub(crate) struct Options {
+    pub(crate) config: Config,
+    pub(crate) tls: Tls,
     /// Where tables are looked for, if the address says it in a word of its own.
-    pub(super) schema: Option<String>,
+    pub(crate) schema: Option<String>,
     /// What is for others.
-    pub(super) left_out: Vec<String>,
+    pub(crate) left_out: Vec<String>,
 }
 
 impl Options {
     /// Reads an address, or says why it is none.
-    pub(super) fn read(url: &str) -> Result<Self, String> {
+    pub(crate) fn read(url: &str) -> Result<Self, String> {
         let (mut kept, mut tls, mut schema, mut left_out) = (Vec::new(), Tls::default(), None, Vec::new());
         let (base, all) = options(url);
         for (name, value) in all {
@@ -91,7 +91,7 @@ impl Options {
     }
 
     /// Host, name and schema, for people.
-    pub(super) fn shown(&self) -> Result<String, String> {
+    pub(crate) fn shown(&self) -> Result<String, String> {
         let config = &self.config;
         let host = match config.get_hosts().first().ok_or("it names no host")? {
             Host::Tcp(host) => host.clone(),
@@ -107,7 +107,7 @@ impl Options {
 
 /// Who the server has to be. As with PostgreSQL's own programs, that counts only if the address asks for it.
 #[derive(Debug, Default)]
-pub(super) struct Tls {
+pub(crate) struct Tls {
     /// `sslmode`.
     mode: String,
     /// `sslrootcert`: a file, or `system`.
@@ -117,7 +117,7 @@ pub(super) struct Tls {
 type Error = Box<dyn std::error::Error + Send + Sync>;
 
 impl Tls {
-    pub(super) fn config(&self) -> Result<ClientConfig, Error> {
+    pub(crate) fn config(&self) -> Result<ClientConfig, Error> {
         // Brokers agree on one key exchange. A database has its own: that of PostgreSQL before 18 is P-256.
         let provider = Arc::new(CryptoProvider {
             cipher_suites: ring::DEFAULT_CIPHER_SUITES.to_vec(),

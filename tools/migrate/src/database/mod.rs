@@ -6,7 +6,7 @@
 //! | `sqlite.rs` | SQLite, a file |
 //! | `mariadb.rs` | MariaDB and MySQL |
 
-mod libpq;
+pub(crate) mod libpq;
 mod mariadb;
 mod postgres;
 mod sqlite;
