@@ -135,7 +135,7 @@ enum Format {
     Text,
     /// The input of `append`, byte for byte. The last line may have no line feed.
     Raw,
-    /// One JSON object a line: offset, producer, sequence, timestamp, key, value.
+    /// One JSON object a line: offset, producer, sequence, timestamp, key, value, and headers if it has some.
     Json,
 }
 

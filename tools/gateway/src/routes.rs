@@ -572,6 +572,7 @@ impl Asked {
                     }
                 }
                 "show" if value == "records" => asked.shows_records = true,
+                "show" => return Err(Refusal::malformed("`show` is `records`, for the log")),
                 "cursor" => asked.cursor = value.parse().ok(),
                 _ => {}
             }

@@ -37,6 +37,10 @@ pub struct Capture {
     pub name: String,
     /// What it reads.
     pub source: Source,
+    /// The column that becomes the key of a record, if one does.
+    pub key: Option<String>,
+    /// The same for the value.
+    pub value: Option<String>,
     /// Host and name of the database, for people.
     pub database: String,
     /// Its replication slot there.
@@ -151,7 +155,7 @@ impl fmt::Display for Source {
             Self::Outbox(tables) => write!(f, "--outbox {}", tables.join(" --outbox ")),
             Self::Tables(tables) => write!(f, "--table {}", tables.join(" --table ")),
             Self::Messages(prefix) if prefix.is_empty() => f.write_str("--messages"),
-            Self::Messages(prefix) => write!(f, "--messages={prefix}"),
+            Self::Messages(prefix) => write!(f, "--messages --prefix {prefix}"),
         }
     }
 }
@@ -161,6 +165,15 @@ impl Capture {
     #[must_use]
     pub fn own(name: &str) -> String {
         format!("capture/{name}")
+    }
+
+    /// What it reads and which columns it takes, as on the command line.
+    #[must_use]
+    pub fn words(&self) -> String {
+        let option = |name, column: &Option<String>| {
+            column.as_ref().map(|it| format!(" --{name} {it}")).unwrap_or_default()
+        };
+        format!("{}{}{}", self.source, option("key", &self.key), option("value", &self.value))
     }
 
     /// Reads a capture, and the revision that has written it.

@@ -41,7 +41,7 @@ fn judge(CaptureStanding { capture, noted, silent_s, runner }: &CaptureStanding)
             format!("nobody has run the capture {name} since {since}{why}. {fills}"),
             format!(
                 "start `sequor capture run {name} {}`, or `sequor capture delete {name}`",
-                capture.source
+                capture.words()
             ),
         )
     } else if *silent_s >= SILENT_S {

@@ -103,14 +103,15 @@ pub(super) async fn check(CheckArgs { name, database, wanted }: CheckArgs) -> Re
     if is_ready {
         let what = wanted.map_or(
             "captures. With --outbox, --messages or --table, this looks at one of them".to_owned(),
-            |it| format!("`sequor capture run {name} {}`", visible(&it.source.to_string())),
+            |it| format!("the capture {name} of {}", visible(&it.source.to_string())),
         );
         text += &format!("-- {} is ready for {what}\n", visible(&database.shown));
     }
     output::tell(&text)?;
-    match is_ready {
-        true => Ok(()),
-        false => Err(Exit::Precondition
+    match lacks.iter().filter(|lack| !lack.is_own).map(|lack| lack.sql.is_empty()).min() {
+        None => Ok(()),
+        Some(true) => Err(Exit::Precondition.because("this capture cannot start: the lines above say why")),
+        Some(false) => Err(Exit::Precondition
             .because(format!("{} is not ready: have its administrator run the SQL above", database.shown))),
     }
 }
@@ -126,26 +127,29 @@ pub(super) async fn list(args: ListArgs, global: &Global) -> Result<(), Failure>
             let (read_at, gap) = (moment(i64::from(noted.at_s) * 1000), capture.gap.as_ref().map(|gap| &gap.what));
             if args.output == Shape::Json {
                 output.push_json(&json!({
-                    "name": capture.name, "database": capture.database, "source": capture.source.to_string(),
+                    "name": capture.name, "database": capture.database, "source": capture.words(),
                     "slot": capture.slot, "publication": capture.publication, "runner": runner, "position": position,
                     "last_read": read_at, "silent_seconds": silent_s, "lag_seconds": noted.lag_s, "lag_bytes": unread,
                     "held_bytes": held, "fault": capture.fault, "stopped": gap,
                 }));
                 continue;
             }
-            let trouble = gap.or(capture.fault.as_ref()).map(|what| format!("{}: {what}", capture.name));
+            // Whoever does not read cannot say how much there is.
+            let more = if runner.is_none() || *silent_s > 30 { "over " } else { "" };
+            let idle = runner.is_none().then(|| "nobody runs it, and the database keeps its WAL for it".to_owned());
+            let trouble = gap.or(capture.fault.as_ref()).or(idle.as_ref()).map(|what| format!("{}: {what}", capture.name));
             let cells = [
                 capture.name.clone(),
                 capture.database.clone(),
-                capture.source.to_string(),
+                capture.words(),
                 runner.clone().unwrap_or_else(|| "nobody".to_owned()),
                 position.unwrap_or_default(),
                 format!("{} ago", humantime::format_duration(Duration::from_secs(*silent_s))),
-                format!("{} s", noted.lag_s),
-                bytes(unread),
-                bytes(held),
+                format!("{more}{} s", noted.lag_s),
+                format!("{more}{}", bytes(unread)),
+                format!("{more}{}", bytes(held)),
             ];
-            table.row(if runner.is_some() && trouble.is_none() { Tone::Good } else { Tone::Bad }, cells.map(|cell| visible(&cell)));
+            table.row(if trouble.is_none() { Tone::Good } else { Tone::Bad }, cells.map(|cell| visible(&cell)));
             troubles.extend(trouble);
         }
         if args.output == Shape::Table && standings.is_empty() {

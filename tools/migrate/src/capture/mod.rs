@@ -132,10 +132,13 @@ struct WantedArgs {
     #[arg(long, value_name = "TABLE")]
     outbox: Vec<String>,
 
-    /// Each message of pg_logical_emit_message(true, PREFIX, CONTENT): an outbox without a table. With a PREFIX, only
-    /// those whose prefix begins like it.
-    #[arg(long, value_name = "PREFIX", num_args = 0..=1, require_equals = true, default_missing_value = "")]
-    messages: Option<String>,
+    /// Each message of pg_logical_emit_message(true, PREFIX, CONTENT): an outbox without a table.
+    #[arg(long)]
+    messages: bool,
+
+    /// Only the messages whose prefix begins like this.
+    #[arg(long, value_name = "PREFIX", requires = "messages", conflicts_with_all = ["outbox", "table"])]
+    prefix: Option<String>,
 
     /// Each change of this table, from now on. It needs a primary key. It can be given several times.
     #[arg(long, value_name = "TABLE")]
@@ -160,11 +163,11 @@ struct WantedArgs {
 impl WantedArgs {
     /// None if no source is named.
     fn of(self, name: &str, skips_unfit: bool) -> Option<Wanted> {
-        let source = match self.messages {
-            Some(prefix) => Source::Messages(prefix),
-            None if !self.outbox.is_empty() => Source::Outbox(self.outbox),
-            None if !self.table.is_empty() => Source::Tables(self.table),
-            None => return None,
+        let source = match (self.messages, self.outbox, self.table) {
+            (true, ..) => Source::Messages(self.prefix.unwrap_or_default()),
+            (_, outbox, _) if !outbox.is_empty() => Source::Outbox(outbox),
+            (.., tables) if !tables.is_empty() => Source::Tables(tables),
+            _ => return None,
         };
         let own = || format!("{OWN}{}", name.replace('-', "_"));
         Some(Wanted {
@@ -199,6 +202,8 @@ fn name(text: &str) -> Result<String, String> {
 enum Stop {
     /// It goes on only when somebody accepts that.
     Gap(Gap),
+    /// This process was started with other words than the capture has. Nothing is wrong with the capture.
+    Refused(String),
     Failure(Failure),
 }
 

@@ -140,7 +140,7 @@ pub(super) async fn append(reader: &mut Reader<'_, '_>, shape: &Shape) -> Result
     }
     reader.writer.capture.old_rows = OldRows::Done;
     reader.writer.flush().await?;
-    say(&format!("has appended {} that lay in the outbox", count(number, "row")));
+    say(&format!("has appended what was in the outbox already: {}", count(number, "row")));
     Ok(())
 }
 

@@ -207,7 +207,7 @@ impl<'a, 'lock> Reader<'a, 'lock> {
             Err((Unfit::NoColumn(column), table)) => {
                 let text = format!(
                     "from {} on, {table} has no column {column}. The log has all changes before it. Start the capture \
-                     with another --key or --value",
+                     with --change-columns, and another --key or --value",
                     which()
                 );
                 return Err(Exit::Precondition.because(text).into());

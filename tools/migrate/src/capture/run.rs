@@ -30,6 +30,7 @@ use super::{
     pgoutput::Lsn,
     reader::Reader,
     setup::{Named, Slot, Wanted, ready},
+    shape::Shape,
     take_slot,
     writer::Writer,
 };
@@ -64,6 +65,10 @@ pub(super) struct RunArgs {
     #[arg(long)]
     accept_new_history: bool,
 
+    /// Take another --key or --value than before. The records that are in the log stay as they are.
+    #[arg(long)]
+    change_columns: bool,
+
     /// If a change does not fit into a record, write a record that says so, and go on.
     #[arg(long)]
     skip_unfit: bool,
@@ -85,6 +90,7 @@ pub(super) async fn run(args: RunArgs, global: &Global) -> Result<(), Failure> {
             database,
             wanted,
             accepts,
+            changes_columns: args.change_columns,
             told: String::new(),
             pause: Duration::ZERO,
         };
@@ -107,6 +113,7 @@ struct Runner<'a> {
     wanted: Wanted,
     /// The next gap is accepted.
     accepts: bool,
+    changes_columns: bool,
     /// The last news for people, which is not repeated.
     told: String,
     pause: Duration,
@@ -149,7 +156,10 @@ impl Runner<'_> {
                 Err(_) => {
                     let tell = async {
                         if let Some(holder) = client.holders(&own).await.unwrap_or_default().first() {
-                            self.tell(format!("waits to take over from {}", holder.value.escape_ascii()));
+                            self.tell(format!(
+                                "waits to take over from {}. If that is dead, its lock ends within its --ttl",
+                                holder.value.escape_ascii()
+                            ));
                         }
                         std::future::pending().await
                     };
@@ -188,6 +198,9 @@ impl Runner<'_> {
             Err(Stop::Gap(gap)) => {
                 writer.capture.gap = Some(gap.clone());
                 (!self.accepts).then(|| self.stopped(&gap))
+            }
+            Err(Stop::Refused(why)) => {
+                return Err(Exit::Precondition.because(format!("nothing was started: {why}")));
             }
             Err(Stop::Failure(failure)) => {
                 writer.capture.fault = Some(failure.to_string().chars().take(1000).collect());
@@ -232,7 +245,8 @@ impl Runner<'_> {
 
     /// A new capture, if the database is ready for it.
     async fn plan(&self, was_there: bool) -> Result<Capture, Failure> {
-        let Wanted { source, slot, publication, old_rows, .. } = self.wanted.clone();
+        let Wanted { source, shape: Shape { key, value }, slot, publication, old_rows, .. } =
+            self.wanted.clone();
         let (lacks, sql) = super::look(&self.database, Some(&self.wanted)).await?;
         ready(&lacks)?;
         let mut sql = sql.expect("else the right to replicate lacks");
@@ -248,7 +262,7 @@ impl Runner<'_> {
         for Named { quoted, .. } in tables.iter().filter(|_| was_there && old_rows) {
             if sql.find::<1>(&format!("SELECT 1 FROM {quoted} LIMIT 1")).await?.is_some() {
                 return Err(Exit::Precondition.because(format!(
-                    "there was a capture {} before, so the log may have the rows that lie in {quoted}. Say --from-now \
+                    "nothing was started: there was a capture {} before, so the log may have the rows that lie in {quoted}. Say --from-now \
                      to leave them out, or choose another name to have them appended",
                     self.name
                 )));
@@ -264,7 +278,18 @@ impl Runner<'_> {
         }
         let old_rows = if old_rows { OldRows::Wanted } else { OldRows::Done };
         let (name, database) = (self.name.to_owned(), self.database.shown.clone());
-        Ok(Capture { name, source, database, slot, publication, system, old_rows, ..Capture::default() })
+        Ok(Capture {
+            name,
+            source,
+            key,
+            value,
+            database,
+            slot,
+            publication,
+            system,
+            old_rows,
+            ..Capture::default()
+        })
     }
 
     /// Connects, compares and reads. It returns without an error only after the old rows of an outbox.
@@ -288,6 +313,7 @@ impl Runner<'_> {
         history::same_publication(&self.wanted.published(&mut sql, &tables).await?, publication, &position)?;
         let replay = Replay::new(self.client, self.name, &position, &slot).await?;
         writer.capture.position = Some(position);
+        (writer.capture.key, writer.capture.value) = (shape.key.clone(), shape.value.clone());
         (writer.capture.source, writer.capture.database) =
             (self.wanted.source.clone(), self.database.shown.clone());
         if writer.capture.old_rows == OldRows::Wanted {
@@ -314,8 +340,8 @@ impl Runner<'_> {
 
     /// Refuses what looks like a slip of the user. The process that comes next may have the right words, so this is no
     /// gap unless the user accepts one.
-    fn check_same(&self, capture: &mut Capture, server: &Server, tables: &[Named]) -> Result<(), Failure> {
-        let Wanted { source, slot, publication, .. } = &self.wanted;
+    fn check_same(&self, capture: &mut Capture, server: &Server, tables: &[Named]) -> Result<(), Stop> {
+        let Wanted { source, shape, slot, publication, .. } = &self.wanted;
         // A table may have got another name.
         let has_same_tables = capture
             .position
@@ -328,8 +354,19 @@ impl Runner<'_> {
             ) && has_same_tables;
         if (&capture.slot, &capture.publication) != (slot, publication) {
             let Capture { name, slot, publication, .. } = capture;
-            return Err(Exit::Precondition
-                .because(format!("the capture {name} needs --slot {slot} --publication {publication}")));
+            return Err(Stop::Refused(format!(
+                "the capture {name} needs --slot {slot} --publication {publication}"
+            )));
+        }
+        if is_same_source
+            && (&capture.key, &capture.value) != (&shape.key, &shape.value)
+            && !self.changes_columns
+        {
+            return Err(Stop::Refused(format!(
+                "until now the capture has run with `{}`. With another --key or --value, its readers would get other \
+                 records. If that is to be, say --change-columns",
+                capture.words()
+            )));
         }
         let what = if capture.system != server.system {
             format!(
@@ -337,14 +374,14 @@ impl Runner<'_> {
                 self.database.shown, capture.database, server.system, capture.system
             )
         } else if !is_same_source {
-            format!("the capture has read {}, and not {source}", capture.source)
+            format!("until now the capture has read `{}`, and this start says `{source}`", capture.source)
         } else {
             return Ok(());
         };
         if !self.accepts {
             let advice =
                 "Choose another name for another capture. If this one is to change, say --accept-new-history";
-            return Err(Exit::Precondition.because(format!("{what}. {advice}")));
+            return Err(Stop::Refused(format!("{what}. {advice}")));
         }
         capture.gap.get_or_insert(history::gap(what));
         Ok(())

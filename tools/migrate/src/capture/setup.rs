@@ -403,7 +403,7 @@ pub(super) fn ready(lacks: &[Lack]) -> Result<(), Failure> {
     };
     Err(Failure::Told {
         exit: Exit::Precondition,
-        text: "the database is not ready for this capture. Nothing was changed there".to_owned(),
+        text: "this capture cannot start. Nothing was changed in the database".to_owned(),
         causes: lacks.iter().filter(|lack| !lack.is_own).map(told).collect(),
     })
 }

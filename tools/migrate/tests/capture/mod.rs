@@ -254,7 +254,7 @@ fn a_second_process_takes_over_from_a_frozen_one_and_a_capture_is_deleted_when_n
 
     let listed = ok(&mut shop.capture(&["list"]));
     assert!(listed.contains("--table orders") && listed.contains("nobody"), "{listed}");
-    shop.spawn(&["--messages"]).stops("the capture has read --table orders, and not --messages");
+    shop.spawn(&["--messages"]).stops("has read `--table orders`, and this start says `--messages`");
     ok(&mut shop.capture(&["delete", "shop"]));
     assert_eq!(
         shop.sql("SELECT slot_name FROM pg_replication_slots UNION SELECT pubname FROM pg_publication"),

@@ -15,7 +15,7 @@ fn the_rows_that_lay_in_an_outbox_come_first_and_look_like_later_ones() {
                   ALTER DATABASE postgres SET DateStyle = German; ALTER DATABASE postgres SET TimeZone = 'Asia/Tokyo';";
     let Some(shop) = Shop::open(&[tables, &row(2), &row(1)].concat()) else { return };
     let mut running = shop.run(&["--outbox", "\"Events\""]);
-    running.hear("has appended 2 rows that lay in the outbox");
+    running.hear("has appended what was in the outbox already: 2 rows");
     shop.sql(&format!(
         "BEGIN; {} ROLLBACK; BEGIN; {} DELETE FROM \"Events\"; COMMIT; {}",
         row(3),
@@ -61,7 +61,7 @@ fn what_an_administrator_has_made_is_used_and_each_row_comes_once() {
 #[test]
 fn messages_come_with_their_transaction() {
     let Some(shop) = Shop::open("") else { return };
-    let mut running = shop.run(&["--messages=order"]);
+    let mut running = shop.run(&["--messages", "--prefix", "order"]);
     shop.sql(
         "BEGIN; SELECT pg_logical_emit_message(true, 'orders', 'rolled back'); ROLLBACK;
          SELECT pg_logical_emit_message(false, 'orders', 'outside'), pg_logical_emit_message(true, 'heartbeat', '');
@@ -141,7 +141,9 @@ fn a_change_without_a_record_stops_the_capture_in_the_middle_of_its_transaction(
         .stops("public.orders has no column note");
     shop.sql("ALTER TABLE orders RENAME TO sales");
     shop.spawn(&["--outbox", "orders"]).stops("If it was renamed, start the capture with the new name");
-    let _running = shop.run(&["--outbox", "sales", "--value", "memo"]);
+    shop.spawn(&["--outbox", "sales"])
+        .stops("until now the capture has run with `--outbox orders --value note`");
+    let _running = shop.run(&["--outbox", "sales", "--value", "memo", "--change-columns"]);
     shop.expect(&[
         "i public.orders/1 aaa",
         "i public.orders/2 bbb",
