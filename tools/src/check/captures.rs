@@ -39,10 +39,7 @@ fn judge(CaptureStanding { capture, noted, silent_s, runner }: &CaptureStanding)
         (
             Level::Warning,
             format!("nobody has run the capture {name} since {since}{why}. {fills}"),
-            format!(
-                "start `sequor capture run {name} {}`, or `sequor capture delete {name}`",
-                capture.words()
-            ),
+            format!("start `sequor capture run {name} --database URL {}`, or delete it", capture.words()),
         )
     } else if *silent_s >= SILENT_S {
         (

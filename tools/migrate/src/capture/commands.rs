@@ -165,8 +165,12 @@ pub(super) async fn list(args: ListArgs, global: &Global) -> Result<(), Failure>
 
 pub(super) async fn delete(args: DeleteArgs, global: &Global) -> Result<(), Failure> {
     let DeleteArgs { name, database, password_file, without_database } = args;
-    let database =
-        database.filter(|_| !without_database).map(|(url, shown)| Database { url, shown, password_file });
+    let database = database.filter(|_| !without_database).map(|(url, shown)| Database {
+        url,
+        shown,
+        password_file,
+        passed: 0,
+    });
     connected(global, async |client| {
         let lock = match client.lock(Capture::own(&name)).value(remote::own_name()).wait(Duration::ZERO).acquire().await {
             Err(held @ LockError::Held { .. }) => Err(held).context(|| format!("the capture {name} runs: stop it first"))?,

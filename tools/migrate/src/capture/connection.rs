@@ -3,14 +3,14 @@
 //! `postgres-protocol` has the messages and the ways to prove a password. Addresses and TLS are those of `sequor
 //! migrate`. The protocol is in chapter "Frontend/Backend Protocol" of PostgreSQL's manual.
 
-use std::{env, fmt, fs, io, path::PathBuf, sync::Arc, time::Duration};
+use std::{env, fmt, fs, io, mem, path::PathBuf, sync::Arc, time::Duration};
 
 use bytes::{Buf as _, Bytes, BytesMut};
 use fallible_iterator::FallibleIterator as _;
 use postgres_protocol::{
     authentication::{md5_hash, sasl},
     message::{
-        backend::{ErrorResponseBody, Header, Message},
+        backend::{ErrorFields, Header, Message},
         frontend,
     },
 };
@@ -28,7 +28,7 @@ use tokio_postgres::config::{ChannelBinding, Host, SslMode};
 use tokio_rustls::TlsConnector;
 use x509_cert::{Certificate, der::Decode as _};
 
-use crate::database::libpq::Options;
+use crate::{database::libpq::Options, say};
 
 /// Longest time to connect, unless the address has a `connect_timeout`.
 const CONNECT_TIME: Duration = Duration::from_secs(10);
@@ -73,8 +73,8 @@ impl PostgresError {
         matches!(self, Self::Refused { code, .. } if code == sqlstate)
     }
 
-    fn of(body: &ErrorResponseBody) -> Self {
-        let (mut code, mut parts, mut fields) = (String::new(), Vec::new(), body.fields());
+    fn of(mut fields: ErrorFields<'_>) -> Self {
+        let (mut code, mut parts) = (String::new(), Vec::new());
         while let Ok(Some(field)) = fields.next() {
             let text = String::from_utf8_lossy(field.value_bytes()).trim_end_matches('.').to_owned();
             match field.type_() {
@@ -121,6 +121,8 @@ pub(super) struct Database {
     pub(super) shown: String,
     /// It is read for each connection: somebody may have changed it.
     pub(super) password_file: Option<PathBuf>,
+    /// So many hosts of the address are tried last.
+    pub(super) passed: usize,
 }
 
 impl Database {
@@ -139,14 +141,23 @@ impl Database {
             .ok_or_else(|| unusable("the server asks for a password: set PGPASSWORD, or say --password-file"))
     }
 
+    /// How many hosts its address has.
+    pub(super) fn hosts(&self) -> usize {
+        Options::read(&self.url).map_or(0, |options| options.config.get_hosts().len())
+    }
+
     /// Connects to the first host of the address that is no standby. `name` is what `pg_stat_activity` shows.
     pub(super) async fn connect(&self, name: &str, replicates: bool) -> Result<Connection> {
         let options = Options::read(&self.url).map_err(unusable)?;
         let (config, mut last) = (&options.config, unusable("the address names no host"));
-        for (at, host) in config.get_hosts().iter().enumerate() {
+        let hosts = config.get_hosts();
+        for (at, host) in
+            hosts.iter().enumerate().cycle().skip(self.passed % hosts.len().max(1)).take(hosts.len())
+        {
             let attempt = async {
                 let (socket, certificate) = socket(&options, at, host).await?;
-                let mut connection = Connection { socket, received: BytesMut::new(), version: 0 };
+                let mut connection =
+                    Connection { socket, received: BytesMut::new(), version: 0, warning: String::new() };
                 connection.introduce(&options, name, replicates).await?;
                 connection.prove(self, &options, certificate.as_deref().and_then(binding)).await?;
                 Ok(connection)
@@ -226,6 +237,8 @@ pub(super) struct Connection {
     received: BytesMut,
     /// The server's major version.
     pub(super) version: u32,
+    /// The last one of the stream, which is not repeated.
+    warning: String,
 }
 
 /// A row of an answer. NULL is the empty text.
@@ -265,7 +278,7 @@ impl Connection {
         match Message::parse(&mut self.received)
             .map_err(|error| unusable(format!("this is no PostgreSQL: {error}")))?
         {
-            Some(Message::ErrorResponse(body)) => Err(PostgresError::of(&body)),
+            Some(Message::ErrorResponse(body)) => Err(PostgresError::of(body.fields())),
             message => Ok(message),
         }
     }
@@ -368,7 +381,15 @@ impl Connection {
             )));
         }
         let all = SETTINGS.map(|(name, value)| format!("SET {name} = '{value}';")).concat();
-        self.ask(&all).await.map(drop)
+        self.ask(&all).await?;
+        if self.version >= 17 {
+            self.ask("SET transaction_timeout = 0").await?;
+        }
+        // With this, a query that waits for a lock ends with its client. Not each system has it.
+        match self.ask("SET client_connection_check_interval = '5s'").await {
+            Ok(_) | Err(PostgresError::Refused { .. }) => Ok(()),
+            Err(error) => Err(error),
+        }
     }
 
     /// Runs SQL for as long as it takes, and returns the rows of all its statements.
@@ -413,6 +434,13 @@ impl Connection {
                 Some(Message::CopyData(data)) => return Ok(Some(data.into_bytes())),
                 Some(Message::CopyDone | Message::CommandComplete(_)) => {
                     return Err(io::Error::other("the server stops").into());
+                }
+                // As when it waits for a standby that is not there.
+                Some(Message::NoticeResponse(notice)) => {
+                    let warning = PostgresError::of(notice.fields()).to_string();
+                    if warning != mem::replace(&mut self.warning, warning.clone()) {
+                        say(&warning);
+                    }
                 }
                 Some(_) => {}
             }

@@ -124,7 +124,10 @@ pub(super) fn same_publication(now: &str, name: &str, position: &Position) -> Re
     let how = match now {
         _ if now == position.published => return Ok(()),
         "" => "is gone",
-        _ => "was altered or made anew, or another table has taken the name of one of its tables",
+        _ => {
+            "was altered or made anew, or another table has taken the name of one of its tables, or one of them has got a \
+             part that is unlogged or inherits"
+        }
     };
     Err(gap(format!("the publication {name} {how}. Changes since then may be missing")))
 }

@@ -97,7 +97,7 @@ struct DatabaseArgs {
 impl DatabaseArgs {
     fn database(&self) -> Database {
         let (url, shown) = self.database.clone();
-        Database { url, shown, password_file: self.password_file.clone() }
+        Database { url, shown, password_file: self.password_file.clone(), passed: 0 }
     }
 }
 
@@ -249,7 +249,12 @@ async fn look(
     let mut sql = database.connect("sequor capture", false).await.context(cannot)?;
     let mut lacks = setup::general_lacks(&mut sql).await?;
     // Some hosts give the right by a role of their own, so only an attempt tells.
-    let stream = match database.connect("sequor capture", true).await {
+    let replicate = async {
+        let mut stream = database.connect("sequor capture", true).await?;
+        // A pooler may let the connection in as a usual one.
+        stream.ask("IDENTIFY_SYSTEM").await.map(|_| stream)
+    };
+    let stream = match replicate.await {
         Ok(stream) => Some(stream),
         Err(error) if error.is("42501") => {
             let [role] = sql.row("SELECT quote_ident(current_user)").await?;

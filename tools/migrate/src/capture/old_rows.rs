@@ -51,7 +51,12 @@ pub(super) async fn send(sql: &mut Connection, tables: &[Named]) -> Result<OldRo
     patiently("the end of all transactions that are open, to read the rows that lie in the outbox", wait)
         .await?;
     let emit = |text: &str| format!("pg_logical_emit_message(true, '{PREFIX}', convert_to({text}, 'UTF8'))");
-    let mut copy = "BEGIN ISOLATION LEVEL REPEATABLE READ;".to_owned();
+    // The lock comes before the snapshot, to which a table looks empty that is rewritten later. It only stops ALTER.
+    let all: Vec<_> = tables.iter().map(|table| &*table.quoted).collect();
+    let begin =
+        format!("BEGIN ISOLATION LEVEL REPEATABLE READ; LOCK {} IN ACCESS SHARE MODE", all.join(", "));
+    patiently("a lock on the outbox, to read the rows that lie there", sql.work(&begin)).await?;
+    let mut copy = String::new();
     for Named { id, quoted: from, name } in tables {
         let table = describe(sql, *id, name).await?;
         let all = || table.columns.iter().map(|column| (identifier(&column.name), column.is_key));

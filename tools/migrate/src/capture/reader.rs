@@ -11,7 +11,7 @@
 use std::{collections::HashMap, time::Duration};
 
 use sequor_cli::{
-    exit::{Context as _, Exit},
+    exit::{Context as _, Exit, Verdict as _},
     words::moment,
 };
 use sequor_client::{Client, Record, protocol::Captured};
@@ -23,11 +23,11 @@ use tokio::{
 
 use super::{
     Stop,
-    connection::Connection,
+    connection::{Connection, PostgresError},
     history::{self, Replay},
     old_rows,
     pgoutput::{self, Change, Lsn, Piece, Table},
-    setup::{Named, Slot, Wanted, describe, identifier},
+    setup::{Named, Slot, Wanted, describe, general_lacks, identifier, ready},
     shape::{Unfit, told},
     writer::{Writer, too_large},
 };
@@ -63,9 +63,10 @@ pub(super) struct Reader<'a, 'lock> {
 /// The transaction that is being read.
 #[derive(Clone, Copy, Debug)]
 struct Open {
-    /// Its records so far.
+    /// With the number of its newest change. Changes that have no record count, too: the next process has to find the
+    /// same numbers, also if it has another `--key`, or if a table was replaced.
     last: LastTransaction,
-    /// How many of them the log has had before.
+    /// Up to which number the log has had it before.
     known: u64,
 }
 
@@ -132,37 +133,38 @@ impl<'a, 'lock> Reader<'a, 'lock> {
                     }
                 }
                 _ if self.is_open && open.known == u64::MAX => {}
-                (Piece::Change { table, change: change @ Change::Insert(_) }, _)
-                | (Piece::Change { table, change }, Source::Tables(_)) => {
-                    let Some(table) = self.tables.get(&table) else { continue };
-                    let is_update = matches!(change, Change::Update { .. });
+                (Piece::Change { table, change }, source) => {
+                    // An UPDATE has two numbers: the first one is for the tombstone, if its row gets another key.
+                    open.last.records += if matches!(change, Change::Update { .. }) { 2 } else { 1 };
+                    let is_wanted =
+                        matches!((source, &change), (Source::Tables(_), _) | (_, Change::Insert(_)));
+                    let Some(table) = self.tables.get(&table).filter(|_| is_wanted) else { continue };
                     let (gone, record) = match self.wanted.shape.records(table, change) {
                         Ok((gone, record)) => (gone, Ok(record)),
                         Err(unfit) => (None, Err((unfit, table.name.clone()))),
                     };
-                    match gone {
-                        Some(gone) => self.push(&mut open, Ok(gone)).await?,
-                        // The numbers do not depend on what the key is: the next process may have another --key.
-                        None => open.last.records += u64::from(is_update),
+                    if let Some(gone) = gone {
+                        let last = LastTransaction { records: open.last.records - 1, ..open.last };
+                        self.push(Open { last, ..open }, Ok(gone)).await?;
                     }
-                    self.push(&mut open, record).await?;
+                    self.push(open, record).await?;
                 }
-                (Piece::Truncate { tables }, Source::Tables(_)) => {
+                (Piece::Truncate { tables }, source) => {
                     for id in tables {
-                        let Some(table) = self.tables.get(&id) else { continue };
-                        self.push(&mut open, Ok(told(Record::tombstone(table.name.clone()), "t", table)))
-                            .await?;
+                        open.last.records += 1;
+                        if let (Source::Tables(_), Some(table)) = (source, self.tables.get(&id)) {
+                            self.push(open, Ok(told(Record::tombstone(table.name.clone()), "t", table)))
+                                .await?;
+                        }
                     }
                 }
                 (Piece::Message { is_transactional, prefix, content }, Source::Messages(wanted))
                     if prefix.starts_with(wanted.as_bytes()) && prefix != old_rows::PREFIX =>
                 {
                     if is_transactional {
-                        self.push(
-                            &mut open,
-                            Ok(Record::new(content).with_key(prefix).with_header("op", "m")),
-                        )
-                        .await?;
+                        open.last.records += 1;
+                        self.push(open, Ok(Record::new(content).with_key(prefix).with_header("op", "m")))
+                            .await?;
                     } else if !std::mem::replace(&mut has_warned, true) {
                         say(&format!(
                             "leaves out messages that are no part of a transaction, such as one for \"{}\": call \
@@ -176,9 +178,8 @@ impl<'a, 'lock> Reader<'a, 'lock> {
         }
     }
 
-    /// Takes the next record of a transaction, unless the log has it.
-    async fn push(&mut self, open: &mut Open, record: Made) -> Result<(), Stop> {
-        open.last.records += 1;
+    /// Takes a record of a transaction, unless the log has it.
+    async fn push(&mut self, open: Open, record: Made) -> Result<(), Stop> {
         let LastTransaction { commit, time_us, records } = open.last;
         if records > open.known {
             self.append(record, (commit, records), time_us).await?;
@@ -238,17 +239,7 @@ impl<'a, 'lock> Reader<'a, 'lock> {
                     }
                 }
                 Ok(None) => {}
-                // Up to 17, the server cannot decode a change from a time at which the publication was not there.
-                Err(error) if error.is("42704") => {
-                    let what = format!(
-                        "the slot has a change from a time without the publication {}, and cannot be read beyond it. All \
-                         changes {} are missing",
-                        self.wanted.publication,
-                        history::since(self.writer.position())
-                    );
-                    return Err(Gap { what, needs_new_slot: true }.into());
-                }
-                Err(error) => Err(error).context(|| "the stream of changes has ended".to_owned())?,
+                Err(error) => return Err(self.ended(&error)),
             }
             let writer = &mut *self.writer;
             let is_awaited = self.is_asked && writer.durable < writer.read;
@@ -269,6 +260,24 @@ impl<'a, 'lock> Reader<'a, 'lock> {
                 filled = self.stream.fill() => filled.context(|| "the stream of changes has ended".to_owned())?,
             }
         }
+    }
+
+    /// What it means that the server has ended the stream.
+    fn ended(&mut self, error: &PostgresError) -> Stop {
+        let what = if error.is("42704") {
+            // From 18 on, it skips such a change.
+            format!("a change from a time without the publication {}", self.wanted.publication)
+        } else if error.is("22021") || error.is("22P05") {
+            format!("a text that is no valid one of the database's encoding ({error})")
+        } else {
+            // If it is for good, the next attempt says why.
+            let exit = if error.is("55000") || error.is("22023") { Exit::Unreachable } else { error.exit() };
+            return exit.because("the stream of changes has ended").caused_by(error).into();
+        };
+        let since = history::since(self.writer.position());
+        let what =
+            format!("the slot has {what}, and cannot be read beyond it. All changes {since} are missing");
+        Gap { what, needs_new_slot: true }.into()
     }
 
     /// Follows what a piece says of the stream. None if that is all that it says.
@@ -318,6 +327,7 @@ impl<'a, 'lock> Reader<'a, 'lock> {
     /// Looks at slot and publication, and has the lag written.
     async fn note(&mut self) -> Result<(), Stop> {
         let (wanted, sql) = (self.wanted, &mut self.sql);
+        ready(&general_lacks(sql).await?)?;
         let slot =
             history::whole(Slot::find(sql, &wanted.slot).await?, &wanted.slot, self.writer.position())?;
         let tables = wanted.tables(sql).await?;

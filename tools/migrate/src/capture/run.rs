@@ -34,7 +34,7 @@ use super::{
     take_slot,
     writer::Writer,
 };
-use crate::{connected, say, turn::LOOK};
+use crate::{connected, database::quoted, say, turn::LOOK};
 
 /// The pause after a failure doubles up to this.
 const PAUSE_MAX: Duration = Duration::from_secs(3);
@@ -262,8 +262,8 @@ impl Runner<'_> {
         for Named { quoted, .. } in tables.iter().filter(|_| was_there && old_rows) {
             if sql.find::<1>(&format!("SELECT 1 FROM {quoted} LIMIT 1")).await?.is_some() {
                 return Err(Exit::Precondition.because(format!(
-                    "nothing was started: there was a capture {} before, so the log may have the rows that lie in {quoted}. Say --from-now \
-                     to leave them out, or choose another name to have them appended",
+                    "nothing was started: there was a capture {} before, so the log may have the rows that lie in \
+                     {quoted}. Say --from-now to leave them out, or choose another name to have them appended",
                     self.name
                 )));
             }
@@ -275,6 +275,19 @@ impl Runner<'_> {
                 "the slot {slot} is there, and the publication {publication} is not. A slot cannot tell what has \
                  happened before its publication was made: say --publication if there is one, or another --slot"
             )));
+        }
+        let was_read = format!(
+            "SELECT 1 FROM pg_stat_replication_slots WHERE slot_name = {} AND total_txns > 0",
+            quoted(&slot)
+        );
+        let gap = sql.find::<1>(&was_read).await?.map(|_| {
+            history::gap(format!(
+                "somebody has read the slot {slot} before: another cluster, or this one before it was restored from a \
+                 backup. The log lacks the changes that were read then"
+            ))
+        });
+        if let Some(gap) = gap.as_ref().filter(|_| !self.accepts) {
+            return Err(self.stopped(gap));
         }
         let old_rows = if old_rows { OldRows::Wanted } else { OldRows::Done };
         let (name, database) = (self.name.to_owned(), self.database.shown.clone());
@@ -288,6 +301,7 @@ impl Runner<'_> {
             publication,
             system,
             old_rows,
+            gap,
             ..Capture::default()
         })
     }
@@ -297,6 +311,14 @@ impl Runner<'_> {
         let caller = super::caller(self.client, lock);
         let (mut stream, mut sql) = self.connect(&caller).await?;
         let mut server = Server::ask(&mut stream).await?;
+        let (hosts, capture) = (self.database.hosts(), &writer.capture);
+        let is_former = capture.system == server.system
+            && capture.position.as_ref().is_some_and(|it| server.timeline < it.timeline);
+        if is_former && hosts > 1 && (!self.accepts || self.database.passed < hosts) {
+            self.database.passed += 1;
+            let why = "a host is a former primary, and another one may be the right one. If none is, say --accept-new-history";
+            return Err(Exit::Unreachable.because(why).into());
+        }
         if let Some(gap) = writer.capture.gap.clone().filter(|_| !self.accepts) {
             return Err(gap.into());
         }
@@ -358,30 +380,31 @@ impl Runner<'_> {
                 "the capture {name} needs --slot {slot} --publication {publication}"
             )));
         }
-        if is_same_source
-            && (&capture.key, &capture.value) != (&shape.key, &shape.value)
-            && !self.changes_columns
-        {
+        if !is_same_source {
+            return Err(Stop::Refused(format!(
+                "until now the capture has read `{}`, and this start says `{source}`. That is another capture: give it \
+                 another name, or delete this one first",
+                capture.source
+            )));
+        }
+        if (&capture.key, &capture.value) != (&shape.key, &shape.value) && !self.changes_columns {
             return Err(Stop::Refused(format!(
                 "until now the capture has run with `{}`. With another --key or --value, its readers would get other \
                  records. If that is to be, say --change-columns",
                 capture.words()
             )));
         }
-        let what = if capture.system != server.system {
-            format!(
-                "the server at {} is not the one that the capture has read at {}: its system identifier is {}, and not {}",
-                self.database.shown, capture.database, server.system, capture.system
-            )
-        } else if !is_same_source {
-            format!("until now the capture has read `{}`, and this start says `{source}`", capture.source)
-        } else {
+        if capture.system == server.system {
             return Ok(());
-        };
+        }
+        let what = format!(
+            "the server at {} is not the one that the capture has read at {}: its system identifier is {}, and not {}",
+            self.database.shown, capture.database, server.system, capture.system
+        );
         if !self.accepts {
-            let advice =
-                "Choose another name for another capture. If this one is to change, say --accept-new-history";
-            return Err(Stop::Refused(format!("{what}. {advice}")));
+            return Err(Stop::Refused(format!(
+                "{what}. If the database has moved there, say --accept-new-history"
+            )));
         }
         capture.gap.get_or_insert(history::gap(what));
         Ok(())
@@ -406,7 +429,10 @@ impl Runner<'_> {
                 Slot::drop(sql, &wanted.slot).await?;
                 Slot::create(sql, &wanted.slot).await?
             }
-            Some(slot) => slot,
+            Some(slot) => {
+                say(&format!("uses the slot {}, from {} on", wanted.slot, Lsn(slot.confirmed)));
+                slot
+            }
             None => Slot::create(sql, &wanted.slot).await?,
         };
         let before = writer.capture.position.as_ref().filter(|_| writer.capture.system == server.system);

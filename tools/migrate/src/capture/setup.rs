@@ -166,15 +166,27 @@ impl Wanted {
         Ok(all)
     }
 
-    /// A text that changes when the publication is made anew or altered, or when a table leaves it. Empty if there is no
-    /// publication.
+    /// A text that changes when the publication is made anew or altered, when a table leaves it, or gets a part whose
+    /// rows it lacks. Empty if there is no publication.
     pub(super) async fn published(&self, sql: &mut Connection, tables: &[Named]) -> Result<String, Failure> {
         let ids: Vec<_> = tables.iter().map(|table| table.id.to_string()).collect();
         let ids = ids.join(",");
+        let schemas = match sql.version {
+            14 => "NULL",
+            _ => {
+                "ARRAY(SELECT oid FROM pg_publication_namespace WHERE pnpubid = p.oid \
+                 AND pnnspid IN (SELECT relnamespace FROM family) ORDER BY 1)"
+            }
+        };
+        // The functions that list partitions and published tables would wait for each lock on one of them.
         let print = format!(
-            "SELECT concat_ws(' ', oid, xmin, '{ids}', \
+            "WITH RECURSIVE tree (id) AS (SELECT unnest('{{{ids}}}'::oid[]) \
+             UNION SELECT inhrelid FROM pg_inherits JOIN tree ON inhparent = id), \
+             family AS (SELECT * FROM pg_class JOIN tree ON oid = id) \
+             SELECT concat_ws(' ', oid, xmin, '{ids}', {schemas}, \
              ARRAY(SELECT oid FROM pg_publication_rel WHERE prpubid = p.oid AND prrelid = ANY ('{{{ids}}}') ORDER BY 1), \
-             (SELECT count(*) FROM pg_get_publication_tables(pubname::text) WHERE relid = ANY ('{{{ids}}}'))) \
+             ARRAY(SELECT id FROM family WHERE relpersistence <> 'p' OR relkind = 'f' \
+             OR NOT relispartition AND id <> ALL ('{{{ids}}}') ORDER BY 1)) \
              FROM pg_publication p WHERE pubname = {}",
             quoted(&self.publication)
         );
@@ -214,7 +226,7 @@ impl Wanted {
         let Named { id, quoted: table, name } = named;
         let [is_logged, has_heirs, may_read, hides_rows, role] = sql
             .row(&format!(
-                "SELECT relkind IN ('r', 'p') AND NOT EXISTS (SELECT FROM pg_class WHERE relpersistence <> 'p' \
+                "SELECT relkind IN ('r', 'p') AND NOT EXISTS (SELECT FROM pg_class WHERE (relpersistence <> 'p' OR relkind = 'f') \
                  AND (oid = {id} OR oid IN (SELECT relid FROM pg_partition_tree({id})))), \
                  relkind = 'r' AND EXISTS (SELECT FROM pg_inherits WHERE inhparent = {id}), \
                  has_table_privilege(oid, 'SELECT'), row_security_active(oid), quote_ident(current_user) \
@@ -223,7 +235,9 @@ impl Wanted {
             .await?;
         if is_logged != "t" {
             return Ok(vec![lack(
-                format!("the WAL has no changes of {table}: it is no table, or it is unlogged"),
+                format!(
+                    "the WAL has no changes of {table}: it is no table, or it is unlogged or foreign, or a partition of it is"
+                ),
                 "",
             )]);
         }
@@ -276,7 +290,7 @@ impl Wanted {
              EXISTS (SELECT FROM pg_attribute WHERE attrelid = c.oid AND attgenerated <> '' AND NOT attisdropped \
              AND (attnum = ANY (indkey[:indnkeyatts - 1]) OR {} AND (relreplident = 'f' OR {needs_full}))) \
              FROM pg_class c LEFT JOIN pg_index ON indrelid = c.oid AND indisvalid \
-             AND CASE relreplident WHEN 'i' THEN indisreplident WHEN 'f' THEN indisprimary ELSE indisprimary AND indimmediate END \
+             AND indimmediate AND CASE relreplident WHEN 'i' THEN indisreplident ELSE indisprimary END \
              WHERE c.oid = {id} OR c.oid IN (SELECT relid FROM pg_partition_tree({id}) WHERE isleaf)",
             // From 18 on, the application's UPDATE fails if the identity has a generated column that is not published.
             sql.version >= 18
@@ -403,7 +417,7 @@ pub(super) fn ready(lacks: &[Lack]) -> Result<(), Failure> {
     };
     Err(Failure::Told {
         exit: Exit::Precondition,
-        text: "this capture cannot start. Nothing was changed in the database".to_owned(),
+        text: "this capture cannot run. It has changed nothing in the database now".to_owned(),
         causes: lacks.iter().filter(|lack| !lack.is_own).map(told).collect(),
     })
 }

@@ -152,3 +152,23 @@ fn a_table_that_takes_the_name_of_another_one_stops_the_capture() {
     let ids: Vec<_> = shop.records(3).iter().filter_map(|record| record.key.clone()).collect();
     assert_eq!(ids, ["public.orders/1", "public.orders/2"]);
 }
+
+#[test]
+fn what_the_stream_would_lack_or_cannot_say_stops_the_capture() {
+    let Some(shop) = Shop::open(ORDERS) else { return };
+    shop.read("INSERT INTO orders VALUES (1)", 1);
+    shop.sql("CREATE TABLE heir () INHERITS (orders)");
+    shop.spawn(&TABLE).stops("a part that is unlogged or inherits");
+    shop.spawn(&ACCEPT).stops("other tables inherit from public.orders");
+    shop.sql("DROP TABLE heir");
+    let running = shop.run(&ACCEPT);
+    shop.sql("ALTER SYSTEM SET synchronous_standby_names = '*'; SELECT pg_reload_conf()");
+    running.stops("commits would count the capture as a standby");
+    shop.sql("ALTER SYSTEM RESET synchronous_standby_names; SELECT pg_reload_conf()");
+
+    // That is how a cluster looks whose backup is older than the capture.
+    super::ok(&mut shop.capture(&["delete", "shop", "--without-database"]));
+    shop.spawn(&TABLE).stops("somebody has read the slot sequor_shop before");
+    let _running = shop.run(&ACCEPT);
+    assert_eq!(shop.records(3).iter().filter(|it| super::header(it, "op") == "new-history").count(), 2);
+}

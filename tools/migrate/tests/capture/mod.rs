@@ -7,7 +7,7 @@ mod sources;
 
 use std::{
     env, fs,
-    io::Write as _,
+    io::{BufRead as _, BufReader, Write as _},
     os::unix::{fs::chown, process::CommandExt as _},
     path::{Path, PathBuf},
     process::{Child, Command, Stdio},
@@ -124,6 +124,16 @@ impl Shop {
         self.try_sql(sql).unwrap()
     }
 
+    /// Runs SQL in a transaction, which commits when the result is dropped.
+    fn hold(&self, sql: &str) -> Held {
+        let mut psql = Command::new(self.programs.join("psql"));
+        psql.args(["-XqAt", "-v", "ON_ERROR_STOP=1", &self.url("postgres")]);
+        let mut psql = psql.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        writeln!(psql.stdin.as_mut().unwrap(), "BEGIN; {sql}; SELECT 'held';").unwrap();
+        assert!(BufReader::new(psql.stdout.as_mut().unwrap()).lines().any(|line| line.unwrap() == "held"));
+        Held(psql)
+    }
+
     fn version(&self) -> u32 {
         self.sql("SHOW server_version_num").parse::<u32>().unwrap() / 10_000
     }
@@ -177,6 +187,16 @@ impl Shop {
         let begins = found.len() == expected.len()
             && found.iter().zip(expected).all(|(it, line)| it.starts_with(line));
         assert!(begins, "{found:#?}");
+    }
+}
+
+/// See [`Shop::hold`].
+struct Held(Child);
+
+impl Drop for Held {
+    fn drop(&mut self) {
+        let _gone = writeln!(self.0.stdin.take().unwrap(), "COMMIT;");
+        let _gone = self.0.wait();
     }
 }
 

@@ -1,6 +1,6 @@
 //! Outboxes, messages and tables: what becomes which record, and what is refused.
 
-use super::{ORDERS, Shop, header, ok, said};
+use super::{ORDERS, Shop, header, ok, said, wait_for};
 
 #[test]
 fn the_rows_that_lay_in_an_outbox_come_first_and_look_like_later_ones() {
@@ -105,6 +105,7 @@ fn each_change_of_a_table_has_its_records_whatever_is_altered() {
 #[test]
 fn a_table_is_refused_before_its_publication_could_harm_the_application() {
     let tables = "CREATE TABLE bare (id int UNIQUE); CREATE TABLE late (id int PRIMARY KEY DEFERRABLE);
+                  ALTER TABLE late REPLICA IDENTITY FULL;
                   CREATE UNLOGGED TABLE quick (id int PRIMARY KEY); CREATE TABLE none (id int PRIMARY KEY);
                   ALTER TABLE none REPLICA IDENTITY NOTHING;
                   CREATE TABLE made (n int, id int GENERATED ALWAYS AS (n) STORED PRIMARY KEY);";
@@ -151,4 +152,36 @@ fn a_change_without_a_record_stops_the_capture_in_the_middle_of_its_transaction(
         "i public.orders/4 d",
         "i public.orders/5 e",
     ]);
+}
+
+#[test]
+fn an_outbox_that_is_rewritten_while_the_capture_starts_keeps_its_rows() {
+    let made = "INSERT INTO orders VALUES (1); CREATE PUBLICATION sequor_shop FOR ALL TABLES;
+                SELECT pg_create_logical_replication_slot('sequor_shop', 'pgoutput')";
+    let Some(shop) = Shop::open(&[ORDERS, made].concat()) else { return };
+    // Version 18 asks for a lock on each table before it lists a publication. So the other transaction begins while the
+    // capture waits for an older one.
+    let (older, waits) = (shop.hold("SELECT pg_current_xact_id()"), "SELECT pg_snapshot_xmin%");
+    let _running = shop.spawn(&["--outbox", "orders"]);
+    let sees = |what: &str| {
+        let some = format!("SELECT count(*) > 0 FROM pg_stat_activity WHERE {what}");
+        wait_for(what, || (shop.sql(&some) == "t").then_some(()));
+    };
+    sees(&format!("query LIKE '{waits}'"));
+    let rewriting = shop.hold("ALTER TABLE orders ALTER id TYPE bigint");
+    drop(older);
+    sees("wait_event = 'relation'");
+    drop(rewriting);
+    shop.expect(&["i public.orders/1"]);
+}
+
+#[test]
+fn a_lock_on_another_table_holds_nothing_up() {
+    let made = "CREATE TABLE other (); CREATE PUBLICATION sequor_shop FOR ALL TABLES";
+    let Some(shop) = Shop::open(&[ORDERS, made].concat()) else { return };
+    shop.run(&["--table", "orders"]).end();
+    let _locking = shop.hold("LOCK other");
+    let _running = shop.run(&["--table", "orders"]);
+    shop.sql("INSERT INTO orders VALUES (1)");
+    shop.expect(&["i public.orders/1"]);
 }
