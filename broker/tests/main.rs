@@ -29,6 +29,7 @@ mod moments;
 mod numbers;
 mod once;
 mod one_cluster;
+mod onlookers;
 mod partitions;
 mod producers;
 mod quotas;

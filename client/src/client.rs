@@ -354,7 +354,8 @@ impl Client {
     }
 
     /// The status of a single broker, which it reports about itself without asking the others: its place in the log,
-    /// whether it takes part in writes, the room on its disk, and the end of its certificates.
+    /// whether it takes part in writes, the room on its disk, the end of its certificates, and its version. Two
+    /// reports give [rates](Report::rates_since).
     ///
     /// # Errors
     ///

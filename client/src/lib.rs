@@ -95,6 +95,8 @@ mod lease;
 #[cfg(feature = "driver")]
 mod lock;
 #[cfg(feature = "driver")]
+mod lock_watcher;
+#[cfg(feature = "driver")]
 mod observer;
 #[cfg(feature = "driver")]
 mod once;
@@ -142,6 +144,7 @@ pub use self::{
     kv::{Kv, KvError, Swap},
     lease::{Lease, Tenure},
     lock::{Claimant, Lock, LockError, Locking},
+    lock_watcher::{LockChange, LockChangeKind, LockWatcher},
     observer::Observer,
     once::{AppendOnceError, AppendedOnce},
     outcome::Outcome,

@@ -39,6 +39,8 @@ use crate::{
     watch::{Watched, Watcher},
 };
 
+/// The beginning of the keys of all queues.
+pub(crate) const QUEUES: &[u8] = b"\0lock\0";
 /// Default time to live of a lock.
 const TTL: Duration = Duration::from_secs(10);
 /// Time to live of a waiter's first place, unless that of the lock is shorter. It doubles with each place that the waiter
@@ -79,6 +81,12 @@ impl Claimant {
         let claim: Claim = postcard::from_bytes(item.value.as_ref()?).ok()?;
         let token = claim.is_held.then_some(Token(item.modified.0));
         Some(Self { lease: item.lease?, value: claim.value, token, since: item.created })
+    }
+
+    /// The same, with the name of its lock.
+    pub(crate) fn with_lock(item: &KeyValue) -> Option<(String, Self)> {
+        let name = item.key.strip_prefix(QUEUES)?.split(|byte| *byte == 0).next()?;
+        Some((String::from_utf8_lossy(name).into_owned(), Self::of(item)?))
     }
 }
 
@@ -688,13 +696,8 @@ impl Client {
     ///
     /// [`KvError`].
     pub async fn held_locks(&self, prefix: &str) -> Result<Vec<(String, Claimant)>, KvError> {
-        let kind = b"\0lock\0";
-        let queues = Keys::prefix([kind, prefix.as_bytes()].concat());
-        let held = |item: &KeyValue| {
-            let claimant = Claimant::of(item).filter(|claimant| claimant.token.is_some())?;
-            let name = item.key.strip_prefix(kind)?.split(|byte| *byte == 0).next()?;
-            Some((String::from_utf8_lossy(name).into_owned(), claimant))
-        };
+        let queues = Keys::prefix([QUEUES, prefix.as_bytes()].concat());
+        let held = |item| Claimant::with_lock(item).filter(|(_, claimant)| claimant.token.is_some());
         Ok(self.kv().all(Query::new(queues)).await?.selection.items.iter().filter_map(held).collect())
     }
 }

@@ -93,8 +93,10 @@ impl Core {
         let request = meant_by(self.clients.who(caller.client), request);
         if matches!(request, Request::GetStatus(_)) {
             let (status, hashes, health) = (self.status(), self.state.hashes().to_vec(), self.health());
-            return self.reply(caller, Response::Status(Box::new(Report { status, hashes, health })));
+            let report = Report { status, hashes, health, activity: self.activity(now) };
+            return self.reply(caller, Response::Status(Box::new(report)));
         }
+        *if request.changes() { &mut self.requests.writes } else { &mut self.requests.reads } += 1;
         let until = now + u64::from(context.deadline_ms) * 1000;
         let early = matches!(&request, Request::Append(append) if append.acks == Acks::Leader);
         let name = request.name();

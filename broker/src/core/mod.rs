@@ -193,6 +193,9 @@ pub struct Core {
     /// How much this pass has worked, in looks at a key.
     effort: Cell<usize>,
     counters: Counters,
+    requests: status::Requests,
+    /// When this core was made.
+    begun: Time,
     traffic: Traffic,
     surroundings: Surroundings,
     /// The leader that clients were last told of.
@@ -235,6 +238,8 @@ impl Core {
             retention: Retention::default(),
             effort: Cell::new(0),
             counters: Counters::default(),
+            requests: status::Requests::default(),
+            begun: now,
             traffic: Traffic::default(),
             surroundings: Surroundings::default(),
             told: None,

@@ -72,6 +72,9 @@ impl Core {
         if let Response::Appended(wire::Appended { duplicate: true, .. }) = response {
             self.counters.duplicates += 1;
         }
+        if let Response::Refused(wire::Refusal::Guarded { .. } | wire::Refusal::Fenced { .. }) = response {
+            self.requests.fenced += 1;
+        }
         self.replies.push_back(Reply { caller, response });
     }
 }

@@ -3,12 +3,12 @@
 use std::sync::Arc;
 
 use sequor_client::protocol::{
-    self as wire, BrokerHealth, Callers, Certificate, Clock, Counters, Member, Offset, Room, ServerHello,
-    Status, Usage,
+    self as wire, Activity, BrokerHealth, Callers, Certificate, Clock, Counters, Member, Offset, Room,
+    ServerHello, Status, Timed, Usage,
 };
 
 use super::machine::Machine;
-use super::{Core, PEER_VERSIONS, PeerHello};
+use super::{Core, PEER_VERSIONS, PeerHello, time::Time};
 
 /// What passed the socket of a broker since it started. Counts.
 ///
@@ -39,6 +39,20 @@ pub struct Surroundings {
     pub certificates: Vec<Certificate>,
     /// Who is connected, and who is turned away.
     pub callers: Callers,
+    /// The memory of the process, without the pages of the log. Bytes.
+    pub memory: Option<u64>,
+    /// How long syncs took.
+    pub syncs: Timed,
+    /// How long it took until a majority had an entry.
+    pub commits: Timed,
+}
+
+/// The requests that a broker got since it started, as [`Activity`] explains them. Counts.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Requests {
+    pub(super) writes: u64,
+    pub(super) reads: u64,
+    pub(super) fenced: u64,
 }
 
 impl Core {
@@ -55,10 +69,19 @@ impl Core {
     /// Says whether this broker takes part in writes, and names what could soon stop it.
     #[must_use]
     pub fn health(&self) -> BrokerHealth {
-        let Surroundings { room, certificates, callers } = self.surroundings.clone();
+        let Surroundings { room, certificates, callers, .. } = self.surroundings.clone();
         let (readiness, usage) = (self.readiness(), self.usage());
         let (log_kept_by, clock) = (self.log_kept_by(), self.clock());
         BrokerHealth { readiness, room, certificates, usage, log_kept_by, clock, callers }
+    }
+
+    /// What this broker runs, and how much it is asked.
+    pub(super) fn activity(&self, now: Time) -> Activity {
+        let Surroundings { memory, syncs, commits, .. } = self.surroundings;
+        let Requests { writes, reads, fenced } = self.requests;
+        let version = env!("CARGO_PKG_VERSION").to_owned();
+        let uptime_ms = now.since(self.begun) / 1000;
+        Activity { version, uptime_ms, memory, writes, reads, fenced, syncs, commits }
     }
 
     /// The time of day on which the brokers agree, and how the clock of this machine differs from it.

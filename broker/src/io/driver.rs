@@ -41,6 +41,7 @@ use super::{
     causes::with_causes,
     checkpoints::{Checkpoints, Schedule},
     close::Close,
+    commits::Commits,
     host::Host,
     limits::{
         DELIVERED_PER_PASS_BYTES_MAX, DELIVERY_BYTES, DELIVERY_SLICE, ELECTIONS_PER_HAND_OVER,
@@ -51,7 +52,7 @@ use super::{
     spread::Spread,
     worker::Worker,
 };
-use crate::core::{CopyJob, Core, Halt, Reading, Reply};
+use crate::core::{CopyJob, Core, Halt, Reading, Reply, Surroundings};
 
 /// The phase of a broker between serving and stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -86,6 +87,7 @@ pub(super) struct Driver<'a> {
     syncing: Option<Instant>,
     /// How long syncs took.
     syncs: Spread,
+    commits: Commits,
     /// The last pass left some work undone.
     has_more: bool,
     /// The time that readers and watchers have taken since the runtime has last looked at the sockets.
@@ -129,6 +131,7 @@ impl<'a> Driver<'a> {
             monitor,
             syncing: None,
             syncs: Spread::default(),
+            commits: Commits::default(),
             has_more: false,
             delivering: Duration::ZERO,
             delivered: Instant::now(),
@@ -249,6 +252,7 @@ impl<'a> Driver<'a> {
             self.broker.announce(&Response::MembersChanged(members));
         }
         let status = core.status();
+        self.commits.look(&status);
         self.tell_of_leadership(&status, core.is_stalled());
         self.tell_of_stall(core);
         self.tell_of_pace(core);
@@ -272,7 +276,15 @@ impl<'a> Driver<'a> {
         let broker = &self.broker;
         let credentials = broker.network().credentials();
         let callers = broker.callers();
-        self.monitor.tell_core(core, credentials.certificates(), callers.clone());
+        let (room, memory) = self.monitor.machine();
+        core.handle_surroundings(Surroundings {
+            room,
+            certificates: credentials.certificates(),
+            callers: callers.clone(),
+            memory,
+            syncs: self.syncs.timed(),
+            commits: self.commits.times.timed(),
+        });
         let peers = broker.peers().connected_to();
         self.monitor.tell(Seen {
             at: Instant::now(),

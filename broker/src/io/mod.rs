@@ -50,6 +50,7 @@ pub mod certificate;
 mod checkpoints;
 mod client_connection;
 mod client_stream;
+mod commits;
 mod counted_socket;
 mod credentials;
 mod door;

@@ -1,8 +1,8 @@
-//! The monitor: a thread that tells others how this broker is, and looks at the room on its disk.
+//! The monitor: a thread that tells others how this broker is, and looks at its disk and its memory.
 //!
 //! ```text
 //!   driver ──► Seen, ten times a second ──► board ──► /metrics  /livez  /readyz     (http.rs, metrics.rs)
-//!   driver ◄── room on the disk, every ten seconds ── statvfs
+//!   driver ◄── room on the disk and memory, every ten seconds ── the system
 //! ```
 //!
 //! The broker's own thread never waits for anything here. It puts what it says of itself on a board, and comes again
@@ -15,6 +15,7 @@ pub(super) mod http;
 pub(super) mod metrics;
 
 use std::{
+    fs,
     future::ready,
     net::{SocketAddr, TcpListener},
     path::{Path, PathBuf},
@@ -23,7 +24,7 @@ use std::{
     time::{Instant, SystemTime},
 };
 
-use rustix::fs::statvfs;
+use rustix::{fs::statvfs, param::page_size};
 use sequor_client::protocol::{
     BrokerId, Callers, Certificate, Clock, ClusterId, Obstacle, Offset, Room, Status, Usage,
 };
@@ -42,7 +43,7 @@ use super::{
     new_runtime, service,
     spread::Spread,
 };
-use crate::core::{Core, Readiness, Surroundings, machine::Machine};
+use crate::core::{Readiness, machine::Machine};
 
 /// What a broker does before it serves.
 pub(super) const READING: &str = "reads its log";
@@ -89,6 +90,7 @@ pub(super) struct Board {
     /// What the broker does while it does not serve.
     doing: Mutex<String>,
     room: watch::Sender<Option<Room>>,
+    memory: watch::Sender<Option<u64>>,
 }
 
 impl Board {
@@ -144,7 +146,8 @@ impl Monitor {
         let listener = http.map(listen).transpose()?;
         let (told, room) = watch::channel(None);
         let (seen, doing) = (Mutex::default(), Mutex::new(READING.to_owned()));
-        let board = Arc::new(Board { began: SystemTime::now(), seen, doing, room: told });
+        let memory = watch::Sender::new(None);
+        let board = Arc::new(Board { began: SystemTime::now(), seen, doing, room: told, memory });
         let (end, ended) = oneshot::channel();
         let (board_too, data, runtime) = (Arc::clone(&board), data.to_path_buf(), new_runtime()?);
         let board_to_read = Arc::clone(&board);
@@ -153,7 +156,7 @@ impl Monitor {
             runtime.block_on(async {
                 tokio::select! {
                     _dropped = ended => {}
-                    () = look_at_the_room(&board_too, data) => {}
+                    () = look_at_the_machine(&board_too, data) => {}
                     never = http::serve(listener, answers) => match never {},
                 }
             });
@@ -173,9 +176,9 @@ impl Monitor {
         self.told.is_none_or(|told| told.elapsed() >= MONITORED_EVERY)
     }
 
-    /// Tells the core how its machine is.
-    pub(super) fn tell_core(&self, core: &mut Core, certificates: Vec<Certificate>, callers: Callers) {
-        core.handle_surroundings(Surroundings { room: *self.room.borrow(), certificates, callers });
+    /// The room on the disk, and the bytes of memory that the process has, at the last look.
+    pub(super) fn machine(&self) -> (Option<Room>, Option<u64>) {
+        (*self.room.borrow(), *self.board.memory.borrow())
     }
 
     /// Puts this on the board, unless somebody is just reading there.
@@ -251,7 +254,7 @@ fn answer(path: &str, board: &Board) -> Answer {
     }
 }
 
-async fn look_at_the_room(board: &Board, data: PathBuf) {
+async fn look_at_the_machine(board: &Board, data: PathBuf) {
     let mut ticks = interval(ROOM_LOOKED_EVERY);
     loop {
         ticks.tick().await;
@@ -259,7 +262,15 @@ async fn look_at_the_room(board: &Board, data: PathBuf) {
         let room = room
             .map(|disk| Room { free: disk.f_bavail * disk.f_frsize, size: disk.f_blocks * disk.f_frsize });
         board.room.send_replace(room);
+        board.memory.send_replace(own_memory());
     }
+}
+
+/// The memory of this process without the pages of files, such as the log. Bytes.
+fn own_memory() -> Option<u64> {
+    let text = fs::read_to_string("/proc/self/statm").ok()?;
+    let pages = |field| text.split(' ').nth(field)?.parse::<u64>().ok();
+    Some(pages(1)?.checked_sub(pages(2)?)? * page_size() as u64)
 }
 
 #[cfg(test)]

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use sequor_client::protocol::Timed;
+
 /// The upper bounds of the buckets. Seconds.
 pub(super) const BOUNDS_S: [f64; 16] =
     [0.000_1, 0.000_2, 0.000_5, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0];
@@ -26,6 +28,11 @@ impl Spread {
         }
         self.count += 1;
         self.sum_s += took_s;
+    }
+
+    /// All times together, as clients are told.
+    pub(super) fn timed(&self) -> Timed {
+        Timed { count: self.count, sum_us: (self.sum_s * 1e6) as u64 }
     }
 
     /// Each bound, with the count of the times up to it.

@@ -5,17 +5,18 @@ use std::num::NonZeroU32;
 use bytes::Bytes;
 use sequor_client::core::Transaction;
 use sequor_client::protocol::{
-    Acks, Alive, Annotate, Append, Appended, Branch, BrokerHealth, BrokerId, Callers, Certificate, Certified,
-    ChangeMember, Changed, Changes, ClientHello, ClientsTurnedAway, Clock, ClusterId, Codec, Compare,
-    Context, CopyPiece, Counters, Delivery, End, Epoch, Feature, Field, Filter, Genesis, GetEnd, GetStatus,
-    Group, Groups, Guard, Guards, IdempotencyKey, Incarnation, Instance, KeepAlive, KeyValue, Keys, Lag,
-    LeaderChanged, Lease, Leases, Limited, Lineage, ListGroups, ListGuards, ListLeases, ListMembers,
-    ListProducers, LogKeeper, LogPiece, Member, MemberChange, Members, Moment, Objection, Obstacle, Offset,
-    Open, OpenSession, Partition, Passed, PeerTurnedAway, Piece, Placed, Producer, ProducerId, Producers,
-    Purpose, Query, Range, Ranged, Readiness, Reads, Refusal, Relation, Remembered, Report, Request, Resolve,
-    Resolved, Resource, Response, Retain, Retained, Retire, Retired, Revision, Revoke, Role, Room, Scope,
-    Seat, Seated, SeenUpTo, Selection, Sequence, ServerHello, Span, StateHash, StatePiece, Status, Step,
-    StepResult, Subscribe, Token, Transact, Transacted, Trim, Trimmed, Unmet, Usage, Watch, Watching,
+    Acks, Activity, Alive, Annotate, Append, Appended, Branch, BrokerHealth, BrokerId, Callers, Certificate,
+    Certified, ChangeMember, Changed, Changes, ClientHello, ClientsTurnedAway, Clock, ClusterId, Codec,
+    Compare, Context, CopyPiece, Counters, Delivery, End, Epoch, Feature, Field, Filter, Genesis, GetEnd,
+    GetStatus, Group, Groups, Guard, Guards, IdempotencyKey, Incarnation, Instance, KeepAlive, KeyValue,
+    Keys, Lag, LeaderChanged, Lease, Leases, Limited, Lineage, ListGroups, ListGuards, ListLeases,
+    ListMembers, ListProducers, LogKeeper, LogPiece, Member, MemberChange, Members, Moment, Objection,
+    Obstacle, Offset, Open, OpenSession, Partition, Passed, PeerTurnedAway, Piece, Placed, Producer,
+    ProducerId, Producers, Purpose, Query, Range, Ranged, Readiness, Reads, Refusal, Relation, Remembered,
+    Report, Request, Resolve, Resolved, Resource, Response, Retain, Retained, Retire, Retired, Revision,
+    Revoke, Role, Room, Scope, Seat, Seated, SeenUpTo, Selection, Sequence, ServerHello, Span, StateHash,
+    StatePiece, Status, Step, StepResult, Subscribe, Timed, Token, Transact, Transacted, Trim, Trimmed,
+    Unmet, Usage, Watch, Watching,
     batch::{BatchBuilder, Record},
 };
 
@@ -316,6 +317,16 @@ pub(crate) fn responses() -> Vec<(&'static str, Response)> {
             peers_turned_away: vec![PeerTurnedAway { peer: BrokerId(1), why: "why".into() }],
         },
     };
+    let activity = Activity {
+        version: "0.1.0".into(),
+        uptime_ms: 61_000,
+        memory: Some(1 << 24),
+        writes: 17,
+        reads: 18,
+        fenced: 19,
+        syncs: Timed { count: 20, sum_us: 2_100 },
+        commits: Timed { count: 22, sum_us: 23_000 },
+    };
     let hashes = vec![StateHash { index: 1000, hash: 0x0123 }];
     let status = Status {
         id: BrokerId(2),
@@ -421,7 +432,7 @@ pub(crate) fn responses() -> Vec<(&'static str, Response)> {
         ("session-opened", Response::SessionOpened(producer())),
         ("end-is", Response::End(end)),
         ("subscribed", Response::Subscribed(end)),
-        ("status-is", Response::Status(Box::new(Report { status, hashes, health }))),
+        ("status-is", Response::Status(Box::new(Report { status, hashes, health, activity }))),
         ("delivery", Response::Delivery(delivery)),
         (
             "members-now",

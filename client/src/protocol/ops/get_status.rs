@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{BrokerHealth, Op};
+use super::{Activity, BrokerHealth, Op};
 use crate::protocol::{BrokerId, Offset, Refusal, StreamKind};
 
 /// This broker's own view of itself. Answered by every broker, never by a quorum.
@@ -30,6 +30,8 @@ pub struct Report {
     pub hashes: Vec<StateHash>,
     /// What could soon hold it up.
     pub health: BrokerHealth,
+    /// What it runs, and how much it is asked.
+    pub activity: Activity,
 }
 
 /// A broker's place in the cluster, and what it did.

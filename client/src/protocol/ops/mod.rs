@@ -7,6 +7,7 @@
 //! The list below gives each operation its number on the wire and in the log. From it come [`Request`] and
 //! [`Response`], their bytes, and `Client::call`.
 
+mod activity;
 mod annotate;
 mod append;
 mod change_member;
@@ -42,6 +43,7 @@ use super::{
     encoding::{at_least, exactly, put},
 };
 
+pub use activity::{Activity, Rates, Timed};
 pub use annotate::{Annotate, NOTE_BYTES_MAX};
 pub use append::{Acks, Append, Appended, Span};
 pub use change_member::{ChangeMember, MemberChange};
