@@ -458,6 +458,7 @@ mod tests {
             Row {
                 id,
                 address: format!("10.0.0.{id}:7400"),
+                version: None,
                 role: speaks.then_some(if id == 1 { Role::Leader } else { Role::Follower }),
                 term: speaks.then_some(4),
                 leader: speaks.then_some(1),

@@ -56,6 +56,7 @@ use crate::{
     stderr,
     supervisor::WatchdogArgs,
     tail::TailArgs,
+    top::TopArgs,
     trim::TrimArgs,
     wal::WalArgs,
 };
@@ -95,6 +96,8 @@ impl Cli {
     pub(crate) fn usual_level(&self) -> Option<LevelFilter> {
         match self.command {
             Command::Certs(_) | Command::Restore(_) | Command::Completions(_) | Command::Man(_) => None,
+            // A line of the log would land in the middle of its screen.
+            Command::Top(_) => None,
             Command::Serve(_) => Some(LevelFilter::INFO),
             _ => Some(LevelFilter::WARN),
         }
@@ -122,7 +125,10 @@ const GROUPS: [(&str, &[&str]); 5] = [
         ],
     ),
     ("Data", &["append", "tail", "kv", "gateway", "producer", "trim", "lease", "guard"]),
-    ("Run a cluster", &["certs", "access", "serve", "member", "status", "check", "backup", "restore", "wal"]),
+    (
+        "Run a cluster",
+        &["certs", "access", "serve", "member", "status", "top", "check", "backup", "restore", "wal"],
+    ),
     ("More", &[]),
 ];
 
@@ -290,6 +296,8 @@ pub(crate) enum Command {
     Watchdog(WatchdogArgs),
     /// Show the state of every broker.
     Status(StatusArgs),
+    /// Watch brokers, groups, locks and schedules on a live screen.
+    Top(TopArgs),
     /// Check the cluster for a monitor: what is wrong, and what to do. It has exit codes of its own.
     Check(CheckArgs),
     /// List, add, replace and remove the brokers of a cluster, and choose its leader.

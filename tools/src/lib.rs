@@ -5,7 +5,7 @@
 //! | `cli.rs`, `global.rs`, `setting.rs` | the command line: the list of commands, the flags of all of them, and what the environment sets |
 //! | `certs.rs` | `certs init`: a cluster's certificates, identities and configuration |
 //! | `serve.rs` | `serve`: one broker |
-//! | `dev.rs` | `dev`: a cluster in one process, to develop against |
+//! | `dev/` | `dev`: a cluster in one process, to develop against, and the buttons of its page |
 //! | `append.rs`, `append/`, `input_check.rs`, `past.rs`, `confirmation.rs` | `append`: the lines of a file, each exactly once |
 //! | `form.rs`, `pieces.rs` | how records lie in a stream of bytes, and how they are read from one |
 //! | `tail.rs`, `content.rs` | `tail`: the log, as bytes or as JSON |
@@ -24,6 +24,7 @@
 //! | `supervisor/` | every command that sequor starts: it ends with its lock, and so does all that it has started |
 //! | `scope.rs` | what is guarded, as a word |
 //! | `status.rs` | `status`: what each broker says of itself |
+//! | `top/`, `overview/` | `top`: a live screen; the figures that it shares with the gateway's page |
 //! | `check.rs` | `check`: what is wrong with a cluster, with the exit codes of monitors |
 //! | `backup.rs`, `restore.rs` | `backup`: a whole cluster in one file; `restore`, `member recover`: a new cluster from what is left |
 //! | `wal/` | `wal verify`, `wal dump`: data directories, looked at and not touched |
@@ -41,7 +42,8 @@
 //! Data goes to stdout, all else to stderr. [`main`] is glue: it parses, runs one command and turns what came of it
 //! into an exit code.
 //!
-//! The public modules are for `sequor-lab`, the program in `benches` that attacks and measures sequor.
+//! The public modules are for the programs beside this one, and for `sequor-lab` in `benches`, which attacks and
+//! measures sequor.
 
 mod access;
 mod append;
@@ -60,7 +62,7 @@ mod context;
 mod cron;
 mod databases;
 mod descriptors;
-mod dev;
+pub mod dev;
 pub mod exit;
 mod form;
 mod gateway;
@@ -81,6 +83,7 @@ mod member;
 mod moment;
 mod outlet;
 pub mod output;
+pub mod overview;
 mod past;
 mod pieces;
 pub mod place;
@@ -100,6 +103,7 @@ mod stderr;
 mod supervisor;
 pub mod table;
 pub mod tail;
+mod top;
 mod trim;
 pub mod visible;
 mod waiting;
@@ -205,6 +209,7 @@ fn run(cli: Cli) -> Result<(), Failure> {
         Command::Instance(args) => block_on(instance::run(args, &global)),
         Command::Watchdog(args) => supervisor::watch(&args),
         Command::Status(args) => block_on(status::run(args, &global)),
+        Command::Top(args) => block_on(top::run(args, &global)),
         Command::Check(args) => block_on(check::run(args, &global)),
         Command::Member(args) => block_on(member::run(args, &global)),
         Command::Backup(args) => block_on(backup::run(args, &global)),

@@ -3,7 +3,7 @@
 //! The command asks every broker directly and at the same time. So it also works without a leader, when it is needed
 //! most.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 use serde::{Serialize, Serializer};
 use tokio::{task::JoinSet, time::timeout};
@@ -45,6 +45,8 @@ pub struct Row {
     pub id: u64,
     /// Where clients reach it.
     pub address: String,
+    /// The version of its program.
+    pub version: Option<String>,
     /// What it is in its term.
     pub role: Option<Role>,
     /// The newest Raft term that it knows.
@@ -95,6 +97,7 @@ impl Row {
         Self {
             id: broker.id.0,
             address: broker.address.clone(),
+            version: None,
             role: status.map(|status| status.role),
             term: status.map(|status| status.term),
             leader: status.and_then(|status| status.leader).map(|leader| leader.0),
@@ -109,6 +112,15 @@ impl Row {
             hashes: Vec::new(),
         }
     }
+
+    /// The same from a whole report.
+    fn of(broker: &Member, report: Option<&Report>) -> Self {
+        Self {
+            version: report.map(|report| report.activity.version.clone()),
+            hashes: report.map(|report| report.hashes.clone()).unwrap_or_default(),
+            ..Self::new(broker, report.map(|report| &report.status))
+        }
+    }
 }
 
 /// The brokers to ask.
@@ -117,6 +129,8 @@ pub(crate) struct Members {
     pub(crate) brokers: Vec<Member>,
     /// Those that do not vote.
     learners: Vec<BrokerId>,
+    /// Whether a leader has said who they are.
+    pub(crate) is_from_leader: bool,
 }
 
 impl Members {
@@ -124,17 +138,28 @@ impl Members {
     /// left, and which do not vote. Without one, all count as voters.
     pub(crate) async fn of(client: &Client, patience: Duration) -> Result<Self, CallError> {
         let (mut brokers, mut learners) = (client.brokers().await?, Vec::new());
-        if let Ok(Ok(present)) = timeout(patience, client.call(ListMembers)).await {
+        let present = timeout(patience, client.call(ListMembers)).await.ok().and_then(Result::ok);
+        if let Some(present) = &present {
             brokers.retain(|broker| present.members.iter().any(|member| member.id == broker.id));
             let do_not_vote = present.members.iter().filter(|member| member.seat == Seat::Learner);
             learners.extend(do_not_vote.map(|member| member.id));
         }
-        Ok(Self { brokers, learners })
+        Ok(Self { brokers, learners, is_from_leader: present.is_some() })
     }
 
     /// As [`ask`].
     pub(crate) async fn ask(&self, client: &Client, patience: Duration) -> Vec<Row> {
-        let mut rows = ask(client, &self.brokers, patience).await;
+        self.rows(&self.reports(client, patience).await)
+    }
+
+    /// The reports of those that answer in time, by their ids.
+    pub(crate) async fn reports(&self, client: &Client, patience: Duration) -> BTreeMap<u64, Report> {
+        reports(client, &self.brokers, patience).await
+    }
+
+    /// A row for each broker, whether it has a report or not.
+    pub(crate) fn rows(&self, reports: &BTreeMap<u64, Report>) -> Vec<Row> {
+        let mut rows = rows(&self.brokers, reports);
         rows.iter_mut().for_each(|row| row.votes = !self.learners.contains(&BrokerId(row.id)));
         rows
     }
@@ -170,17 +195,20 @@ pub(crate) async fn run(args: StatusArgs, global: &Global) -> Result<(), Failure
 
 /// Asks all brokers at the same time. One that has not answered after `patience` counts as unreachable.
 pub async fn ask(client: &Client, brokers: &[Member], patience: Duration) -> Vec<Row> {
+    rows(brokers, &reports(client, brokers, patience).await)
+}
+
+async fn reports(client: &Client, brokers: &[Member], patience: Duration) -> BTreeMap<u64, Report> {
     let mut asked = JoinSet::new();
-    for broker in brokers.iter().cloned() {
+    for id in brokers.iter().map(|broker| broker.id) {
         let client = client.clone();
-        asked.spawn(async move {
-            match client.status(broker.id, patience).await {
-                Ok(Report { status, hashes, .. }) => Row { hashes, ..Row::new(&broker, Some(&status)) },
-                Err(_) => Row::new(&broker, None),
-            }
-        });
+        asked.spawn(async move { Some((id.0, client.status(id, patience).await.ok()?)) });
     }
-    let mut rows = asked.join_all().await;
+    asked.join_all().await.into_iter().flatten().collect()
+}
+
+fn rows(brokers: &[Member], reports: &BTreeMap<u64, Report>) -> Vec<Row> {
+    let mut rows: Vec<_> = brokers.iter().map(|broker| Row::of(broker, reports.get(&broker.id.0))).collect();
     rows.sort_by_key(|row| row.id);
     rows
 }
@@ -230,6 +258,7 @@ fn render(rows: &[Row]) -> String {
     let mut table = Table::new([
         "id",
         "address",
+        "version",
         "role",
         "term",
         "leader",
@@ -249,6 +278,7 @@ fn render(rows: &[Row]) -> String {
         let cells = [
             row.id.to_string(),
             visible(&row.address),
+            visible(row.version.as_deref().unwrap_or("-")),
             row.role.map_or("unreachable", role).to_owned(),
             number(row.term),
             number(row.leader),
@@ -260,11 +290,11 @@ fn render(rows: &[Row]) -> String {
         ];
         table.row(tone, cells);
     }
-    table.text(3..9)
+    table.text(4..10)
 }
 
 /// Whether there is room for the log to grow.
-fn room(lacking: Option<Resource>) -> &'static str {
+pub(crate) fn room(lacking: Option<Resource>) -> &'static str {
     match lacking {
         None => "ok",
         Some(Resource::Disk) => "disk full",
@@ -273,7 +303,7 @@ fn room(lacking: Option<Resource>) -> &'static str {
     }
 }
 
-fn role(role: Role) -> &'static str {
+pub(crate) fn role(role: Role) -> &'static str {
     match role {
         Role::Follower => "follower",
         Role::Candidate => "candidate",
@@ -346,14 +376,16 @@ mod tests {
         let json = serde_json::to_value(Brokers { brokers: &[row(1, Role::Leader, 2, Some(1)), silent(2)] })
             .unwrap();
         let expected = serde_json::json!({ "brokers": [
-            { "id": 1, "address": "127.0.0.1:7401", "role": "leader", "term": 2, "leader": 1, "last_index": 12,
+            { "id": 1, "address": "127.0.0.1:7401", "version": null,
+              "role": "leader", "term": 2, "leader": 1, "last_index": 12,
               "commit": 11, "applied": 10, "end_offset": 9, "lacking": null, "reachable": true, "votes": true,
               "counters": {
                   "log_syncs": 0, "vote_syncs": 0, "blocks": 0, "block_bytes": 0, "removed_bytes": 0,
                   "proposals": 0, "batches": 0, "records": 0, "duplicates": 0, "elections_won": 0, "sends": 0, "datagrams_sent": 0, "bytes_sent": 0,
                   "receives": 0, "datagrams_received": 0, "bytes_received": 0,
               }, "hashes": [] },
-            { "id": 2, "address": "127.0.0.1:7402", "role": null, "term": null, "leader": null, "last_index": null,
+            { "id": 2, "address": "127.0.0.1:7402", "version": null,
+              "role": null, "term": null, "leader": null, "last_index": null,
               "commit": null, "applied": null, "end_offset": null, "lacking": null, "reachable": false, "votes": true,
               "counters": null, "hashes": [] },
         ]});

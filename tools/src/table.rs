@@ -38,6 +38,11 @@ impl Tone {
 /// Parameters of the terminal's command for the head of a table.
 const HEAD: &str = "1";
 
+/// Whether stdout goes to somebody who wants colours.
+pub(crate) fn wants_colour() -> bool {
+    io::stdout().is_terminal() && env::var_os("NO_COLOR").is_none_or(|value| value.is_empty())
+}
+
 /// See the file's header. Every row takes one line.
 #[derive(Debug)]
 pub struct Table {
@@ -68,8 +73,12 @@ impl Table {
 
     /// The text of it; the columns `numbers` hold numbers. In colour if stdout shows it to people.
     pub fn text(self, numbers: impl RangeBounds<usize>) -> String {
-        let unwanted = env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
-        self.render(numbers, io::stdout().is_terminal() && !unwanted)
+        self.render(numbers, wants_colour())
+    }
+
+    /// The same, and never in colour.
+    pub(crate) fn bare(self, numbers: impl RangeBounds<usize>) -> String {
+        self.render(numbers, false)
     }
 
     fn render(mut self, numbers: impl RangeBounds<usize>, in_colour: bool) -> String {

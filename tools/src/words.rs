@@ -50,6 +50,21 @@ pub fn time(time: Duration) -> String {
     format!("{:.2} s", time.as_secs_f64())
 }
 
+/// Milliseconds, in the largest unit of which they are two: 119 s, 2 min, 47 h, 2 d.
+pub(crate) fn span(ms: u64) -> String {
+    let seconds = ms / 1000;
+    let units = [(86_400, "d"), (3600, "h"), (60, "min")];
+    let (unit, name) = units.into_iter().find(|(unit, _)| seconds >= 2 * unit).unwrap_or((1, "s"));
+    format!("{} {name}", seconds / unit)
+}
+
+/// A size for a narrow column, in the largest unit of which it is ten: 9 MiB, 9216 MiB, 10 GiB.
+pub(crate) fn size(bytes: u64) -> String {
+    let units = [(40, "TiB"), (30, "GiB")];
+    let (shift, name) = units.into_iter().find(|(shift, _)| bytes >> shift >= 10).unwrap_or((20, "MiB"));
+    format!("{} {name}", bytes >> shift)
+}
+
 /// A moment, in UTC, by its milliseconds since 1970.
 pub fn moment(at_ms: i64) -> String {
     let at = UNIX_EPOCH + Duration::from_millis(u64::try_from(at_ms).unwrap_or(0));
@@ -86,6 +101,8 @@ mod tests {
     fn times_read_well() {
         assert_eq!(time(Duration::from_micros(312_700)), "312 ms");
         assert_eq!(time(Duration::from_millis(1236)), "1.24 s");
+        assert_eq!([119_999, 120_000, 172_799_000, 172_800_000].map(span), ["119 s", "2 min", "47 h", "2 d"]);
+        assert_eq!([9 << 20, 9 << 30, 10 << 30].map(size), ["9 MiB", "9216 MiB", "10 GiB"]);
     }
 
     #[test]

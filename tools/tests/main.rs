@@ -31,6 +31,7 @@ mod reboots;
 mod rotate;
 mod service;
 mod supervisor;
+mod top;
 mod trim;
 mod unread;
 mod waiting;

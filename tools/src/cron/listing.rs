@@ -64,6 +64,12 @@ impl Waiting {
         open.map(|due| Open { due_ms: due.due_ms, state: self.state(due) }).collect()
     }
 
+    /// How the oldest of them stands, or why none will run.
+    pub(crate) fn now(&self, name: &str) -> Option<String> {
+        let first = self.of(name).into_iter().next().map(|first| first.state);
+        first.or_else(|| (!self.is_served).then(|| NOBODY.to_owned()))
+    }
+
     fn state(&self, due: &Due) -> String {
         let of_due = self.refusals.iter().filter(|it| it.name == due.name && it.due_ms == due.due_ms);
         let workers = |is_full| -> Vec<_> {
@@ -120,11 +126,7 @@ pub(super) async fn list(args: &ListArgs, client: &Client) -> Result<(), Failure
             Some(Pause::Asked) => "paused".to_owned(),
             Some(Pause::Restored) => "paused by the restore".to_owned(),
         };
-        let now = match waiting.of(name).into_iter().next() {
-            Some(first) => first.state,
-            None if !waiting.is_served => NOBODY.to_owned(),
-            None => String::new(),
-        };
+        let now = waiting.now(name).unwrap_or_default();
         let tone = match pause {
             Some(_) => Tone::Faint,
             None if failures > 0 || now.starts_with("waits:") => Tone::Bad,

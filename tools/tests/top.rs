@@ -1,0 +1,133 @@
+//! `sequor top`, in a real terminal and without one, while a broker is killed and a group falls behind.
+
+use std::{
+    fs,
+    path::PathBuf,
+    process::{Command, Output},
+};
+
+use serde_json::Value;
+
+use crate::cluster::{Cluster, wait_for};
+
+/// A terminal with a shell line in it. It has a server of its own, which ends when this is dropped.
+struct Tmux(PathBuf);
+
+impl Tmux {
+    fn run(&self, args: &[&str]) -> std::io::Result<Output> {
+        let mut tmux = Command::new("tmux");
+        tmux.env("SHELL", "/bin/sh").args(["-u", "-f", "/dev/null", "-S"]).arg(&self.0).args(args).output()
+    }
+
+    fn press(&self, keys: &[&str]) {
+        assert!(self.run(&[&["send-keys"], keys].concat()).unwrap().status.success());
+    }
+
+    /// Waits for a line that has these words, in this order. The whole screen.
+    fn see(&self, words: &[&str]) -> String {
+        let mut last = String::new();
+        wait_for(&format!("{words:?} on the screen"), || {
+            let screen = String::from_utf8(self.run(&["capture-pane", "-p"]).unwrap().stdout).unwrap();
+            if std::mem::replace(&mut last, screen.clone()) != screen {
+                eprintln!("{screen}");
+            }
+            let has_all = |line: &str| {
+                let mut found = line.split_whitespace();
+                words.iter().all(|word| found.any(|found| found == *word))
+            };
+            screen.lines().any(has_all).then_some(screen)
+        })
+    }
+}
+
+impl Drop for Tmux {
+    fn drop(&mut self) {
+        let _gone = self.run(&["kill-server"]);
+    }
+}
+
+/// Makes a group that nobody runs, and a schedule.
+fn with_group_and_schedule() -> Cluster {
+    let cluster = Cluster::start();
+    cluster.ok(&["consumer", "run", "billing", "--until-end", "--", "cat"]);
+    cluster.ok(&["cron", "add", "report", "30 2 * * *", "--", "/bin/true"]);
+    cluster
+}
+
+fn append(cluster: &Cluster, producer: &str, records: usize) {
+    let file = cluster.path("lines");
+    fs::write(&file, "line\n".repeat(records)).unwrap();
+    cluster.ok(&["append", "--producer", producer, file.to_str().unwrap()]);
+}
+
+#[test]
+fn a_terminal_shows_a_killed_leader_and_a_group_that_falls_behind() {
+    let mut cluster = with_group_and_schedule();
+    let tmux = Tmux(cluster.path("tmux"));
+    let (program, context) = (env!("CARGO_BIN_EXE_sequor"), cluster.path("made/context.toml"));
+    let top = format!("'{program}' --context '{}' top", context.display());
+    let line =
+        format!("was=$(stty -g); {top}; echo code $?; [ $(stty -g) = $was ] && echo as before; read line");
+    if tmux.run(&["new-session", "-d", "-x", "110", "-y", "30", &line]).is_err() {
+        assert!(std::env::var_os("SEQUOR_TEST_ALL").is_none(), "tmux is not installed");
+        return eprintln!("left out: tmux is not installed");
+    }
+    let leader = cluster.leader();
+    let id = &(leader + 1).to_string();
+    tmux.see(&[id, "leader", env!("CARGO_PKG_VERSION")]);
+    tmux.see(&["billing", "0"]);
+    tmux.see(&["report", "in"]);
+
+    cluster.kill(leader);
+    append(&cluster, "first", 700);
+    tmux.see(&[id, "silent"]);
+    tmux.see(&["is", "elected,"]);
+    tmux.see(&["billing", "700"]);
+    tmux.press(&["Down", "Tab", "Enter"]);
+    tmux.see(&["group", "billing"]);
+    append(&cluster, "second", 800);
+    tmux.see(&["lag,", "at", "most", "1,500"]);
+
+    cluster.launch(leader);
+    tmux.press(&["Enter", "s"]);
+    tmux.see(&["sorted", "by", "urgency"]);
+    tmux.see(&["Broker", id, "has", "caught", "up:"]);
+    tmux.press(&["q"]);
+    let screen = tmux.see(&["as", "before"]);
+    assert!(screen.contains("code 0") && !screen.contains("billing"), "{screen}");
+}
+
+#[test]
+fn without_a_terminal_it_prints_one_round() {
+    let mut cluster = with_group_and_schedule();
+    append(&cluster, "first", 3);
+    let program = env!("CARGO_BIN_EXE_sequor");
+    let context = cluster.path("made/context.toml");
+    let in_lock = |words: &[&str]| {
+        let top = [program, "--context", context.to_str().unwrap(), "top"];
+        let lock = ["elect", "deploy", "a\u{1b}[2Jb", "--"];
+        String::from_utf8(cluster.ok(&[&lock[..], &top, words].concat())).unwrap()
+    };
+    let text = in_lock(&[]);
+    assert!(text.contains("a\\u{1b}[2Jb") && !text.contains('\u{1b}'), "{text}");
+    assert!(
+        ["leads in term", "billing", "deploy", "report"].iter().all(|word| text.contains(word)),
+        "{text}"
+    );
+
+    let round: Value = serde_json::from_str(&in_lock(&["-o", "json"])).unwrap();
+    let leader = &round["brokers"][round["leader"].as_u64().unwrap() as usize - 1]["figures"];
+    assert_eq!((&leader["version"], &leader["end_offset"]), (&env!("CARGO_PKG_VERSION").into(), &3.into()));
+    assert!(leader["reads_per_s"].as_f64() > Some(0.0) && leader["memory"].as_u64() > Some(0), "{leader}");
+    assert_eq!(round["groups"]["rows"][0]["lag"], 3);
+    assert!(round["locks"]["rows"][0]["holders"][0]["token"].is_u64(), "{round}");
+    assert!(cluster.status().iter().any(|broker| broker["version"] == env!("CARGO_PKG_VERSION")));
+
+    (0..2).for_each(|broker| cluster.kill(broker));
+    let unled = cluster.run(&["top"]);
+    assert_eq!(unled.status.code(), Some(5), "{unled:?}");
+    assert!(
+        String::from_utf8_lossy(&unled.stdout).starts_with("no broker leads; 1 of 3 answer"),
+        "{unled:?}"
+    );
+}
