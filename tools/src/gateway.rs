@@ -4,7 +4,7 @@ use std::{
     convert::Infallible,
     env,
     ffi::OsString,
-    path::Path,
+    path::absolute,
     process::Stdio,
     time::{Duration, Instant},
 };
@@ -14,6 +14,8 @@ use tokio::{
     process::{Child, Command},
     time::{sleep, timeout},
 };
+
+use sequor_broker::setup::ClusterDir;
 
 use crate::{
     companion::Companion,
@@ -54,7 +56,7 @@ Examples:
 /// A gateway beside a development cluster. It ends with this process.
 #[derive(Debug)]
 pub(crate) struct Beside {
-    command: [OsString; 5],
+    command: [OsString; 7],
     /// The first address is meant for streams, and the last for etcd's clients. Each address serves both.
     addresses: Vec<String>,
     /// Those that it should have had, too.
@@ -63,13 +65,13 @@ pub(crate) struct Beside {
 }
 
 impl Beside {
-    /// Starts one for the cluster of a context file, and waits until it listens. None if the program is not installed,
+    /// Starts one for the cluster in a directory, and waits until it listens. None if the program is not installed,
     /// or others have its addresses. A cluster that is not at the usual place gets one only if a variable says where.
     ///
     /// # Errors
     /// If the system cannot.
     pub(crate) async fn start(
-        context: &Path,
+        dir: &ClusterDir,
         is_usual: bool,
         global: &Global,
     ) -> Result<Option<Self>, Failure> {
@@ -86,8 +88,9 @@ impl Beside {
             output::say("sequor", &format!("no gateway is started: {}", Self::taken(&taken)));
             return Ok(None);
         }
-        let (listen, context) = (addresses.join(",").into(), std::path::absolute(context)?.into());
-        let command = [program.into_os_string(), "--listen".into(), listen, "--context".into(), context];
+        let (listen, context) = (addresses.join(",").into(), absolute(dir.context())?.into());
+        let (program, dev) = (program.into_os_string(), absolute(dir.path())?.into());
+        let command = [program, "--listen".into(), listen, "--context".into(), context, "--dev".into(), dev];
         let mut process = launch(&command, global)?;
         let listens = async {
             while TcpStream::connect(&addresses[addresses.len() - 1]).await.is_err() {

@@ -22,6 +22,7 @@ use sequor_client::protocol::{ADMINISTRATOR, limits::CLIENT_NAME_BYTES_MAX};
 use subtle::ConstantTimeEq as _;
 
 use crate::{
+    page,
     refusal::{Missing, Refusal},
     server::Guest,
 };
@@ -188,6 +189,11 @@ impl Door {
         self.tokens.is_some() || origin.to_str().is_ok_and(is_own_origin)
     }
 
+    /// A browser fetches the page before anybody can type a token into it.
+    fn needs_no_token(&self, path: &str) -> bool {
+        has_own_token(path) || self.has_tokens() && page::is_file(path)
+    }
+
     /// Lets a request in, or not, and adds to each answer what browsers need to know.
     pub(crate) async fn guard(
         &self,
@@ -204,7 +210,7 @@ impl Door {
         let name = caller.as_ref().ok().cloned().flatten();
         let mut response = match caller {
             _ if is_question => StatusCode::NO_CONTENT.into_response(),
-            Err(refusal) if !has_own_token(request.uri().path()) => refusal.into_response(),
+            Err(refusal) if !self.needs_no_token(request.uri().path()) => refusal.into_response(),
             caller => {
                 if caller.is_ok() {
                     guest.welcome();
@@ -222,10 +228,12 @@ impl Door {
             *response.status_mut() = StatusCode::FORBIDDEN;
         }
         let headers = response.headers_mut();
+        // A stream may be a page with scripts, and whoever opens it may have more rights than its writer. Only the
+        // gateway's own page brings another policy.
+        let sandbox = HeaderValue::from_static("default-src 'none'; sandbox");
+        headers.entry(header::CONTENT_SECURITY_POLICY).or_insert(sandbox);
         let mut add = |name, value: &'static str| headers.insert(name, HeaderValue::from_static(value));
         add(header::X_CONTENT_TYPE_OPTIONS, "nosniff");
-        // A stream may be a page with scripts, and whoever opens it may have more rights than its writer.
-        add(header::CONTENT_SECURITY_POLICY, "default-src 'none'; sandbox");
         add(HeaderName::from_static("cross-origin-resource-policy"), "cross-origin");
         if is_question {
             add(header::ACCESS_CONTROL_ALLOW_METHODS, "GET, HEAD, PUT, POST, DELETE");

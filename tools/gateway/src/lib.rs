@@ -16,6 +16,7 @@
 //! | `duty.rs`, `expiry.rs` | what one gateway does for all; cleaning up behind expired streams |
 //! | `subscriptions/` | waking workers when there is something new |
 //! | `etcd/` | etcd's API |
+//! | `page/` | the live page |
 //!
 //! A gateway keeps nothing. There can be any number of them, and any of them can die at any moment.
 
@@ -38,6 +39,7 @@ mod known;
 mod log;
 mod name;
 mod offset;
+mod page;
 mod parts;
 mod producer;
 mod reading;
@@ -76,6 +78,7 @@ use sequor_cli::{
 use crate::{
     callers::Callers,
     door::Door,
+    page::Pages,
     routes::{Gateway, Site},
     streams::Streams,
 };
@@ -85,7 +88,8 @@ const PATIENCE: Duration = Duration::from_secs(20);
 
 const EXAMPLES: &str = "\
 Streams are at http://ADDRESS/v1/stream/NAME, and etcd's clients use the same ADDRESS. Any number of gateways can \
-serve one cluster: none of them keeps anything. `sequor dev` starts one by itself.
+serve one cluster: none of them keeps anything. `sequor dev` starts one by itself. A browser \
+shows the cluster, live, at http://ADDRESS/.
 
 Examples:
   sequor gateway
@@ -128,6 +132,10 @@ struct Cli {
     /// How long a long-poll waits for the next message.
     #[arg(long, value_name = "TIME", default_value = "20s", value_parser = duration)]
     long_poll: Duration,
+
+    /// The directory of the `sequor dev` that starts this gateway. The page has its buttons then.
+    #[arg(long, value_name = "DIR", hide = true, conflicts_with = "bearer_tokens")]
+    dev: Option<PathBuf>,
 }
 
 fn url(text: &str) -> Result<String, &'static str> {
@@ -208,9 +216,10 @@ async fn run(cli: Cli) -> Result<(), Failure> {
     let url = cli.advertise.unwrap_or_else(|| format!("{scheme}://{}", host(last)));
     let member = etcd::Member::join(client.clone(), history, url.clone()).await;
     let gateway = Gateway { member, callers, streams, long_poll, room, is_secure, serves_others };
-    let site = Site::new(door, gateway);
+    let site = Site::new(door, gateway, Pages::new(cli.dev));
     output::say("sequor gateway", &format!("streams are at {scheme}://{first}/v1/stream/NAME"));
     output::say("sequor gateway", &format!("etcd's clients are served at {url}"));
+    output::say("sequor gateway", &format!("see the cluster, live, at {scheme}://{}/", host(first)));
     server::serve(listeners, site, tls, stop.next()).await;
     client.close().await;
     Ok(())

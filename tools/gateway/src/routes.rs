@@ -39,6 +39,7 @@ use crate::{
     log::{self, Keying},
     name::Name,
     offset::{Offset, Start},
+    page::{self, Pages},
     reading::{Page, joined},
     refusal::Refusal,
     server::Guest,
@@ -98,13 +99,14 @@ pub(crate) struct Site {
     door: Door,
     gateway: Gateway,
     subscriptions: Router,
+    pages: Pages,
 }
 
 impl Site {
-    pub(crate) fn new(door: Door, gateway: Gateway) -> Self {
+    pub(crate) fn new(door: Door, gateway: Gateway, pages: Pages) -> Self {
         let stream = async |gateway: Gateway, request| gateway.stream(request).await;
         let subscriptions = subscriptions::routes().fallback(stream).with_state(gateway.clone());
-        Self { door, gateway, subscriptions }
+        Self { door, gateway, subscriptions, pages }
     }
 
     pub(crate) async fn answer(&self, guest: &Guest, request: Request) -> Response {
@@ -138,7 +140,11 @@ impl Site {
         match request.uri().path() {
             "/v1/log" => gateway.log(request).await,
             path if path.len() > STREAMS.len() && path.starts_with(STREAMS) => gateway.stream(request).await,
-            _ => Refusal::new(404, "nothing is here: streams are at /v1/stream/NAME").into_response(),
+            page::LIVE => self.pages.live(gateway, &request).into_response(),
+            page::PRESS => self.pages.press(gateway, request).await.into_response(),
+            path => page::file(request.method(), path).unwrap_or_else(|| {
+                Refusal::new(404, "nothing is here: streams are at /v1/stream/NAME").into_response()
+            }),
         }
     }
 }

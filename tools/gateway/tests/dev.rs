@@ -13,7 +13,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use sequor_cli::ports::free_addresses;
 
 /// Runs `sequor dev` in a folder, with a gateway at this address.
-fn dev(here: &Path, gateway: SocketAddr, args: &[&str]) -> Output {
+pub(crate) fn dev(here: &Path, gateway: SocketAddr, args: &[&str]) -> Output {
     let mut dev = Command::new(Path::new(env!("CARGO_BIN_EXE_sequor-gateway")).with_file_name("sequor"));
     dev.current_dir(here).env("SEQUOR_GATEWAY_LISTEN", gateway.to_string()).arg("dev").args(args);
     dev.output().expect("`cargo test --workspace` builds sequor, too")

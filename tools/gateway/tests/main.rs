@@ -12,6 +12,7 @@ mod living;
 mod log;
 mod moving_in;
 mod once;
+mod page;
 mod proxy;
 mod restored;
 mod siege;

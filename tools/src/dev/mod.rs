@@ -6,8 +6,13 @@
 //!
 //! On Ctrl-C, SIGTERM, or when its terminal closes, the brokers sync and stop, and the command ends with code 0, as
 //! `serve` does. A second signal ends it at once. With `--detach` it runs in the background, until `--stop`.
+//!
+//! If it has a gateway, the page there has buttons: `buttons.rs`.
 
 mod background;
+mod buttons;
+mod socket;
+mod writer;
 
 use std::{
     ffi::OsString,
@@ -33,6 +38,12 @@ use sequor_client::{
 };
 use sequor_wal::disk::mmap::OpenDirError;
 
+use self::{buttons::Buttons, socket::Socket};
+pub use self::{
+    buttons::{Halt, Panel, Press, Pressed},
+    socket::press,
+    writer::Tally,
+};
 use crate::{
     cluster::PLACE_KEYS,
     context,
@@ -63,7 +74,8 @@ continues with it. Each broker reserves 24 MiB of disk, because its log files ar
 segment_bytes to change that. While `dev` is stopped, `serve` can run the same brokers from the same directory, one \
 process each.
 
-If sequor-gateway is installed beside this program, a cluster at the default address also serves streams over HTTP, at \
+If sequor-gateway is installed beside this program, a cluster at the default address has a live page at \
+http://127.0.0.1:4437/, with buttons that stop and start brokers. It also serves streams over HTTP, at \
 http://127.0.0.1:4437/v1/stream/NAME, and etcd's clients at 127.0.0.1:2379. SEQUOR_GATEWAY_LISTEN names other \
 addresses, for any cluster. A gateway that ends is started again.
 
@@ -171,6 +183,7 @@ pub(crate) async fn run(args: DevArgs, global: &Global) -> Result<(), Failure> {
             output::say("sequor gateway", &format!("streams are at {url}/v1/stream/NAME"));
             let etcd = ready["etcd"].as_str().unwrap_or(url);
             output::say("sequor gateway", &format!("etcd's clients are served at {etcd}"));
+            output::say("sequor gateway", &format!("see the cluster, live, at {url}/"));
         }
         ready["gateway_warning"].as_str().into_iter().for_each(|warning| output::say("sequor", warning));
         return announce(&args, global, &dir, leader, &ready.to_string());
@@ -183,8 +196,15 @@ pub(crate) async fn run(args: DevArgs, global: &Global) -> Result<(), Failure> {
     };
     // The address of the gateway is as usual as that of the cluster. Who has several clusters starts others by hand.
     let is_usual = cluster.dir().brokers().first().is_some_and(|(_, address)| *address == LISTEN.into());
-    let mut gateway = Beside::start(&cluster.dir().context(), is_usual, global).await?;
+    let mut gateway = Beside::start(cluster.dir(), is_usual, global).await?;
     gateway.iter().filter_map(Beside::warning).for_each(|warning| output::say("sequor", &warning));
+    // The cluster is worth having also on a file system that has no sockets.
+    let no_buttons = |error: &io::Error| {
+        let dir = visible_path(&args.data);
+        output::say("sequor", &format!("the page has no buttons: cannot make a socket in {dir}: {error}"));
+    };
+    let socket =
+        gateway.as_ref().and_then(|_| Socket::listen(cluster.dir().path()).inspect_err(no_buttons).ok());
     let ready = json(cluster.dir(), leader, gateway.as_ref());
     let noted = background::note(cluster.dir().path(), &ready);
     let _running = noted.map_err(cannot("write down in the directory that the cluster runs"))?;
@@ -194,7 +214,9 @@ pub(crate) async fn run(args: DevArgs, global: &Global) -> Result<(), Failure> {
         _ = stop.next() => None,
         failure = cluster.failure() => Some(failure),
         Some(never) = async { Some(gateway.as_mut()?.keep(global).await) } => match never {},
+        Some(never) = async { Some(socket.as_ref()?.serve(&Buttons::new(&cluster)).await) } => match never {},
     };
+    drop(socket);
     let failed = |error| failed(&args.data, error);
     match failure {
         None => tokio::select! {
