@@ -1,7 +1,7 @@
 //! Admission: an append is decided against the head state and taken into it, request by request.
 
 use criterion::{BatchSize, Criterion, Throughput};
-use sequor_broker::core::machine::{Machine, Operation, Verdict};
+use sequor_state::machine::{Machine, Operation, Verdict};
 
 use crate::load::{append, effects, machine};
 

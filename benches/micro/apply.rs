@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use criterion::{BatchSize, Criterion, Throughput};
-use sequor_broker::core::{
+use sequor_state::{
     effect::{Effects, Envelope, LEVEL, encode},
     machine::Machine,
 };

@@ -1,14 +1,14 @@
 //! What is written in all of them: batches of one producer, and a state that knows it.
 
 use bytes::Bytes;
-use sequor_broker::core::{
-    effect::{Effect, Write},
-    genesis::{Genesis, Member, Settings},
-    machine::{Machine, Operation, Verdict},
-};
 use sequor_client::protocol::{
     BrokerId, Epoch, Instance, Open, ProducerId, Response, Sequence,
     batch::{Batch, BatchBuilder},
+};
+use sequor_state::{
+    cluster::genesis::{Genesis, Member, Settings},
+    effect::{Effect, Write},
+    machine::{Machine, Operation, Verdict},
 };
 
 /// Bytes of a record's value.

@@ -1,7 +1,6 @@
 //! Disks that are full, and disks that hang: three brokers whose disks and messages move only when the test says so.
 
 use raft::eraftpb::{Message, MessageType};
-use sequor_broker::core::genesis::{Genesis, Member, Settings as Shared};
 use sequor_broker::core::time::Time;
 use sequor_broker::core::{Caller, Core, StreamId};
 use sequor_client::core::Transaction;
@@ -10,6 +9,7 @@ use sequor_client::protocol::{
     ProducerId, Purpose, Refusal, Request, RequestId, Resolve, Resource, Response, Retain, Revision,
     Sequence, Step,
 };
+use sequor_state::cluster::genesis::{Genesis, Member, Settings as Shared};
 use sequor_wal::Ticket;
 use sequor_wal::disk::memory::MemoryDisk;
 

@@ -2,9 +2,9 @@
 
 use std::error::Error as _;
 
-use sequor_broker::core::effect::LEVEL;
-use sequor_broker::core::genesis::{Genesis, Settings};
 use sequor_client::protocol::{Epoch, Feature, Instance, Open, Refusal, Response};
+use sequor_state::cluster::genesis::{Genesis, Settings};
+use sequor_state::effect::LEVEL;
 
 use crate::trio::*;
 

@@ -168,7 +168,7 @@ fn the_members_are_in_a_checkpoint_also_between_two_configurations() {
         assert_eq!(again.state().hash(), trio.core(1).state().hash());
         let disk = trio.disks[0].clone();
         if again.state().members().is_joint() && again.index() <= trio.core(1).log().durable() {
-            let restarted = restart_from(again, &disk, 1, sequor_broker::core::effect::LEVEL);
+            let restarted = restart_from(again, &disk, 1, sequor_state::effect::LEVEL);
             assert!(restarted.state().members().is_joint());
         }
         seen.push(trio.core(1).state().members().is_joint());

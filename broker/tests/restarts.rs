@@ -1,10 +1,10 @@
 //! What a broker does after a start: it goes on from a state and applies the rest of its log.
 
 use raft::eraftpb::{Entry, MessageType};
-use sequor_broker::core::effect::{Envelope, LEVEL, encode};
 use sequor_broker::core::time::Time;
 use sequor_broker::core::{Start, Subscription};
 use sequor_client::protocol::{BrokerId, Offset, Role};
+use sequor_state::effect::{Envelope, LEVEL, encode};
 use sequor_wal::disk::memory::MemoryDisk;
 use sequor_wal::{Checkpoint, Identity};
 

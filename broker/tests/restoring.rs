@@ -2,18 +2,17 @@
 
 use std::sync::Arc;
 
-use sequor_broker::core::{
-    Start,
-    effect::{Effect, Effects},
-    genesis::Member,
-    restoring::up_to,
-};
+use sequor_broker::core::{Start, restoring::up_to};
 use sequor_client::{
     Step,
     protocol::{
         Branch, BrokerId, Epoch, Instance, Offset, OpenSession, ProducerId, Purpose, Request, Resolved,
         Response, Scope, Sequence, Transact,
     },
+};
+use sequor_state::{
+    cluster::genesis::Member,
+    effect::{Effect, Effects},
 };
 use sequor_wal::{Entry, Identity, Log, Position, Settings, disk::memory::MemoryDisk, open_after};
 

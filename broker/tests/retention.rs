@@ -1,12 +1,13 @@
 //! What brokers forget, what they keep, and how a broker goes on whose next entry is gone everywhere.
 
 use sequor_broker::core::snapshot::{Next, Snapshot};
-use sequor_broker::core::{Halt, Keep, Start, Subscription, effect::LEVEL};
+use sequor_broker::core::{Halt, Keep, Start, Subscription};
 use sequor_client::core::Transaction;
 use sequor_client::protocol::{
     BrokerId, End, Epoch, GetEnd, Keys, LogKeeper, Offset, ProducerId, Query, Range, Refusal, Request,
     Response, Retain, Revision, Sequence, Step, Subscribe, Trim, Trimmed, Watch,
 };
+use sequor_state::effect::LEVEL;
 use sequor_wal::disk::memory::MemoryDisk;
 use sequor_wal::{Checkpoint, Disk, Gap, Haste, Identity, Item, copies, installation};
 
@@ -97,7 +98,7 @@ fn the_beginning_of_the_log_goes_once_two_checkpoints_do_not_need_it() {
 
     // It starts again from what is left, and has the same state.
     let (hash, start, disk) = (trio.core(1).state().hash(), newest(&trio, 1), trio.disks[0].clone());
-    *trio.core(1) = restart_from(start, &disk, 1, sequor_broker::core::effect::LEVEL);
+    *trio.core(1) = restart_from(start, &disk, 1, sequor_state::effect::LEVEL);
     assert_eq!(trio.core(1).state().hash(), hash);
     assert_eq!(trio.core(1).log().first_index(), first);
 }
@@ -234,7 +235,7 @@ fn receive(from: &MemoryDisk, to: &std::sync::Arc<dyn Disk>) {
 fn a_broker_whose_next_entry_is_gone_gets_a_new_log() {
     let mut trio = Trio::with_leader();
     // Broker 3 hears nothing of what follows.
-    let (disk, level) = (trio.disks[2].clone(), sequor_broker::core::effect::LEVEL);
+    let (disk, level) = (trio.disks[2].clone(), sequor_state::effect::LEVEL);
     trio.deaf = Some(3);
     let producer = trio.open("a");
     let next = fill(&mut trio, producer, 0);

@@ -2,10 +2,11 @@
 //! shows, and decide nothing by it. So if one clock is wrong, the run stays the same in every byte. If all are set,
 //! it is the same but for what was written down.
 
-use sequor_broker::core::{Subscription, effect::Effects};
+use sequor_broker::core::Subscription;
 use sequor_client::protocol::{
     Alive, Instance, KeepAlive, Offset, OpenSession, Purpose, Refusal, Request, Response, batch::Batch,
 };
+use sequor_state::effect::Effects;
 
 use crate::trio::*;
 

@@ -10,8 +10,8 @@ use std::{
 };
 
 use bytes::{Bytes, BytesMut};
-use sequor_broker::core::effect::{Done, Effect, Place, Write};
 use sequor_client::protocol::{BrokerId, ChangeMember, Epoch, MemberChange, Offset, batch::Batch};
+use sequor_state::effect::{Done, Effect, Place, Write};
 use sequor_wal::Kind;
 use serde_json::Value;
 
@@ -275,8 +275,8 @@ fn an_entry_of_which_a_broker_can_make_no_sense_is_found() {
         }),
         ("a log time that falls", 0, "log time of at least 2 ms", |w| {
             let written = w.written(&["a"]);
-            let envelope = sequor_broker::core::effect::Envelope { level: 1, log_time_ms: 1, wall_ms: 0 };
-            sequor_broker::core::effect::encode(envelope, &[Effect::Append(written)])
+            let envelope = sequor_state::effect::Envelope { level: 1, log_time_ms: 1, wall_ms: 0 };
+            sequor_state::effect::encode(envelope, &[Effect::Append(written)])
         }),
         ("an offset that leaves a gap", 24, "a batch at offset 1", |w| {
             let written = w.written(&["a"]);

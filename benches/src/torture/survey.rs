@@ -9,10 +9,7 @@
 
 use std::{convert::Infallible, path::Path};
 
-use sequor_broker::{
-    core::{effect::Effects, genesis::Genesis, machine::Machine},
-    history::{Digest, Reading, Run},
-};
+use sequor_broker::history::{Digest, Reading, Run};
 use sequor_client::{
     Record,
     protocol::{BrokerId, Offset, batch::Batch},
@@ -24,6 +21,7 @@ use sequor_cli::{
     exit::{Exit, Failure, cannot},
     visible::visible_path,
 };
+use sequor_state::{cluster::genesis::Genesis, effect::Effects, machine::Machine};
 
 /// Records what the log in a data directory holds, up to the last index of which the broker knew that it is committed.
 ///

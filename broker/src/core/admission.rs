@@ -16,15 +16,16 @@ use sequor_client::protocol::limits::ENTRY_BYTES_MAX;
 use sequor_client::protocol::{
     Acks, Context, Feature, MemberChange, ProducerId, Refusal, Report, Request, Response,
 };
+use sequor_state::cluster::access::meant_by;
+use sequor_state::effect::{self, ENVELOPE_BYTES, Envelope};
+use sequor_state::keys::kv::Kv;
+use sequor_state::machine::Machine;
+use sequor_state::ops::{Effect, Operation, RaiseLevel, Verdict, is_lasting};
 use sequor_wal::{Index, Term};
 
-use super::access::meant_by;
-use super::effect::{self, ENVELOPE_BYTES, Envelope};
-use super::kv::Kv;
-use super::machine::Machine;
-use super::ops::{Effect, Operation, RaiseLevel, Task, Verdict, is_lasting};
-use super::queue::Arrived;
+use super::queue::{Arrived, Task};
 use super::reads::{Aside, Question, Tries};
+use super::replica::configuration::conf_change;
 use super::time::Time;
 use super::values::LogValues;
 use super::waiting::{Answer, Caller, StreamId};
@@ -275,7 +276,7 @@ impl Core {
         };
         let caller = *caller;
         if let Some(asker) = self.clients.asker(caller.client)
-            && let Err(refusal) = draft.machine.check_access(asker, &arrived.task.needs())
+            && let Err(refusal) = draft.machine.check_access(asker, &operation.needs())
         {
             return draft.answers.push((caller, Answer::Nothing(Response::Refused(refusal))));
         }
@@ -287,7 +288,7 @@ impl Core {
             &self.replica.node,
             tries.wait(),
             &self.effort,
-            draft.machine.index,
+            draft.machine.index(),
             &draft.values,
         );
         let is_late = sequor_wal::bugs::is_planted("compared-on-applied")
@@ -347,7 +348,9 @@ impl Core {
             Verdict::Regrouped(batch) => Answer::Question(Question::Regrouped(batch)),
         };
         if matches!(answer, Answer::Wrote(_)) {
-            draft.note(asker, at_ms, changes);
+            if let Some(note) = draft.machine.note(asker, at_ms, changes) {
+                draft.write(note);
+            }
         }
         if *early && let Answer::Wrote(Response::Appended(appended)) = &answer {
             draft.early.push((caller, Response::Accepted(appended.clone())));
@@ -387,8 +390,8 @@ impl Core {
         let envelope = Envelope { level, log_time_ms, wall_ms };
         let entry = effect::encode(envelope, &draft.effects);
         assert!(entry.len() <= ENTRY_BYTES_MAX, "no follower takes an entry of {} bytes", entry.len());
-        let members = Arc::clone(&head.machine.members);
-        let proposed = match members.conf_change(&draft.machine.members) {
+        let members = Arc::clone(head.machine.members());
+        let proposed = match conf_change(&members, draft.machine.members()) {
             Some(_) => self.replica.node.propose_members(entry),
             None => self.replica.node.propose(entry),
         };
@@ -396,7 +399,7 @@ impl Core {
             Some(place) => {
                 assert_eq!(place, expected, "raft put the entry elsewhere than admission decided it for");
                 head.index = place.0;
-                head.keys.push_back((place.0, draft.machine.kv.clone()));
+                head.keys.push_back((place.0, draft.machine.kv().clone()));
                 head.machine = draft.machine;
                 self.counters.proposals += 1;
                 self.count_written(&draft.effects);

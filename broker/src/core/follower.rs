@@ -14,7 +14,7 @@ use sequor_client::protocol::{BrokerId, Context, Reads, Refusal, Response};
 use sequor_wal::Term;
 
 use super::Core;
-use super::ops::Task;
+use super::queue::Task;
 use super::reads::Question;
 use super::time::Time;
 use super::waiting::Answer;
@@ -78,7 +78,7 @@ impl Core {
         context.reads == Reads::Stale
             && question.is_for_any_broker()
             && self.state.machine().end() >= seen.end
-            && self.state.machine().kv.revision() >= seen.revision
+            && self.state.machine().kv().revision() >= seen.revision
             && self.state.index() >= self.replica.found_committed()
     }
 }

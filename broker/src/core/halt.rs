@@ -1,13 +1,13 @@
 //! Why a broker must stop serving. `docs/when-a-broker-stops.md` says what an operator does about each fault.
 
 use sequor_client::protocol::BrokerId;
+use sequor_state::checkpoint::StateError;
+use sequor_state::effect::EntryError;
+use sequor_state::machine::Mismatch;
 use sequor_wal::{Index, ReadError};
 use thiserror::Error;
 
 use super::Core;
-use super::checkpoint::StateError;
-use super::effect::EntryError;
-use super::machine::Mismatch;
 
 /// Why a core has ended. It never goes on. After [`Halt::Behind`], the broker starts a new one (`io/mod.rs`, `run_on`).
 #[derive(Debug, Error)]

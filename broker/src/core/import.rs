@@ -10,14 +10,14 @@ use sequor_client::protocol::limits::{
     SESSION_TTL_MS_MIN,
 };
 use sequor_client::protocol::{ClusterId, Instance, KeyValue, OpenSession, ProducerId, Purpose, Revision};
+use sequor_state::cluster::genesis::Genesis;
+use sequor_state::effect::{self, Begun, Effect, Effects, Envelope};
+use sequor_state::keys::kv::{Written, load_of};
+use sequor_state::ops::{Commit, Done};
 use sequor_wal::{Entry, Kind, Position};
 use thiserror::Error;
 
 use super::Start;
-use super::effect::{self, Begun, Effect, Effects, Envelope};
-use super::genesis::Genesis;
-use super::kv::{Written, load_of};
-use super::ops::{Commit, Done};
 
 /// What a cluster is to begin with.
 #[derive(Clone, Debug, Default)]
@@ -136,12 +136,12 @@ impl Import {
             for effect in Effects::open(data.clone()).expect("it was just made") {
                 let effect = effect.expect("it was just made");
                 if let Effect::Commit(done) = &effect {
-                    start.state.kv.begin_at(done.op.at);
+                    start.state.begin_keys_at(done.op.at);
                 }
                 start.state.absorb(&effect);
             }
         }
-        start.state.kv.begin_at(self.revision.max(Revision(1)));
+        start.state.begin_keys_at(self.revision.max(Revision(1)));
         let position = entries.iter().fold(start.position(), Position::then);
         Ok((entries, start.at(position)))
     }

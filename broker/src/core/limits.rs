@@ -11,23 +11,20 @@
 //!
 //! Each broker counts for itself, and forgets it when it stops. Nothing of this is in the log.
 //!
-//! What the keys of a client take follows from the state (`kv/sizes.rs`), and so is the same on all brokers.
+//! What the keys of a client take follows from the state (its `cluster/quotas.rs`), and so is the same on all brokers.
 
 use std::collections::BTreeMap;
 
-use sequor_client::protocol::{Quota, Refusal, Rule};
+use sequor_client::protocol::{Quota, Refusal};
+use sequor_state::cluster::access::Asker;
+use sequor_state::cluster::quotas::{AGAIN_MS, at_limit};
 
 use super::Core;
-use super::access::{Asker, digest_of};
-use super::machine::Machine;
-use super::ops::{Commit, Done, Effect};
 use super::time::Time;
 use super::waiting::ClientId;
 
 /// How far a client may be behind with its payments. Microseconds.
 const BEHIND_US_MAX: u64 = 1_000_000;
-/// When a client may try again that waits for another one to leave, or for a lease to end. Milliseconds.
-const AGAIN_MS: u64 = 1000;
 /// Connections of a client without a rule, if no limit is set for it. Others must still find room. Count.
 const STRANGER_CONNECTIONS_MAX: u64 = 16;
 /// Clients whose payments are remembered though they may be complete. Count.
@@ -63,12 +60,6 @@ impl Account {
     fn take(&mut self, now: Time, price_us: u64) {
         self.paid_at = self.paid_at.max(now) + price_us;
     }
-}
-
-/// The refusal of a client that is at its limit.
-fn at_limit(client: &str, quota: Quota, most: u64, after_ms: u64) -> Refusal {
-    let limit = Rule::Limit(quota, most).to_string();
-    Refusal::AtLimit { client: client.to_owned(), limit, after_ms }
 }
 
 impl Core {
@@ -115,44 +106,5 @@ impl Core {
         let Some(most) = most.filter(|_| *asker != Asker::administrator()) else { return Ok(()) };
         let count = self.clients.all().filter(|other| access.payer(other) == name).count();
         if (count as u64) < most { Ok(()) } else { Err(at_limit(name, Quota::Connections, most, AGAIN_MS)) }
-    }
-}
-
-impl Machine {
-    /// Whether a client may open one more session. Those that a gateway opens for others are its own.
-    pub(super) fn check_leases_of(&self, asker: &Asker) -> Result<(), Refusal> {
-        let limits = self.kv().access().limits(asker.certificate());
-        match limits.and_then(|limits| limits.get(&Quota::Leases)) {
-            Some(most)
-                if self.sessions().begun_by(digest_of(asker)).take(*most as usize).count() as u64
-                    == *most =>
-            {
-                Err(at_limit(asker.certificate(), Quota::Leases, *most, AGAIN_MS))
-            }
-            _ => Ok(()),
-        }
-    }
-
-    /// Whether the keys that a client may write have room for a transaction of that client. One that makes them no
-    /// larger is always welcome.
-    pub(super) fn check_keys_of(&self, asker: &Asker, effects: &[Effect]) -> Result<(), Refusal> {
-        let access = self.kv().access();
-        let (Some(keys), Some(limits)) = (access.limited_keys_of(&asker.name), access.limits(&asker.name))
-        else {
-            return Ok(());
-        };
-        let most = limits[&Quota::Keys];
-        let mut after = self.kv().clone();
-        for effect in effects {
-            if let Effect::Commit(Done { op: Commit { written, values, .. }, .. }) = effect {
-                after.absorb(written, values, 0, 0);
-            }
-        }
-        let bytes = after.size(keys);
-        if bytes <= most || bytes <= self.kv().size(keys) {
-            return Ok(());
-        }
-        let limit = Rule::Limit(Quota::Keys, most).to_string();
-        Err(Refusal::NoRoom { client: asker.name.clone(), limit, bytes })
     }
 }

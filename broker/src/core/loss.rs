@@ -2,10 +2,10 @@
 
 use std::fmt;
 
+use sequor_state::effect::{Effect, Effects};
 use sequor_wal::{Entry, Index};
 
 use super::Start;
-use super::effect::{Effect, Effects};
 
 /// What was lost with a gap in the log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -59,11 +59,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use sequor_client::protocol::BrokerId;
+use sequor_state::cluster::genesis::Member;
+use sequor_state::cluster::members::Members;
 use sequor_wal::{Index, Position, Term, Vote};
 use serde::{Deserialize, Serialize};
 
-use super::genesis::Member;
-use super::members::Members;
 use super::{Core, Start};
 
 /// More terms than any brokers can have begun without a trace on any disk. Count.
@@ -212,8 +212,8 @@ impl Core {
 
 #[cfg(test)]
 mod tests {
-    use super::super::genesis::{Genesis, Settings};
     use super::*;
+    use sequor_state::cluster::genesis::{Genesis, Settings};
 
     fn standing(term: Term, applied: Index, ids: &[u64]) -> Standing {
         let member = |id: &u64| {

@@ -17,11 +17,12 @@
 use std::sync::Arc;
 
 use sequor_client::protocol::{BrokerId, ChangeMember, MemberChange, Members as Listed, Objection, Refusal};
+use sequor_state::cluster::members::Members;
+use sequor_state::machine::{Machine, Operation};
+use sequor_state::ops::SettleMembers;
 use sequor_wal::Index;
 
-use super::machine::{Machine, Operation};
-use super::members::{Members, is_same_conf};
-use super::ops::SettleMembers;
+use super::replica::configuration::{conf_change, conf_state, is_same_conf};
 use super::time::Time;
 use super::{Core, Halt};
 
@@ -45,10 +46,10 @@ impl Core {
             }
             MemberChange::Add { .. } | MemberChange::Promote | MemberChange::Remove => {}
         }
-        if self.replica.node.is_changing_members() || *state.members != *self.state.machine().members {
+        if self.replica.node.is_changing_members() || *state.members() != *self.state.machine().members() {
             return refuse(asked.member, Objection::Changing);
         }
-        let after = state.members.after(asked).ok().flatten()?;
+        let after = state.members().after(asked).ok().flatten()?;
         if matches!(asked.change, MemberChange::Promote) {
             match self.replica.lacks(now, asked.member) {
                 None => return refuse(asked.member, Objection::Silent),
@@ -64,7 +65,7 @@ impl Core {
             let (heard, voters) = (heard as u64, voters.len() as u64);
             return refuse(asked.member, Objection::NoMajority { heard, voters });
         }
-        let stays = |voter: &BrokerId| state.members.voters().any(|before| before == *voter);
+        let stays = |voter: &BrokerId| state.members().voters().any(|before| before == *voter);
         let successors: Vec<_> = voters.into_iter().filter(stays).collect();
         // If all voters are new, one of them can lead only after the change. `settle_members` then hands over.
         if self.is_leaving(&after) && !successors.is_empty() {
@@ -78,8 +79,8 @@ impl Core {
     /// as soon as it has applied the one before.
     pub(super) fn settle_members(&mut self, now: Time) {
         let Some(head) = self.head() else { return };
-        let members = Arc::clone(&self.state.machine().members);
-        let is_under_way = || *members != *head.machine.members;
+        let members = Arc::clone(self.state.machine().members());
+        let is_under_way = || members != *head.machine.members();
         if !members.is_changing() || self.replica.node.is_changing_members() || is_under_way() {
             return;
         }
@@ -113,17 +114,17 @@ impl Core {
 
     /// Gives raft the configuration after an applied entry. `before` are the members before it.
     pub(super) fn follow_members(&mut self, index: Index, before: &Arc<Members>) -> Result<(), Halt> {
-        let after = Arc::clone(&self.state.machine().members);
+        let after = Arc::clone(self.state.machine().members());
         if Arc::ptr_eq(before, &after) {
             return Ok(());
         }
-        if let Some(change) = before.conf_change(&after) {
+        if let Some(change) = conf_change(before, &after) {
             if sequor_wal::bugs::is_planted("member-change-twice") && index <= self.replica.found_committed()
             {
                 let _first = self.replica.node.change_members(&change);
             }
             let conf = self.replica.node.change_members(&change);
-            let is_same = conf.as_ref().is_ok_and(|conf| is_same_conf(conf, &after.conf_state()));
+            let is_same = conf.as_ref().is_ok_and(|conf| is_same_conf(conf, &conf_state(&after)));
             let bugs = ["member-learner-counted", "member-removed-counted"];
             let is_wrong_on_purpose = bugs.into_iter().any(sequor_wal::bugs::is_planted);
             assert!(

@@ -40,53 +40,33 @@
 //! were written, or the log has lost entries that the broker had acknowledged. The core then *halts*. It answers
 //! nobody any more, and [`Core::halted`] says why.
 
-pub(crate) mod access;
 mod admission;
-mod audit;
-mod checkpoint;
-pub mod effect;
+mod clients;
 mod events;
 mod follower;
-pub mod genesis;
-mod groups;
-mod guards;
 mod halt;
-mod idempotency;
 mod idle;
 pub mod import;
-mod key_ranges;
-pub mod kv;
 mod limits;
 mod loss;
 mod lost_vote;
-pub mod machine;
-pub mod members;
 mod membership;
 mod observer;
-pub mod ops;
-mod page;
 mod peer;
 mod positions;
-mod producer;
-pub mod producers;
 mod queue;
 mod reads;
 mod replica;
 mod replies;
 pub mod restoring;
 mod retention;
-pub mod sessions;
-pub(crate) mod simulated_steps;
 pub mod snapshot;
 mod start;
 mod state;
 mod status;
-mod tally;
 pub mod time;
-pub(crate) mod transaction;
 mod values;
 mod waiting;
-mod window;
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -96,24 +76,24 @@ use raft::eraftpb::ConfState;
 use sequor_client::protocol::{
     BrokerId, ClusterId, Counters, Incarnation, LeaderChanged, Lineage, Offset, Refusal, Response,
 };
+use sequor_state::cluster::access::Asker;
+use sequor_state::cluster::members::Members;
+use sequor_state::keys::kv::Kv;
+use sequor_state::machine::Machine;
 use sequor_wal::{Index, Log};
 
-use self::access::{Asker, Clients};
 use self::admission::Leader;
+use self::clients::Clients;
 use self::follower::Asking;
-use self::kv::Kv;
 use self::limits::Accounts;
-use self::machine::Machine;
-use self::members::Members;
 use self::queue::Queue;
 use self::reads::Reads;
-use self::replica::{Replica, Work, from_raft};
+use self::replica::{Replica, Work, configuration::conf_state, from_raft};
 use self::retention::Retention;
 use self::state::State;
 use self::time::{LogClock, Time};
 use self::waiting::Waiting;
 
-pub use self::checkpoint::StateError;
 pub use self::halt::Halt;
 pub use self::loss::Loss;
 pub use self::lost_vote::{LostVote, Standing};
@@ -127,6 +107,8 @@ pub use self::retention::{CHECKPOINTS_KEPT, Keep, Needs};
 pub use self::start::Start;
 pub use self::status::{Surroundings, Traffic};
 pub use self::waiting::{Caller, ClientId, StreamId};
+pub(crate) use self::{queue::Task, reads::Question};
+pub use sequor_state::checkpoint::StateError;
 
 /// After so much work a pass ends, and the driver can hand in events again. The unit is one look at a key. Count.
 const EFFORT_PER_PASS_MAX: usize = 1 << 16;
@@ -221,7 +203,7 @@ impl Core {
         let is_new = position == 0 && members.get(settings.broker).is_none();
         let conf = match is_new && sequor_wal::bugs::is_planted("member-without-members") {
             true => ConfState::default(),
-            false => members.conf_state(),
+            false => conf_state(&members),
         };
         let clock = LogClock::new(state.machine().log_time_ms(), now);
         Self {

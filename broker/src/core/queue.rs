@@ -2,10 +2,10 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use sequor_client::protocol::{ProducerId, Reads, Refusal, Token};
+use sequor_client::protocol::{ProducerId, Reads, Refusal, Request, Token};
+use sequor_state::ops::Operation;
 
-use super::ops::{Operation, Task};
-use super::reads::Tries;
+use super::reads::{Question, Tries};
 use super::time::Time;
 use super::waiting::{Caller, StreamId};
 
@@ -29,7 +29,24 @@ pub(super) struct Arrived {
     pub(super) task: Task,
 }
 
+/// What a request asks for.
+#[derive(Clone, Debug)]
+pub(crate) enum Task {
+    /// It may change the state.
+    Change(Operation),
+    /// It only reads.
+    Ask(Question),
+}
+
 impl Task {
+    /// Decodes a request.
+    ///
+    /// # Errors
+    /// What is wrong with the request in any state.
+    pub(crate) fn read(request: Request) -> Result<Self, Refusal> {
+        Ok(Operation::read(request)?.map_or_else(|question| Self::Ask(question.into()), Self::Change))
+    }
+
     /// Maximum size of the task in an entry. Bytes.
     pub(super) fn entry_bytes_max(&self) -> usize {
         match self {
@@ -139,7 +156,9 @@ impl Queue {
     }
 
     pub(super) fn next_entry_bytes(&self) -> Option<usize> {
-        let bytes_max = |arrived: &Arrived| arrived.task.entry_bytes_max() + arrived.task.notes_bytes_max();
-        self.arrived.front().map(bytes_max)
+        self.arrived.front().map(|arrived| match &arrived.task {
+            Task::Change(operation) => operation.bytes_max() + operation.notes_bytes_max(),
+            Task::Ask(_) => 0,
+        })
     }
 }

@@ -23,16 +23,16 @@ use std::collections::VecDeque;
 
 use bytes::{Bytes, BytesMut};
 use sequor_client::protocol::{LogKeeper, Offset, Revision, Trim};
+use sequor_state::effect::{LOG_TIME_AT, u64_at};
+use sequor_state::keys::kv::version::Value;
+use sequor_state::keys::transaction::Values as _;
+use sequor_state::machine::Machine;
+use sequor_state::ops::{Carried, Carry, Operation};
 use sequor_wal::{Index, ReadError, Removal, Wait};
 
-use super::effect::{LOG_TIME_AT, u64_at};
-use super::kv::version::Value;
-use super::machine::Machine;
-use super::ops::{Carried, Carry, Operation};
 use super::positions::{BYTES_PER_MARK, Positions};
 use super::reads::{Aside, Tries};
 use super::time::Time;
-use super::transaction::Values as _;
 use super::values::LogValues;
 use super::{Core, Halt, Start};
 
@@ -87,8 +87,8 @@ fn needed_by(state: &Machine, positions: &Positions, revisions: &Positions, next
         true => positions.at_or_before(state.first().0),
         false => next,
     };
-    let changes = match state.kv.oldest() < state.kv.revision() {
-        true => revisions.at_or_before(state.kv.oldest().0 + 1),
+    let changes = match state.kv().oldest() < state.kv().revision() {
+        true => revisions.at_or_before(state.kv().oldest().0 + 1),
         false => next,
     };
     (records, changes)
@@ -98,7 +98,7 @@ impl Start {
     /// From where this state needs the log. Looks at every key.
     #[must_use]
     pub fn needs(&self) -> Needs {
-        let (kv, next) = (&self.state.kv, self.index() + 1);
+        let (kv, next) = (self.state.kv(), self.index() + 1);
         let (records, changes) = needed_by(&self.state, &self.positions, &self.revisions, next);
         let readers = records.min(changes);
         let (mut values, mut old_value_bytes) = (next, 0);
@@ -164,13 +164,14 @@ impl Core {
     /// if a client has trimmed records and waits for the disk space.
     #[must_use]
     pub fn is_held_by_checkpoints(&self) -> bool {
-        let (is_lacking, is_wanted) = (self.lacking().is_some(), self.state.machine().is_space_wanted);
+        let (is_lacking, is_wanted) = (self.lacking().is_some(), self.state.machine().is_space_wanted());
         let Some(second) = self.second_segment().filter(|_| is_lacking || is_wanted) else { return false };
         let (records, changes) = self.needed_now();
         let readers = records.min(changes);
         let checkpoints = &self.retention.checkpoints;
         let is_behind = |needs: &Needs| {
-            is_wanted && needs.state < self.state.machine().freed_at || is_lacking && needs.readers < readers
+            is_wanted && needs.state < self.state.machine().freed_at()
+                || is_lacking && needs.readers < readers
         };
         readers >= second && (checkpoints.len() < CHECKPOINTS_KEPT || checkpoints.iter().any(is_behind))
     }
@@ -285,7 +286,7 @@ impl Core {
             let is_saved =
                 self.retention.checkpoints.back().is_some_and(|needs| needs.state == self.state.index());
             let log_time_ms = self.replica.log_time_ms(now);
-            let is_past_due = || self.head().is_some_and(|head| head.machine.kv.is_past_due(log_time_ms));
+            let is_past_due = || self.head().is_some_and(|head| head.machine.kv().is_past_due(log_time_ms));
             if self.lacking().is_some() && is_past_due() || is_saved && self.is_held_by_checkpoints() {
                 operations.push(Operation::Carry(Carry::nothing(false)));
             }
@@ -343,7 +344,7 @@ impl Core {
         self.retention.next_slice = now + SLICE_EVERY_US;
         let values = LogValues::new(&self.replica.node, carrying.tries.wait(), &self.effort);
         let (mut keys, mut data, mut next) = (Vec::new(), BytesMut::new(), None);
-        for (looked_at, (key, version)) in head.machine.kv.live_from(&carrying.next).enumerate() {
+        for (looked_at, (key, version)) in head.machine.kv().live_from(&carrying.next).enumerate() {
             if looked_at == KEYS_PER_SLICE {
                 next = Some(key);
                 break;

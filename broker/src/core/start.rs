@@ -12,11 +12,11 @@
 //! The log adds its table of old segments, which a start need not read.
 
 use sequor_client::protocol::ClusterId;
+use sequor_state::checkpoint::StateError;
+use sequor_state::cluster::genesis::{Genesis, GenesisError, read, section};
+use sequor_state::machine::Machine;
 use sequor_wal::{Checkpoint, Index, Log, Position, Section, Table};
 
-use super::checkpoint::StateError;
-use super::genesis::{Genesis, GenesisError, read, section};
-use super::machine::Machine;
 use super::positions::Positions;
 use super::retention::Needs;
 use super::state::State;

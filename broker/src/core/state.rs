@@ -7,12 +7,12 @@ use std::cell::Cell;
 
 use bytes::Bytes;
 use sequor_client::protocol::{Revision, StateHash};
+use sequor_state::effect::{Done, Effect, Effects, EntryError, Envelope, Write};
+use sequor_state::keys::kv::Kv;
+use sequor_state::machine::Machine;
 use sequor_wal::{Entry, Fetch, Index, Log, Wait};
 
 use super::Halt;
-use super::effect::{Done, Effect, Effects, EntryError, Envelope, Write};
-use super::kv::Kv;
-use super::machine::Machine;
 use super::positions::Positions;
 use super::replica::Node;
 use super::replica::lacks;
@@ -123,7 +123,7 @@ impl State {
     ) -> Result<(), Halt> {
         let (index, bytes) = (*index, data.len());
         let damaged = |cause| Halt::Entry { index, cause };
-        let (end, revision) = (self.machine.end(), self.machine.kv.revision());
+        let (end, revision) = (self.machine.end(), self.machine.kv().revision());
         let effects = Effects::open(data.clone()).map_err(damaged)?;
         let Envelope { level, log_time_ms, .. } = effects.envelope;
         if level > self.known_level {
@@ -142,13 +142,13 @@ impl State {
             notice(&effect);
         }
         if let Some(keys) = keys {
-            self.machine.kv = keys;
+            self.machine.set_keys(keys);
         }
         match self.machine.end() > end {
             true => self.positions.note(end.0, index, bytes),
             false => self.positions.pass(bytes),
         }
-        match self.machine.kv.revision() > revision {
+        match self.machine.kv().revision() > revision {
             true => self.revisions.note(revision.0 + 1, index, bytes),
             false => self.revisions.pass(bytes),
         }
@@ -178,7 +178,7 @@ impl<'a> Applied<'a> {
 
     /// The first revision whose change watchers can be told from this log.
     pub(super) fn first_change(self) -> Revision {
-        let oldest = self.machine().kv.oldest();
+        let oldest = self.machine().kv().oldest();
         match self.state.cut_by {
             Some(needs) => needs.oldest.plus(1).max(oldest),
             // The log began later already when this broker started.

@@ -6,8 +6,8 @@ use sequor_client::protocol::{
     self as wire, Activity, BrokerHealth, Callers, Certificate, Clock, Counters, Member, Offset, Room,
     ServerHello, Status, Timed, Usage,
 };
+use sequor_state::machine::Machine;
 
-use super::machine::Machine;
 use super::{Core, PEER_VERSIONS, PeerHello, time::Time};
 
 /// What passed the socket of a broker since it started. Counts.

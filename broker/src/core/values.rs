@@ -8,11 +8,11 @@ use std::cell::{Cell, RefCell};
 
 use bytes::Bytes;
 use sequor_client::protocol::{Offset, Refusal};
+use sequor_state::keys::kv::version::Place;
+use sequor_state::keys::transaction::Values;
 use sequor_wal::{Fetch, Index, ReadError, Wait};
 
-use super::kv::version::Place;
 use super::replica::Node;
-use super::transaction::Values;
 
 /// See the file's header.
 #[derive(Debug)]

@@ -18,14 +18,11 @@ use sequor_client::protocol::{
     Acks, Append, BrokerId, ClusterId, Context, Epoch, GetEnd, GetStatus, Incarnation, Instance, Lineage,
     ListProducers, Open, ProducerId, Request, RequestId, Sequence, batch::BatchBuilder,
 };
+use sequor_state::cluster::genesis::{Genesis, Member, Settings as Shared};
 use sequor_wal::{Entry, Identity, Opened, Ticket, disk::memory::MemoryDisk};
 
 use super::peer::seal;
-use crate::core::{
-    Caller, Core, PeerMessage, Settings, Start, StreamId, Timing,
-    genesis::{Genesis, Member, Settings as Shared},
-    time::Time,
-};
+use crate::core::{Caller, Core, PeerMessage, Settings, Start, StreamId, Timing, time::Time};
 
 const CLUSTER: [u8; 16] = [7; 16];
 const OPS_MAX: usize = 200;
@@ -81,7 +78,7 @@ fn start() -> Core {
         incarnation: Incarnation([1; 16]),
         tick_us: TICK_US,
         timing: Timing { heartbeat_ticks: 3, election_ticks: 15 },
-        level: crate::core::effect::LEVEL,
+        level: sequor_state::effect::LEVEL,
         seed: 1,
     };
     let start = Start::genesis(settings.cluster, &genesis());

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use super::core::genesis;
-use crate::core::{
+use sequor_state::{
     effect::{self, Effect, Effects, EntryError},
     machine::{Machine, Verdict},
 };

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use sequor_state::cluster::genesis::{Genesis, MEMBERS, SETTINGS};
 use sequor_wal::{Disk, disk::memory::MemoryDisk, fuzz::seal_sections, sections::File};
 
 use super::core::genesis;
-use crate::core::genesis::{Genesis, MEMBERS, SETTINGS};
 
 /// A sections file, as the genesis and as the pins; then the input as the content of one section of a genesis.
 pub fn sections(data: &[u8]) {

@@ -6,10 +6,10 @@ use std::iter::Flatten;
 
 use sequor_client::protocol::batch::Batch;
 use sequor_client::protocol::{Keys, Offset, ProducerId};
+use sequor_state::effect::{Done, Effect, From, Granted, KeysChange, Place, Write};
+use sequor_state::keys::kv::Written;
 
 use super::{Event, KeysEvent, Run};
-use crate::core::effect::{Done, Effect, From, Granted, KeysChange, Place, Write};
-use crate::core::kv::Written;
 
 /// The name of a session's producer in a history. In the log it has none.
 #[must_use]

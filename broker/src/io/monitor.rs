@@ -28,6 +28,7 @@ use rustix::{fs::statvfs, param::page_size};
 use sequor_client::protocol::{
     BrokerId, Callers, Certificate, Clock, ClusterId, Obstacle, Offset, Room, Status, Usage,
 };
+use sequor_state::machine::Machine;
 use tokio::{
     sync::{oneshot, watch},
     time::interval,
@@ -43,7 +44,7 @@ use super::{
     new_runtime, service,
     spread::Spread,
 };
-use crate::core::{Readiness, machine::Machine};
+use crate::core::Readiness;
 
 /// What a broker does before it serves.
 pub(super) const READING: &str = "reads its log";

@@ -181,7 +181,7 @@ fn settings(config: &Config, identity: &Identity) -> Result<Settings, ServeError
             heartbeat_ticks: ticks(config.heartbeat_ms),
             election_ticks: ticks(config.election_ms),
         },
-        level: crate::core::effect::LEVEL,
+        level: sequor_state::effect::LEVEL,
         keep: Keep { bytes: config.keep_bytes, age_ms: config.keep_hours.map(|hours| hours * 3_600_000) },
         seed,
     })

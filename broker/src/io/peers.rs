@@ -13,9 +13,10 @@ use std::{cell::RefCell, collections::BTreeMap, net::SocketAddr, rc::Rc, sync::A
 
 use quinn::Connection;
 use sequor_client::protocol::BrokerId;
+use sequor_state::cluster::members::Members;
 
 use super::{broker::Broker, close::Close, peer_link::PeerLink};
-use crate::core::{PeerMessage, members::Members};
+use crate::core::PeerMessage;
 
 /// What a broker is told that was removed.
 const DISMISSAL: &str = "this broker was removed from the cluster";

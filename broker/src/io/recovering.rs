@@ -8,6 +8,7 @@ use std::{cell::RefCell, collections::BTreeMap, io, net::SocketAddr, rc::Rc, syn
 
 use quinn::Connection;
 use sequor_client::protocol::{BrokerId, ClusterId, Incarnation, Lineage};
+use sequor_state::{cluster::genesis::Member, effect::LEVEL};
 use sequor_wal::{Disk, Identity};
 use tokio::{
     task::spawn_local,
@@ -29,7 +30,7 @@ use super::{
     repair_requests,
     tls::{Role, chain_of, protocol_of},
 };
-use crate::core::{PEER_VERSIONS, PeerHello, Standing, effect::LEVEL, genesis::Member};
+use crate::core::{PEER_VERSIONS, PeerHello, Standing};
 
 /// See the file's header.
 pub(super) struct RecoveringBroker {

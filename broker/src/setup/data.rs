@@ -15,13 +15,13 @@ use std::{
 };
 
 use sequor_client::protocol::ClusterId;
+use sequor_state::cluster::genesis::Genesis;
 use sequor_wal::{
     Disk as _, Haste, Identity,
     disk::{mmap::MmapDisk, read_only::ReadOnlyDisk},
 };
 
 use super::{SetupError, check_finished};
-use crate::core::genesis::Genesis;
 
 /// The file that makes a directory a broker's data directory.
 const IDENTITY: &str = "identity";

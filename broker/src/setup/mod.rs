@@ -49,6 +49,7 @@ use sequor_client::{
     Address, Config, ConfigError, crypto,
     protocol::{ADMINISTRATOR, BrokerId, ClusterId, Lineage},
 };
+use sequor_state::cluster::genesis::{Genesis, GenesisError, Member, Settings};
 use sequor_wal::{CheckpointError, Identity, IdentityError, disk::mmap::OpenDirError};
 use thiserror::Error;
 
@@ -62,7 +63,6 @@ pub use self::restored::{RestoreError, Restored};
 pub use self::rotation::Round;
 use self::site::{Begins, Site};
 pub use self::site::{check_finished, remains_of_another};
-use crate::core::genesis::{Genesis, GenesisError, Member, Settings};
 use crate::io::TlsError;
 
 /// The name of the file that tells a client how to reach the cluster.

@@ -22,12 +22,12 @@ use sequor_client::{
     Address,
     protocol::{self, BrokerId},
 };
+use sequor_state::cluster::genesis::Genesis;
 use sequor_wal::Identity;
 
 use super::{
     CLIENT, ClusterDir, Readers, SetupError, certificates, config, data, texts, write, write_certified,
 };
-use crate::core::genesis::Genesis;
 use crate::io::tls::Fingerprint;
 
 /// The files of a new broker, in one directory.

@@ -18,6 +18,10 @@ use sequor_client::{
     Address,
     protocol::{ClusterId, Offset, Revision},
 };
+use sequor_state::{
+    cluster::genesis::{Genesis, GenesisError},
+    effect::EntryError,
+};
 use sequor_wal::{
     CheckpointError, Disk, Entry, Haste, Identity, Log, OpenError, Position, ReadError, Settings, SyncError,
     Vote, open_after,
@@ -27,8 +31,6 @@ use thiserror::Error;
 use super::{Begins, ClusterDir, Remains, RemainsError, SetupError, Validity, data, random};
 use crate::core::{
     Halt, Start, StateError,
-    effect::EntryError,
-    genesis::{Genesis, GenesisError},
     import::{Import, ImportError},
     restoring,
 };

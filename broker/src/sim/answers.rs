@@ -12,14 +12,16 @@ use std::fmt::Display;
 
 use bytes::Bytes;
 use sequor_client::protocol::{Class, Context, Lineage, Reads, Refusal, Request, RequestId, Response, Token};
+use sequor_state::cluster::access::{Asker, meant_by};
+use sequor_state::effect::{Commit, Effect, Effects};
+use sequor_state::machine::{Machine, Operation, Verdict};
+use sequor_state::ops::{self, View, Write};
+
+use crate::core::{Question, Task};
 use sequor_wal::Index;
 
 use super::judge::{Violation, violated};
 use crate::core::Reply;
-use crate::core::access::{Asker, meant_by};
-use crate::core::effect::{Commit, Effect, Effects};
-use crate::core::machine::{Machine, Operation, Verdict};
-use crate::core::ops::{self, Question, Task, View, Write};
 use crate::core::{Caller, StreamId};
 
 /// The state is written as a checkpoint and read back after this many entries.
@@ -285,7 +287,7 @@ mod tests {
     use super::super::machine::LINEAGE;
     use super::super::world::genesis;
     use super::*;
-    use crate::core::effect::{self, Envelope};
+    use sequor_state::effect::{self, Envelope};
 
     fn open(instance: u8) -> Open {
         Open { name: "a".into(), instance: Instance([instance; 16]), expected_epoch: Epoch(0) }

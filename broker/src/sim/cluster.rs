@@ -5,6 +5,7 @@ use std::error::Error;
 
 use bytes::Bytes;
 use sequor_client::protocol::{BrokerId, Response};
+use sequor_state::simulated_steps;
 
 use super::chance::{chance, within};
 use super::faults::Fault;
@@ -14,7 +15,7 @@ use super::network::Node;
 use super::world::{Event, World};
 
 use crate::core::time::Time;
-use crate::core::{Core, Halt, PeerMessage, simulated_steps};
+use crate::core::{Core, Halt, PeerMessage};
 
 /// A pass begins at most this long after the event that requests it. So events gather, as in reality.
 const PASS_WITHIN_US: u64 = 60;

@@ -20,6 +20,7 @@ use sequor_client::protocol::limits::DELIVERY_BYTES_MAX;
 use sequor_client::protocol::{
     Acks, Append, Context, Epoch, ProducerId, Request, RequestId, Response, Sequence, ServerHello, Subscribe,
 };
+use sequor_state::simulated_steps;
 
 use super::answers::Since;
 use super::chance::{chance, within};
@@ -29,7 +30,7 @@ use super::judge::Violation;
 use super::network::Node;
 use super::world::{Event, World};
 use crate::core::time::Time;
-use crate::core::{Caller, Core, Reply, StreamId, simulated_steps};
+use crate::core::{Caller, Core, Reply, StreamId};
 
 #[cfg(feature = "virtual")]
 pub(crate) use self::program::Port;

@@ -8,9 +8,9 @@ use std::collections::BTreeMap;
 
 use sequor_client::core::{Event as News, Failure, Fate};
 use sequor_client::protocol::{Refusal, Resolved, Response};
+use sequor_state::ops::Effect;
 
 use super::faults::Profile;
-use crate::core::ops::Effect;
 
 /// The states that a run of a thousand seeds must reach at least once each.
 const fn expected(profile: Profile) -> &'static [&'static str] {

@@ -23,14 +23,14 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use bytes::Bytes;
+use sequor_state::cluster::genesis::Genesis;
+use sequor_state::cluster::members::Members;
 use sequor_wal::{Index, Log, Position, Term, Vote};
 
 use super::coverage::Reached;
 use super::machine::{Machine, Synced};
 use super::roll::Roll;
 use crate::core::Core;
-use crate::core::genesis::Genesis;
-use crate::core::members::Members;
 
 /// A broken promise.
 #[derive(Clone, Debug, PartialEq, Eq)]

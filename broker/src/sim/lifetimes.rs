@@ -13,10 +13,10 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use sequor_client::protocol::{Instance, ProducerId, Request, RequestId, Response};
+use sequor_state::effect::{Effect, Effects};
 use sequor_wal::{Index, Term};
 
 use super::judge::{Violation, violated};
-use crate::core::effect::{Effect, Effects};
 use crate::core::time::Time;
 use crate::core::{Caller, Core, Reply, StreamId};
 

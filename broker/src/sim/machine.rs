@@ -5,6 +5,7 @@ use std::sync::Arc;
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::Rng;
 use sequor_client::protocol::{BrokerId, ClusterId, Incarnation, Lineage};
+use sequor_state::cluster::genesis::Genesis;
 use sequor_wal::disk::memory::MemoryDisk;
 use sequor_wal::{
     Checkpoint, CheckpointError, Damage, Disk, Gap, Haste, Identity, IdentityError, Index, Log, OpenError,
@@ -17,7 +18,6 @@ use super::chance::{chance, within};
 use super::clock::Clock;
 use super::files::{IDENTITY, VOTE};
 use super::rot::{self, Struck};
-use crate::core::genesis::Genesis;
 use crate::core::snapshot::{Next, Snapshot, SnapshotReceiver};
 use crate::core::time::Time;
 use crate::core::{CHECKPOINTS_KEPT, CopyJob, Core, Keep, LostVote, Reading, Settings, Start, Timing};
@@ -286,7 +286,7 @@ impl Machine {
             incarnation,
             tick_us: self.build.tick_us,
             timing: self.build.timing,
-            level: crate::core::effect::LEVEL,
+            level: sequor_state::effect::LEVEL,
             keep: Keep::default(),
             seed,
         }

@@ -9,11 +9,11 @@ use rand_chacha::ChaCha8Rng;
 use sequor_client::protocol::{
     BrokerId, ChangeMember, Class, Context, MemberChange, Request, RequestId, Response, Seat,
 };
+use sequor_state::cluster::members::Members;
 
 use super::chance::{chance, pick, within};
 use super::judge::Violation;
 use super::world::{Event, World, genesis};
-use crate::core::members::Members;
 use crate::core::time::Time;
 use crate::core::{Caller, Core, Reply, StreamId};
 

@@ -13,12 +13,12 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use sequor_client::core::ProducerKey;
 use sequor_client::protocol::{Offset, Refusal, Sequence, Span};
+use sequor_state::effect::{Effects, EntryError};
 
 use super::content::run;
 use super::coverage::Reached;
 use super::judge::Violation;
 use crate::core::Core;
-use crate::core::effect::{Effects, EntryError};
 use crate::history::{Checker, Event, KEYS_PREFIX, KeysEvent, Place, Reading, Seen, Violation as Broken};
 
 /// The recorder. See the file's header.

@@ -6,11 +6,11 @@
 use sequor_wal::{Entry, Kind};
 
 use super::judge::{Violation, violated};
-use crate::core::effect::Effects;
-use crate::core::genesis::Genesis;
-use crate::core::members::Members;
-use crate::core::ops::Effect;
 use sequor_client::protocol::{BrokerId, Seat};
+use sequor_state::cluster::genesis::Genesis;
+use sequor_state::cluster::members::Members;
+use sequor_state::effect::Effects;
+use sequor_state::ops::Effect;
 
 /// See the file's header.
 #[derive(Clone, Debug)]

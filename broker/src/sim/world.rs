@@ -12,6 +12,7 @@ use bytes::Bytes;
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::{Rng, SeedableRng};
 use sequor_client::protocol::{BrokerId, Status};
+use sequor_state::cluster::genesis::{Genesis, Member};
 
 use super::answers::Answers;
 use super::chance::within;
@@ -28,7 +29,6 @@ use super::network::{Network, Weather};
 use super::operator::{NEWCOMERS, Operator};
 use super::recorder::{Recorder, entries};
 use crate::core::Core;
-use crate::core::genesis::{Genesis, Member};
 use crate::core::time::Time;
 
 /// Faults happen until this time. After that, the cluster must come to rest.
@@ -457,7 +457,7 @@ impl World {
         self.judge.check_states(&cores)?;
         let archive = self.judge.archive();
         if let Some(core) = cores.first() {
-            let genesis = crate::core::machine::Machine::new(core.state().genesis());
+            let genesis = sequor_state::machine::Machine::new(core.state().genesis());
             self.lifetimes.judge(entries(core, archive), self.now)?;
             let folded = self.answers.judge(genesis, LINEAGE, entries(core, archive))?;
             if folded.hash() != core.state().hash() {
@@ -602,5 +602,5 @@ pub(super) fn genesis(brokers: u64) -> Genesis {
         address: format!("broker-{id}:7400"),
         certificate: [u8::try_from(id).expect("there are few brokers"); 32],
     });
-    Genesis::new(members.collect(), crate::core::genesis::Settings::default()).expect("it is sound")
+    Genesis::new(members.collect(), sequor_state::cluster::genesis::Settings::default()).expect("it is sound")
 }

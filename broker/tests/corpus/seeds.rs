@@ -3,10 +3,11 @@
 use std::{collections::BTreeMap, fs, path::Path};
 
 use bytes::Bytes;
-use sequor_broker::core::{Lane, PeerMessage, effect};
+use sequor_broker::core::{Lane, PeerMessage};
 use sequor_client::protocol::{
     Epoch, Instance, KeepAlive, OpenSession, Purpose, Request, Resolve, Retire, Sequence,
 };
+use sequor_state::effect;
 use sequor_wal::{Checkpoint, Disk, Haste, Section, chain_start, disk::memory::MemoryDisk, sections::File};
 
 use crate::trio::{CLUSTER, Trio, append, genesis};

@@ -5,15 +5,15 @@ mod models;
 use bytes::Bytes;
 use proptest::prelude::*;
 use sequor_broker::core::StateError;
-use sequor_broker::core::effect::{self, Done, Effect, Effects, EndSession, Envelope, LEVEL, Write};
-use sequor_broker::core::genesis::{Genesis, Member, Settings};
-use sequor_broker::core::machine::{Machine, Operation, Verdict};
-use sequor_broker::core::producers::AppendVerdict;
 use sequor_client::protocol::batch::{Batch, BatchBuilder};
 use sequor_client::protocol::{
     Alive, Appended, BrokerId, Epoch, Instance, KeepAlive, Limited, Offset, Open, OpenSession, ProducerId,
     Purpose, Refusal, Resolve, Resolved, Response, Retire, Sequence, Span,
 };
+use sequor_state::append::producers::AppendVerdict;
+use sequor_state::cluster::genesis::{Genesis, Member, Settings};
+use sequor_state::effect::{self, Done, Effect, Effects, EndSession, Envelope, LEVEL, Write};
+use sequor_state::machine::{Machine, Operation, Verdict};
 
 fn genesis(producers_max: u64) -> Genesis {
     let member = Member { id: BrokerId(1), address: "localhost:7400".into(), certificate: [1; 32] };

@@ -7,8 +7,6 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use raft::eraftpb::{Message, MessageType};
-use sequor_broker::core::effect::LEVEL;
-use sequor_broker::core::genesis::{Genesis, Member, Settings as Shared};
 use sequor_broker::core::time::Time;
 use sequor_broker::core::{
     Caller, ClientId, Core, Halt, Keep, PeerMessage, Settings, Start, StreamId, Timing,
@@ -18,6 +16,8 @@ use sequor_client::protocol::{
     Acks, Append, Appended, BrokerId, ClusterId, Context, Epoch, Incarnation, Instance, Lineage, Offset,
     Open, ProducerId, Request, RequestId, Response, Sequence,
 };
+use sequor_state::cluster::genesis::{Genesis, Member, Settings as Shared};
+use sequor_state::effect::LEVEL;
 use sequor_wal::disk::memory::MemoryDisk;
 use sequor_wal::{Identity, Opened, Ticket, open_after};
 

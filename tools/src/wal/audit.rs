@@ -12,8 +12,8 @@
 //!
 //! Behind a gap in the indexes the offsets begin anew: what is missing there is a finding of the log itself.
 
-use sequor_broker::core::effect::{Done, ENVELOPE_BYTES, Effect, Effects, EntryError, Place, Write};
 use sequor_client::protocol::{Refusal, batch::Batch};
+use sequor_state::effect::{Done, ENVELOPE_BYTES, Effect, Effects, EntryError, Place, Write};
 use sequor_wal::{
     Damage, ENTRY_HEADER_BYTES, Entry, Findings, Index, Inspection, Item, Term, Walk, WalkedBlock,
     WalkedEntry,

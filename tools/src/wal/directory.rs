@@ -5,10 +5,8 @@
 
 use std::path::{Path, PathBuf};
 
-use sequor_broker::{
-    core::genesis::Genesis,
-    io::{PINS, PinError, read_pins},
-};
+use sequor_broker::io::{PINS, PinError, read_pins};
+use sequor_state::cluster::genesis::Genesis;
 use sequor_wal::{
     Checkpoint, Damage, Findings, Inspection,
     disk::{mmap::OpenDirError, read_only::ReadOnlyDisk},

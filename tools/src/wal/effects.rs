@@ -9,7 +9,7 @@ use std::fmt;
 use serde::{Serialize, Serializer, ser::SerializeMap as _};
 use serde_json::{Map, Value};
 
-use sequor_broker::core::effect::{Done, Effect, Place, Write};
+use sequor_state::effect::{Done, Effect, Place, Write};
 
 use crate::content::Content;
 

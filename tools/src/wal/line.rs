@@ -7,7 +7,7 @@ use std::fmt::{self, Write as _};
 use bytes::Bytes;
 use serde::Serialize;
 
-use sequor_broker::core::effect::{Effects, EntryError, Envelope};
+use sequor_state::effect::{Effects, EntryError, Envelope};
 use sequor_wal::{Item, Kind, Reason, WalkedBlock, WalkedEntry, WalkedFault};
 
 use super::{audit::why, effects::Told};

@@ -11,7 +11,6 @@ use std::{
 };
 
 use bytes::Bytes;
-use sequor_broker::core::effect::{self, Done, Effect, Envelope, Granted, Place, Write};
 use sequor_client::{
     Record,
     protocol::{
@@ -19,6 +18,7 @@ use sequor_client::{
         batch::{Batch, BatchBuilder},
     },
 };
+use sequor_state::effect::{self, Done, Effect, Envelope, Granted, Place, Write};
 use sequor_wal::{Disk, Entry, Identity, Kind, Log, Settings, Vote, disk::memory::MemoryDisk, open};
 use tempfile::TempDir;
 

@@ -25,11 +25,11 @@ mod time_search;
 mod watcher;
 
 use sequor_client::protocol::{Lineage, RequestId, Response};
+use sequor_state::ops::KeysChange;
 use sequor_wal::Fetch;
 
 use super::Halt;
-use super::access::Clients;
-use super::ops::KeysChange;
+use super::clients::Clients;
 use super::state::Applied;
 use super::time::Time;
 use super::waiting::{Caller, StreamId};

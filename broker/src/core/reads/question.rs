@@ -4,6 +4,9 @@ use sequor_client::protocol::batch::Batch;
 use sequor_client::protocol::{
     End, GetEnd, Lineage, Moment, Offset, Refusal, Request, Response, Revision, Subscribe,
 };
+use sequor_state::cluster::access::{Need, needs_to_answer};
+use sequor_state::effect::Effect;
+use sequor_state::ops::{self, View};
 use sequor_wal::{Index, Wait};
 
 use super::cold::{Aside, Tries};
@@ -13,8 +16,6 @@ use super::time_search::Search;
 use super::watcher::Watcher;
 use super::{Found, Reads};
 use crate::core::Halt;
-use crate::core::effect::Effect;
-use crate::core::ops::{self, View};
 use crate::core::positions::BYTES_PER_MARK;
 use crate::core::state::Applied;
 use crate::core::time::Time;
@@ -50,6 +51,15 @@ impl Question {
             Self::Asked(request) => request.name(),
             Self::Search(_) => "GetEnd",
             Self::Regrouped(_) => "Append",
+        }
+    }
+
+    /// What the question touches.
+    pub(in crate::core) fn needs(&self) -> Vec<Need> {
+        match self {
+            Self::Asked(request) => needs_to_answer(request),
+            Self::Search(_) => vec![Need::READ_LOG],
+            Self::Regrouped(batch) => vec![Need::Append(batch.producer())],
         }
     }
 
@@ -145,7 +155,7 @@ impl Applied<'_> {
         }
         let is = |revision| Ok(Found::Answer(Response::End(End { first, end: offset, revision, lineage })));
         if offset == end {
-            return is(self.machine().kv.revision());
+            return is(self.machine().kv().revision());
         }
         let (positions, revisions) = (self.state.positions(), self.state.revisions());
         let near = positions.at_or_before(offset.0).max(self.log().first_index());
@@ -195,6 +205,6 @@ impl Applied<'_> {
                 }
             }
         }
-        is(self.machine().kv.revision())
+        is(self.machine().kv().revision())
     }
 }

@@ -7,6 +7,9 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use sequor_client::protocol::{Keys, Offset, RequestId};
+use sequor_state::cluster::access::Need;
+use sequor_state::keys::kv::Written;
+use sequor_state::ops::KeysChange;
 use sequor_wal::{Fetch, Index, Wait};
 
 use super::cold::Tries;
@@ -14,9 +17,6 @@ use super::interest::Interest;
 use super::watcher::{Lately, Watcher};
 use super::{Found, Subscription};
 use crate::core::Halt;
-use crate::core::access::Need;
-use crate::core::kv::Written;
-use crate::core::ops::KeysChange;
 use crate::core::state::Applied;
 use crate::core::time::Time;
 use crate::core::waiting::{Caller, StreamId};
@@ -189,7 +189,7 @@ impl Readers {
 
     /// Gives a turn to every idle reader for which there may be something new, but for what [`Readers::note`] has seen.
     pub(super) fn look(&mut self, applied: Applied<'_>) {
-        let (end, revision) = (applied.machine().end(), applied.machine().kv.revision());
+        let (end, revision) = (applied.machine().end(), applied.machine().kv().revision());
         let next = applied.state.index() + 1;
         if self.seen != end {
             self.seen = end;

@@ -10,11 +10,11 @@
 
 use sequor_client::protocol::batch::Batch;
 use sequor_client::protocol::{Offset, Refusal, Response, Span};
+use sequor_state::append::producers::AppendVerdict;
+use sequor_state::effect::EntryError;
 use sequor_wal::Index;
 
 use crate::core::Halt;
-use crate::core::effect::EntryError;
-use crate::core::producers::AppendVerdict;
 use crate::core::state::Applied;
 
 impl Applied<'_> {

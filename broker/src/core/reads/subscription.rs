@@ -8,11 +8,11 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use sequor_client::protocol::{Delivery, Filter, Offset, ProducerId, Refusal, Response};
+use sequor_state::effect::{Done, Effect, Effects, Write};
 use sequor_wal::Index;
 
 use super::Found;
 use crate::core::Halt;
-use crate::core::effect::{Done, Effect, Effects, Write};
 use crate::core::state::Applied;
 
 /// Producers whose names a subscription remembers to have sent, at most. Then it forgets them, and sends names again.

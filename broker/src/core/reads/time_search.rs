@@ -18,11 +18,11 @@
 use std::ops::Range;
 
 use sequor_client::protocol::{Lineage, Offset};
+use sequor_state::effect::{Effect, Effects, WALL_TIME_AT, u64_at};
 use sequor_wal::{Index, ReadError, Wait};
 
 use super::Found;
 use crate::core::Halt;
-use crate::core::effect::{Effect, Effects, WALL_TIME_AT, u64_at};
 use crate::core::positions::BYTES_PER_MARK;
 use crate::core::state::Applied;
 

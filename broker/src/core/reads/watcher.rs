@@ -14,16 +14,16 @@
 
 use bytes::Bytes;
 use sequor_client::protocol::{Changed, Changes, KeyValue, Keys, Query, Response, Revision, Watch};
+use sequor_state::keys::key_ranges::KeyRanges;
+use sequor_state::keys::kv::{Kv, Written};
+use sequor_state::keys::transaction::Reader;
+use sequor_state::machine::Machine;
+use sequor_state::ops::KeysChange;
 use sequor_wal::{Index, Wait};
 
 use super::Found;
 use crate::core::Halt;
-use crate::core::key_ranges::KeyRanges;
-use crate::core::kv::{Kv, Written};
-use crate::core::machine::Machine;
-use crate::core::ops::KeysChange;
 use crate::core::state::Applied;
-use crate::core::transaction::Reader;
 use crate::core::values::LogValues;
 
 /// How much of the log the broker reads for one watcher before it does something else. Bytes.
@@ -98,7 +98,7 @@ struct Snapshot {
 impl Watcher {
     /// A new watcher. `state` is the current one.
     pub(super) fn new(watch: Watch, state: &Machine) -> Self {
-        let kv = &state.kv;
+        let kv = state.kv();
         let from = watch.from.filter(|_| !sequor_wal::bugs::is_planted("watch-gap"));
         let next = from.unwrap_or_else(|| kv.revision().plus(1));
         let Watch { keys, previous, replays, .. } = watch;
@@ -113,7 +113,7 @@ impl Watcher {
     }
 
     fn start_over(&mut self, state: &Machine) {
-        let (at, kv) = (state.index, state.kv.clone());
+        let (at, kv) = (state.index(), state.kv().clone());
         self.snapshot = Some(Snapshot { at, kv: kv.clone(), rest: self.keys.clone(), begins: true });
         (self.next, self.told, self.at, self.is_stuck) =
             (kv.revision().plus(1), Told::default(), None, false);
@@ -241,7 +241,7 @@ impl Watcher {
     /// An entry at or before the one with the next change. `None` if there is no such change, or if the watcher still
     /// reads a snapshot.
     pub(super) fn next_entry(&self, applied: Applied<'_>) -> Option<Index> {
-        let is_there = self.snapshot.is_none() && self.next <= applied.machine().kv.revision();
+        let is_there = self.snapshot.is_none() && self.next <= applied.machine().kv().revision();
         let at = || self.at.unwrap_or_else(|| applied.state.revisions().at_or_before(self.next.0));
         is_there.then(|| at().max(applied.log().first_index()))
     }
@@ -263,12 +263,13 @@ impl Watcher {
         if self.snapshot.as_ref().map_or(self.next < first || self.is_stuck, is_void) {
             match sequor_wal::bugs::is_planted("compaction-swallows-changes") {
                 true => {
-                    (self.next, self.told, self.at) = (applied.machine().kv.oldest(), Told::default(), None);
+                    (self.next, self.told, self.at) =
+                        (applied.machine().kv().oldest(), Told::default(), None);
                 }
                 false => self.start_over(applied.machine()),
             }
         }
-        let newest = applied.machine().kv.revision();
+        let newest = applied.machine().kv().revision();
         lately.take_if(|lately| self.snapshot.is_some() || !lately.is_for(self, newest));
         let before = self.clone();
         let values = applied.values(wait);
@@ -303,7 +304,7 @@ impl Watcher {
         bytes_max: usize,
         round: u64,
     ) -> Result<Option<Changes>, Halt> {
-        let (kv, last) = (&applied.machine().kv, applied.state.index());
+        let (kv, last) = (applied.machine().kv(), applied.state.index());
         let mut changes = Changes::default();
         let mut reader = Reader::of_page(kv, kv.revision(), values).with_room(bytes_max);
         let mut index = self.next_entry(applied).unwrap_or(last + 1);

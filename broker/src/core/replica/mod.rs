@@ -13,6 +13,7 @@
 //! | `readiness.rs` | whether this broker does its part |
 
 mod behind;
+pub(super) mod configuration;
 mod messages;
 mod node;
 mod pace;

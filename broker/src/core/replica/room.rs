@@ -24,12 +24,12 @@
 
 use raft::eraftpb::Message;
 use sequor_client::protocol::{BrokerId, Refusal, Resource};
+use sequor_state::cluster::members::Members;
+use sequor_state::machine::{Operation, Verdict};
 use sequor_wal::{Prepared, SpareOrder};
 
 use super::Replica;
 use super::stall::{EXPIRY_GRACE_US, is_answer};
-use crate::core::machine::{Operation, Verdict};
-use crate::core::members::Members;
 use crate::core::time::Time;
 
 /// How much of its log a follower keeps in the page cache. It reads only what it is about to apply. Bytes.

@@ -37,11 +37,11 @@
 
 use raft::eraftpb::{Message, MessageType};
 use sequor_client::protocol::{BrokerId, ProducerId};
+use sequor_state::cluster::members::Members;
+use sequor_state::machine::Machine;
 use sequor_wal::Index;
 
 use super::Replica;
-use crate::core::machine::Machine;
-use crate::core::members::Members;
 use crate::core::time::Time;
 
 /// Minimum time after a stall in which no session ends, so that clients can keep theirs alive. Microseconds.

@@ -11,11 +11,12 @@ use sequor_client::{
     protocol::{ALPN_CLIENT, ALPN_PEER, BrokerId, ClusterId, Incarnation, Lineage},
     transport::{self, Profile},
 };
+use sequor_state::cluster::genesis::Genesis;
 use sequor_wal::{Checkpoint, Identity, disk::mmap::MmapDisk};
 
 use super::raw_client::{RawClient, closed_with};
 use crate::{
-    core::{PEER_VERSIONS, PeerHello, genesis::Genesis},
+    core::{PEER_VERSIONS, PeerHello},
     io::{peer_stream::framed, tls::server_name},
     setup::{ClusterDir, authority::Authority, data},
     testing::Cluster,

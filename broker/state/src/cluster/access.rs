@@ -1,0 +1,388 @@
+//! Who may do what.
+//!
+//! ```text
+//!   certificate ──► name ──► rules of this name (keys) ──► may the request touch all that it touches?
+//! ```
+//!
+//! A gateway asks for others. Its certificate then needs the rule `impersonate` for their names, and their rules count.
+//! It never asks for an administrator.
+//!
+//! A request *needs* something for each thing that it touches: each key, producer and session. This file lists
+//! that for every operation, so a new one does not compile before somebody has thought of it. What no rule allows is
+//! refused.
+//!
+//! The leader looks at the rules when it decides a request, against the same state as for everything else. So a rule
+//! begins and ends between two requests. Reads and deliveries are checked against the state that they show.
+//!
+//! A session belongs to the certificate that has opened it. Its instance begins with a digest of the name there.
+
+use std::collections::BTreeMap;
+
+use sequor_client::protocol::{
+    ADMINISTRATOR, Branch, Compare, Grant, Instance, Keys, OpenSession, ProducerId, Purpose, Quota, RULES,
+    Recipe, Refusal, Request, Rule, Scope, Step, Transact,
+};
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::keys::key_ranges::KeyRanges;
+use crate::keys::kv::Kv;
+use crate::machine::Machine;
+use crate::ops::Operation;
+
+/// Keys to which every client may write that may write any key: notes for the people who look after locks.
+const NOTES: [&[u8]; 2] = [b"\0late\0", b"\0unguarded\0"];
+
+/// Who asks.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Asker {
+    /// The client whose rules count.
+    pub(crate) name: String,
+    /// The gateway that asks for it, by the name in its certificate. None: the client asks itself.
+    gateway: Option<String>,
+}
+
+impl Asker {
+    /// Somebody with this name in its certificate, who asks for itself or for another client.
+    pub fn new(certificate: &str, impersonates: Option<&str>) -> Self {
+        Self {
+            name: impersonates.unwrap_or(certificate).to_owned(),
+            gateway: impersonates.map(|_| certificate.to_owned()),
+        }
+    }
+
+    /// The client that may do everything.
+    #[must_use]
+    pub fn administrator() -> Self {
+        Self { name: ADMINISTRATOR.to_owned(), gateway: None }
+    }
+
+    /// The gateway that asks for it.
+    pub(crate) fn gateway(&self) -> Option<&str> {
+        self.gateway.as_deref()
+    }
+
+    /// The name in the certificate.
+    pub fn certificate(&self) -> &str {
+        self.gateway.as_ref().unwrap_or(&self.name)
+    }
+}
+
+/// What a request touches.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Need {
+    /// Every client may touch this that has at least one rule.
+    AnyRule {
+        /// The rule that the refusal names, if the client has none.
+        suggested: Rule,
+    },
+    /// What this allows.
+    Grant(Grant),
+    /// The end of the log: new records of this producer or session.
+    Append(ProducerId),
+    /// The numbers of this producer or session.
+    Producer(ProducerId),
+    /// The end of this session, and of its keys.
+    End(ProducerId),
+}
+
+impl Need {
+    /// All records.
+    pub const READ_LOG: Self = Self::Grant(Grant::ReadLog);
+    const READ_STATE: Self = Self::Grant(Grant::ReadState);
+    const EVERYTHING: Self = Self::Grant(Grant::Everything);
+
+    /// These keys, only to read them.
+    #[must_use]
+    pub fn read(keys: &Keys) -> Self {
+        Self::Grant(Grant::Keys { keys: keys.clone(), write: false })
+    }
+
+    fn write(keys: Keys) -> Self {
+        Self::Grant(Grant::Keys { keys, write: true })
+    }
+
+    fn name(name: &str) -> Self {
+        Self::Grant(Grant::Producers(name.into()))
+    }
+
+    fn any_rule(suggested: Rule) -> Self {
+        Self::AnyRule { suggested }
+    }
+}
+
+impl Operation {
+    /// What the operation touches.
+    #[must_use]
+    pub fn needs(&self) -> Vec<Need> {
+        let mut needs = self.touches();
+        // Whatever it touches, a change is an entry of the log. Without a rule, a client can only end its own sessions.
+        if !matches!(self, Self::Revoke(_)) {
+            needs.push(Need::any_rule(Rule::AppendLog));
+        }
+        needs
+    }
+
+    fn touches(&self) -> Vec<Need> {
+        vec![match self {
+            Self::Append(write) => Need::Append(write.batch.producer()),
+            Self::Transact(transaction) => return of_transaction(&transaction.asked),
+            Self::Open(open) => Need::name(&open.name),
+            Self::Resolve(asked) => Need::Producer(asked.producer),
+            Self::Annotate(asked) => Need::Producer(asked.producer),
+            Self::Retire(asked) => Need::Producer(asked.producer),
+            Self::Revoke(asked) => Need::End(asked.session),
+            Self::KeepAlive(asked) => return asked.sessions.iter().copied().map(Need::Producer).collect(),
+            Self::OpenSession(asked) => Need::any_rule(match asked.purpose {
+                Purpose::Writer => Rule::AppendLog,
+                Purpose::Lock => Rule::Use(Recipe::Lock, "*".into()),
+                Purpose::Lease => Rule::Write(String::new()),
+            }),
+            Self::Retain(_) | Self::Trim(_) | Self::ChangeMember(_) => Need::EVERYTHING,
+            // No client can ask for these.
+            Self::EndSession(_)
+            | Self::RaiseLevel(_)
+            | Self::Commit(_)
+            | Self::Carry(_)
+            | Self::SettleMembers(_) => Need::EVERYTHING,
+        }]
+    }
+}
+
+/// What a request touches that only reads.
+#[must_use]
+pub fn needs_to_answer(request: &Request) -> Vec<Need> {
+    vec![match request {
+        // The brokers tell this to every client that connects.
+        Request::GetStatus(_) | Request::ListMembers(_) => return Vec::new(),
+        Request::GetEnd(_) => Need::any_rule(Rule::ReadLog),
+        Request::ListGuards(_) | Request::Retain(_) => Need::any_rule(Rule::ReadState),
+        // Whoever opens a producer looks first where its numbers go on.
+        Request::ListProducers(asked) if asked.limit == 1 => Need::name(&asked.from),
+        Request::Subscribe(_) => Need::READ_LOG,
+        Request::Range(asked) => Need::read(&asked.query.keys),
+        Request::Watch(asked) => Need::read(&asked.keys),
+        Request::ListGroups(asked) => Need::read(&asked.keys),
+        Request::Resolve(asked) => Need::Producer(asked.producer),
+        // How long a lease lives is no secret. Which keys it has is one.
+        Request::ListLeases(asked) if (asked.limit, asked.keys) == (1, 0) => Need::any_rule(Rule::ReadState),
+        Request::ListProducers(_) | Request::ListLeases(_) => Need::READ_STATE,
+        Request::CopyPiece(_) => Need::EVERYTHING,
+        // These are no questions.
+        Request::Open(_)
+        | Request::Append(_)
+        | Request::Annotate(_)
+        | Request::Retire(_)
+        | Request::OpenSession(_)
+        | Request::KeepAlive(_)
+        | Request::Revoke(_)
+        | Request::Transact(_)
+        | Request::Trim(_)
+        | Request::ChangeMember(_) => Need::EVERYTHING,
+    }]
+}
+
+fn of_transaction(asked: &Transact) -> Vec<Need> {
+    let of_scope = |scope: &Scope| match scope {
+        Scope::Prefix(prefix) => Need::write(Keys::prefix(prefix.clone())),
+        Scope::Producer(name) => Need::name(name),
+        Scope::Log => Need::EVERYTHING,
+    };
+    // One without a producer has an id of its own instead.
+    let mut needs = Vec::new();
+    if asked.once.is_none() {
+        needs.push(Need::Producer(asked.producer));
+    }
+    needs.extend(asked.when.iter().filter_map(Compare::keys).map(Need::read));
+    for Branch { steps, batch } in [&asked.then, &asked.otherwise] {
+        needs.extend(batch.iter().map(|_| Need::Append(asked.producer)));
+        for step in steps {
+            match step {
+                Step::Get(query) => needs.push(Need::read(&query.keys)),
+                Step::Put { key, lease, .. } => {
+                    needs.push(Need::write(Keys::One(key.clone())));
+                    needs.extend(lease.map(Need::Producer));
+                }
+                Step::Add { key, .. } => {
+                    let key = Keys::One(key.clone());
+                    needs.extend([Need::read(&key), Need::write(key)]);
+                }
+                Step::Delete { keys, .. } => needs.push(Need::write(keys.clone())),
+                Step::Guard { scope, lease } => needs.extend([of_scope(scope), Need::Producer(*lease)]),
+                Step::Unguard(scope) => needs.push(of_scope(scope)),
+            }
+        }
+    }
+    needs
+}
+
+/// What the rules of each client allow. It follows from the keys, and is made anew when one of them changes.
+#[derive(Debug, Default)]
+pub struct Access {
+    grants: BTreeMap<String, Vec<Grant>>,
+    limits: BTreeMap<String, Limits>,
+    /// All keys that a client may write, for those with a limit for what they take.
+    limited_keys: BTreeMap<String, KeyRanges>,
+}
+
+/// How much a client may have of something.
+pub(crate) type Limits = BTreeMap<Quota, u64>;
+
+impl Access {
+    /// Reads the rules among the keys. One that only a later version knows allows nothing here.
+    pub(crate) fn read(kv: &Kv) -> Self {
+        let mut access = Self::default();
+        for (key, _) in kv.live_from(RULES).take_while(|(key, _)| key.starts_with(RULES)) {
+            match Rule::of_key(&key) {
+                // If there are several, the least one counts.
+                Some((client, Rule::Limit(quota, most))) => {
+                    let limits = access.limits.entry(client.to_owned()).or_default();
+                    limits.entry(quota).and_modify(|known| *known = most.min(*known)).or_insert(most);
+                }
+                Some((client, rule)) => {
+                    access.grants.entry(client.to_owned()).or_default().extend(rule.grants());
+                }
+                None => {}
+            }
+        }
+        for grants in access.grants.values_mut() {
+            if grants.iter().any(|grant| matches!(grant, Grant::Keys { write: true, .. })) {
+                grants.extend(NOTES.map(|notes| Grant::Keys { keys: Keys::prefix(notes), write: true }));
+            }
+        }
+        for (client, _) in access.limits.iter().filter(|(_, limits)| limits.contains_key(&Quota::Keys)) {
+            let mut ranges = KeyRanges::default();
+            for grant in access.grants.get(client).into_iter().flatten() {
+                match grant {
+                    Grant::Everything => ranges.add_keys(&Keys::all()),
+                    Grant::Keys { keys, write: true } => ranges.add_keys(keys),
+                    _ => {}
+                }
+            }
+            access.limited_keys.insert(client.clone(), ranges);
+        }
+        access
+    }
+
+    /// What a client may do.
+    fn of(&self, client: &str) -> &[Grant] {
+        self.grants.get(client).map_or(&[], |grants| grants)
+    }
+
+    /// How much a client may have. `None` if nothing is limited.
+    pub fn limits(&self, client: &str) -> Option<&Limits> {
+        self.limits.get(client)
+    }
+
+    /// The clients that have a limit for what their keys take, the keys that each may write, and the limit. Bytes.
+    pub(crate) fn limited_keys(&self) -> impl Iterator<Item = (&str, &KeyRanges, u64)> + Clone {
+        self.limited_keys.iter().map(|(client, keys)| (&client[..], keys, self.limits[client][&Quota::Keys]))
+    }
+
+    /// The same keys of one client.
+    pub fn limited_keys_of(&self, client: &str) -> Option<&KeyRanges> {
+        self.limited_keys.get(client)
+    }
+
+    /// Whether a client has no rule, so that it may do nothing.
+    pub fn is_stranger(&self, client: &str) -> bool {
+        client != ADMINISTRATOR && self.of(client).is_empty()
+    }
+
+    /// Whether a gateway may ask for this client.
+    fn may_ask_for(&self, gateway: &str, client: &str) -> bool {
+        let wanted = Grant::Impersonate(client.into());
+        gateway == ADMINISTRATOR || self.of(gateway).iter().any(|grant| grant.covers(&wanted))
+    }
+
+    /// Whose limits count. Who may not ask for another client does not use up what that one may have.
+    pub fn payer<'a>(&self, asker: &'a Asker) -> &'a str {
+        match &asker.gateway {
+            Some(gateway) if !self.may_ask_for(gateway, &asker.name) => gateway,
+            _ => &asker.name,
+        }
+    }
+
+    /// Whether a client may do everything.
+    #[must_use]
+    pub fn is_administrator(&self, client: &str) -> bool {
+        client == ADMINISTRATOR || self.of(client).contains(&Grant::Everything)
+    }
+}
+
+impl Machine {
+    /// Checks whether somebody may touch all this.
+    ///
+    /// # Errors
+    /// [`Refusal::NotAllowed`], with the first rule that is missing. [`Refusal::Administrator`] if a gateway asks for one.
+    pub fn check_access(&self, asker: &Asker, needs: &[Need]) -> Result<(), Refusal> {
+        let access = self.kv.access();
+        let without = |client: &str, rule: &Rule| {
+            Err(Refusal::NotAllowed { client: client.to_owned(), lacks: rule.to_string() })
+        };
+        let is_administrator = access.is_administrator(&asker.name);
+        match &asker.gateway {
+            None if is_administrator => return Ok(()),
+            None => {}
+            // Everybody may ask this.
+            Some(_) if needs.is_empty() => {}
+            Some(_) if is_administrator => {
+                return Err(Refusal::Administrator { client: asker.name.clone() });
+            }
+            Some(gateway) if !access.may_ask_for(gateway, &asker.name) => {
+                return without(gateway, &Rule::Impersonate((&*asker.name).into()));
+            }
+            Some(_) => {}
+        }
+        let grants = access.of(&asker.name);
+        match needs.iter().find_map(|need| self.lacks(asker, grants, need)) {
+            Some(lacks) => without(&asker.name, &lacks),
+            None => Ok(()),
+        }
+    }
+
+    /// The rule that somebody lacks for this need.
+    fn lacks(&self, asker: &Asker, grants: &[Grant], need: &Need) -> Option<Rule> {
+        let without = |wanted: &Grant| {
+            let is_allowed = grants.iter().any(|grant| grant.covers(wanted));
+            (!is_allowed).then(|| Rule::for_grant(wanted))
+        };
+        match need {
+            Need::AnyRule { suggested } => grants.is_empty().then(|| suggested.clone()),
+            Need::Grant(wanted) => without(wanted),
+            Need::End(session) => self.lacks(asker, grants, &Need::Producer(*session)).or_else(|| {
+                // All who come through a gateway share its certificate, and so its sessions.
+                let is_shared = asker.gateway().is_some() || OpenSession::CHOSEN.contains(session);
+                let mut keys = self.kv.attached_to(*session).take_while(|_| is_shared);
+                keys.find_map(|key| without(&Grant::Keys { keys: Keys::One(key), write: true }))
+            }),
+            // It may have come from another system, and belongs to nobody.
+            Need::Producer(lease) if OpenSession::CHOSEN.contains(lease) => None,
+            Need::Append(producer) | Need::Producer(producer) => match self.producers.name(*producer) {
+                Some(name) => without(&Grant::Producers((&**name).into())),
+                // That a session has ended is no secret.
+                None if self.sessions.instance(*producer).is_some_and(|it| !is_of(it, asker)) => {
+                    Some(Rule::Admin)
+                }
+                None if matches!(need, Need::Append(_)) => without(&Grant::AppendLog),
+                None => None,
+            },
+        }
+    }
+}
+
+/// A request as this client means it: the same instance, if another certificate named it, is another one.
+pub fn meant_by(asker: &Asker, mut request: Request) -> Request {
+    if let Request::OpenSession(OpenSession { instance: Instance(bytes), .. }) = &mut request {
+        bytes[..8].copy_from_slice(&digest_of(asker));
+    }
+    request
+}
+
+pub(crate) fn is_of(Instance(bytes): Instance, asker: &Asker) -> bool {
+    bytes[..8] == digest_of(asker)
+}
+
+/// How the instances of sessions begin that this certificate has opened.
+pub fn digest_of(asker: &Asker) -> [u8; 8] {
+    xxh3_64(asker.certificate().as_bytes()).to_le_bytes()
+}

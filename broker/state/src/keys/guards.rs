@@ -1,0 +1,268 @@
+//! Guards: in a guarded scope, only the holder of a token may write.
+//!
+//! A transaction can guard a scope for a lease. The token is the revision of that transaction. The leader then
+//! refuses every write in the scope that does not carry the token. This also stops a holder that was frozen and does
+//! not know that its lease has ended.
+//!
+//! The scope stays guarded when the lease ends. From then on nobody may write there, until a transaction guards the
+//! scope again or removes the guard. While the lease is alive, only a client that carries the token can guard the
+//! scope for another lease.
+//!
+//! Only the leader checks tokens, when it admits a request. The log holds only what the leader has admitted.
+
+use std::ops::Bound;
+
+use imbl::OrdMap;
+use sequor_client::protocol::limits::GUARDS_MAX;
+use sequor_client::protocol::{
+    self as wire, Guard, Keys, Limited, ProducerId, Refusal, Revision, Scope, Token,
+};
+use serde::{Deserialize, Serialize};
+
+use super::kv::Written;
+use crate::machine::Machine;
+use crate::ops::{Commit, Effect};
+use crate::page::page;
+use crate::tally::Tally;
+
+/// The holder of a guarded scope.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Holder {
+    token: Token,
+    lease: ProducerId,
+}
+
+/// All guards. A clone is O(1).
+///
+/// Invariant: no two scopes overlap.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Guards {
+    by_scope: OrdMap<Scope, Holder>,
+    tally: Tally,
+}
+
+impl Guards {
+    /// Checks whether a transaction may guard this scope.
+    ///
+    /// # Errors
+    /// [`Refusal::GuardOverlaps`], or [`Refusal::TooMany`].
+    pub(crate) fn judge(&self, scope: &Scope) -> Result<(), Refusal> {
+        if self.by_scope.contains_key(scope) {
+            return Ok(());
+        }
+        if let Some(by) = self.by_scope.keys().find(|guarded| guarded.overlaps(scope)) {
+            return Err(Refusal::GuardOverlaps { scope: scope.clone(), by: by.clone() });
+        }
+        if self.by_scope.len() >= GUARDS_MAX {
+            return Err(Refusal::TooMany { of: Limited::Guards, limit: GUARDS_MAX as u64 });
+        }
+        Ok(())
+    }
+
+    /// Guards a scope for this lease. Without a lease, removes the guard.
+    pub(crate) fn absorb(&mut self, scope: &Scope, lease: Option<ProducerId>, token: Token) {
+        let before = match lease {
+            Some(lease) => self.by_scope.insert(scope.clone(), Holder { token, lease }),
+            None => self.by_scope.remove(scope),
+        };
+        if let Some(before) = before {
+            self.tally -= tally_of(scope, before);
+        }
+        if let Some(now) = self.by_scope.get(scope) {
+            self.tally += tally_of(scope, *now);
+        }
+    }
+
+    /// The guard that covers a key.
+    fn of_key(&self, key: &[u8]) -> Option<&Scope> {
+        if key.first() == Some(&0) {
+            return None;
+        }
+        // Guards do not overlap. So only the last guard at or below the key can cover it.
+        let up_to = ..=Scope::Prefix(bytes::Bytes::copy_from_slice(key));
+        let last = self.by_scope.range(up_to).next_back().map(|(scope, _)| scope);
+        last.filter(|scope| matches!(scope, Scope::Prefix(prefix) if key.starts_with(prefix)))
+    }
+
+    /// The first guard that covers any of these keys.
+    fn of_keys(&self, keys: &Keys) -> Option<&Scope> {
+        let (from, until) = match keys {
+            Keys::One(key) => return self.of_key(key),
+            Keys::Between { from, until } => (from, until.as_ref()),
+        };
+        let is_within = |scope: &&Scope| match scope {
+            Scope::Prefix(prefix) => {
+                prefix >= from && until.is_none_or(|until| prefix < until) || from.starts_with(prefix)
+            }
+            Scope::Producer(_) | Scope::Log => false,
+        };
+        self.by_scope.keys().find(is_within)
+    }
+
+    fn of_producer(&self, name: &str) -> Option<&Scope> {
+        self.by_scope.get_key_value(&Scope::Producer(name.to_owned())).map(|(scope, _)| scope)
+    }
+
+    fn of_everything(&self) -> Option<&Scope> {
+        self.by_scope.get_key_value(&Scope::Log).map(|(scope, _)| scope)
+    }
+
+    /// Number of guards.
+    pub(crate) fn len(&self) -> usize {
+        self.by_scope.len()
+    }
+
+    /// The hash of all guards.
+    pub(crate) fn tally(&self) -> Tally {
+        self.tally
+    }
+
+    /// All guards, for a checkpoint.
+    pub(crate) fn images(&self) -> Vec<(Scope, Holder)> {
+        self.by_scope.iter().map(|(scope, holder)| (scope.clone(), *holder)).collect()
+    }
+
+    /// Reads the guards from a checkpoint.
+    pub(crate) fn from_images(images: Vec<(Scope, Holder)>) -> Self {
+        let mut guards = Self::default();
+        images
+            .into_iter()
+            .for_each(|(scope, Holder { token, lease })| guards.absorb(&scope, Some(lease), token));
+        guards
+    }
+}
+
+/// The token for the guards of a transaction: the revision that the transaction creates.
+pub(crate) fn token_after(at: Revision) -> Token {
+    let at = if sequor_wal::bugs::is_planted("token-reused") { Revision(at.0 & !31) } else { at };
+    Token(at.plus(1).0)
+}
+
+fn tally_of(scope: &Scope, Holder { token, lease }: Holder) -> Tally {
+    let scope = postcard::to_stdvec(scope).expect("it came as such");
+    Tally::of([Tally::of_bytes(&scope).0, token.0, lease.0])
+}
+
+impl Machine {
+    /// A page of the guards, for display. It begins with the scope `from`, or behind it if that is not guarded.
+    pub(crate) fn list_guards(&self, from: Option<&Scope>, limit: u32) -> wire::Guards {
+        let from = from.map_or(Bound::Unbounded, Bound::Included);
+        let (shown, next) =
+            page(self.guards.by_scope.range::<_, Scope>((from, Bound::Unbounded)), limit, |(scope, _)| {
+                scope.name_bytes()
+            });
+        let show = |(scope, holder): (&Scope, &Holder)| {
+            let is_held = self.sessions.lives(holder.lease);
+            Guard { scope: scope.clone(), token: holder.token, lease: holder.lease, is_held }
+        };
+        wire::Guards {
+            guards: shown.into_iter().map(show).collect(),
+            next: next.map(|(scope, _)| scope.clone()),
+        }
+    }
+
+    /// Checks whether a client that carries these tokens may write all these effects.
+    ///
+    /// # Errors
+    /// [`Refusal::Guarded`].
+    pub fn check_tokens(&self, effects: &[Effect], tokens: &[Token]) -> Result<(), Refusal> {
+        if self.guards.by_scope.is_empty() || sequor_wal::bugs::is_planted("tokens-ignored") {
+            return Ok(());
+        }
+        let granted = effects.iter().flat_map(|effect| match effect {
+            Effect::Commit(done) => &done.op.guards[..],
+            _ => &[],
+        });
+        let granted: Vec<_> = granted.collect();
+        for (scope, lease) in &granted {
+            let holder = self
+                .guards
+                .by_scope
+                .get(scope)
+                .filter(|holder| lease.is_some_and(|lease| lease != holder.lease));
+            if let Some(Holder { token, lease }) = holder.copied()
+                && self.sessions.lives(lease)
+                && !tokens.contains(&token)
+            {
+                return Err(Refusal::Guarded { scope: scope.clone(), token, is_held: true });
+            }
+        }
+        for scope in effects.iter().flat_map(|effect| self.guards_on(effect)) {
+            let Holder { token, lease } = self.guards.by_scope[scope];
+            let is_held = self.sessions.lives(lease);
+            let is_granted = granted.iter().any(|(granted, _)| granted == scope);
+            let is_forgotten = sequor_wal::bugs::is_planted("guard-lost-with-lease") && !is_held;
+            let may_write = is_granted || is_held && tokens.contains(&token) || is_forgotten;
+            if !may_write {
+                return Err(Refusal::Guarded { scope: scope.clone(), token, is_held });
+            }
+        }
+        Ok(())
+    }
+
+    /// The guards that cover what an effect writes.
+    fn guards_on(&self, effect: &Effect) -> Vec<&Scope> {
+        let producer = |name: &str| {
+            self.guards.of_producer(name).into_iter().chain(self.guards.of_everything()).collect()
+        };
+        let named = |id| self.producers.name(id).map(|name| producer(name));
+        match effect {
+            Effect::Append(done) => named(done.op.batch.producer())
+                .unwrap_or_else(|| self.guards.of_everything().into_iter().collect()),
+            Effect::Open(done) => producer(&done.op.name),
+            Effect::Resolve(done) => named(done.op.producer).unwrap_or_default(),
+            Effect::Retire(done) => named(done.op.producer).unwrap_or_default(),
+            Effect::Commit(done) => {
+                let name = self.producers.name(done.op.producer);
+                let of_name = name.and_then(|name| self.guards.of_producer(name));
+                of_name.into_iter().chain(self.guards_on_keys(&done.op)).collect()
+            }
+            _ => Vec::new(),
+        }
+    }
+
+    fn guards_on_keys(&self, commit: &Commit) -> Vec<&Scope> {
+        let mut guards = Vec::new();
+        for written in &commit.written {
+            let (guard, is_reserved) = match written {
+                Written::Put { key, .. } => (self.guards.of_key(key), key.first() == Some(&0)),
+                Written::Delete { keys, .. } => {
+                    let is_reserved = matches!(keys, Keys::One(key) if key.first() == Some(&0));
+                    (self.guards.of_keys(keys), is_reserved)
+                }
+            };
+            guards.extend(guard.or_else(|| self.guards.of_everything().filter(|_| !is_reserved)));
+        }
+        guards
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_guard_on_a_key_is_found() {
+        let mut guards = Guards::default();
+        let prefix = |prefix: &'static str| Scope::Prefix(prefix.into());
+        for scope in [prefix("a/"), prefix("c"), Scope::Producer("p".into())] {
+            guards.judge(&scope).unwrap();
+            guards.absorb(&scope, Some(ProducerId(1)), Token(7));
+        }
+        for (key, guard) in [("a/", "a/"), ("a/b", "a/"), ("c", "c"), ("cc", "c")] {
+            assert_eq!(guards.of_key(key.as_bytes()), Some(&prefix(guard)), "{key}");
+        }
+        for key in ["", "a", "a0", "b", "d", "\0a/"] {
+            assert_eq!(guards.of_key(key.as_bytes()), None, "{key}");
+        }
+        assert_eq!(guards.of_keys(&Keys::between("a/x", "b")), Some(&prefix("a/")), "a part of it");
+        assert_eq!(guards.of_keys(&Keys::between("b", "c")), None);
+        assert_eq!(guards.of_keys(&Keys::all()), Some(&prefix("a/")));
+        for overlapping in [prefix("a/b"), prefix(""), Scope::Log] {
+            assert!(guards.judge(&overlapping).is_err(), "{overlapping}");
+        }
+        assert!(guards.judge(&prefix("c")).is_ok(), "who takes over guards the same");
+        guards.absorb(&prefix("c"), None, Token(8));
+        assert_eq!(guards.of_key(b"c"), None);
+    }
+}

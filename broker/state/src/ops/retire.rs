@@ -1,0 +1,42 @@
+//! `Retire` closes a name for ever, or removes it from the table.
+//!
+//! A name that was removed is free. What somebody still sends under its old id is refused for ever, as for a session
+//! that has ended: the id is not above the token counter, and not in the table.
+//!
+//! Readers find records by the name that their producer has now. So a name stays while a consumer group needs it.
+
+use sequor_client::protocol::{Epoch, Refusal, Response, Retire, Retired, Sequence};
+
+use super::{Change, Decision};
+use crate::machine::Machine;
+
+impl Change for Retire {
+    type Stamp = ();
+
+    fn epoch(&self) -> Option<Epoch> {
+        Some(self.epoch)
+    }
+
+    fn decide(&self, state: &Machine) -> Result<Decision<()>, Refusal> {
+        if state.sessions.lives(self.producer) {
+            // It has no name, and its end may have to delete keys. `Revoke` does that.
+            return Err(Refusal::UnknownProducer);
+        }
+        match state.producers.judge_retire(self.producer, self.epoch, state.tokens.0) {
+            Ok(Some(retired)) if !self.forget => Ok(Decision::Known(Response::Retired(retired))),
+            Err(Refusal::SessionExpired) if self.forget => {
+                Ok(Decision::Known(Response::Retired(Retired { next: Sequence(0) })))
+            }
+            Ok(_) if self.forget => state.check_processed(self.producer).map(Decision::Write),
+            judged => judged.map(|_| Decision::Write(())),
+        }
+    }
+
+    fn apply(&self, (): (), state: &mut Machine) -> Response {
+        let retired = state.producers.absorb_retire(self.producer);
+        if self.forget {
+            state.producers.absorb_forgetting(self.producer);
+        }
+        Response::Retired(retired)
+    }
+}
