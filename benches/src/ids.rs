@@ -7,8 +7,7 @@ use tokio::task::JoinSet;
 
 use sequor_cli::{
     exit::{Exit, Failure},
-    output,
-    words::grouped,
+    terminal::{output, words::grouped},
 };
 
 #[derive(Debug, clap::Args)]

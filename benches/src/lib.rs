@@ -41,10 +41,10 @@ use clap::{Parser, Subcommand};
 use tracing_subscriber::filter::LevelFilter;
 
 use sequor_cli::{
-    block_on, cli,
+    block_on,
+    command_line::{cli, global::Global},
     exit::Failure,
-    global::Global,
-    serve::{self, ServeArgs},
+    operation::serve::{self, ServeArgs},
 };
 
 /// Attack sequor, measure it, and compare it with its peers.

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use sequor_broker::core::{Start, restoring::up_to};
+use sequor_broker::core::{Start, applied::restoring::up_to};
 use sequor_client::{
     Step,
     protocol::{

@@ -1,6 +1,6 @@
 //! What brokers forget, what they keep, and how a broker goes on whose next entry is gone everywhere.
 
-use sequor_broker::core::snapshot::{Next, Snapshot};
+use sequor_broker::core::applied::snapshot::{Next, Snapshot};
 use sequor_broker::core::{Halt, Keep, Start, Subscription};
 use sequor_client::core::Transaction;
 use sequor_client::protocol::{

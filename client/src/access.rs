@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::{
     client::Client,
     core::Transaction,
-    kv::KvError,
+    keys::kv::KvError,
     protocol::{AUDIT, Audited, Keys, Query, RULES, Rule, Step},
 };
 

@@ -16,24 +16,28 @@ use tokio::{
 };
 
 use crate::{
-    command::{Command, Follower, Identity, Released},
     config::Config,
-    connection::{Endpoints, Network},
     core::Whom,
-    credentials::Credentials,
-    driver,
     error::{CallError, ConnectError, TailError},
     health::Health,
-    keeper::Keeper,
-    kv::Kv,
-    producer::OpenProducer,
+    keys::kv::Kv,
+    locks::keeper::Keeper,
+    network::{
+        command::{Command, Follower, Identity, Released},
+        connection::{Endpoints, Network},
+        credentials::Credentials,
+        driver,
+        trouble::Outlook,
+    },
     protocol::{
         self, BrokerId, End, Epoch, Filter, GetEnd, GetStatus, ListProducers, Member, Moment, Offset, Op,
         ProducerId, Producers, Reads, Report, Request, Resolve, Resolved, Response, Retire, Retired,
         Sequence, Token, Trim,
     },
-    tail::{DELIVERIES_MAX, Tail},
-    trouble::Outlook,
+    records::{
+        producer::OpenProducer,
+        tail::{DELIVERIES_MAX, Tail},
+    },
 };
 
 /// Longest wait for the cluster to end the leases that nobody holds any more.

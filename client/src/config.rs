@@ -25,12 +25,11 @@ use serde::Deserialize;
 use thiserror::Error;
 
 use crate::{
-    address::Address,
+    network::{address::Address, transport::MTU},
     protocol::{
         BrokerId, ClusterId, Member,
         limits::{BATCH_BYTES_MAX, BATCH_RECORDS_MAX, IN_FLIGHT_BATCHES_MAX, MEMBERS_MAX},
     },
-    transport::MTU,
 };
 
 /// The configuration of a [`Client`](crate::Client).
@@ -65,7 +64,7 @@ pub struct Config {
     /// Carries the frames to the brokers instead of QUIC. The client then ignores its certificates.
     #[cfg(feature = "carrier")]
     #[doc(hidden)]
-    pub carrier: Option<std::sync::Arc<dyn crate::carrier::Carrier>>,
+    pub carrier: Option<std::sync::Arc<dyn crate::network::carrier::Carrier>>,
 }
 
 /// Paths of certificates and key, in PEM format.
@@ -227,7 +226,7 @@ impl Config {
     ) -> tokio::task::JoinHandle<T> {
         #[cfg(feature = "carrier")]
         if let Some(carrier) = self.carrier.clone() {
-            return tokio::spawn(crate::carrier::awake(carrier, Box::pin(task)));
+            return tokio::spawn(crate::network::carrier::awake(carrier, Box::pin(task)));
         }
         tokio::spawn(task)
     }

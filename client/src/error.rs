@@ -8,9 +8,8 @@ use thiserror::Error;
 
 use crate::{
     core::{Failure, OpenFailure, SubscriptionFailure},
+    network::{tls::TlsError, trouble::LinkError},
     protocol::{BrokerId, Epoch, Offset, Quota, Refusal, Rule, Sequence},
-    tls::TlsError,
-    trouble::LinkError,
 };
 
 /// Why the client could not connect.

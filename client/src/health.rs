@@ -3,8 +3,8 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use crate::{
+    network::trouble::{LinkError, Outlook},
     protocol::{BrokerId, Class, Member, Refusal, Response},
-    trouble::{LinkError, Outlook},
 };
 
 /// The connection to the cluster, as this client knows it. Watch it with [`Client::health`](crate::Client::health).

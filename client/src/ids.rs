@@ -18,10 +18,12 @@ use tokio::{task::JoinHandle, time::timeout};
 
 use crate::{
     client::{Client, FAREWELL},
-    contention::Contention,
     core::Transaction,
     error::CallError,
-    kv::{Kv, KvError},
+    keys::{
+        contention::Contention,
+        kv::{Kv, KvError},
+    },
     protocol::{
         Compare, KeyValue, Keys, ProducerId, Query, Refusal, Relation, Revision, Step, limits::NAME_BYTES_MAX,
     },

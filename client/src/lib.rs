@@ -26,139 +26,82 @@
 //! | the rest (feature `driver`) | tokio and quinn around it: [`Client`], [`Producer`], [`Tail`], [`Kv`], [`Lock`] |
 
 #[cfg(feature = "driver")]
-pub mod address;
-#[cfg(feature = "driver")]
 pub mod backup;
 mod bugs;
-#[cfg(feature = "carrier")]
-#[doc(hidden)]
-pub mod carrier;
-#[cfg(feature = "driver")]
-pub mod close;
 pub mod core;
-#[cfg(feature = "driver")]
-pub mod crypto;
-#[cfg(feature = "driver")]
-pub mod flaw;
 #[cfg(feature = "fuzzing")]
 pub mod fuzz;
+#[cfg(feature = "driver")]
+mod groups;
+#[cfg(feature = "driver")]
+mod keys;
+#[cfg(feature = "driver")]
+mod locks;
+#[cfg(feature = "driver")]
+pub mod network;
 pub mod protocol;
 #[cfg(feature = "driver")]
 pub mod recipe;
 #[cfg(feature = "driver")]
-pub mod steps;
+mod records;
 #[cfg(feature = "driver")]
-pub mod transport;
+pub mod steps;
 
 #[cfg(feature = "driver")]
 mod access;
 #[cfg(feature = "driver")]
-mod callers;
-#[cfg(feature = "driver")]
 mod client;
-#[cfg(feature = "driver")]
-mod command;
 #[cfg(feature = "driver")]
 mod config;
 #[cfg(feature = "driver")]
-mod connection;
-#[cfg(feature = "driver")]
-mod consumer;
-#[cfg(feature = "driver")]
-mod contention;
-#[cfg(feature = "driver")]
 mod context;
 #[cfg(feature = "driver")]
-mod credentials;
-#[cfg(feature = "driver")]
-mod descent;
-#[cfg(feature = "driver")]
-mod driver;
-#[cfg(feature = "driver")]
 mod error;
-#[cfg(feature = "driver")]
-mod group;
-#[cfg(feature = "driver")]
-mod guard;
 #[cfg(feature = "driver")]
 mod health;
 #[cfg(feature = "driver")]
 mod ids;
 #[cfg(feature = "driver")]
-mod keeper;
-#[cfg(feature = "driver")]
-mod kv;
-#[cfg(feature = "driver")]
-mod lag;
-#[cfg(feature = "driver")]
-mod lease;
-#[cfg(feature = "driver")]
-mod lock;
-#[cfg(feature = "driver")]
-mod lock_watcher;
-#[cfg(feature = "driver")]
-mod observer;
-#[cfg(feature = "driver")]
-mod once;
-#[cfg(feature = "driver")]
 mod outcome;
-#[cfg(feature = "driver")]
-mod partitions;
-#[cfg(feature = "driver")]
-mod pipeline;
-#[cfg(feature = "driver")]
-mod producer;
-#[cfg(feature = "driver")]
-mod reboot_lock;
-#[cfg(feature = "driver")]
-mod set_aside;
 #[cfg(feature = "driver")]
 mod stats;
 #[cfg(feature = "driver")]
-mod stopwatch;
-#[cfg(feature = "driver")]
 mod stream;
-#[cfg(feature = "driver")]
-mod superseded;
-#[cfg(feature = "driver")]
-mod tail;
-#[cfg(feature = "driver")]
-mod tls;
-#[cfg(feature = "driver")]
-mod token_guard;
-#[cfg(feature = "driver")]
-mod trouble;
-#[cfg(feature = "driver")]
-mod watch;
 
 #[cfg(feature = "driver")]
 pub use self::{
-    address::Address,
     client::Client,
     config::{Config, ConfigError, ContextBroker, ContextFile, TlsFiles},
-    consumer::{Consumer, ConsumerError, Joining},
-    contention::Contention,
     error::{AppendError, CallError, ConnectError, OpenError, TailError},
+    groups::{
+        consumer::{Consumer, ConsumerError, Joining},
+        partitions::Partitions,
+        set_aside::SetAside,
+    },
     health::Health,
     ids::{Ids, IdsError, Reserved, Supply, Tally},
-    kv::{Kv, KvError, Swap},
-    lease::{Lease, Tenure},
-    lock::{Claimant, Lock, LockError, Locking},
-    lock_watcher::{LockChange, LockChangeKind, LockWatcher},
-    observer::Observer,
-    once::{AppendOnceError, AppendedOnce},
+    keys::{
+        contention::Contention,
+        kv::{Kv, KvError, Swap},
+        watch::{Watched, Watcher},
+    },
+    locks::{
+        lease::{Lease, Tenure},
+        lock::{Claimant, Lock, LockError, Locking},
+        lock_watcher::{LockChange, LockChangeKind, LockWatcher},
+        observer::Observer,
+        reboot_lock::{Down, Machine, RebootLock, RebootLockError},
+        superseded::Superseded,
+        token_guard::{Admission, TokenGuard, TokenGuardError},
+    },
+    network::{address::Address, tls::TlsError, trouble::LinkError},
     outcome::Outcome,
-    partitions::Partitions,
-    producer::{Acknowledgement, Lost, OpenProducer, Producer, Receipt},
-    reboot_lock::{Down, Machine, RebootLock, RebootLockError},
-    set_aside::SetAside,
+    records::{
+        once::{AppendOnceError, AppendedOnce},
+        producer::{Acknowledgement, Lost, OpenProducer, Producer, Receipt},
+        tail::{Tail, TailBatch, TailRecord},
+    },
     stats::Stats,
-    superseded::Superseded,
-    tail::{Tail, TailBatch, TailRecord},
-    tls::TlsError,
-    token_guard::{Admission, TokenGuard, TokenGuardError},
-    trouble::LinkError,
-    watch::{Watched, Watcher},
 };
 pub use core::Transaction;
 pub use protocol::{

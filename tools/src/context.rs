@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use sequor_client::Config;
 
-use crate::{exit::Failure, global::Global};
+use crate::{command_line::global::Global, exit::Failure};
 
 /// Where a development cluster in this working directory keeps its context.
 pub(crate) fn dev() -> PathBuf {

@@ -1,6 +1,6 @@
 //! `sequor migrate` and `sequor capture`: they start the programs that have the drivers of databases.
 
-use crate::companion::Companion;
+use crate::command_line::companion::Companion;
 
 /// The program for migrations.
 pub(crate) const MIGRATE: Companion =

@@ -18,11 +18,10 @@ use tokio::{
 use sequor_broker::setup::ClusterDir;
 
 use crate::{
-    companion::Companion,
+    command_line::{companion::Companion, global::Global},
     exit::{Failure, cannot},
-    global::Global,
-    logging, output,
     supervisor::bound,
+    terminal::{logging, output},
 };
 
 /// The program.

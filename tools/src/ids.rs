@@ -7,12 +7,14 @@ use serde::Serialize;
 use sequor_client::{IdsError, Reserved, Tally, protocol::ProducerId};
 
 use crate::{
+    command_line::global::{Global, lifetime, number},
     exit::{Exit, Failure, Verdict},
-    global::{Global, lifetime, number},
-    output::Output,
     remote,
-    waiting::{self, Told},
-    words::grouped,
+    terminal::{
+        output::Output,
+        waiting::{self, Told},
+        words::grouped,
+    },
 };
 
 #[derive(Debug, clap::Args)]

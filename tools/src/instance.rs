@@ -5,12 +5,12 @@ use std::{ffi::OsString, time::Duration};
 use sequor_jobs::{Migrator, MigratorError};
 
 use crate::{
+    command_line::global::{Global, lifetime},
     exit::{Exit, Failure, Verdict},
-    global::{Global, lifetime},
     interruption::Interruptions,
     remote,
     supervisor::{self, Command},
-    waiting::{self, Told},
+    terminal::waiting::{self, Told},
 };
 
 #[derive(Debug, clap::Args)]
@@ -62,7 +62,7 @@ pub(crate) async fn run(args: InstanceArgs, global: &Global) -> Result<(), Failu
         let versions =
             waiting::during(&client, Told::Person, async { Ok(migrator.versions().await?) }).await?;
         let lines = versions.iter().map(|(version, count)| format!("version {version}: {count}\n"));
-        return crate::output::print(&lines.collect::<String>());
+        return crate::terminal::output::print(&lines.collect::<String>());
     };
     let mut interruptions = Interruptions::listen()?;
     let begun = async { Ok(migrator.instance(version, args.ttl).await?) };

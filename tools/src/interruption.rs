@@ -18,7 +18,7 @@ use sequor_broker::io::signals::{SAME_SIGNAL, is_ignored};
 
 use crate::{
     exit::{Exit, Failure, Verdict, cannot},
-    outlet,
+    terminal::outlet,
 };
 
 /// A signal that ends a command. As an error: the command is not done.

@@ -1,43 +1,25 @@
 //! `sequor`: one binary for everything a user does with one replicated log.
 //!
-//! | file | what the user gets |
+//! | where | what the user gets |
 //! |---|---|
-//! | `cli.rs`, `global.rs`, `setting.rs` | the command line: the list of commands, the flags of all of them, and what the environment sets |
-//! | `certs.rs` | `certs init`: a cluster's certificates, identities and configuration |
-//! | `serve.rs` | `serve`: one broker |
-//! | `dev/` | `dev`: a cluster in one process, to develop against, and the buttons of its page |
-//! | `append.rs`, `append/`, `input_check.rs`, `past.rs`, `confirmation.rs` | `append`: the lines of a file, each exactly once |
-//! | `form.rs`, `pieces.rs` | how records lie in a stream of bytes, and how they are read from one |
-//! | `tail.rs`, `content.rs` | `tail`: the log, as bytes or as JSON |
-//! | `producer.rs` | `producer`: names and numbers, listed, shown and closed |
+//! | `records/` | `append`, `tail`, `producer`, `trim` |
 //! | `kv/` | `kv`: keys, read, written, compared and watched |
-//! | `lock.rs`, `lease.rs`, `guard.rs` | `lock`, `elect`, `lease`, `guard`: one at a time, and nobody else writes |
+//! | `locks/` | `lock`, `elect`, `lease`, `guard`, `reboot-lock`: one at a time, and nobody else writes |
 //! | `consumer/` | `consumer`: groups that process each record once |
-//! | `reboot_lock.rs` | `reboot-lock`: only some machines of a fleet are down at the same time |
-//! | `ids.rs` | `ids`: unique numbers |
-//! | `job/` | `once`: a command that is done once; `run`: a job of several steps |
-//! | `cron/` | `cron`: commands that are due at certain times |
-//! | `rotate/` | `rotate`: logs, taken away once in each period |
-//! | `databases.rs`, `instance.rs` | `migrate`, `capture`: schema migrations and changes of a database, by the programs in `tools/migrate`; `instance`: which versions run |
-//! | `gateway.rs`, `companion.rs` | `gateway`: streams over HTTP, by the program in `tools/gateway`; how such a program is found |
-//! | `access.rs` | `access`: who may do what |
-//! | `supervisor/` | every command that sequor starts: it ends with its lock, and so does all that it has started |
-//! | `scope.rs` | what is guarded, as a word |
-//! | `status.rs` | `status`: what each broker says of itself |
+//! | `job/`, `cron/`, `rotate/` | `once` and `run`; commands that are due at certain times; logs, taken away once in each period |
+//! | `ids.rs`, `instance.rs` | `ids`: unique numbers; `instance`: which versions run |
+//! | `databases.rs`, `gateway.rs` | `migrate`, `capture` and `gateway`, by the programs in `tools/migrate` and `tools/gateway` |
+//! | `operation/` | `certs`, `serve`, `status`, `check`, `member`, `access`, `backup`, `restore`, `wal` |
 //! | `top/`, `overview/` | `top`: a live screen; the figures that it shares with the gateway's page |
-//! | `check.rs` | `check`: what is wrong with a cluster, with the exit codes of monitors |
-//! | `backup.rs`, `restore.rs` | `backup`: a whole cluster in one file; `restore`, `member recover`: a new cluster from what is left |
-//! | `wal/` | `wal verify`, `wal dump`: data directories, looked at and not touched |
-//! | `bench.rs`, `load.rs` | `bench`: records a second against the size of a batch |
-//! | `quickstart/` | `quickstart`: all of it, on a cluster of its own, with a leader killed half way |
-//! | `completions.rs`, `man.rs` | `completions`, `man`: the command line, for shells and for `man` |
-//! | `cluster.rs`, `place.rs`, `interruption.rs` | a cluster of processes, where it lives, and the signal that ends it |
-//! | `ports.rs` | free ports for such a cluster |
-//! | `context.rs`, `remote.rs`, `waiting.rs` | which cluster a command talks to, how its answers become exit codes, and what is said while it is silent |
-//! | `exit.rs`, `interruption.rs` | exit codes, signals |
-//! | `output.rs`, `stderr.rs`, `logging.rs`, `outlet.rs` | stdout, stderr, the log, and their queues |
-//! | `descriptors.rs` | how many files may be open |
-//! | `words.rs`, `table.rs`, `visible.rs`, `shell.rs` | numbers and tables for people, text of others, paths to paste |
+//! | `local/` | `dev`, `quickstart`, `bench`: clusters that a command makes for itself |
+//!
+//! | where | what all commands share |
+//! |---|---|
+//! | `command_line/` | the list of commands, their common flags, completions and the manual |
+//! | `terminal/` | stdout, stderr and the log; words and tables for people |
+//! | `supervisor/` | every command that sequor starts: it ends with its lock, and so does all that it has started |
+//! | `context.rs`, `remote.rs` | which cluster a command talks to, and how its answers become exit codes |
+//! | `exit.rs`, `interruption.rs`, `descriptors.rs` | exit codes, signals, and how many files may be open |
 //!
 //! Data goes to stdout, all else to stderr. [`main`] is glue: it parses, runs one command and turns what came of it
 //! into an exit code.
@@ -45,70 +27,29 @@
 //! The public modules are for the programs beside this one, and for `sequor-lab` in `benches`, which attacks and
 //! measures sequor.
 
-mod access;
-mod append;
-mod backup;
-mod bench;
-mod certs;
-mod check;
-pub mod cli;
-pub mod cluster;
-mod companion;
-mod completions;
-mod confirmation;
+pub mod command_line;
 mod consumer;
-mod content;
 mod context;
 mod cron;
 mod databases;
 mod descriptors;
-pub mod dev;
 pub mod exit;
-mod form;
 mod gateway;
-pub mod global;
-mod guard;
 mod ids;
-mod input_check;
 mod instance;
 pub mod interruption;
 mod job;
 mod kv;
-mod lease;
-pub mod load;
-mod lock;
-mod logging;
-mod man;
-mod member;
-mod moment;
-mod outlet;
-pub mod output;
+pub mod local;
+mod locks;
+pub mod operation;
 pub mod overview;
-mod past;
-mod pieces;
-pub mod place;
-pub mod ports;
-mod producer;
-mod quickstart;
-mod reboot_lock;
+pub mod records;
 pub mod remote;
-mod restore;
 mod rotate;
-mod scope;
-pub mod serve;
-pub mod setting;
-mod shell;
-pub mod status;
-mod stderr;
 mod supervisor;
-pub mod table;
-pub mod tail;
+pub mod terminal;
 mod top;
-mod trim;
-pub mod visible;
-mod waiting;
-mod wal;
-pub mod words;
 
 use std::{
     pin::{Pin, pin},
@@ -121,9 +62,18 @@ use signal_hook::low_level::emulate_default_handler;
 use tokio::{runtime, signal::unix::SignalKind};
 use tracing_subscriber::filter::LevelFilter;
 
-use cli::{Cli, Command};
+use command_line::{
+    cli::{self, Cli, Command},
+    completions,
+    global::Global,
+    man,
+};
 use exit::{Exit, Failure, cannot};
-use global::Global;
+use local::{bench, dev, quickstart};
+use locks::{guard, lease, lock, reboot_lock};
+use operation::{access, backup, certs, check, member, restore, serve, status, wal};
+use records::{append, producer, tail, trim};
+use terminal::{logging, outlet, stderr};
 
 /// The memory of all programs that use this library, also of `sequor-migrate` and `sequor-gateway`. A write needs many
 /// small pieces: with the allocators of glibc and musl, brokers need 20 to 30 % more processor time.

@@ -12,10 +12,10 @@ use sequor_client::{
 };
 
 use crate::{
+    command_line::global::Global,
     context,
     exit::{Context as _, Exit, Failure, Verdict},
-    global::Global,
-    waiting,
+    terminal::waiting,
 };
 
 /// What the context file says, with the deadline of the command line. Who gives one wants to wait for so long, also for

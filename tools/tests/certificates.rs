@@ -13,8 +13,8 @@ use rustls::{
 };
 use sequor_client::{
     Config,
+    network::transport,
     protocol::{ALPN_CLIENT, ALPN_PEER},
-    transport,
 };
 
 use crate::cluster::{
@@ -82,7 +82,7 @@ fn refused_caller(cluster: &Cluster, alpn: &[u8], shown: Option<&Path>) -> Strin
     for authority in CertificateDer::pem_file_iter(&config.tls.ca).unwrap() {
         roots.add(authority.unwrap()).unwrap();
     }
-    let tls = rustls::ClientConfig::builder_with_provider(sequor_client::crypto::provider())
+    let tls = rustls::ClientConfig::builder_with_provider(sequor_client::network::crypto::provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
         .unwrap()
         .with_root_certificates(roots);

@@ -9,7 +9,7 @@ use std::{
 };
 
 use rustix::process::{Pid, Signal, kill_process};
-use sequor_cli::ports::free_addresses;
+use sequor_cli::local::ports::free_addresses;
 use serde_json::Value;
 
 use crate::cluster::{interrupt, sequor, wait_for};

@@ -111,9 +111,9 @@ fn nothing_else_starts_a_process() {
         "tools/src/supervisor/command.rs",
         "tools/src/supervisor/watchdog.rs",
         // These start sequor itself, under no lock: brokers, `dev --detach`, `sequor-migrate` and `sequor-gateway`.
-        "tools/src/cluster.rs",
-        "tools/src/dev/background.rs",
-        "tools/src/companion.rs",
+        "tools/src/local/cluster.rs",
+        "tools/src/local/dev/background.rs",
+        "tools/src/command_line/companion.rs",
         "tools/src/gateway.rs",
     ];
     let starts = |line: &str| {

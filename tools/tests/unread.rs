@@ -141,10 +141,10 @@ fn no_program_writes_past_the_queues() {
         ["stderr()", "stdout()", "print!(", "println!(", "dbg!(", "process::exit(", "ProgressBar::new"];
     let harmless = ["().is_terminal()", "_stdout()", "_stderr()", "is_closed(", "tcgetwinsize("];
     let allowed = [
-        ("tools/src/outlet.rs", "as_fd()"),
-        ("tools/src/output.rs", "try_clone_to_owned()"),
+        ("tools/src/terminal/outlet.rs", "as_fd()"),
+        ("tools/src/terminal/output.rs", "try_clone_to_owned()"),
         // The help, before anything runs.
-        ("tools/src/cli.rs", "said.print()"),
+        ("tools/src/command_line/cli.rs", "said.print()"),
         ("broker/src/io/signals.rs", "process::exit(code)"),
         // Only in the tests of users.
         ("broker/src/testing/simulation/stage.rs", "has the seed"),

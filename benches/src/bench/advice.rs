@@ -4,7 +4,7 @@ use super::{
     load::GRACE,
     outcome::{Outcome, time},
 };
-use sequor_cli::words::{count, grouped};
+use sequor_cli::terminal::words::{count, grouped};
 
 /// A batch is large enough when it gives this share of what the best gives. Of a hundred.
 const ENOUGH_SHARE: f64 = 90.0;

@@ -29,13 +29,11 @@ use super::{
     trial::{Trial, WARM_UP},
 };
 use sequor_cli::{
+    command_line::global::Global,
     exit::{Context as _, Exit, Failure},
-    global::Global,
     interruption::Interruptions,
-    load::batch,
-    output,
-    place::Place,
-    visible::visible_path,
+    local::{load::batch, place::Place},
+    terminal::{output, visible::visible_path},
 };
 
 /// When a log holds more bytes of values than this, the next load gets a new cluster. Bytes.
@@ -109,7 +107,7 @@ pub(super) struct AppendArgs {
     dir: Option<PathBuf>,
 
     /// Set a configuration key of the brokers. Can be repeated.
-    #[arg(long, value_name = "KEY=VALUE", value_parser = sequor_cli::serve::assignment)]
+    #[arg(long, value_name = "KEY=VALUE", value_parser = sequor_cli::operation::serve::assignment)]
     set: Vec<(String, String)>,
 
     /// How to print the results.

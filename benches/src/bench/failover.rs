@@ -33,15 +33,20 @@ use tokio::{
 use sequor_client::{AppendError, Client, Config, Producer, Record, protocol::batch::BatchBuilder};
 
 use sequor_cli::{
-    cluster::{ANSWER_TIMEOUT, Cluster, LOOK, PATIENCE, connect, wait_for_leader},
+    command_line::global::{Global, Shape},
     exit::{Exit, Failure},
-    global::{Global, Shape},
     interruption::Interruptions,
-    load, output,
-    place::Place,
-    status,
-    table::{Table, Tone},
-    words::count,
+    local::{
+        cluster::{ANSWER_TIMEOUT, Cluster, LOOK, PATIENCE, connect, wait_for_leader},
+        load,
+        place::Place,
+    },
+    operation::status,
+    terminal::{
+        output,
+        table::{Table, Tone},
+        words::count,
+    },
 };
 
 /// Significant digits of the histogram.
@@ -84,7 +89,7 @@ pub(super) struct FailoverArgs {
     size: u64,
 
     /// Set a configuration key of the brokers. Can be repeated.
-    #[arg(long, value_name = "KEY=VALUE", value_parser = sequor_cli::serve::assignment)]
+    #[arg(long, value_name = "KEY=VALUE", value_parser = sequor_cli::operation::serve::assignment)]
     set: Vec<(String, String)>,
 
     /// Create the cluster in this directory, and keep it.
@@ -126,7 +131,7 @@ async fn measure(args: FailoverArgs, global: &Global) -> Result<(), Failure> {
     let FailoverArgs { batch, size, .. } = args;
     let batch = load::batch(batch, size)?;
     let place = Place::new(args.keep.clone(), "sequor-bench-")?;
-    let addresses = sequor_cli::ports::free_addresses(args.brokers as usize)?;
+    let addresses = sequor_cli::local::ports::free_addresses(args.brokers as usize)?;
     let mut cluster = Cluster::make(place.path(), &addresses)?;
     for id in cluster.ids() {
         cluster.set(id, "segment_bytes", SEGMENT_BYTES.to_string());

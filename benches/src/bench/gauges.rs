@@ -20,7 +20,7 @@ use sequor_client::{Client, Config, protocol::Counters};
 
 use sequor_cli::{
     exit::{Failure, cannot},
-    status,
+    operation::status,
 };
 
 /// Longest wait for one broker's counters, beside the round trip. It is under load.

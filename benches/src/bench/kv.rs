@@ -35,13 +35,15 @@ use super::{
     target::{OneCluster, Target, place},
 };
 use sequor_cli::{
+    command_line::global::Global,
     exit::Failure,
-    global::Global,
     interruption::Interruptions,
-    output,
-    table::{Table, Tone},
-    visible::visible_path,
-    words::grouped,
+    terminal::{
+        output,
+        table::{Table, Tone},
+        visible::visible_path,
+        words::grouped,
+    },
 };
 
 /// Time before the window.

@@ -1,4 +1,4 @@
-//! A load that follows a clock, or the answers to it: [`sequor_cli::load`] with a window in which answers count.
+//! A load that follows a clock, or the answers to it: [`sequor_cli::local::load`] with a window in which answers count.
 //!
 //! `bench append --raw-limits` says what a batch costs that was made before, and what it would cost to push record by
 //! record. Requests are never joined: a batch is the records of one request frame.
@@ -25,7 +25,7 @@ use super::{
 };
 use sequor_cli::{
     exit::Failure,
-    load::{self, Answered, SESSION_TTL},
+    local::load::{self, Answered, SESSION_TTL},
 };
 
 /// How long an open loop goes on after its window to send what was meant to leave in it. Longer than an election.

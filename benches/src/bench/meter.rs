@@ -10,7 +10,7 @@ use hdrhistogram::Histogram;
 use serde::Serialize;
 
 use super::{lists::Pressure, load::Window, trial::Recorder};
-use sequor_cli::load::Answered;
+use sequor_cli::local::load::Answered;
 
 /// Significant digits of the histogram.
 const DIGITS: u8 = 3;

@@ -44,7 +44,7 @@ mod trial;
 
 use clap::Subcommand;
 
-use sequor_cli::{exit::Failure, global::Global};
+use sequor_cli::{command_line::global::Global, exit::Failure};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct BenchArgs {

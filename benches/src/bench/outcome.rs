@@ -13,7 +13,7 @@ use super::{
     target::Target,
     trial::Trial,
 };
-use sequor_cli::{
+use sequor_cli::terminal::{
     table::{Table, Tone},
     words::grouped,
 };

@@ -30,13 +30,15 @@ use super::{
     trial::{Recorder, Trial},
 };
 use sequor_cli::{
+    command_line::global::Global,
     exit::Failure,
-    global::Global,
     interruption::Interruptions,
-    load::Answered,
-    output,
-    table::{Table, Tone},
-    words::{count, grouped},
+    local::load::Answered,
+    terminal::{
+        output,
+        table::{Table, Tone},
+        words::{count, grouped},
+    },
 };
 
 /// Length of a window.

@@ -30,13 +30,16 @@ use super::{
     target::{OneCluster, Target, place},
 };
 use sequor_cli::{
+    command_line::global::Global,
     exit::{Exit, Failure, cannot},
-    global::Global,
     interruption::Interruptions,
-    load::{self, SESSION_TTL},
-    output, remote,
-    table::{Table, Tone},
-    words::{count, grouped},
+    local::load::{self, SESSION_TTL},
+    remote,
+    terminal::{
+        output,
+        table::{Table, Tone},
+        words::{count, grouped},
+    },
 };
 
 /// Requests in flight while the log is filled.

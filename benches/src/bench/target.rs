@@ -20,11 +20,13 @@ use super::{
 };
 use crate::relay::{Conditions, Relay};
 use sequor_cli::{
-    cluster::{Cluster, LOOK, connect, wait_for_leader},
+    command_line::global::Global,
     exit::{Exit, Failure, cannot},
-    global::Global,
-    place::Place,
-    ports::free_addresses,
+    local::{
+        cluster::{Cluster, LOOK, connect, wait_for_leader},
+        place::Place,
+        ports::free_addresses,
+    },
     remote,
 };
 
@@ -57,7 +59,7 @@ pub(super) struct OneCluster {
     pub(super) dir: Option<PathBuf>,
 
     /// Set a configuration key of the brokers. Can be repeated.
-    #[arg(long, value_name = "KEY=VALUE", value_parser = sequor_cli::serve::assignment)]
+    #[arg(long, value_name = "KEY=VALUE", value_parser = sequor_cli::operation::serve::assignment)]
     pub(super) set: Vec<(String, String)>,
 }
 

@@ -9,7 +9,7 @@ use super::{
     progress::Progress,
     target::Target,
 };
-use sequor_cli::{exit::Failure, load::Answered};
+use sequor_cli::{exit::Failure, local::load::Answered};
 
 /// Time before the window: for connections to find their speed, for files to be written to.
 pub(super) const WARM_UP: Duration = Duration::from_millis(500);

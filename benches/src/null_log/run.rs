@@ -17,8 +17,8 @@ use crate::{
     point::Point,
 };
 use clap::ValueEnum;
-use sequor_cli::ports::free_addresses;
-use sequor_client::transport::Profile;
+use sequor_cli::local::ports::free_addresses;
+use sequor_client::network::transport::Profile;
 use sequor_wal::Settings;
 
 use super::{

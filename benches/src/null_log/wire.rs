@@ -5,7 +5,7 @@ use std::{fs, io, net::SocketAddr, path::Path, sync::Arc};
 
 use quinn::{ClientConfig, Endpoint, ServerConfig, TokioRuntime};
 use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer};
-use sequor_client::transport::{self, MTU, Profile};
+use sequor_client::network::transport::{self, MTU, Profile};
 
 /// The name in the certificate.
 const NAME: &str = "null-log";

@@ -11,7 +11,7 @@ use std::{
 };
 
 use quinn::udp::{RecvMeta, Transmit, UdpSocketState};
-use sequor_client::transport;
+use sequor_client::network::transport;
 
 /// Most that one call of the kernel sends over UDP. Bytes.
 const SEND_BYTES_MAX: usize = 65_507;

@@ -25,7 +25,7 @@ use self::{
 };
 use sequor_cli::{
     exit::{Exit, Failure},
-    output,
+    terminal::output,
 };
 
 #[derive(Debug, clap::Args)]

@@ -29,10 +29,10 @@ use self::{
     report::{Broken, Report},
 };
 use sequor_cli::{
+    command_line::global::{Shape, number},
     exit::{Exit, Failure},
-    global::{Shape, number},
     interruption::{Interruption, Interruptions},
-    output,
+    terminal::output,
 };
 
 /// A run of at least this many seeds must reach every expected state.

@@ -16,9 +16,9 @@ use sequor_client::{Client, Config, protocol::BrokerId};
 use super::{disks::Disks, footprint::Footprint, writer::Desk};
 use crate::relay::Relay;
 use sequor_cli::{
-    cluster::{Cluster, LOOK, wait_for_leader},
     exit::{Exit, Failure},
-    status::{self, Row},
+    local::cluster::{Cluster, LOOK, wait_for_leader},
+    operation::status::{self, Row},
 };
 
 /// Longest wait for one broker to say how it is.

@@ -36,11 +36,13 @@ use super::{
 };
 use crate::relay::Relay;
 use sequor_cli::{
-    cluster::{Cluster, connect},
+    command_line::global::Global,
     exit::Failure,
-    global::Global,
-    place::Place,
-    ports::free_addresses,
+    local::{
+        cluster::{Cluster, connect},
+        place::Place,
+        ports::free_addresses,
+    },
 };
 
 /// Name of the cluster in the directory of a run.

@@ -28,8 +28,8 @@ use tokio::process::Command;
 use sequor_client::protocol::BrokerId;
 
 use sequor_cli::{
-    cluster::Cluster,
     exit::{Exit, Failure, cannot},
+    local::cluster::Cluster,
 };
 
 /// Size of an image: what is not used takes no room. Bytes.

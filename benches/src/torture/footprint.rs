@@ -15,7 +15,7 @@ use sequor_client::protocol::BrokerId;
 
 use sequor_cli::{
     exit::{Exit, Failure},
-    words::{count, grouped},
+    terminal::words::{count, grouped},
 };
 
 /// Most open files beside those of its data directory, of which each segment of the log is one for as long as the

@@ -21,7 +21,7 @@ use sequor_broker::history::{Checker, Event, Verdict};
 
 use sequor_cli::{
     exit::{Exit, Failure, cannot},
-    visible::visible_path,
+    terminal::visible::visible_path,
 };
 
 /// What is collected before it is written. Bytes.

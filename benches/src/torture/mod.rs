@@ -62,12 +62,11 @@ use self::{
     report::Report,
 };
 use sequor_cli::{
+    command_line::global::{Global, Shape},
     exit::{Exit, Failure},
-    global::{Global, Shape},
     interruption::Interruptions,
-    output,
-    place::Place,
-    visible::visible_path,
+    local::place::Place,
+    terminal::{output, visible::visible_path},
 };
 
 /// Name of the history in the directory of a run.

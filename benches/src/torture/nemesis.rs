@@ -20,8 +20,8 @@ use sequor_client::protocol::BrokerId;
 use super::{arena::Arena, disks::Disks, faults::Fault};
 use crate::relay::{Conditions, End};
 use sequor_cli::{
-    cluster::LOOK,
     exit::{Exit, Failure, cannot},
+    local::cluster::LOOK,
 };
 
 /// How long things last. Milliseconds.

@@ -10,7 +10,7 @@ use super::footprint::Footprint;
 use crate::relay::Traffic;
 use sequor_cli::{
     exit::{Exit, Failure},
-    words::{count, grouped, time},
+    terminal::words::{count, grouped, time},
 };
 
 /// Width of the left column. Characters.

@@ -19,7 +19,7 @@ use sequor_wal::{Checkpoint, Damage, Index, Item, disk::read_only::ReadOnlyDisk,
 use super::history::Recorder;
 use sequor_cli::{
     exit::{Exit, Failure, cannot},
-    visible::visible_path,
+    terminal::visible::visible_path,
 };
 use sequor_state::{cluster::genesis::Genesis, effect::Effects, machine::Machine};
 

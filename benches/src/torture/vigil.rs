@@ -12,8 +12,8 @@ use tokio::{
 };
 
 use sequor_cli::{
-    cluster::LOOK,
     exit::{Exit, Failure},
+    local::cluster::LOOK,
 };
 
 /// Who is waited for.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::waiting::ClientId;
+use super::leader::waiting::ClientId;
 use sequor_state::cluster::access::Asker;
 
 /// The clients that are connected to this broker, and the administrator.

@@ -5,10 +5,10 @@ use sequor_client::protocol::{
 };
 use sequor_wal::{Damage, Done, Prepared, SpareOrder, Ticket};
 
+use super::applied::state::Applied;
+use super::leader::waiting::{Caller, StreamId};
 use super::reads::{Aside, Found, Question, Tries};
-use super::state::Applied;
 use super::time::Time;
-use super::waiting::{Caller, StreamId};
 use super::{CopyDone, CopyJob, Core, PeerMessage, Read, Readiness, Reading, Reply, Subscription};
 
 /// Time and requests.

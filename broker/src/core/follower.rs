@@ -14,10 +14,10 @@ use sequor_client::protocol::{BrokerId, Context, Reads, Refusal, Response};
 use sequor_wal::Term;
 
 use super::Core;
-use super::queue::Task;
+use super::leader::queue::Task;
+use super::leader::waiting::Answer;
 use super::reads::Question;
 use super::time::Time;
-use super::waiting::Answer;
 
 /// How long a follower waits for the leader's answer before it asks again. Microseconds.
 const ASK_AGAIN_US: u64 = 30_000;

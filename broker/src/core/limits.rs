@@ -20,8 +20,8 @@ use sequor_state::cluster::access::Asker;
 use sequor_state::cluster::quotas::{AGAIN_MS, at_limit};
 
 use super::Core;
+use super::leader::waiting::ClientId;
 use super::time::Time;
-use super::waiting::ClientId;
 
 /// How far a client may be behind with its payments. Microseconds.
 const BEHIND_US_MAX: u64 = 1_000_000;

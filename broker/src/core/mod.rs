@@ -3,10 +3,10 @@
 //! # The life of an append
 //!
 //! 1. The driver hands a client's request to [`Core::handle_request`]. The core checks its bytes and queues it.
-//! 2. [`Core::pass`] decides all queued requests, in their order, against a draft of the head state (`admission.rs`).
-//!    Their writes become **one** raft entry, which already holds their offsets (`effect.rs`). Each request then
-//!    waits for the index and term of that entry (`waiting.rs`). A batch that is already written is recognised here
-//!    (`producer.rs`, `judge_append`). It is answered, and not written again.
+//! 2. [`Core::pass`] decides all queued requests, in their order, against a draft of the head state (`leader/admission.rs`).
+//!    Their writes become **one** raft entry, which already holds their offsets (`sequor_state::effect`). Each request then
+//!    waits for the index and term of that entry (`leader/waiting.rs`). A batch that is already written is recognised here
+//!    (`judge_append` in `sequor_state::append`). It is answered, and not written again.
 //! 3. Raft wants the entry stored and sent (`replica/node.rs`). The core stages it in the log. The messages to the
 //!    followers leave at once, by [`Core::poll_peer`]. [`Core::poll_ticket`] gives the driver a ticket, which writes
 //!    and syncs the entry.
@@ -15,7 +15,7 @@
 //!    it.
 //! 5. The leader knew the result when it proposed the entry. So the answer can leave now, by [`Core::poll_reply`].
 //! 6. Every broker applies the entry: it decides the entry again, compares the stamps, and changes its state
-//!    (`state.rs`). From now on, readers can receive the records.
+//!    (`applied/state.rs`). From now on, readers can receive the records.
 //!
 //! # Four values
 //!
@@ -40,33 +40,19 @@
 //! were written, or the log has lost entries that the broker had acknowledged. The core then *halts*. It answers
 //! nobody any more, and [`Core::halted`] says why.
 
-mod admission;
+pub mod applied;
 mod clients;
 mod events;
 mod follower;
 mod halt;
 mod idle;
-pub mod import;
+mod leader;
 mod limits;
-mod loss;
-mod lost_vote;
-mod membership;
 mod observer;
-mod peer;
-mod positions;
-mod queue;
 mod reads;
 mod replica;
-mod replies;
-pub mod restoring;
-mod retention;
-pub mod snapshot;
-mod start;
-mod state;
 mod status;
 pub mod time;
-mod values;
-mod waiting;
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -82,32 +68,32 @@ use sequor_state::keys::kv::Kv;
 use sequor_state::machine::Machine;
 use sequor_wal::{Index, Log};
 
-use self::admission::Leader;
+use self::applied::retention::Retention;
+use self::applied::state::State;
 use self::clients::Clients;
 use self::follower::Asking;
+use self::leader::admission::Leader;
+use self::leader::queue::Queue;
+use self::leader::waiting::Waiting;
 use self::limits::Accounts;
-use self::queue::Queue;
 use self::reads::Reads;
 use self::replica::{Replica, Work, configuration::conf_state, from_raft};
-use self::retention::Retention;
-use self::state::State;
 use self::time::{LogClock, Time};
-use self::waiting::Waiting;
 
+pub use self::applied::retention::{CHECKPOINTS_KEPT, Keep, Needs};
+pub use self::applied::start::Start;
 pub use self::halt::Halt;
-pub use self::loss::Loss;
-pub use self::lost_vote::{LostVote, Standing};
+pub use self::leader::waiting::{Caller, ClientId, StreamId};
 pub use self::observer::Observer;
-pub use self::peer::{
+pub use self::reads::{CopyDone, CopyJob, DELIVERIES_AHEAD_MAX, Read, Reading, Subscription};
+pub use self::replica::loss::Loss;
+pub use self::replica::lost_vote::{LostVote, Standing};
+pub use self::replica::peer::{
     Lane, PEER_HELLO_BYTES_MAX, PEER_MESSAGE_BYTES_MAX, PEER_VERSIONS, PeerError, PeerHello, PeerMessage,
 };
-pub use self::reads::{CopyDone, CopyJob, DELIVERIES_AHEAD_MAX, Read, Reading, Subscription};
 pub use self::replica::{Readiness, Timing, resource};
-pub use self::retention::{CHECKPOINTS_KEPT, Keep, Needs};
-pub use self::start::Start;
 pub use self::status::{Surroundings, Traffic};
-pub use self::waiting::{Caller, ClientId, StreamId};
-pub(crate) use self::{queue::Task, reads::Question};
+pub(crate) use self::{leader::queue::Task, reads::Question};
 pub use sequor_state::checkpoint::StateError;
 
 /// After so much work a pass ends, and the driver can hand in events again. The unit is one look at a key. Count.

@@ -19,10 +19,10 @@ use std::{
 use quinn::{Connecting, ConnectionError, Endpoint, Incoming, ServerConfig};
 use rustls::pki_types::CertificateDer;
 use sequor_client::Address;
+use sequor_client::network::transport::{self, Profile};
 use sequor_client::protocol::{
     BrokerId, Callers, Context, Incarnation, Obstacle, Refusal, Request, Response, ServerHello, StreamKind,
 };
-use sequor_client::transport::{self, Profile};
 use sequor_wal::Disk;
 use tokio::sync::{Notify, mpsc, watch};
 

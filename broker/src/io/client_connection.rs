@@ -12,10 +12,10 @@ use std::rc::Rc;
 
 use quinn::{Connection, ConnectionError, RecvStream, SendStream};
 use sequor_client::{
+    network::transport::CLIENT_STREAMS,
     protocol::{
         ClientHello, ClusterId, Feature, Refusal, RequestId, StreamKind, VERSION, frame::encode_server_hello,
     },
-    transport::CLIENT_STREAMS,
 };
 use thiserror::Error;
 use tokio::time::timeout;

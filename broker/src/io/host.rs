@@ -14,7 +14,7 @@ use std::{
 };
 
 use quinn::AsyncUdpSocket;
-use sequor_client::{Address, protocol::Status, transport};
+use sequor_client::{Address, network::transport, protocol::Status};
 use tokio::sync::Notify;
 
 use super::{

@@ -11,7 +11,7 @@
 use std::{net::SocketAddr, rc::Rc};
 
 use quinn::{Connection, ConnectionError, Incoming};
-use sequor_client::{flaw::Flaw, protocol::Obstacle};
+use sequor_client::{network::flaw::Flaw, protocol::Obstacle};
 use tokio::time::timeout;
 
 use super::{

@@ -111,8 +111,8 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use sequor_client::close;
-pub use sequor_client::close::Close;
+use sequor_client::network::close;
+pub use sequor_client::network::close::Close;
 
 use self::{
     driver::Driver,

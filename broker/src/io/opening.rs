@@ -13,9 +13,8 @@ use std::{rc::Rc, sync::Arc, time::Instant};
 
 use quinn::{AsyncUdpSocket, Endpoint, EndpointConfig, ServerConfig, TokioRuntime};
 use sequor_client::{
-    crypto,
+    network::{crypto, transport},
     protocol::{BrokerId, ClusterId, Incarnation, Lineage},
-    transport,
 };
 use sequor_wal::{
     Damage, Disk, Identity, Index, OpenError, Opened, Repair, VoteState, disk::mmap::MmapDisk, has_log,

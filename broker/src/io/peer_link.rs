@@ -35,10 +35,12 @@ use bytes::Bytes;
 use quinn::{ConnectError, Connection, ConnectionError, WriteError};
 use rustls::pki_types::UnixTime;
 use sequor_client::{
-    address::{self, NotAnAddress, Resolver},
-    flaw::Flaw,
+    network::{
+        address::{self, NotAnAddress, Resolver},
+        flaw::Flaw,
+        transport::{self, Profile},
+    },
     protocol::{ALPN_PEER, BrokerId},
-    transport::{self, Profile},
 };
 use thiserror::Error;
 use tokio::{

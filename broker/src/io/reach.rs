@@ -6,7 +6,7 @@
 
 use std::net::SocketAddr;
 
-use sequor_client::{Address, address::canonical};
+use sequor_client::{Address, network::address::canonical};
 
 /// Whether a broker that listens at `listens_on` answers at `place`. A broker on `0.0.0.0` or `[::]` listens
 /// at all addresses of its machine; this does not look up which ones these are.

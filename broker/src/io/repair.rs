@@ -8,7 +8,7 @@
 //! |---|---|---|
 //! | a segment of the log | the entries | the chain of the first good entry behind the gap |
 //! | all checkpoints | a state, and the log that it needs | the state's own hash, and the chain of the log |
-//! | the vote | their terms, all of them | nothing: `core/lost_vote.rs` says why it is safe |
+//! | the vote | their terms, all of them | nothing: `core/replica/lost_vote.rs` says why it is safe |
 //! | the newest part of the log | their terms, all of them, and the best of their logs | the same |
 //! | nothing, but the leader's log begins too late | a state, and the log that it needs | as for a checkpoint |
 //!
@@ -49,7 +49,7 @@ use crate::{
     config::Config,
     core::{
         Loss, LostVote, Start,
-        snapshot::{Next, Snapshot},
+        applied::snapshot::{Next, Snapshot},
     },
 };
 

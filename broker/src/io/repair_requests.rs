@@ -30,7 +30,7 @@ use super::{
     peer_hello::Greeter,
     peer_stream::{Messages, framed},
 };
-use crate::core::{PEER_MESSAGE_BYTES_MAX, Standing, snapshot::Snapshot};
+use crate::core::{PEER_MESSAGE_BYTES_MAX, Standing, applied::snapshot::Snapshot};
 
 /// Longest question. Bytes.
 const QUESTION_BYTES_MAX: usize = 256;

@@ -18,7 +18,7 @@ use quinn::{
     crypto::{CryptoError, HmacKey},
 };
 use rustls::crypto::{SecureRandom, ring, tls13::HkdfExpander};
-use sequor_client::crypto;
+use sequor_client::network::crypto;
 use sequor_wal::{
     Disk, Haste,
     sections::{File, FileError, Section},

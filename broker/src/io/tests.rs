@@ -8,11 +8,11 @@ mod tester;
 
 use std::time::Duration;
 
+use sequor_client::network::transport::MTU;
 use sequor_client::protocol::{
     ALPN_PEER, BrokerId, ClusterId, GetEnd, GetStatus, Offset, Refusal, Request, Response, Sequence,
     StreamKind,
 };
-use sequor_client::transport::MTU;
 use tokio::{task::yield_now, time::timeout};
 
 use self::{

@@ -37,8 +37,7 @@ use rustls::{
     server::{ParsedCertificate, WebPkiClientVerifier, danger::ClientCertVerifier},
 };
 use sequor_client::{
-    crypto,
-    flaw::Flaw,
+    network::{crypto, flaw::Flaw},
     protocol::{ALPN_CLIENT, ALPN_PEER, BrokerId, ClusterId},
 };
 use thiserror::Error;

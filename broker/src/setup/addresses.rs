@@ -9,7 +9,7 @@ use std::{
     net::{IpAddr, Ipv4Addr, SocketAddr},
 };
 
-use sequor_client::{Address, address};
+use sequor_client::{Address, network::address};
 use thiserror::Error;
 
 /// Why the given addresses cannot be used.

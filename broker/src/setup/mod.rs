@@ -46,7 +46,8 @@ use std::{
 };
 
 use sequor_client::{
-    Address, Config, ConfigError, crypto,
+    Address, Config, ConfigError,
+    network::crypto,
     protocol::{ADMINISTRATOR, BrokerId, ClusterId, Lineage},
 };
 use sequor_state::cluster::genesis::{Genesis, GenesisError, Member, Settings};

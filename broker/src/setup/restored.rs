@@ -4,7 +4,7 @@
 //!   state, log ──► the same log for each broker ──► apply it ──► the state of a new cluster ──► a checkpoint for each broker
 //! ```
 //!
-//! The new cluster has an id, a lineage, certificates and members of its own (`core/restoring.rs` says what becomes of
+//! The new cluster has an id, a lineage, certificates and members of its own (`core/applied/restoring.rs` says what becomes of
 //! the state). All brokers begin with all data, because two that began without could elect each other. Each directory
 //! gets its identity when everything else is in all of them, so nobody serves from a part of the data.
 
@@ -31,8 +31,10 @@ use thiserror::Error;
 use super::{Begins, ClusterDir, Remains, RemainsError, SetupError, Validity, data, random};
 use crate::core::{
     Halt, Start, StateError,
-    import::{Import, ImportError},
-    restoring,
+    applied::{
+        import::{Import, ImportError},
+        restoring,
+    },
 };
 
 /// Entries that are written at once. Bytes.
@@ -228,7 +230,7 @@ fn fill(
 ) -> Result<Restored, RestoreError> {
     let Remains { mut start, mut before, last, mut entries } = remains;
     if before.index == 0 {
-        // See `core/restoring.rs`: the new log begins later.
+        // See `core/applied/restoring.rs`: the new log begins later.
         let first = entries.next().transpose()?.filter(|first| first.data.is_empty());
         before = before.then(&first.ok_or(RestoreError::NoBeginning)?);
         if start.index() == 0 {

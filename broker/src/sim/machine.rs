@@ -18,7 +18,7 @@ use super::chance::{chance, within};
 use super::clock::Clock;
 use super::files::{IDENTITY, VOTE};
 use super::rot::{self, Struck};
-use crate::core::snapshot::{Next, Snapshot, SnapshotReceiver};
+use crate::core::applied::snapshot::{Next, Snapshot, SnapshotReceiver};
 use crate::core::time::Time;
 use crate::core::{CHECKPOINTS_KEPT, CopyJob, Core, Keep, LostVote, Reading, Settings, Start, Timing};
 

@@ -7,7 +7,7 @@ use std::{
 };
 
 use rustix::fs::statvfs;
-use sequor_client::{Address, protocol::BrokerId, transport};
+use sequor_client::{Address, network::transport, protocol::BrokerId};
 use tempfile::TempDir;
 
 use super::{cluster::Cluster, error::ClusterError};

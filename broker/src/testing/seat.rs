@@ -26,8 +26,8 @@ use std::{
 use quinn::{AsyncUdpSocket, Runtime as _, TokioRuntime};
 use sequor_client::{
     Address,
+    network::transport,
     protocol::{BrokerId, Status},
-    transport,
 };
 use tokio::sync::{mpsc, oneshot};
 

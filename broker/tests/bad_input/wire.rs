@@ -14,11 +14,11 @@ use rustls::{
 };
 use sequor_broker::{io::tls::server_name, testing::Cluster};
 use sequor_client::{
+    network::transport::{self, Profile},
     protocol::{
         ALPN_CLIENT, BrokerId, ClientHello, Context, RequestId, Response, ServerHello, StreamKind, VERSION,
         frame::{Decoder, Frame, RawFrame, encode_client_hello, encode_request},
     },
-    transport::{self, Profile},
 };
 use tokio::time::timeout;
 
@@ -79,7 +79,7 @@ pub(crate) fn dial(
 pub(crate) fn client_config(cluster: &Cluster, alpn: &[u8], shown: Shown<'_>) -> ClientConfig {
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_file(cluster.dir().path().join("ca-peers.pem")).unwrap()).unwrap();
-    let builder = rustls::ClientConfig::builder_with_provider(sequor_client::crypto::provider())
+    let builder = rustls::ClientConfig::builder_with_provider(sequor_client::network::crypto::provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
         .unwrap()
         .with_root_certificates(roots);

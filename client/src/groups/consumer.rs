@@ -30,19 +30,23 @@ use tokio::{sync::watch, task::JoinHandle};
 use crate::{
     client::Client,
     core::{Failure, OpenFailure, Transaction},
-    descent::{self, Descent},
     error::{AppendError, CallError, OpenError, TailError},
-    kv::KvError,
-    lag::Counting,
-    lock::{Lock, LockError, Locking},
-    producer::Producer,
+    groups::{
+        descent::{self, Descent},
+        lag::Counting,
+        set_aside::{SetAside, first_retried, forgetting, forgetting_rests},
+    },
+    keys::kv::KvError,
+    locks::lock::{Lock, LockError, Locking},
     protocol::{
         Compare, Field, Filter, Group, Keys, Lag, Offset, Refusal, Relation, Scope, Step,
         batch::{PushError, Record},
         limits::{KV_BYTES_MAX, TOKENS_MAX},
     },
-    set_aside::{SetAside, first_retried, forgetting, forgetting_rests},
-    tail::{Tail, TailRecord},
+    records::{
+        producer::Producer,
+        tail::{Tail, TailRecord},
+    },
 };
 
 /// Most partitions of a group. One member may have to hold all of them, each with a token of its own. Count.

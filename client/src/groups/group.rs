@@ -15,20 +15,17 @@ use bytes::Bytes;
 
 use crate::{
     client::Client,
-    consumer::ConsumerError,
     core::Transaction,
-    descent,
     error::{CallError, TailError},
-    kv::KvError,
-    lag::Counting,
-    lock::LockError,
+    groups::{consumer::ConsumerError, descent, lag::Counting, set_aside::forgetting_from},
+    keys::kv::KvError,
+    locks::lock::LockError,
     protocol::{
         Compare, End, Filter, Group, KeyValue, Keys, Lag, Offset, POSITIONS, Partition, Passed, Query,
         Recipe, Refusal, Relation, Scope, Step,
     },
     recipe::reserved,
-    set_aside::forgetting_from,
-    tail::TailRecord,
+    records::tail::TailRecord,
 };
 
 impl Group {

@@ -14,9 +14,9 @@ use tokio::time::{Instant, timeout};
 
 use crate::{
     client::Client,
-    consumer::ConsumerError,
     core::Transaction,
     error::CallError,
+    groups::consumer::ConsumerError,
     protocol::{Counted, Filter, Group, Keys, Lag, ListGroups, Offset, POSITIONS, Sieve, Step},
     recipe::reserved,
 };

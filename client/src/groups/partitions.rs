@@ -18,16 +18,20 @@ use tokio::{
 };
 
 use crate::{
-    consumer::{Age, Consumer, ConsumerError, Joining, PARTITIONS_MAX},
-    contention::Contention,
     core::Transaction,
     error::TailError,
-    lag::Counting,
-    lock::{Lock, LockError},
+    groups::{
+        consumer::{Age, Consumer, ConsumerError, Joining, PARTITIONS_MAX},
+        lag::Counting,
+        set_aside::first_retried,
+    },
+    keys::{
+        contention::Contention,
+        watch::{Watched, Watcher},
+    },
+    locks::lock::{Lock, LockError},
     protocol::{Compare, End, Group, Keys, Offset, Relation, Scope, Step, Watch},
     recipe::reserved,
-    set_aside::first_retried,
-    watch::{Watched, Watcher},
 };
 
 /// How often a member that goes to an end looks whether the others have reached it.

@@ -10,13 +10,13 @@ use serde::{Deserialize, Serialize};
 use crate::{
     client::Client,
     core::Transaction,
-    kv::{Kv, KvError},
+    keys::kv::{Kv, KvError},
     protocol::{
         Compare, Epoch, KeyValue, Keys, Offset, ProducerId, Query, Relation, Step,
         batch::{Batch, BatchBuilder, PushError},
     },
     recipe::reserved,
-    tail::TailRecord,
+    records::tail::TailRecord,
 };
 
 /// What the first key of a record holds of it, at most. Bytes.

@@ -22,15 +22,15 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use crate::{
     client::Client,
-    command::Command,
     core::{Failure, OpenFailure, SubscriptionFailure, Transaction},
     error::{AppendError, CallError, OpenError, TailError, is_outage},
-    producer::Producer,
+    keys::watch::Watcher,
+    network::command::Command,
     protocol::{
         Compare, GetEnd, Instance, KeepAlive, KeyValue, Keys, Moment, Offset, Purpose, Query, Range, Ranged,
         Reads, Refusal, Relation, Response, Retain, Revision, Step, StepResult, Transacted, Unmet, Watch,
     },
-    watch::Watcher,
+    records::producer::Producer,
 };
 
 /// How long a session lives when nobody keeps it alive. After its end, the brokers refuse its late writes.

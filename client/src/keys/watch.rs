@@ -6,11 +6,11 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 use crate::{
     client::Client,
-    command::{Command, Follower, Released},
     core::SubscriptionKey,
     error::{CallError, TailError},
+    network::command::{Command, Follower, Released},
     protocol::{Changed, Changes, Revision, Watch},
-    tail::DELIVERIES_MAX,
+    records::tail::DELIVERIES_MAX,
 };
 
 /// What the driver hands to a watcher.

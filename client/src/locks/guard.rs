@@ -4,7 +4,7 @@ use crate::{
     client::Client,
     core::Transaction,
     error::CallError,
-    lock::LockError,
+    locks::lock::LockError,
     protocol::{Guard, ListGuards, Scope, Step},
     recipe::reserved,
 };

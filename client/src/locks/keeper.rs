@@ -21,8 +21,8 @@ use crate::{
     client::{Client, FAREWELL},
     core::Whom,
     error::CallError,
+    locks::stopwatch::Stopwatch,
     protocol::{KeepAlive, ProducerId, limits::RENEWALS_MAX},
-    stopwatch::Stopwatch,
 };
 
 /// Parts of a lease's life between two renewals.

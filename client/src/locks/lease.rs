@@ -7,8 +7,8 @@ use tokio::{sync::watch, time::timeout};
 use crate::{
     client::Client,
     error::CallError,
+    locks::stopwatch::Stopwatch,
     protocol::{Instance, OpenSession, ProducerId, Purpose, Revoke},
-    stopwatch::Stopwatch,
 };
 
 /// The clocks of two machines may differ in speed by one part in this number. The holder gives the lease up earlier

@@ -29,14 +29,16 @@ use crate::{
     client::{Client, FAREWELL},
     core::Transaction,
     error::{CallError, TailError},
-    kv::{Kv, KvError},
-    lease::{Lease, Tenure},
+    keys::{
+        kv::{Kv, KvError},
+        watch::{Watched, Watcher},
+    },
+    locks::lease::{Lease, Tenure},
     protocol::{
         Compare, KeyValue, Keys, Offset, ProducerId, Purpose, Query, Refusal, Relation, Revision, Scope,
         Selection, Step, StepResult, Token, Transacted, Unmet, Watch, limits::NAME_BYTES_MAX,
     },
     recipe::{is_name, reserved},
-    watch::{Watched, Watcher},
 };
 
 /// The beginning of the keys of all queues.

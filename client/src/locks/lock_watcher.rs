@@ -5,10 +5,12 @@ use std::collections::BTreeMap;
 use crate::{
     client::Client,
     error::TailError,
-    kv::KvError,
-    lock::{Claimant, QUEUES},
+    keys::{
+        kv::KvError,
+        watch::{Watched, Watcher},
+    },
+    locks::lock::{Claimant, QUEUES},
     protocol::{Changed, Keys, Query, Watch},
-    watch::{Watched, Watcher},
 };
 
 /// Something that has happened to a lock.

@@ -7,11 +7,13 @@ use bytes::Bytes;
 use crate::{
     client::Client,
     error::TailError,
-    kv::KvError,
-    lock::Claimant,
+    keys::{
+        kv::KvError,
+        watch::{Watched, Watcher},
+    },
+    locks::lock::Claimant,
     protocol::{Keys, Token, Watch},
     recipe::reserved,
-    watch::{Watched, Watcher},
 };
 
 impl Client {

@@ -20,11 +20,10 @@ use tokio::time::timeout;
 use crate::{
     client::{Client, FAREWELL},
     error::{CallError, TailError},
-    kv::KvError,
-    lock::{Lock, LockError},
+    keys::{kv::KvError, watch::Watched},
+    locks::lock::{Lock, LockError},
     protocol::{Keys, Query, Step, StepResult, Watch},
     recipe::{is_name, reserved},
-    watch::Watched,
 };
 
 /// A machine of a fleet.

@@ -15,11 +15,11 @@ use tokio::time::timeout;
 
 use crate::{
     client::{Client, FAREWELL},
-    command::Command,
     core::{Failure, Transaction},
     error::{AppendError, CallError},
-    kv::KvError,
-    lock::Claimant,
+    keys::kv::KvError,
+    locks::lock::Claimant,
+    network::command::Command,
     protocol::{Compare, KeyValue, Keys, Query, Refusal, Revision, Scope, Step, Token},
 };
 

@@ -22,9 +22,11 @@ use std::{
 use tokio::sync::mpsc;
 
 use crate::{
-    connection::{ConnectionEvent, Dial, Follow, Lines, Never},
+    network::{
+        connection::{ConnectionEvent, Dial, Follow, Lines, Never},
+        trouble::LinkError,
+    },
     protocol::{BrokerId, RequestId, Response, ServerHello, frame::Frame},
-    trouble::LinkError,
 };
 
 /// A network of its own.

@@ -8,17 +8,14 @@ use tokio::{
 };
 
 use crate::{
-    callers::Caller,
     core::{ProducerKey, ProducerOptions, SubscriptionKey, Transaction, Whom},
     error::{AppendError, CallError, OpenError, TailError},
-    pipeline::Limits,
-    producer::Lost,
+    keys::watch::Told,
     protocol::{
         self, Filter, Member, Offset, Request, Response, Token, Watch,
         batch::{BatchBuilder, Record},
     },
-    tail::Delivered,
-    watch::Told,
+    records::{callers::Caller, pipeline::Limits, producer::Lost, tail::Delivered},
 };
 
 pub(crate) type Reply<T> = oneshot::Sender<T>;

@@ -28,17 +28,19 @@ use tokio::{
 };
 
 #[cfg(feature = "carrier")]
-use crate::carrier::{self, Carrier, Wire};
+use crate::network::carrier::{self, Carrier, Wire};
 use crate::{
-    address::{self, Address, Resolver},
-    credentials::{Credentials, LOOKED_EVERY, Set},
+    network::{
+        address::{self, Address, Resolver},
+        credentials::{Credentials, LOOKED_EVERY, Set},
+        tls::server_name,
+        transport::{self, Profile},
+        trouble::LinkError,
+    },
     protocol::{
         BrokerId, ClientHello, RequestId, Response, ServerHello, StreamKind,
         frame::{self, Decoder, Frame, RawFrame, encode_client_hello},
     },
-    tls::server_name,
-    transport::{self, Profile},
-    trouble::LinkError,
 };
 
 /// How much is taken from a stream at once. Bytes.

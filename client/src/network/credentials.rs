@@ -22,8 +22,8 @@ use tokio::task::spawn_blocking;
 
 use crate::{
     config::TlsFiles,
+    network::tls::{self, TlsError, server_name},
     protocol::BrokerId,
-    tls::{self, TlsError, server_name},
 };
 
 /// How often a connection looks whether the files have changed. A change counts if it is the same at the next look.

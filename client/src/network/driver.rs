@@ -23,24 +23,28 @@ use tokio::{
 };
 
 use crate::{
-    command::{Command, Follower, Identity, Opened, Released, Reply},
     config::Config,
-    connection::{ConnectionEvent, Dial, FRAMES_MAX, Follow, Lines, Network},
     core::{self, Call, Event, Failure, OpenFailure, ProducerKey, Session, SubscriptionKey, Time, Transmit},
     error::{CallError, OpenError},
     health::Health,
-    pipeline::{Limits, Pipeline},
-    producer::Receipt,
+    keys::watch::Told,
+    locks::stopwatch::Stopwatch,
+    network::{
+        command::{Command, Follower, Identity, Opened, Released, Reply},
+        connection::{ConnectionEvent, Dial, FRAMES_MAX, Follow, Lines, Network},
+        transport::IDLE_TIMEOUT,
+        trouble::LinkError,
+    },
     protocol::{
         self, BrokerId, ClientHello, Context, Request, RequestId, Response, StreamKind, VERSION,
         frame::encode_request,
     },
+    records::{
+        pipeline::{Limits, Pipeline},
+        producer::Receipt,
+        tail::Delivered,
+    },
     stats::Stats,
-    stopwatch::Stopwatch,
-    tail::Delivered,
-    transport::IDLE_TIMEOUT,
-    trouble::LinkError,
-    watch::Told,
 };
 
 /// ConnectionEvent that wait for the driver. At the limit connections are not read. Count.

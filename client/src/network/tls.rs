@@ -20,7 +20,7 @@ use thiserror::Error;
 
 use crate::{
     config::TlsFiles,
-    crypto,
+    network::crypto,
     protocol::{ALPN_CLIENT, BrokerId},
 };
 

@@ -25,9 +25,7 @@ use quinn::{ConnectionError, ReadError, WriteError};
 use thiserror::Error;
 
 use crate::{
-    address::NotAnAddress,
-    close::Close,
-    flaw::Flaw,
+    network::{address::NotAnAddress, close::Close, flaw::Flaw},
     protocol::{BrokerId, ClusterId, Refusal, frame::FrameError},
 };
 

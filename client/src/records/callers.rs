@@ -12,9 +12,9 @@ use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use crate::{
     core::{AppendRefused, Failure, Fate},
     error::AppendError,
-    producer::{Lost, Receipt},
+    network::trouble::LinkError,
     protocol::{Sequence, Transacted},
-    trouble::LinkError,
+    records::producer::{Lost, Receipt},
 };
 
 /// Losses that wait for somebody to ask. Count.

@@ -14,13 +14,13 @@
 use tokio::sync::oneshot;
 
 use crate::{
-    callers::{Caller, Callers},
     core::{ProducerKey, Session, Time, Transaction},
     error::AppendError,
     protocol::{
         Codec,
         batch::{BatchBuilder, PushError, Record},
     },
+    records::callers::{Caller, Callers},
 };
 
 /// How large the batches are that a producer makes of records.

@@ -13,18 +13,20 @@ use tokio::{
 };
 
 use crate::{
-    callers::{Answer, Caller, Outcome, Room},
     client::Client,
-    command::{Command, Identity, Released},
     core::{Numbers, ProducerKey, ProducerOptions, Transaction, Whom},
     error::{AppendError, CallError, OpenError},
-    pipeline::Limits,
+    locks::stopwatch::Stopwatch,
+    network::command::{Command, Identity, Released},
     protocol::{
         self, Acks, Appended, Codec, Epoch, KeepAlive, Offset, Sequence, Span, Transacted,
         batch::{BatchBuilder, Record},
         limits::{BATCH_BYTES_MAX, BATCH_RECORDS_MAX, IN_FLIGHT_BATCHES_MAX},
     },
-    stopwatch::Stopwatch,
+    records::{
+        callers::{Answer, Caller, Outcome, Room},
+        pipeline::Limits,
+    },
 };
 
 /// What a record adds to `in_flight_bytes`, besides its content. Bytes.

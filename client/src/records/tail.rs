@@ -9,9 +9,9 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc};
 
 use crate::{
     client::Client,
-    command::Released,
     core::{Placed, SubscriptionKey},
     error::TailError,
+    network::command::Released,
     protocol::{
         Filter, Offset, ProducerId, Sequence,
         batch::{Batch, Record, RecordRef},

@@ -18,12 +18,12 @@ use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair}
 use rustls::{RootCertStore, pki_types::PrivateKeyDer, server::WebPkiClientVerifier, version::TLS13};
 use sequor_client::{
     Config, TlsFiles,
+    network::transport,
     protocol::{
         ALPN_CLIENT, BrokerId, Member, Offset, Refusal, Request, RequestId, Response, StreamKind, Subscribe,
         batch::Batch,
         frame::{Decoder, Frame, RawFrame, encode_response, encode_server_hello},
     },
-    transport,
 };
 use tempfile::TempDir;
 use tokio::sync::watch;
@@ -154,7 +154,7 @@ fn endpoint(issuer: &CertifiedIssuer<'static, KeyPair>, id: BrokerId) -> Endpoin
     let certificate = params.signed_by(&key, issuer).expect("the issuer may sign");
     let mut roots = RootCertStore::empty();
     roots.add(issuer.der().clone()).expect("it was just made");
-    let provider = sequor_client::crypto::provider();
+    let provider = sequor_client::network::crypto::provider();
     let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), Arc::clone(&provider));
     let key = PrivateKeyDer::try_from(key.serialize_der()).expect("PKCS 8");
     let mut tls = rustls::ServerConfig::builder_with_provider(provider)

@@ -3,13 +3,16 @@
 
 #[path = "../../src/exit.rs"]
 mod exit;
-#[path = "../../src/form.rs"]
+#[path = "../../src/records/form.rs"]
 mod form;
 #[path = "../../tests/pieces/judge.rs"]
 mod judge;
-#[path = "../../src/pieces.rs"]
+#[path = "../../src/records/pieces.rs"]
 mod pieces;
-#[path = "../../src/words.rs"]
+#[path = "../../src/terminal/words.rs"]
 mod words;
+mod terminal {
+    pub(crate) use crate::words;
+}
 
 libfuzzer_sys::fuzz_target!(|data: &[u8]| judge::judge(data));

@@ -67,12 +67,15 @@ use tracing_subscriber::filter::LevelFilter;
 use xxhash_rust::xxh3::xxh3_64;
 
 use sequor_cli::{
-    cli,
+    command_line::{
+        cli,
+        global::{Global, duration},
+        setting::unless_empty,
+    },
     exit::{Context as _, Exit, Failure, cannot},
-    global::{Global, duration},
     interruption::Interruptions,
-    output, remote,
-    setting::unless_empty,
+    remote,
+    terminal::output,
 };
 
 use crate::{

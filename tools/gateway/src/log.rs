@@ -10,7 +10,7 @@
 
 use axum::http::HeaderMap;
 use bytes::Bytes;
-use sequor_cli::tail::Printed;
+use sequor_cli::records::tail::Printed;
 use sequor_client::{
     Record, TailBatch, TailError, TailRecord, Transaction,
     core::SubscriptionFailure,

@@ -7,9 +7,10 @@ use sequor_client::Client;
 use sequor_jobs::{Migration, Migrator, Script};
 
 use sequor_cli::{
+    command_line::global::Global,
     exit::{Exit, Failure},
-    global::Global,
-    output, remote,
+    remote,
+    terminal::output,
 };
 
 use crate::{

@@ -7,9 +7,10 @@ use sequor_client::Client;
 use sequor_jobs::{Identity, Migration, MigrationEvent, Migrator};
 
 use sequor_cli::{
+    command_line::global::{Global, lifetime},
     exit::{Context as _, Exit, Failure},
-    global::{Global, lifetime},
-    output, remote,
+    remote,
+    terminal::output,
 };
 
 use crate::{

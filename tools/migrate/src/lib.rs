@@ -37,11 +37,15 @@ use sequor_jobs::MigrationEvent;
 use tracing_subscriber::filter::LevelFilter;
 
 use sequor_cli::{
-    block_on, cli,
+    block_on,
+    command_line::{
+        cli,
+        global::{Global, lifetime},
+        setting::unless_empty,
+    },
     exit::Failure,
-    global::{Global, lifetime},
-    output, remote,
-    setting::unless_empty,
+    remote,
+    terminal::output,
 };
 
 use crate::database::Address;
@@ -226,7 +230,7 @@ fn line(noted: &Noted<MigrationEvent>) -> String {
         MigrationEvent::Adopted { source, .. } => format!("was done before, says {source}"),
         MigrationEvent::Settled { found, .. } => found.clone(),
     };
-    sequor_cli::visible::visible(&format!("{script}  {database}  {what}"))
+    sequor_cli::terminal::visible::visible(&format!("{script}  {database}  {what}"))
 }
 
 #[cfg(test)]

@@ -14,9 +14,9 @@ use sequor_client::KvError;
 use sequor_jobs::{Identity, Migration, Migrator, MigratorError, Run, Script};
 
 use sequor_cli::{
+    command_line::global::Global,
     exit::{Exit, Failure, Verdict},
-    global::Global,
-    output,
+    terminal::output,
 };
 
 use crate::{Which, connected, known, say, scripts, turn::lead};

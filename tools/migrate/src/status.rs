@@ -1,12 +1,14 @@
 //! `sequor migrate status` and `why`: what is done where, and how it came to that.
 
 use sequor_cli::{
+    command_line::global::{Global, Shape},
     exit::Failure,
-    global::{Global, Shape},
-    output::Output,
     remote,
-    table::{Table, Tone},
-    visible::visible,
+    terminal::{
+        output::Output,
+        table::{Table, Tone},
+        visible::visible,
+    },
 };
 use sequor_jobs::Migrator;
 use serde::Serialize;
@@ -105,7 +107,7 @@ pub(crate) async fn why(args: WhyArgs, global: &Global) -> Result<(), Failure> {
     for noted in migrator.events().await?.iter().filter(|noted| noted.event.place().0 == args.script) {
         output.line(&format!(
             "{}  revision {}  {}",
-            sequor_cli::words::moment(noted.at_ms),
+            sequor_cli::terminal::words::moment(noted.at_ms),
             noted.revision,
             line(noted)
         ));

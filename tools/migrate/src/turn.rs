@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep, timeout};
 use sequor_cli::{
     exit::{Exit, Verdict as _},
     remote,
-    words::time,
+    terminal::words::time,
 };
 
 use crate::{line, say};

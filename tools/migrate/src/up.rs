@@ -15,10 +15,10 @@ use sequor_jobs::{Identity, Migration, MigrationEvent, Migrator, MigratorError, 
 use tokio::time::sleep;
 
 use sequor_cli::{
+    command_line::global::Global,
     exit::{Context as _, Exit, Failure},
-    global::Global,
     interruption::Interruptions,
-    output,
+    terminal::output,
 };
 
 use crate::{

@@ -4,10 +4,10 @@
 use std::{env, ffi::OsString, os::unix::process::CommandExt as _, path::PathBuf, process::Command};
 
 use crate::{
+    command_line::global::Global,
     context,
     exit::{Context as _, Failure},
-    global::Global,
-    logging,
+    terminal::logging,
 };
 
 /// A program beside this one.

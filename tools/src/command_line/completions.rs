@@ -5,7 +5,7 @@
 use clap::{Command, ValueEnum};
 use clap_complete::aot;
 
-use crate::{exit::Failure, output};
+use crate::{exit::Failure, terminal::output};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -48,7 +48,7 @@ mod tests {
     use clap::CommandFactory as _;
 
     use super::*;
-    use crate::cli::Cli;
+    use crate::command_line::cli::Cli;
 
     #[test]
     fn every_shell_learns_every_command() {

@@ -9,8 +9,8 @@ use sequor_client::protocol::limits::{
 use tracing_subscriber::filter::Targets;
 
 use crate::{
-    logging::{self, LogFormat},
-    setting::{Read, Setting, unless_empty},
+    command_line::setting::{Read, Setting, unless_empty},
+    terminal::logging::{self, LogFormat},
 };
 
 /// Flags that every command has.

@@ -16,9 +16,7 @@ use clap_mangen::{
 
 use crate::{
     exit::{Context as _, Failure},
-    output, shell,
-    visible::visible_path,
-    words::plain_count,
+    terminal::{output, shell, visible::visible_path, words::plain_count},
 };
 
 /// Manual section 1: commands that users run.
@@ -124,7 +122,7 @@ mod tests {
     use clap::CommandFactory as _;
 
     use super::*;
-    use crate::cli::Cli;
+    use crate::command_line::cli::Cli;
 
     #[test]
     fn every_command_has_a_page_with_its_flags_and_examples() {

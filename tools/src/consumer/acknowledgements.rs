@@ -15,7 +15,7 @@ use tokio::{
 use sequor_client::{Record, protocol::Offset};
 
 use super::fault::Fault;
-use crate::{content::Given, pieces::wall_clock_ms};
+use crate::records::{content::Given, pieces::wall_clock_ms};
 
 /// Maximum number of lines that are committed together. Count.
 const LINES_MAX: usize = 1000;

@@ -6,14 +6,16 @@ use sequor_client::{Client, Group, SetAside, protocol::Offset};
 
 use super::known;
 use crate::{
+    command_line::global::{Shape, number},
     exit::{Exit, Failure},
-    global::{Shape, number},
-    output::Output,
-    table::{Table, Tone},
-    tail::Printed,
-    visible::visible,
-    waiting::say,
-    words::{count, moment},
+    records::tail::Printed,
+    terminal::{
+        output::Output,
+        table::{Table, Tone},
+        visible::visible,
+        waiting::say,
+        words::{count, moment},
+    },
 };
 
 #[derive(Debug, clap::Args)]

@@ -20,8 +20,8 @@ use super::{
 };
 use crate::{
     exit::{Exit, Failure, cannot},
+    records::tail::Printed,
     supervisor::{self, Command, End, LAST_WORDS, Place, Stop, Supervisor},
-    tail::Printed,
 };
 
 /// Maximum size of records that wait for a command that does not read. Bytes.

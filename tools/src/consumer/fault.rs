@@ -7,7 +7,10 @@ use thiserror::Error;
 
 use sequor_client::{ConsumerError, protocol::Offset};
 
-use crate::{shell, supervisor::by_signal, visible::visible};
+use crate::{
+    supervisor::by_signal,
+    terminal::{shell, visible::visible},
+};
 
 /// See the file's header.
 #[derive(Debug, Error)]

@@ -9,12 +9,14 @@ use sequor_client::{Client, ConsumerError, Group, Lag, TailRecord, protocol::Off
 
 use super::absent;
 use crate::{
+    command_line::global::Shape,
     exit::{Exit, Failure},
-    global::Shape,
-    output::{self, Output},
-    table::{Table, Tone},
-    visible::visible,
-    words::{self, plain_count as count},
+    terminal::{
+        output::{self, Output},
+        table::{Table, Tone},
+        visible::visible,
+        words::{self, plain_count as count},
+    },
 };
 
 /// How long to read the log for what the brokers do not know.

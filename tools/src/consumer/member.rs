@@ -19,13 +19,15 @@ use sequor_client::{
 
 use super::{Mode, processing::process, sharing::share};
 use crate::{
+    command_line::global::Global,
     exit::{Exit, Failure},
-    global::Global,
     interruption::Interruptions,
-    shell,
-    visible::visible,
-    waiting::say,
-    words::{count, plain_count},
+    terminal::{
+        shell,
+        visible::visible,
+        waiting::say,
+        words::{count, plain_count},
+    },
 };
 
 /// Pause before a member joins its group again.

@@ -31,14 +31,19 @@ use self::{
 };
 
 use crate::{
+    command_line::{
+        global::{Global, Shape, duration, lifetime, number},
+        moment::{Moment, moment},
+    },
     exit::{Exit, Failure, Verdict},
-    global::{Global, Shape, duration, lifetime, number},
     interruption::Interruptions,
-    moment::{Moment, moment},
-    producer::not_forgotten,
-    remote, shell,
-    visible::visible,
-    waiting::{self, Told, say},
+    records::producer::not_forgotten,
+    remote,
+    terminal::{
+        shell,
+        visible::visible,
+        waiting::{self, Told, say},
+    },
 };
 
 #[derive(Debug, clap::Args)]

@@ -19,14 +19,16 @@ use super::{
     member::Way,
 };
 use crate::{
+    command_line::global::Global,
     exit::{Exit, Failure, causes},
-    global::Global,
     interruption::Interruptions,
-    shell,
     supervisor::{PASS_ON, Stop, Supervisor, lost},
-    visible::visible,
-    waiting::say,
-    words::{count, time},
+    terminal::{
+        shell,
+        visible::visible,
+        waiting::say,
+        words::{count, time},
+    },
 };
 
 /// How long a member waits for the cluster to note that its command has failed.

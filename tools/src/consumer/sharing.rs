@@ -11,8 +11,8 @@ use super::{
     processing::process,
 };
 use crate::{
+    command_line::global::Global,
     exit::{Exit, Failure, Verdict as _},
-    global::Global,
     interruption::Interruptions,
 };
 

@@ -12,10 +12,12 @@ use sequor_jobs::{Due, Outcome, Past, Schedules};
 use super::outcome::Ended;
 use crate::{
     exit::{Exit, Failure},
-    output,
     supervisor::{Command, End, Place, Printed, Supervisor, lost},
-    visible::visible,
-    words::{moment, time},
+    terminal::{
+        output,
+        visible::visible,
+        words::{moment, time},
+    },
 };
 
 /// Pause after an error.

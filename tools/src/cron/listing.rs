@@ -9,12 +9,14 @@ use super::{
     outcome::{Ended, no_room},
 };
 use crate::{
+    command_line::global::Shape,
     exit::Failure,
-    global::Shape,
-    output::Output,
-    table::{Table, Tone},
-    visible::visible,
-    words::moment,
+    terminal::{
+        output::Output,
+        table::{Table, Tone},
+        visible::visible,
+        words::moment,
+    },
 };
 
 /// A schedule, as JSON.

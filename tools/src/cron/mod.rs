@@ -26,13 +26,16 @@ use sequor_jobs::{
 use tokio::time::{Instant, sleep};
 
 use crate::{
+    command_line::global::{Global, Shape, duration},
     exit::{Exit, Failure, Verdict},
-    global::{Global, Shape, duration},
-    output, remote,
+    remote,
     supervisor::ENDS_WITHIN,
-    visible::visible,
-    waiting::{self, Told},
-    words::{count, moment, time},
+    terminal::{
+        output,
+        visible::visible,
+        waiting::{self, Told},
+        words::{count, moment, time},
+    },
 };
 
 /// How long a command that is to end is waited for: it has [`ENDS_WITHIN`] itself.

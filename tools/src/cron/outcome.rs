@@ -5,7 +5,7 @@ use std::time::Duration;
 use sequor_jobs::{Outcome, Past};
 use serde::Serialize;
 
-use crate::{
+use crate::terminal::{
     table::Tone,
     words::{plain_count, time},
 };

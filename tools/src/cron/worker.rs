@@ -26,12 +26,12 @@ use super::{
     metrics,
 };
 use crate::{
+    command_line::global::{Global, duration, lifetime},
     exit::{Context as _, Exit, Failure},
-    global::{Global, duration, lifetime},
     interruption::Interruptions,
-    outlet, remote,
+    remote,
     supervisor::{OnSignal, Place, Rules, Stop, Supervisor},
-    words::clock_differs,
+    terminal::{outlet, words::clock_differs},
 };
 
 /// Longest pause between two looks at the clock: it may be set meanwhile.

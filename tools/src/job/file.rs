@@ -5,8 +5,8 @@ use std::{fs, path::Path, time::Duration};
 use serde::Deserialize;
 
 use crate::{
+    command_line::global::duration,
     exit::{Exit, Failure},
-    global::duration,
 };
 
 /// What to do with a step whose runner was gone before its end was written.

@@ -23,13 +23,15 @@ use sequor_client::{
 };
 
 use crate::{
+    command_line::global::{Global, Shape},
     exit::{Exit, Failure},
-    global::{Global, Shape},
-    output::Output,
     remote,
-    table::{Table, Tone},
-    visible::visible,
-    words::{count, moment},
+    terminal::{
+        output::Output,
+        table::{Table, Tone},
+        visible::visible,
+        words::{count, moment},
+    },
 };
 
 /// How much of a result `why` shows to people. Characters.

@@ -17,17 +17,19 @@ use sequor_client::{
 
 use super::result::Kept;
 use crate::{
+    command_line::global::{Global, Shape, duration, lifetime},
     exit::{Context as _, Exit, Failure, Verdict},
-    global::{Global, Shape, duration, lifetime},
     interruption::Interruptions,
-    outlet::{self, Stream},
-    output::{self, Output},
     remote,
     supervisor::{Command, End, PASS_ON, Place, Stop, Supervisor, by_signal, lost},
-    table::{Table, Tone},
-    visible::visible,
-    waiting::{self, SILENCE, Told},
-    words::{count, moment, time},
+    terminal::{
+        outlet::{self, Stream},
+        output::{self, Output},
+        table::{Table, Tone},
+        visible::visible,
+        waiting::{self, SILENCE, Told},
+        words::{count, moment, time},
+    },
 };
 
 /// How much of the output is kept for later calls. Bytes.

@@ -24,13 +24,16 @@ use super::{
     result::Kept,
 };
 use crate::{
+    command_line::global::{Global, lifetime, plain_name},
     exit::{Context as _, Exit, Failure},
-    global::{Global, lifetime, plain_name},
     interruption::Interruptions,
-    output, remote,
+    remote,
     supervisor::{self, Command, END_AT_ONCE, End, Place, Stop, Supervisor, by_signal, last_line},
-    waiting::{self, Told},
-    words::time,
+    terminal::{
+        output,
+        waiting::{self, Told},
+        words::time,
+    },
 };
 
 /// The id of a run whose command says none.
@@ -75,7 +78,7 @@ fn settlement(text: &str) -> Result<(String, bool), String> {
 }
 
 fn say(text: &str) -> Result<(), Failure> {
-    output::tell(&format!("{}\n", crate::visible::visible(text)))
+    output::tell(&format!("{}\n", crate::terminal::visible::visible(text)))
 }
 
 pub(super) async fn run(mut args: RunArgs, global: &Global) -> Result<(), Failure> {
@@ -379,7 +382,7 @@ impl Runner<'_> {
             Ok(started) => started,
             Err(error) if self.supervisor.stop().is_some() => return Err(error),
             Err(error) => {
-                output::say("sequor run", &crate::visible::visible(&error.to_string()));
+                output::say("sequor run", &crate::terminal::visible::visible(&error.to_string()));
                 return Ok(Ended::Code(127, Kept::new(0)));
             }
         };

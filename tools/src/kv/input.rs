@@ -13,7 +13,7 @@ use sequor_client::protocol::limits::KV_BYTES_MAX;
 
 use crate::{
     exit::{Context as _, Exit, Failure},
-    visible::visible_path,
+    terminal::visible::visible_path,
 };
 
 /// Longest text of a transaction, with its remarks: far more than any transaction needs. Bytes.

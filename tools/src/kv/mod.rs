@@ -30,14 +30,16 @@ use self::input::{SCRIPT_BYTES_MAX, bytes, input, name_of, value};
 use self::script::Script;
 use self::shown::{Event, Item, Outcome, line_of, line_of_change, short, told};
 use crate::{
+    command_line::global::{Global, Shape},
     exit::{Context as _, Exit, Failure},
-    global::{Global, Shape},
-    output::{Output, Reader},
-    pieces::{is_pipe, wall_clock_ms},
+    records::pieces::{is_pipe, wall_clock_ms},
     remote,
-    table::{Table, Tone},
-    visible::visible,
-    waiting::{self, Told, say},
+    terminal::{
+        output::{Output, Reader},
+        table::{Table, Tone},
+        visible::visible,
+        waiting::{self, Told, say},
+    },
 };
 
 /// The keys that were chosen by a key or a prefix, else all.

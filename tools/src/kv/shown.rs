@@ -17,7 +17,7 @@ use sequor_client::{
     protocol::{Changed, Revision, StepResult, Transacted},
 };
 
-use crate::{content::Content, visible::visible};
+use crate::{records::content::Content, terminal::visible::visible};
 
 /// A key and what it has, as JSON.
 #[derive(Debug, Serialize)]

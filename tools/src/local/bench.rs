@@ -13,15 +13,16 @@ use sequor_client::{
 };
 
 use crate::{
-    cluster::{Cluster, connect, wait_for_leader},
+    command_line::global::{Global, Shape},
     exit::Failure,
-    global::{Global, Shape},
     interruption::Interruptions,
-    load::{self, Load, Row},
-    output,
-    place::Place,
+    local::{
+        cluster::{Cluster, connect, wait_for_leader},
+        load::{self, Load, Row},
+        place::Place,
+    },
     remote,
-    words::count,
+    terminal::{output, words::count},
 };
 
 /// Brokers of the measured cluster.
@@ -153,7 +154,7 @@ impl Sweep {
 /// A progress bar on a terminal; elsewhere nothing.
 pub(crate) fn bar(template: &str) -> ProgressBar {
     let style = ProgressStyle::with_template(template).expect("the template is sound");
-    crate::stderr::bar(Some(0)).with_style(style)
+    crate::terminal::stderr::bar(Some(0)).with_style(style)
 }
 
 fn seconds(text: &str) -> Result<Duration, String> {

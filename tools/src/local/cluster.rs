@@ -26,8 +26,8 @@ use sequor_client::{Client, Config, protocol::BrokerId};
 
 use crate::{
     exit::{Context as _, Exit, Failure, cannot},
-    ports::free_addresses,
-    status::{self, Row},
+    local::ports::free_addresses,
+    operation::status::{self, Row},
 };
 
 /// Lines of a broker's log that are shown when it ended by itself. Count.

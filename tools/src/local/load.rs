@@ -24,8 +24,10 @@ use sequor_client::{
 
 use crate::{
     exit::{Exit, Failure},
-    table::{Table, Tone},
-    words::{count, grouped},
+    terminal::{
+        table::{Table, Tone},
+        words::{count, grouped},
+    },
 };
 
 /// How long a load's session lives when nobody keeps it alive: longer than any election.

@@ -8,14 +8,18 @@ use sequor_client::{
 };
 
 use crate::{
+    command_line::{
+        global::{Global, Shape},
+        scope::{scope, scope_word},
+    },
     exit::{Exit, Failure},
-    global::{Global, Shape},
-    output::Output,
     remote,
-    scope::{scope, scope_word},
-    table::{Table, Tone},
-    visible::visible,
-    waiting::{self, Told},
+    terminal::{
+        output::Output,
+        table::{Table, Tone},
+        visible::visible,
+        waiting::{self, Told},
+    },
 };
 
 #[derive(Debug, clap::Args)]

@@ -12,15 +12,17 @@ use sequor_client::{
 };
 
 use crate::{
+    command_line::global::{Global, Shape, lease_lifetime, number},
     exit::{Exit, Failure},
-    global::{Global, Shape, lease_lifetime, number},
     interruption::Interruptions,
-    output::{self, Output},
     remote,
-    table::{Table, Tone},
-    visible::visible,
-    waiting::{self, Told},
-    words::plain_count,
+    terminal::{
+        output::{self, Output},
+        table::{Table, Tone},
+        visible::visible,
+        waiting::{self, Told},
+        words::plain_count,
+    },
 };
 
 /// Leases in one answer, as many as there can be.

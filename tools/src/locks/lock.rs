@@ -17,16 +17,20 @@ use sequor_client::{
 };
 
 use crate::{
+    command_line::{
+        global::{Global, Shape, duration, lifetime},
+        scope::{scope, scope_word},
+    },
     exit::{Exit, Failure, Verdict},
-    global::{Global, Shape, duration, lifetime},
     interruption::Interruptions,
-    output::{self, Output, Reader},
     remote,
-    scope::{scope, scope_word},
     supervisor::{self, Command},
-    table::{Table, Tone},
-    visible::visible,
-    waiting::{self, SILENCE, Told, say},
+    terminal::{
+        output::{self, Output, Reader},
+        table::{Table, Tone},
+        visible::visible,
+        waiting::{self, SILENCE, Told, say},
+    },
 };
 
 #[derive(Debug, clap::Args)]

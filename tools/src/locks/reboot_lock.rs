@@ -8,15 +8,17 @@ use tokio::time::sleep;
 use sequor_client::{Machine, RebootLock, RebootLockError};
 
 use crate::{
+    command_line::global::{Global, Shape, duration, plain_name},
     exit::{Exit, Failure, Verdict},
-    global::{Global, Shape, duration, plain_name},
     interruption::Interruptions,
-    output::{self, Output},
     remote,
-    table::{Table, Tone},
-    visible::visible,
-    waiting::{self, SILENCE, Told, say},
-    words::moment,
+    terminal::{
+        output::{self, Output},
+        table::{Table, Tone},
+        visible::visible,
+        waiting::{self, SILENCE, Told, say},
+        words::moment,
+    },
 };
 
 #[derive(Debug, clap::Args)]

@@ -12,15 +12,19 @@ use sequor_client::{
 };
 
 use crate::{
+    command_line::{
+        global::{Global, Shape},
+        moment::{Moment, moment},
+    },
     exit::{Exit, Failure},
-    global::{Global, Shape},
-    moment::{Moment, moment},
-    output::{self, Output},
     remote,
-    table::{Table, Tone},
-    visible::{visible, visible_lines},
-    waiting::{self, Told},
-    words,
+    terminal::{
+        output::{self, Output},
+        table::{Table, Tone},
+        visible::{visible, visible_lines},
+        waiting::{self, Told},
+        words,
+    },
 };
 
 #[derive(Debug, clap::Args)]

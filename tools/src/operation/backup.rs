@@ -23,14 +23,17 @@ use sequor_client::{
 };
 
 use crate::{
-    bench::bar,
+    command_line::global::{Global, Shape},
     exit::{Exit, Failure, Verdict},
-    global::{Global, Shape},
-    output::{self, Output},
-    remote, shell,
-    visible::visible_path,
-    waiting::{self, Told},
-    words::{count, grouped, moment},
+    local::bench::bar,
+    remote,
+    terminal::{
+        output::{self, Output},
+        shell,
+        visible::visible_path,
+        waiting::{self, Told},
+        words::{count, grouped, moment},
+    },
 };
 
 /// How often a backup begins anew because the cluster has trimmed its log meanwhile. Count.

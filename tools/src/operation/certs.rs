@@ -14,8 +14,7 @@ use sequor_client::Address;
 
 use crate::{
     exit::{Exit, Failure, Verdict},
-    output, shell, stderr,
-    visible::visible_path,
+    terminal::{output, shell, stderr, visible::visible_path},
 };
 
 /// Maximum number of brokers that `certs init` creates. Count.

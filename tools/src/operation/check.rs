@@ -25,12 +25,15 @@ use serde::Serialize;
 use tokio::{task::JoinSet, time::sleep};
 
 use crate::{
+    command_line::global::{Global, Shape},
     exit::{Exit, Failure},
-    global::{Global, Shape},
-    outlet, output, remote,
-    status::{self, ANSWER_TIMEOUT, Members, Row},
-    visible::{visible, visible_lines},
-    words::{clock_differs, plain_count},
+    operation::status::{self, ANSWER_TIMEOUT, Members, Row},
+    remote,
+    terminal::{
+        outlet, output,
+        visible::{visible, visible_lines},
+        words::{clock_differs, plain_count},
+    },
 };
 
 /// The exit code of a monitor's command that could not find out how it is.
@@ -65,7 +68,7 @@ pub(crate) struct CheckArgs {
 
     /// Warn if records have waited so long for a consumer group that nobody runs. A group that has a member
     /// gets this time, too, but at least 5min.
-    #[arg(long, value_name = "TIME", default_value = "0s", value_parser = crate::global::duration)]
+    #[arg(long, value_name = "TIME", default_value = "0s", value_parser = crate::command_line::global::duration)]
     group_wait: Duration,
 
     /// How to print the findings.

@@ -12,16 +12,18 @@ use sequor_client::{
 };
 
 use crate::{
-    certs::Places,
+    command_line::global::{Global, Shape, number},
     context,
     exit::{Exit, Failure},
-    global::{Global, Shape, number},
-    output::{self, Output},
-    remote, restore, shell,
-    status::ANSWER_TIMEOUT,
-    table::{Table, Tone},
-    visible::visible_path,
-    waiting::{self, Told},
+    operation::{certs::Places, restore, status::ANSWER_TIMEOUT},
+    remote,
+    terminal::{
+        output::{self, Output},
+        shell,
+        table::{Table, Tone},
+        visible::visible_path,
+        waiting::{self, Told},
+    },
 };
 
 /// Time between two looks at a change that is not finished.

@@ -13,10 +13,9 @@ use sequor_broker::{
 use sequor_wal::disk::mmap::OpenDirError;
 
 use crate::{
+    command_line::setting::unless_empty,
     exit::{Exit, Failure},
-    outlet,
-    setting::unless_empty,
-    visible::visible_path,
+    terminal::{outlet, visible::visible_path},
 };
 
 /// Run one broker.

@@ -14,12 +14,15 @@ use sequor_client::{
 };
 
 use crate::{
+    command_line::global::{Global, Shape},
     exit::{Exit, Failure},
-    global::{Global, Shape},
-    output, remote,
-    table::{Table, Tone},
-    visible::visible,
-    words::plain_count,
+    remote,
+    terminal::{
+        output,
+        table::{Table, Tone},
+        visible::visible,
+        words::plain_count,
+    },
 };
 
 /// Longest wait for the brokers' answers. A slower broker counts as unreachable, so the others are shown in time.

@@ -12,7 +12,7 @@ use super::{PATIENCE, excerpt};
 use crate::{
     cron::{listing::Waiting, outcome::Ended},
     exit::{Exit, Failure},
-    status::Members,
+    operation::status::Members,
 };
 
 /// Rows of one list. Count.

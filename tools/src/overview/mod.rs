@@ -9,7 +9,7 @@
 //! Brokers are asked directly, and lists are asked of the leader. A round waits half a second for both. So a cluster
 //! without a leader still shows its brokers, beside the lists as they were last seen.
 //!
-//! A [`Lookout`] only reads, with the rules of its client. All text of others is [visible](crate::visible) here.
+//! A [`Lookout`] only reads, with the rules of its client. All text of others is [visible](crate::terminal::visible) here.
 
 mod brokers;
 mod lists;
@@ -33,8 +33,8 @@ pub use self::{
 };
 use crate::{
     exit::Failure,
-    status::{self, Members},
-    visible::visible,
+    operation::status::{self, Members},
+    terminal::visible::visible,
 };
 
 /// Time from one round to the next.

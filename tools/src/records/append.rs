@@ -48,21 +48,26 @@ use sequor_client::{
 
 use self::missing::{Written, beyond_comparing};
 use crate::{
-    confirmation::{Confirmation, Kind, OnItsWay, Print, Run},
+    command_line::{
+        global::{Global, name, number},
+        setting::{Read, Setting, unless_empty, wrong_variable},
+    },
     exit::{Context as _, Exit, Failure},
-    form::Form,
-    global::{Global, name, number},
-    input_check::{InputCheck, Suspect, is_same},
     interruption::{Interruption, Interruptions},
-    output,
-    past::Past,
-    pieces::{Pieces, Rules, Skipped, Unended, is_marked_unended, is_pipe, wall_clock_ms},
+    records::{
+        confirmation::{Confirmation, Kind, OnItsWay, Print, Run},
+        form::Form,
+        input_check::{InputCheck, Suspect, is_same},
+        past::Past,
+        pieces::{Pieces, Rules, Skipped, Unended, is_marked_unended, is_pipe, wall_clock_ms},
+    },
     remote,
-    setting::{Read, Setting, unless_empty, wrong_variable},
-    shell, stderr,
-    visible::visible_path,
-    waiting::{self, Told},
-    words::plain_count,
+    terminal::{
+        output, shell, stderr,
+        visible::visible_path,
+        waiting::{self, Told},
+        words::plain_count,
+    },
 };
 
 /// How long the session of a run without a producer lives when nobody keeps it alive: longer than an election.

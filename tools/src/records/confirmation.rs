@@ -18,8 +18,10 @@ use sequor_client::{
 };
 
 use crate::{
-    exit::Failure, interruption::Interruption, output::Output, pieces::Skipped, shell, stderr,
-    visible::visible, words::plain_count,
+    exit::Failure,
+    interruption::Interruption,
+    records::pieces::Skipped,
+    terminal::{output::Output, shell, stderr, visible::visible, words::plain_count},
 };
 
 /// How long it may take to settle how much of an input is written, when not all of it is.

@@ -18,10 +18,8 @@ use bytes::{Bytes, BytesMut};
 
 use sequor_client::Record;
 
-use crate::{
-    exit::{Exit, Failure},
-    pieces::is_marked_unended,
-};
+use super::pieces::is_marked_unended;
+use crate::exit::{Exit, Failure};
 
 /// Bytes of a length before a record.
 pub(crate) const LENGTH_BYTES: usize = 4;

@@ -32,10 +32,10 @@ use sequor_client::protocol::{
     limits::{BATCH_BYTES_MAX, KEY_BYTES_MAX},
 };
 
+use super::form::{Form, LENGTH_BYTES};
 use crate::{
     exit::{Context as _, Exit, Failure},
-    form::{Form, LENGTH_BYTES},
-    words::plain_count,
+    terminal::words::plain_count,
 };
 
 /// Room in a batch for what surrounds its only record: the batch's header, the record's lengths and its mark. Bytes.
@@ -338,8 +338,8 @@ fn too_long(word: &str, place: u64, offset: u64) -> Found {
 mod tests {
     use tokio::io::BufReader;
 
+    use super::super::form::Writer;
     use super::*;
-    use crate::form::Writer;
 
     /// Reads with a buffer of `capacity` bytes, so that pieces cross its edges.
     fn read(form: &Form, input: &[u8], capacity: usize) -> Result<Vec<Record>, Failure> {

@@ -8,14 +8,16 @@ use sequor_client::{
 };
 
 use crate::{
+    command_line::global::{Global, Shape, number},
     exit::{Exit, Failure},
-    global::{Global, Shape, number},
-    output::{self, Output},
     remote,
-    table::{Table, Tone},
-    visible::visible,
-    waiting::{self, Told},
-    words::plain_count,
+    terminal::{
+        output::{self, Output},
+        table::{Table, Tone},
+        visible::visible,
+        waiting::{self, Told},
+        words::plain_count,
+    },
 };
 
 /// Producers in one request.

@@ -41,15 +41,21 @@ use sequor_client::{
 };
 
 use crate::{
-    content::Content,
+    command_line::{
+        global::{Global, number},
+        moment::{Moment, moment},
+    },
     exit::{Exit, Failure},
-    form::{Form, Writer},
-    global::{Global, number},
-    moment::{Moment, moment},
-    output::{Output, Reader},
-    producer::known,
+    records::{
+        content::Content,
+        form::{Form, Writer},
+        producer::known,
+    },
     remote,
-    waiting::{self, Told},
+    terminal::{
+        output::{Output, Reader},
+        waiting::{self, Told},
+    },
 };
 
 /// How many records are printed if nothing else is said.

@@ -16,15 +16,19 @@ use sequor_client::{
 use tokio::time::sleep;
 
 use crate::{
-    check,
+    command_line::global::{Global, number},
     consumer::{Unprocessed, all_lags},
     exit::{Exit, Failure},
-    global::{Global, number},
-    output::Output,
+    operation::{
+        check,
+        status::{self, ANSWER_TIMEOUT, Row},
+    },
     remote,
-    status::{self, ANSWER_TIMEOUT, Row},
-    visible::visible,
-    waiting::{self, SILENCE, Told, say},
+    terminal::{
+        output::Output,
+        visible::visible,
+        waiting::{self, SILENCE, Told, say},
+    },
 };
 
 /// Time between two looks at the brokers.

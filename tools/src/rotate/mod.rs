@@ -37,13 +37,16 @@ use self::{
     packing::Packing,
 };
 use crate::{
+    command_line::global::{Global, duration, lifetime},
     exit::{Context as _, Exit, Failure},
-    global::{Global, duration, lifetime},
     interruption::Interruptions,
-    output, remote,
+    remote,
     supervisor::{Command, END_AT_ONCE, Supervisor},
-    visible::visible,
-    waiting::{self, Told},
+    terminal::{
+        output,
+        visible::visible,
+        waiting::{self, Told},
+    },
 };
 
 /// The step that is done when all others are.

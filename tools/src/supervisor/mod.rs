@@ -58,12 +58,14 @@ pub(crate) use self::{
     watchdog::{WatchdogArgs, bound, run as watch},
 };
 use crate::{
+    command_line::global::Global,
     context,
     exit::{Exit, Failure, cannot},
-    global::Global,
     interruption::{Interruptions, Listener},
-    output,
-    words::{plain_count, time},
+    terminal::{
+        output,
+        words::{plain_count, time},
+    },
 };
 
 /// Longest wait for the cluster to learn that a lease is given back.

@@ -18,7 +18,11 @@ use tracing_subscriber::{
 
 use self::repeats::Repeats;
 pub(crate) use self::repeats::tell_the_rest;
-use crate::{exit::Failure, global::Global, stderr, words::plain_count};
+use crate::{
+    command_line::global::Global,
+    exit::Failure,
+    terminal::{stderr, words::plain_count},
+};
 
 /// How a line of the log looks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -34,7 +34,10 @@ use rustix::{
 };
 use tokio::{sync::Notify, time::timeout};
 
-use crate::{exit::Failure, logging, output::failed};
+use crate::{
+    exit::Failure,
+    terminal::{logging, output::failed},
+};
 
 /// What may wait for the reader of stderr. Bytes.
 const ERR_BYTES_MAX: usize = 1 << 20;

@@ -16,8 +16,10 @@ use tokio::{io::Interest, net::unix::pipe::Sender};
 
 use crate::{
     exit::{Failure, cannot},
-    outlet::{self, Stream},
-    stderr,
+    terminal::{
+        outlet::{self, Stream},
+        stderr,
+    },
 };
 
 /// What is collected before it is written. Bytes.

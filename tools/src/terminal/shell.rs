@@ -16,7 +16,7 @@ use std::{
     str,
 };
 
-use crate::visible::visible;
+use crate::terminal::visible::visible;
 
 /// The name under which this program is installed.
 const PROGRAM: &str = "sequor";

@@ -16,8 +16,10 @@ use rustix::termios::tcgetwinsize;
 
 use crate::{
     exit::{Exit, Failure},
-    outlet::{self, Stream},
-    visible::visible_lines,
+    terminal::{
+        outlet::{self, Stream},
+        visible::visible_lines,
+    },
 };
 
 /// How often a bar is drawn at most. Times a second.

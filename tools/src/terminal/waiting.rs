@@ -16,7 +16,10 @@ use tokio::{sync::watch, time::timeout};
 
 use sequor_client::{Client, Health, protocol::Member};
 
-use crate::{exit::Failure, stderr, visible::visible};
+use crate::{
+    exit::Failure,
+    terminal::{stderr, visible::visible},
+};
 
 /// Longest silence towards somebody who looks on.
 pub(crate) const SILENCE: Duration = Duration::from_secs(1);

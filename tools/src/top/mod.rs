@@ -22,12 +22,12 @@ use self::{
     view::View,
 };
 use crate::{
+    command_line::global::{Global, Shape},
     exit::{Failure, cannot},
-    global::{Global, Shape},
     interruption::Interruptions,
-    output,
     overview::{Lookout, Overview},
     remote,
+    terminal::output,
 };
 
 #[derive(Debug, clap::Args)]

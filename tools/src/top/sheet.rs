@@ -5,10 +5,12 @@ use std::{cmp::Reverse, ops::Range};
 use sequor_client::protocol::Role;
 
 use crate::{
+    operation::status::role,
     overview::{Broker, Figures, Group, List, Lock, Overview, Party, Schedule},
-    status::role,
-    table::{Table, Tone},
-    words::{count, grouped, moment, size, span},
+    terminal::{
+        table::{Table, Tone},
+        words::{count, grouped, moment, size, span},
+    },
 };
 
 /// Longest name in a table. A closer look has all of it. Characters.

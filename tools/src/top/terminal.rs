@@ -19,8 +19,10 @@ use tokio::io::{AsyncReadExt as _, Stdin};
 use crate::{
     exit::{Failure, cannot},
     interruption::Listener,
-    output::{self, Output},
-    table::wants_colour,
+    terminal::{
+        output::{self, Output},
+        table::wants_colour,
+    },
 };
 
 /// Goes to the second screen, hides the cursor, and lets no line run over.

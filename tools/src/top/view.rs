@@ -17,8 +17,10 @@ use super::{
 };
 use crate::{
     overview::{Mood, Overview},
-    table::Tone,
-    words::{grouped, moment},
+    terminal::{
+        table::Tone,
+        words::{grouped, moment},
+    },
 };
 
 /// Rounds of which a closer look shows the course. Count.

@@ -15,7 +15,7 @@ use std::{
 };
 
 use rustix::process::{Pid, Signal, kill_process};
-use sequor_cli::{cluster::Cluster as Brokers, ports::free_addresses};
+use sequor_cli::local::{cluster::Cluster as Brokers, ports::free_addresses};
 use sequor_client::protocol::BrokerId;
 use serde_json::Value;
 use tempfile::TempDir;

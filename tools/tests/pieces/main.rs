@@ -8,12 +8,15 @@ mod judge;
 
 #[path = "../../src/exit.rs"]
 mod exit;
-#[path = "../../src/form.rs"]
+#[path = "../../src/records/form.rs"]
 mod form;
-#[path = "../../src/pieces.rs"]
+#[path = "../../src/records/pieces.rs"]
 mod pieces;
-#[path = "../../src/words.rs"]
+#[path = "../../src/terminal/words.rs"]
 mod words;
+mod terminal {
+    pub(crate) use crate::words;
+}
 
 use std::{fs, path::Path};
 

@@ -22,7 +22,7 @@ use rustls::{
 };
 use tokio::runtime::{self, Runtime};
 
-use sequor_client::{
+use sequor_client::network::{
     crypto,
     transport::{self, MTU, Profile},
 };

@@ -25,7 +25,7 @@ use super::{
 };
 use sequor_cli::{
     exit::{Failure, cannot},
-    words::grouped,
+    terminal::words::grouped,
 };
 
 /// Name of the page in its directory.

@@ -29,14 +29,18 @@ use super::{
     gauges::Processes, lists::between, meter::micros, outcome::time, progress::Progress, target::place,
 };
 use sequor_cli::{
-    cluster::{Cluster, connect, wait_for_leader},
     exit::Failure,
     interruption::Interruptions,
-    output,
-    ports::free_addresses,
-    status,
-    table::{Table, Tone},
-    words::grouped,
+    local::{
+        cluster::{Cluster, connect, wait_for_leader},
+        ports::free_addresses,
+    },
+    operation::status,
+    terminal::{
+        output,
+        table::{Table, Tone},
+        words::grouped,
+    },
 };
 
 /// Pause between two looks at the memory of the leader.

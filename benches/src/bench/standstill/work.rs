@@ -25,9 +25,11 @@ use sequor_client::{
 
 use super::{super::kv::fill, Case, Stage, StandstillArgs};
 use sequor_cli::{
-    cluster::LOOK,
     exit::Failure,
-    load::{SESSION_TTL, batch},
+    local::{
+        cluster::LOOK,
+        load::{SESSION_TTL, batch},
+    },
 };
 
 /// Puts in a transaction. Count.

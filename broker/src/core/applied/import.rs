@@ -17,7 +17,7 @@ use sequor_state::ops::{Commit, Done};
 use sequor_wal::{Entry, Kind, Position};
 use thiserror::Error;
 
-use super::Start;
+use crate::core::Start;
 
 /// What a cluster is to begin with.
 #[derive(Clone, Debug, Default)]

@@ -16,20 +16,20 @@ use sequor_wal::Index;
 use serde::{Deserialize, Serialize};
 
 /// Size of the log between two marks. Bytes.
-pub(super) const BYTES_PER_MARK: usize = 64 << 10;
+pub(in crate::core) const BYTES_PER_MARK: usize = 64 << 10;
 
 /// The marks. Each says that the entry at an index begins with an offset, or with a revision.
 ///
 /// Invariant: both numbers rise from mark to mark.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(super) struct Positions {
+pub(in crate::core) struct Positions {
     marks: Vec<(u64, Index)>,
     bytes_since: usize,
 }
 
 impl Positions {
     /// Notes that the entry at `index` begins with the number `first`, and has this size in bytes.
-    pub(super) fn note(&mut self, first: u64, index: Index, bytes: usize) {
+    pub(in crate::core) fn note(&mut self, first: u64, index: Index, bytes: usize) {
         self.bytes_since += bytes;
         if self.marks.is_empty() || self.bytes_since >= BYTES_PER_MARK {
             debug_assert!(self.marks.last().is_none_or(|&(o, i)| o < first && i < index));
@@ -39,41 +39,41 @@ impl Positions {
     }
 
     /// Notes an entry of this size, in bytes, that holds no numbers.
-    pub(super) fn pass(&mut self, bytes: usize) {
+    pub(in crate::core) fn pass(&mut self, bytes: usize) {
         self.bytes_since += bytes;
     }
 
     /// Lets the next entry with numbers have a mark, however near the last one is.
-    pub(super) fn mark_next(&mut self) {
+    pub(in crate::core) fn mark_next(&mut self) {
         self.bytes_since = BYTES_PER_MARK;
     }
 
     /// Forgets the marks before the entry with which the log now begins.
-    pub(super) fn begin_at(&mut self, index: Index) {
+    pub(in crate::core) fn begin_at(&mut self, index: Index) {
         let gone = self.marks.partition_point(|&(_, at)| at < index);
         self.marks.drain(..gone);
     }
 
     /// The number of the first mark at or after an index.
-    pub(super) fn first_from(&self, index: Index) -> Option<u64> {
+    pub(in crate::core) fn first_from(&self, index: Index) -> Option<u64> {
         self.marks.get(self.marks.partition_point(|&(_, at)| at < index)).map(|&(first, _)| first)
     }
 
     /// The index of the first mark at or after an index.
-    pub(super) fn first_entry_from(&self, index: Index) -> Option<Index> {
+    pub(in crate::core) fn first_entry_from(&self, index: Index) -> Option<Index> {
         self.marks.get(self.marks.partition_point(|&(_, at)| at < index)).map(|&(_, at)| at)
     }
 
     /// The last mark at or before an index. The numbers up to the next mark lie in the marked entry and in the
     /// [`BYTES_PER_MARK`] behind it.
-    pub(super) fn mark_before(&self, index: Index) -> Option<(u64, Index)> {
+    pub(in crate::core) fn mark_before(&self, index: Index) -> Option<(u64, Index)> {
         let after = self.marks.partition_point(|&(_, at)| at <= index);
         after.checked_sub(1).map(|at| self.marks[at])
     }
 
     /// An index to go on with in a binary search between two others: that of the middle one of all marks between them.
     /// `None` if no mark lies there.
-    pub(super) fn mark_between(&self, after: Index, before: Index) -> Option<Index> {
+    pub(in crate::core) fn mark_between(&self, after: Index, before: Index) -> Option<Index> {
         let begin = self.marks.partition_point(|&(_, at)| at <= after);
         let end = self.marks.partition_point(|&(_, at)| at < before);
         (begin < end).then(|| self.marks[begin.midpoint(end)].1)
@@ -81,7 +81,7 @@ impl Positions {
 
     /// An index at or before that of the entry with this number.
     #[must_use]
-    pub(super) fn at_or_before(&self, number: u64) -> Index {
+    pub(in crate::core) fn at_or_before(&self, number: u64) -> Index {
         let after = self.marks.partition_point(|&(first, _)| first <= number);
         after.checked_sub(1).map_or(1, |at| self.marks[at].1)
     }

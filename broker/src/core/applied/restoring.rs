@@ -15,7 +15,7 @@ use sequor_wal::{Entry, Log, Position, Table};
 
 use super::positions::Positions;
 use super::state::State;
-use super::{Halt, Start};
+use crate::core::{Halt, Start};
 
 /// The part of an entry that comes before the record at `until`. None if nothing of it does. Also returns whether that
 /// record is in it.

@@ -31,10 +31,10 @@ use sequor_state::ops::{Carried, Carry, Operation};
 use sequor_wal::{Index, ReadError, Removal, Wait};
 
 use super::positions::{BYTES_PER_MARK, Positions};
-use super::reads::{Aside, Tries};
-use super::time::Time;
 use super::values::LogValues;
-use super::{Core, Halt, Start};
+use crate::core::reads::{Aside, Tries};
+use crate::core::time::Time;
+use crate::core::{Core, Halt, Start};
 
 /// Checkpoints on which a start can rely. Count.
 pub const CHECKPOINTS_KEPT: usize = 2;
@@ -114,7 +114,7 @@ impl Start {
 
 /// What this broker knows of its own checkpoints and of the beginning of its log.
 #[derive(Debug, Default)]
-pub(super) struct Retention {
+pub(in crate::core) struct Retention {
     /// What the newest checkpoints need, the oldest first.
     checkpoints: VecDeque<Needs>,
     carrying: Option<Carrying>,
@@ -143,7 +143,7 @@ struct Carrying {
 
 impl Retention {
     /// Once there is another checkpoint, this broker removes the log before this entry, or less.
-    pub(super) fn removes_before(&self) -> Index {
+    pub(in crate::core) fn removes_before(&self) -> Index {
         self.checkpoints.back().map_or(0, Needs::first)
     }
 }
@@ -192,7 +192,7 @@ impl Core {
     }
 
     /// What needs the oldest file of this broker's log.
-    pub(super) fn log_kept_by(&self) -> LogKeeper {
+    pub(in crate::core) fn log_kept_by(&self) -> LogKeeper {
         let retention = &self.retention;
         let is_under_way = retention.is_removing
             || self.replica.node.leads() && (retention.carrying.is_some() || retention.is_carrying_to_free)
@@ -270,7 +270,7 @@ impl Core {
     }
 
     /// What the leader does for retention in this pass, if it is time for something.
-    pub(super) fn next_retention(&mut self, now: Time) -> Vec<Operation> {
+    pub(in crate::core) fn next_retention(&mut self, now: Time) -> Vec<Operation> {
         let Some(first) = self.head().map(|head| head.machine.first()) else { return Vec::new() };
         let mut operations = Vec::new();
         if now >= self.retention.next_trim {
@@ -387,7 +387,7 @@ impl Core {
     }
 
     /// Notes that the values were read for which the leader waited.
-    pub(super) fn resume_carrying(&mut self) {
+    pub(in crate::core) fn resume_carrying(&mut self) {
         if let Some(carrying) = &mut self.retention.carrying {
             carrying.is_aside = false;
         }

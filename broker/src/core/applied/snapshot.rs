@@ -24,7 +24,7 @@ use sequor_wal::{
     installation, open_after, raise_term, seek,
 };
 
-use super::Start;
+use crate::core::Start;
 
 /// A state that another broker has sent.
 #[derive(Clone, Debug)]

@@ -20,7 +20,7 @@ use sequor_wal::{Checkpoint, Index, Log, Position, Section, Table};
 use super::positions::Positions;
 use super::retention::Needs;
 use super::state::State;
-use super::{Core, Halt};
+use crate::core::{Core, Halt};
 
 const POSITIONS: u32 = 6;
 const LOG: u32 = 11;
@@ -29,9 +29,9 @@ const LOG: u32 = 11;
 #[derive(Clone, Debug)]
 pub struct Start {
     position: Position,
-    pub(super) state: Machine,
-    pub(super) positions: Positions,
-    pub(super) revisions: Positions,
+    pub(in crate::core) state: Machine,
+    pub(in crate::core) positions: Positions,
+    pub(in crate::core) revisions: Positions,
     /// What the log of this broker holds up to about there.
     segments: Option<Table>,
     /// That log begins with this entry or an earlier one.
@@ -89,12 +89,12 @@ impl Start {
     }
 
     /// The same state, after another entry.
-    pub(super) fn at(self, position: Position) -> Self {
+    pub(in crate::core) fn at(self, position: Position) -> Self {
         Self { position, ..self }
     }
 
     /// The same state, for another log.
-    pub(super) fn holding(self, segments: Option<Table>) -> Self {
+    pub(in crate::core) fn holding(self, segments: Option<Table>) -> Self {
         Self { segments, ..self }
     }
 
@@ -142,7 +142,7 @@ impl State {
     ///
     /// # Errors
     /// [`Halt::Log`] if the log cannot be read there.
-    pub(super) fn freeze(&self, log: &Log, removes_before: Index) -> Result<Start, Halt> {
+    pub(in crate::core) fn freeze(&self, log: &Log, removes_before: Index) -> Result<Start, Halt> {
         let position = log.position(self.index())?.expect("what is applied is in the log");
         let (positions, revisions) = (self.positions().clone(), self.revisions().clone());
         let (state, segments) = (self.machine().clone(), Some(log.table(self.index())));

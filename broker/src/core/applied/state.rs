@@ -12,13 +12,13 @@ use sequor_state::keys::kv::Kv;
 use sequor_state::machine::Machine;
 use sequor_wal::{Entry, Fetch, Index, Log, Wait};
 
-use super::Halt;
 use super::positions::Positions;
-use super::replica::Node;
-use super::replica::lacks;
 use super::retention::Needs;
 use super::start::Start;
 use super::values::LogValues;
+use crate::core::Halt;
+use crate::core::replica::Node;
+use crate::core::replica::lacks;
 
 /// The core keeps the hash of the state after each entry whose index is a multiple of this. So brokers that have
 /// applied the log up to different entries can be compared. Entries.
@@ -30,7 +30,7 @@ const HASHES_MAX: usize = 16;
 ///
 /// Invariant: `machine` is the state after all entries up to `index`. All of them are committed.
 #[derive(Debug)]
-pub(super) struct State {
+pub(in crate::core) struct State {
     machine: Machine,
     index: Index,
     /// Where the log holds which offset.
@@ -48,7 +48,7 @@ pub(super) struct State {
 
 impl State {
     /// Goes on from `start`, with a log that begins with the entry `first`.
-    pub(super) fn new(start: Start, first: Index, known_level: u16) -> Self {
+    pub(in crate::core) fn new(start: Start, first: Index, known_level: u16) -> Self {
         let index = start.index();
         let Start { state: machine, positions, revisions, .. } = start;
         let (hashes, cut_by) = (Vec::new(), None);
@@ -58,29 +58,29 @@ impl State {
     }
 
     /// The state itself.
-    pub(super) fn machine(&self) -> &Machine {
+    pub(in crate::core) fn machine(&self) -> &Machine {
         &self.machine
     }
 
     /// Index of the last applied entry.
-    pub(super) fn index(&self) -> Index {
+    pub(in crate::core) fn index(&self) -> Index {
         self.index
     }
 
-    pub(super) fn positions(&self) -> &Positions {
+    pub(in crate::core) fn positions(&self) -> &Positions {
         &self.positions
     }
 
-    pub(super) fn revisions(&self) -> &Positions {
+    pub(in crate::core) fn revisions(&self) -> &Positions {
         &self.revisions
     }
 
-    pub(super) fn hashes(&self) -> &[StateHash] {
+    pub(in crate::core) fn hashes(&self) -> &[StateHash] {
         &self.hashes
     }
 
     /// Notes that the log now begins with the entry `first`, because a checkpoint needs no earlier one.
-    pub(super) fn cut(&mut self, first: Index, by: Needs) {
+    pub(in crate::core) fn cut(&mut self, first: Index, by: Needs) {
         self.cut_by = Some(by);
         self.begin_at(first);
     }
@@ -95,7 +95,7 @@ impl State {
     ///
     /// # Errors
     /// Why this broker must stop.
-    pub(super) fn apply(
+    pub(in crate::core) fn apply(
         &mut self,
         entry: &Entry,
         keys: Option<Kv>,
@@ -157,27 +157,27 @@ impl State {
 
     /// Forgets the producers: see [`Machine::forget_producers`].
     #[cfg(sequor_bugs)]
-    pub(super) fn forget_producers(&mut self) {
+    pub(in crate::core) fn forget_producers(&mut self) {
         self.machine.forget_producers();
     }
 }
 
 /// The state, and the log up to there. Whoever reads the past gets this, and nothing else of the core.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Applied<'a> {
-    pub(super) state: &'a State,
-    pub(super) node: &'a Node,
+pub(in crate::core) struct Applied<'a> {
+    pub(in crate::core) state: &'a State,
+    pub(in crate::core) node: &'a Node,
     /// Counts the keys that somebody looks at.
-    pub(super) effort: &'a Cell<usize>,
+    pub(in crate::core) effort: &'a Cell<usize>,
 }
 
 impl<'a> Applied<'a> {
-    pub(super) fn machine(self) -> &'a Machine {
+    pub(in crate::core) fn machine(self) -> &'a Machine {
         &self.state.machine
     }
 
     /// The first revision whose change watchers can be told from this log.
-    pub(super) fn first_change(self) -> Revision {
+    pub(in crate::core) fn first_change(self) -> Revision {
         let oldest = self.machine().kv().oldest();
         match self.state.cut_by {
             Some(needs) => needs.oldest.plus(1).max(oldest),
@@ -188,7 +188,7 @@ impl<'a> Applied<'a> {
     }
 
     /// The first revision from which on the log has all changes, though they may be compacted.
-    pub(super) fn first_logged_change(self) -> Revision {
+    pub(in crate::core) fn first_logged_change(self) -> Revision {
         // The first change of all makes revision 2.
         let marked = self.state.revisions.first_from(self.log().first_index());
         marked
@@ -197,31 +197,31 @@ impl<'a> Applied<'a> {
     }
 
     /// Whether the log may lack what the state after this earlier entry needs.
-    pub(super) fn is_void(self, index: Index) -> bool {
+    pub(in crate::core) fn is_void(self, index: Index) -> bool {
         self.state.cut_by.is_some_and(|by| index < by.state)
     }
 
-    pub(super) fn log(self) -> &'a Log {
+    pub(in crate::core) fn log(self) -> &'a Log {
         self.node.log()
     }
 
     /// The values of keys.
-    pub(super) fn values(self, wait: Wait) -> LogValues<'a> {
+    pub(in crate::core) fn values(self, wait: Wait) -> LogValues<'a> {
         LogValues::new(self.node, wait, self.effort)
     }
 
     /// What to fetch before the entry at `index` can be read without blocking. `None` if it is in memory.
-    pub(super) fn lacks(self, index: Index) -> Option<Fetch> {
+    pub(in crate::core) fn lacks(self, index: Index) -> Option<Fetch> {
         lacks(self.log(), index)
     }
 
     /// The data of one entry. Empty if the entry has no effects.
-    pub(super) fn data_at(self, index: Index) -> Result<Bytes, Halt> {
+    pub(in crate::core) fn data_at(self, index: Index) -> Result<Bytes, Halt> {
         Ok(self.log().entry(index)?.data)
     }
 
     /// The size of one entry, and its effects, in order.
-    pub(super) fn effects_at(
+    pub(in crate::core) fn effects_at(
         self,
         index: Index,
     ) -> Result<(usize, impl Iterator<Item = Result<Effect, Halt>> + use<>), Halt> {
@@ -233,7 +233,7 @@ impl<'a> Applied<'a> {
     }
 
     /// The batches of one entry, in order.
-    pub(super) fn batches_at(
+    pub(in crate::core) fn batches_at(
         self,
         index: Index,
     ) -> Result<impl Iterator<Item = Result<Done<Write>, Halt>>, Halt> {

@@ -12,11 +12,11 @@ use sequor_state::keys::kv::version::Place;
 use sequor_state::keys::transaction::Values;
 use sequor_wal::{Fetch, Index, ReadError, Wait};
 
-use super::replica::Node;
+use crate::core::replica::Node;
 
 /// See the file's header.
 #[derive(Debug)]
-pub(super) struct LogValues<'a> {
+pub(in crate::core) struct LogValues<'a> {
     node: &'a Node,
     /// Index of the entry that the leader is making. `made` holds the values of that entry so far, each with the
     /// position where it begins, ascending.
@@ -31,12 +31,12 @@ pub(super) struct LogValues<'a> {
 
 impl<'a> LogValues<'a> {
     /// The values of entries in the log.
-    pub(super) fn new(node: &'a Node, wait: Wait, effort: &'a Cell<usize>) -> Self {
+    pub(in crate::core) fn new(node: &'a Node, wait: Wait, effort: &'a Cell<usize>) -> Self {
         Self::while_making(node, wait, effort, Index::MAX, &[])
     }
 
     /// The same, and the values of the entry `next`, which the leader is making.
-    pub(super) fn while_making(
+    pub(in crate::core) fn while_making(
         node: &'a Node,
         wait: Wait,
         effort: &'a Cell<usize>,
@@ -51,7 +51,7 @@ impl<'a> LogValues<'a> {
     ///
     /// # Errors
     /// Why a value could not be read. The broker must stop.
-    pub(super) fn into_lacking(self) -> Result<Vec<Fetch>, ReadError> {
+    pub(in crate::core) fn into_lacking(self) -> Result<Vec<Fetch>, ReadError> {
         self.failure.into_inner().map_or(Ok(self.lacking.into_inner()), Err)
     }
 

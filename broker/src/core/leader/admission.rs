@@ -24,49 +24,49 @@ use sequor_state::ops::{Effect, Operation, RaiseLevel, Verdict, is_lasting};
 use sequor_wal::{Index, Term};
 
 use super::queue::{Arrived, Task};
-use super::reads::{Aside, Question, Tries};
-use super::replica::configuration::conf_change;
-use super::time::Time;
-use super::values::LogValues;
 use super::waiting::{Answer, Caller, StreamId};
-use super::{Core, EFFORT_PER_WRITE, Halt};
+use crate::core::applied::values::LogValues;
+use crate::core::reads::{Aside, Question, Tries};
+use crate::core::replica::configuration::conf_change;
+use crate::core::time::Time;
+use crate::core::{Core, EFFORT_PER_WRITE, Halt};
 
 /// Maximum number of sessions that one entry ends. The next pass ends the others. Count.
 const EXPIRIES_PER_ENTRY_MAX: usize = 1024;
 
 /// What only a leader has.
 #[derive(Debug)]
-pub(super) struct Leader {
-    pub(super) term: Term,
+pub(in crate::core) struct Leader {
+    pub(in crate::core) term: Term,
     /// None until it has applied an entry of its term: it may not know all that is committed.
-    pub(super) head: Option<Head>,
+    pub(in crate::core) head: Option<Head>,
 }
 
 /// The state against which the leader decides requests.
 #[derive(Debug)]
-pub(super) struct Head {
+pub(in crate::core) struct Head {
     /// Index of the last entry that this state includes.
-    pub(super) index: Index,
-    pub(super) machine: Machine,
+    pub(in crate::core) index: Index,
+    pub(in crate::core) machine: Machine,
     /// For each proposed entry that is not yet applied: its index, and the keys after it.
-    pub(super) keys: VecDeque<(Index, Kv)>,
+    pub(in crate::core) keys: VecDeque<(Index, Kv)>,
 }
 
 /// The decisions that go into one entry.
-pub(super) struct Draft {
-    pub(super) machine: Machine,
+pub(in crate::core) struct Draft {
+    pub(in crate::core) machine: Machine,
     effects: Vec<Effect>,
-    pub(super) bytes: usize,
+    pub(in crate::core) bytes: usize,
     /// Values that the entry writes to keys, each with its position in the entry's data, ascending.
     values: Vec<(usize, Bytes)>,
-    pub(super) answers: Vec<(Caller, Answer)>,
+    pub(in crate::core) answers: Vec<(Caller, Answer)>,
     /// Early answers. They leave as soon as this broker's own disk has the entry.
     early: Vec<(Caller, Response)>,
 }
 
 impl Draft {
     /// Adds an effect to the entry and applies it to the draft. Returns the answer for the client.
-    pub(super) fn write(&mut self, mut effect: Effect) -> Response {
+    pub(in crate::core) fn write(&mut self, mut effect: Effect) -> Response {
         self.bytes += effect.bytes();
         effect.ends_at(self.bytes);
         if let Effect::Commit(done) = &effect
@@ -80,7 +80,7 @@ impl Draft {
     }
 
     /// Adds an operation that no client has asked for, if the state allows it.
-    pub(super) fn do_it(&mut self, operation: &Operation) {
+    pub(in crate::core) fn do_it(&mut self, operation: &Operation) {
         if let Verdict::Write(effect) = self.machine.decide(operation) {
             self.write(effect);
         }
@@ -90,7 +90,13 @@ impl Draft {
 impl Core {
     /// Checks a request and queues it for the next pass. The core refuses a malformed request at once. It also
     /// answers a read at once, if the client accepts the current state of this broker.
-    pub(super) fn receive(&mut self, now: Time, caller: Caller, context: &Context, request: Request) {
+    pub(in crate::core) fn receive(
+        &mut self,
+        now: Time,
+        caller: Caller,
+        context: &Context,
+        request: Request,
+    ) {
         let request = meant_by(self.clients.who(caller.client), request);
         if matches!(request, Request::GetStatus(_)) {
             let (status, hashes, health) = (self.status(), self.state.hashes().to_vec(), self.health());
@@ -136,7 +142,7 @@ impl Core {
     }
 
     /// Decides all queued requests.
-    pub(super) fn admit(&mut self, now: Time, has_room: &dyn Fn(StreamId) -> bool) {
+    pub(in crate::core) fn admit(&mut self, now: Time, has_room: &dyn Fn(StreamId) -> bool) {
         self.notice_leadership(now);
         let Some(leading) = &mut self.leading else { return self.follow(now) };
         if sequor_wal::bugs::is_planted("overlay-dropped-at-commit") {
@@ -199,7 +205,7 @@ impl Core {
     }
 
     /// The state against which this leader decides. None if it may not decide yet, or does not lead.
-    pub(super) fn head(&self) -> Option<&Head> {
+    pub(in crate::core) fn head(&self) -> Option<&Head> {
         self.leading.as_ref()?.head.as_ref()
     }
 
@@ -222,7 +228,7 @@ impl Core {
     }
 
     /// Decides as many queued requests as one entry can hold.
-    pub(super) fn draft(
+    pub(in crate::core) fn draft(
         &mut self,
         now: Time,
         machine: Machine,
@@ -370,7 +376,7 @@ impl Core {
     }
 
     /// Proposes the draft's entry. If the draft writes nothing, starts a proof of leadership for its answers instead.
-    pub(super) fn submit(&mut self, draft: Draft) {
+    pub(in crate::core) fn submit(&mut self, draft: Draft) {
         let Some(Leader { term, head: Some(head) }) = &mut self.leading else { return };
         if draft.effects.is_empty() {
             if !draft.answers.is_empty() {

@@ -22,16 +22,21 @@ use sequor_state::machine::{Machine, Operation};
 use sequor_state::ops::SettleMembers;
 use sequor_wal::Index;
 
-use super::replica::configuration::{conf_change, conf_state, is_same_conf};
-use super::time::Time;
-use super::{Core, Halt};
+use crate::core::replica::configuration::{conf_change, conf_state, is_same_conf};
+use crate::core::time::Time;
+use crate::core::{Core, Halt};
 
 /// A learner may become a voter when it lacks at most this many entries. Count.
 const LACKS_MAX: u64 = 100;
 
 impl Core {
     /// Why the leader does not begin this change of the members now, if it does not.
-    pub(super) fn objection(&mut self, now: Time, state: &Machine, asked: &ChangeMember) -> Option<Refusal> {
+    pub(in crate::core) fn objection(
+        &mut self,
+        now: Time,
+        state: &Machine,
+        asked: &ChangeMember,
+    ) -> Option<Refusal> {
         let refuse = |member, why| Some(Refusal::Member { member, why });
         match asked.change {
             MemberChange::Move { .. } => return None,
@@ -77,7 +82,7 @@ impl Core {
 
     /// The leader ends a joint configuration. Then it removes the voters that have left. It takes each of the two steps
     /// as soon as it has applied the one before.
-    pub(super) fn settle_members(&mut self, now: Time) {
+    pub(in crate::core) fn settle_members(&mut self, now: Time) {
         let Some(head) = self.head() else { return };
         let members = Arc::clone(self.state.machine().members());
         let is_under_way = || members != *head.machine.members();
@@ -105,7 +110,7 @@ impl Core {
     }
 
     /// Adds the name of the leader. A leader also adds how far each member's log reaches.
-    pub(super) fn say_who_lacks_what(&self, now: Time, listed: &mut Listed) {
+    pub(in crate::core) fn say_who_lacks_what(&self, now: Time, listed: &mut Listed) {
         listed.leader = self.leader();
         if self.leads() {
             listed.members.iter_mut().for_each(|member| member.lacks = self.replica.lacks(now, member.id));
@@ -113,7 +118,11 @@ impl Core {
     }
 
     /// Gives raft the configuration after an applied entry. `before` are the members before it.
-    pub(super) fn follow_members(&mut self, index: Index, before: &Arc<Members>) -> Result<(), Halt> {
+    pub(in crate::core) fn follow_members(
+        &mut self,
+        index: Index,
+        before: &Arc<Members>,
+    ) -> Result<(), Halt> {
         let after = Arc::clone(self.state.machine().members());
         if Arc::ptr_eq(before, &after) {
             return Ok(());

@@ -5,28 +5,28 @@ use std::collections::{BTreeMap, VecDeque};
 use sequor_client::protocol::{ProducerId, Reads, Refusal, Request, Token};
 use sequor_state::ops::Operation;
 
-use super::reads::{Question, Tries};
-use super::time::Time;
 use super::waiting::{Caller, StreamId};
+use crate::core::reads::{Question, Tries};
+use crate::core::time::Time;
 
 /// Maximum size of all requests that wait for a pass. Bytes.
-pub(super) const QUEUED_BYTES_MAX: usize = 64 << 20;
+pub(in crate::core) const QUEUED_BYTES_MAX: usize = 64 << 20;
 /// What a request takes in the queue, in addition to its data. Bytes.
 const REQUEST_BYTES: usize = 256;
 
 /// A decoded request that waits for a pass.
 #[derive(Debug)]
-pub(super) struct Arrived {
-    pub(super) caller: Caller,
-    pub(super) until: Time,
-    pub(super) reads: Reads,
-    pub(super) tokens: Vec<Token>,
-    pub(super) tries: Tries,
+pub(in crate::core) struct Arrived {
+    pub(in crate::core) caller: Caller,
+    pub(in crate::core) until: Time,
+    pub(in crate::core) reads: Reads,
+    pub(in crate::core) tokens: Vec<Token>,
+    pub(in crate::core) tries: Tries,
     /// The client also wants an early answer, as soon as this broker's own disk has the write.
-    pub(super) early: bool,
+    pub(in crate::core) early: bool,
     /// The name of what is asked.
-    pub(super) name: &'static str,
-    pub(super) task: Task,
+    pub(in crate::core) name: &'static str,
+    pub(in crate::core) task: Task,
 }
 
 /// What a request asks for.
@@ -48,7 +48,7 @@ impl Task {
     }
 
     /// Maximum size of the task in an entry. Bytes.
-    pub(super) fn entry_bytes_max(&self) -> usize {
+    pub(in crate::core) fn entry_bytes_max(&self) -> usize {
         match self {
             Self::Change(operation) => operation.bytes_max(),
             Self::Ask(_) => 0,
@@ -61,12 +61,12 @@ impl Task {
     }
 
     /// Whether the task changes the members. Such a change has an entry of its own, because raft treats it differently.
-    pub(super) fn changes_members(&self) -> bool {
+    pub(in crate::core) fn changes_members(&self) -> bool {
         matches!(self, Self::Change(Operation::ChangeMember(_)))
     }
 
     /// The producer whose sequence numbers the task uses. The leader decides the tasks of one producer in order.
-    pub(super) fn producer(&self) -> Option<ProducerId> {
+    pub(in crate::core) fn producer(&self) -> Option<ProducerId> {
         match self {
             Self::Change(Operation::Transact(transaction)) => Some(transaction.line()),
             Self::Change(Operation::Append(write)) => Some(write.batch.producer()),
@@ -80,7 +80,7 @@ impl Task {
 /// A transaction may read a value that is not in memory, or its stream may have no room for an answer. The queue then
 /// sets the transaction aside, and with it all later writes of the same producer. The other requests go on.
 #[derive(Debug, Default)]
-pub(super) struct Queue {
+pub(in crate::core) struct Queue {
     arrived: VecDeque<Arrived>,
     aside: BTreeMap<ProducerId, VecDeque<Arrived>>,
     /// Who waits for room on a stream.
@@ -90,7 +90,7 @@ pub(super) struct Queue {
 }
 
 impl Queue {
-    pub(super) fn push(&mut self, arrived: Arrived) -> Result<(), Refusal> {
+    pub(in crate::core) fn push(&mut self, arrived: Arrived) -> Result<(), Refusal> {
         let bytes = arrived.task.bytes();
         if self.bytes + bytes > QUEUED_BYTES_MAX {
             return Err(Refusal::Busy { limit_bytes: QUEUED_BYTES_MAX as u64 });
@@ -100,30 +100,30 @@ impl Queue {
         Ok(())
     }
 
-    pub(super) fn pop(&mut self) -> Option<Arrived> {
+    pub(in crate::core) fn pop(&mut self) -> Option<Arrived> {
         let arrived = self.arrived.pop_front()?;
         self.bytes -= arrived.task.bytes();
         Some(arrived)
     }
 
-    pub(super) fn is_empty(&self) -> bool {
+    pub(in crate::core) fn is_empty(&self) -> bool {
         self.arrived.is_empty()
     }
 
     /// Sets a request of this producer aside until [`Queue::resume`]. Later writes of the producer wait behind it.
-    pub(super) fn set_aside(&mut self, producer: ProducerId, arrived: Arrived) {
+    pub(in crate::core) fn set_aside(&mut self, producer: ProducerId, arrived: Arrived) {
         self.bytes += arrived.task.bytes();
         self.aside.entry(producer).or_default().push_back(arrived);
     }
 
     /// Sets a request aside until its stream has room for an answer.
-    pub(super) fn wait_for_room(&mut self, producer: ProducerId, arrived: Arrived) {
+    pub(in crate::core) fn wait_for_room(&mut self, producer: ProducerId, arrived: Arrived) {
         self.without_room.push((arrived.caller.stream, producer));
         self.set_aside(producer, arrived);
     }
 
     /// Resumes the producers whose streams have room again.
-    pub(super) fn resume_those(&mut self, has_room: impl Fn(StreamId) -> bool) {
+    pub(in crate::core) fn resume_those(&mut self, has_room: impl Fn(StreamId) -> bool) {
         let waiting = std::mem::take(&mut self.without_room);
         for (stream, producer) in waiting {
             match has_room(stream) {
@@ -133,29 +133,29 @@ impl Queue {
         }
     }
 
-    pub(super) fn is_aside(&self, task: &Task) -> Option<ProducerId> {
+    pub(in crate::core) fn is_aside(&self, task: &Task) -> Option<ProducerId> {
         task.producer().filter(|producer| self.aside.contains_key(producer))
     }
 
     /// Puts the requests that were set aside for this producer back at the front of the queue.
-    pub(super) fn resume(&mut self, producer: ProducerId) {
+    pub(in crate::core) fn resume(&mut self, producer: ProducerId) {
         for arrived in self.aside.remove(&producer).into_iter().flatten().rev() {
             self.arrived.push_front(arrived);
         }
     }
 
     /// Puts all requests that were set aside back into the queue, because this broker no longer decides them.
-    pub(super) fn resume_all(&mut self) {
+    pub(in crate::core) fn resume_all(&mut self) {
         while let Some((_, aside)) = self.aside.pop_first() {
             self.arrived.extend(aside);
         }
     }
 
-    pub(super) fn next_changes_members(&self) -> bool {
+    pub(in crate::core) fn next_changes_members(&self) -> bool {
         self.arrived.front().is_some_and(|arrived| arrived.task.changes_members())
     }
 
-    pub(super) fn next_entry_bytes(&self) -> Option<usize> {
+    pub(in crate::core) fn next_entry_bytes(&self) -> Option<usize> {
         self.arrived.front().map(|arrived| match &arrived.task {
             Task::Change(operation) => operation.bytes_max() + operation.notes_bytes_max(),
             Task::Ask(_) => 0,

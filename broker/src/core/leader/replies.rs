@@ -6,13 +6,13 @@
 use sequor_client::protocol::{self as wire, Response};
 
 use super::admission::Leader;
-use super::time::Time;
 use super::waiting::{Answer, Caller};
-use super::{Core, Reply};
+use crate::core::time::Time;
+use crate::core::{Core, Reply};
 
 impl Core {
     /// Notices that this broker has won or lost leadership.
-    pub(super) fn notice_leadership(&mut self, now: Time) {
+    pub(in crate::core) fn notice_leadership(&mut self, now: Time) {
         self.notice_other_leader();
         let leads = self.replica.leads().then(|| self.replica.node.term());
         if leads == self.leading.as_ref().map(|leading| leading.term) {
@@ -34,7 +34,7 @@ impl Core {
 
     /// Answers the requests whose entries are committed, even if they are not applied yet. Raft hands out an entry
     /// only when this broker's own disk has it, and a majority of the others may be faster.
-    pub(super) fn give_committed_answers(&mut self) {
+    pub(in crate::core) fn give_committed_answers(&mut self) {
         let released =
             self.waiting.committed(self.replica.node.commit(), |index| self.replica.node.term_of(index));
         for (caller, answer) in released.given {
@@ -46,7 +46,7 @@ impl Core {
     }
 
     /// Sends the early answers: this broker's own disk now has what these clients wrote.
-    pub(super) fn give_early_answers(&mut self) {
+    pub(in crate::core) fn give_early_answers(&mut self) {
         if self.replica.node.leads() {
             let durable = self.replica.node.log().durable();
             for (caller, response) in self.waiting.synced(durable, |index| self.replica.node.term_of(index)) {
@@ -55,20 +55,20 @@ impl Core {
         }
     }
 
-    pub(super) fn give_ready_answers(&mut self) {
+    pub(in crate::core) fn give_ready_answers(&mut self) {
         for (caller, answer) in self.waiting.ready(self.state.index()) {
             self.give(caller, answer);
         }
     }
 
-    pub(super) fn give(&mut self, caller: Caller, answer: Answer) {
+    pub(in crate::core) fn give(&mut self, caller: Caller, answer: Answer) {
         match answer {
             Answer::Wrote(response) | Answer::Nothing(response) => self.reply(caller, response),
             Answer::Question(question) => self.reads.ask(caller, question),
         }
     }
 
-    pub(super) fn reply(&mut self, caller: Caller, response: Response) {
+    pub(in crate::core) fn reply(&mut self, caller: Caller, response: Response) {
         if let Response::Appended(wire::Appended { duplicate: true, .. }) = response {
             self.counters.duplicates += 1;
         }

@@ -18,19 +18,19 @@ use std::collections::{BTreeMap, VecDeque};
 use sequor_client::protocol::{BrokerId, Refusal, RequestId, Response};
 use sequor_wal::{Index, Term};
 
-use super::reads::Question;
+use crate::core::reads::Question;
 
 /// One stream of one client. The driver numbers the streams.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct StreamId(pub u64);
 
-/// A client that is connected: see [`Core::meet`](super::Core::meet).
+/// A client that is connected: see [`Core::meet`](crate::core::Core::meet).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct ClientId(pub(super) u64);
+pub struct ClientId(pub(in crate::core) u64);
 
 impl ClientId {
     /// Who may do everything.
-    pub(super) const ADMINISTRATOR: Self = Self(0);
+    pub(in crate::core) const ADMINISTRATOR: Self = Self(0);
 }
 
 /// Who asks, and where the answer goes.
@@ -46,7 +46,7 @@ pub struct Caller {
 
 /// An answer that was not sent yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Answer {
+pub(in crate::core) enum Answer {
     /// The request wrote something. This is the answer.
     Wrote(Response),
     /// The request wrote nothing. This is the answer.
@@ -67,7 +67,7 @@ impl Answer {
 
 /// All answers that were not sent yet.
 #[derive(Debug, Default)]
-pub(super) struct Waiting {
+pub(in crate::core) struct Waiting {
     entries: BTreeMap<Index, (Term, Vec<(Caller, Answer)>)>,
     /// Up to this index, `entries` holds only reads.
     given: Index,
@@ -90,18 +90,18 @@ struct Proof {
 
 impl Waiting {
     /// True if no answer waits.
-    pub(super) fn is_empty(&self) -> bool {
+    pub(in crate::core) fn is_empty(&self) -> bool {
         self.entries.is_empty() && self.accepted.is_empty() && self.proofs.is_empty()
     }
 
     /// Lets answers wait for the entry that was proposed at (index, term).
-    pub(super) fn for_entry(&mut self, index: Index, term: Term, answers: Vec<(Caller, Answer)>) {
+    pub(in crate::core) fn for_entry(&mut self, index: Index, term: Term, answers: Vec<(Caller, Answer)>) {
         let clash = self.entries.insert(index, (term, answers));
         debug_assert!(clash.is_none(), "two proposals of one leader at index {index}");
     }
 
     /// Lets early answers wait until this broker's own disk has the entry that was proposed at (index, term).
-    pub(super) fn for_sync(&mut self, index: Index, term: Term, answers: Vec<(Caller, Response)>) {
+    pub(in crate::core) fn for_sync(&mut self, index: Index, term: Term, answers: Vec<(Caller, Response)>) {
         if !answers.is_empty() {
             self.accepted.insert(index, (term, answers));
         }
@@ -109,7 +109,7 @@ impl Waiting {
 
     /// Takes the early answers of all entries up to `durable`. Drops those whose clients already have the final
     /// answer.
-    pub(super) fn synced(
+    pub(in crate::core) fn synced(
         &mut self,
         durable: Index,
         term: impl Fn(Index) -> Option<Term>,
@@ -125,7 +125,7 @@ impl Waiting {
     }
 
     /// Lets answers wait for a proof of leadership. Returns the number of the round to begin.
-    pub(super) fn for_proof(&mut self, head: Index, answers: Vec<(Caller, Answer)>) -> u64 {
+    pub(in crate::core) fn for_proof(&mut self, head: Index, answers: Vec<(Caller, Answer)>) -> u64 {
         self.next_proof += 1;
         let number = self.next_proof;
         self.proofs.push_back(Proof { number, needs: head, proven: false, answers });
@@ -134,7 +134,7 @@ impl Waiting {
 
     /// Notes that a round came back. This proves who led when the round began, and that `commit` was the commit index
     /// then. It also serves earlier rounds, whose messages may be lost.
-    pub(super) fn proven(&mut self, number: u64, commit: Index) {
+    pub(in crate::core) fn proven(&mut self, number: u64, commit: Index) {
         let asked_before = self.proofs.iter_mut().take_while(|proof| proof.number <= number);
         for proof in asked_before.filter(|proof| !proof.proven) {
             (proof.proven, proof.needs) = (true, proof.needs.max(commit));
@@ -142,7 +142,7 @@ impl Waiting {
     }
 
     /// Whether an answer waits for a round that has not come back.
-    pub(super) fn lacks_proof(&self) -> bool {
+    pub(in crate::core) fn lacks_proof(&self) -> bool {
         self.proofs.back().is_some_and(|proof| !proof.proven)
     }
 
@@ -150,7 +150,11 @@ impl Waiting {
     ///
     /// Another term's entry may be committed at an index. Then the entry of the waiting requests was replaced, and
     /// they get the answer for lost leadership.
-    pub(super) fn committed(&mut self, commit: Index, term: impl Fn(Index) -> Option<Term>) -> Released {
+    pub(in crate::core) fn committed(
+        &mut self,
+        commit: Index,
+        term: impl Fn(Index) -> Option<Term>,
+    ) -> Released {
         let mut released = Released::default();
         if commit <= self.given {
             return released;
@@ -170,13 +174,13 @@ impl Waiting {
     }
 
     /// Takes the reads that waited for the entry at `index`, which is now applied.
-    pub(super) fn applied(&mut self, index: Index) -> Vec<(Caller, Answer)> {
+    pub(in crate::core) fn applied(&mut self, index: Index) -> Vec<(Caller, Answer)> {
         debug_assert!(index <= self.given, "what is applied is committed");
         self.entries.remove(&index).map(|(_, questions)| questions).unwrap_or_default()
     }
 
     /// Takes the answers whose round came back and whose state is applied.
-    pub(super) fn ready(&mut self, applied: Index) -> Vec<(Caller, Answer)> {
+    pub(in crate::core) fn ready(&mut self, applied: Index) -> Vec<(Caller, Answer)> {
         let mut given = Vec::new();
         while self.proofs.front().is_some_and(|proof| proof.proven && proof.needs <= applied) {
             given.extend(self.proofs.pop_front().into_iter().flat_map(|proof| proof.answers));
@@ -186,7 +190,11 @@ impl Waiting {
 
     /// Takes everything that is not known to be committed, because this broker has lost leadership. Returns the
     /// answers for that case.
-    pub(super) fn deposed(&mut self, commit: Index, leader: Option<BrokerId>) -> Vec<(Caller, Response)> {
+    pub(in crate::core) fn deposed(
+        &mut self,
+        commit: Index,
+        leader: Option<BrokerId>,
+    ) -> Vec<(Caller, Response)> {
         self.accepted.clear();
         let first_lost =
             if sequor_wal::bugs::is_planted("waiter-by-index") { Index::MAX } else { commit + 1 };
@@ -199,7 +207,7 @@ impl Waiting {
 
 /// What committed entries release.
 #[derive(Debug, Default)]
-pub(super) struct Released {
+pub(in crate::core) struct Released {
     /// Answers to send.
     pub given: Vec<(Caller, Answer)>,
     /// Answers to requests whose entries were replaced.

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use super::cold::Tries;
 use super::question::Question;
-use crate::core::waiting::{Caller, StreamId};
+use crate::core::leader::waiting::{Caller, StreamId};
 
 /// A question, who asks it, and how often it was set aside for the disk.
 type Item = (Caller, Question, Tries);

@@ -19,8 +19,8 @@ use sequor_client::protocol::ProducerId;
 use sequor_wal::{Fetch, Wait};
 
 use super::{Question, readers};
+use crate::core::leader::waiting::Caller;
 use crate::core::replica::Wanted;
-use crate::core::waiting::Caller;
 
 /// How often the core sets a request or a reader aside before it waits for the disk itself. Count.
 const TRIES_MAX: u8 = 4;

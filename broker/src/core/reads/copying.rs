@@ -19,10 +19,10 @@ use sequor_wal::{Disk, Extract, Index, ReadError};
 
 use super::{Found as Read, Question, Reads};
 use crate::core::Halt;
-use crate::core::snapshot::Snapshot;
-use crate::core::state::Applied;
+use crate::core::applied::snapshot::Snapshot;
+use crate::core::applied::state::Applied;
+use crate::core::leader::waiting::Caller;
 use crate::core::time::Time;
-use crate::core::waiting::Caller;
 
 /// Time after which a broker forgets a checkpoint for which nobody asks any more. Microseconds.
 const KEPT_US: u64 = 60_000_000;

@@ -29,10 +29,10 @@ use sequor_state::ops::KeysChange;
 use sequor_wal::Fetch;
 
 use super::Halt;
+use super::applied::state::Applied;
 use super::clients::Clients;
-use super::state::Applied;
+use super::leader::waiting::{Caller, StreamId};
 use super::time::Time;
-use super::waiting::{Caller, StreamId};
 use asked::Asked;
 use cold::Cold;
 use copying::Copying;

@@ -16,10 +16,10 @@ use super::time_search::Search;
 use super::watcher::Watcher;
 use super::{Found, Reads};
 use crate::core::Halt;
-use crate::core::positions::BYTES_PER_MARK;
-use crate::core::state::Applied;
+use crate::core::applied::positions::BYTES_PER_MARK;
+use crate::core::applied::state::Applied;
+use crate::core::leader::waiting::Caller;
 use crate::core::time::Time;
-use crate::core::waiting::Caller;
 
 /// A request that changes nothing.
 #[derive(Clone, Debug, PartialEq, Eq)]

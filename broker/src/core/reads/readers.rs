@@ -17,9 +17,9 @@ use super::interest::Interest;
 use super::watcher::{Lately, Watcher};
 use super::{Found, Subscription};
 use crate::core::Halt;
-use crate::core::state::Applied;
+use crate::core::applied::state::Applied;
+use crate::core::leader::waiting::{Caller, StreamId};
 use crate::core::time::Time;
-use crate::core::waiting::{Caller, StreamId};
 
 /// Deliveries of one subscription, at most, that the driver has polled and the reader has not taken. Count.
 pub const DELIVERIES_AHEAD_MAX: usize = 2;

@@ -15,7 +15,7 @@ use sequor_state::effect::EntryError;
 use sequor_wal::Index;
 
 use crate::core::Halt;
-use crate::core::state::Applied;
+use crate::core::applied::state::Applied;
 
 impl Applied<'_> {
     /// The answer to the append of a regrouped batch.

@@ -13,7 +13,7 @@ use sequor_wal::Index;
 
 use super::Found;
 use crate::core::Halt;
-use crate::core::state::Applied;
+use crate::core::applied::state::Applied;
 
 /// Producers whose names a subscription remembers to have sent, at most. Then it forgets them, and sends names again.
 /// Count.

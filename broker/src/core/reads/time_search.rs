@@ -23,8 +23,8 @@ use sequor_wal::{Index, ReadError, Wait};
 
 use super::Found;
 use crate::core::Halt;
-use crate::core::positions::BYTES_PER_MARK;
-use crate::core::state::Applied;
+use crate::core::applied::positions::BYTES_PER_MARK;
+use crate::core::applied::state::Applied;
 
 /// Where an entry with records has its time.
 const TIME: Range<usize> = WALL_TIME_AT..WALL_TIME_AT + size_of::<u64>();

@@ -23,8 +23,8 @@ use sequor_wal::{Index, Wait};
 
 use super::Found;
 use crate::core::Halt;
-use crate::core::state::Applied;
-use crate::core::values::LogValues;
+use crate::core::applied::state::Applied;
+use crate::core::applied::values::LogValues;
 
 /// How much of the log the broker reads for one watcher before it does something else. Bytes.
 const LOOK_BYTES_MAX: usize = 4 << 20;

@@ -5,7 +5,7 @@
 //! 2. The follower stops its core ([`Halt::Behind`]). So it neither votes nor acknowledges, and its own log stands
 //!    still.
 //! 3. It fetches a checkpoint from the leader, and the log that goes with it (`io/repair.rs`, `follow`).
-//! 4. It writes both (`core/snapshot.rs`), and starts again.
+//! 4. It writes both (`core/applied/snapshot.rs`), and starts again.
 //! 5. Raft sends the rest.
 //!
 //! The cluster loses little meanwhile: such a broker cannot help to commit anything before it has the new log. Only

@@ -5,7 +5,7 @@ use std::fmt;
 use sequor_state::effect::{Effect, Effects};
 use sequor_wal::{Entry, Index};
 
-use super::Start;
+use crate::core::Start;
 
 /// What was lost with a gap in the log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

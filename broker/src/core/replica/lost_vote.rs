@@ -64,7 +64,7 @@ use sequor_state::cluster::members::Members;
 use sequor_wal::{Index, Position, Term, Vote};
 use serde::{Deserialize, Serialize};
 
-use super::{Core, Start};
+use crate::core::{Core, Start};
 
 /// More terms than any brokers can have begun without a trace on any disk. Count.
 const FORGOTTEN_TERMS_MAX: Term = 1000;
@@ -200,7 +200,7 @@ impl Core {
         let mut before = None;
         while self.halt.is_none() && before != Some(self.state.index()) {
             before = Some(self.state.index());
-            self.pass(super::time::Time(0), 0);
+            self.pass(crate::core::time::Time(0), 0);
         }
         let (term, members) = (self.log().latest_term(), Members::clone(self.state.machine().members()));
         let Position { index, term: last_term, chain } = self.log().last();

@@ -14,9 +14,12 @@
 
 mod behind;
 pub(super) mod configuration;
+pub(super) mod loss;
+pub(super) mod lost_vote;
 mod messages;
 mod node;
 mod pace;
+pub(super) mod peer;
 mod readiness;
 mod room;
 mod stall;

@@ -8,8 +8,8 @@ use rustls::{
     pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, pem::PemObject},
 };
 use sequor_client::{
+    network::transport::{self, Profile},
     protocol::{ALPN_CLIENT, ALPN_PEER, BrokerId, ClusterId, Incarnation, Lineage},
-    transport::{self, Profile},
 };
 use sequor_state::cluster::genesis::Genesis;
 use sequor_wal::{Checkpoint, Identity, disk::mmap::MmapDisk};
@@ -113,7 +113,7 @@ impl Tester {
     ) -> Result<Connection, ConnectionError> {
         let mut roots = RootCertStore::empty();
         roots.add(CertificateDer::from_pem_file(self.path("ca-peers.pem")).unwrap()).unwrap();
-        let mut tls = rustls::ClientConfig::builder_with_provider(sequor_client::crypto::provider())
+        let mut tls = rustls::ClientConfig::builder_with_provider(sequor_client::network::crypto::provider())
             .with_protocol_versions(&[&rustls::version::TLS13])
             .unwrap()
             .with_root_certificates(roots)

@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use sequor_client::{Client, Config, ConnectError, carrier::awake};
+use sequor_client::{Client, Config, ConnectError, network::carrier::awake};
 use tokio::{task::JoinHandle, time::sleep};
 
 use super::{cluster::SimulatedCluster, stage::Stage, wire::Wires};

@@ -8,7 +8,7 @@ use std::{
 };
 
 use sequor_client::{
-    carrier::{Arrival, Arrivals, Carrier, Wire},
+    network::carrier::{Arrival, Arrivals, Carrier, Wire},
     protocol::{BrokerId, RequestId, Response, ServerHello, frame::Frame},
 };
 

@@ -1,7 +1,7 @@
 //! Everything that a client can ask for: one operation, one type, one file.
 //!
 //! A file says what is asked, what is answered, and what is wrong with a request on its face. What a broker does
-//! about it is said in the file of the same name in `broker/src/core/ops`. If there is none, the operation needs more
+//! about it is said in the file of the same name in `broker/state/src/ops`. If there is none, the operation needs more
 //! than the state, such as the log: search `broker/src` for `Request::` and its name.
 //!
 //! The list below gives each operation its number on the wire and in the log. From it come [`Request`] and

@@ -9,7 +9,7 @@ use axum::{
     http::{HeaderMap, Method, StatusCode},
     response::Response,
 };
-use sequor_cli::dev::{self, Press};
+use sequor_cli::local::dev::{self, Press};
 
 use super::{Pages, line};
 use crate::{

@@ -4,7 +4,7 @@ use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use sequor_cli::{
-    dev::{self, Panel, Press},
+    local::dev::{self, Panel, Press},
     overview::{Lookout, Overview},
 };
 use sequor_client::Client;

@@ -8,7 +8,7 @@ use futures_util::future::BoxFuture;
 use sequor_cli::{
     exit::{Exit, Failure},
     overview::excerpt,
-    words::count,
+    terminal::words::count,
 };
 use sequor_client::Client;
 use serde::Serialize;

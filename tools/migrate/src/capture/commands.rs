@@ -3,13 +3,15 @@
 use std::time::Duration;
 
 use sequor_cli::{
+    command_line::global::{Global, Shape},
     exit::{Context as _, Exit, Failure},
-    global::{Global, Shape},
-    output::{self, Output},
     remote,
-    table::{Table, Tone},
-    visible::visible,
-    words::{bytes, moment},
+    terminal::{
+        output::{self, Output},
+        table::{Table, Tone},
+        visible::visible,
+        words::{bytes, moment},
+    },
 };
 use sequor_client::{Client, Lock, LockError};
 use sequor_jobs::{Capture, CaptureStanding};

@@ -16,7 +16,7 @@ use std::{cmp::Ordering, collections::HashMap};
 
 use sequor_cli::{
     exit::{Context as _, Failure},
-    words::moment,
+    terminal::words::moment,
 };
 use sequor_client::{Client, protocol::Filter};
 use sequor_jobs::{Capture, Gap, LastTransaction, Position};

@@ -26,10 +26,9 @@ use std::{ffi::OsStr, path::PathBuf, process::ExitCode, time::Duration};
 
 use clap::{ArgGroup, Parser, Subcommand, ValueHint, builder::TypedValueParser, error::ErrorKind};
 use sequor_cli::{
-    block_on, cli,
+    block_on,
+    command_line::{cli, global::Global, setting::unless_empty},
     exit::{Context as _, Exit, Failure, Verdict},
-    global::Global,
-    setting::unless_empty,
 };
 use sequor_client::{Client, Lock};
 use sequor_jobs::{Gap, Source};

@@ -17,7 +17,7 @@ use std::{collections::HashMap, time::Duration};
 
 use sequor_cli::{
     exit::{Exit, Failure, cannot},
-    words::count,
+    terminal::words::count,
 };
 use sequor_jobs::OldRows;
 use tokio::time::sleep;

@@ -12,7 +12,7 @@ use std::{collections::HashMap, time::Duration};
 
 use sequor_cli::{
     exit::{Context as _, Exit, Verdict as _},
-    words::moment,
+    terminal::words::moment,
 };
 use sequor_client::{Client, Record, protocol::Captured};
 use sequor_jobs::{Gap, LastTransaction, Source};

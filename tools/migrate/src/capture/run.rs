@@ -10,8 +10,8 @@
 use std::time::Duration;
 
 use sequor_cli::{
+    command_line::global::{Global, lifetime},
     exit::{Context as _, Exit, Failure},
-    global::{Global, lifetime},
     interruption::Interruptions,
     remote,
 };

@@ -14,7 +14,7 @@ use rustls::{
     crypto::{CryptoProvider, ring, verify_tls12_signature, verify_tls13_signature},
     pki_types::{CertificateDer, ServerName, UnixTime, pem::PemObject as _},
 };
-use sequor_client::crypto;
+use sequor_client::network::crypto;
 use tokio_postgres::{Config, config::Host};
 
 use super::{is_for_others, options};

@@ -37,7 +37,7 @@ use tokio::time::{Instant, sleep};
 
 use sequor_cli::{
     exit::{Exit, Verdict},
-    words::time,
+    terminal::words::time,
 };
 
 pub(crate) use self::histories::History;

@@ -24,7 +24,7 @@ use tokio::{
 
 use crate::{
     exit::{Exit, Failure},
-    stderr,
+    terminal::stderr,
 };
 
 /// Pause between two looks whether a process has ended.

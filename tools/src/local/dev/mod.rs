@@ -45,17 +45,17 @@ pub use self::{
     writer::Tally,
 };
 use crate::{
-    cluster::PLACE_KEYS,
+    command_line::{
+        global::{Global, Shape},
+        setting::unless_empty,
+    },
     context,
     exit::{Exit, Failure, Verdict, cannot},
     gateway::Beside,
-    global::{Global, Shape},
     interruption::Interruptions,
-    output, serve,
-    setting::unless_empty,
-    shell, stderr,
-    visible::visible_path,
-    words::plain_count,
+    local::cluster::PLACE_KEYS,
+    operation::serve,
+    terminal::{output, shell, stderr, visible::visible_path, words::plain_count},
 };
 
 /// Where the first broker listens, if nothing else is said.

@@ -7,16 +7,15 @@ use tokio::io::BufReader;
 
 use crate::{
     exit::{Context as _, Exit, Failure},
-    form::Form,
-    pieces::Pieces,
-    words::plain_count,
+    records::{form::Form, pieces::Pieces},
+    terminal::words::plain_count,
 };
 
 /// Largest file: it is kept in memory, and compared with what comes back. Bytes.
 const INPUT_BYTES_MAX: u64 = 1 << 30;
 
 /// The file that comes with sequor.
-const UNICODE_DATA: &[u8] = include_bytes!("../../data/UnicodeData.txt");
+const UNICODE_DATA: &[u8] = include_bytes!("../../../data/UnicodeData.txt");
 
 /// A file, whole.
 #[derive(Debug)]
@@ -75,8 +74,8 @@ fn read(path: &Path) -> Result<Vec<u8>, Failure> {
 
 #[cfg(test)]
 mod tests {
-    const README: &str = include_str!("../../data/README.md");
-    const LICENCE: &str = include_str!("../../data/LICENSE-UNICODE");
+    const README: &str = include_str!("../../../data/README.md");
+    const LICENCE: &str = include_str!("../../../data/LICENSE-UNICODE");
 
     #[test]
     fn the_data_is_shown_with_the_copyright_of_its_licence() {

@@ -27,15 +27,15 @@ use self::{
     scenario::{LINES_MIN, Scenario},
 };
 use crate::{
-    bench::{Sweep, bar},
-    cluster::{Cluster, wait_for_leader},
+    command_line::global::Global,
     exit::Failure,
-    global::Global,
     interruption::Interruptions,
-    output,
-    place::Place,
-    visible::visible,
-    words::count,
+    local::{
+        bench::{Sweep, bar},
+        cluster::{Cluster, wait_for_leader},
+        place::Place,
+    },
+    terminal::{output, visible::visible, words::count},
 };
 
 /// Brokers in the cluster: the smallest number that survives the death of one.

@@ -2,7 +2,11 @@
 
 use std::net::{SocketAddr, UdpSocket};
 
-use crate::{context, dev::LISTEN, place::Place, shell};
+use crate::{
+    context,
+    local::{dev::LISTEN, place::Place},
+    terminal::shell,
+};
 
 /// Ports that a new cluster of `sequor dev` takes: one for each broker.
 const PORTS: u16 = 3;

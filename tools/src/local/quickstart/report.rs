@@ -2,8 +2,7 @@
 
 use crate::{
     exit::{Exit, Failure},
-    output,
-    words::count,
+    terminal::{output, words::count},
 };
 
 /// Width of the left column. Characters.

@@ -23,12 +23,15 @@ use sequor_client::{
 
 use super::{input::Input, report::Report};
 use crate::{
-    cluster::{ANSWER_TIMEOUT, Cluster, LOOK, PATIENCE, wait_for_leader},
     exit::{Exit, Failure},
-    form::{Form, Writer},
-    pieces::wall_clock_ms,
-    remote, status,
-    words::{count, time},
+    local::cluster::{ANSWER_TIMEOUT, Cluster, LOOK, PATIENCE, wait_for_leader},
+    operation::status,
+    records::{
+        form::{Form, Writer},
+        pieces::wall_clock_ms,
+    },
+    remote,
+    terminal::words::{count, time},
 };
 
 /// The name under which the file is appended.

@@ -9,9 +9,9 @@ use clap::{ArgMatches, CommandFactory as _};
 use sequor_client::protocol::Rule;
 
 use crate::{
-    cli::Cli,
+    command_line::cli::Cli,
     exit::{Exit, Failure},
-    visible::visible,
+    terminal::visible::visible,
 };
 
 /// Each command with its rules. `{key}` stands for the argument of this name. The first rule counts whose argument is

@@ -12,11 +12,13 @@ use sequor_broker::{
 };
 
 use crate::{
-    check::{DAY_S, EXPIRY_DAYS, now_s},
     exit::Failure,
-    output, shell,
-    table::{Table, Tone},
-    words::plain_count,
+    operation::check::{DAY_S, EXPIRY_DAYS, now_s},
+    terminal::{
+        output, shell,
+        table::{Table, Tone},
+        words::plain_count,
+    },
 };
 
 /// What expires after so many days is as good as valid for ever: certificates without an end have one in the year 4096.

@@ -8,7 +8,10 @@ use clap::ValueEnum;
 use sequor_broker::setup::{ClusterDir, Kind, Round, SetupError};
 
 use super::validity;
-use crate::{exit::Failure, output, shell, visible::visible_path};
+use crate::{
+    exit::Failure,
+    terminal::{output, shell, visible::visible_path},
+};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\

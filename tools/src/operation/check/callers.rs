@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use sequor_client::protocol::{BrokerHealth, Callers, ClientsTurnedAway, Obstacle};
 
 use super::{Finding, Level, level_of_use};
-use crate::{status::Row, words::plain_count};
+use crate::{operation::status::Row, terminal::words::plain_count};
 
 /// What helps when a broker has no place for a client.
 pub(super) const ADVICE_NO_PLACE: &str =

@@ -6,7 +6,7 @@ use sequor_jobs::{Capture, CaptureStanding};
 use super::{Finding, Level};
 use crate::{
     exit::Failure,
-    words::{bytes, moment},
+    terminal::words::{bytes, moment},
 };
 
 /// A capture that runs notes its lag far more often. Seconds.

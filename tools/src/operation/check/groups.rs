@@ -8,9 +8,7 @@ use super::{Finding, Level};
 use crate::{
     consumer::{Standing, all_lags, standings, time},
     exit::Failure,
-    shell,
-    visible::visible,
-    words::plain_count,
+    terminal::{shell, visible::visible, words::plain_count},
 };
 
 /// How long a member may have records and process none.

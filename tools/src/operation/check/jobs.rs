@@ -12,7 +12,7 @@ use crate::{
     },
     exit::Failure,
     job::{once::is_broken_off, standing},
-    words::{moment, plain_count},
+    terminal::words::{moment, plain_count},
 };
 
 /// What is wrong with the jobs of a cluster.

@@ -21,7 +21,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use prost::Message;
 use ring::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
-use sequor_broker::core::import::Import;
+use sequor_broker::core::applied::import::Import;
 use sequor_client::protocol::{KeyValue, OpenSession, ProducerId, Revision};
 
 const MAGIC: u64 = 0xED0C_DAED;

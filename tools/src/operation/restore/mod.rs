@@ -13,12 +13,16 @@ use sequor_broker::setup::{
 use sequor_client::protocol::Offset;
 
 use crate::{
-    backup::progress,
-    certs::{Places, describe, tell_of_remains, validity},
+    command_line::global::number,
     exit::{Context as _, Exit, Failure, Verdict},
-    global::number,
-    output,
-    words::{count, moment},
+    operation::{
+        backup::progress,
+        certs::{Places, describe, tell_of_remains, validity},
+    },
+    terminal::{
+        output,
+        words::{count, moment},
+    },
 };
 
 /// What is said of a directory from which the newest files are missing.

@@ -15,7 +15,7 @@ use sequor_wal::{
 
 use crate::{
     exit::{Exit, Failure, Verdict},
-    visible::visible_path,
+    terminal::visible::visible_path,
 };
 
 /// A data directory that is locked and was not looked at yet.

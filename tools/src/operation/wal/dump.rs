@@ -22,11 +22,9 @@ use super::{
     line::Line,
 };
 use crate::{
+    command_line::global::number,
     exit::{Exit, Failure},
-    global::number,
-    output::Output,
-    visible::visible_path,
-    words::plain_count,
+    terminal::{output::Output, visible::visible_path, words::plain_count},
 };
 
 #[derive(Debug, clap::Args)]

@@ -19,7 +19,7 @@ use sequor_wal::{
 
 use crate::{
     exit::{Exit, Failure},
-    output::Output,
+    terminal::output::Output,
 };
 
 /// Entries are taken from a copy in pieces of about this size. Bytes.

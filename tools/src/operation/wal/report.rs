@@ -12,7 +12,7 @@ use super::{
     directory::Directory,
     verify::Verified,
 };
-use crate::{
+use crate::terminal::{
     table::{Table, Tone},
     visible::{visible, visible_path},
 };

@@ -17,11 +17,9 @@ use super::{
     report,
 };
 use crate::{
+    command_line::global::Shape,
     exit::{Exit, Failure},
-    global::Shape,
-    output,
-    visible::visible_path,
-    words::plain_count,
+    terminal::{output, visible::visible_path, words::plain_count},
 };
 
 #[derive(Debug, clap::Args)]

@@ -9,8 +9,8 @@ use sequor_client::{
 
 use crate::{
     exit::{Context as _, Exit, Failure},
-    pieces::Pieces,
-    waiting::{self, Told},
+    records::pieces::Pieces,
+    terminal::waiting::{self, Told},
 };
 
 /// Appends all pieces, or none.

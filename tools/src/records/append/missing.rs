@@ -23,9 +23,11 @@ use sequor_client::{Record, protocol::Producer};
 
 use crate::{
     exit::{Exit, Failure},
-    past::Past,
-    pieces::{Pieces, is_marked_unended},
-    words::plain_count,
+    records::{
+        past::Past,
+        pieces::{Pieces, is_marked_unended},
+    },
+    terminal::words::plain_count,
 };
 
 /// How many different records of a producer are kept in mind, in about 1 GB. Count.
@@ -218,7 +220,7 @@ mod tests {
     use sequor_client::protocol::{batch::BatchBuilder, limits::KEY_BYTES_MAX};
 
     use super::*;
-    use crate::{
+    use crate::records::{
         form::Form,
         pieces::{PIECE_BYTES_MAX, marked_unended},
     };

@@ -1,0 +1,8 @@
+//! Consumer groups: each record is processed once.
+
+pub(crate) mod consumer;
+pub(crate) mod descent;
+pub(crate) mod group;
+pub(crate) mod lag;
+pub(crate) mod partitions;
+pub(crate) mod set_aside;

@@ -1,0 +1,10 @@
+//! The command line itself: its commands and flags, its manual, and the programs beside this one.
+
+pub mod cli;
+pub(crate) mod companion;
+pub(crate) mod completions;
+pub mod global;
+pub(crate) mod man;
+pub(crate) mod moment;
+pub(crate) mod scope;
+pub mod setting;

@@ -1,0 +1,9 @@
+//! Clusters that a command makes for itself, and what is shown and measured on them.
+
+pub(crate) mod bench;
+pub mod cluster;
+pub mod dev;
+pub mod load;
+pub mod place;
+pub mod ports;
+pub(crate) mod quickstart;
