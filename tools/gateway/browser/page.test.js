@@ -68,8 +68,8 @@ test("one of two workers gets a lock, and the other is refused", async () => {
   await see("#locks", /worker [AB] has it\s*token \d+/);
   const other = (await page.locator("#locks b").textContent()) === "worker A" ? "worker B" : "worker A";
   await see("#refused", `“${other}” was refused the lock “demo”`);
-  await see("#refused", "has refused 1 write");
-  await see("#outcome", `“${other}” was refused the lock, and its write was refused.`);
+  await see("#refused", "1 write without the newest token");
+  await see("#outcome", `“${other}” was refused the lock, and its write to a key was refused.`);
 });
 
 test("the leader is stopped, another one leads, and what was appended meanwhile is there", async () => {

@@ -191,8 +191,10 @@ impl BrokerStory {
         let earlier = before.figures.as_ref().filter(|_| !is_new).map_or(figures.fenced, |it| it.fenced);
         if figures.fenced > earlier {
             let writes = count(figures.fenced - earlier, "write");
-            let why = "does not hold the lock, or was replaced";
-            told.push((Mood::Refused, format!("Broker {id} has refused {writes} of somebody who {why}.")));
+            told.push((
+                Mood::Refused,
+                format!("{writes} without the newest token: refused, by broker {id}."),
+            ));
         }
     }
 }

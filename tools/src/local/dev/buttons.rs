@@ -71,7 +71,7 @@ pub struct Panel {
     pub halted: BTreeMap<u64, Halt>,
     /// What became of the records. None before the first one.
     pub writer: Option<Tally>,
-    /// What became of each worker of the contest, for as long as one of them has the lock.
+    /// What became of each worker of the contest, until the lock is released.
     pub contest: Option<String>,
 }
 
@@ -118,11 +118,18 @@ impl<'a> Buttons<'a> {
             Press::Release => in_time(self.release()).await,
         };
         let won = self.won.borrow();
-        let held = won.as_ref().filter(|(lock, _)| !lock.tenure().left().is_zero());
+        let told = |(lock, outcome): &(Lock, String)| {
+            match lock.tenure().left().is_zero() {
+            true => "The worker with the lock has not reached a leader for a while. It does not act as the holder \
+                     until a leader confirms that it still is."
+                .to_owned(),
+            false => outcome.clone(),
+        }
+        };
         let panel = Panel {
             halted: self.halted.borrow().clone(),
             writer: self.writer.borrow().as_ref().map(Writer::tally),
-            contest: held.map(|(_, outcome)| outcome.clone()),
+            contest: won.as_ref().map(told),
         };
         Pressed { said: said.map_err(|failure| failure.to_string()), panel }
     }
@@ -199,11 +206,11 @@ impl<'a> Buttons<'a> {
                 Err(error) => return Err(error.into()),
             };
             let write = match client.kv().put(LOCK.1, name).await {
-                Ok(_) => "taken",
+                Ok(_) => "accepted",
                 Err(error) if matches!(error.refusal(), Some(Refusal::Guarded { .. })) => "refused",
                 Err(error) => return Err(error.into()),
             };
-            outcomes.push(format!("“{name}” {got}, and its write was {write}."));
+            outcomes.push(format!("“{name}” {got}, and its write to a key was {write}."));
         }
         self.won.replace(won.map(|lock| (lock, outcomes.join(" "))));
         Ok(format!(

@@ -112,10 +112,11 @@ function standing({ figures, answers, lacks }, missing, open) {
   if (!figures) return "It has not answered yet.";
   if (answers && figures.hindrance) return `Held up: ${figures.hindrance}.`;
   // A silent broker may have got more after its last answer.
-  if (missing > 0) return `Lacks ${answers ? "" : "up to "}${count(missing, "record")}.`;
+  if (missing > 0 && !answers) return `Lacks up to ${count(missing, "record")}. It gets them back from the others.`;
+  if (missing > 0) return `Lacks ${count(missing, "record")}.`;
   if (!answers) return `Last answer at ${clock(figures.at_ms)}.`;
   if (lacks > 0) return `Lacks ${count(lacks, "entry", "entries")}.`;
-  if (open > 0) return `${count(open, "entry waits", "entries wait")} for a majority.`;
+  if (open > 0) return "Its newest writes wait for a majority.";
   return "Has all that is committed.";
 }
 

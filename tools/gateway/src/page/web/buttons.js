@@ -2,7 +2,7 @@
 
 import { byId, element, fill, set } from "./dom.js";
 import { tell } from "./story.js";
-import { count, grouped, millis } from "./words.js";
+import { count, grouped, millis, span } from "./words.js";
 
 /** `dev` answers sooner. */
 const PATIENCE_MS = 35_000;
@@ -69,7 +69,7 @@ function showTally(tally) {
     figure(grouped(tally.sent), "sent"),
     figure(grouped(tally.confirmed), "confirmed"),
     figure(grouped(tally.found), "read back"),
-    figure(millis(tally.longest_ms), "longest wait"),
+    figure(tally.longest_ms < 2000 ? millis(tally.longest_ms) : span(tally.longest_ms), "longest confirmation"),
   );
 }
 

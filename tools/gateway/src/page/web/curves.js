@@ -124,8 +124,8 @@ export function showCurves({ at_ms, leader, brokers, groups }) {
   const most = (name) => (all(name).length > 0 ? Math.max(...all(name)) : null);
   throughput.add(at_ms, [
     ["records/s", sum("records_per_s")],
-    ["writes/s", sum("writes_per_s")],
-    ["reads/s", sum("reads_per_s")],
+    ["write requests/s", sum("writes_per_s")],
+    ["read requests/s", sum("reads_per_s")],
   ]);
   latency.add(at_ms, [
     ["to commit", most("commit_ms")],

@@ -11,8 +11,8 @@ export function showLists({ at_ms: now, locks, groups, schedules }) {
   fill(
     byId("locks"),
     others.map(lock),
-    note({ ...locks, rows: others }, "Nobody holds a lock. `sequor lock` and `sequor elect` take one."),
-    own.length > 0 && element("p", "hint", code("sequor top"), ` shows ${count(own.length, "lock")} of sequor's own.`),
+    note({ ...locks, rows: others }, "None of your programs holds a lock. `sequor lock` and `sequor elect` take one."),
+    own.length > 0 && element("p", "hint", `sequor itself uses ${count(own.length, "lock")}: see `, code("sequor top")),
   );
   const figures = (...names) => names.map((name) => [name, "figure"]);
   show("groups", groups, "There is no group. `sequor consumer run` begins one.", (it) => group(it, now), [
@@ -32,7 +32,7 @@ function show(id, list, none, row, columns) {
 }
 
 function note({ rows, more, trouble }, none) {
-  if (trouble) return element("p", "empty", `This cannot be read now: ${trouble}`);
+  if (trouble) return element("p", "empty", `${rows.length > 0 ? "This is how it was last seen. It" : "This"} cannot be read now: ${trouble}`);
   if (more > 0) return element("p", "empty", `And ${grouped(more)} more.`);
   return rows.length === 0 && element("p", "empty", none.split("`").map((part, at) => (at % 2 ? code(part) : part)));
 }
