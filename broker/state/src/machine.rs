@@ -163,7 +163,7 @@ impl Machine {
 
     /// Empties the table of producers. Only a planted bug calls this.
     #[cfg(sequor_bugs)]
-    pub(crate) fn forget_producers(&mut self) {
+    pub fn forget_producers(&mut self) {
         self.producers = Producers::default();
     }
 

@@ -132,7 +132,7 @@ test("a key is put and has a history, the lock is released, and the log is filte
   await see("#history", /onerror.*green/);
   await picture("keys");
   await press("Release it");
-  await see("#locks", "Nobody holds a lock");
+  await see("#locks", "None of your programs holds a lock");
   await page.getByPlaceholder("Filter by producer").fill("ord");
   await page.waitForFunction(() => document.querySelectorAll("#records tr").length === 2);
   await see("#records", MARKUP);

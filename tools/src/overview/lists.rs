@@ -1,5 +1,6 @@
 //! The lists of an overview: consumer groups, locks and schedules. Each fails alone.
 
+use std::cmp::Reverse;
 use std::time::Duration;
 
 use serde::Serialize;
@@ -183,7 +184,7 @@ async fn in_time<T>(read: impl Future<Output = Result<T, Failure>>) -> Result<T,
 async fn groups(client: &Client) -> Result<Vec<Group>, Failure> {
     let mut lags = client.lags().await?;
     if lags.len() > ROWS_MAX {
-        lags.sort_by_key(|lag| std::cmp::Reverse(lag.records));
+        lags.sort_by_key(|lag| Reverse(lag.records));
     }
     let group = |lag: Lag| Group {
         name: excerpt(lag.group.name.as_bytes()),
@@ -223,12 +224,16 @@ async fn locks(client: &Client) -> Result<Vec<Lock>, Failure> {
         }
     };
     let mut locks: Vec<_> = client.locks().await?.into_iter().map(lock).collect();
-    locks.sort_by_key(|lock| lock.is_own);
+    let is_cut = locks.len() > ROWS_MAX;
+    locks.sort_by_key(|lock| (Reverse(if is_cut { lock.waiting } else { 0 }), lock.is_own));
     Ok(locks)
 }
 
 async fn schedules(client: &Client) -> Result<Vec<Schedule>, Failure> {
-    let standings = Schedules::new(client).standings().await?;
+    let mut standings = Schedules::new(client).standings().await?;
+    if standings.len() > ROWS_MAX {
+        standings.sort_by_key(|standing| Reverse(standing.failures()));
+    }
     if standings.is_empty() {
         return Ok(Vec::new());
     }

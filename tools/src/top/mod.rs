@@ -18,7 +18,7 @@ use tokio::sync::watch;
 
 use self::{
     sheet::{Order, Sheet},
-    terminal::{Input, Terminal},
+    terminal::{Input, Key, Terminal},
     view::View,
 };
 use crate::{
@@ -96,6 +96,7 @@ async fn follow(mut lookout: Lookout) -> Result<(), Failure> {
                 _ = rounds.changed() => {}
                 input = terminal.input() => match input.map_err(cannot("read from the terminal"))? {
                     Input::Resized => {}
+                    Input::Key(Key::Suspend) => terminal.suspend().await?,
                     Input::Key(key) if view.press(key, &rounds.borrow()) => {}
                     Input::Key(_) => return Ok(()),
                 },

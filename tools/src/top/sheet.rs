@@ -178,10 +178,12 @@ fn from_now(at_ms: i64, now_ms: i64) -> String {
     if at_ms > now_ms { format!("in {time}") } else { format!("{time} ago") }
 }
 
+/// Names that are alike differ at their beginning or at their end.
 fn short(name: &str) -> String {
-    match name.char_indices().nth(NAME_CHARACTERS_MAX) {
-        Some((end, _)) => format!("{}…", &name[..end]),
-        None => name.to_owned(),
+    let (all, half): (Vec<_>, _) = (name.chars().collect(), NAME_CHARACTERS_MAX / 2);
+    match all.len() > NAME_CHARACTERS_MAX {
+        true => all[..half].iter().chain(&['…']).chain(&all[all.len() - half..]).collect(),
+        false => name.to_owned(),
     }
 }
 

@@ -14,6 +14,7 @@ use rustix::{
     process::Signal,
     termios::{OptionalActions, Termios, tcgetattr, tcgetwinsize, tcsetattr},
 };
+use signal_hook::low_level::emulate_default_handler;
 use tokio::io::{AsyncReadExt as _, Stdin};
 
 use crate::{
@@ -43,6 +44,8 @@ pub(super) enum Key {
     Closer,
     Back,
     Sort,
+    Repaint,
+    Suspend,
     Leave,
 }
 
@@ -59,7 +62,7 @@ pub(super) struct Terminal {
     modes: Termios,
     stdin: Stdin,
     keys: VecDeque<Key>,
-    resizes: Listener,
+    signals: Listener,
     output: Output,
     shown: Buffer,
     in_colour: bool,
@@ -67,14 +70,32 @@ pub(super) struct Terminal {
 
 impl Terminal {
     pub(super) fn enter() -> Result<Self, Failure> {
-        let resizes = Listener::new(&[Signal::WINCH])?;
+        let signals = Listener::new(&[Signal::WINCH, Signal::CONT, Signal::TSTP, Signal::QUIT])?;
         let modes = tcgetattr(io::stdin()).map_err(cannot("ask the terminal for its modes"))?;
-        let mut raw = modes.clone();
+        let (stdin, keys, output) = (tokio::io::stdin(), VecDeque::new(), Output::new());
+        let (shown, in_colour) = (Buffer::default(), wants_colour());
+        let mut terminal = Self { modes, stdin, keys, signals, output, shown, in_colour };
+        terminal.take().map_err(cannot("take the terminal's keys"))?;
+        Ok(terminal)
+    }
+
+    /// Sets the terminal up, whatever a shell has done with it. The next screen is drawn whole.
+    fn take(&mut self) -> io::Result<()> {
+        let mut raw = self.modes.clone();
         raw.make_raw();
-        tcsetattr(io::stdin(), OptionalActions::Now, &raw).map_err(cannot("take the terminal's keys"))?;
-        let (stdin, keys, mut output) = (tokio::io::stdin(), VecDeque::new(), Output::new());
-        output.buffer().extend_from_slice(ENTER.as_bytes());
-        Ok(Self { modes, stdin, keys, resizes, output, shown: Buffer::default(), in_colour: wants_colour() })
+        self.output.buffer().extend_from_slice(ENTER.as_bytes());
+        self.shown = Buffer::default();
+        Ok(tcsetattr(io::stdin(), OptionalActions::Now, &raw)?)
+    }
+
+    /// Gives the terminal back, and stands still until `fg`.
+    pub(super) async fn suspend(&mut self) -> Result<(), Failure> {
+        self.output.buffer().extend_from_slice(LEAVE.as_bytes());
+        self.output.flush().await?;
+        tcsetattr(io::stdin(), OptionalActions::Now, &self.modes)
+            .map_err(cannot("give the terminal back"))?;
+        emulate_default_handler(Signal::TSTP.as_raw()).map_err(cannot("stop"))?;
+        self.take().map_err(cannot("take the terminal's keys"))
     }
 
     /// An empty screen of the size that the terminal has now.
@@ -111,12 +132,19 @@ impl Terminal {
     /// Waits for the next key, or for another size. Cancel safe.
     pub(super) async fn input(&mut self) -> io::Result<Input> {
         loop {
-            if let Some(key) = self.keys.pop_front() {
-                return Ok(Input::Key(key));
+            match self.keys.pop_front() {
+                Some(Key::Repaint) => return self.take().map(|()| Input::Resized),
+                Some(key) => return Ok(Input::Key(key)),
+                None => {}
             }
             let mut bytes = [0; 256];
             tokio::select! {
-                _ = self.resizes.next() => return Ok(Input::Resized),
+                received = self.signals.next() => match received.signal {
+                    Signal::CONT => self.keys.push_back(Key::Repaint),
+                    Signal::TSTP => self.keys.push_back(Key::Suspend),
+                    Signal::QUIT => self.keys.push_back(Key::Leave),
+                    _ => return Ok(Input::Resized),
+                },
                 read = self.stdin.read(&mut bytes) => match read? {
                     0 => return Ok(Input::Key(Key::Leave)),
                     read => self.keys.extend(keys(&bytes[..read])),
@@ -167,8 +195,11 @@ fn keys(mut bytes: &[u8]) -> Vec<Key> {
             (b'\t', _) => Some(Key::NextTable),
             (b'\r' | b'\n', _) => Some(Key::Closer),
             (b's', _) => Some(Key::Sort),
-            // With Ctrl-C and Ctrl-D.
-            (b'q' | 3 | 4, _) => Some(Key::Leave),
+            // Ctrl-L, and Ctrl-Z.
+            (12, _) => Some(Key::Repaint),
+            (26, _) => Some(Key::Suspend),
+            // With Ctrl-C, Ctrl-D and Ctrl-\.
+            (b'q' | 3 | 4 | 28, _) => Some(Key::Leave),
             _ => None,
         });
     }

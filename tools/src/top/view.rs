@@ -64,7 +64,7 @@ impl View {
         let next = match (key, now) {
             (Key::Leave, _) => return false,
             (Key::Back, _) if !self.is_close => None,
-            (Key::Sort | Key::Back, _) => now,
+            (Key::Sort | Key::Back | Key::Repaint | Key::Suspend, _) => now,
             (_, None) => Some(0),
             (Key::Closer, _) => now,
             (Key::Up, Some(now)) => Some(now.saturating_sub(1)),

@@ -32,7 +32,10 @@ impl Pages {
             return Err(Refusal::new(405, "a button is pressed with POST").with("allow", "POST"));
         }
         if !is_of_own_page(&parts.headers, gateway.is_secure) {
-            return Err(Refusal::new(403, "the buttons take requests of this gateway's own page alone"));
+            return Err(Refusal::new(
+                403,
+                "the buttons take requests of this gateway's own page alone. A proxy has to pass Host on",
+            ));
         }
         let (body, _room) = gateway.body(&parts.headers, body).await?;
         if body.len() > PRESS_BYTES_MAX {

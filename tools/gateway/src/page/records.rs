@@ -50,6 +50,8 @@ impl Subject for Newest {
         let producer = (!producers.is_empty()).then(|| format!("{producers}*"));
         let filter = Filter { producer, ..Filter::default() };
         let End { first, end, .. } = client.end().await?;
+        self.records.retain(|record| record.offset >= first.0);
+        self.searched_from.take_if(|from| *from <= first.0);
         let most = if filter.takes_all() { SHOWN_MAX as u64 } else { SEARCHED_MAX };
         let (wanted, from) = (self.next.max(first), Offset(end.0.saturating_sub(most)));
         if from > wanted {

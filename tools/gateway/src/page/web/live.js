@@ -18,15 +18,20 @@ export class Live {
   /** `hear` has three functions: `line(value)`, `lost(why)` and `locked(hadToken)`. */
   constructor(hear) {
     this.#hear = hear;
-    document.addEventListener("visibilitychange", () => {
+    const look = () => {
       clearTimeout(this.#unseen);
       if (document.hidden) this.#unseen = setTimeout(() => this.#ending.abort(), UNSEEN_MS);
       else if (this.#ending.signal.aborted) this.#listen();
-    });
+    };
+    document.addEventListener("visibilitychange", look);
     this.#listen();
+    // It may have been opened in the background.
+    look();
   }
 
   useToken(token) {
+    // A header takes no other signs.
+    if (/[^ -~]/.test(token)) return this.#hear.locked(true);
     this.#token = token;
     this.#listen();
   }

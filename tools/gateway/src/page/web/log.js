@@ -3,7 +3,7 @@
 import { byId, element, set } from "./dom.js";
 import { grouped } from "./words.js";
 
-/** By offset. A record never changes, so its row stays while it is among the newest. */
+/** By all that a record shows: the next cluster at this address has others at the same offsets. */
 const rows = new Map();
 let [newest, isPaused] = [null, false];
 
@@ -16,14 +16,14 @@ byId("pause").addEventListener("click", ({ target }) => {
 export function showLog(log) {
   newest = log;
   if (isPaused) return;
-  const offsets = new Set(log.records.map((record) => record.offset));
-  for (const [offset, old] of rows) {
-    if (!offsets.has(offset) && rows.delete(offset)) old.remove();
+  const records = new Map(log.records.map((record) => [JSON.stringify(record), record]));
+  for (const [id, old] of rows) {
+    if (!records.has(id) && rows.delete(id)) old.remove();
   }
   let older = null;
-  for (const record of log.records) {
-    if (!rows.has(record.offset)) rows.set(record.offset, byId("records").insertBefore(row(record), older));
-    older = rows.get(record.offset);
+  for (const [id, record] of records) {
+    if (!rows.has(id)) rows.set(id, byId("records").insertBefore(row(record), older));
+    older = rows.get(id);
   }
   const text = note(log);
   set(byId("log-note"), { textContent: text, hidden: text === "" });

@@ -43,6 +43,7 @@ const live = new Live({
   line({ overview, panel, log, keys }) {
     if (log) showLog(log);
     if (keys) showKeys(keys);
+    if (log || keys) byId(log ? "records" : "keys").classList.remove("awaited");
     if (!overview) return;
     heardMs = Date.now();
     set(door, { hidden: true });
@@ -73,14 +74,18 @@ door.addEventListener("submit", (event) => {
   door.reset();
 });
 
-function onTyped(id, choice) {
+/** What an earlier filter has found is hidden until the next answer comes. In an outage that takes seconds. */
+function onTyped(id, found, choice) {
   let typing;
   byId(id).addEventListener("input", ({ target }) => {
     clearTimeout(typing);
-    typing = setTimeout(() => live.choose(choice(target.value.trim())), TYPING_MS);
+    typing = setTimeout(() => {
+      byId(found).classList.add("awaited");
+      live.choose(choice(target.value.trim()));
+    }, TYPING_MS);
   });
 }
 
-onTyped("producer", (producer) => ({ producer }));
-onTyped("prefix", (prefix) => ({ prefix, key: "" }));
+onTyped("producer", "records", (producer) => ({ producer }));
+onTyped("prefix", "keys", (prefix) => ({ prefix, key: "" }));
 onKey((key) => live.choose({ key }));
