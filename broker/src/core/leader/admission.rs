@@ -353,10 +353,10 @@ impl Core {
             // This broker compares the records later, when it has applied those numbers and can read them.
             Verdict::Regrouped(batch) => Answer::Question(Question::Regrouped(batch)),
         };
-        if matches!(answer, Answer::Wrote(_)) {
-            if let Some(note) = draft.machine.note(asker, at_ms, changes) {
-                draft.write(note);
-            }
+        if matches!(answer, Answer::Wrote(_))
+            && let Some(note) = draft.machine.note(asker, at_ms, changes)
+        {
+            draft.write(note);
         }
         if *early && let Answer::Wrote(Response::Appended(appended)) = &answer {
             draft.early.push((caller, Response::Accepted(appended.clone())));
