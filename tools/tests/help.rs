@@ -65,8 +65,16 @@ fn the_help_of_every_command_is_as_it_was() {
     for name in ["verify", "dump"] {
         assert!(all.iter().any(|(command, _)| *command == ["wal", name]), "wal {name} is not listed");
     }
+    // The options that all commands share are kept in one page.
+    let (status, last) = (printed(&["status", "--help"]), "[env: SEQUOR_LOG_FORMAT=]\n");
+    let shared =
+        &status[status.find("Options of every command:").unwrap()..status.find(last).unwrap() + last.len()];
     for (command, help) in &all {
         let name = if command.is_empty() { "sequor".to_owned() } else { command.join("-") };
+        let help = &match &*name {
+            "status" => help.clone(),
+            _ => help.replace(shared, "Options of every command: as in help-status.txt\n"),
+        };
         let path = folder.join(format!("help-{name}.txt"));
         if write {
             fs::create_dir_all(&folder).unwrap();
