@@ -132,7 +132,7 @@ pub(crate) async fn watch(etcd: &Etcd, watchers: u64, size: usize) -> Result<Hea
             tally.answered(micros(begun.elapsed()));
         }
     }
-    let figure = tally.figure(Point { batch: 1, in_flight: 1 }, size as u64, 0, 1.0);
+    let figure = tally.figure(Point { batch: 1, in_flight: 1 }, size as u64, 1.0);
     Ok(Heard { watchers, p50_us: figure.p50_us, max_us: micros(longest) })
 }
 
