@@ -36,6 +36,11 @@ use crate::{database::quoted, say};
 /// Time between two notes.
 const NOTE: Duration = Duration::from_secs(3);
 
+/// Transactions that are older than this when they come are a backlog.
+const BACKLOG: Duration = Duration::from_secs(1);
+/// Time between two writes of a backlog, unless one is full. Few large ones cost the brokers less.
+const GATHERING: Duration = Duration::from_millis(25);
+
 /// See the file's header.
 pub(super) struct Reader<'a, 'lock> {
     pub(super) writer: &'a mut Writer<'lock>,
@@ -54,6 +59,7 @@ pub(super) struct Reader<'a, 'lock> {
     /// The server waits for a confirmation, as when it stops.
     is_asked: bool,
     next_note: Instant,
+    gathers_until: Instant,
     /// The end of the WAL at some note, and since when the stream has not reached it.
     goal: Option<(u64, Instant)>,
     /// How old the last transaction was when the server sent it.
@@ -99,6 +105,7 @@ impl<'a, 'lock> Reader<'a, 'lock> {
             is_open: false,
             is_asked: false,
             next_note: Instant::now(),
+            gathers_until: Instant::now(),
             goal: None,
             waited: Duration::ZERO,
         };
@@ -243,10 +250,13 @@ impl<'a, 'lock> Reader<'a, 'lock> {
             }
             let writer = &mut *self.writer;
             let is_awaited = self.is_asked && writer.durable < writer.read;
-            if writer.is_idle()
-                && (writer.note.is_some() || !self.is_open && (writer.has_records() || is_awaited))
+            let is_ready = writer.is_idle() && !self.is_open && writer.has_records();
+            let gathers = is_ready && self.waited > BACKLOG && self.gathers_until > Instant::now();
+            if is_ready && !gathers
+                || writer.is_idle() && (writer.note.is_some() || !self.is_open && is_awaited)
             {
                 writer.begin();
+                self.gathers_until = Instant::now() + GATHERING;
             }
             if self.confirmed < writer.durable || self.is_asked && !is_awaited {
                 self.confirm(false).await?;
@@ -257,6 +267,7 @@ impl<'a, 'lock> Reader<'a, 'lock> {
                 biased;
                 written = self.writer.written() => written?,
                 () = sleep_until(self.next_note) => self.note().await?,
+                () = sleep_until(self.gathers_until), if gathers => {}
                 filled = self.stream.fill() => filled.context(|| "the stream of changes has ended".to_owned())?,
             }
         }
