@@ -225,10 +225,11 @@ impl Running {
         kill_process(Pid::from_child(&self.process), signal).unwrap();
     }
 
-    /// Ctrl-C.
+    /// Asks it to end. Not by SIGINT: a program that a script starts in the background ignores that.
     fn end(mut self) {
-        self.signal(Signal::INT);
-        assert!(self.process.wait().unwrap().success(), "{}", self.told());
+        self.signal(Signal::TERM);
+        let ended = wait_for("the capture to end", || self.process.try_wait().unwrap());
+        assert!(ended.success(), "{}", self.told());
     }
 
     /// It ends by itself with code 3, and with these words.
