@@ -93,6 +93,7 @@ pub use self::replica::peer::{
 };
 pub use self::replica::{Readiness, Timing, resource};
 pub use self::status::{Surroundings, Traffic};
+#[cfg(feature = "sim")]
 pub(crate) use self::{leader::queue::Task, reads::Question};
 pub use sequor_state::checkpoint::StateError;
 
