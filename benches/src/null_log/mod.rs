@@ -6,10 +6,10 @@
 //!                    └► follower: block, fdatasync ─► "durable up to" ─┘
 //! ```
 //!
-//! Four processes, as with sequor: a client, a leader, two followers. The same QUIC (`sequor_client::network::transport`), the
-//! same segments (`sequor_wal::disk`): zero-filled ahead by a thread of its own, two spares, blocks on 512-byte
-//! boundaries that never span segments, a roll to the next one, one sync in flight. The same relay, if there is a
-//! delay.
+//! Four processes, as with sequor: a client, a leader, two followers. The same QUIC
+//! (`sequor_client::network::transport`), the same segments (`sequor_wal::disk`): zero-filled ahead by a thread of its
+//! own, two spares, blocks on 512-byte boundaries that never span segments, a roll to the next one, one sync in flight.
+//! The same relay, if there is a delay.
 //!
 //! And nothing else: no Raft, no frames, no checksums, no numbers, no state, no recovery. Bytes come in, bytes are
 //! stored three times, a count of bytes goes back. Whatever a replicated log does on top makes it slower than this

@@ -1,8 +1,9 @@
 //! The messages of the `raft` crate as plain structs, in the place of the crate that generates them from protobuf.
 //!
-//! Sequor has its own codec for them (`core/replica/peer.rs` of the broker), so nobody needs protobuf, its code generator, or a
-//! `protoc` that runs only on some machines. The workspace puts this crate in by `[patch.crates-io]`. Names and modules
-//! are those of the original, as far as `raft` and the broker use them: the broker compiles with either.
+//! Sequor has its own codec for them (`core/replica/peer.rs` of the broker), so nobody needs protobuf, its code
+//! generator, or a `protoc` that runs only on some machines. The workspace puts this crate in by `[patch.crates-io]`.
+//! Names and modules are those of the original, as far as `raft` and the broker use them: the broker compiles with
+//! either.
 
 pub mod eraftpb;
 mod sizes;

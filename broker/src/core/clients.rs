@@ -1,4 +1,4 @@
-//! The clients that are connected, and whose rules count for each. The state has the rules.
+//! The broker keeps a name for each connected client. The state has the rules for that name.
 
 use std::collections::BTreeMap;
 

@@ -3,10 +3,11 @@
 //! # The life of an append
 //!
 //! 1. The driver hands a client's request to [`Core::handle_request`]. The core checks its bytes and queues it.
-//! 2. [`Core::pass`] decides all queued requests, in their order, against a draft of the head state (`leader/admission.rs`).
-//!    Their writes become **one** raft entry, which already holds their offsets (`sequor_state::effect`). Each request then
-//!    waits for the index and term of that entry (`leader/waiting.rs`). A batch that is already written is recognised here
-//!    (`judge_append` in `sequor_state::append`). It is answered, and not written again.
+//! 2. [`Core::pass`] decides all queued requests, in their order, against a draft of the head state
+//!    (`leader/admission.rs`). Their writes become **one** raft entry, which already holds their offsets
+//!    (`sequor_state::effect`). Each request then waits for the index and term of that entry (`leader/waiting.rs`). A
+//!    batch that is already written is recognised here (`judge_append` in `sequor_state::append`). It is answered, and
+//!    not written again.
 //! 3. Raft wants the entry stored and sent (`replica/node.rs`). The core stages it in the log. The messages to the
 //!    followers leave at once, by [`Core::poll_peer`]. [`Core::poll_ticket`] gives the driver a ticket, which writes
 //!    and syncs the entry.

@@ -4,9 +4,9 @@
 //!   state, log ──► the same log for each broker ──► apply it ──► the state of a new cluster ──► a checkpoint for each broker
 //! ```
 //!
-//! The new cluster has an id, a lineage, certificates and members of its own (`core/applied/restoring.rs` says what becomes of
-//! the state). All brokers begin with all data, because two that began without could elect each other. Each directory
-//! gets its identity when everything else is in all of them, so nobody serves from a part of the data.
+//! The new cluster has an id, a lineage, certificates and members of its own (`core/applied/restoring.rs` says what
+//! becomes of the state). All brokers begin with all data, because two that began without could elect each other. Each
+//! directory gets its identity when everything else is in all of them, so nobody serves from a part of the data.
 
 use std::{
     path::{Path, PathBuf},

@@ -1,4 +1,5 @@
-//! Recall: a broker whose vote is lost asks the others for their terms, as on a real machine (`core/replica/lost_vote.rs`).
+//! Recall: a broker whose vote is lost asks the others for their terms, as on a real machine
+//! (`core/replica/lost_vote.rs`).
 //!
 //! It counts as lost until all have told theirs. Some of them are down, and some answers get lost, so that it hears of
 //! different times. The simulator knows what it had promised. Whoever starts with less could vote twice.

@@ -10,10 +10,10 @@
 //! | [`ops`] | what each operation does: one file each, and their list |
 //! | [`effect`] | the bytes of an entry |
 //! | [`checkpoint`] | the bytes of the state, and its hash |
-//! | [`append`] | producers and groups: is this record new, and who still has to process it? |
+//! | [`append`] | the numbers of producers, and the lag of groups |
 //! | [`keys`] | versions of keys, transactions, guards |
 //! | [`leases`] | what ends with time: sessions, and idempotency keys |
-//! | [`cluster`] | members, settings, and who may do what |
+//! | [`cluster`] | members, settings, and the rules of clients |
 //!
 //! A broker runs it. A tool that reads a log needs nothing else to know what that means.
 

@@ -9,7 +9,8 @@
 //! Brokers are asked directly, and lists are asked of the leader. A round waits half a second for both. So a cluster
 //! without a leader still shows its brokers, beside the lists as they were last seen.
 //!
-//! A [`Lookout`] only reads, with the rules of its client. All text of others is [visible](crate::terminal::visible) here.
+//! A [`Lookout`] only reads, with the rules of its client. All text of others is [visible](crate::terminal::visible)
+//! here.
 
 mod brokers;
 mod lists;

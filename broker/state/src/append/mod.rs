@@ -1,6 +1,6 @@
-//! Records: who has written which of them, and who still has to process them.
+//! The state remembers the numbers that each producer has written. It counts the records that each group has left.
 //!
-//! A record that is sent again is recognised in `producer.rs`, by `judge_append`.
+//! `judge_append` in `producer.rs` recognises a record that is sent again.
 
 pub(crate) mod groups;
 pub(crate) mod producer;

@@ -1,4 +1,4 @@
-//! The cluster itself: how it began, its members, who may do what, and who has changed that.
+//! The state keeps the genesis, the members, the rules of clients, and an audit of their changes.
 
 pub mod access;
 pub mod audit;

@@ -1,5 +1,5 @@
-//! The limits of a client that follow from the state: its leases, and what its keys take. They are the same on all
-//! brokers. Requests and connections are counted by each broker for itself.
+//! The state limits the leases of a client, and the size of its keys. So these limits are the same on all brokers.
+//! Each broker counts requests and connections by itself.
 
 use sequor_client::protocol::{Quota, Refusal, Rule};
 

@@ -18,10 +18,10 @@ use sequor_jobs::{Capture, CaptureStanding};
 use serde_json::json;
 
 use super::{
-    DatabaseArgs, OWN, OnePostgres, WantedArgs, caller,
+    DatabaseArgs, OnePostgres, WantedArgs, caller,
     connection::Database,
     history::Server,
-    look, name,
+    look, name, own_name,
     pgoutput::Lsn,
     setup::{Lack, Slot, identifier},
     take_slot,
@@ -220,7 +220,7 @@ async fn clear(client: &Client, lock: &Lock, database: &Database, capture: &Capt
         ));
     }
     let drop = format!("DROP PUBLICATION IF EXISTS {}", identifier(publication));
-    if *publication != format!("{OWN}{}", capture.name.replace('-', "_")) {
+    if *publication != own_name(&capture.name) {
         say(&format!("leaves the publication {publication}, which others may use"));
     } else if let Err(error) = sql.ask(&drop).await {
         if !error.is("42501") {

@@ -1,4 +1,5 @@
-//! `sequor capture`: the changes of a PostgreSQL database in the log, each exactly once and in the order of the commits.
+//! `sequor capture`: the changes of a PostgreSQL database in the log, each exactly once and in the order of the
+//! commits.
 //!
 //! | file | noun |
 //! |---|---|
@@ -168,7 +169,7 @@ impl WantedArgs {
             (.., tables) if !tables.is_empty() => Source::Tables(tables),
             _ => return None,
         };
-        let own = || format!("{OWN}{}", name.replace('-', "_"));
+        let own = || own_name(name);
         Some(Wanted {
             old_rows: matches!(source, Source::Outbox(_)) && !self.from_now,
             source,
@@ -178,6 +179,11 @@ impl WantedArgs {
             skips_unfit,
         })
     }
+}
+
+/// The name that a capture gives its slot and its publication.
+fn own_name(capture: &str) -> String {
+    format!("{OWN}{}", capture.replace('-', "_"))
 }
 
 fn slot(text: &str) -> Result<String, String> {
@@ -190,7 +196,7 @@ fn slot(text: &str) -> Result<String, String> {
 
 /// Reads the name of a capture, which becomes a part of that of its slot.
 fn name(text: &str) -> Result<String, String> {
-    match slot(&format!("{OWN}{}", text.replace('-', "_"))) {
+    match slot(&own_name(text)) {
         Ok(_) if !text.is_empty() => Ok(text.to_owned()),
         _ => Err(format!("a name has 1 to {} small letters, digits, _ and -", NAME_BYTES_MAX - OWN.len())),
     }

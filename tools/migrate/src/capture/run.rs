@@ -410,7 +410,8 @@ impl Runner<'_> {
         Ok(())
     }
 
-    /// Makes publication and slot where they lack, and puts the position where the slot is. After a gap, a record says so.
+    /// Makes publication and slot where they lack, and puts the position where the slot is. After a gap, a record says
+    /// so.
     async fn begin(
         &mut self,
         sql: &mut Connection,

@@ -1,4 +1,5 @@
-//! Records and the position go into the log in one transaction: both, or neither. That is why each change is there once.
+//! Records and the position go into the log in one transaction: both, or neither. That is why each change is there
+//! once.
 //!
 //! One transaction is in flight while the next one gathers. Each holds only if this process still has the lock, and if
 //! nobody else has written the capture.
@@ -25,8 +26,8 @@ pub(super) struct Writer<'a> {
     pub(super) capture: Capture,
     /// The next transaction writes this, too.
     pub(super) note: Option<Captured>,
-    /// Three LSNs of this stream: up to where it is read, in flight, and in the log. The slot may go on to the last one.
-    /// The position can be further, if the stream repeats something.
+    /// Three LSNs of this stream: up to where it is read, in flight, and in the log. The slot may go on to the last
+    /// one. The position can be further, if the stream repeats something.
     pub(super) read: u64,
     sent: u64,
     pub(super) durable: u64,
