@@ -2,8 +2,32 @@
 
 use std::collections::BTreeMap;
 
-use super::leader::waiting::ClientId;
+use sequor_client::protocol::RequestId;
 use sequor_state::cluster::access::Asker;
+
+/// One stream of one client. The driver numbers the streams.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct StreamId(pub u64);
+
+/// A client that is connected: see [`Core::meet`](crate::core::Core::meet).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ClientId(u64);
+
+impl ClientId {
+    /// Who may do everything.
+    const ADMINISTRATOR: Self = Self(0);
+}
+
+/// Who asks, and where the answer goes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Caller {
+    /// The stream of the request.
+    pub stream: StreamId,
+    /// The number of the request on that stream.
+    pub id: RequestId,
+    /// The client.
+    pub client: ClientId,
+}
 
 /// The clients that are connected to this broker, and the administrator.
 #[derive(Debug)]

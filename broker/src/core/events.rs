@@ -1,17 +1,15 @@
 //! What the driver of a core hands in (`handle_*`), and what it takes out (`poll_*`).
 
-use sequor_client::protocol::{
-    BrokerId, Context, Delivery, LeaderChanged, Refusal, Request, RequestId, Resource, Response,
-};
+use sequor_client::protocol::{BrokerId, Delivery, LeaderChanged, Refusal, RequestId, Resource, Response};
 use sequor_wal::{Damage, Done, Prepared, SpareOrder, Ticket};
 
 use super::applied::state::Applied;
-use super::leader::waiting::{Caller, StreamId};
+use super::clients::{Caller, StreamId};
 use super::reads::{Aside, Found, Question, Tries};
 use super::time::Time;
 use super::{CopyDone, CopyJob, Core, PeerMessage, Read, Readiness, Reading, Reply, Subscription};
 
-/// Time and requests.
+/// Time and answers.
 impl Core {
     /// Lets time pass. Call it at [`Core::next_alarm`], or as soon after as possible.
     pub fn handle_tick(&mut self, now: Time) {
@@ -32,11 +30,6 @@ impl Core {
     /// ticks. Microseconds.
     pub fn handle_suspension(&mut self, micros: u64) {
         self.replica.handle_suspension(micros);
-    }
-
-    /// Takes a request of a client.
-    pub fn handle_request(&mut self, now: Time, caller: Caller, context: &Context, request: Request) {
-        self.receive(now, caller, context, request);
     }
 
     /// The next answer to a client.
@@ -62,7 +55,7 @@ impl Core {
         {
             return self.reply(caller, Response::Refused(refusal));
         }
-        let applied = Applied { state: &self.state, node: &self.replica.node, effort: &self.effort };
+        let applied = Applied { state: &self.state, replica: &self.replica, effort: &self.effort };
         match self.reads.answer((now, self.replica.log_time_ms(now)), applied, asked) {
             Ok(Some(mut response)) => {
                 if let Response::Members(members) = &mut response {
@@ -77,7 +70,7 @@ impl Core {
 
     /// The current leader, if it or its term has changed since the last call. The driver tells all connected clients.
     pub fn poll_leads(&mut self) -> Option<LeaderChanged> {
-        let leads = LeaderChanged { term: self.replica.node.term(), leader: self.leader()? };
+        let leads = self.replica.leadership()?;
         (self.told.replace(leads) != Some(leads)).then_some(leads)
     }
 }
@@ -93,7 +86,7 @@ impl Core {
             return Some(Reply { caller, response: Response::Refused(refusal) });
         }
         self.does("deliveries to readers and watchers");
-        let applied = Applied { state: &self.state, node: &self.replica.node, effort: &self.effort };
+        let applied = Applied { state: &self.state, replica: &self.replica, effort: &self.effort };
         match self.reads.next_delivery(applied, &self.clients, bytes_max) {
             Ok(delivery) => delivery.map(|(caller, response)| Reply { caller, response }),
             Err(halt) => {
@@ -117,7 +110,7 @@ impl Core {
         if !self.leads() {
             return Err(Refusal::NotLeader { leader: self.leader() });
         }
-        let applied = Applied { state: &self.state, node: &self.replica.node, effort: &self.effort };
+        let applied = Applied { state: &self.state, replica: &self.replica, effort: &self.effort };
         match subscription.read(applied, bytes_max) {
             Ok(Found::Answer(Response::Delivery(delivery))) => Ok(Some(delivery)),
             Ok(Found::Answer(Response::Refused(refusal))) => Err(refusal),
@@ -175,7 +168,7 @@ impl Core {
 
     /// The next data to read from the disk. The driver gives it to a thread that may block.
     pub fn poll_reading(&mut self) -> Option<Reading> {
-        while let Some((wanted, fetches)) = self.replica.node.take_wanted() {
+        while let Some((wanted, fetches)) = self.replica.take_wanted() {
             self.reads.set_aside(Aside::Entries(wanted), fetches);
         }
         self.reads.next_reading()
@@ -185,8 +178,8 @@ impl Core {
     pub fn handle_read(&mut self, read: &Read) {
         match self.reads.handle_read(read) {
             Some(Aside::Producer(producer)) => self.queue.resume(producer),
-            Some(Aside::Entries(wanted)) => self.replica.node.handle_fetched(wanted),
-            Some(Aside::Carrying) => self.resume_carrying(),
+            Some(Aside::Entries(wanted)) => self.replica.handle_fetched(wanted),
+            Some(Aside::Carrying) => self.retention.resume_carrying(),
             _ => {}
         }
     }
@@ -206,7 +199,7 @@ impl Core {
 
     /// Takes damage that was found in the vote file: the vote is written again.
     pub fn renew_vote(&mut self) {
-        self.replica.node.log_mut().renew_vote();
+        self.replica.log_mut().renew_vote();
     }
 
     /// Takes damage that was found in the log. The broker must stop, and repair it.
@@ -216,7 +209,7 @@ impl Core {
 
     /// Requests a sync marker for the last block, before a clean stop.
     pub fn prepare_to_stop(&mut self) {
-        self.replica.node.log_mut().request_sync_marker();
+        self.replica.log_mut().request_sync_marker();
     }
 
     /// True while the current sync takes so long that a leader stops writing.
@@ -263,7 +256,7 @@ impl Core {
 
     /// Tells the core that the connection to a peer broke. Messages that were on their way may be lost.
     pub fn handle_peer_lost(&mut self, peer: BrokerId) {
-        self.replica.node.peer_lost(peer.0);
+        self.replica.handle_peer_lost(peer);
     }
 
     /// The next message to a peer.

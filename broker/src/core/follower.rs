@@ -10,8 +10,7 @@
 //! serves these reads, too. When the leader changes, the follower refuses the reads that wait, and their clients ask
 //! again.
 
-use sequor_client::protocol::{BrokerId, Context, Reads, Refusal, Response};
-use sequor_wal::Term;
+use sequor_client::protocol::{Context, Reads, Refusal, Response};
 
 use super::Core;
 use super::leader::queue::Task;
@@ -22,19 +21,11 @@ use super::time::Time;
 /// How long a follower waits for the leader's answer before it asks again. Microseconds.
 const ASK_AGAIN_US: u64 = 30_000;
 
-/// The question of a follower to its leader.
-#[derive(Debug, Default)]
-pub(super) struct Asking {
-    /// The leader that was asked, and its term.
-    whom: Option<(Term, BrokerId)>,
-    again_at: Time,
-}
-
 impl Core {
     /// Handles the queued requests on a broker that does not lead.
     pub(super) fn follow(&mut self, now: Time) {
         let leader = self.leader();
-        let whom = leader.map(|leader| (self.replica.node.term(), leader));
+        let whom = self.replica.leadership();
         let mut questions = Vec::new();
         self.queue.resume_all();
         while let Some(arrived) = self.queue.pop() {
@@ -47,26 +38,21 @@ impl Core {
                 _ => self.reply(arrived.caller, Response::Refused(Refusal::NotLeader { leader })),
             }
         }
-        let is_due = self.waiting.lacks_proof() && now >= self.asking.again_at;
-        if whom.is_some() && (is_due || !questions.is_empty()) {
-            self.asking = Asking { whom, again_at: now + ASK_AGAIN_US };
+        let is_due = self.waiting.lacks_proof() && self.asking.is_none_or(|(_, again_at)| now >= again_at);
+        if let Some(whom) = whom.filter(|_| is_due || !questions.is_empty()) {
+            self.asking = Some((whom, now + ASK_AGAIN_US));
             let number = self.waiting.for_proof(0, questions);
             match sequor_wal::bugs::is_planted("follower-does-not-ask") {
                 true => self.waiting.proven(number, 0),
-                false => self.replica.node.begin_round(number),
+                false => self.replica.ask_for_proof(number),
             }
         }
     }
 
     /// Refuses the reads that wait for an answer of a former leader.
     pub(super) fn notice_other_leader(&mut self) {
-        let leader = self.leader();
-        let whom = leader.map(|leader| (self.replica.node.term(), leader));
-        if self.asking.whom.is_some() && self.asking.whom != whom {
-            self.asking = Asking::default();
-            for (caller, response) in self.waiting.deposed(self.replica.node.commit(), leader) {
-                self.reply(caller, response);
-            }
+        if self.asking.take_if(|(whom, _)| Some(*whom) != self.replica.leadership()).is_some() {
+            self.give_up_waiting();
         }
     }
 

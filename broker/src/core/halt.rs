@@ -7,8 +7,6 @@ use sequor_state::machine::Mismatch;
 use sequor_wal::{Index, ReadError};
 use thiserror::Error;
 
-use super::Core;
-
 /// Why a core has ended. It never goes on. After [`Halt::Behind`], the broker starts a new one (`io/mod.rs`, `run_on`).
 #[derive(Debug, Error)]
 #[non_exhaustive]
@@ -108,17 +106,5 @@ impl Halt {
     #[must_use]
     pub fn bars(&self) -> bool {
         matches!(self, Self::LostEntries { .. } | Self::OtherAcknowledged { .. } | Self::Removed)
-    }
-}
-
-impl Core {
-    /// Why this core has halted, if it has. The driver must then stop the broker.
-    #[must_use]
-    pub fn halted(&self) -> Option<&Halt> {
-        self.halt.as_ref()
-    }
-
-    pub(super) fn halt(&mut self, halt: Halt) {
-        self.halt.get_or_insert(halt);
     }
 }

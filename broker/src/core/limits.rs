@@ -16,11 +16,10 @@
 use std::collections::BTreeMap;
 
 use sequor_client::protocol::{Quota, Refusal};
-use sequor_state::cluster::access::Asker;
+use sequor_state::cluster::access::{Access, Asker};
 use sequor_state::cluster::quotas::{AGAIN_MS, at_limit};
 
-use super::Core;
-use super::leader::waiting::ClientId;
+use super::clients::Clients;
 use super::time::Time;
 
 /// How far a client may be behind with its payments. Microseconds.
@@ -62,17 +61,18 @@ impl Account {
     }
 }
 
-impl Core {
-    /// Counts a request of so many bytes. The driver calls this before it reads the request.
-    ///
-    /// # Errors
-    /// [`Refusal::AtLimit`]. The request does not count then.
-    pub fn charge(&mut self, now: Time, client: ClientId, bytes: usize) -> Result<(), Refusal> {
-        let Some(asker) = self.clients.asker(client) else { return Ok(()) };
-        let access = self.state.machine().kv().access();
+impl Accounts {
+    /// Counts a request of so many bytes, unless it is refused.
+    pub(super) fn charge(
+        &mut self,
+        now: Time,
+        access: &Access,
+        asker: &Asker,
+        bytes: usize,
+    ) -> Result<(), Refusal> {
         let name = access.payer(asker);
         let Some(limits) = access.limits(name) else { return Ok(()) };
-        let Accounts(accounts) = &mut self.accounts;
+        let Accounts(accounts) = self;
         if accounts.len() >= ACCOUNTS_MAX && !accounts.contains_key(name) {
             accounts.retain(|_, accounts| accounts.iter().any(|account| account.paid_at > now));
         }
@@ -96,15 +96,14 @@ impl Core {
         }
         Ok(())
     }
+}
 
-    /// Whether a client may have one more connection to this broker.
-    pub(super) fn check_connections(&self, asker: &Asker) -> Result<(), Refusal> {
-        let access = self.state.machine().kv().access();
-        let name = access.payer(asker);
-        let most = access.limits(name).and_then(|limits| limits.get(&Quota::Connections)).copied();
-        let most = most.or_else(|| access.is_stranger(name).then_some(STRANGER_CONNECTIONS_MAX));
-        let Some(most) = most.filter(|_| *asker != Asker::administrator()) else { return Ok(()) };
-        let count = self.clients.all().filter(|other| access.payer(other) == name).count();
-        if (count as u64) < most { Ok(()) } else { Err(at_limit(name, Quota::Connections, most, AGAIN_MS)) }
-    }
+/// Whether a client may have one more connection to this broker.
+pub(super) fn check_connections(clients: &Clients, access: &Access, asker: &Asker) -> Result<(), Refusal> {
+    let name = access.payer(asker);
+    let most = access.limits(name).and_then(|limits| limits.get(&Quota::Connections)).copied();
+    let most = most.or_else(|| access.is_stranger(name).then_some(STRANGER_CONNECTIONS_MAX));
+    let Some(most) = most.filter(|_| *asker != Asker::administrator()) else { return Ok(()) };
+    let count = clients.all().filter(|other| access.payer(other) == name).count();
+    if (count as u64) < most { Ok(()) } else { Err(at_limit(name, Quota::Connections, most, AGAIN_MS)) }
 }

@@ -44,25 +44,24 @@
 pub mod applied;
 mod clients;
 mod events;
+mod figures;
 mod follower;
 mod halt;
 mod idle;
 mod leader;
 mod limits;
-mod observer;
 mod reads;
 mod replica;
+mod settings;
 mod status;
 pub mod time;
 
 use std::cell::Cell;
 use std::collections::VecDeque;
+use std::fmt::Debug;
 use std::sync::Arc;
 
-use raft::eraftpb::ConfState;
-use sequor_client::protocol::{
-    BrokerId, ClusterId, Counters, Incarnation, LeaderChanged, Lineage, Offset, Refusal, Response,
-};
+use sequor_client::protocol::{BrokerId, Counters, LeaderChanged, Offset, Refusal, Response};
 use sequor_state::cluster::access::Asker;
 use sequor_state::cluster::members::Members;
 use sequor_state::keys::kv::Kv;
@@ -70,32 +69,33 @@ use sequor_state::machine::Machine;
 use sequor_wal::{Index, Log};
 
 use self::applied::retention::Retention;
-use self::applied::state::State;
+use self::applied::state::{Applied, State};
 use self::clients::Clients;
-use self::follower::Asking;
-use self::leader::admission::Leader;
+use self::figures::Requests;
+use self::leader::head::Leader;
 use self::leader::queue::Queue;
 use self::leader::waiting::Waiting;
-use self::limits::Accounts;
+use self::limits::{Accounts, check_connections};
 use self::reads::Reads;
-use self::replica::{Replica, Work, configuration::conf_state, from_raft};
-use self::time::{LogClock, Time};
+use self::replica::{Replica, Work, from_raft};
+use self::time::Time;
 
-pub use self::applied::retention::{CHECKPOINTS_KEPT, Keep, Needs};
-pub use self::applied::start::Start;
+pub use self::applied::retention::CHECKPOINTS_KEPT;
+pub use self::applied::start::{Needs, Start};
+pub use self::clients::{Caller, ClientId, StreamId};
+pub use self::figures::{Surroundings, Traffic};
 pub use self::halt::Halt;
-pub use self::leader::waiting::{Caller, ClientId, StreamId};
-pub use self::observer::Observer;
 pub use self::reads::{CopyDone, CopyJob, DELIVERIES_AHEAD_MAX, Read, Reading, Subscription};
 pub use self::replica::loss::Loss;
 pub use self::replica::lost_vote::{LostVote, Standing};
 pub use self::replica::peer::{
     Lane, PEER_HELLO_BYTES_MAX, PEER_MESSAGE_BYTES_MAX, PEER_VERSIONS, PeerError, PeerHello, PeerMessage,
 };
-pub use self::replica::{Readiness, Timing, resource};
-pub use self::status::{Surroundings, Traffic};
+pub use self::replica::resource;
+pub use self::settings::{Keep, Settings, Timing};
 #[cfg(feature = "sim")]
 pub(crate) use self::{leader::queue::Task, reads::Question};
+pub use sequor_client::protocol::Readiness;
 pub use sequor_state::checkpoint::StateError;
 
 /// After so much work a pass ends, and the driver can hand in events again. The unit is one look at a key. Count.
@@ -105,30 +105,6 @@ const EFFORT_PER_ENTRY: usize = 64;
 /// The effort for each KiB of an entry, and for each write to a key. Count.
 const EFFORT_PER_WRITE: usize = 16;
 
-/// The settings of a core. They never change while it runs.
-#[derive(Clone, Debug)]
-pub struct Settings {
-    /// The cluster.
-    pub cluster: ClusterId,
-    /// The history of the cluster.
-    pub lineage: Lineage,
-    /// The id of this broker.
-    pub broker: BrokerId,
-    /// The incarnation of its data directory.
-    pub incarnation: Incarnation,
-    /// Length of a tick. Microseconds.
-    pub tick_us: u64,
-    /// The intervals of raft.
-    pub timing: Timing,
-    /// The newest feature level that this broker knows: [`LEVEL`](effect::LEVEL), or a lower one to act as an older
-    /// version.
-    pub level: u16,
-    /// The records that it keeps as leader.
-    pub keep: Keep,
-    /// The seed of all randomness in this core.
-    pub seed: u64,
-}
-
 /// An answer to a client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Reply {
@@ -136,6 +112,12 @@ pub struct Reply {
     pub caller: Caller,
     /// The answer itself.
     pub response: Response,
+}
+
+/// Hears what the core does next. So the driver can measure how long it takes: the core itself has no clock.
+pub trait Observer: Debug + Send + Sync {
+    /// The core begins with something: with the name of a request, or of other work. Never with what a client wrote.
+    fn does(&self, what: &'static str);
 }
 
 /// The core of a broker. See the module's header.
@@ -157,13 +139,14 @@ pub struct Core {
     accounts: Accounts,
     queue: Queue,
     waiting: Waiting,
-    asking: Asking,
+    /// The leader that this follower has asked for the commit index, and when it asks again.
+    asking: Option<(LeaderChanged, Time)>,
     replies: VecDeque<Reply>,
     retention: Retention,
     /// How much this pass has worked, in looks at a key.
     effort: Cell<usize>,
     counters: Counters,
-    requests: status::Requests,
+    requests: Requests,
     /// When this core was made.
     begun: Time,
     traffic: Traffic,
@@ -185,17 +168,10 @@ impl Core {
     #[must_use]
     pub fn new(settings: Settings, start: Start, log: Log, commit: Index, now: Time) -> Self {
         assert!(start.fits(&log), "the log does not hold the entry after which the state holds");
-        let (first, position) = (log.first_index(), start.index());
-        let state = State::new(start, first, settings.level);
+        let state = State::new(start, log.first_index(), settings.level);
         let members = Arc::clone(state.machine().members());
-        let is_new = position == 0 && members.get(settings.broker).is_none();
-        let conf = match is_new && sequor_wal::bugs::is_planted("member-without-members") {
-            true => ConfState::default(),
-            false => conf_state(&members),
-        };
-        let clock = LogClock::new(state.machine().log_time_ms(), now);
         Self {
-            replica: Replica::new(&settings, log, conf, (position, commit), clock, now),
+            replica: Replica::new(&settings, log, state.machine(), (state.index(), commit), now),
             state,
             leading: None,
             reads: Reads::new(settings.lineage),
@@ -203,12 +179,12 @@ impl Core {
             accounts: Accounts::default(),
             queue: Queue::default(),
             waiting: Waiting::default(),
-            asking: Asking::default(),
+            asking: None,
             replies: VecDeque::new(),
             retention: Retention::default(),
             effort: Cell::new(0),
             counters: Counters::default(),
-            requests: status::Requests::default(),
+            requests: Requests::default(),
             begun: now,
             traffic: Traffic::default(),
             surroundings: Surroundings::default(),
@@ -227,8 +203,17 @@ impl Core {
     /// [`Refusal::AtLimit`] if it has too many connections.
     pub fn meet(&mut self, certificate: &str, impersonates: Option<&str>) -> Result<ClientId, Refusal> {
         let asker = Asker::new(certificate, impersonates);
-        self.check_connections(&asker)?;
+        check_connections(&self.clients, self.state.machine().kv().access(), &asker)?;
         Ok(self.clients.meet(asker))
+    }
+
+    /// Counts a request of so many bytes. The driver calls this before it reads the request.
+    ///
+    /// # Errors
+    /// [`Refusal::AtLimit`]. The request does not count then.
+    pub fn charge(&mut self, now: Time, client: ClientId, bytes: usize) -> Result<(), Refusal> {
+        let Some(asker) = self.clients.asker(client) else { return Ok(()) };
+        self.accounts.charge(now, self.state.machine().kv().access(), asker, bytes)
     }
 
     /// Whether somebody with this name in its certificate may do everything, as far as this broker knows.
@@ -246,7 +231,7 @@ impl Core {
     /// again.
     #[must_use]
     pub fn wants_pass(&self) -> bool {
-        self.halt.is_none() && (self.replica.node.has_work() || self.is_tired())
+        self.halt.is_none() && (self.replica.has_work() || self.is_tired())
     }
 
     /// True if this pass has worked enough: the cluster waits for this broker's heartbeats.
@@ -281,7 +266,8 @@ impl Core {
             }
         }
         if self.halt.is_none() {
-            self.give_ready_answers();
+            let ready = self.waiting.ready(self.state.index());
+            self.give(ready);
         }
     }
 
@@ -330,7 +316,28 @@ impl Core {
     /// Raft index of the last entry that is known to be committed.
     #[must_use]
     pub fn commit(&self) -> Index {
-        self.replica.node.commit()
+        self.replica.commit()
+    }
+
+    /// Why this core has halted, if it has. The driver must then stop the broker.
+    #[must_use]
+    pub fn halted(&self) -> Option<&Halt> {
+        self.halt.as_ref()
+    }
+
+    fn halt(&mut self, halt: Halt) {
+        self.halt.get_or_insert(halt);
+    }
+
+    /// Tells an observer of all work from now on.
+    pub fn observe_with(&mut self, observer: Arc<dyn Observer>) {
+        self.observer = Some(observer);
+    }
+
+    fn does(&self, what: &'static str) {
+        if let Some(observer) = &self.observer {
+            observer.does(what);
+        }
     }
 
     /// Does the work that raft has, until there is no more, or until this pass has worked enough: at least one piece.
@@ -339,7 +346,7 @@ impl Core {
         while self.halt.is_none() {
             self.notice_leadership(now);
             self.does("replicating entries");
-            let work = match self.replica.node.work() {
+            let work = match self.replica.next_work() {
                 Ok(Some(work)) => work,
                 Ok(None) => break,
                 Err(error) => return self.halt(Halt::Log(error)),
@@ -360,8 +367,7 @@ impl Core {
             return;
         }
         self.give_early_answers();
-        let messages = self.replica.node.settle();
-        if let Err(halt) = self.replica.send(now, messages) {
+        if let Err(halt) = self.replica.settle(now) {
             self.halt(halt);
         }
     }
@@ -378,7 +384,7 @@ impl Core {
         for entry in work.committed {
             self.apply(now, &from_raft(&entry))?;
         }
-        self.replica.node.applied(self.state.index());
+        self.replica.applied(self.state.index());
         Ok(())
     }
 
@@ -403,11 +409,14 @@ impl Core {
             self.state.forget_producers();
         }
         self.check_head();
-        for (caller, question) in self.waiting.applied(index) {
-            self.give(caller, question);
-        }
+        let questions = self.waiting.applied(index);
+        self.give(questions);
         // Who is removed by this entry has applied it, too, before it stops.
         self.follow_members(index, &members)
+    }
+
+    fn applied(&self) -> Applied<'_> {
+        Applied { state: &self.state, replica: &self.replica, effort: &self.effort }
     }
 
     /// Counts work of this pass, in looks at a key.

@@ -3,57 +3,12 @@
 use std::sync::Arc;
 
 use sequor_client::protocol::{
-    self as wire, Activity, BrokerHealth, Callers, Certificate, Clock, Counters, Member, Offset, Room,
-    ServerHello, Status, Timed, Usage,
+    self as wire, Activity, BrokerHealth, Clock, Counters, Member, Offset, ServerHello, Status, Usage,
 };
 use sequor_state::machine::Machine;
 
+use super::figures::{Requests, Surroundings, Traffic};
 use super::{Core, PEER_VERSIONS, PeerHello, time::Time};
-
-/// What passed the socket of a broker since it started. Counts.
-///
-/// The core itself has no socket. Its driver hands these counters in, so that the status holds everything that a
-/// broker counts.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Traffic {
-    /// System calls that sent something.
-    pub sends: u64,
-    /// Datagrams sent.
-    pub datagrams_sent: u64,
-    /// Bytes of those datagrams.
-    pub bytes_sent: u64,
-    /// System calls that received something.
-    pub receives: u64,
-    /// Datagrams received.
-    pub datagrams_received: u64,
-    /// Bytes of those datagrams.
-    pub bytes_received: u64,
-}
-
-/// What a broker knows of the machine that it runs on. Only its driver can see it.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Surroundings {
-    /// The room on the disk of the log.
-    pub room: Option<Room>,
-    /// The certificates that the broker uses.
-    pub certificates: Vec<Certificate>,
-    /// Who is connected, and who is turned away.
-    pub callers: Callers,
-    /// The memory of the process, without the pages of the log. Bytes.
-    pub memory: Option<u64>,
-    /// How long syncs took.
-    pub syncs: Timed,
-    /// How long it took until a majority had an entry.
-    pub commits: Timed,
-}
-
-/// The requests that a broker got since it started, as [`Activity`] explains them. Counts.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Requests {
-    pub(super) writes: u64,
-    pub(super) reads: u64,
-    pub(super) fenced: u64,
-}
 
 impl Core {
     /// Takes the current counters of the broker's socket. [`Core::status`] reports them.
@@ -71,7 +26,7 @@ impl Core {
     pub fn health(&self) -> BrokerHealth {
         let Surroundings { room, certificates, callers, .. } = self.surroundings.clone();
         let (readiness, usage) = (self.readiness(), self.usage());
-        let (log_kept_by, clock) = (self.log_kept_by(), self.clock());
+        let (log_kept_by, clock) = (self.retention.log_kept_by(self.applied()), self.clock());
         BrokerHealth { readiness, room, certificates, usage, log_kept_by, clock, callers }
     }
 
@@ -105,14 +60,14 @@ impl Core {
     /// The status of this broker, as it sees itself.
     #[must_use]
     pub fn status(&self) -> Status {
-        let log = self.replica.node.log().counters();
+        let log = self.replica.log().counters();
         Status {
             id: self.settings.broker,
-            role: self.replica.node.role(),
-            term: self.replica.node.term(),
+            role: self.replica.role(),
+            term: self.replica.term(),
             leader: self.leader(),
-            last_index: self.replica.node.log_end(),
-            commit: self.replica.node.commit(),
+            last_index: self.replica.next_index() - 1,
+            commit: self.replica.commit(),
             applied: self.state.index(),
             end: self.end(),
             lacking: self.lacking(),
@@ -180,7 +135,7 @@ impl Core {
     /// The greeting of this broker to a peer. `life` stands for the current run of its process.
     #[must_use]
     pub fn peer_hello(&self, life: u64) -> PeerHello {
-        let last = self.replica.node.log().last();
+        let last = self.replica.log().last();
         PeerHello {
             versions: PEER_VERSIONS,
             cluster: self.settings.cluster,
@@ -189,7 +144,7 @@ impl Core {
             incarnation: self.settings.incarnation,
             life,
             level: self.settings.level,
-            first_index: self.replica.node.log().first_index(),
+            first_index: self.replica.log().first_index(),
             last: (last.index, last.term, last.chain),
         }
     }

@@ -174,8 +174,7 @@ impl Machine {
         let (Tally(genesis), Tally(members)) = (self.genesis_tally, self.members_tally);
         let Tally(once) = self.once.tally();
         let numbers = [self.log_time_ms, self.first.0, self.end.0, self.tokens.0, self.level.into()];
-        let [log_time_ms, first, end, tokens, level] = numbers;
-        let log = Tally::of([log_time_ms, first, end, tokens, level]).0;
+        let Tally(log) = Tally::of(numbers);
         Tally::of([genesis, members, log, producers, sessions, keys, guards, once])
             .0
             .wrapping_add(self.groups.tally().0)

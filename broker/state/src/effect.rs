@@ -18,8 +18,8 @@
 //! An entry without data is a no-op. A new leader writes one to commit the entries of its predecessors.
 
 use bytes::{BufMut, Bytes, BytesMut};
-use sequor_client::protocol::Refusal;
 use sequor_client::protocol::encoding::put;
+use sequor_client::protocol::{Refusal, batch::Batch};
 use serde::{Serialize, de::DeserializeOwned};
 use thiserror::Error;
 
@@ -56,6 +56,17 @@ pub(crate) fn put_effect(number: u16, body: &impl Serialize, tail: &[u8], out: &
 pub(crate) fn take_effect<T: DeserializeOwned>(body: &Bytes) -> Result<(T, Bytes), EntryError> {
     let (effect, rest) = postcard::take_from_bytes(body).map_err(|_| EntryError::Malformed)?;
     Ok((effect, body.slice_ref(rest)))
+}
+
+/// Reads a batch that is to go into an entry. What is written stays written, so the leader refuses two kinds of
+/// batches. One has records that no reader could read. The other has a wrong digest, with which other content could
+/// later pass for a repetition.
+pub(crate) fn readable(batch: Bytes) -> Result<Batch, Refusal> {
+    let batch = Batch::parse(batch)?;
+    let readable = batch.unpacked()?;
+    readable.check_records()?;
+    readable.verify_digest()?;
+    Ok(batch)
 }
 
 /// What all effects of an entry have in common.
@@ -145,6 +156,13 @@ impl Effects {
         self.rest.len()
     }
 
+    /// Ends the iteration: after an error, the rest of the entry cannot be trusted.
+    fn give_up(&mut self) -> EntryError {
+        self.left = 0;
+        self.rest = Bytes::new();
+        EntryError::Malformed
+    }
+
     fn read(&mut self) -> Result<Effect, EntryError> {
         if self.rest.len() < EFFECT_HEADER_BYTES {
             return Err(EntryError::Malformed);
@@ -172,15 +190,6 @@ impl Iterator for Effects {
             self.give_up();
         }
         Some(effect)
-    }
-}
-
-impl Effects {
-    /// Ends the iteration: after an error, the rest of the entry cannot be trusted.
-    fn give_up(&mut self) -> EntryError {
-        self.left = 0;
-        self.rest = Bytes::new();
-        EntryError::Malformed
     }
 }
 

@@ -14,19 +14,20 @@ use std::sync::Arc;
 use sequor_client::protocol::batch::Batch;
 use sequor_client::protocol::limits::GUARDS_MAX;
 use sequor_client::protocol::{
-    Appended, CAPTURED, Captured, Keys, Limited, Offset, OpenSession, ProducerId, Purpose, Refusal, Resolved,
-    Response, Revision, Sequence, Span, Token, Usage,
+    Appended, CAPTURED, Captured, Keys, Lag, Limited, Offset, OpenSession, ProducerId, Purpose, Refusal,
+    Resolved, Response, Revision, Sequence, Span, Token, Usage,
 };
 use sequor_wal::Index;
 use thiserror::Error;
 
-use super::ops::Commit;
 pub use super::ops::{Effect, Operation, Verdict};
 use super::tally::Tally;
 use crate::append::groups::Groups;
+use crate::append::producer::Producer;
 use crate::append::producers::{AppendVerdict, Producers};
 use crate::cluster::genesis::Genesis;
 use crate::cluster::members::Members;
+use crate::keys::commit::Commit;
 use crate::keys::guards::{Guards, token_after};
 use crate::keys::kv::{Kv, version::Value};
 use crate::leases::idempotency::{IdempotencyKeys, Known, ONCE_MAX};
@@ -173,6 +174,11 @@ impl Machine {
         &self.producers
     }
 
+    /// The producer or session with this id, or why there is none.
+    pub(crate) fn producer(&self, id: ProducerId) -> Result<&Producer, Refusal> {
+        self.producers.get(id, self.tokens.0)
+    }
+
     /// The key-value view.
     #[must_use]
     pub fn kv(&self) -> &Kv {
@@ -224,6 +230,11 @@ impl Machine {
         &self.sessions
     }
 
+    /// How far the groups with these keys are behind, at this log time.
+    pub fn lags(&self, keys: &Keys, log_time_ms: u64) -> impl Iterator<Item = Lag> {
+        self.groups.lags(keys, &self.kv, self.first..self.end, log_time_ms)
+    }
+
     /// How much of each limit is used up.
     #[must_use]
     pub fn usage(&self) -> Vec<Usage> {
@@ -246,7 +257,7 @@ impl Machine {
     /// # Errors
     /// If there is no such producer, or if it is retired.
     pub fn resolve(&self, id: ProducerId, sequence: Sequence) -> Result<Resolved, Refusal> {
-        self.producers.resolve(id, sequence, self.tokens.0)
+        self.producer(id)?.resolve(sequence)
     }
 
     /// What `operation` would do to this state. The state stays as it is. A transaction that has to read values is

@@ -143,6 +143,6 @@ impl Import {
         }
         start.state.begin_keys_at(self.revision.max(Revision(1)));
         let position = entries.iter().fold(start.position(), Position::then);
-        Ok((entries, start.at(position)))
+        Ok((entries, Start { position, ..start }))
     }
 }

@@ -1,5 +1,6 @@
 //! What a broker has applied: the state, where the log holds it, and how both are kept, sent and restored.
 
+mod checkpoints;
 pub mod import;
 pub(super) mod positions;
 pub mod restoring;

@@ -58,13 +58,13 @@ impl Start {
     #[must_use]
     pub fn after_nothing(self, position: Position) -> Self {
         assert_eq!(self.index(), 0, "a later state belongs to its entry");
-        self.at(position)
+        Self { position, ..self }
     }
 
     /// The same state, for a broker whose log has this table.
     #[must_use]
     pub fn with_segments(&self, table: Table) -> Self {
-        self.clone().holding(Some(table))
+        Self { segments: Some(table), ..self.clone() }
     }
 
     /// The state after the last entry of `log`.

@@ -1,7 +1,7 @@
 //! Where a core starts: a state, and the entry after which that state is valid.
 //!
 //! Before the first entry of a cluster, the state is the genesis. Later it comes from a checkpoint that
-//! [`Core::checkpoint`] has made. A checkpoint has the sections of the state (`checkpoint.rs`) and two more:
+//! `Core::checkpoint` has made. A checkpoint has the sections of the state (`checkpoint.rs`) and two more:
 //!
 //! ```text
 //! section          content (postcard)
@@ -11,16 +11,13 @@
 //!
 //! The log adds its table of old segments, which a start need not read.
 
-use sequor_client::protocol::ClusterId;
+use sequor_client::protocol::{ClusterId, Revision};
 use sequor_state::checkpoint::StateError;
 use sequor_state::cluster::genesis::{Genesis, GenesisError, read, section};
 use sequor_state::machine::Machine;
 use sequor_wal::{Checkpoint, Index, Log, Position, Section, Table};
 
 use super::positions::Positions;
-use super::retention::Needs;
-use super::state::State;
-use crate::core::{Core, Halt};
 
 const POSITIONS: u32 = 6;
 const LOG: u32 = 11;
@@ -28,14 +25,56 @@ const LOG: u32 = 11;
 /// A state from which a core can go on.
 #[derive(Clone, Debug)]
 pub struct Start {
-    position: Position,
-    pub(in crate::core) state: Machine,
+    pub(super) position: Position,
+    pub(super) state: Machine,
     pub(in crate::core) positions: Positions,
     pub(in crate::core) revisions: Positions,
     /// What the log of this broker holds up to about there.
-    segments: Option<Table>,
+    pub(super) segments: Option<Table>,
     /// That log begins with this entry or an earlier one.
-    begins_by: Index,
+    pub(super) begins_by: Index,
+}
+
+/// From where a state needs the log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Needs {
+    /// The entry after which the state holds.
+    pub state: Index,
+    /// The entry that readers and watchers need.
+    pub readers: Index,
+    /// The entry with the oldest value of a key, unless it is a later one.
+    pub values: Index,
+    /// Size of the current values before `readers`. Bytes.
+    pub old_value_bytes: u64,
+    /// Watchers can read the changes after this revision from the log.
+    pub oldest: Revision,
+}
+
+impl Needs {
+    /// The first entry that the state, its readers and a start from it need.
+    #[must_use]
+    pub fn first(&self) -> Index {
+        self.readers.min(self.values)
+    }
+}
+
+/// Entries at or before the first ones that readers of records and watchers of keys need. `next` is the one after the
+/// state.
+pub(super) fn needed_by(
+    state: &Machine,
+    positions: &Positions,
+    revisions: &Positions,
+    next: Index,
+) -> (Index, Index) {
+    let records = match state.first() < state.end() {
+        true => positions.at_or_before(state.first().0),
+        false => next,
+    };
+    let changes = match state.kv().oldest() < state.kv().revision() {
+        true => revisions.at_or_before(state.kv().oldest().0 + 1),
+        false => next,
+    };
+    (records, changes)
 }
 
 impl Start {
@@ -66,6 +105,22 @@ impl Start {
         Ok(Self { position: checkpoint.position(), state, positions, revisions, segments, begins_by })
     }
 
+    /// From where this state needs the log. Looks at every key.
+    #[must_use]
+    pub fn needs(&self) -> Needs {
+        let (kv, next) = (self.state.kv(), self.index() + 1);
+        let (records, changes) = needed_by(&self.state, &self.positions, &self.revisions, next);
+        let readers = records.min(changes);
+        let (mut values, mut old_value_bytes) = (next, 0);
+        let (live, past) = kv.places();
+        for place in live {
+            values = values.min(place.index);
+            old_value_bytes += if place.index < readers { u64::from(place.bytes) } else { 0 };
+        }
+        let values = past.map(|place| place.index).fold(values, Index::min);
+        Needs { state: self.index(), readers, values, old_value_bytes, oldest: kv.oldest() }
+    }
+
     /// The state as a checkpoint. A core can go on from it later.
     ///
     /// # Errors
@@ -86,16 +141,6 @@ impl Start {
         sections.extend(self.segments.as_ref().map(Table::section));
         let Position { index, term, chain } = self.position;
         Ok(Checkpoint { index, term, chain, sections })
-    }
-
-    /// The same state, after another entry.
-    pub(in crate::core) fn at(self, position: Position) -> Self {
-        Self { position, ..self }
-    }
-
-    /// The same state, for another log.
-    pub(in crate::core) fn holding(self, segments: Option<Table>) -> Self {
-        Self { segments, ..self }
     }
 
     /// The entry after which the state is valid.
@@ -133,43 +178,5 @@ impl Start {
     #[must_use]
     pub fn fits(&self, log: &Log) -> bool {
         log.position(self.position.index).is_ok_and(|held| held == Some(self.position))
-    }
-}
-
-impl State {
-    /// The state as it is now, with the log of this broker. It shares its memory. This broker may soon remove the log
-    /// before the entry `removes_before`.
-    ///
-    /// # Errors
-    /// [`Halt::Log`] if the log cannot be read there.
-    pub(in crate::core) fn freeze(&self, log: &Log, removes_before: Index) -> Result<Start, Halt> {
-        let position = log.position(self.index())?.expect("what is applied is in the log");
-        let (positions, revisions) = (self.positions().clone(), self.revisions().clone());
-        let (state, segments) = (self.machine().clone(), Some(log.table(self.index())));
-        Ok(Start { position, state, positions, revisions, segments, begins_by: removes_before })
-    }
-}
-
-impl Core {
-    /// The state up to [`Core::applied_index`], as it is now. It shares its memory with the core.
-    ///
-    /// # Errors
-    /// [`Halt::Log`] if the log cannot be read there.
-    pub fn freeze(&self) -> Result<Start, Halt> {
-        self.state.freeze(self.log(), self.retention.removes_before())
-    }
-
-    /// The checkpoint of the state before the first entry, as every data directory has it.
-    #[must_use]
-    pub fn first_checkpoint(&self) -> Checkpoint {
-        self.state.machine().genesis().checkpoint(self.settings.cluster)
-    }
-
-    /// A checkpoint of the state up to [`Core::applied_index`].
-    ///
-    /// # Errors
-    /// As of [`Core::freeze`]. [`Halt::State`] if the state does not match its hash. The broker must stop.
-    pub fn checkpoint(&self) -> Result<Checkpoint, Halt> {
-        self.freeze()?.checkpoint().map_err(Halt::State)
     }
 }

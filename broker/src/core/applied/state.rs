@@ -7,18 +7,16 @@ use std::cell::Cell;
 
 use bytes::Bytes;
 use sequor_client::protocol::{Revision, StateHash};
-use sequor_state::effect::{Done, Effect, Effects, EntryError, Envelope, Write};
+use sequor_state::effect::{Effect, Effects, EntryError, Envelope};
 use sequor_state::keys::kv::Kv;
 use sequor_state::machine::Machine;
 use sequor_wal::{Entry, Fetch, Index, Log, Wait};
 
 use super::positions::Positions;
-use super::retention::Needs;
-use super::start::Start;
+use super::start::{Needs, Start, needed_by};
 use super::values::LogValues;
 use crate::core::Halt;
-use crate::core::replica::Node;
-use crate::core::replica::lacks;
+use crate::core::replica::{Replica, lacks};
 
 /// The core keeps the hash of the state after each entry whose index is a multiple of this. So brokers that have
 /// applied the log up to different entries can be compared. Entries.
@@ -77,6 +75,23 @@ impl State {
 
     pub(in crate::core) fn hashes(&self) -> &[StateHash] {
         &self.hashes
+    }
+
+    /// The state as it is now, with the log of this broker. It shares its memory. This broker may soon remove the log
+    /// before the entry `removes_before`.
+    ///
+    /// # Errors
+    /// [`Halt::Log`] if the log cannot be read there.
+    pub(in crate::core) fn freeze(&self, log: &Log, removes_before: Index) -> Result<Start, Halt> {
+        let position = log.position(self.index)?.expect("what is applied is in the log");
+        let (positions, revisions) = (self.positions().clone(), self.revisions().clone());
+        let (state, segments) = (self.machine().clone(), Some(log.table(self.index)));
+        Ok(Start { position, state, positions, revisions, segments, begins_by: removes_before })
+    }
+
+    /// See [`needed_by`].
+    pub(super) fn needed_now(&self) -> (Index, Index) {
+        needed_by(&self.machine, &self.positions, &self.revisions, self.index + 1)
     }
 
     /// Notes that the log now begins with the entry `first`, because a checkpoint needs no earlier one.
@@ -166,7 +181,7 @@ impl State {
 #[derive(Clone, Copy, Debug)]
 pub(in crate::core) struct Applied<'a> {
     pub(in crate::core) state: &'a State,
-    pub(in crate::core) node: &'a Node,
+    pub(in crate::core) replica: &'a Replica,
     /// Counts the keys that somebody looks at.
     pub(in crate::core) effort: &'a Cell<usize>,
 }
@@ -202,12 +217,12 @@ impl<'a> Applied<'a> {
     }
 
     pub(in crate::core) fn log(self) -> &'a Log {
-        self.node.log()
+        self.replica.log()
     }
 
     /// The values of keys.
     pub(in crate::core) fn values(self, wait: Wait) -> LogValues<'a> {
-        LogValues::new(self.node, wait, self.effort)
+        LogValues::new(self.replica, wait, self.effort)
     }
 
     /// What to fetch before the entry at `index` can be read without blocking. `None` if it is in memory.
@@ -230,17 +245,5 @@ impl<'a> Applied<'a> {
         let bytes = data.len();
         let effects = (bytes > 0).then(|| Effects::open(data)).transpose().map_err(damaged)?;
         Ok((bytes, effects.into_iter().flatten().map(move |effect| effect.map_err(damaged))))
-    }
-
-    /// The batches of one entry, in order.
-    pub(in crate::core) fn batches_at(
-        self,
-        index: Index,
-    ) -> Result<impl Iterator<Item = Result<Done<Write>, Halt>>, Halt> {
-        Ok(self.effects_at(index)?.1.filter_map(|effect| match effect {
-            Ok(Effect::Append(written)) => Some(Ok(written)),
-            Ok(_) => None,
-            Err(halt) => Some(Err(halt)),
-        }))
     }
 }

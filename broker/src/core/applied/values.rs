@@ -12,12 +12,12 @@ use sequor_state::keys::kv::version::Place;
 use sequor_state::keys::transaction::Values;
 use sequor_wal::{Fetch, Index, ReadError, Wait};
 
-use crate::core::replica::Node;
+use crate::core::replica::Replica;
 
 /// See the file's header.
 #[derive(Debug)]
 pub(in crate::core) struct LogValues<'a> {
-    node: &'a Node,
+    replica: &'a Replica,
     /// Index of the entry that the leader is making. `made` holds the values of that entry so far, each with the
     /// position where it begins, ascending.
     next: Index,
@@ -31,20 +31,14 @@ pub(in crate::core) struct LogValues<'a> {
 
 impl<'a> LogValues<'a> {
     /// The values of entries in the log.
-    pub(in crate::core) fn new(node: &'a Node, wait: Wait, effort: &'a Cell<usize>) -> Self {
-        Self::while_making(node, wait, effort, Index::MAX, &[])
+    pub(in crate::core) fn new(replica: &'a Replica, wait: Wait, effort: &'a Cell<usize>) -> Self {
+        let (lacking, failure) = (RefCell::default(), RefCell::default());
+        Self { replica, next: Index::MAX, made: &[], wait, lacking, failure, effort }
     }
 
     /// The same, and the values of the entry `next`, which the leader is making.
-    pub(in crate::core) fn while_making(
-        node: &'a Node,
-        wait: Wait,
-        effort: &'a Cell<usize>,
-        next: Index,
-        made: &'a [(usize, Bytes)],
-    ) -> Self {
-        let (lacking, failure) = (RefCell::default(), RefCell::default());
-        Self { node, next, made, wait, lacking, failure, effort }
+    pub(in crate::core) fn while_making(self, next: Index, made: &'a [(usize, Bytes)]) -> Self {
+        Self { next, made, ..self }
     }
 
     /// What has to be read from the disk before all values are right.
@@ -62,9 +56,9 @@ impl<'a> LogValues<'a> {
             let (from, made) = &self.made[self.made.partition_point(|(from, _)| *from <= begin) - 1];
             return Ok(made.slice(begin - from..end - from));
         }
-        let value = match self.node.part(index, begin..end, self.wait) {
+        let value = match self.replica.part(index, begin..end, self.wait) {
             Err(ReadError::NotInMemory { .. }) => {
-                self.lacking.borrow_mut().push(self.node.log().fetch(index, begin..end));
+                self.lacking.borrow_mut().push(self.replica.log().fetch(index, begin..end));
                 return Ok(vec![0; bytes as usize].into());
             }
             read => read?,
@@ -74,7 +68,7 @@ impl<'a> LogValues<'a> {
         }
         // Either the entry is damaged, or this state is wrong. The entry has a checksum of its own, so reading the
         // whole entry finds damage.
-        let value = self.node.log().entry(index)?.data.slice(begin..end);
+        let value = self.replica.log().entry(index)?.data.slice(begin..end);
         assert_eq!(
             crc32fast::hash(&value),
             crc,

@@ -1,56 +1,32 @@
 //! Admission: the leader turns the queued requests into a log entry.
 //!
 //! In each pass the leader decides all queued requests, in their order. It decides them against a *draft*, which is a
-//! copy of the head state. All their writes become **one** entry, or several if one would be too large. The draft
-//! becomes the new head state only if raft takes the entry, at the index and term that the leader expected. Otherwise
-//! the leader drops the draft, and nothing has changed. Drafts are cheap: a copy of the state is O(1).
-//!
-//! The head state is the applied state plus the entries that this leader has proposed in its term and not yet
-//! applied. It exists only while this broker leads and has applied an entry of its own term.
+//! copy of the head state (`head.rs`). All their writes become **one** entry, or several if one would be too large. The
+//! draft becomes the new head state only if raft takes the entry, at the index and term that the leader expected.
+//! Otherwise the leader drops the draft, and nothing has changed. Drafts are cheap: a copy of the state is O(1).
 
 use std::collections::VecDeque;
-use std::sync::Arc;
 
 use bytes::Bytes;
 use sequor_client::protocol::limits::ENTRY_BYTES_MAX;
 use sequor_client::protocol::{
-    Acks, Context, Feature, MemberChange, ProducerId, Refusal, Report, Request, Response,
+    Acks, Context, Feature, MemberChange, ProducerId, Refusal, Report, Request, Response, Token,
 };
-use sequor_state::cluster::access::meant_by;
+use sequor_state::cluster::access::{Asker, meant_by};
 use sequor_state::effect::{self, ENVELOPE_BYTES, Envelope};
-use sequor_state::keys::kv::Kv;
 use sequor_state::machine::Machine;
 use sequor_state::ops::{Effect, Operation, RaiseLevel, Verdict, is_lasting};
-use sequor_wal::{Index, Term};
 
+use super::head::{Head, Leader};
 use super::queue::{Arrived, Task};
-use super::waiting::{Answer, Caller, StreamId};
-use crate::core::applied::values::LogValues;
+use super::waiting::Answer;
+use crate::core::applied::state::Applied;
 use crate::core::reads::{Aside, Question, Tries};
-use crate::core::replica::configuration::conf_change;
 use crate::core::time::Time;
-use crate::core::{Core, EFFORT_PER_WRITE, Halt};
+use crate::core::{Caller, Core, EFFORT_PER_WRITE, Halt, StreamId};
 
 /// Maximum number of sessions that one entry ends. The next pass ends the others. Count.
 const EXPIRIES_PER_ENTRY_MAX: usize = 1024;
-
-/// What only a leader has.
-#[derive(Debug)]
-pub(in crate::core) struct Leader {
-    pub(in crate::core) term: Term,
-    /// None until it has applied an entry of its term: it may not know all that is committed.
-    pub(in crate::core) head: Option<Head>,
-}
-
-/// The state against which the leader decides requests.
-#[derive(Debug)]
-pub(in crate::core) struct Head {
-    /// Index of the last entry that this state includes.
-    pub(in crate::core) index: Index,
-    pub(in crate::core) machine: Machine,
-    /// For each proposed entry that is not yet applied: its index, and the keys after it.
-    pub(in crate::core) keys: VecDeque<(Index, Kv)>,
-}
 
 /// The decisions that go into one entry.
 pub(in crate::core) struct Draft {
@@ -88,15 +64,9 @@ impl Draft {
 }
 
 impl Core {
-    /// Checks a request and queues it for the next pass. The core refuses a malformed request at once. It also
-    /// answers a read at once, if the client accepts the current state of this broker.
-    pub(in crate::core) fn receive(
-        &mut self,
-        now: Time,
-        caller: Caller,
-        context: &Context,
-        request: Request,
-    ) {
+    /// Checks a request of a client and queues it for the next pass. The core refuses a malformed request at once. It
+    /// also answers a read at once, if the client accepts the current state of this broker.
+    pub fn handle_request(&mut self, now: Time, caller: Caller, context: &Context, request: Request) {
         let request = meant_by(self.clients.who(caller.client), request);
         if matches!(request, Request::GetStatus(_)) {
             let (status, hashes, health) = (self.status(), self.state.hashes().to_vec(), self.health());
@@ -114,7 +84,7 @@ impl Core {
             .and_then(|()| Task::read(request))
             .and_then(|task| match task {
                 Task::Ask(question) if self.knows_enough(context, &question) => {
-                    self.give(caller, Answer::Question(question));
+                    self.reads.ask(caller, question);
                     Ok(())
                 }
                 task => {
@@ -146,9 +116,9 @@ impl Core {
         self.notice_leadership(now);
         let Some(leading) = &mut self.leading else { return self.follow(now) };
         if sequor_wal::bugs::is_planted("overlay-dropped-at-commit") {
-            leading.head.take_if(|head| head.index <= self.replica.node.commit());
+            leading.head.take_if(|head| head.index <= self.replica.commit());
         }
-        if self.replica.node.may_decide() && leading.head.is_none() {
+        if self.replica.may_decide() && leading.head.is_none() {
             self.replica.bound_grace(now, self.state.machine());
             leading.head = Some(Head {
                 index: self.state.index(),
@@ -166,12 +136,12 @@ impl Core {
             }
         }
         self.queue.resume_those(has_room);
-        while self.queue.next_entry_bytes().is_some() && self.replica.node.has_room() && !self.is_tired() {
+        while self.queue.next_entry_bytes().is_some() && self.replica.may_propose() && !self.is_tired() {
             let Some(head) = self.head() else { return };
             let draft = self.draft(now, head.machine.clone(), has_room);
             self.submit(draft);
         }
-        if self.queue.next_entry_bytes().is_none() && self.replica.node.has_room() {
+        if self.queue.next_entry_bytes().is_none() && self.replica.may_propose() {
             self.do_its_own(now);
         }
     }
@@ -202,6 +172,18 @@ impl Core {
             }
         }
         self.submit(draft);
+    }
+
+    /// What the leader writes for retention in this pass, if it is time for something.
+    fn next_retention(&mut self, now: Time) -> Vec<Operation> {
+        let Some(Leader { head: Some(Head { machine, .. }), .. }) = &self.leading else { return Vec::new() };
+        let applied = Applied { state: &self.state, replica: &self.replica, effort: &self.effort };
+        let mut due = self.retention.next_chores(now, applied, machine, self.settings.keep, &mut self.reads);
+        match self.retention.next_slice(now, applied, machine, &mut self.reads) {
+            Ok(slice) => due.extend(slice),
+            Err(error) => self.halt(Halt::Log(error)),
+        }
+        due
     }
 
     /// The state against which this leader decides. None if it may not decide yet, or does not lead.
@@ -236,7 +218,7 @@ impl Core {
     ) -> Draft {
         let (effects, values, answers, early) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
         let mut draft = Draft { machine, effects, bytes: ENVELOPE_BYTES, values, answers, early };
-        let index = self.replica.node.log_end() + 1;
+        let index = self.replica.next_index();
         let follows = draft.machine.begin(index, self.replica.log_time_ms(now));
         debug_assert!(follows, "a leader's clock goes on from the time of the last entry");
         // Any single request fits, and so do many in the segments of a usual log. Those of a test can be smaller.
@@ -290,13 +272,7 @@ impl Core {
             let what = Feature::Level(operation.level());
             return self.reply(caller, Response::Refused(Refusal::Unsupported { what }));
         }
-        let values = LogValues::while_making(
-            &self.replica.node,
-            tries.wait(),
-            &self.effort,
-            draft.machine.index(),
-            &draft.values,
-        );
+        let values = self.applied().values(tries.wait()).while_making(draft.machine.index(), &draft.values);
         let is_late = sequor_wal::bugs::is_planted("compared-on-applied")
             && matches!(operation, Operation::Transact(_));
         let state = if is_late { self.state.machine() } else { &draft.machine };
@@ -324,23 +300,30 @@ impl Core {
         {
             return self.reply(caller, Response::Refused(refusal));
         }
+        let answer = self.write_down(draft, self.clients.who(caller.client), tokens, verdict);
+        if *early && let Answer::Wrote(Response::Appended(appended)) = &answer {
+            draft.early.push((caller, Response::Accepted(appended.clone())));
+        }
+        draft.answers.push((caller, answer));
+    }
+
+    /// Adds what a verdict writes to the draft, with its note for the audit, unless a guard or a limit forbids it.
+    fn write_down(&self, draft: &mut Draft, asker: &Asker, tokens: &[Token], verdict: Verdict) -> Answer {
+        let state = &draft.machine;
+        let effects = match &verdict {
+            Verdict::Write(effect) => std::slice::from_ref(effect),
+            Verdict::Commit(effects, _) => effects,
+            _ => &[],
+        };
         let may = match &verdict {
-            Verdict::Write(Effect::OpenSession(_)) => {
-                draft.machine.check_leases_of(self.clients.who(caller.client))
+            Verdict::Write(Effect::OpenSession(_)) => state.check_leases_of(asker),
+            Verdict::Write(_) => state.check_tokens(effects, tokens),
+            Verdict::Commit(..) => {
+                state.check_tokens(effects, tokens).and_then(|()| state.check_keys_of(asker, effects))
             }
-            Verdict::Write(effect) => draft.machine.check_tokens(std::slice::from_ref(effect), tokens),
-            Verdict::Commit(effects, _) => draft
-                .machine
-                .check_tokens(effects, tokens)
-                .and_then(|()| draft.machine.check_keys_of(self.clients.who(caller.client), effects)),
             _ => Ok(()),
         };
-        let (asker, at_ms) = (self.clients.who(caller.client), self.replica.agreed_ms());
-        let changes = match &verdict {
-            Verdict::Write(effect) => draft.machine.audited(asker, std::slice::from_ref(effect)),
-            Verdict::Commit(effects, _) => draft.machine.audited(asker, effects),
-            _ => Vec::new(),
-        };
+        let changes = state.audited(asker, effects);
         let answer = match may.map_or_else(Verdict::Refuse, |()| verdict) {
             Verdict::Write(effect) => Answer::Wrote(draft.write(effect)),
             Verdict::Commit(effects, response) => {
@@ -354,14 +337,11 @@ impl Core {
             Verdict::Regrouped(batch) => Answer::Question(Question::Regrouped(batch)),
         };
         if matches!(answer, Answer::Wrote(_))
-            && let Some(note) = draft.machine.note(asker, at_ms, changes)
+            && let Some(note) = draft.machine.note(asker, self.replica.agreed_ms(), changes)
         {
             draft.write(note);
         }
-        if *early && let Answer::Wrote(Response::Appended(appended)) = &answer {
-            draft.early.push((caller, Response::Accepted(appended.clone())));
-        }
-        draft.answers.push((caller, answer));
+        answer
     }
 
     /// Answers at once with a fact that no later entry can change. So this needs no proof that this broker still leads.
@@ -386,22 +366,17 @@ impl Core {
                 if is_proven {
                     self.waiting.proven(number, 0);
                 }
-                self.replica.node.begin_round(number);
+                self.replica.ask_for_proof(number);
             }
             return;
         }
-        let expected = (self.replica.node.log_end() + 1, *term);
+        let expected = (self.replica.next_index(), *term);
         let (level, log_time_ms) = (draft.machine.level(), draft.machine.log_time_ms());
         let wall_ms = u64::try_from(self.replica.agreed_ms()).unwrap_or_default();
         let envelope = Envelope { level, log_time_ms, wall_ms };
         let entry = effect::encode(envelope, &draft.effects);
         assert!(entry.len() <= ENTRY_BYTES_MAX, "no follower takes an entry of {} bytes", entry.len());
-        let members = Arc::clone(head.machine.members());
-        let proposed = match conf_change(&members, draft.machine.members()) {
-            Some(_) => self.replica.node.propose_members(entry),
-            None => self.replica.node.propose(entry),
-        };
-        match proposed {
+        match self.replica.propose(entry, head.machine.members(), draft.machine.members()) {
             Some(place) => {
                 assert_eq!(place, expected, "raft put the entry elsewhere than admission decided it for");
                 head.index = place.0;

@@ -22,7 +22,6 @@ use sequor_state::machine::{Machine, Operation};
 use sequor_state::ops::SettleMembers;
 use sequor_wal::Index;
 
-use crate::core::replica::configuration::{conf_change, conf_state, is_same_conf};
 use crate::core::time::Time;
 use crate::core::{Core, Halt};
 
@@ -46,12 +45,12 @@ impl Core {
                 return refuse(asked.member, Objection::Silent);
             }
             MemberChange::Lead => {
-                self.replica.node.transfer(asked.member.0);
+                self.replica.hand_over_to(now, [asked.member]);
                 return Some(Refusal::Unavailable);
             }
             MemberChange::Add { .. } | MemberChange::Promote | MemberChange::Remove => {}
         }
-        if self.replica.node.is_changing_members() || *state.members() != *self.state.machine().members() {
+        if self.replica.is_changing_members() || *state.members() != *self.state.machine().members() {
             return refuse(asked.member, Objection::Changing);
         }
         let after = state.members().after(asked).ok().flatten()?;
@@ -74,7 +73,7 @@ impl Core {
         let successors: Vec<_> = voters.into_iter().filter(stays).collect();
         // If all voters are new, one of them can lead only after the change. `settle_members` then hands over.
         if self.is_leaving(&after) && !successors.is_empty() {
-            self.hand_over_to_one_of(now, successors);
+            self.replica.hand_over_to(now, successors);
             return Some(Refusal::Unavailable);
         }
         None
@@ -86,11 +85,11 @@ impl Core {
         let Some(head) = self.head() else { return };
         let members = Arc::clone(self.state.machine().members());
         let is_under_way = || members != *head.machine.members();
-        if !members.is_changing() || self.replica.node.is_changing_members() || is_under_way() {
+        if !members.is_changing() || self.replica.is_changing_members() || is_under_way() {
             return;
         }
         if self.is_leaving(&members) {
-            return self.hand_over_to_one_of(now, members.voters());
+            return self.replica.hand_over_to(now, members.voters());
         }
         let mut draft = self.draft(now, head.machine.clone(), &|_| true);
         draft.do_it(&Operation::SettleMembers(SettleMembers));
@@ -99,14 +98,6 @@ impl Core {
 
     fn is_leaving(&self, members: &Members) -> bool {
         !members.voters().any(|voter| voter == self.settings.broker)
-    }
-
-    /// Hands leadership to the voter that has most of the log and is heard of.
-    fn hand_over_to_one_of(&mut self, now: Time, voters: impl IntoIterator<Item = BrokerId>) {
-        let lacking = voters.into_iter().filter_map(|voter| Some((self.replica.lacks(now, voter)?, voter)));
-        if let Some((_, voter)) = lacking.min() {
-            self.replica.node.transfer(voter.0);
-        }
     }
 
     /// Adds the name of the leader. A leader also adds how far each member's log reaches.
@@ -127,20 +118,7 @@ impl Core {
         if Arc::ptr_eq(before, &after) {
             return Ok(());
         }
-        if let Some(change) = conf_change(before, &after) {
-            if sequor_wal::bugs::is_planted("member-change-twice") && index <= self.replica.found_committed()
-            {
-                let _first = self.replica.node.change_members(&change);
-            }
-            let conf = self.replica.node.change_members(&change);
-            let is_same = conf.as_ref().is_ok_and(|conf| is_same_conf(conf, &conf_state(&after)));
-            let bugs = ["member-learner-counted", "member-removed-counted"];
-            let is_wrong_on_purpose = bugs.into_iter().any(sequor_wal::bugs::is_planted);
-            assert!(
-                is_same || is_wrong_on_purpose,
-                "after entry {index} raft has {conf:?}, and the state has {after:?}"
-            );
-        }
+        self.replica.follow_members(index, before, &after);
         let own = self.settings.broker;
         if before.get(own).is_some() && after.get(own).is_none() { Err(Halt::Removed) } else { Ok(()) }
     }

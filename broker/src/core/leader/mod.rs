@@ -1,6 +1,7 @@
 //! What a broker does with a request that it has to decide: from the queue to the answer.
 
 pub(super) mod admission;
+pub(super) mod head;
 pub(super) mod membership;
 pub(super) mod queue;
 pub(super) mod replies;

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use sequor_client::protocol::{ProducerId, Reads, Refusal, Request, Token};
 use sequor_state::ops::Operation;
 
-use super::waiting::{Caller, StreamId};
+use crate::core::clients::{Caller, StreamId};
 use crate::core::reads::{Question, Tries};
 use crate::core::time::Time;
 
@@ -47,22 +47,12 @@ impl Task {
         Ok(Operation::read(request)?.map_or_else(|question| Self::Ask(question.into()), Self::Change))
     }
 
-    /// Maximum size of the task in an entry. Bytes.
-    pub(in crate::core) fn entry_bytes_max(&self) -> usize {
-        match self {
-            Self::Change(operation) => operation.bytes_max(),
-            Self::Ask(_) => 0,
-        }
-    }
-
     /// Size of the task in the queue. Bytes.
     fn bytes(&self) -> usize {
-        REQUEST_BYTES + self.entry_bytes_max()
-    }
-
-    /// Whether the task changes the members. Such a change has an entry of its own, because raft treats it differently.
-    pub(in crate::core) fn changes_members(&self) -> bool {
-        matches!(self, Self::Change(Operation::ChangeMember(_)))
+        match self {
+            Self::Change(operation) => REQUEST_BYTES + operation.bytes_max(),
+            Self::Ask(_) => REQUEST_BYTES,
+        }
     }
 
     /// The producer whose sequence numbers the task uses. The leader decides the tasks of one producer in order.
@@ -151,8 +141,9 @@ impl Queue {
         }
     }
 
+    /// Whether the next task changes the members. That takes an entry of its own: raft treats it differently.
     pub(in crate::core) fn next_changes_members(&self) -> bool {
-        self.arrived.front().is_some_and(|arrived| arrived.task.changes_members())
+        matches!(self.arrived.front(), Some(Arrived { task: Task::Change(Operation::ChangeMember(_)), .. }))
     }
 
     pub(in crate::core) fn next_entry_bytes(&self) -> Option<usize> {

@@ -5,25 +5,23 @@
 
 use sequor_client::protocol::{self as wire, Response};
 
-use super::admission::Leader;
-use super::waiting::{Answer, Caller};
+use super::head::Leader;
+use super::waiting::Answer;
 use crate::core::time::Time;
-use crate::core::{Core, Reply};
+use crate::core::{Caller, Core, Reply};
 
 impl Core {
     /// Notices that this broker has won or lost leadership.
     pub(in crate::core) fn notice_leadership(&mut self, now: Time) {
         self.notice_other_leader();
-        let leads = self.replica.leads().then(|| self.replica.node.term());
+        let leads = self.replica.leads().then(|| self.replica.term());
         if leads == self.leading.as_ref().map(|leading| leading.term) {
             return;
         }
         self.replica.clock_mut().lead(leads.is_some(), now);
         if self.leading.take().is_some() {
             self.give_committed_answers();
-            for (caller, response) in self.waiting.deposed(self.replica.node.commit(), self.leader()) {
-                self.reply(caller, response);
-            }
+            self.give_up_waiting();
         }
         if let Some(term) = leads {
             self.leading = Some(Leader { term, head: None });
@@ -35,11 +33,8 @@ impl Core {
     /// Answers the requests whose entries are committed, even if they are not applied yet. Raft hands out an entry
     /// only when this broker's own disk has it, and a majority of the others may be faster.
     pub(in crate::core) fn give_committed_answers(&mut self) {
-        let released =
-            self.waiting.committed(self.replica.node.commit(), |index| self.replica.node.term_of(index));
-        for (caller, answer) in released.given {
-            self.give(caller, answer);
-        }
+        let released = self.waiting.committed(self.replica.commit(), |index| self.replica.term_of(index));
+        self.give(released.given);
         for (caller, response) in released.lost {
             self.reply(caller, response);
         }
@@ -47,24 +42,27 @@ impl Core {
 
     /// Sends the early answers: this broker's own disk now has what these clients wrote.
     pub(in crate::core) fn give_early_answers(&mut self) {
-        if self.replica.node.leads() {
-            let durable = self.replica.node.log().durable();
-            for (caller, response) in self.waiting.synced(durable, |index| self.replica.node.term_of(index)) {
+        if self.replica.leads() {
+            let durable = self.replica.log().durable();
+            for (caller, response) in self.waiting.synced(durable, |index| self.replica.term_of(index)) {
                 self.reply(caller, response);
             }
         }
     }
 
-    pub(in crate::core) fn give_ready_answers(&mut self) {
-        for (caller, answer) in self.waiting.ready(self.state.index()) {
-            self.give(caller, answer);
+    pub(in crate::core) fn give(&mut self, answers: impl IntoIterator<Item = (Caller, Answer)>) {
+        for (caller, answer) in answers {
+            match answer {
+                Answer::Wrote(response) | Answer::Nothing(response) => self.reply(caller, response),
+                Answer::Question(question) => self.reads.ask(caller, question),
+            }
         }
     }
 
-    pub(in crate::core) fn give(&mut self, caller: Caller, answer: Answer) {
-        match answer {
-            Answer::Wrote(response) | Answer::Nothing(response) => self.reply(caller, response),
-            Answer::Question(question) => self.reads.ask(caller, question),
+    /// Answers everything that is not known to be committed, because this broker no longer leads, or has another leader.
+    pub(in crate::core) fn give_up_waiting(&mut self) {
+        for (caller, response) in self.waiting.deposed(self.replica.commit(), self.leader()) {
+            self.reply(caller, response);
         }
     }
 

@@ -15,34 +15,11 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use sequor_client::protocol::{BrokerId, Refusal, RequestId, Response};
+use sequor_client::protocol::{BrokerId, Refusal, Response};
 use sequor_wal::{Index, Term};
 
+use crate::core::Caller;
 use crate::core::reads::Question;
-
-/// One stream of one client. The driver numbers the streams.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct StreamId(pub u64);
-
-/// A client that is connected: see [`Core::meet`](crate::core::Core::meet).
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct ClientId(pub(in crate::core) u64);
-
-impl ClientId {
-    /// Who may do everything.
-    pub(in crate::core) const ADMINISTRATOR: Self = Self(0);
-}
-
-/// Who asks, and where the answer goes.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Caller {
-    /// The stream of the request.
-    pub stream: StreamId,
-    /// The number of the request on that stream.
-    pub id: RequestId,
-    /// The client.
-    pub client: ClientId,
-}
 
 /// An answer that was not sent yet.
 #[derive(Clone, Debug, PartialEq, Eq)]

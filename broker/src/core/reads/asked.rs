@@ -6,9 +6,9 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use super::cold::Tries;
+use super::found::Tries;
 use super::question::Question;
-use crate::core::leader::waiting::{Caller, StreamId};
+use crate::core::clients::{Caller, StreamId};
 
 /// A question, who asks it, and how often it was set aside for the disk.
 type Item = (Caller, Question, Tries);

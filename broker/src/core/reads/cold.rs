@@ -10,34 +10,18 @@
 //!          └──────────────── is tried again ◄── handle_read ◄───────────────┘
 //! ```
 //!
-//! The system can drop the data again before the core retries. After [`TRIES_MAX`] attempts the core waits for the
+//! The system can drop the data again before the core retries. After `TRIES_MAX` attempts the core waits for the
 //! disk itself.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use sequor_client::protocol::ProducerId;
-use sequor_wal::{Fetch, Wait};
+use sequor_wal::Fetch;
 
-use super::{Question, readers};
-use crate::core::leader::waiting::Caller;
+use super::interest::Key;
+use super::{Question, Tries};
+use crate::core::clients::Caller;
 use crate::core::replica::Wanted;
-
-/// How often the core sets a request or a reader aside before it waits for the disk itself. Count.
-const TRIES_MAX: u8 = 4;
-
-/// How often the core has set a request or a reader aside.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(in crate::core) struct Tries(u8);
-
-impl Tries {
-    pub(in crate::core) fn wait(self) -> Wait {
-        if self.0 < TRIES_MAX { Wait::Never } else { Wait::ForDisk }
-    }
-
-    pub(in crate::core) fn more(self) -> Self {
-        Self(self.0.saturating_add(1))
-    }
-}
 
 /// Data to read from the disk into memory. Any thread can run it. The driver then calls
 /// [`Core::handle_read`](crate::core::Core::handle_read).
@@ -68,7 +52,7 @@ pub(in crate::core) enum Aside {
     Question(Caller, Box<Question>, Tries),
     /// The requests of a producer that were set aside, in their order: see [`Queue`](super::queue::Queue).
     Producer(ProducerId),
-    Reader(readers::Key),
+    Reader(Key),
     /// The leader writes old values again.
     Carrying,
     /// Entries that raft sends to a follower.

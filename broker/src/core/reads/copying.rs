@@ -14,14 +14,15 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use sequor_client::protocol::limits::ENTRY_BYTES_MAX;
-use sequor_client::protocol::{CopyPiece, LogPiece, Piece, Response, StatePiece};
+use sequor_client::protocol::{CopyPiece, Lineage, LogPiece, Piece, Response, StatePiece};
 use sequor_wal::{Disk, Extract, Index, ReadError};
 
-use super::{Found as Read, Question, Reads};
+use super::asked::Asked;
+use super::{Found as Read, Question, Tries};
 use crate::core::Halt;
 use crate::core::applied::snapshot::Snapshot;
 use crate::core::applied::state::Applied;
-use crate::core::leader::waiting::Caller;
+use crate::core::clients::Caller;
 use crate::core::time::Time;
 
 /// Time after which a broker forgets a checkpoint for which nobody asks any more. Microseconds.
@@ -41,13 +42,6 @@ pub(super) struct Copying {
     is_reading: bool,
     /// The questions that wait for that.
     waiting: Vec<(Caller, CopyPiece)>,
-}
-
-impl Copying {
-    /// Forgets a checkpoint for which nobody asks any more.
-    pub(super) fn forget_old(&mut self, now: Time) {
-        self.original.take_if(|(_, until)| *until < now);
-    }
 }
 
 /// A piece of a backup to read, for a thread that may wait for the disk. The driver then calls
@@ -104,29 +98,35 @@ fn piece_of(image: &Snapshot, at: u64) -> StatePiece {
     StatePiece { index: image.index, needs, total: content.len() as u64, bytes }
 }
 
-impl Reads {
-    /// The next piece to read for a backup.
-    pub(in crate::core) fn next_copy_job(&mut self) -> Option<CopyJob> {
-        self.copying.order.take()
+impl Copying {
+    /// Forgets a checkpoint for which nobody asks any more.
+    pub(super) fn forget_old(&mut self, now: Time) {
+        self.original.take_if(|(_, until)| *until < now);
     }
 
-    /// Takes what was read. Returns the answer.
+    /// The next piece to read for a backup.
+    pub(super) fn next_job(&mut self) -> Option<CopyJob> {
+        self.order.take()
+    }
+
+    /// Takes what was read. Returns the answer. Those who waited for it are among the `questions` again.
     ///
     /// # Errors
     /// If the log cannot be read. This broker must stop.
-    pub(in crate::core) fn handle_copy_job(
+    pub(super) fn handle_job(
         &mut self,
         now: Time,
         CopyDone { caller, found }: CopyDone,
+        questions: &mut Asked,
     ) -> Result<(Caller, Response), Halt> {
-        self.copying.is_reading = false;
-        for (caller, asked) in std::mem::take(&mut self.copying.waiting) {
-            self.ask(caller, Question::Asked(asked.into()));
+        self.is_reading = false;
+        for (caller, asked) in std::mem::take(&mut self.waiting) {
+            questions.push(caller, Question::Asked(asked.into()), Tries::default());
         }
         let response = match found {
             Found::State(image) => {
                 let piece = image.as_ref().map(|image| piece_of(image, 0));
-                self.copying.original = image.map(|image| (image, now + KEPT_US));
+                self.original = image.map(|image| (image, now + KEPT_US));
                 Response::Piece(Piece::State(piece.unwrap_or_default()))
             }
             Found::Log(piece) => Response::Piece(Piece::Log(piece?)),
@@ -135,17 +135,18 @@ impl Reads {
     }
 
     /// A piece of a checkpoint or of the log. The first piece is that of the oldest checkpoint.
-    pub(super) fn copy_piece(
+    pub(super) fn piece(
         &mut self,
         now: Time,
         applied: Applied<'_>,
+        lineage: Lineage,
         caller: Caller,
         asked: CopyPiece,
     ) -> Read {
         let log = applied.log();
         let task = match asked {
             CopyPiece::State { index: Some(index), at } => {
-                let original = self.copying.original.as_mut().filter(|(original, _)| original.index == index);
+                let original = self.original.as_mut().filter(|(original, _)| original.index == index);
                 let piece = original.map(|(original, until)| {
                     *until = now + KEPT_US;
                     piece_of(original, at)
@@ -160,15 +161,15 @@ impl Reads {
                 let from = from.clamp(first, last + 1);
                 let until = last.min(until).saturating_add(1).clamp(from, from + PIECE_ENTRIES);
                 let extract = log.extract(from, until, PIECE_BYTES);
-                let holds = applied.machine().end_in(self.lineage);
+                let holds = applied.machine().end_in(lineage);
                 let piece =
                     LogPiece { first, last, holds, next: from, term: 0, chain: 0, entries: Bytes::new() };
                 Task::Log(Box::new((extract, piece)))
             }
         };
-        match self.copying.is_reading {
-            true => self.copying.waiting.push((caller, asked)),
-            false => (self.copying.is_reading, self.copying.order) = (true, Some(CopyJob { caller, task })),
+        match self.is_reading {
+            true => self.waiting.push((caller, asked)),
+            false => (self.is_reading, self.order) = (true, Some(CopyJob { caller, task })),
         }
         Read::Nothing
     }

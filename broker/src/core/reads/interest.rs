@@ -11,9 +11,12 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use sequor_client::protocol::Keys;
+use sequor_client::protocol::{Keys, RequestId};
 
-use super::readers::Key;
+use crate::core::StreamId;
+
+/// Identifies a reader: one request of one stream.
+pub(super) type Key = (StreamId, RequestId);
 
 /// See the file's header.
 ///
@@ -95,10 +98,7 @@ impl Interest {
 
 #[cfg(test)]
 mod tests {
-    use sequor_client::protocol::RequestId;
-
     use super::*;
-    use crate::core::StreamId;
 
     #[test]
     fn a_change_finds_those_whose_keys_it_concerns_and_nobody_else() {

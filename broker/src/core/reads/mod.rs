@@ -5,17 +5,18 @@
 //!
 //! | file | |
 //! |---|---|
-//! | `question.rs` | what can be asked, and where the answer comes from |
+//! | `question.rs` | what can be asked |
 //! | `asked.rs` | the questions that may be answered now, and whose turn it is |
 //! | `readers.rs` | those who follow the log or keys, and whose turn it is |
 //! | `subscription.rs`, `watcher.rs` | what such a reader gets next |
 //! | `time_search.rs`, `regrouped.rs` | answers for which the log is searched |
 //! | `copying.rs` | backups |
-//! | `cold.rs` | whoever waits for the disk |
+//! | `found.rs`, `cold.rs` | whoever waits for the disk |
 
 mod asked;
 mod cold;
 mod copying;
+mod found;
 mod interest;
 mod question;
 mod readers;
@@ -24,22 +25,22 @@ mod subscription;
 mod time_search;
 mod watcher;
 
-use sequor_client::protocol::{Lineage, RequestId, Response};
-use sequor_state::ops::KeysChange;
-use sequor_wal::Fetch;
+use sequor_client::protocol::{GetEnd, Lineage, Moment, Request, RequestId, Response, Subscribe};
+use sequor_state::ops::{self, KeysChange, View};
+use sequor_wal::{Fetch, Wait};
 
 use super::Halt;
 use super::applied::state::Applied;
-use super::clients::Clients;
-use super::leader::waiting::{Caller, StreamId};
+use super::clients::{Caller, Clients, StreamId};
 use super::time::Time;
 use asked::Asked;
 use cold::Cold;
 use copying::Copying;
-use readers::Readers;
-use watcher::Lately;
+use readers::{Readers, Source};
+use watcher::{Lately, Watcher};
 
-pub(super) use cold::{Aside, Tries};
+pub(super) use cold::Aside;
+pub(super) use found::{Found, Tries};
 pub(crate) use question::Question;
 
 pub use cold::{Read, Reading};
@@ -56,17 +57,6 @@ pub(super) struct Reads {
     cold: Cold,
     copying: Copying,
     lately: Option<Lately>,
-}
-
-/// What somebody who reads has come to.
-#[derive(Debug)]
-pub(super) enum Found {
-    /// The answer, or the next delivery.
-    Answer(Response),
-    /// Nothing new for a reader, or an answer that another thread prepares.
-    Nothing,
-    /// These have to come from the disk first.
-    Lacks(Vec<Fetch>),
 }
 
 impl Reads {
@@ -99,6 +89,75 @@ impl Reads {
         self.asked.next(has_room)
     }
 
+    /// Answers a question. A granted subscription or watch begins here. `None` if something has to come from the disk
+    /// first: the answer comes later then.
+    ///
+    /// # Errors
+    /// Why this broker must stop.
+    pub(super) fn answer(
+        &mut self,
+        (now, log_time_ms): (Time, u64),
+        applied: Applied<'_>,
+        (caller, mut question, tries): (Caller, Question, Tries),
+    ) -> Result<Option<Response>, Halt> {
+        let (wait, mut tries) = (tries.wait(), tries.more());
+        let found = match &mut question {
+            Question::Asked(Request::GetEnd(GetEnd { at: Moment::Offset(offset) })) => {
+                applied.end_at(*offset, self.lineage, wait)?
+            }
+            Question::Asked(Request::CopyPiece(asked)) => {
+                self.copying.piece(now, applied, self.lineage, caller, *asked)
+            }
+            Question::Asked(request) => self.look_up(log_time_ms, applied, caller, request, wait)?,
+            Question::Search(search) => {
+                let before = search.clone();
+                let found = search.go_on(applied, self.lineage, wait)?;
+                tries = if *search == before { tries } else { Tries::default() };
+                found
+            }
+            Question::Regrouped(batch) => Found::Answer(applied.compare(batch)?),
+        };
+        Ok(match found {
+            Found::Answer(response) => Some(response),
+            Found::Nothing => None,
+            Found::Lacks(fetches) => {
+                self.cold.set_aside(Aside::Question(caller, question.into(), tries), fetches);
+                None
+            }
+        })
+    }
+
+    /// Answers from the state alone.
+    fn look_up(
+        &mut self,
+        log_time_ms: u64,
+        applied: Applied<'_>,
+        caller: Caller,
+        request: &Request,
+        wait: Wait,
+    ) -> Result<Found, Halt> {
+        let values = applied.values(wait);
+        let view = View { state: applied.machine(), lineage: self.lineage, log_time_ms, values: &values };
+        let answer = ops::answer(request, view);
+        let lacking = values.into_lacking()?;
+        if !lacking.is_empty() {
+            return Ok(Found::Lacks(lacking));
+        }
+        let source = match request {
+            Request::Subscribe(Subscribe { from, filter }) => {
+                Some(Source::Log(Subscription::filtered(*from, filter.clone())))
+            }
+            Request::Watch(watch) => {
+                Some(Source::Keys(Watcher::new(watch.clone(), applied.machine()).into()))
+            }
+            _ => None,
+        };
+        if let Some(source) = source.filter(|_| answer.is_ok()) {
+            self.readers.add(caller, source);
+        }
+        Ok(Found::Answer(answer.unwrap_or_else(Response::Refused)))
+    }
+
     /// Wakes those who watch keys that the entry `index` has changed.
     pub(super) fn note(&mut self, change: &KeysChange<'_>, index: sequor_wal::Index) {
         self.readers.note(change, index);
@@ -122,6 +181,16 @@ impl Reads {
             other => return Some(other),
         }
         None
+    }
+
+    /// The next piece to read for a backup.
+    pub(super) fn next_copy_job(&mut self) -> Option<CopyJob> {
+        self.copying.next_job()
+    }
+
+    /// See [`Copying::handle_job`].
+    pub(super) fn handle_copy_job(&mut self, now: Time, done: CopyDone) -> Result<(Caller, Response), Halt> {
+        self.copying.handle_job(now, done, &mut self.asked)
     }
 
     /// The next delivery for a reader, of about `bytes_max`.

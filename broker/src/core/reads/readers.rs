@@ -12,13 +12,12 @@ use sequor_state::keys::kv::Written;
 use sequor_state::ops::KeysChange;
 use sequor_wal::{Fetch, Index, Wait};
 
-use super::cold::Tries;
-use super::interest::Interest;
+use super::interest::{Interest, Key};
 use super::watcher::{Lately, Watcher};
-use super::{Found, Subscription};
+use super::{Found, Subscription, Tries};
 use crate::core::Halt;
 use crate::core::applied::state::Applied;
-use crate::core::leader::waiting::{Caller, StreamId};
+use crate::core::clients::{Caller, StreamId};
 use crate::core::time::Time;
 
 /// Deliveries of one subscription, at most, that the driver has polled and the reader has not taken. Count.
@@ -26,9 +25,6 @@ pub const DELIVERIES_AHEAD_MAX: usize = 2;
 
 /// How often a watcher whose keys do not change learns the newest revision, if that has changed. Microseconds.
 const PROGRESS_US: u64 = 1_000_000;
-
-/// Identifies a reader: one request of one stream.
-pub(super) type Key = (StreamId, RequestId);
 
 /// What a reader reads.
 #[derive(Debug)]
@@ -210,10 +206,7 @@ impl Readers {
     /// Ends the idleness of a reader.
     fn wake(&mut self, key: Key) {
         self.forget_idle(key);
-        if let Some(reader) = self.all.get_mut(&key) {
-            reader.turn = Turn::Busy;
-            self.wait(key);
-        }
+        self.resume(key);
     }
 
     fn forget_idle(&mut self, key: Key) {
@@ -262,7 +255,7 @@ impl Readers {
         next.map(|reader| Reader { turn: Turn::Busy, ..reader })
     }
 
-    /// Notes that the data for which a reader waits was read from the disk.
+    /// Lets a reader go on. It was idle, or the data for which it waits was read from the disk.
     pub(super) fn resume(&mut self, key: Key) {
         if let Some(reader) = self.all.get_mut(&key) {
             reader.turn = Turn::Busy;

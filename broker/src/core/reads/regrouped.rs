@@ -11,7 +11,7 @@
 use sequor_client::protocol::batch::Batch;
 use sequor_client::protocol::{Offset, Refusal, Response, Span};
 use sequor_state::append::producers::AppendVerdict;
-use sequor_state::effect::EntryError;
+use sequor_state::effect::{Effect, EntryError};
 use sequor_wal::Index;
 
 use crate::core::Halt;
@@ -57,8 +57,8 @@ impl Applied<'_> {
             index = near.max(self.log().first_index()).max(index);
             while next < end {
                 assert!(index <= self.state.index(), "what the applied state knows is applied");
-                for written in self.batches_at(index)? {
-                    let written = written?;
+                for effect in self.effects_at(index)?.1 {
+                    let Effect::Append(written) = effect? else { continue };
                     let skipped = next.0.saturating_sub(written.stamp.offset.0);
                     if skipped >= written.op.batch.count().into() || written.stamp.offset >= end {
                         continue;

@@ -1,4 +1,4 @@
-//! Finds the first record that was written at or after a moment.
+//! Finds the first record that was written at or after a moment, and the revision of the keys at that record.
 //!
 //! Each entry holds the time of day on which the brokers agreed when it was made (`wall_clock.rs`). Offsets have
 //! marks, one for each 64 KiB of log (`positions.rs`), and a mark is an entry with records. So a search looks at the
@@ -17,7 +17,7 @@
 
 use std::ops::Range;
 
-use sequor_client::protocol::{Lineage, Offset};
+use sequor_client::protocol::{End, Lineage, Offset, Refusal, Response, Revision};
 use sequor_state::effect::{Effect, Effects, WALL_TIME_AT, u64_at};
 use sequor_wal::{Index, ReadError, Wait};
 
@@ -28,6 +28,8 @@ use crate::core::applied::state::Applied;
 
 /// Where an entry with records has its time.
 const TIME: Range<usize> = WALL_TIME_AT..WALL_TIME_AT + size_of::<u64>();
+/// Entries that a walk through the log has read ahead. Count.
+const READ_AHEAD: Index = 64;
 
 /// A search that has begun.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -95,5 +97,69 @@ impl Search {
             index += 1;
         }
         is(positions.first_from(self.to).map_or(applied.machine().end(), Offset))
+    }
+}
+
+impl Applied<'_> {
+    /// The end of the log when the record at `offset` was written. Its transaction counts for the revision.
+    pub(super) fn end_at(self, offset: Offset, lineage: Lineage, wait: Wait) -> Result<Found, Halt> {
+        let (first, end) = (self.machine().first(), self.machine().end());
+        if offset > end || offset < first {
+            let refusal = Refusal::OffsetOutOfRange { asked: offset, first, end };
+            return Ok(Found::Answer(Response::Refused(refusal)));
+        }
+        let is = |revision| Ok(Found::Answer(Response::End(End { first, end: offset, revision, lineage })));
+        if offset == end {
+            return is(self.machine().kv().revision());
+        }
+        let (positions, revisions) = (self.state.positions(), self.state.revisions());
+        let near = positions.at_or_before(offset.0).max(self.log().first_index());
+        // Without a mark, the revision before `near` is not known until the next change says it.
+        let mark = revisions.mark_before(near);
+        let begins = self.log().first_index() == 1;
+        let (mut revision, mut index) = match mark {
+            Some((first, index)) => (Some(Revision(first - 1)), index),
+            None => (begins.then_some(Revision(1)), near),
+        };
+        let last = self.state.index();
+        let (begin, mut walked, mut is_behind) = (index, 0, false);
+        while index <= last {
+            if wait == Wait::Never
+                && let Some(first) = self.lacks(index)
+            {
+                let next = (index + 1..=last.min(index + READ_AHEAD)).filter_map(|index| self.lacks(index));
+                return Ok(Found::Lacks([first].into_iter().chain(next).collect()));
+            }
+            let (bytes, effects) = self.effects_at(index)?;
+            // The stretch that belongs to a mark begins behind it.
+            walked += if index == begin { 0 } else { bytes };
+            for effect in effects {
+                let effect = effect?;
+                if let Some(change) = effect.change_of_keys() {
+                    if is_behind {
+                        return is(change.at);
+                    }
+                    revision = Some(change.at.plus(1));
+                }
+                if let Effect::Append(done) = &effect
+                    && done.stamp.offset.plus(done.op.batch.count().into()) > offset
+                {
+                    match revision {
+                        Some(revision) => return is(revision),
+                        None => is_behind = true,
+                    }
+                }
+            }
+            // Past the stretch that belongs to a mark, the entries up to the next mark hold no revisions. So the walk
+            // can skip them.
+            index += 1;
+            if walked > BYTES_PER_MARK {
+                match is_behind {
+                    true => index = revisions.first_entry_from(index).unwrap_or(last + 1),
+                    false => index = near.max(index),
+                }
+            }
+        }
+        is(self.machine().kv().revision())
     }
 }

@@ -52,7 +52,9 @@ impl Replica {
         if committed + 1 < message.index {
             return Err(Halt::Behind { leader });
         }
-        let held = self.node.acknowledge(leader.0, committed.min(self.log().durable()));
+        let (from, term, index) = (self.id.0, message.term, committed.min(self.log().durable()));
+        let mut held = Message { to: leader.0, from, term, index, commit: index, ..Message::default() };
+        held.set_msg_type(MessageType::MsgAppendResponse);
         self.send(now, vec![held])
     }
 }

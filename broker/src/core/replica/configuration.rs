@@ -5,8 +5,7 @@ use sequor_client::protocol::{BrokerId, Seat};
 use sequor_state::cluster::members::Members;
 
 /// The configuration for raft.
-#[must_use]
-pub(in crate::core) fn conf_state(members: &Members) -> ConfState {
+pub(super) fn conf_state(members: &Members) -> ConfState {
     let ids = |seats: &[Seat]| members.seated(seats).map(|id| id.0).collect::<Vec<_>>();
     let mut conf = ConfState::default();
     if sequor_wal::bugs::is_planted("member-learner-counted") && !members.is_joint() {
@@ -23,8 +22,7 @@ pub(in crate::core) fn conf_state(members: &Members) -> ConfState {
 }
 
 /// The change of raft's configuration that leads from `members` to `after`. `None` if it stays the same.
-#[must_use]
-pub(in crate::core) fn conf_change(members: &Members, after: &Members) -> Option<ConfChangeV2> {
+pub(super) fn conf_change(members: &Members, after: &Members) -> Option<ConfChangeV2> {
     let mut change = ConfChangeV2::default();
     if members.is_joint() {
         // An empty change ends a joint configuration.
@@ -51,7 +49,7 @@ pub(in crate::core) fn conf_change(members: &Members, after: &Members) -> Option
     if changes.is_empty() {
         return None;
     }
-    // Raft would end a joint configuration by itmembers. But that is lost if the leader changes at the wrong moment.
+    // Raft would end a joint configuration by itself. But that is lost if the leader changes at the wrong moment.
     change.set_transition(match after.is_joint() {
         true => ConfChangeTransition::Explicit,
         false => ConfChangeTransition::Auto,
@@ -66,8 +64,7 @@ pub(in crate::core) fn conf_change(members: &Members, after: &Members) -> Option
 }
 
 /// Whether two configurations are the same. Raft gives the ids in any order.
-#[must_use]
-pub(in crate::core) fn is_same_conf(one: &ConfState, other: &ConfState) -> bool {
+pub(super) fn is_same_conf(one: &ConfState, other: &ConfState) -> bool {
     let sorted = |ids: &[u64]| {
         let mut ids = ids.to_vec();
         ids.sort_unstable();

@@ -181,17 +181,14 @@ impl Core {
     /// when it started.
     #[must_use]
     pub fn standing(&self) -> Option<Standing> {
-        let term = self.replica.node.term().max(self.log().latest_term());
-        let Position { index, term: last_term, chain } = self.log().last();
-        let members = Members::clone(self.state.machine().members());
         let is_up_to_date = self.halt.is_none() && self.state.index() >= self.replica.found_committed();
-        is_up_to_date.then_some(Standing {
-            term,
-            last: (index, last_term, chain),
-            applied: self.state.index(),
-            members,
-            has_vote: true,
-        })
+        is_up_to_date.then(|| self.standing_in(self.replica.term().max(self.log().latest_term()), true))
+    }
+
+    fn standing_in(&self, term: Term, has_vote: bool) -> Standing {
+        let (last, members) = (self.log().last(), Members::clone(self.state.machine().members()));
+        let last = (last.index, last.term, last.chain);
+        Standing { term, last, applied: self.state.index(), members, has_vote }
     }
 
     /// What the log of a broker without a vote says. This core is used for nothing else.
@@ -202,11 +199,7 @@ impl Core {
             before = Some(self.state.index());
             self.pass(crate::core::time::Time(0), 0);
         }
-        let (term, members) = (self.log().latest_term(), Members::clone(self.state.machine().members()));
-        let Position { index, term: last_term, chain } = self.log().last();
-        let last = (index, last_term, chain);
-        let known = Standing { term, last, applied: self.state.index(), members, has_vote: false };
-        LostVote::new(self.settings.broker, known)
+        LostVote::new(self.settings.broker, self.standing_in(self.log().latest_term(), false))
     }
 }
 

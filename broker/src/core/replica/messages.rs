@@ -11,7 +11,6 @@ use raft::eraftpb::{Message, MessageType};
 use sequor_client::protocol::BrokerId;
 use sequor_wal::ReadError;
 
-use super::node::Rejected;
 use super::{Replica, stall};
 use crate::core::time::Time;
 use crate::core::{Halt, PeerMessage};
@@ -53,24 +52,18 @@ impl Replica {
         if self.node.is_late_vote(&message.raft) {
             self.pace.vote_came_late(self.node.term());
         }
-        match self.node.step(from.0, message.raft) {
-            Ok(()) if term == self.node.term() => {
-                if self.leader() == Some(from) {
-                    self.clock.follow(log_time_ms, now);
-                    self.pace.leader_is_held_up(held_up_us);
-                }
-                self.goal = self.goal.or(committed);
-                if let Some((hangs, lacks)) = disk {
-                    self.hear_of_disk(now, from, hangs);
-                    self.hear_of_room(now, from, lacks);
-                }
-                Ok(())
+        if self.node.step(from.0, message.raft)? && term == self.node.term() {
+            if self.leader() == Some(from) {
+                self.clock.follow(log_time_ms, now);
+                self.pace.leader_is_held_up(held_up_us);
             }
-            Ok(()) | Err(Rejected::Foreign) => Ok(()),
-            Err(Rejected::LostEntries { commit, last }) => Err(Halt::LostEntries { commit, last }),
-            Err(Rejected::OtherAcknowledged { index }) => Err(Halt::OtherAcknowledged { index }),
-            Err(Rejected::OtherCommitted { index }) => Err(Halt::OtherCommitted { index }),
+            self.goal = self.goal.or(committed);
+            if let Some((hangs, lacks)) = disk {
+                self.hear_of_disk(now, from, hangs);
+                self.hear_of_room(now, from, lacks);
+            }
         }
+        Ok(())
     }
 
     /// How many entries a member lacks, if this leader has heard of it lately.
@@ -81,6 +74,25 @@ impl Replica {
         let silence_us = SILENCE_TIMEOUTS * self.election_us();
         let is_heard = self.heard.get(&member).is_some_and(|at| now.since(*at) < silence_us);
         is_heard.then(|| self.node.log_end().saturating_sub(self.node.acknowledged(member.0)))
+    }
+
+    /// Hands leadership to the one of these voters that has most of the log and is heard of.
+    pub(in crate::core) fn hand_over_to(&mut self, now: Time, voters: impl IntoIterator<Item = BrokerId>) {
+        let lacking = voters.into_iter().filter_map(|voter| Some((self.lacks(now, voter)?, voter)));
+        if let Some((_, voter)) = lacking.min() {
+            self.node.transfer(voter.0);
+        }
+    }
+
+    /// Tells raft what has become durable, and sends the messages that waited for it.
+    pub(in crate::core) fn settle(&mut self, now: Time) -> Result<(), Halt> {
+        let messages = self.node.settle();
+        self.send(now, messages)
+    }
+
+    /// Notes that the connection to a peer broke. Messages that were on their way may be lost.
+    pub(in crate::core) fn handle_peer_lost(&mut self, peer: BrokerId) {
+        self.node.peer_lost(peer.0);
     }
 
     /// Sends what raft has to say.

@@ -8,42 +8,44 @@
 //! | `node.rs`, `storage.rs` | the `raft` crate, and the log as it sees it |
 //! | `messages.rs`, `behind.rs` | what brokers tell each other |
 //! | `pace.rs` | the election timeout |
-//! | `stall.rs`, `room.rs` | a disk that hangs, and one that is full |
+//! | `stall.rs`, `syncing.rs`, `room.rs` | a disk that hangs, and one that is full |
 //! | `wall_clock.rs` | the time of day on which the brokers agree |
-//! | `readiness.rs` | whether this broker does its part |
 
 mod behind;
-pub(super) mod configuration;
+mod configuration;
 pub(super) mod loss;
 pub(super) mod lost_vote;
 mod messages;
 mod node;
 mod pace;
 pub(super) mod peer;
-mod readiness;
 mod room;
 mod stall;
 mod storage;
+mod syncing;
 mod wall_clock;
 
 use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
 
+use bytes::Bytes;
 use raft::eraftpb::ConfState;
-use sequor_client::protocol::{BrokerId, Clock};
-use sequor_wal::{Done, Index, Log, Ticket};
+use sequor_client::protocol::{BrokerId, Clock, LeaderChanged, Readiness, Role};
+use sequor_state::{cluster::members::Members, machine::Machine};
+use sequor_wal::{Done, Fetch, Index, Log, ReadError, Term, Ticket, Wait};
 
 use super::time::{LogClock, Time};
-use super::{PeerMessage, Settings};
+use super::{PeerMessage, Settings, Timing};
+use configuration::{conf_change, conf_state, is_same_conf};
+use node::Node;
 use pace::Pace;
-use stall::Syncing;
 use storage::LogStorage;
+use syncing::Syncing;
 use wall_clock::WallClock;
 
-pub(super) use node::{Node, Work};
+pub(super) use node::Work;
 pub(super) use storage::{Wanted, from_raft, lacks};
 
-pub use node::Timing;
-pub use readiness::Readiness;
 pub use room::resource;
 
 /// Idle time after which the last block of the log gets a sync marker. Microseconds.
@@ -64,7 +66,7 @@ pub(super) struct Replica {
     timing: Timing,
     /// The newest feature level that this broker knows.
     level: u16,
-    pub(super) node: Node,
+    node: Node,
     clock: LogClock,
     wall: WallClock,
     /// The next tick. A quiet broker sleeps for longer, until `alarm`.
@@ -103,16 +105,20 @@ pub(super) struct Replica {
 }
 
 impl Replica {
-    /// A replica over a recovered log, whose state holds after the entry `applied`. Everything up to `commit` was
-    /// already known to be committed. `conf` are the members after `applied`.
+    /// A replica over a recovered log, whose `state` holds after the entry `applied`. Everything up to `commit` was
+    /// already known to be committed.
     pub(super) fn new(
         settings: &Settings,
         log: Log,
-        conf: ConfState,
+        state: &Machine,
         (applied, commit): (Index, Index),
-        clock: LogClock,
         now: Time,
     ) -> Self {
+        let is_new = applied == 0 && state.members().get(settings.broker).is_none();
+        let conf = match is_new && sequor_wal::bugs::is_planted("member-without-members") {
+            true => ConfState::default(),
+            false => conf_state(state.members()),
+        };
         let storage = LogStorage::new(log, conf, commit.max(applied));
         let has_had_reserve = storage.log.has_reserve();
         let node = Node::new(settings.broker.0, storage, applied, settings.timing, settings.seed);
@@ -123,7 +129,7 @@ impl Replica {
             level: settings.level,
             found_committed: node.commit(),
             node,
-            clock,
+            clock: LogClock::new(state.log_time_ms(), now),
             wall: WallClock::default(),
             next_tick: now + settings.tick_us,
             alarm: now,
@@ -169,7 +175,7 @@ impl Replica {
         }
         if self.last_block.is_some_and(|at| now.since(at) >= WITNESS_AFTER_US) {
             self.last_block = None;
-            self.node.log_mut().request_sync_marker();
+            self.log_mut().request_sync_marker();
         }
         due > 0
     }
@@ -177,8 +183,8 @@ impl Replica {
     /// The next write and sync to run, if none is running.
     pub(super) fn poll_ticket(&mut self, now: Time) -> Option<Ticket> {
         let cached = self.cached_bytes();
-        self.node.log_mut().keep_cached(cached);
-        let ticket = self.node.log_mut().poll_ticket();
+        self.log_mut().keep_cached(cached);
+        let ticket = self.log_mut().poll_ticket();
         if ticket.is_some() {
             self.end_stall(now);
             // The broker is not idle while the ticket runs, however long that takes.
@@ -194,7 +200,7 @@ impl Replica {
 
     /// Takes back a ticket that the driver has run.
     pub(super) fn handle_synced(&mut self, now: Time, done: Done) {
-        self.node.log_mut().handle_synced(done);
+        self.log_mut().handle_synced(done);
         if let Some(syncing) = self.syncing {
             self.pace.synced(now.since(syncing.since));
         }
@@ -256,6 +262,21 @@ impl Replica {
         self.node.leader().map(BrokerId)
     }
 
+    /// The current leader and its term, if known.
+    pub(super) fn leadership(&self) -> Option<LeaderChanged> {
+        Some(LeaderChanged { term: self.node.term(), leader: self.leader()? })
+    }
+
+    /// The role of this broker.
+    pub(super) fn role(&self) -> Role {
+        self.node.role()
+    }
+
+    /// The current term.
+    pub(super) fn term(&self) -> Term {
+        self.node.term()
+    }
+
     /// Notes that this broker leads from now on.
     pub(super) fn begin_to_lead(&mut self, now: Time) {
         self.node.bound_messages();
@@ -264,9 +285,30 @@ impl Replica {
         self.spare_sessions(now + self.election_us());
     }
 
+    /// Whether this broker does its part in taking writes. If not, what it waits for.
+    ///
+    /// *Ready* means this everywhere: for `sequor dev`, for clusters in tests, and for a service manager.
+    pub(super) fn readiness(&self) -> Readiness {
+        let has_begun = !self.leads() || self.node.may_decide();
+        let has_caught_up = self.leads() || self.goal.is_some_and(|goal| self.node.applied_to() >= goal);
+        match (self.lacking(), self.leader()) {
+            (Some(lacking), _) => Readiness::Full(lacking),
+            (None, _) if !self.has_had_reserve => Readiness::Preparing,
+            (None, _) if self.is_stalled() => Readiness::Hanging,
+            (None, Some(_)) if !has_caught_up || self.is_replaying() => Readiness::CatchingUp,
+            (None, Some(_)) if has_begun => Readiness::Ready,
+            (None, _) => Readiness::NoLeader,
+        }
+    }
+
     /// The log.
     pub(super) fn log(&self) -> &Log {
         self.node.log()
+    }
+
+    /// The log, to mend it or to remove its beginning. Only raft adds entries.
+    pub(super) fn log_mut(&mut self) -> &mut Log {
+        &mut self.node.storage_mut().log
     }
 
     /// The commit index that was known at the start.
@@ -311,5 +353,97 @@ impl Replica {
     /// The next message to a peer.
     pub(super) fn next_message(&mut self) -> Option<(BrokerId, PeerMessage)> {
         self.outbox.pop_front()
+    }
+}
+
+/// Entries, from the proposal until they are applied.
+impl Replica {
+    /// True once this broker leads and knows every committed entry.
+    pub(super) fn may_decide(&self) -> bool {
+        self.node.may_decide()
+    }
+
+    /// True if the leader may propose another entry of the largest size.
+    pub(super) fn may_propose(&self) -> bool {
+        self.node.has_room()
+    }
+
+    /// True while the leader cannot begin another change of the members.
+    pub(super) fn is_changing_members(&self) -> bool {
+        self.node.is_changing_members()
+    }
+
+    /// The index of the next entry.
+    pub(super) fn next_index(&self) -> Index {
+        self.node.log_end() + 1
+    }
+
+    /// Proposes an entry that leads from these members to those. Returns its place, if raft takes it now.
+    pub(super) fn propose(&mut self, entry: Bytes, from: &Members, to: &Members) -> Option<(Index, Term)> {
+        match conf_change(from, to) {
+            Some(_) => self.node.propose_members(entry),
+            None => self.node.propose(entry),
+        }
+    }
+
+    /// Asks for a proof of who leads. `number` comes back in [`Work::reads`]: see [`Node::begin_round`].
+    pub(super) fn ask_for_proof(&mut self, number: u64) {
+        self.node.begin_round(number);
+    }
+
+    /// The last index that is known to be committed.
+    pub(super) fn commit(&self) -> Index {
+        self.node.commit()
+    }
+
+    /// The term of an entry. It may also be a proposed one that the log does not have yet.
+    pub(super) fn term_of(&self, index: Index) -> Option<Term> {
+        self.node.term_of(index)
+    }
+
+    /// A part of the data of such an entry.
+    pub(super) fn part(&self, index: Index, part: Range<usize>, wait: Wait) -> Result<Bytes, ReadError> {
+        self.node.part(index, part, wait)
+    }
+
+    /// What a follower needs and has to come from the disk first, with what to read for it.
+    pub(super) fn take_wanted(&mut self) -> Option<(Wanted, Vec<Fetch>)> {
+        self.node.storage_mut().take_wanted()
+    }
+
+    /// Sends what was read for a follower.
+    pub(super) fn handle_fetched(&mut self, wanted: Wanted) {
+        self.node.handle_fetched(wanted);
+    }
+
+    /// True if there is work for the core.
+    pub(super) fn has_work(&self) -> bool {
+        self.node.has_work()
+    }
+
+    /// The next work for the core. After an error the broker must stop.
+    pub(super) fn next_work(&mut self) -> Result<Option<Work>, ReadError> {
+        self.node.work()
+    }
+
+    /// Notes how far this broker has applied.
+    pub(super) fn applied(&mut self, index: Index) {
+        self.node.applied(index);
+    }
+
+    /// Gives raft the members after the applied entry `index`.
+    pub(super) fn follow_members(&mut self, index: Index, before: &Members, after: &Members) {
+        let Some(change) = conf_change(before, after) else { return };
+        if sequor_wal::bugs::is_planted("member-change-twice") && index <= self.found_committed {
+            let _first = self.node.change_members(&change);
+        }
+        let conf = self.node.change_members(&change);
+        let is_same = conf.as_ref().is_ok_and(|conf| is_same_conf(conf, &conf_state(after)));
+        let bugs = ["member-learner-counted", "member-removed-counted"];
+        let is_wrong_on_purpose = bugs.into_iter().any(sequor_wal::bugs::is_planted);
+        assert!(
+            is_same || is_wrong_on_purpose,
+            "after entry {index} raft has {conf:?}, and the state has {after:?}"
+        );
     }
 }

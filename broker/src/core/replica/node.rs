@@ -30,9 +30,10 @@ use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::{Rng, SeedableRng};
 use sequor_client::protocol::Role;
 use sequor_client::protocol::limits::ENTRY_BYTES_MAX;
-use sequor_wal::{Fetch, Index, Log, ReadError, Term, Vote, Wait};
+use sequor_wal::{Index, Log, ReadError, Term, Vote, Wait};
 
 use super::storage::{LogStorage, Wanted, from_raft};
+use crate::core::{Halt, Timing};
 
 /// Maximum size of the entries in one message to a peer. Bytes.
 const MESSAGE_BYTES_MAX: u64 = ENTRY_BYTES_MAX as u64;
@@ -66,17 +67,8 @@ const UNSETTLED_MAX: usize = 1 << 16;
 /// Bytes.
 const ROUND_BYTES: usize = 24;
 
-/// The intervals of raft, in ticks.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Timing {
-    /// Ticks between two heartbeats of a leader.
-    pub heartbeat_ticks: u32,
-    /// Minimum number of ticks without a leader before an election. The maximum is twice that.
-    pub election_ticks: u32,
-}
-
 /// The raft node of one broker.
-pub(in crate::core) struct Node {
+pub(super) struct Node {
     raw: RawNode<LogStorage>,
     timing: Timing,
     /// Ticks that have passed. Count.
@@ -108,34 +100,8 @@ pub(in crate::core) struct Work {
     pub reads: Vec<(u64, Index)>,
 }
 
-/// Why the node has not taken a message of a peer.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::core) enum Rejected {
-    /// The peer may not send this message. The node drops it.
-    Foreign,
-    /// The leader knows that this log was longer: this disk has lost entries that the broker had acknowledged.
-    LostEntries {
-        /// The commit index of the heartbeat. This broker had acknowledged the log at least up to there.
-        commit: Index,
-        /// The last index of this log.
-        last: Index,
-    },
-    /// The leader knows that this broker had acknowledged an entry, but this log has another entry at its index. This
-    /// disk has lost entries that the broker had acknowledged, and now returns what was there before them.
-    OtherAcknowledged {
-        /// Raft index of the entry.
-        index: Index,
-    },
-    /// The leader has another entry at an index that is committed here. One of the two disks has returned wrong data.
-    OtherCommitted {
-        /// Raft index of the entry.
-        index: Index,
-    },
-}
-
 impl Node {
     /// A raft node over recovered storage. The entries up to `applied` are already applied.
-    #[must_use]
     pub(super) fn new(id: u64, storage: LogStorage, applied: Index, timing: Timing, seed: u64) -> Self {
         let config = Config {
             id,
@@ -173,36 +139,27 @@ impl Node {
         node
     }
 
-    fn storage_mut(&mut self) -> &mut LogStorage {
+    pub(super) fn storage_mut(&mut self) -> &mut LogStorage {
         self.raw.raft.mut_store()
     }
 
     /// The log.
-    #[must_use]
-    pub(in crate::core) fn log(&self) -> &Log {
+    pub(super) fn log(&self) -> &Log {
         &self.raw.raft.store().log
     }
 
-    /// The log.
-    pub(in crate::core) fn log_mut(&mut self) -> &mut Log {
-        &mut self.storage_mut().log
-    }
-
     /// Current term.
-    #[must_use]
-    pub(in crate::core) fn term(&self) -> Term {
+    pub(super) fn term(&self) -> Term {
         self.raw.raft.term
     }
 
     /// The leader of this term, if known.
-    #[must_use]
-    pub(in crate::core) fn leader(&self) -> Option<u64> {
+    pub(super) fn leader(&self) -> Option<u64> {
         Some(self.raw.raft.leader_id).filter(|&id| id != raft::INVALID_ID)
     }
 
     /// The role of this broker.
-    #[must_use]
-    pub(in crate::core) fn role(&self) -> Role {
+    pub(super) fn role(&self) -> Role {
         match self.raw.raft.state {
             StateRole::Leader => Role::Leader,
             StateRole::Candidate | StateRole::PreCandidate => Role::Candidate,
@@ -212,35 +169,30 @@ impl Node {
     }
 
     /// True while this broker leads its term.
-    #[must_use]
-    pub(in crate::core) fn leads(&self) -> bool {
+    pub(super) fn leads(&self) -> bool {
         self.raw.raft.state == StateRole::Leader
     }
 
     /// True once this broker leads and has applied an entry of its own term. From then on it knows every committed
     /// entry.
-    #[must_use]
-    pub(in crate::core) fn may_decide(&self) -> bool {
+    pub(super) fn may_decide(&self) -> bool {
         self.leads()
             && (sequor_wal::bugs::is_planted("admission-before-noop")
                 || self.raw.raft.apply_to_current_term())
     }
 
     /// Last index known to be committed.
-    #[must_use]
-    pub(in crate::core) fn commit(&self) -> Index {
+    pub(super) fn commit(&self) -> Index {
         self.raw.raft.raft_log.committed
     }
 
     /// Term of an entry, as raft sees it. Raft also knows entries that are not staged in the log yet.
-    #[must_use]
-    pub(in crate::core) fn term_of(&self, index: Index) -> Option<Term> {
+    pub(super) fn term_of(&self, index: Index) -> Option<Term> {
         self.raw.raft.raft_log.term(index).ok()
     }
 
     /// Last index of the log as raft sees it.
-    #[must_use]
-    pub(in crate::core) fn log_end(&self) -> Index {
+    pub(super) fn log_end(&self) -> Index {
         self.raw.raft.raft_log.last_index()
     }
 
@@ -248,12 +200,7 @@ impl Node {
     ///
     /// # Errors
     /// If the log cannot be read.
-    pub(in crate::core) fn part(
-        &self,
-        index: Index,
-        part: Range<usize>,
-        wait: Wait,
-    ) -> Result<Bytes, ReadError> {
+    pub(super) fn part(&self, index: Index, part: Range<usize>, wait: Wait) -> Result<Bytes, ReadError> {
         if index <= self.log().last_index() {
             return self.log().part(index, part, wait);
         }
@@ -264,21 +211,19 @@ impl Node {
     }
 
     /// True if the leader may propose another entry of the largest size. The limit on uncommitted entries decides it.
-    #[must_use]
-    pub(in crate::core) fn has_room(&self) -> bool {
+    pub(super) fn has_room(&self) -> bool {
         let uncommitted = self.raw.raft.uncommitted_size() as u64;
         uncommitted + ENTRY_BYTES_MAX as u64 <= UNCOMMITTED_BYTES_MAX
     }
 
     /// True if so much waits for the disk that this broker takes no more messages. To its peers it then looks dead.
-    #[must_use]
-    pub(in crate::core) fn is_choked(&self) -> bool {
+    pub(super) fn is_choked(&self) -> bool {
         self.unsettled.len() >= UNSETTLED_MAX || self.log().tail_bytes() >= UNSYNCED_BYTES_MAX
     }
 
     /// Lets one tick pass. Only one of `stretch` ticks reaches raft (`pace.rs`), because the crate takes no timeout
     /// that is longer than twice the configured one. A leader's heartbeats keep their pace.
-    pub(in crate::core) fn tick(&mut self, stretch: u64) {
+    pub(super) fn tick(&mut self, stretch: u64) {
         self.bound_messages();
         self.ticks += 1;
         if self.ticks.is_multiple_of(stretch) {
@@ -292,8 +237,7 @@ impl Node {
 
     /// Ticks up to the next one at which raft has something to do, if nothing else happens. A follower also looks after
     /// two heartbeats, whether its leader is late. At least 1.
-    #[must_use]
-    pub(in crate::core) fn quiet_ticks(&self, stretch: u64) -> u64 {
+    pub(super) fn quiet_ticks(&self, stretch: u64) -> u64 {
         let heartbeat = u64::from(self.timing.heartbeat_ticks);
         let left = match (self.leads(), stretch) {
             (true, 1) => heartbeat.saturating_sub(self.raw.raft.heartbeat_elapsed() as u64),
@@ -308,19 +252,20 @@ impl Node {
 
     /// Whether a message is a late vote: this broker has already given up that election, and there is still no
     /// leader.
-    #[must_use]
-    pub(in crate::core) fn is_late_vote(&self, message: &Message) -> bool {
+    pub(super) fn is_late_vote(&self, message: &Message) -> bool {
         let is_vote = message.get_msg_type() == MessageType::MsgRequestVoteResponse && !message.reject;
         let is_over = message.term < self.term() || self.raw.raft.state == StateRole::PreCandidate;
         is_vote && is_over && self.role() == Role::Candidate
     }
 
-    /// Takes a message of the authenticated peer `from`.
+    /// Takes a message of the authenticated peer `from`. False if the peer may not send it: the node drops it.
     ///
     /// # Errors
-    /// If the message is not taken. All but [`Rejected::Foreign`] must stop the broker.
-    pub(in crate::core) fn step(&mut self, from: u64, mut message: Message) -> Result<(), Rejected> {
-        self.check(from, &message)?;
+    /// If the message shows that a disk has lost entries, or has returned wrong ones. The broker must stop.
+    pub(super) fn step(&mut self, from: u64, mut message: Message) -> Result<bool, Halt> {
+        if !self.check(from, &message)? {
+            return Ok(false);
+        }
         self.believe_what_was_acknowledged(&mut message);
         // An error here means that the sender is not a member. Losing such a message is harmless, as with any other.
         let is_rejection = message.get_msg_type() == MessageType::MsgAppendResponse && message.reject;
@@ -329,14 +274,14 @@ impl Node {
             self.bound_messages();
         }
         self.keep_own_timeout();
-        Ok(())
+        Ok(true)
     }
 
     /// Adds two values to a heartbeat, which raft itself does not use:
     ///
     /// - The term of the entry at `commit`. A broker that has another entry there notices it.
     /// - The leader's own commit index. A broker that has just started learns from it when it has caught up.
-    pub(in crate::core) fn sign(&self, message: &mut Message) {
+    pub(super) fn sign(&self, message: &mut Message) {
         if message.get_msg_type() == MessageType::MsgHeartbeat {
             message.log_term = self.term_of(message.commit).unwrap_or_default();
             message.index = self.commit();
@@ -344,19 +289,19 @@ impl Node {
     }
 
     /// The last index that a peer has acknowledged in this term. Only for a leader.
-    pub(in crate::core) fn acknowledged(&self, peer: u64) -> Index {
+    pub(super) fn acknowledged(&self, peer: u64) -> Index {
         self.raw.raft.prs().get(peer).map_or(0, |progress| progress.matched)
     }
 
     /// Whether a peer answers this leader, and lacks entries that are committed and durable here.
-    pub(in crate::core) fn is_catching_up(&self, peer: u64) -> bool {
+    pub(super) fn is_catching_up(&self, peer: u64) -> bool {
         let (raft, stored) = (&self.raw.raft, self.commit().min(self.log().durable()));
         let progress = raft.prs().get(peer).filter(|_| self.leads() && peer != raft.id);
         progress.is_some_and(|progress| progress.recent_active && progress.matched < stored)
     }
 
     /// Proposes an entry. Returns its index and term, or `None` if raft does not take it now. Only for a leader.
-    pub(in crate::core) fn propose(&mut self, data: Bytes) -> Option<(Index, Term)> {
+    pub(super) fn propose(&mut self, data: Bytes) -> Option<(Index, Term)> {
         debug_assert!(self.leads(), "a follower would forward the proposal around admission");
         let entry = RaftEntry { data, ..RaftEntry::default() };
         let mut message = Message::default();
@@ -371,7 +316,7 @@ impl Node {
     ///
     /// Raft's own function for this wants a form of its own for the data. And if it refuses a change, it reports
     /// success and writes an empty entry instead.
-    pub(in crate::core) fn propose_members(&mut self, data: Bytes) -> Option<(Index, Term)> {
+    pub(super) fn propose_members(&mut self, data: Bytes) -> Option<(Index, Term)> {
         if !self.leads() || self.is_changing_members() {
             return None;
         }
@@ -388,20 +333,19 @@ impl Node {
 
     /// Whether the leader cannot begin another change of the members now: one is not applied yet, or leadership is
     /// being handed over.
-    #[must_use]
-    pub(in crate::core) fn is_changing_members(&self) -> bool {
+    pub(super) fn is_changing_members(&self) -> bool {
         self.raw.raft.has_pending_conf() || self.raw.raft.lead_transferee.is_some()
     }
 
     /// Changes the configuration, because an entry was applied that says so. Returns the new one.
-    pub(in crate::core) fn change_members(&mut self, change: &ConfChangeV2) -> raft::Result<ConfState> {
+    pub(super) fn change_members(&mut self, change: &ConfChangeV2) -> raft::Result<ConfState> {
         let conf = self.raw.apply_conf_change(change);
         self.keep_own_timeout();
         conf
     }
 
     /// Begins to hand leadership to this voter.
-    pub(in crate::core) fn transfer(&mut self, to: u64) {
+    pub(super) fn transfer(&mut self, to: u64) {
         self.raw.transfer_leader(to);
     }
 
@@ -410,7 +354,7 @@ impl Node {
     ///
     /// A leader may call this only if it may decide. A follower asks its leader, and the question or the answer can
     /// be lost.
-    pub(in crate::core) fn begin_round(&mut self, number: u64) {
+    pub(super) fn begin_round(&mut self, number: u64) {
         debug_assert!(
             !self.leads() || self.may_decide(),
             "raft drops a read before the first commit of a term"
@@ -435,7 +379,7 @@ impl Node {
     ///
     /// Followers that are fit come first, then those that raft has heard of lately, then those with the longest log.
     /// (Raft forgets now and then whom it has heard of.)
-    pub(in crate::core) fn hand_over_beyond(&mut self, least: Index, is_fit: impl Fn(u64) -> bool) {
+    pub(super) fn hand_over_beyond(&mut self, least: Index, is_fit: impl Fn(u64) -> bool) {
         let raft = &self.raw.raft;
         if !self.leads() || raft.lead_transferee.is_some() {
             return;
@@ -453,7 +397,7 @@ impl Node {
     }
 
     /// Hands leadership to one of these followers, if one has every committed entry and no transfer is under way.
-    pub(in crate::core) fn hand_over_to_one_of(&mut self, fit: &[u64]) {
+    pub(super) fn hand_over_to_one_of(&mut self, fit: &[u64]) {
         let commit = self.commit();
         let best = fit.iter().copied().max_by_key(|id| self.acknowledged(*id));
         if let Some(id) = best.filter(|id| self.leads() && self.acknowledged(*id) >= commit)
@@ -464,7 +408,7 @@ impl Node {
     }
 
     /// Gives up leadership without choosing a successor. A sole voter keeps it.
-    pub(in crate::core) fn step_down(&mut self) {
+    pub(super) fn step_down(&mut self) {
         let voters = self.raw.raft.prs().conf().voters().ids().len();
         if self.leads() && voters > 1 {
             let term = self.term();
@@ -474,30 +418,21 @@ impl Node {
     }
 
     /// The followers whose next entry is no longer in this leader's log.
-    pub(in crate::core) fn behind(&self) -> Vec<u64> {
+    pub(super) fn behind(&self) -> Vec<u64> {
         let first = self.log().first_index();
         let progress = self.raw.raft.prs().iter();
         progress.filter(|(_, progress)| progress.next_idx < first).map(|(id, _)| *id).collect()
     }
 
-    /// The message that this broker has everything up to `index`, which is committed and durable here.
-    pub(in crate::core) fn acknowledge(&self, to: u64, index: Index) -> Message {
-        let raft = &self.raw.raft;
-        let (from, term, commit) = (raft.id, raft.term, index);
-        let mut message = Message { to, from, term, index, commit, ..Message::default() };
-        message.set_msg_type(MessageType::MsgAppendResponse);
-        message
-    }
-
     /// Tells raft that a message to this peer was lost.
-    pub(in crate::core) fn peer_lost(&mut self, peer: u64) {
+    pub(super) fn peer_lost(&mut self, peer: u64) {
         self.raw.report_unreachable(peer);
         self.bound_messages();
     }
 
     /// Limits the messages on their way to each peer. The limit is lower while the leader does not know that it has
     /// sent the peer everything.
-    pub(in crate::core) fn bound_messages(&mut self) {
+    pub(super) fn bound_messages(&mut self) {
         let last = self.log_end();
         let peers = self.raw.raft.prs().iter().filter(|(id, _)| **id != self.raw.raft.id);
         let bounds = peers.filter_map(|(id, progress)| match progress.state {
@@ -510,31 +445,25 @@ impl Node {
         }
     }
 
-    /// What raft wants to send to a follower and has to come from the disk first, with what to read for it.
-    pub(in crate::core) fn take_wanted(&mut self) -> Option<(Wanted, Vec<Fetch>)> {
-        self.storage_mut().take_wanted()
-    }
-
     /// Lets raft send what was read for it.
-    pub(in crate::core) fn handle_fetched(&mut self, Wanted { from, context }: Wanted) {
+    pub(super) fn handle_fetched(&mut self, Wanted { from, context }: Wanted) {
         self.storage_mut().set_fetched(Some(from));
         self.raw.on_entries_fetched(context);
         self.storage_mut().set_fetched(None);
     }
 
     /// How far this broker has applied, as it told raft last.
-    pub(in crate::core) fn applied_to(&self) -> Index {
+    pub(super) fn applied_to(&self) -> Index {
         self.raw.raft.raft_log.applied
     }
 
     /// Tells raft how far this broker has applied.
-    pub(in crate::core) fn applied(&mut self, index: Index) {
+    pub(super) fn applied(&mut self, index: Index) {
         self.raw.advance_apply_to(index);
     }
 
     /// True if raft has work for the core.
-    #[must_use]
-    pub(in crate::core) fn has_work(&self) -> bool {
+    pub(super) fn has_work(&self) -> bool {
         self.raw.has_ready()
     }
 
@@ -543,7 +472,7 @@ impl Node {
     ///
     /// # Errors
     /// If the log cannot be read. The broker must stop.
-    pub(in crate::core) fn work(&mut self) -> Result<Option<Work>, ReadError> {
+    pub(super) fn work(&mut self) -> Result<Option<Work>, ReadError> {
         if let Some(error) = self.storage_mut().failure() {
             return Err(error);
         }
@@ -591,7 +520,7 @@ impl Node {
     }
 
     /// Tells raft what has become durable, and returns the messages that waited for it.
-    pub(in crate::core) fn settle(&mut self) -> Vec<Message> {
+    pub(super) fn settle(&mut self) -> Vec<Message> {
         let durable = match sequor_wal::bugs::is_planted("ack-before-sync") && !self.leads() {
             true => self.log().generation(),
             false => self.log().durable_generation(),

@@ -106,7 +106,6 @@ impl Pace {
     }
 
     /// How long this broker has to wait for a processor, or for its own work. Microseconds.
-    #[must_use]
     pub(super) fn held_up_us(&self) -> u64 {
         self.held_up_us[1]
     }
@@ -135,7 +134,6 @@ impl Pace {
     }
 
     /// The current election timeout, as a multiple of the configured one.
-    #[must_use]
     pub(super) fn stretch(&self) -> u64 {
         self.caused_stretch().max(self.remembered.0)
     }
@@ -160,13 +158,11 @@ impl Pace {
     }
 
     /// The shortest of the last syncs, if it stretches the timeout. Microseconds.
-    #[must_use]
     pub(super) fn slow_sync_us(&self) -> Option<u64> {
         (self.stretch_by_disk() > 1).then(|| self.shortest_sync_us())
     }
 
     /// Minimum time without a leader before an election. Microseconds.
-    #[must_use]
     pub(super) fn election_us(&self) -> u64 {
         self.election_us * self.stretch()
     }

@@ -54,7 +54,7 @@ impl Replica {
         if now < self.next_spare {
             return None;
         }
-        self.node.log_mut().poll_spare()
+        self.log_mut().poll_spare()
     }
 
     /// How much of the log the page cache keeps. A leader sets no limit, because subscribers read from it, and slow
@@ -68,7 +68,7 @@ impl Replica {
         if matches!(prepared, Prepared::NoRoom { .. }) {
             self.next_spare = now + ROOM_RETRY_US;
         }
-        self.node.log_mut().handle_spare(prepared);
+        self.log_mut().handle_spare(prepared);
         self.has_had_reserve |= self.log().has_reserve();
         if self.lacking().is_some() {
             self.lacking_since.get_or_insert(now);

@@ -42,39 +42,11 @@ use sequor_state::machine::Machine;
 use sequor_wal::Index;
 
 use super::Replica;
+use super::syncing::{Measure, Syncing};
 use crate::core::time::Time;
 
 /// Minimum time after a stall in which no session ends, so that clients can keep theirs alive. Microseconds.
 pub(super) const EXPIRY_GRACE_US: u64 = 1_000_000;
-/// After this many election timeouts without its disk, a leader steps down in any case, because its peers' reports
-/// may be wrong. Count.
-const PATIENCE_TIMEOUTS: u64 = 100;
-
-/// What a leader does about a sync that takes long.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Measure {
-    Nothing,
-    Refuse,
-    HandOver,
-    StepDown,
-}
-
-/// The sync that is running, or that should be.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Syncing {
-    pub(super) since: Time,
-    /// Since when another broker could lead instead.
-    replaceable_since: Time,
-    /// When the core last checked this sync.
-    minded: Time,
-    taken: Measure,
-}
-
-impl Syncing {
-    pub(super) fn new(now: Time) -> Self {
-        Self { since: now, replaceable_since: now, minded: now, taken: Measure::Nothing }
-    }
-}
 
 /// Whether a message answers a heartbeat, and so says how its sender's disk is.
 pub(super) fn is_answer(message: &Message) -> bool {
@@ -89,7 +61,7 @@ fn is_majority_without_one(voters: usize, hung: usize) -> bool {
 impl Replica {
     /// Notes that the sync is done, or that the blocked write has begun.
     pub(super) fn end_stall(&mut self, now: Time) {
-        if let Some(stall) = self.syncing.take().filter(|syncing| syncing.taken >= Measure::Refuse) {
+        if let Some(stall) = self.syncing.take().filter(Syncing::is_stalled) {
             let grace = now + now.since(stall.since).max(EXPIRY_GRACE_US);
             self.spare_sessions(grace);
         }
@@ -124,22 +96,8 @@ impl Replica {
     pub(in crate::core) fn mind_the_disk(&mut self, now: Time, members: &Members) {
         let election_us = self.election_us();
         let is_replaceable = self.is_replaceable(now, members);
-        let Some(Syncing { since, replaceable_since, minded, taken }) = &mut self.syncing else { return };
-        // If the driver was held up, the core has heard no peer. It does not know whether another broker could lead.
-        let was_away = now.since(*minded) >= election_us / 2;
-        *minded = now;
-        if !is_replaceable || was_away {
-            *replaceable_since = now;
-        }
-        let due = match (now.since(*since), now.since(*replaceable_since)) {
-            (waited, _) if waited >= PATIENCE_TIMEOUTS * election_us => Measure::StepDown,
-            (_, replaceable) if replaceable >= 2 * election_us => Measure::StepDown,
-            (_, replaceable) if replaceable >= election_us => Measure::HandOver,
-            (waited, _) if waited >= election_us / 2 => Measure::Refuse,
-            _ => Measure::Nothing,
-        };
-        *taken = due;
-        match due {
+        let Some(syncing) = &mut self.syncing else { return };
+        match syncing.mind(now, is_replaceable, election_us) {
             Measure::Nothing | Measure::Refuse => {}
             Measure::HandOver => self.hand_over_beyond(now, self.node.log().durable()),
             Measure::StepDown => self.node.step_down(),
@@ -201,7 +159,7 @@ impl Replica {
 
     /// True while the current sync takes so long that a leader stops writing.
     pub(in crate::core) fn is_stalled(&self) -> bool {
-        self.syncing.is_some_and(|syncing| syncing.taken >= Measure::Refuse)
+        self.syncing.is_some_and(|syncing| syncing.is_stalled())
     }
 }
 

@@ -46,7 +46,6 @@ const READ_AHEAD: Index = 16;
 impl LogStorage {
     /// Storage over a recovered log. Everything up to `commit` was already known to be committed. `conf` is the
     /// configuration after the last applied entry.
-    #[must_use]
     pub(super) fn new(log: Log, conf: ConfState, commit: Index) -> Self {
         let commit = commit.min(log.last_index());
         let commit = commit.max(surely_committed(&log, commit));
@@ -148,7 +147,6 @@ fn surely_committed(log: &Log, commit: Index) -> Index {
 }
 
 /// Turns an entry of the log into one of raft.
-#[must_use]
 pub(super) fn to_raft(entry: Entry) -> RaftEntry {
     let mut out =
         RaftEntry { index: entry.index, term: entry.term, data: entry.data, ..RaftEntry::default() };
@@ -160,7 +158,6 @@ pub(super) fn to_raft(entry: Entry) -> RaftEntry {
 }
 
 /// Turns an entry of raft into one of the log.
-#[must_use]
 pub(in crate::core) fn from_raft(entry: &RaftEntry) -> Entry {
     let kind = match entry.get_entry_type() {
         EntryType::EntryNormal => Kind::Normal,

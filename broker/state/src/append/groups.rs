@@ -13,21 +13,20 @@
 //! An append costs nothing for filters that take none of it. Groups with the same filter have one counter. An append
 //! touches a group only if it brings the first record that the group lacks, or one that the group skips.
 
-use std::ops::Bound;
+use std::ops::{Bound, Range};
 use std::sync::Arc;
 
 use bytes::Bytes;
 use imbl::{OrdMap, OrdSet};
 use sequor_client::protocol::batch::Batch;
 use sequor_client::protocol::{
-    COUNTED, Counted, Filter, Group, Keys, Lag, Offset, Op as _, POSITIONS, ProducerId, Refusal, Revision,
-    Sieve, Subscribe,
+    COUNTED, Counted, Filter, Group, Keys, Lag, Offset, Op as _, POSITIONS, Refusal, Revision, Sieve,
+    Subscribe,
 };
 use serde::{Deserialize, Serialize};
 
-use crate::keys::kv::Written;
-use crate::machine::Machine;
-use crate::ops::Commit;
+use crate::keys::commit::Commit;
+use crate::keys::kv::{Kv, Written};
 use crate::tally::Tally;
 
 /// Largest value that can be a group: with its filter, it fits into a page of a list. Bytes.
@@ -299,32 +298,29 @@ impl Groups {
             }
         }
     }
-}
 
-/// The group that a key has as its value. None for a divided group, and for what is no group.
-fn read(key: &Bytes, value: &[u8]) -> Option<Group> {
-    let group: Group = (value.len() <= GROUP_BYTES_MAX).then(|| postcard::from_bytes(value).ok())??;
-    let can_read = Subscribe { from: group.position, filter: group.filter.clone() }.check().is_ok();
-    (can_read && group.partitions.is_none() && group.key() == key).then_some(group)
-}
-
-impl Machine {
-    /// How far the groups with these keys are behind, at this log time.
-    pub fn lags(&self, keys: &Keys, log_time_ms: u64) -> impl Iterator<Item = Lag> {
-        self.groups.within(keys).map(move |(_, followed)| self.lag(followed, log_time_ms))
+    /// How far the groups with these keys are behind, at this log time. Clients can read the offsets of `log`.
+    pub(crate) fn lags(
+        &self,
+        keys: &Keys,
+        kv: &Kv,
+        log: Range<Offset>,
+        now_ms: u64,
+    ) -> impl Iterator<Item = Lag> {
+        self.within(keys).map(move |(_, followed)| self.lag(followed, kv, log.clone(), now_ms))
     }
 
-    fn lag(&self, followed: &Followed, log_time_ms: u64) -> Lag {
+    fn lag(&self, followed: &Followed, kv: &Kv, log: Range<Offset>, log_time_ms: u64) -> Lag {
         let Followed { group, place, .. } = followed;
-        let counter = &self.groups.counters[&group.filter];
+        let counter = &self.counters[&group.filter];
         let (earlier, later) = (followed.earlier(), counter.records.saturating_sub(place.done));
         let open = match earlier {
-            0 => place.open.unwrap_or(self.end),
+            0 => place.open.unwrap_or(log.end),
             _ => place.earlier.map_or(group.position, |counted| counted.open),
         };
         let count = |kind: &str, name: &str| {
             let (from, until) = (format!("\0{kind}\0{name}\0"), format!("\0{kind}\0{name}\x01"));
-            self.kv.count(from.as_bytes(), Some(until.as_bytes())) as u64
+            kv.count(from.as_bytes(), Some(until.as_bytes())) as u64
         };
         Lag {
             group: (**group).clone(),
@@ -332,7 +328,7 @@ impl Machine {
             is_counted: earlier == 0 || place.earlier.is_some(),
             open: open.max(group.position),
             until: if later > 0 { counter.end } else { place.since },
-            first: self.first,
+            first: log.start,
             waiting_ms: if earlier + later > 0 { log_time_ms.saturating_sub(place.waits_from_ms) } else { 0 },
             members: count("lock", &format!("consumer/{}", group.family())),
             set_aside: count("set-aside", &group.name),
@@ -341,21 +337,25 @@ impl Machine {
         }
     }
 
-    /// Checks that no group may still have to find records by the name of this producer.
+    /// Checks that no group may still have to find records by the name of a producer, whose records end at `reach`.
     ///
     /// # Errors
     /// [`Refusal::Unprocessed`].
-    pub(crate) fn check_processed(&self, id: ProducerId) -> Result<(), Refusal> {
-        let Some(name) = self.producers.name(id) else { return Ok(()) };
-        let reach = self.producers.get(id, self.tokens.0)?.reach().unwrap_or(self.end);
+    pub(crate) fn check_processed(
+        &self,
+        name: &str,
+        reach: Offset,
+        kv: &Kv,
+        log: Range<Offset>,
+    ) -> Result<(), Refusal> {
         let reads =
             |it: &&Followed| it.group.filter.producer.is_some() && it.group.filter.takes_producer(name);
         for Lag { group, records, open, until, .. } in
-            self.groups.all.values().filter(reads).map(|it| self.lag(it, 0))
+            self.all.values().filter(reads).map(|it| self.lag(it, kv, log.clone(), 0))
         {
             // A group skips its own results.
-            let offset = open.max(self.first);
-            if records > 0 && offset < reach.min(until) && group.own() != **name {
+            let offset = open.max(log.start);
+            if records > 0 && offset < reach.min(until) && group.own() != name {
                 return Err(Refusal::Unprocessed {
                     group: group.family().to_owned(),
                     producer: name.to_string(),
@@ -365,4 +365,11 @@ impl Machine {
         }
         Ok(())
     }
+}
+
+/// The group that a key has as its value. None for a divided group, and for what is no group.
+fn read(key: &Bytes, value: &[u8]) -> Option<Group> {
+    let group: Group = (value.len() <= GROUP_BYTES_MAX).then(|| postcard::from_bytes(value).ok())??;
+    let can_read = Subscribe { from: group.position, filter: group.filter.clone() }.check().is_ok();
+    (can_read && group.partitions.is_none() && group.key() == key).then_some(group)
 }

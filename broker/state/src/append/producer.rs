@@ -35,7 +35,7 @@ use sequor_client::protocol::{
 use serde::{Deserialize, Serialize};
 
 use super::window::{Slot, Window};
-use crate::ops::{Commit, Outcome};
+use crate::keys::commit::{Commit, Outcome};
 use crate::tally::{Tally, halves};
 
 /// What the table knows of one name or one session. A session has an empty name.
@@ -252,7 +252,8 @@ impl Producer {
     }
 
     /// What a seal up to and including `sequence` would do. `Ok(Err(…))` if the fate of that number is already known.
-    /// `Ok(Ok(first))` if it would seal all numbers from `first` on.
+    /// `Ok(Ok(first))` if it would seal all numbers from `first` on. It is refused if the producer is retired, if the
+    /// epoch is not the current one, if the number is too far ahead, or if there are too many sealed intervals.
     pub(crate) fn judge_seal(
         &self,
         epoch: Epoch,
@@ -270,6 +271,14 @@ impl Producer {
             return Err(Refusal::SealsFull { limit: SEALS_MAX as u64 });
         }
         Ok(Ok(self.next))
+    }
+
+    /// Judges a retirement: `Ok(Some(…))` if the producer is already retired.
+    pub(crate) fn judge_retire(&self, epoch: Epoch) -> Result<Option<wire::Retired>, Refusal> {
+        if self.retired {
+            return Ok(Some(wire::Retired { next: self.next }));
+        }
+        self.check_epoch(epoch).map(|()| None)
     }
 
     /// Whether the number before `next` is sealed.

@@ -19,11 +19,12 @@ use imbl::OrdMap;
 use sequor_client::protocol::batch::Batch;
 use sequor_client::protocol::encoding::size_of;
 use sequor_client::protocol::{
-    self as wire, Epoch, Instance, Offset, ProducerId, Refusal, Resolved, Retired, Sequence,
+    self as wire, Epoch, Instance, Offset, ProducerId, Refusal, Retired, Sequence,
 };
+use serde::{Deserialize, Serialize};
 
 use super::producer::{Image, Producer};
-use crate::ops::{Commit, Granted};
+use crate::keys::commit::Commit;
 use crate::page::page;
 use crate::tally::Tally;
 
@@ -51,6 +52,15 @@ pub enum OpenVerdict {
     Raise(ProducerId, Epoch),
     /// The same instance has already opened the name. Nothing changes.
     Held(wire::Producer),
+}
+
+/// What the leader grants to an `open`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Granted {
+    /// The id that stands for the name.
+    pub id: ProducerId,
+    /// The epoch.
+    pub epoch: Epoch,
 }
 
 impl Producers {
@@ -94,67 +104,10 @@ impl Producers {
         self.get(batch.producer(), tokens)?.judge_append(batch)
     }
 
-    /// Judges a transaction that wants the numbers from the first up to, but not including, the last.
-    ///
-    /// # Errors
-    /// The same as for an append.
-    pub(crate) fn judge_commit(
-        &self,
-        id: ProducerId,
-        epoch: Epoch,
-        numbers: (Sequence, Sequence),
-        digest: [u8; 16],
-        tokens: u64,
-    ) -> Result<TransactionVerdict, Refusal> {
-        self.get(id, tokens)?.judge_commit(epoch, numbers, digest)
-    }
-
     /// Whether this is the next number of a producer in this epoch.
     pub(crate) fn expects(&self, id: ProducerId, epoch: Epoch, first: Sequence) -> bool {
         let is_expected = |producer: &Producer| (producer.epoch, producer.next) == (epoch, first);
         self.by_id.get(&id).is_some_and(|producer| !producer.retired && is_expected(producer))
-    }
-
-    /// Judges a seal: `Ok(Err(…))` if the number's fate is already known, `Ok(Ok(first))` if the seal would cover all
-    /// numbers from `first` up to and including this one.
-    ///
-    /// # Errors
-    /// If there is no such producer, if it is retired, if the epoch is not the current one, if the number is too far
-    /// ahead, or if the producer has too many sealed intervals.
-    pub fn judge_seal(
-        &self,
-        id: ProducerId,
-        epoch: Epoch,
-        sequence: Sequence,
-        tokens: u64,
-    ) -> Result<Result<Sequence, Resolved>, Refusal> {
-        self.get(id, tokens)?.judge_seal(epoch, sequence)
-    }
-
-    /// Judges a retirement: `Ok(Some(…))` if the producer is already retired.
-    ///
-    /// # Errors
-    /// If there is no such producer, or if the epoch is not the current one.
-    pub fn judge_retire(
-        &self,
-        id: ProducerId,
-        epoch: Epoch,
-        tokens: u64,
-    ) -> Result<Option<Retired>, Refusal> {
-        let producer = self.get(id, tokens)?;
-        if producer.retired {
-            return Ok(Some(Retired { next: producer.next }));
-        }
-        producer.check_epoch(epoch)?;
-        Ok(None)
-    }
-
-    /// What became of one sequence number of a producer.
-    ///
-    /// # Errors
-    /// If there is no such producer, or if it is retired.
-    pub fn resolve(&self, id: ProducerId, sequence: Sequence, tokens: u64) -> Result<Resolved, Refusal> {
-        self.get(id, tokens)?.resolve(sequence)
     }
 
     /// The producer with this name.
@@ -215,8 +168,7 @@ impl Producers {
             if !producer.name.is_empty() {
                 producers.by_name.insert(Arc::clone(&producer.name), id);
             }
-            producers.tally += producer.tally(id);
-            producers.by_id.insert(id, producer);
+            producers.add(id, producer);
         }
         producers
     }

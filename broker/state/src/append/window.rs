@@ -14,7 +14,7 @@ use std::sync::Arc;
 use sequor_client::protocol::{Epoch, Offset, Sequence};
 use serde::{Deserialize, Serialize};
 
-use crate::ops::Outcome;
+use crate::keys::commit::Outcome;
 use crate::tally::{Tally, halves};
 
 /// Extra room for new batches in each copy. Count.

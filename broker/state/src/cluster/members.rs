@@ -118,26 +118,14 @@ impl Members {
     pub fn after(&self, asked: &ChangeMember) -> Result<Option<Self>, Refusal> {
         let id = asked.member;
         let refuse = |why| Err(Refusal::Member { member: id, why });
-        let known = self.get(id);
-        let is_done = match (&asked.change, known) {
-            (MemberChange::Add { certificate, .. }, Some(known)) => known.member.certificate == *certificate,
-            // Who leads is no part of the state: see `membership.rs`.
-            (MemberChange::Promote | MemberChange::Lead, Some(known)) => {
-                matches!(known.seat, Seat::Voter | Seat::Joining)
-            }
-            (MemberChange::Remove, Some(known)) => matches!(known.seat, Seat::Leaving | Seat::Left),
-            (MemberChange::Remove, None) => self.has_left(id),
-            (MemberChange::Move { address }, Some(known)) => known.member.address == *address,
-            (_, None) => false,
-        };
-        if is_done {
+        if self.has_done(asked) {
             return Ok(None);
         }
         if self.is_changing() {
             return refuse(Objection::Changing);
         }
         let mut after = self.clone();
-        match (&asked.change, known) {
+        match (&asked.change, self.get(id)) {
             (MemberChange::Add { .. }, Some(_)) => return refuse(Objection::Taken { by: id }),
             (MemberChange::Add { address, certificate, replaces }, None) => {
                 if id <= self.newest {
@@ -178,6 +166,21 @@ impl Members {
             return refuse(Objection::LastVoter);
         }
         Ok(Some(after))
+    }
+
+    /// Whether the members are already as a change would make them.
+    fn has_done(&self, asked: &ChangeMember) -> bool {
+        match (&asked.change, self.get(asked.member)) {
+            (MemberChange::Add { certificate, .. }, Some(known)) => known.member.certificate == *certificate,
+            // Who leads is no part of the state: see `membership.rs`.
+            (MemberChange::Promote | MemberChange::Lead, Some(known)) => {
+                matches!(known.seat, Seat::Voter | Seat::Joining)
+            }
+            (MemberChange::Remove, Some(known)) => matches!(known.seat, Seat::Leaving | Seat::Left),
+            (MemberChange::Remove, None) => self.has_left(asked.member),
+            (MemberChange::Move { address }, Some(known)) => known.member.address == *address,
+            (_, None) => false,
+        }
     }
 
     /// Another member with the address or the certificate of this one.

@@ -6,3 +6,4 @@ pub mod genesis;
 pub mod members;
 pub mod quotas;
 mod renewal;
+pub(crate) mod rules;

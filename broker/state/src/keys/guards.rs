@@ -7,8 +7,6 @@
 //! The scope stays guarded when the lease ends. From then on nobody may write there, until a transaction guards the
 //! scope again or removes the guard. While the lease is alive, only a client that carries the token can guard the
 //! scope for another lease.
-//!
-//! Only the leader checks tokens, when it admits a request. The log holds only what the leader has admitted.
 
 use std::ops::Bound;
 
@@ -19,17 +17,17 @@ use sequor_client::protocol::{
 };
 use serde::{Deserialize, Serialize};
 
+use super::commit::Commit;
 use super::kv::Written;
-use crate::machine::Machine;
-use crate::ops::{Commit, Effect};
+use crate::leases::sessions::Sessions;
 use crate::page::page;
 use crate::tally::Tally;
 
 /// The holder of a guarded scope.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Holder {
-    token: Token,
-    lease: ProducerId,
+    pub(super) token: Token,
+    pub(super) lease: ProducerId,
 }
 
 /// All guards. A clone is O(1).
@@ -99,12 +97,50 @@ impl Guards {
         self.by_scope.keys().find(is_within)
     }
 
-    fn of_producer(&self, name: &str) -> Option<&Scope> {
+    pub(super) fn of_producer(&self, name: &str) -> Option<&Scope> {
         self.by_scope.get_key_value(&Scope::Producer(name.to_owned())).map(|(scope, _)| scope)
     }
 
-    fn of_everything(&self) -> Option<&Scope> {
+    pub(super) fn of_everything(&self) -> Option<&Scope> {
         self.by_scope.get_key_value(&Scope::Log).map(|(scope, _)| scope)
+    }
+
+    /// The guards that cover the keys that a commit writes.
+    pub(super) fn of_commit(&self, commit: &Commit) -> Vec<&Scope> {
+        let mut guards = Vec::new();
+        for written in &commit.written {
+            let (guard, is_reserved) = match written {
+                Written::Put { key, .. } => (self.of_key(key), key.first() == Some(&0)),
+                Written::Delete { keys, .. } => {
+                    let is_reserved = matches!(keys, Keys::One(key) if key.first() == Some(&0));
+                    (self.of_keys(keys), is_reserved)
+                }
+            };
+            guards.extend(guard.or_else(|| self.of_everything().filter(|_| !is_reserved)));
+        }
+        guards
+    }
+
+    /// The holder of a scope, if that is guarded.
+    pub(super) fn holder(&self, scope: &Scope) -> Option<Holder> {
+        self.by_scope.get(scope).copied()
+    }
+
+    /// A page of the guards, for display. It begins with the scope `from`, or behind it if that is not guarded.
+    pub(crate) fn list(&self, from: Option<&Scope>, limit: u32, sessions: &Sessions) -> wire::Guards {
+        let from = from.map_or(Bound::Unbounded, Bound::Included);
+        let (shown, next) =
+            page(self.by_scope.range::<_, Scope>((from, Bound::Unbounded)), limit, |(scope, _)| {
+                scope.name_bytes()
+            });
+        let show = |(scope, holder): (&Scope, &Holder)| {
+            let is_held = sessions.lives(holder.lease);
+            Guard { scope: scope.clone(), token: holder.token, lease: holder.lease, is_held }
+        };
+        wire::Guards {
+            guards: shown.into_iter().map(show).collect(),
+            next: next.map(|(scope, _)| scope.clone()),
+        }
     }
 
     /// Number of guards.
@@ -141,100 +177,6 @@ pub(crate) fn token_after(at: Revision) -> Token {
 fn tally_of(scope: &Scope, Holder { token, lease }: Holder) -> Tally {
     let scope = postcard::to_stdvec(scope).expect("it came as such");
     Tally::of([Tally::of_bytes(&scope).0, token.0, lease.0])
-}
-
-impl Machine {
-    /// A page of the guards, for display. It begins with the scope `from`, or behind it if that is not guarded.
-    pub(crate) fn list_guards(&self, from: Option<&Scope>, limit: u32) -> wire::Guards {
-        let from = from.map_or(Bound::Unbounded, Bound::Included);
-        let (shown, next) =
-            page(self.guards.by_scope.range::<_, Scope>((from, Bound::Unbounded)), limit, |(scope, _)| {
-                scope.name_bytes()
-            });
-        let show = |(scope, holder): (&Scope, &Holder)| {
-            let is_held = self.sessions.lives(holder.lease);
-            Guard { scope: scope.clone(), token: holder.token, lease: holder.lease, is_held }
-        };
-        wire::Guards {
-            guards: shown.into_iter().map(show).collect(),
-            next: next.map(|(scope, _)| scope.clone()),
-        }
-    }
-
-    /// Checks whether a client that carries these tokens may write all these effects.
-    ///
-    /// # Errors
-    /// [`Refusal::Guarded`].
-    pub fn check_tokens(&self, effects: &[Effect], tokens: &[Token]) -> Result<(), Refusal> {
-        if self.guards.by_scope.is_empty() || sequor_wal::bugs::is_planted("tokens-ignored") {
-            return Ok(());
-        }
-        let granted = effects.iter().flat_map(|effect| match effect {
-            Effect::Commit(done) => &done.op.guards[..],
-            _ => &[],
-        });
-        let granted: Vec<_> = granted.collect();
-        for (scope, lease) in &granted {
-            let holder = self
-                .guards
-                .by_scope
-                .get(scope)
-                .filter(|holder| lease.is_some_and(|lease| lease != holder.lease));
-            if let Some(Holder { token, lease }) = holder.copied()
-                && self.sessions.lives(lease)
-                && !tokens.contains(&token)
-            {
-                return Err(Refusal::Guarded { scope: scope.clone(), token, is_held: true });
-            }
-        }
-        for scope in effects.iter().flat_map(|effect| self.guards_on(effect)) {
-            let Holder { token, lease } = self.guards.by_scope[scope];
-            let is_held = self.sessions.lives(lease);
-            let is_granted = granted.iter().any(|(granted, _)| granted == scope);
-            let is_forgotten = sequor_wal::bugs::is_planted("guard-lost-with-lease") && !is_held;
-            let may_write = is_granted || is_held && tokens.contains(&token) || is_forgotten;
-            if !may_write {
-                return Err(Refusal::Guarded { scope: scope.clone(), token, is_held });
-            }
-        }
-        Ok(())
-    }
-
-    /// The guards that cover what an effect writes.
-    fn guards_on(&self, effect: &Effect) -> Vec<&Scope> {
-        let producer = |name: &str| {
-            self.guards.of_producer(name).into_iter().chain(self.guards.of_everything()).collect()
-        };
-        let named = |id| self.producers.name(id).map(|name| producer(name));
-        match effect {
-            Effect::Append(done) => named(done.op.batch.producer())
-                .unwrap_or_else(|| self.guards.of_everything().into_iter().collect()),
-            Effect::Open(done) => producer(&done.op.name),
-            Effect::Resolve(done) => named(done.op.producer).unwrap_or_default(),
-            Effect::Retire(done) => named(done.op.producer).unwrap_or_default(),
-            Effect::Commit(done) => {
-                let name = self.producers.name(done.op.producer);
-                let of_name = name.and_then(|name| self.guards.of_producer(name));
-                of_name.into_iter().chain(self.guards_on_keys(&done.op)).collect()
-            }
-            _ => Vec::new(),
-        }
-    }
-
-    fn guards_on_keys(&self, commit: &Commit) -> Vec<&Scope> {
-        let mut guards = Vec::new();
-        for written in &commit.written {
-            let (guard, is_reserved) = match written {
-                Written::Put { key, .. } => (self.guards.of_key(key), key.first() == Some(&0)),
-                Written::Delete { keys, .. } => {
-                    let is_reserved = matches!(keys, Keys::One(key) if key.first() == Some(&0));
-                    (self.guards.of_keys(keys), is_reserved)
-                }
-            };
-            guards.extend(guard.or_else(|| self.guards.of_everything().filter(|_| !is_reserved)));
-        }
-        guards
-    }
 }
 
 #[cfg(test)]

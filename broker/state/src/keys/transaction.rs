@@ -1,17 +1,4 @@
-//! Transactions: the leader compares, decides and carries them out against the head state, before it writes anything.
-//!
-//! ```text
-//!   Transact ──► its numbers: refused | done before | next
-//!                                          │            │
-//!                       at the old revision▼            ▼at the newest one
-//!                                        compares ──► a branch ──► its steps ──► results
-//!                                                                       └──────► a Commit and a batch, in one entry
-//! ```
-//!
-//! A client may repeat a transaction that was done before. Then the leader evaluates it again, at the revision of the
-//! first time. So the client gets exactly the same answer, even if a compare had failed, and the leader has to
-//! remember only a digest and an [`Outcome`]. If that revision is compacted, or takes too long to read, the answer comes
-//! from the outcome: the client learns which branch was taken, but not what it has read.
+//! A decoded transaction, and the reader that carries out its steps. `ops/transact.rs` decides it.
 //!
 //! A step sees what the steps before it have done. The reader keeps those changes aside (`own`, `gone`), and the
 //! state stays as it is.
@@ -26,7 +13,7 @@ use std::ops::Bound;
 
 use bytes::Bytes;
 use sequor_client::protocol::batch::Batch;
-use sequor_client::protocol::limits::{KV_BYTES_MAX, LEASE_KEYS_BYTES_MAX};
+use sequor_client::protocol::limits::KV_BYTES_MAX;
 use sequor_client::protocol::{
     Branch, Changed, Compare, Epoch, Field, IdempotencyKey, KeyValue, Keys, Offset, ProducerId, Query,
     Refusal, Relation, Response, Revision, Scope, Selection, Sequence, Step, StepResult, Transact,
@@ -34,15 +21,13 @@ use sequor_client::protocol::{
 };
 use xxhash_rust::xxh3::xxh3_128;
 
+use super::commit::{Commit, Outcome};
 use super::guards::token_after;
 use super::key_ranges::KeyRanges;
 use super::kv::merged::{Merged, Source as Sorted};
 use super::kv::version::{Place, Value, Version};
-use super::kv::{Kv, Written, load_of};
-use crate::append::producers::TransactionVerdict;
-use crate::effect::u64_at;
-use crate::machine::Machine;
-use crate::ops::{Commit, Done, Effect, Outcome, Verdict, Write};
+use super::kv::{Kv, Written};
+use crate::effect::{readable, u64_at};
 
 /// Size of an answer beyond its items, and of an item beyond its key and value. Bytes.
 const ITEM_BYTES: usize = 48;
@@ -104,7 +89,7 @@ pub struct Transaction {
     then: Option<Batch>,
     otherwise: Option<Batch>,
     /// Digest of everything that decides what the transaction does.
-    digest: [u8; 16],
+    pub(crate) digest: [u8; 16],
     /// Maximum size of the transaction in an entry. Bytes.
     pub(crate) bytes_max: usize,
 }
@@ -150,22 +135,47 @@ impl Transaction {
         }
     }
 
-    fn end(&self) -> Sequence {
+    pub(crate) fn end(&self) -> Sequence {
         self.asked.first.plus(self.asked.count.into())
     }
 
     /// The branch that is taken if all conditions hold, or the other one; and its records.
-    fn branch(&self, holds: bool) -> (&Branch, Option<&Batch>) {
+    pub(crate) fn branch(&self, holds: bool) -> (&Branch, Option<&Batch>) {
         match holds {
             true => (&self.asked.then, self.then.as_ref()),
             false => (&self.asked.otherwise, self.otherwise.as_ref()),
         }
     }
 
+    /// What the log holds of this transaction, after the reader has carried it out with this answer.
+    pub(crate) fn commit(&self, reader: Reader<'_>, answer: &Transacted) -> Commit {
+        let (asked, (_, batch)) = (&self.asked, self.branch(answer.unmet.is_none()));
+        let number = answer.results.iter().find_map(|result| match result {
+            StepResult::Deleted { count: number, .. } | StepResult::Added { sum: number } => Some(*number),
+            _ => None,
+        });
+        Commit {
+            producer: asked.producer,
+            epoch: asked.epoch,
+            first: asked.first,
+            count: asked.count - batch.map_or(0, Batch::count),
+            settled: asked.settled,
+            once: asked.once,
+            digest: self.digest,
+            at: reader.at,
+            unmet: answer.unmet.as_ref().map(|unmet| unmet.compare),
+            number: number.unwrap_or_default(),
+            written: reader.written,
+            guards: reader.guards,
+            values: reader.put.into(),
+            values_at: 0,
+        }
+    }
+
     /// The answer to a repetition, without a look at any key. `end` is where the log ended before the transaction.
-    fn recall(&self, Outcome { at, unmet, writes, number }: Outcome, end: Offset) -> Response {
+    pub(crate) fn recall(&self, Outcome { at, unmet, writes, number }: Outcome, end: Offset) -> Response {
         let ((branch, batch), mut number) = (self.branch(unmet.is_none()), Some(number));
-        let result = |step: &Step| match step {
+        let mut result = |step: &Step| match step {
             Step::Put { previous: false, .. } => Some(StepResult::Put { previous: None }),
             Step::Delete { previous, .. } => {
                 let count = number.take().filter(|_| !previous)?;
@@ -178,12 +188,7 @@ impl Transaction {
         };
         Response::Transacted(Transacted {
             unmet: unmet.map(|compare| Unmet { compare, found: None }),
-            results: branch
-                .steps
-                .iter()
-                .map(result)
-                .map(|known| known.unwrap_or(StepResult::Forgotten))
-                .collect(),
+            results: branch.steps.iter().map(|step| result(step).unwrap_or(StepResult::Forgotten)).collect(),
             revision: at.plus(writes.into()),
             offset: batch.map(|_| end),
             end: end.plus(batch.map_or(0, Batch::count).into()),
@@ -194,7 +199,7 @@ impl Transaction {
 
 /// Reads a batch of a transaction. The batch must have the last of the transaction's sequence numbers.
 fn read_batch(batch: Bytes, asked: &Transact) -> Result<Batch, Refusal> {
-    let batch = Write::check(batch)?;
+    let batch = readable(batch)?;
     let end = asked.first.plus(asked.count.into());
     let is_its =
         (batch.producer(), batch.epoch(), batch.end_sequence()) == (asked.producer, asked.epoch, end);
@@ -202,136 +207,6 @@ fn read_batch(batch: Bytes, asked: &Transact) -> Result<Batch, Refusal> {
         return Ok(batch);
     }
     Err(Refusal::Malformed { what: Field::Transaction })
-}
-
-impl Machine {
-    /// Decides what a transaction does to this state. The state stays as it is.
-    ///
-    /// # Errors
-    /// Why the transaction is refused.
-    pub(crate) fn transact(
-        &self,
-        transaction: &Transaction,
-        values: &dyn Values,
-    ) -> Result<Verdict, Refusal> {
-        let asked = &transaction.asked;
-        let (first, end) = (asked.first, transaction.end());
-        let standing = match asked.once {
-            Some(once) => self.once.judge(once, transaction.digest, self.log_time_ms)?,
-            None => self.producers.judge_commit(
-                asked.producer,
-                asked.epoch,
-                (first, end),
-                transaction.digest,
-                self.tokens.0,
-            )?,
-        };
-        let (at, log_end) = match standing {
-            TransactionVerdict::Next => (self.kv.revision(), self.end),
-            TransactionVerdict::Done { outcome, end } if outcome.at < self.kv.oldest() => {
-                return Ok(Verdict::Known(transaction.recall(outcome, end)));
-            }
-            TransactionVerdict::Done { .. } if sequor_wal::bugs::is_planted("retry-judged-anew") => {
-                (self.kv.revision(), self.end)
-            }
-            TransactionVerdict::Done { outcome, end } => (outcome.at, end),
-        };
-        let mut reader = Reader::new(&self.kv, at, values, LOOKS_MAX);
-        let is_blind = sequor_wal::bugs::is_planted("commit-not-compared") && transaction.then.is_some();
-        let unmet = if is_blind { None } else { reader.first_unmet(&asked.when, log_end)? };
-        let (branch, batch) = transaction.branch(unmet.is_none());
-        if standing == TransactionVerdict::Next {
-            self.check_leases(&branch.steps)?;
-        }
-        let mut results = Vec::with_capacity(branch.steps.len());
-        let taken =
-            branch.steps.iter().try_for_each(|step| reader.take(step).map(|result| results.push(result)));
-        match standing {
-            // The same transaction has found fewer versions in its way the first time.
-            TransactionVerdict::Done { outcome, end } if reader.is_spent() => {
-                return Ok(Verdict::Known(transaction.recall(outcome, end)));
-            }
-            _ => taken?,
-        }
-        if reader.is_spent() {
-            let (found, limit) = (reader.looks.get() as u64, LOOKS_MAX as u64);
-            return Err(Refusal::TooLarge { what: Field::Looks, found, limit });
-        }
-        let Reader { written, guards, put, .. } = reader;
-        let records = batch.map_or(0, Batch::count);
-        let number = results.iter().find_map(|result| match result {
-            StepResult::Deleted { count: number, .. } | StepResult::Added { sum: number } => Some(*number),
-            _ => None,
-        });
-        let failed = unmet.as_ref().map(|unmet| unmet.compare);
-        let response = Response::Transacted(Transacted {
-            unmet,
-            results,
-            revision: if written.is_empty() { at } else { at.plus(1) },
-            offset: batch.map(|_| log_end),
-            end: log_end.plus(records.into()),
-            duplicate: standing != TransactionVerdict::Next,
-        });
-        if standing != TransactionVerdict::Next {
-            return Ok(Verdict::Known(response));
-        }
-        let commit = Commit {
-            producer: asked.producer,
-            epoch: asked.epoch,
-            first,
-            count: asked.count - records,
-            settled: asked.settled,
-            once: asked.once,
-            digest: transaction.digest,
-            at,
-            unmet: failed,
-            number: number.unwrap_or_default(),
-            written,
-            guards,
-            values: put.into(),
-            values_at: 0,
-        };
-        let mut effects = vec![Effect::Commit(Done { op: commit, stamp: () })];
-        if let Some(batch) = batch {
-            let write = Write { batch: batch.clone(), settled: asked.settled };
-            effects.push(Effect::Append(Done { op: write, stamp: crate::ops::Place { offset: log_end } }));
-        }
-        Ok(Verdict::Commit(effects, response))
-    }
-
-    /// Checks that the leases in these steps are alive and have room for the new keys, and that the scopes can be
-    /// guarded.
-    fn check_leases(&self, steps: &[Step]) -> Result<(), Refusal> {
-        let mut loads = BTreeMap::new();
-        let mut scopes: Vec<&Scope> = Vec::new();
-        for step in steps {
-            let lease = match step {
-                Step::Put { key, lease: Some(lease), .. } => {
-                    *loads.entry(*lease).or_insert_with(|| self.kv.load(*lease)) += load_of(key);
-                    *lease
-                }
-                Step::Guard { scope, lease } => {
-                    self.guards.judge(scope)?;
-                    if let Some(by) = scopes.iter().find(|other| other.overlaps(scope)) {
-                        return Err(Refusal::GuardOverlaps { scope: scope.clone(), by: (*by).clone() });
-                    }
-                    scopes.push(scope);
-                    *lease
-                }
-                _ => continue,
-            };
-            if !self.sessions.lives(lease) {
-                return Err(Refusal::NoSuchLease { lease });
-            }
-        }
-        match loads.into_values().max().filter(|load| *load > LEASE_KEYS_BYTES_MAX) {
-            Some(load) => {
-                let (found, limit) = (load as u64, LEASE_KEYS_BYTES_MAX as u64);
-                Err(Refusal::TooLarge { what: Field::LeaseKeys, found, limit })
-            }
-            None => Ok(()),
-        }
-    }
 }
 
 /// The version of a key, from the state or from an earlier step.
@@ -379,17 +254,17 @@ pub struct Reader<'a> {
 impl<'a> Reader<'a> {
     /// Reads one page at a revision, which must be readable.
     pub fn of_page(kv: &'a Kv, at: Revision, values: &'a dyn Values) -> Self {
-        Self::new(kv, at, values, PAGE_LOOKS_MAX)
+        Self { looks_max: PAGE_LOOKS_MAX, ..Self::new(kv, at, values) }
     }
 
-    fn new(kv: &'a Kv, at: Revision, values: &'a dyn Values, looks_max: usize) -> Self {
+    pub(crate) fn new(kv: &'a Kv, at: Revision, values: &'a dyn Values) -> Self {
         Self {
             kv,
             at,
             values,
             room: KV_BYTES_MAX,
             looks: Cell::default(),
-            looks_max,
+            looks_max: LOOKS_MAX,
             own: BTreeMap::new(),
             gone: KeyRanges::default(),
             written: Vec::new(),
@@ -582,7 +457,7 @@ impl<'a> Reader<'a> {
     }
 
     /// The first condition that does not hold.
-    fn first_unmet(&mut self, when: &[Compare], end: Offset) -> Result<Option<Unmet>, Refusal> {
+    pub(crate) fn first_unmet(&mut self, when: &[Compare], end: Offset) -> Result<Option<Unmet>, Refusal> {
         for (at, compare) in (0..).zip(when) {
             if let Some(found) = self.contradiction(compare, end)? {
                 return Ok(Some(Unmet { compare: at, found }));
@@ -644,6 +519,23 @@ impl<'a> Reader<'a> {
             return Ok(is == Relation::NotEqual);
         }
         Ok(is.holds(&self.value(found)?, value))
+    }
+
+    /// Carries out the steps of a branch. They are refused if the reader is spent after them.
+    pub(crate) fn take_all(&mut self, steps: &[Step]) -> Result<Vec<StepResult>, Refusal> {
+        let mut results = Vec::with_capacity(steps.len());
+        steps.iter().try_for_each(|step| self.take(step).map(|result| results.push(result)))?;
+        let (found, limit) = (self.looks.get() as u64, LOOKS_MAX as u64);
+        if self.is_spent() {
+            Err(Refusal::TooLarge { what: Field::Looks, found, limit })
+        } else {
+            Ok(results)
+        }
+    }
+
+    /// The revision after the steps so far.
+    pub(crate) fn revision_after(&self) -> Revision {
+        self.at.plus((!self.written.is_empty()).into())
     }
 
     /// Carries out a step.

@@ -13,7 +13,7 @@ use sequor_client::protocol::{Field, IdempotencyKey, Limited, Offset, Refusal, S
 use serde::{Deserialize, Serialize};
 
 use crate::append::producers::TransactionVerdict;
-use crate::ops::Outcome;
+use crate::keys::commit::Outcome;
 use crate::tally::{Tally, halves};
 
 /// Ids that the state keeps, at most. Count.

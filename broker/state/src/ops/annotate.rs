@@ -9,7 +9,7 @@ impl Change for Annotate {
     type Stamp = ();
 
     fn decide(&self, state: &Machine) -> Result<Decision<()>, Refusal> {
-        let producer = state.producers.get(self.producer, state.tokens.0)?;
+        let producer = state.producer(self.producer)?;
         Ok(match *producer.note == *self.note {
             true => Decision::Known(Response::Annotated(())),
             false => Decision::Write(()),

@@ -8,7 +8,7 @@ use serde::{Serialize, Serializer, ser::SerializeStruct as _};
 
 use super::{Change, Decision, Done};
 use crate::append::producers::AppendVerdict;
-use crate::effect::{EFFECT_HEADER_BYTES, EntryError, u64_at};
+use crate::effect::{EFFECT_HEADER_BYTES, EntryError, readable, u64_at};
 use crate::machine::Machine;
 
 /// Length of the effect's body in front of the batch. Bytes.
@@ -47,20 +47,9 @@ pub struct Place {
 }
 
 impl Write {
-    /// Reads the batch of a request. What is written stays written, so the leader refuses two kinds of batches. One
-    /// has records that no reader could read. The other has a wrong digest, with which other content could later pass
-    /// for a repetition.
+    /// Reads the batch of a request.
     pub(crate) fn read(append: Append) -> Result<Self, Refusal> {
-        Ok(Self { batch: Self::check(append.batch)?, settled: append.settled })
-    }
-
-    /// Checks that every reader can read the batch.
-    pub(crate) fn check(batch: Bytes) -> Result<Batch, Refusal> {
-        let batch = Batch::parse(batch)?;
-        let readable = batch.unpacked()?;
-        readable.check_records()?;
-        readable.verify_digest()?;
-        Ok(batch)
+        Ok(Self { batch: readable(append.batch)?, settled: append.settled })
     }
 }
 

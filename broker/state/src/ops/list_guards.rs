@@ -6,6 +6,6 @@ use super::{Ask, View};
 
 impl Ask for ListGuards {
     fn answer(&self, view: View<'_>) -> Result<Guards, Refusal> {
-        Ok(view.state.list_guards(self.from.as_ref(), self.limit))
+        Ok(view.state.guards.list(self.from.as_ref(), self.limit, &view.state.sessions))
     }
 }

@@ -34,6 +34,7 @@ mod retain;
 mod retire;
 mod settle_members;
 mod subscribe;
+mod transact;
 mod trim;
 mod watch;
 
@@ -58,11 +59,11 @@ use super::machine::Machine;
 use crate::keys::kv::Written;
 use crate::keys::transaction::{Transaction, Values};
 
+pub use crate::append::producers::Granted;
+pub use crate::keys::commit::{Commit, Outcome};
 pub use append::{Place, Write};
 pub use carry::{Carried, Carry};
-pub use commit::{Commit, Outcome};
 pub use end_session::EndSession;
-pub use open::Granted;
 pub use open_session::Begun;
 pub use raise_level::RaiseLevel;
 pub use resolve::From;

@@ -1,20 +1,10 @@
 //! `Open` takes a producer's name.
 
 use sequor_client::protocol::{Epoch, Limited, Open, ProducerId, Refusal, Response, Token};
-use serde::{Deserialize, Serialize};
 
 use super::{Change, Decision};
-use crate::append::producers::OpenVerdict;
+use crate::append::producers::{Granted, OpenVerdict};
 use crate::machine::Machine;
-
-/// What the leader grants.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Granted {
-    /// The id that stands for the name.
-    pub id: ProducerId,
-    /// The epoch.
-    pub epoch: Epoch,
-}
 
 impl Change for Open {
     type Stamp = Granted;

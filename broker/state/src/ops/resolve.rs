@@ -22,8 +22,7 @@ impl Change for Resolve {
     }
 
     fn decide(&self, state: &Machine) -> Result<Decision<From>, Refusal> {
-        let judged = state.producers.judge_seal(self.producer, self.epoch, self.sequence, state.tokens.0)?;
-        Ok(match judged {
+        Ok(match state.producer(self.producer)?.judge_seal(self.epoch, self.sequence)? {
             Ok(first) => Decision::Write(From { first }),
             Err(known) => Decision::Known(Response::Resolved(known)),
         })

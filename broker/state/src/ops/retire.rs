@@ -22,12 +22,18 @@ impl Change for Retire {
             // It has no name, and its end may have to delete keys. `Revoke` does that.
             return Err(Refusal::UnknownProducer);
         }
-        match state.producers.judge_retire(self.producer, self.epoch, state.tokens.0) {
+        match state.producer(self.producer).and_then(|producer| producer.judge_retire(self.epoch)) {
             Ok(Some(retired)) if !self.forget => Ok(Decision::Known(Response::Retired(retired))),
             Err(Refusal::SessionExpired) if self.forget => {
                 Ok(Decision::Known(Response::Retired(Retired { next: Sequence(0) })))
             }
-            Ok(_) if self.forget => state.check_processed(self.producer).map(Decision::Write),
+            Ok(_) if self.forget => {
+                if let Some(name) = state.producers.name(self.producer) {
+                    let reach = state.producer(self.producer)?.reach().unwrap_or(state.end);
+                    state.groups.check_processed(name, reach, &state.kv, state.first..state.end)?;
+                }
+                Ok(Decision::Write(()))
+            }
             judged => judged.map(|_| Decision::Write(())),
         }
     }

@@ -4,10 +4,11 @@
 use raft::eraftpb::{Message, MessageType};
 use sequor_wal::Index;
 
-use super::{Node, ROUND_BYTES, Rejected, TERM_LEAP_MAX};
+use super::{Node, ROUND_BYTES, TERM_LEAP_MAX};
+use crate::core::Halt;
 
 impl Node {
-    pub(super) fn check(&self, from: u64, message: &Message) -> Result<(), Rejected> {
+    pub(super) fn check(&self, from: u64, message: &Message) -> Result<bool, Halt> {
         let raft = &self.raw.raft;
         let last = raft.raft_log.last_index();
         let addressed = message.from == from && message.to == raft.id;
@@ -18,7 +19,7 @@ impl Node {
         let sound = match message.get_msg_type() {
             MessageType::MsgAppend => {
                 if let Some(index) = self.contradicts_commit(message) {
-                    return Err(Rejected::OtherCommitted { index });
+                    return Err(Halt::OtherCommitted { index });
                 }
                 entries_follow(message)
             }
@@ -27,10 +28,10 @@ impl Node {
                     || (message.index <= last && message.reject_hint <= last && !self.is_denial(message))
             }
             MessageType::MsgHeartbeat if message.term >= raft.term && message.commit > last => {
-                return Err(Rejected::LostEntries { commit: message.commit, last });
+                return Err(Halt::LostEntries { commit: message.commit, last });
             }
             MessageType::MsgHeartbeat if self.denies_acknowledged(message) => {
-                return Err(Rejected::OtherAcknowledged { index: message.commit });
+                return Err(Halt::OtherAcknowledged { index: message.commit });
             }
             MessageType::MsgTimeoutNow => raft.leader_id == from && message.term == raft.term,
             MessageType::MsgHeartbeat
@@ -52,7 +53,7 @@ impl Node {
                 raft.leader_id == from && message.term == raft.term && is_round(message)
             }
         };
-        if addressed && timely && sound { Ok(()) } else { Err(Rejected::Foreign) }
+        Ok(addressed && timely && sound)
     }
 
     /// Whether this log has another entry at the commit index of a heartbeat than the leader. In a heartbeat, the

@@ -7,10 +7,7 @@
 
 use sequor_client::protocol::Revision;
 
-use super::Kv;
 use super::packed::Packed;
-use super::past::Trail;
-use super::version::Version;
 use crate::tally::Tally;
 
 /// If a deletion takes more keys than this, they go to `past` in slices. Count.
@@ -30,65 +27,15 @@ pub(super) struct Erased {
 }
 
 impl Erased {
+    /// Takes out the next keys that go to `past`, while so many other deletions wait.
+    pub(super) fn take_slice(&mut self, others: usize) -> Packed {
+        let slice = (SLICE * (others + 1)).min(SLICE_MAX);
+        let next = self.keys.range(&[], None).nth(slice).map(|entry| entry.key());
+        self.keys.take(&[], next.as_deref())
+    }
+
     /// The hash of the deletion. The hashes of the versions stay as they were in `live`.
     pub(super) fn tally(&self) -> Tally {
         Tally::of([self.at.0])
-    }
-}
-
-impl Kv {
-    /// Deletes the keys from `from` up to, but not including, `until`. The current revision does it.
-    pub(super) fn erase(&mut self, from: &[u8], until: Option<&[u8]>) {
-        let keys = self.live.take(from, until);
-        if keys.len() > 0 {
-            self.sizes.subtract_all(&keys);
-            let erased = Erased { at: self.revision, keys };
-            self.tally += erased.tally();
-            self.erased.push_back(erased);
-        }
-    }
-
-    /// Moves a slice of the erased keys to `past`.
-    pub(super) fn bury_slice(&mut self) {
-        let Some(mut erased) = self.erased.pop_front() else { return };
-        self.tally -= erased.tally();
-        let slice = (SLICE * (self.erased.len() + 1)).min(SLICE_MAX);
-        let next = erased.keys.range(&[], None).nth(slice).map(|entry| entry.key());
-        for entry in erased.keys.take(&[], next.as_deref()).range(&[], None) {
-            let (key, version) = (entry.key(), Version::decode(entry.content));
-            self.forget_erased(&key, version);
-            // Clients cannot read older ones any more.
-            if erased.at >= self.oldest {
-                self.past.take_deleted((&key, version), erased.at);
-            }
-        }
-        if erased.keys.len() > 0 {
-            self.tally += erased.tally();
-            self.erased.push_front(erased);
-        }
-    }
-
-    /// The trail of a key that is erased, and exists again from now on. Its last version moves to `past`.
-    pub(super) fn revive_erased(&mut self, key: &[u8]) -> Option<Trail> {
-        let found = self.erased.iter().enumerate();
-        let mut found = found.filter_map(|(at, erased)| Some((at, erased.keys.get(key)?.to_vec())));
-        let (at, version) = found.next()?;
-        drop(found);
-        let (mut erased, version) = (self.erased.remove(at), Version::decode(&version));
-        self.tally -= erased.tally();
-        erased.keys.remove(key);
-        self.forget_erased(key, version);
-        let is_readable = erased.at >= self.oldest;
-        let trail = is_readable.then(|| self.past.take((key, version), erased.at, true));
-        if erased.keys.len() > 0 {
-            self.tally += erased.tally();
-            self.erased.insert(at, erased);
-        }
-        Some(trail.unwrap_or_default())
-    }
-
-    fn forget_erased(&mut self, key: &[u8], version: Version<'_>) {
-        self.tally -= version.tally(key);
-        self.detach(key, version.lease);
     }
 }

@@ -39,11 +39,11 @@ use self::erased::{Erased, KEYS_AT_ONCE_MAX};
 use self::list::List;
 use self::merged::{Merged, Source};
 use self::packed::Packed;
-use self::past::{Past, Trail};
+use self::past::Past;
 use self::sizes::Sizes;
-use self::version::{Place, Value, Version};
+use self::version::{Place, Trail, Value, Version};
 use super::key_ranges::KeyRanges;
-use crate::cluster::access::Access;
+use crate::cluster::rules::Access;
 use crate::tally::Tally;
 
 /// How long clients can read an old version, unless a client sets another time. Milliseconds of log time.
@@ -392,7 +392,7 @@ impl Kv {
     }
 
     fn read_rules(&mut self) {
-        self.access = Arc::new(Access::read(self));
+        self.access = Arc::new(Access::read(self.live_from(RULES).map(|(key, _)| key)));
         self.sizes = Sizes::of(self.access.limited_keys().map(|(_, keys, _)| keys), &self.live, &self.sizes);
     }
 
@@ -440,6 +440,59 @@ impl Kv {
         }
         self.past.forget(self.oldest, 2 * live.len());
         self.live.change(&live);
+    }
+
+    /// Deletes the keys from `from` up to, but not including, `until`. The current revision does it.
+    fn erase(&mut self, from: &[u8], until: Option<&[u8]>) {
+        let keys = self.live.take(from, until);
+        if keys.len() > 0 {
+            self.sizes.subtract_all(&keys);
+            let erased = Erased { at: self.revision, keys };
+            self.tally += erased.tally();
+            self.erased.push_back(erased);
+        }
+    }
+
+    /// Moves a slice of the erased keys to `past`.
+    fn bury_slice(&mut self) {
+        let Some(mut erased) = self.erased.pop_front() else { return };
+        self.tally -= erased.tally();
+        for entry in erased.take_slice(self.erased.len()).range(&[], None) {
+            let (key, version) = (entry.key(), Version::decode(entry.content));
+            self.forget_erased(&key, version);
+            // Clients cannot read older ones any more.
+            if erased.at >= self.oldest {
+                self.past.take_deleted((&key, version), erased.at);
+            }
+        }
+        if erased.keys.len() > 0 {
+            self.tally += erased.tally();
+            self.erased.push_front(erased);
+        }
+    }
+
+    /// The trail of a key that is erased, and exists again from now on. Its last version moves to `past`.
+    fn revive_erased(&mut self, key: &[u8]) -> Option<Trail> {
+        let found = self.erased.iter().enumerate();
+        let mut found = found.filter_map(|(at, erased)| Some((at, erased.keys.get(key)?.to_vec())));
+        let (at, version) = found.next()?;
+        drop(found);
+        let (mut erased, version) = (self.erased.remove(at), Version::decode(&version));
+        self.tally -= erased.tally();
+        erased.keys.remove(key);
+        self.forget_erased(key, version);
+        let is_readable = erased.at >= self.oldest;
+        let trail = is_readable.then(|| self.past.take((key, version), erased.at, true));
+        if erased.keys.len() > 0 {
+            self.tally += erased.tally();
+            self.erased.insert(at, erased);
+        }
+        Some(trail.unwrap_or_default())
+    }
+
+    fn forget_erased(&mut self, key: &[u8], version: Version<'_>) {
+        self.tally -= version.tally(key);
+        self.detach(key, version.lease);
     }
 
     /// Whether the current value of a key is this one, was written by this revision, and lies in the log.
@@ -635,7 +688,7 @@ impl Kv {
         for entry in all.iter().flat_map(|packed| packed.range(&[], None)) {
             kv.attach(&entry.key(), Version::decode(entry.content).lease);
         }
-        let access = Arc::new(Access::read(&kv));
+        let access = Arc::new(Access::read(kv.live_from(RULES).map(|(key, _)| key)));
         Some(Self { history_ms, ages, access, ..kv }.counted_again())
     }
 }

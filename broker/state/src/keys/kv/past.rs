@@ -16,53 +16,23 @@ use serde::{Deserialize, Serialize};
 
 use super::list::List;
 use super::packed::Packed;
-use super::version::{ENCODED_BYTES, Version};
+use super::version::{ENCODED_BYTES, Trail, Version};
 use crate::tally::Tally;
 
 /// Every so many versions of a key, one is a milestone. The first one is. To find the way for a milestone takes longer.
 /// Count.
 const STRIDE: u64 = 4;
 
-/// Where the older versions of a key are. It can lead to versions that are forgotten.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Trail {
-    /// How many there have been.
-    len: u64,
-    /// Number of the newest one. Numbers begin at 1.
-    last: u64,
-    /// Number of the newest milestone. That of a milestone leads to a much older one.
-    jump: u64,
-}
-
-impl Trail {
-    /// How many milestones the jump of a milestone skips, if there are so many older ones. They form groups of 1, 3, 7,
-    /// 15 … from the oldest one on, and each jump leads out of a group.
-    fn skipped(older: u64) -> u64 {
-        let mut left = older + 1;
-        loop {
-            let group = (1 << (left + 1).ilog2()) - 1;
-            if group == left {
-                return group;
-            }
-            left -= group;
+/// How many milestones the jump of a milestone skips, if there are so many older ones. They form groups of 1, 3, 7,
+/// 15 … from the oldest one on, and each jump leads out of a group.
+fn skipped(older: u64) -> u64 {
+    let mut left = older + 1;
+    loop {
+        let group = (1 << (left + 1).ilog2()) - 1;
+        if group == left {
+            return group;
         }
-    }
-
-    /// Appends the encoded trail to `out`. That of a new key takes one byte.
-    pub(super) fn put(self, out: Vec<u8>) -> Vec<u8> {
-        let encoded = match self.len {
-            0 => postcard::to_extend(&self.len, out),
-            _ => postcard::to_extend(&self, out),
-        };
-        encoded.expect("numbers have a postcard form")
-    }
-
-    /// Reads a trail, and returns what follows it.
-    pub(super) fn take(content: &[u8]) -> (Self, &[u8]) {
-        match content {
-            [0, rest @ ..] => (Self::default(), rest),
-            _ => postcard::take_from_bytes(content).expect("only trails are put there"),
-        }
+        left -= group;
     }
 }
 
@@ -157,7 +127,7 @@ impl Past {
         let milestone = if version.trail.len.is_multiple_of(STRIDE) { last } else { version.trail.jump };
         let jump_of =
             |number| self.get(number).map(|older| older.version.trail.jump).filter(|jump| *jump > 0);
-        let jump = match len.is_multiple_of(STRIDE) && Trail::skipped(len / STRIDE) > 1 {
+        let jump = match len.is_multiple_of(STRIDE) && skipped(len / STRIDE) > 1 {
             // Two groups of the same size become one, and the jump leads over both.
             true => jump_of(milestone).and_then(jump_of).unwrap_or(milestone),
             false => milestone,

@@ -7,7 +7,6 @@ use sequor_client::protocol::{ProducerId, Revision};
 use sequor_wal::Index;
 use serde::{Deserialize, Serialize};
 
-use super::past::Trail;
 use crate::tally::Tally;
 
 /// Longest value that a version holds itself. Bytes.
@@ -30,6 +29,36 @@ pub struct Version<'a> {
     pub(crate) lease: Option<ProducerId>,
     /// Where the versions before this one are.
     pub(super) trail: Trail,
+}
+
+/// Where the older versions of a key are in `past.rs`. It can lead to versions that are forgotten.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Trail {
+    /// How many there have been.
+    pub(super) len: u64,
+    /// Number of the newest one. Numbers begin at 1.
+    pub(super) last: u64,
+    /// Number of the newest milestone. That of a milestone leads to a much older one.
+    pub(super) jump: u64,
+}
+
+impl Trail {
+    /// Appends the encoded trail to `out`. That of a new key takes one byte.
+    pub(super) fn put(self, out: Vec<u8>) -> Vec<u8> {
+        let encoded = match self.len {
+            0 => postcard::to_extend(&self.len, out),
+            _ => postcard::to_extend(&self, out),
+        };
+        encoded.expect("numbers have a postcard form")
+    }
+
+    /// Reads a trail, and returns what follows it.
+    pub(super) fn take(content: &[u8]) -> (Self, &[u8]) {
+        match content {
+            [0, rest @ ..] => (Self::default(), rest),
+            _ => postcard::take_from_bytes(content).expect("only trails are put there"),
+        }
+    }
 }
 
 /// A value, or its place in the log.

@@ -1,0 +1,67 @@
+//! Whether the tokens of a client let it write in guarded scopes (`guards.rs`).
+//!
+//! Only the leader checks tokens, when it admits a request. The log holds only what the leader has admitted.
+
+use sequor_client::protocol::{Refusal, Scope, Token};
+
+use super::guards::Holder;
+use crate::{machine::Machine, ops::Effect};
+
+impl Machine {
+    /// Checks whether a client that carries these tokens may write all these effects.
+    ///
+    /// # Errors
+    /// [`Refusal::Guarded`].
+    pub fn check_tokens(&self, effects: &[Effect], tokens: &[Token]) -> Result<(), Refusal> {
+        if self.guards.len() == 0 || sequor_wal::bugs::is_planted("tokens-ignored") {
+            return Ok(());
+        }
+        let granted = effects.iter().flat_map(|effect| match effect {
+            Effect::Commit(done) => &done.op.guards[..],
+            _ => &[],
+        });
+        let granted: Vec<_> = granted.collect();
+        for (scope, lease) in &granted {
+            let holder =
+                self.guards.holder(scope).filter(|holder| lease.is_some_and(|it| it != holder.lease));
+            if let Some(Holder { token, lease }) = holder
+                && self.sessions.lives(lease)
+                && !tokens.contains(&token)
+            {
+                return Err(Refusal::Guarded { scope: scope.clone(), token, is_held: true });
+            }
+        }
+        for scope in effects.iter().flat_map(|effect| self.guards_on(effect)) {
+            let Holder { token, lease } = self.guards.holder(scope).expect("it is guarded");
+            let is_held = self.sessions.lives(lease);
+            let is_granted = granted.iter().any(|(granted, _)| granted == scope);
+            let is_forgotten = sequor_wal::bugs::is_planted("guard-lost-with-lease") && !is_held;
+            let may_write = is_granted || is_held && tokens.contains(&token) || is_forgotten;
+            if !may_write {
+                return Err(Refusal::Guarded { scope: scope.clone(), token, is_held });
+            }
+        }
+        Ok(())
+    }
+
+    /// The guards that cover what an effect writes.
+    fn guards_on(&self, effect: &Effect) -> Vec<&Scope> {
+        let producer = |name: &str| {
+            self.guards.of_producer(name).into_iter().chain(self.guards.of_everything()).collect()
+        };
+        let named = |id| self.producers.name(id).map(|name| producer(name));
+        match effect {
+            Effect::Append(done) => named(done.op.batch.producer())
+                .unwrap_or_else(|| self.guards.of_everything().into_iter().collect()),
+            Effect::Open(done) => producer(&done.op.name),
+            Effect::Resolve(done) => named(done.op.producer).unwrap_or_default(),
+            Effect::Retire(done) => named(done.op.producer).unwrap_or_default(),
+            Effect::Commit(done) => {
+                let name = self.producers.name(done.op.producer);
+                let of_name = name.and_then(|name| self.guards.of_producer(name));
+                of_name.into_iter().chain(self.guards.of_commit(&done.op)).collect()
+            }
+            _ => Vec::new(),
+        }
+    }
+}
