@@ -17,8 +17,8 @@ pub struct Settings {
     pub tick_us: u64,
     /// The intervals of raft.
     pub timing: Timing,
-    /// The newest feature level that this broker knows: [`LEVEL`](sequor_state::effect::LEVEL), or a lower one to act as an older
-    /// version.
+    /// The newest feature level that this broker knows: [`LEVEL`](sequor_state::effect::LEVEL), or a lower one to act
+    /// as an older version.
     pub level: u16,
     /// The records that it keeps as leader.
     pub keep: Keep,

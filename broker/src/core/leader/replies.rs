@@ -59,7 +59,7 @@ impl Core {
         }
     }
 
-    /// Answers everything that is not known to be committed, because this broker no longer leads, or has another leader.
+    /// Answers everything that is not known to be committed, because the leader has changed.
     pub(in crate::core) fn give_up_waiting(&mut self) {
         for (caller, response) in self.waiting.deposed(self.replica.commit(), self.leader()) {
             self.reply(caller, response);
