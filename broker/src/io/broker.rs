@@ -1,5 +1,4 @@
-//! One running broker, shared by all tasks of its thread. It holds the core, the clients and the links to the
-//! peers.
+//! One running broker, shared by all tasks of its thread. It holds the core and the clients.
 //!
 //! Everything here lives on one thread. A task that has an event for the core hands it over directly, and
 //! then rings the bell. The driver (`driver.rs`) wakes after all such tasks have run, and makes one pass for
@@ -19,30 +18,31 @@ use std::{
 use quinn::{Connecting, ConnectionError, Endpoint, Incoming, ServerConfig};
 use rustls::pki_types::CertificateDer;
 use sequor_client::Address;
+use sequor_client::network::close::Close;
 use sequor_client::network::transport::{self, Profile};
 use sequor_client::protocol::{
     BrokerId, Callers, Context, Incarnation, Obstacle, Refusal, Request, Response, ServerHello, StreamKind,
 };
 use sequor_wal::Disk;
 use tokio::sync::{Notify, mpsc, watch};
+use tokio::time::timeout;
 
 use super::{
     bar,
     causes::with_causes,
     certificate::{common_name, expires},
     counted_socket::CountedSocket,
-    credentials::Credentials,
+    credentials::{Changes, Credentials},
     door::Door,
     exchange::{Budget, Exchange},
-    limits::{ADMINISTRATORS_MORE, TOTAL_IN_FLIGHT_BYTES_MAX},
+    limits::{ADMINISTRATORS_MORE, FAREWELL_TIMEOUT, TOTAL_IN_FLIGHT_BYTES_MAX},
     passes::Passes,
     peer_hello::Greeter,
-    peers::Peers,
     pins::{PinError, Pins},
     spread::Spread,
 };
 use crate::core::{
-    Caller, ClientId, Core, Observer, PeerHello, PeerMessage, Reply, Standing, StreamId, Traffic, time::Time,
+    Caller, ClientId, Core, Observer, PeerHello, PeerMessage, Reply, Standing, StreamId, time::Time,
 };
 
 /// Certificates of clients that the metrics tell of. Count.
@@ -68,6 +68,7 @@ pub(super) struct Network {
     /// Largest UDP payload that path discovery may try. Bytes.
     pub(super) mtu: u16,
     pub(super) credentials: watch::Sender<Rc<Credentials>>,
+    /// Most clients that may be connected at once.
     pub(super) clients_max: usize,
     /// Whether metrics are told, so that answers are timed.
     pub(super) is_watched: bool,
@@ -80,13 +81,14 @@ impl Network {
     }
 
     /// Tells of each change of the credentials from now on.
-    pub(super) fn changes(&self) -> watch::Receiver<Rc<Credentials>> {
+    pub(super) fn changes(&self) -> Changes {
         self.credentials.subscribe()
     }
 
-    /// Uses other credentials from now on.
-    pub(super) fn take(&self, new: Credentials) {
-        self.credentials.send_replace(Rc::new(new));
+    /// Ends all connections, and waits a moment for the other ends to hear it. `false` if some may not have.
+    pub(super) async fn close(&self, code: Close, reason: &[u8]) -> bool {
+        self.endpoint.close(code.code(), reason);
+        timeout(FAREWELL_TIMEOUT, self.endpoint.wait_idle()).await.is_ok()
     }
 
     /// Takes a connection. The result ends when both have shown their certificates.
@@ -114,7 +116,6 @@ pub(super) struct Broker {
     requests: Rc<Budget>,
     controls: Rc<Budget>,
     pins: RefCell<Pins>,
-    peers: Peers,
     network: Network,
     stopping: Cell<bool>,
     panicked: Cell<bool>,
@@ -145,7 +146,6 @@ impl Broker {
             requests: Budget::new(TOTAL_IN_FLIGHT_BYTES_MAX, network.is_watched),
             controls: Budget::new(usize::MAX, network.is_watched),
             pins: RefCell::new(pins),
-            peers: Peers::default(),
             network,
             stopping: Cell::new(false),
             panicked: Cell::new(false),
@@ -231,7 +231,7 @@ impl Broker {
 
     /// Whether there is room for one more client with this certificate.
     pub(super) fn has_place(&self, chain: &[CertificateDer<'_>]) -> bool {
-        let free = (self.clients_max() + ADMINISTRATORS_MORE).saturating_sub(self.clients.count());
+        let free = (self.network.clients_max + ADMINISTRATORS_MORE).saturating_sub(self.clients.count());
         free > ADMINISTRATORS_MORE || free > 0 && self.core().is_administrator(&name_of(chain))
     }
 
@@ -250,7 +250,7 @@ impl Broker {
         let (door, now) = (self.door(), Instant::now());
         Callers {
             clients: self.clients.count() as u64,
-            clients_max: self.clients_max() as u64,
+            clients_max: self.network.clients_max as u64,
             clients_turned_away: door.clients(now),
             peers_turned_away: door.peers(now),
         }
@@ -386,17 +386,6 @@ impl Broker {
         self.pins.borrow().shared_disk()
     }
 
-    /// The connections from and to the peers.
-    pub(super) fn peers(&self) -> &Peers {
-        &self.peers
-    }
-
-    /// Lets the links follow the members of the cluster.
-    pub(super) fn follow_members(self: &Rc<Self>) {
-        let members = Arc::clone(self.core().state().members());
-        self.peers.follow(self, members);
-    }
-
     /// Whether a peer was removed from the cluster.
     pub(super) fn has_dismissed(&self, peer: BrokerId) -> bool {
         self.core().has_dismissed(peer)
@@ -408,29 +397,9 @@ impl Broker {
         self.bell.notify_one();
     }
 
-    /// The QUIC endpoint on the broker's socket.
-    pub(super) fn endpoint(&self) -> &Endpoint {
-        &self.network.endpoint
-    }
-
-    /// The traffic on the socket so far.
-    pub(super) fn traffic(&self) -> Traffic {
-        self.network.socket.traffic()
-    }
-
-    /// The local address of the socket.
-    pub(super) fn listens_on(&self) -> SocketAddr {
-        self.network.listens_on
-    }
-
     /// The access to the network.
     pub(super) fn network(&self) -> &Network {
         &self.network
-    }
-
-    /// Most clients that may be connected at once.
-    pub(super) fn clients_max(&self) -> usize {
-        self.network.clients_max
     }
 
     /// Whether this broker refuses all new connections because it stops.

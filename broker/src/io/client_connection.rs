@@ -11,6 +11,7 @@
 use std::rc::Rc;
 
 use quinn::{Connection, ConnectionError, RecvStream, SendStream};
+use sequor_client::network::close::Close;
 use sequor_client::{
     network::transport::CLIENT_STREAMS,
     protocol::{
@@ -24,7 +25,6 @@ use super::{
     broker::{Broker, Guest},
     causes::with_causes,
     client_stream::{Frames, StreamError, refuse},
-    close::Close,
     limits::{CLIENT_STREAMS_MAX, HANDSHAKE_TIMEOUT},
     requests, subscription,
     tls::chain_of,

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use quinn::{ReadError, RecvStream, SendStream, WriteError};
+use sequor_client::network::close::Close;
 use sequor_client::protocol::{
     Refusal, RequestId, Response,
     frame::{self, Decoder, FrameError, RawFrame},
@@ -10,7 +11,7 @@ use sequor_client::protocol::{
 use thiserror::Error;
 use tokio::time::timeout;
 
-use super::{close::Close, limits::REFUSAL_TIMEOUT};
+use super::limits::REFUSAL_TIMEOUT;
 
 /// Most bytes taken from a stream at once.
 const CHUNK_BYTES: usize = 1 << 20;

@@ -27,6 +27,7 @@ use std::{
 
 use quinn::{ClientConfig, Connection};
 use rustls::pki_types::UnixTime;
+use sequor_client::network::close::Close;
 use sequor_client::protocol::{BrokerId, Certificate, Certified, ClusterId};
 use tokio::{
     sync::{Notify, watch},
@@ -36,10 +37,8 @@ use tokio::{
 
 use super::{
     agreed_time::AgreedTime,
-    broker::{Broker, Network},
     causes::with_causes,
     certificate,
-    close::Close,
     limits::CREDENTIALS_LOOKED_EVERY,
     tls::{Fingerprint, Material, Tls, TlsError, chain_of, protocol_of},
 };
@@ -47,6 +46,9 @@ use crate::config::{Config, TlsFiles};
 
 /// What the four files hold; `None` for a file that cannot be read.
 type Contents = [Option<Vec<u8>>; 4];
+
+/// Tells of each new set.
+pub(super) type Changes = watch::Receiver<Rc<Credentials>>;
 
 /// Where the credentials of a broker come from, and whose they must be.
 #[derive(Clone, Debug)]
@@ -122,8 +124,8 @@ pub(super) fn are_changing(TlsFiles { ca_peers, ca_clients, cert, key }: &TlsFil
 }
 
 /// Takes new credentials when the files change, or when `told` says that they did. Runs as long as the network.
-pub(super) async fn follow(network: &Network, told: Arc<Notify>) {
-    let (source, mut last) = (network.credentials().source.clone(), network.credentials().contents.clone());
+pub(super) async fn follow(in_use: watch::Sender<Rc<Credentials>>, told: Arc<Notify>) {
+    let (source, mut last) = (in_use.borrow().source.clone(), in_use.borrow().contents.clone());
     // What was taken, or refused with a warning.
     let mut judged = last.clone();
     loop {
@@ -139,18 +141,18 @@ pub(super) async fn follow(network: &Network, told: Arc<Notify>) {
         judged.clone_from(&last);
         let files = source.clone();
         match spawn_blocking(move || files.load()).await.expect("to read certificates does not panic") {
-            Ok(same) if same.contents == network.credentials().contents => {
-                network.credentials().is_spoilt.set(false);
+            Ok(same) if same.contents == in_use.borrow().contents => {
+                in_use.borrow().is_spoilt.set(false);
                 tracing::info!("the files hold the certificates that are in use");
             }
             Ok(new) => {
                 let (brokers, clients) = new.authorities;
                 tracing::info!(certificate = %new.own, authorities_of_brokers = brokers, authorities_of_clients = clients,
                     "new certificates are in use");
-                network.take(new);
+                in_use.send_replace(Rc::new(new));
             }
             Err(error) => {
-                network.credentials().is_spoilt.set(true);
+                in_use.borrow().is_spoilt.set(true);
                 tracing::warn!(
                     error = with_causes(&error),
                     "the new certificates cannot be used, and the old ones stay in use"
@@ -162,8 +164,7 @@ pub(super) async fn follow(network: &Network, told: Arc<Notify>) {
 
 /// Ends a connection from elsewhere as soon as this broker does not trust the certificate at its other end any more.
 /// `since` is when the connection was made.
-pub(super) async fn guard(broker: Rc<Broker>, connection: Connection, since: UnixTime) {
-    let mut changes = broker.network().changes();
+pub(super) async fn guard(mut changes: Changes, connection: Connection, since: UnixTime) {
     loop {
         tokio::select! {
             _ = connection.closed() => return,
@@ -179,7 +180,7 @@ pub(super) async fn guard(broker: Rc<Broker>, connection: Connection, since: Uni
 }
 
 /// Waits until other credentials than these are in use. Waits for ever if the broker ends first.
-pub(super) async fn replaced(changes: &mut watch::Receiver<Rc<Credentials>>, old: &Rc<Credentials>) {
+pub(super) async fn replaced(changes: &mut Changes, old: &Rc<Credentials>) {
     if changes.wait_for(|now| !Rc::ptr_eq(now, old)).await.is_err() {
         std::future::pending::<()>().await;
     }

@@ -28,26 +28,24 @@ use std::{
 };
 
 use bytes::Bytes;
+use sequor_client::network::close::Close;
 use sequor_client::protocol::{BrokerId, Clock, Offset, Response, Status};
 use sequor_wal::{Done, Prepared, ReadError, SpareOrder, Ticket};
-use tokio::{
-    task::yield_now,
-    time::{sleep_until, timeout},
-};
+use tokio::{task::yield_now, time::sleep_until};
 
 use super::{
     ServeError,
     broker::Broker,
     causes::with_causes,
     checkpoints::{Checkpoints, Schedule},
-    close::Close,
     commits::Commits,
     host::Host,
     limits::{
         DELIVERED_PER_PASS_BYTES_MAX, DELIVERY_BYTES, DELIVERY_SLICE, ELECTIONS_PER_HAND_OVER,
-        FAREWELL_TIMEOUT, LAST_SYNC_TIMEOUT, SERVING_PER_PASS_MAX, STALL_TOLD_AFTER,
+        LAST_SYNC_TIMEOUT, SERVING_PER_PASS_MAX, STALL_TOLD_AFTER,
     },
-    monitor::{Monitor, Seen},
+    monitor::{Monitor, board::Seen},
+    peers::Peers,
     scrubs::Scrubs,
     spread::Spread,
     worker::Worker,
@@ -75,6 +73,7 @@ enum Phase {
 #[derive(Debug)]
 pub(super) struct Driver<'a> {
     broker: Rc<Broker>,
+    peers: Rc<Peers>,
     host: Rc<dyn Host>,
     syncer: Worker<Ticket>,
     filler: Worker<SpareOrder>,
@@ -111,6 +110,7 @@ impl<'a> Driver<'a> {
     /// A driver that starts its own worker threads.
     pub(super) fn new(
         broker: Rc<Broker>,
+        peers: Rc<Peers>,
         host: Rc<dyn Host>,
         checkpoints: Schedule,
         monitor: &'a mut Monitor,
@@ -121,6 +121,7 @@ impl<'a> Driver<'a> {
         let first = broker.core().first_offset();
         Ok(Self {
             broker,
+            peers,
             host,
             syncer: Worker::start(ends)?,
             filler: Worker::start(ends)?,
@@ -208,7 +209,7 @@ impl<'a> Driver<'a> {
         let mut core = broker.core();
         let now = broker.now();
         core.handle_tick(now);
-        core.handle_traffic(broker.traffic());
+        core.handle_traffic(broker.network().socket.traffic());
         core.pass_with(now, wall_ms(), &|stream| broker.has_room(stream));
         check(&broker, &core).map_err(|error| match error {
             ServeError::Damaged(mut damages) => {
@@ -219,7 +220,7 @@ impl<'a> Driver<'a> {
             error => error,
         })?;
         self.carry_out(&mut core);
-        broker.peers().follow(&broker, Arc::clone(core.state().members()));
+        self.peers.follow(Arc::clone(core.state().members()));
         let has_served_all = self.answer(&mut core) & (delivers && self.deliver(&mut core));
         self.order_reads(&mut core);
         self.go_on_stopping(&mut core);
@@ -232,13 +233,10 @@ impl<'a> Driver<'a> {
     /// Serves the disk first, because it takes longest. Then come the peers, which also have disks. The waiting
     /// clients come after that.
     fn carry_out(&mut self, core: &mut Core) {
-        if let Some(ticket) = core.poll_ticket(self.broker.now()) {
-            self.syncing = Some(Instant::now());
-            self.syncer.give(ticket);
-        }
+        self.order_sync(core);
         let mut lost = BTreeSet::new();
         while let Some((peer, message)) = core.poll_peer() {
-            if !self.broker.peers().send(peer, &message) {
+            if !self.peers.send(peer, &message) {
                 lost.insert(peer);
             }
         }
@@ -272,6 +270,13 @@ impl<'a> Driver<'a> {
         self.scrubs.look(core, &mut self.checkpoints);
     }
 
+    fn order_sync(&mut self, core: &mut Core) {
+        if let Some(ticket) = core.poll_ticket(self.broker.now()) {
+            self.syncing = Some(Instant::now());
+            self.syncer.give(ticket);
+        }
+    }
+
     fn tell_monitor(&mut self, core: &mut Core, status: Status) {
         let broker = &self.broker;
         let credentials = broker.network().credentials();
@@ -285,7 +290,6 @@ impl<'a> Driver<'a> {
             syncs: self.syncs.timed(),
             commits: self.commits.times.timed(),
         });
-        let peers = broker.peers().connected_to();
         self.monitor.tell(Seen {
             at: Instant::now(),
             cluster: core.hello().cluster,
@@ -298,7 +302,7 @@ impl<'a> Driver<'a> {
             is_behind: false,
             callers,
             turned_away: broker.door().totals(),
-            peers,
+            peers: self.peers.connected_to(),
             certificates: credentials.certificates(),
             client_certificates: broker.client_certificates(),
             syncs: self.syncs,
@@ -460,7 +464,7 @@ impl<'a> Driver<'a> {
         self.broker.core().hand_over(self.broker.now());
         let elections = Duration::from_micros(self.broker.core().election_us()) * ELECTIONS_PER_HAND_OVER;
         // A broker without peers has nobody to hand over to.
-        let patience = if self.broker.peers().is_empty() { Duration::ZERO } else { elections };
+        let patience = if self.peers.is_empty() { Duration::ZERO } else { elections };
         self.phase = Phase::HandingOver { until: Instant::now() + patience };
     }
 
@@ -470,10 +474,7 @@ impl<'a> Driver<'a> {
             && (!core.leads() || Instant::now() >= until)
         {
             core.prepare_to_stop();
-            if let Some(ticket) = core.poll_ticket(self.broker.now()) {
-                self.syncing = Some(Instant::now());
-                self.syncer.give(ticket);
-            }
+            self.order_sync(core);
             self.phase = Phase::Draining { until: Instant::now() + LAST_SYNC_TIMEOUT };
         }
     }
@@ -491,9 +492,7 @@ impl<'a> Driver<'a> {
     /// Tells all connected clients and peers that this broker stops, so that they need not wait for a
     /// timeout.
     async fn say_farewell(&self) {
-        let endpoint = self.broker.endpoint();
-        endpoint.close(Close::Stopping.code(), b"this broker stops");
-        if timeout(FAREWELL_TIMEOUT, endpoint.wait_idle()).await.is_err() {
+        if !self.broker.network().close(Close::Stopping, b"this broker stops").await {
             tracing::debug!("some connections did not hear of the stop in time");
         }
         tracing::info!("stopped");

@@ -18,7 +18,7 @@ use super::{
 };
 use crate::core::{PEER_HELLO_BYTES_MAX, PEER_MESSAGE_BYTES_MAX, PeerHello, PeerMessage};
 
-struct Pieces(VecDeque<Bytes>);
+pub(super) struct Pieces(pub(super) VecDeque<Bytes>);
 
 impl Source for Pieces {
     async fn chunk(&mut self) -> Result<Option<Bytes>, ReadError> {
@@ -27,7 +27,7 @@ impl Source for Pieces {
 }
 
 /// Runs a future that never waits.
-fn now<T>(future: impl Future<Output = T>) -> T {
+pub(super) fn now<T>(future: impl Future<Output = T>) -> T {
     match pin!(future).poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(value) => value,
         Poll::Pending => panic!("a list of pieces never makes anybody wait"),

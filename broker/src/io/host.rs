@@ -15,13 +15,27 @@ use std::{
 
 use quinn::AsyncUdpSocket;
 use sequor_client::{Address, network::transport, protocol::Status};
-use tokio::sync::Notify;
+use tokio::{
+    runtime::{self, Runtime},
+    sync::Notify,
+};
 
 use super::{
+    ServeError,
     service::{Line, Service},
     socket::QuietSocket,
 };
 use crate::core::Readiness;
+
+/// Number of tasks that run between two checks of the sockets. It is small, so that the broker soon sees the
+/// acknowledgements of its peers.
+const EVENT_INTERVAL: u32 = 31;
+
+/// A runtime for one broker alone.
+pub(crate) fn new_runtime() -> Result<Runtime, ServeError> {
+    let runtime = runtime::Builder::new_current_thread().enable_all().event_interval(EVENT_INTERVAL).build();
+    runtime.map_err(|source| ServeError::System { what: "runtime", source })
+}
 
 /// Everything that a broker gets from outside its configuration.
 pub(crate) trait Host: fmt::Debug {

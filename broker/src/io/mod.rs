@@ -26,7 +26,7 @@
 //! | `checkpoints.rs` | the state on the disk, so that a start need not apply the whole log |
 //! | `scrubs.rs` | finds damage in what a broker has not read for long |
 //! | `repair.rs`, `recovering.rs`, `repair_requests.rs` | mends damage with the help of the peers, while the broker does not serve |
-//! | `causes.rs` | an error as one line of the log |
+//! | `error.rs`, `causes.rs` | why a broker does not start, or stops; an error as one line of the log |
 //! | `broker.rs` | what all tasks of a broker share |
 //! | `listener.rs`, `door.rs` | who may connect, and in which role; who was turned away |
 //! | `client_connection.rs`, `requests.rs`, `exchange.rs`, `subscription.rs`, `client_stream.rs` | one client, and its streams |
@@ -55,6 +55,7 @@ mod counted_socket;
 mod credentials;
 mod door;
 mod driver;
+mod error;
 mod exchange;
 #[cfg(feature = "fuzzing")]
 pub(crate) mod fuzz;
@@ -92,36 +93,25 @@ use std::{
     cell::Cell,
     future::pending,
     io,
-    net::SocketAddr,
-    path::PathBuf,
     pin::{Pin, pin},
     rc::Rc,
     time::Instant,
 };
 
-use sequor_client::{Address, protocol::BrokerId};
-use sequor_wal::{
-    CheckpointError, Damage, IdentityError, Index, OpenError, SyncError, disk::mmap::OpenDirError,
-    sections::FileError,
-};
-use thiserror::Error;
-use tokio::{
-    runtime::{self, Runtime},
-    task::LocalSet,
-    time::{sleep, timeout},
-};
-
-use sequor_client::network::close;
 pub use sequor_client::network::close::Close;
+use sequor_wal::disk::mmap::OpenDirError;
+use tokio::{task::LocalSet, time::sleep};
 
 use self::{
     driver::Driver,
-    host::{Host, Process},
+    host::{Host, Process, new_runtime},
     monitor::Monitor,
+    peers::Peers,
     repair::Fault,
     signals::Signals,
 };
 pub use self::{
+    error::{DataError, ServeError},
     monitor::{
         http::{Answer, serve as serve_http},
         metrics::Families,
@@ -129,157 +119,7 @@ pub use self::{
     pins::{PINS, PinError, read_pins},
     tls::TlsError,
 };
-use crate::{
-    config::Config,
-    core::{LostVote, StateError},
-};
-
-/// Number of tasks that run between two checks of the sockets. It is small, so that the broker soon sees the
-/// acknowledgements of its peers.
-const EVENT_INTERVAL: u32 = 31;
-
-/// Why a broker cannot serve from a data directory.
-#[derive(Debug, Error)]
-#[non_exhaustive]
-pub enum DataError {
-    /// The identity of the broker cannot be read or written.
-    #[error(transparent)]
-    Identity(#[from] IdentityError),
-    /// The checkpoint cannot be read.
-    #[error(transparent)]
-    Checkpoint(#[from] CheckpointError),
-    /// The directory has no checkpoint.
-    #[error(
-        "it has neither a checkpoint nor a log. If its disk was lost, put a new broker in its place: `sequor member \
-         replace`"
-    )]
-    NoGenesis,
-    /// No state can be read, or only one that does not go with the log.
-    #[error("no state of the cluster can be read: {0}")]
-    StateLost(String),
-    /// The directory cannot be listed.
-    #[error("cannot list the files")]
-    List(#[source] io::Error),
-    /// The state in the checkpoint is invalid.
-    #[error("the state of the cluster cannot be read")]
-    State(#[from] StateError),
-    /// The log does not hold the entry after which the state holds.
-    #[error(
-        "the state of the cluster holds after entry {index}, and the log does not have that entry: keep the directory as \
-         it is, and let the other brokers go on without this one"
-    )]
-    OtherState {
-        /// The index of that entry.
-        index: Index,
-    },
-    /// The pins of the peers cannot be read.
-    #[error(transparent)]
-    Pins(#[from] PinError),
-    /// The log cannot be opened.
-    #[error(transparent)]
-    Log(#[from] OpenError),
-    /// This broker has lost data that it had acknowledged, or was removed from the cluster.
-    #[error("this broker must not run again: {why}")]
-    Barred {
-        /// The fault that the broker met before it stopped.
-        why: String,
-    },
-    /// One of the small files in the directory cannot be read or written.
-    #[error(transparent)]
-    Bar(#[from] FileError),
-    /// The record of this broker's vote is lost.
-    #[error(
-        "the vote of broker {broker} is damaged: it could vote twice in one term, and does not start before all other \
-         members have told it their terms"
-    )]
-    VoteDamaged {
-        /// This broker.
-        broker: BrokerId,
-        /// The damage in the vote file.
-        #[source]
-        damage: Damage,
-        /// What this broker knows without its vote.
-        lost_vote: Box<LostVote>,
-    },
-}
-
-/// Why a broker did not start, or had to stop.
-#[derive(Debug, Error)]
-#[non_exhaustive]
-pub enum ServeError {
-    /// The data directory cannot be opened.
-    #[error(transparent)]
-    Directory(#[from] OpenDirError),
-    /// The data directory is open, but the broker cannot serve from it.
-    #[error("cannot serve from the data directory {}", .dir.display())]
-    Data {
-        /// The directory.
-        dir: PathBuf,
-        /// What is wrong with it.
-        source: DataError,
-    },
-    /// The certificates cannot be used.
-    #[error(transparent)]
-    Tls(#[from] TlsError),
-    /// The operating system gives no random bytes.
-    #[error("the operating system gives no random bytes")]
-    NoRandomness,
-    /// The socket cannot be bound.
-    #[error("cannot listen on {address}")]
-    Bind {
-        /// The address.
-        address: Address,
-        /// What the system says.
-        source: io::Error,
-    },
-    /// The monitors' address cannot be bound.
-    #[error("cannot answer monitors by HTTP on {address} (`http`)")]
-    Http {
-        /// The address.
-        address: SocketAddr,
-        /// What the system says.
-        source: io::Error,
-    },
-    /// A thread, the runtime or the signal handlers could not be made.
-    #[error("cannot start the broker's {what}")]
-    System {
-        /// Which of them.
-        what: &'static str,
-        /// What the system says.
-        source: io::Error,
-    },
-    /// The core met a fault after which the broker must not go on.
-    #[error("the broker has stopped: {why}")]
-    Halted {
-        /// The fault, with its causes.
-        why: String,
-    },
-    /// The broker is too far behind to follow.
-    #[error("the log of this broker ends before that of its leader, broker {leader}, begins")]
-    Behind {
-        /// The leader.
-        leader: BrokerId,
-    },
-    /// The log is damaged, at least in one place.
-    #[error("the broker has stopped: {}", .0[0])]
-    Damaged(Vec<Damage>),
-    /// This broker is damaged, and the others could not help.
-    #[error("{what}; it cannot be repaired: {why}")]
-    Unrepaired {
-        /// The damage.
-        what: String,
-        /// Why it stays.
-        why: String,
-    },
-    /// A write or a sync failed, in a process that runs more than this broker.
-    #[error("the disk of this broker failed; what it had not acknowledged is not acknowledged")]
-    Disk(#[from] SyncError),
-    /// A task panicked, which is a bug in this program.
-    #[error(
-        "the broker has stopped: a part of it panicked, see above; what it had acknowledged is safe on disk"
-    )]
-    Panicked,
-}
+use crate::config::Config;
 
 /// Runs a broker in this thread, as the only task of this process. Signals end the broker (`signals.rs`), and
 /// it reports to the service manager (`service.rs`).
@@ -300,12 +140,6 @@ pub fn run(config: &Config) -> Result<(), ServeError> {
         }
     });
     new_runtime()?.block_on(run_on(host, config, stop))
-}
-
-/// A runtime for one broker alone.
-pub(crate) fn new_runtime() -> Result<Runtime, ServeError> {
-    let runtime = runtime::Builder::new_current_thread().enable_all().event_interval(EVENT_INTERVAL).build();
-    runtime.map_err(|source| ServeError::System { what: "runtime", source })
 }
 
 /// Runs a broker on the current runtime until `stop` completes. When this future is done or dropped, all
@@ -399,22 +233,21 @@ async fn serve(
     };
     let (broker, checkpoints) = opening::open(config, &*host)?;
     let renewal = host.renewal();
-    let driver = Driver::new(Rc::clone(&broker), host, checkpoints, monitor, config.scrub_every());
+    let peers = Peers::of(&broker);
+    let driver =
+        Driver::new(Rc::clone(&broker), Rc::clone(&peers), host, checkpoints, monitor, config.scrub_every());
     let driver = driver.map_err(|source| ServeError::System { what: "threads", source })?;
-    broker.follow_members();
-    broker.spawn(listener::listen(Rc::clone(&broker)));
-    let follower = Rc::clone(&broker);
-    broker.spawn(async move { credentials::follow(follower.network(), renewal).await });
+    broker.spawn(listener::listen(Rc::clone(&broker), peers));
+    broker.spawn(credentials::follow(broker.network().credentials.clone(), renewal));
     if let Some(known_at) = broker.known_at() {
-        broker.spawn(reach::warn_if_elsewhere(broker.listens_on(), known_at));
+        broker.spawn(reach::warn_if_elsewhere(broker.network().listens_on, known_at));
     }
-    tracing::info!(address = %broker.listens_on(), data = %config.data.display(), "serving");
+    tracing::info!(address = %broker.network().listens_on, data = %config.data.display(), "serving");
     let ended = driver.run(stop).await;
     if matches!(ended, Err(ServeError::Damaged(_) | ServeError::Behind { .. })) {
         // The process goes on, and needs the socket again.
         broker.close_door();
-        broker.endpoint().close(Close::Stopping.code(), b"this broker starts again");
-        let _some_may_not_hear_it = timeout(limits::FAREWELL_TIMEOUT, broker.endpoint().wait_idle()).await;
+        broker.network().close(Close::Stopping, b"this broker starts again").await;
     }
     ended
 }

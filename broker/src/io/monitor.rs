@@ -11,6 +11,7 @@
 //!
 //! The thread begins before the log is read, which can take long. It goes on while the broker repairs itself.
 
+pub(super) mod board;
 pub(super) mod http;
 pub(super) mod metrics;
 
@@ -25,110 +26,29 @@ use std::{
 };
 
 use rustix::{fs::statvfs, param::page_size};
-use sequor_client::protocol::{
-    BrokerId, Callers, Certificate, Clock, ClusterId, Obstacle, Offset, Room, Status, Usage,
-};
-use sequor_state::machine::Machine;
+use sequor_client::protocol::Room;
 use tokio::{
     sync::{oneshot, watch},
     time::interval,
 };
 
-use self::http::Answer;
+use self::{
+    board::{Board, Seen},
+    http::Answer,
+};
 use super::{
     ServeError,
-    limits::{
-        APPLIED_WITHIN, LAST_ORDER_POLL, LAST_ORDER_TIMEOUT, LOOP_SEEN_WITHIN, MONITORED_EVERY,
-        ROOM_LOOKED_EVERY,
-    },
-    new_runtime, service,
-    spread::Spread,
+    host::new_runtime,
+    limits::{APPLIED_WITHIN, LAST_ORDER_POLL, LAST_ORDER_TIMEOUT, MONITORED_EVERY, ROOM_LOOKED_EVERY},
 };
-use crate::core::Readiness;
 
 /// What a broker does before it serves.
 pub(super) const READING: &str = "reads its log";
-
-/// What the driver says of its broker.
-#[derive(Clone, Debug)]
-pub(super) struct Seen {
-    pub(super) at: Instant,
-    pub(super) cluster: ClusterId,
-    pub(super) status: Status,
-    pub(super) readiness: Readiness,
-    /// The first offset that clients can read.
-    pub(super) first: Offset,
-    /// The clock of this machine.
-    pub(super) clock: Clock,
-    /// How much of each limit of the state is used up.
-    pub(super) usage: Vec<Usage>,
-    /// The applied state, and the log time in milliseconds.
-    pub(super) state: (Machine, u64),
-    /// What was committed more than [`APPLIED_WITHIN`] ago is not applied yet.
-    pub(super) is_behind: bool,
-    pub(super) callers: Callers,
-    /// How often clients were turned away since the start.
-    pub(super) turned_away: [(Obstacle, u64); 3],
-    /// Whether this broker has a connection to each of its peers.
-    pub(super) peers: Vec<(BrokerId, bool)>,
-    pub(super) certificates: Vec<Certificate>,
-    /// The certificates of connected clients: when each expires, in seconds since 1970, and the client's name.
-    pub(super) client_certificates: Vec<(u64, String)>,
-    /// How long it took to write and sync the log or the vote.
-    pub(super) syncs: Spread,
-    /// How long the passes of the driver took.
-    pub(super) passes: Spread,
-    /// How long it took to answer a request on a control stream, and on the others.
-    pub(super) answers: [Spread; 2],
-}
-
-/// What the monitor knows. Whoever holds the lock only copies a pointer.
-#[derive(Debug)]
-pub(super) struct Board {
-    /// When the process began, for the metrics.
-    began: SystemTime,
-    seen: Mutex<Option<Arc<Seen>>>,
-    /// What the broker does while it does not serve.
-    doing: Mutex<String>,
-    room: watch::Sender<Option<Room>>,
-    memory: watch::Sender<Option<u64>>,
-}
-
-impl Board {
-    fn seen(&self) -> Option<Arc<Seen>> {
-        self.seen.lock().unwrap_or_else(PoisonError::into_inner).clone()
-    }
-
-    /// Why this broker is not alive, if its own thread does not run any more.
-    fn fault(&self) -> Option<String> {
-        let silent = self.seen()?.at.elapsed();
-        let is_stuck = silent > LOOP_SEEN_WITHIN;
-        is_stuck.then(|| format!("the broker has made no step for {} s", silent.as_secs()))
-    }
-
-    /// What this broker does, or why it is not ready.
-    fn readiness(&self) -> Result<String, String> {
-        let Some(seen) = self.seen() else {
-            return Err(self.doing.lock().unwrap_or_else(PoisonError::into_inner).clone());
-        };
-        let text = service::describe(&seen.status, seen.readiness);
-        match (self.fault(), seen.readiness, seen.is_behind) {
-            (Some(fault), ..) => Err(fault),
-            (None, Readiness::Ready, false) => Ok(text),
-            (None, Readiness::Ready, true) => {
-                let behind = seen.status.commit.saturating_sub(seen.status.applied);
-                Err(format!("{text}, and has {behind} committed entries to apply"))
-            }
-            (None, ..) => Err(text),
-        }
-    }
-}
 
 /// The driver's end of the monitor. When it is dropped, the thread ends.
 #[derive(Debug)]
 pub(super) struct Monitor {
     board: Arc<Board>,
-    room: watch::Receiver<Option<Room>>,
     told: Option<Instant>,
     lag: Lag,
     /// None only while the monitor is being dropped.
@@ -145,10 +65,9 @@ impl Monitor {
     pub(super) fn start(data: &Path, http: Option<SocketAddr>) -> Result<Self, ServeError> {
         let system = |source| ServeError::System { what: "monitor", source };
         let listener = http.map(listen).transpose()?;
-        let (told, room) = watch::channel(None);
         let (seen, doing) = (Mutex::default(), Mutex::new(READING.to_owned()));
-        let memory = watch::Sender::new(None);
-        let board = Arc::new(Board { began: SystemTime::now(), seen, doing, room: told, memory });
+        let (room, memory) = (watch::Sender::new(None), watch::Sender::new(None));
+        let board = Arc::new(Board { began: SystemTime::now(), seen, doing, room, memory });
         let (end, ended) = oneshot::channel();
         let (board_too, data, runtime) = (Arc::clone(&board), data.to_path_buf(), new_runtime()?);
         let board_to_read = Arc::clone(&board);
@@ -163,7 +82,7 @@ impl Monitor {
             });
         });
         let thread = Some(thread.map_err(system)?);
-        Ok(Self { board, room, told: None, lag: Lag::default(), end: Some(end), thread })
+        Ok(Self { board, told: None, lag: Lag::default(), end: Some(end), thread })
     }
 
     /// Says what the broker does while it does not serve.
@@ -179,7 +98,7 @@ impl Monitor {
 
     /// The room on the disk, and the bytes of memory that the process has, at the last look.
     pub(super) fn machine(&self) -> (Option<Room>, Option<u64>) {
-        (*self.room.borrow(), *self.board.memory.borrow())
+        (*self.board.room.borrow(), *self.board.memory.borrow())
     }
 
     /// Puts this on the board, unless somebody is just reading there.

@@ -7,12 +7,12 @@
 //! message of Raft.
 
 use quinn::{Connection, ConnectionError, RecvStream, SendStream, WriteError};
+use sequor_client::network::close::Close;
 use sequor_client::protocol::{BrokerId, Incarnation};
 use thiserror::Error;
 use tokio::time::timeout;
 
 use super::{
-    close::Close,
     limits::HANDSHAKE_TIMEOUT,
     peer_stream::{Messages, PeerStreamError, framed},
     pins::PinError,

@@ -7,17 +7,18 @@
 use std::{rc::Rc, time::Instant};
 
 use quinn::{Connection, RecvStream};
+use sequor_client::network::close::Close;
 use sequor_client::protocol::BrokerId;
 use thiserror::Error;
 
 use super::{
     broker::Broker,
     causes::with_causes,
-    close::Close,
     limits::{PEER_RECEIVE_WINDOW_BYTES, PEER_STREAMS_MAX},
-    peer_hello,
+    peer_hello, peer_link,
     peer_stream::{Messages, PeerStreamError, lane_of},
-    peers, repair_requests,
+    peers::Peers,
+    repair_requests,
 };
 use crate::core::{PEER_MESSAGE_BYTES_MAX, PeerError, PeerMessage};
 
@@ -36,7 +37,7 @@ enum LaneError {
 }
 
 /// Receives a peer's messages until its connection ends.
-pub(super) async fn serve(broker: &Rc<Broker>, peer: BrokerId, connection: Connection) {
+pub(super) async fn serve(broker: &Rc<Broker>, peers: &Peers, peer: BrokerId, connection: Connection) {
     connection.set_receive_window(PEER_RECEIVE_WINDOW_BYTES.into());
     connection.set_max_concurrent_uni_streams(PEER_STREAMS_MAX.into());
     let life = match peer_hello::as_callee(&**broker, peer, &connection).await {
@@ -51,7 +52,7 @@ pub(super) async fn serve(broker: &Rc<Broker>, peer: BrokerId, connection: Conne
     };
     tracing::info!(%peer, address = %connection.remote_address(), "peer connected");
     broker.door().let_in(peer);
-    broker.peers().connected(broker, peer, life, &connection);
+    peers.connected(peer, life, &connection);
     broker.spawn(repair_requests::answer(broker.clone(), broker.disk(), connection.clone()));
     while let Ok(recv) = connection.accept_uni().await {
         let (broker_too, connection) = (Rc::clone(broker), connection.clone());
@@ -64,7 +65,7 @@ pub(super) async fn serve(broker: &Rc<Broker>, peer: BrokerId, connection: Conne
             }
         });
     }
-    if peers::is_dismissed(&connection) {
+    if peer_link::is_dismissed(&connection) {
         broker.handle_dismissal();
     }
 }

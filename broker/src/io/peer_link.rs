@@ -37,6 +37,7 @@ use rustls::pki_types::UnixTime;
 use sequor_client::{
     network::{
         address::{self, NotAnAddress, Resolver},
+        close::Close,
         flaw::Flaw,
         transport::{self, Profile},
     },
@@ -51,7 +52,6 @@ use tokio::{
 use super::{
     broker::{Broker, Network},
     causes::with_causes,
-    close::Close,
     credentials::{self, Credentials},
     limits::{
         PEER_ANSWERS_WITHIN, PEER_CONNECT_TIMEOUT, PEER_QUEUE_BYTES_MAX, RECONNECT_PAUSE_MAX,
@@ -59,10 +59,13 @@ use super::{
     },
     peer_hello::{self, GreetingError},
     peer_stream::{framed, lane_byte},
-    peers, reach,
+    reach,
     tls::{WrongRole, chain_of, server_name},
 };
 use crate::core::{Lane, PeerMessage};
+
+/// What a broker is told that was removed.
+const DISMISSAL: &str = "this broker was removed from the cluster";
 
 /// Whose certificate it is, if this broker refuses one.
 const THE_PEER: &str = "the peer";
@@ -301,7 +304,7 @@ impl PeerLink {
                 let since = credentials.tls.time().now();
                 Ok(Standing { connection, life, since, credentials })
             }
-            Err(_) if peers::is_dismissed(&connection) => Err(LinkError::Dismissed),
+            Err(_) if is_dismissed(&connection) => Err(LinkError::Dismissed),
             // The peer looks at this broker's certificate only after this side has done its part of the handshake.
             Err(_) if let Some(refused) = connection.close_reason().and_then(refusal) => Err(refused),
             Err(error) => {
@@ -373,16 +376,16 @@ impl PeerLink {
             biased;
             ended = &mut successor => ended,
             // The peer ends this connection when it has the next one, and that may be heard first.
-            error = broken => match peers::is_replaced(connection) {
+            error = broken => match is_replaced(connection) {
                 true => timeout(PEER_ANSWERS_WITHIN, successor).await.unwrap_or(Err(error)),
                 false => Err(error),
             },
         };
-        if peers::is_dismissed(connection) {
+        if is_dismissed(connection) {
             return Err(LinkError::Dismissed);
         }
         match ended {
-            Err(LinkError::PeerRemoved) => peers::dismiss(connection),
+            Err(LinkError::PeerRemoved) => dismiss(connection),
             _ => Close::Done.close(connection, "this link ends"),
         }
         ended
@@ -468,6 +471,26 @@ impl Queue {
         self.chunks.borrow_mut().clear();
         self.bytes.set(0);
     }
+}
+
+/// Ends the connection with a broker that was removed from the cluster, and tells it so.
+pub(super) fn dismiss(connection: &Connection) {
+    Close::Removed.close(connection, DISMISSAL);
+}
+
+/// Whether the other end has closed the connection because this broker was removed from the cluster.
+pub(super) fn is_dismissed(connection: &Connection) -> bool {
+    is_closed_with(connection, Close::Removed)
+}
+
+/// Whether the other end has closed the connection because this broker has made another one.
+fn is_replaced(connection: &Connection) -> bool {
+    is_closed_with(connection, Close::Replaced)
+}
+
+fn is_closed_with(connection: &Connection, code: Close) -> bool {
+    matches!(connection.close_reason(), Some(ConnectionError::ApplicationClosed(close))
+        if close.error_code == code.code())
 }
 
 /// What it means if the handshake ended because of a certificate.

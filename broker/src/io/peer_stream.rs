@@ -138,31 +138,14 @@ impl<S: Source> Messages<S> {
 
 #[cfg(test)]
 mod tests {
-    use std::{collections::VecDeque, pin::pin, task};
-
     use proptest::prelude::*;
 
     use super::*;
+    use crate::io::fuzz::{Pieces, now};
 
-    struct Chunks(VecDeque<Bytes>);
-
-    impl Source for Chunks {
-        async fn chunk(&mut self) -> Result<Option<Bytes>, ReadError> {
-            Ok(self.0.pop_front())
-        }
-    }
-
-    /// Runs a future that never waits.
-    fn now<T>(future: impl Future<Output = T>) -> T {
-        match pin!(future).poll(&mut task::Context::from_waker(task::Waker::noop())) {
-            task::Poll::Ready(value) => value,
-            task::Poll::Pending => panic!("a list of chunks never makes anybody wait"),
-        }
-    }
-
-    fn reader(bytes: &[u8], step: usize) -> Messages<Chunks> {
+    fn reader(bytes: &[u8], step: usize) -> Messages<Pieces> {
         let chunks = bytes.chunks(step).map(Bytes::copy_from_slice).collect();
-        Messages::new(Chunks(chunks), 1000)
+        Messages::new(Pieces(chunks), 1000)
     }
 
     proptest! {

@@ -12,18 +12,20 @@
 use std::{cell::RefCell, collections::BTreeMap, net::SocketAddr, rc::Rc, sync::Arc};
 
 use quinn::Connection;
+use sequor_client::network::close::Close;
 use sequor_client::protocol::BrokerId;
 use sequor_state::cluster::members::Members;
 
-use super::{broker::Broker, close::Close, peer_link::PeerLink};
+use super::{
+    broker::Broker,
+    peer_link::{PeerLink, dismiss},
+};
 use crate::core::PeerMessage;
 
-/// What a broker is told that was removed.
-const DISMISSAL: &str = "this broker was removed from the cluster";
-
 /// See the file's header.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Peers {
+    broker: Rc<Broker>,
     links: RefCell<BTreeMap<BrokerId, Rc<PeerLink>>>,
     inbound: RefCell<BTreeMap<BrokerId, Connection>>,
     /// The members that the links follow.
@@ -31,6 +33,15 @@ pub(super) struct Peers {
 }
 
 impl Peers {
+    /// Opens a link to each member that the broker knows.
+    pub(super) fn of(broker: &Rc<Broker>) -> Rc<Self> {
+        let (links, inbound, members) = Default::default();
+        let peers = Self { broker: Rc::clone(broker), links, inbound, members };
+        let members = Arc::clone(broker.core().state().members());
+        peers.follow(members);
+        Rc::new(peers)
+    }
+
     /// Whether there is no peer.
     pub(super) fn is_empty(&self) -> bool {
         self.links.borrow().is_empty()
@@ -52,16 +63,16 @@ impl Peers {
     }
 
     /// Changes the links if the members have changed.
-    pub(super) fn follow(&self, broker: &Rc<Broker>, members: Arc<Members>) {
+    pub(super) fn follow(&self, members: Arc<Members>) {
         if self.members.borrow().as_ref().is_some_and(|known| Arc::ptr_eq(known, &members)) {
             return;
         }
-        let own = broker.id();
+        let own = self.broker.id();
         for peer in members.iter().map(|seated| &seated.member).filter(|member| member.id != own) {
             let known = self.links.borrow().get(&peer.id).cloned();
             match known {
                 Some(link) => link.move_to(&peer.address),
-                None => self.open(broker, peer.id, &peer.address),
+                None => self.open(peer.id, &peer.address),
             }
         }
         self.links.borrow_mut().retain(|peer, link| {
@@ -81,44 +92,23 @@ impl Peers {
         self.members.replace(Some(members));
     }
 
-    fn open(&self, broker: &Rc<Broker>, peer: BrokerId, address: &str) {
+    fn open(&self, peer: BrokerId, address: &str) {
         let link = Rc::new(PeerLink::new(peer, address));
         self.links.borrow_mut().insert(peer, Rc::clone(&link));
-        let broker_too = Rc::clone(broker);
-        broker.spawn(async move { link.keep_up(broker_too).await });
+        self.broker.spawn(link.keep_up(Rc::clone(&self.broker)));
     }
 
     /// Notes that a peer has connected to this broker, in this life of its process. Ends its earlier connection.
-    pub(super) fn connected(&self, broker: &Rc<Broker>, peer: BrokerId, life: u64, connection: &Connection) {
+    pub(super) fn connected(&self, peer: BrokerId, life: u64, connection: &Connection) {
         if let Some(older) = self.inbound.borrow_mut().insert(peer, connection.clone()) {
             Close::Replaced.close(&older, "a newer connection took its place");
         }
         let from = connection.remote_address();
         if !self.links.borrow().contains_key(&peer) {
-            self.open(broker, peer, &from.to_string());
+            self.open(peer, &from.to_string());
         }
         if let Some(link) = self.links.borrow().get(&peer) {
             link.peer_lives(life, from);
         }
     }
-}
-
-/// Ends the connection with a broker that was removed from the cluster, and tells it so.
-pub(super) fn dismiss(connection: &Connection) {
-    Close::Removed.close(connection, DISMISSAL);
-}
-
-/// Whether the other end has closed the connection because this broker was removed from the cluster.
-pub(super) fn is_dismissed(connection: &Connection) -> bool {
-    is_closed_with(connection, Close::Removed)
-}
-
-/// Whether the other end has closed the connection because this broker has made another one.
-pub(super) fn is_replaced(connection: &Connection) -> bool {
-    is_closed_with(connection, Close::Replaced)
-}
-
-fn is_closed_with(connection: &Connection, code: Close) -> bool {
-    matches!(connection.close_reason(), Some(quinn::ConnectionError::ApplicationClosed(close))
-        if close.error_code == code.code())
 }

@@ -7,6 +7,7 @@
 use std::{cell::RefCell, collections::BTreeMap, io, net::SocketAddr, rc::Rc, sync::Arc, time::Instant};
 
 use quinn::Connection;
+use sequor_client::network::close::Close;
 use sequor_client::protocol::{BrokerId, ClusterId, Incarnation, Lineage};
 use sequor_state::{cluster::genesis::Member, effect::LEVEL};
 use sequor_wal::{Disk, Identity};
@@ -19,9 +20,8 @@ use super::{
     ServeError,
     broker::Network,
     causes::with_causes,
-    close::Close,
     host::Host,
-    limits::{FAREWELL_TIMEOUT, REPAIR_ANSWER_TIMEOUT, REPAIR_PAUSE, REPAIR_TOLD_EVERY},
+    limits::{REPAIR_ANSWER_TIMEOUT, REPAIR_PAUSE, REPAIR_TOLD_EVERY},
     monitor::Monitor,
     opening,
     peer_hello::{self, Greeter},
@@ -143,9 +143,7 @@ impl RecoveringBroker {
 
     /// Ends all connections, so that the socket is free again.
     pub(super) async fn leave(&self) {
-        let endpoint = &self.network.endpoint;
-        endpoint.close(Close::Done.code(), b"this broker starts again");
-        let _some_may_not_hear_it = timeout(FAREWELL_TIMEOUT, endpoint.wait_idle()).await;
+        self.network.close(Close::Done, b"this broker starts again").await;
     }
 }
 

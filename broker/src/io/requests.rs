@@ -4,6 +4,7 @@
 use std::{pin::pin, rc::Rc};
 
 use quinn::SendStream;
+use sequor_client::network::close::Close;
 use sequor_client::protocol::{
     Feature, KeepAlive, Refusal, Request, Response, StreamKind, frame::RawFrame, ops::Known as _,
 };
@@ -12,7 +13,6 @@ use tokio::time::timeout;
 use super::{
     broker::{Broker, Mailbox},
     client_stream::{Frames, StreamError},
-    close::Close,
     exchange::Exchange,
     limits::{CONTROL_IN_FLIGHT_REQUESTS_MAX, LAST_ANSWERS_TIMEOUT, STREAM_IN_FLIGHT_REQUESTS_MAX},
 };

@@ -8,6 +8,7 @@ mod tester;
 
 use std::time::Duration;
 
+use sequor_client::network::close::Close;
 use sequor_client::network::transport::MTU;
 use sequor_client::protocol::{
     ALPN_PEER, BrokerId, ClusterId, GetEnd, GetStatus, Offset, Refusal, Request, Response, Sequence,
@@ -19,7 +20,6 @@ use self::{
     raw_client::{RawClient, closed_with},
     tester::Tester,
 };
-use super::close::Close;
 use crate::testing::Cluster;
 
 /// No test takes longer, whatever hangs.

@@ -41,8 +41,8 @@ use crate::{
     core::Readiness,
     io::{
         ServeError,
-        host::{DiskFailure, Host},
-        new_runtime, run_on,
+        host::{DiskFailure, Host, new_runtime},
+        run_on,
     },
 };
 

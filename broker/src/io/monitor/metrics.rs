@@ -12,7 +12,7 @@ use rustix::{
 };
 use sequor_client::protocol::{Captured, Certified, Keys, Lag, Limited, Obstacle, POSITIONS, Role, Usage};
 
-use super::{Board, Seen};
+use super::board::{Board, Seen};
 use crate::{core::Readiness, io::spread::Spread};
 
 /// The type of the text, as HTTP names it.
