@@ -273,6 +273,20 @@ fn fill(
         }
         tell(copies[0].log.last_index(), last);
     }
+
+    let first = finish(copies, start, renew)?;
+    let state = first.state();
+    let (first, end, revision) = (state.first(), state.end(), state.kv().revision());
+    Ok(Restored { first, end, is_cut: has_left_out && until > Some(end), revision, newest_ms })
+}
+
+/// Closes the logs, and gives each directory the state of the new cluster and then its identity. Returns that state.
+fn finish(
+    mut copies: Vec<Copy>,
+    start: Start,
+    renew: impl FnOnce(Start) -> Result<Start, GenesisError>,
+) -> Result<Start, RestoreError> {
+    let brokers = copies.len();
     for copy in &mut copies {
         copy.log.request_sync_marker();
         if !copy.write(&[])? {
@@ -294,7 +308,5 @@ fn fill(
     for (disk, identity) in whole {
         Identity::create(&*disk, &identity).map_err(SetupError::from)?;
     }
-    let state = first.state();
-    let (first, end, revision) = (state.first(), state.end(), state.kv().revision());
-    Ok(Restored { first, end, is_cut: has_left_out && until > Some(end), revision, newest_ms })
+    Ok(first)
 }

@@ -18,7 +18,10 @@ use std::{
     path::{self, Path, PathBuf},
 };
 
-use super::{CLIENT, CONTEXT, SetupError};
+use super::{
+    SetupError,
+    texts::{CLIENT, CONTEXT},
+};
 
 /// The mark.
 const MARK: &str = "cluster.unfinished";

@@ -7,6 +7,12 @@ use sequor_client::{
     protocol::{BrokerId, ClusterId},
 };
 
+/// The name of the file that tells a client how to reach the cluster.
+pub(super) const CONTEXT: &str = "context.toml";
+
+/// The name of the first client.
+pub(super) const CLIENT: &str = "client";
+
 /// The address on which a broker listens if others reach it at `address`. A host name often resolves to a
 /// loopback address on its own machine. So for any name but
 /// `localhost`, the broker listens on all addresses of its machine.
