@@ -140,12 +140,7 @@ impl Checker {
             Event::Invoked { .. } => self.invoked(event),
             Event::Cut { id, count, rest } => self.cut(*id, *count, *rest),
             Event::Written { id, places, duplicate } => self.written(*id, places, *duplicate),
-            Event::Known { id } => {
-                self.seen.known += 1;
-                if let Some((producer, attempt)) = self.settle(*id, Fate::Known) {
-                    self.attempts[producer as usize].use_up(attempt.end());
-                }
-            }
+            Event::Known { id } => self.known(*id),
             Event::Refused { id, .. } => {
                 self.seen.refused += 1;
                 self.settle(*id, Fate::Refused);
@@ -194,6 +189,13 @@ impl Checker {
                 broken.into_iter().for_each(|broken| self.violated(broken.into()));
             }
             Event::Fault { .. } => self.seen.faults += 1,
+        }
+    }
+
+    fn known(&mut self, id: u64) {
+        self.seen.known += 1;
+        if let Some((producer, attempt)) = self.settle(id, Fate::Known) {
+            self.attempts[producer as usize].use_up(attempt.end());
         }
     }
 

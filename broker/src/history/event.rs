@@ -12,7 +12,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{Digest, KeysEvent};
+use super::Digest;
 
 /// Records that lie side by side in the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -228,4 +228,99 @@ impl Run {
     pub fn end(&self) -> u64 {
         self.first.saturating_add(self.count.into())
     }
+}
+
+/// A key and its value. `None` if the key does not exist.
+pub type Pair = (String, Option<String>);
+
+/// An event about keys.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "keys", rename_all = "snake_case")]
+pub enum KeysEvent {
+    /// A client is about to send a request, which is carried out atomically.
+    Asked {
+        /// Id of the question. The history never uses it again.
+        id: u64,
+        /// The request.
+        #[serde(flatten)]
+        asked: Asked,
+    },
+    /// The answer to a request.
+    Told {
+        /// Id of the question.
+        id: u64,
+        /// The newest revision after the request, or the revision that it has read.
+        revision: u64,
+        /// True if all conditions held.
+        done: bool,
+        /// The values that were read, in the order of the request. None if the brokers had forgotten them.
+        read: Option<Vec<Option<String>>>,
+        /// The token, if the request guards something.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        token: Option<u64>,
+    },
+    /// The client was told that the request was not carried out and never will be.
+    Refused {
+        /// Id of the question.
+        id: u64,
+    },
+    /// A client begins to watch all keys of this history.
+    Watches {
+        /// Id of the watcher. It gets another one each time it begins.
+        watcher: u64,
+        /// The first revision whose changes the watcher wants. `None` if it wants a snapshot.
+        from: Option<u64>,
+    },
+    /// A watcher is told to forget what it has received.
+    StartsOver {
+        /// Id of the watcher.
+        watcher: u64,
+    },
+    /// A watcher is told of a change.
+    Changed {
+        /// Id of the watcher.
+        watcher: u64,
+        /// The revision that made the change.
+        revision: u64,
+        /// The key and its new value.
+        pair: Pair,
+    },
+    /// A watcher is told that it has received everything up to a revision.
+    Until {
+        /// Id of the watcher.
+        watcher: u64,
+        /// The revision.
+        revision: u64,
+    },
+    /// An entry in the log of a broker changes keys. The logs come one after the other, each in order.
+    Held {
+        /// Id of the broker.
+        broker: u64,
+        /// The revision that the entry creates.
+        revision: u64,
+        /// What the entry writes, in its order. Nothing if the leader has made a note, which no client asked for.
+        write: Vec<Pair>,
+        /// The session, if its end has deleted the keys.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        ended: Option<u64>,
+    },
+}
+
+/// A request that is carried out atomically.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Asked {
+    /// The conditions: the values that keys must have. If one of them fails, the request writes nothing.
+    pub when: Vec<Pair>,
+    /// What the request writes.
+    pub write: Vec<Pair>,
+    /// Keys that the request reads before it writes.
+    pub read: Vec<String>,
+    /// The revision at which it reads. `None` for the newest one.
+    pub at: Option<u64>,
+    /// The session with which the written keys end.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lease: Option<u64>,
+    /// For a client that accepts an old answer: the newest revision that this client itself has heard of.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub least: Option<u64>,
 }

@@ -12,104 +12,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use serde::{Deserialize, Serialize};
-
-use super::{KeysBroken, recipes};
-
-/// A key and its value. `None` if the key does not exist.
-pub type Pair = (String, Option<String>);
-
-/// An event about keys.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(tag = "keys", rename_all = "snake_case")]
-pub enum KeysEvent {
-    /// A client is about to send a request, which is carried out atomically.
-    Asked {
-        /// Id of the question. The history never uses it again.
-        id: u64,
-        /// The request.
-        #[serde(flatten)]
-        asked: Asked,
-    },
-    /// The answer to a request.
-    Told {
-        /// Id of the question.
-        id: u64,
-        /// The newest revision after the request, or the revision that it has read.
-        revision: u64,
-        /// True if all conditions held.
-        done: bool,
-        /// The values that were read, in the order of the request. None if the brokers had forgotten them.
-        read: Option<Vec<Option<String>>>,
-        /// The token, if the request guards something.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
-        token: Option<u64>,
-    },
-    /// The client was told that the request was not carried out and never will be.
-    Refused {
-        /// Id of the question.
-        id: u64,
-    },
-    /// A client begins to watch all keys of this history.
-    Watches {
-        /// Id of the watcher. It gets another one each time it begins.
-        watcher: u64,
-        /// The first revision whose changes the watcher wants. `None` if it wants a snapshot.
-        from: Option<u64>,
-    },
-    /// A watcher is told to forget what it has received.
-    StartsOver {
-        /// Id of the watcher.
-        watcher: u64,
-    },
-    /// A watcher is told of a change.
-    Changed {
-        /// Id of the watcher.
-        watcher: u64,
-        /// The revision that made the change.
-        revision: u64,
-        /// The key and its new value.
-        pair: Pair,
-    },
-    /// A watcher is told that it has received everything up to a revision.
-    Until {
-        /// Id of the watcher.
-        watcher: u64,
-        /// The revision.
-        revision: u64,
-    },
-    /// An entry in the log of a broker changes keys. The logs come one after the other, each in order.
-    Held {
-        /// Id of the broker.
-        broker: u64,
-        /// The revision that the entry creates.
-        revision: u64,
-        /// What the entry writes, in its order. Nothing if the leader has made a note, which no client asked for.
-        write: Vec<Pair>,
-        /// The session, if its end has deleted the keys.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
-        ended: Option<u64>,
-    },
-}
-
-/// A request that is carried out atomically.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Asked {
-    /// The conditions: the values that keys must have. If one of them fails, the request writes nothing.
-    pub when: Vec<Pair>,
-    /// What the request writes.
-    pub write: Vec<Pair>,
-    /// Keys that the request reads before it writes.
-    pub read: Vec<String>,
-    /// The revision at which it reads. `None` for the newest one.
-    pub at: Option<u64>,
-    /// The session with which the written keys end.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub lease: Option<u64>,
-    /// For a client that accepts an old answer: the newest revision that this client itself has heard of.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub least: Option<u64>,
-}
+use super::{Asked, KeysBroken, KeysEvent, Pair, recipes};
 
 /// What became of a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -233,47 +136,21 @@ impl KeysChecker {
         let (mut done, mut last_token) = (BTreeMap::new(), 0);
         self.check_answers(&answers.remove(&1).unwrap_or_default(), &state, &mut broken);
         for (revision, write) in &self.log {
-            let (revision, id) = (*revision, author(write));
-            if write.is_empty() {
-                self.check_answers(&answers.remove(&revision).unwrap_or_default(), &state, &mut broken);
-                continue;
-            }
-            if let Some(session) = self.ended.get(&revision) {
-                if *write != state.attached_to(*session) {
-                    broken.push(KeysBroken::Outlived { session: *session, revision });
+            let revision = *revision;
+            match self.ended.get(&revision) {
+                _ if write.is_empty() => {}
+                Some(session) => {
+                    if *write != state.attached_to(*session) {
+                        broken.push(KeysBroken::Outlived { session: *session, revision });
+                    }
+                    state.take(revision, write, None);
                 }
-                state.take(revision, write, None);
-                self.check_answers(&answers.remove(&revision).unwrap_or_default(), &state, &mut broken);
-                continue;
-            }
-            let lease = id.and_then(|id| self.asked.get(&id)).and_then(|(asked, ..)| asked.lease);
-            match id.and_then(|id| self.asked.get(&id).map(|asked| (id, asked))) {
-                Some((id, (asked, known, fate))) if *fate != Fate::Refused => {
-                    if *done.entry(id).or_insert(revision) != revision {
-                        broken.push(KeysBroken::Doubled { id, revision });
-                    }
-                    let is_whole = state.meets(&asked.when) && state.changes(&asked.write) == *write;
-                    if !is_whole {
-                        broken.push(KeysBroken::Torn { id, revision });
-                    }
-                    if revision <= *known {
-                        broken.push(KeysBroken::Stale { id, told: revision, known: *known });
-                    }
-                    if let Fate::Told { read: Some(read), .. } = fate
-                        && *read != state.read(&asked.read)
-                    {
-                        broken.push(KeysBroken::Wrong { id, revision });
-                    }
-                    if let Fate::Told { token: Some(token), .. } = *fate {
-                        let before = std::mem::replace(&mut last_token, token);
-                        if token <= before {
-                            broken.push(KeysBroken::TokenReused { id, token, before });
-                        }
-                    }
+                None => {
+                    self.check_write(revision, write, &state, &mut done, &mut last_token, &mut broken);
+                    let asked = author(write).and_then(|id| self.asked.get(&id));
+                    state.take(revision, write, asked.and_then(|(asked, ..)| asked.lease));
                 }
-                _ => broken.push(KeysBroken::FromNowhere { revision }),
             }
-            state.take(revision, write, lease);
             self.check_answers(&answers.remove(&revision).unwrap_or_default(), &state, &mut broken);
         }
         for (id, (asked, _, fate)) in &self.asked {
@@ -290,6 +167,44 @@ impl KeysChecker {
         broken.extend(beyond.map(|(id, revision)| KeysBroken::Lost { id, revision }));
         broken.extend(self.heard.iter().filter_map(|heard| self.check_heard(heard)));
         broken
+    }
+
+    /// Compares a revision with the request that wrote it. `done` has the revision of each request so far.
+    fn check_write(
+        &self,
+        revision: u64,
+        write: &[Pair],
+        state: &Model,
+        done: &mut BTreeMap<u64, u64>,
+        last_token: &mut u64,
+        broken: &mut Vec<KeysBroken>,
+    ) {
+        let request = author(write).and_then(|id| Some((id, self.asked.get(&id)?)));
+        let Some((id, (asked, known, fate))) = request.filter(|(_, (.., fate))| *fate != Fate::Refused)
+        else {
+            return broken.push(KeysBroken::FromNowhere { revision });
+        };
+        if *done.entry(id).or_insert(revision) != revision {
+            broken.push(KeysBroken::Doubled { id, revision });
+        }
+        let is_whole = state.meets(&asked.when) && state.changes(&asked.write) == *write;
+        if !is_whole {
+            broken.push(KeysBroken::Torn { id, revision });
+        }
+        if revision <= *known {
+            broken.push(KeysBroken::Stale { id, told: revision, known: *known });
+        }
+        if let Fate::Told { read: Some(read), .. } = fate
+            && *read != state.read(&asked.read)
+        {
+            broken.push(KeysBroken::Wrong { id, revision });
+        }
+        if let Fate::Told { token: Some(token), .. } = *fate {
+            let before = std::mem::replace(last_token, token);
+            if token <= before {
+                broken.push(KeysBroken::TokenReused { id, token, before });
+            }
+        }
     }
 
     fn check_answers(&self, ids: &[u64], state: &Model, broken: &mut Vec<KeysBroken>) {
