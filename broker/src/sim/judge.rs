@@ -141,7 +141,7 @@ impl Judge {
                 self.archive.push(entry.data.clone());
                 check_durable(id, position, machines, self.roll.as_ref(), reached)?;
                 if let Some(roll) = &mut self.roll {
-                    self.has_new_members |= roll.follow(&entry)?;
+                    self.has_new_members |= roll.follow(&entry).or_else(violated)?;
                 }
             }
         }

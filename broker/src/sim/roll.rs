@@ -3,14 +3,12 @@
 //! A leader counts by the members that it has applied. So an entry behind a change of the members may be committed by
 //! the majorities from before that change, or by those after it.
 
-use sequor_wal::{Entry, Kind};
-
-use super::judge::{Violation, violated};
 use sequor_client::protocol::{BrokerId, Seat};
 use sequor_state::cluster::genesis::Genesis;
 use sequor_state::cluster::members::Members;
 use sequor_state::effect::Effects;
 use sequor_state::ops::Effect;
+use sequor_wal::{Entry, Kind};
 
 /// See the file's header.
 #[derive(Clone, Debug)]
@@ -30,14 +28,14 @@ impl Roll {
         &self.now
     }
 
-    /// Takes the next entry. Returns whether the members have changed.
-    pub(super) fn follow(&mut self, entry: &Entry) -> Result<bool, Violation> {
+    /// Takes the next entry. Returns whether the members have changed, or what is wrong with the entry.
+    pub(super) fn follow(&mut self, entry: &Entry) -> Result<bool, String> {
         if entry.kind != Kind::ConfChange {
             return Ok(false);
         }
         let effects = Effects::open(entry.data.clone()).map(Iterator::collect::<Result<Vec<_>, _>>);
         let Ok(Ok(effects)) = effects else {
-            return violated(format!("entry {} changes the members, and cannot be read", entry.index));
+            return Err(format!("entry {} changes the members, and cannot be read", entry.index));
         };
         let after = match &effects[..] {
             [Effect::ChangeMember(done), Effect::Commit(note)] if note.op.is_note() => {
@@ -47,7 +45,7 @@ impl Roll {
             _ => None,
         };
         let Some(after) = after else {
-            return violated(format!("entry {} changes the members as nobody may: {effects:?}", entry.index));
+            return Err(format!("entry {} changes the members as nobody may: {effects:?}", entry.index));
         };
         self.before = std::mem::replace(&mut self.now, after);
         Ok(true)

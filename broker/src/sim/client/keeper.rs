@@ -314,21 +314,7 @@ impl Client {
                 self.lose_session(now, producer);
             }
             News::Concluded { producer, first, fate, .. } if self.keeper.owns(producer) => {
-                let pending = self.keeper.open.remove(&(producer, first));
-                match (fate, pending) {
-                    (Fate::Transacted(transacted), Some(pending)) => {
-                        self.transacted(&pending, &transacted, recorder)?;
-                    }
-                    (Fate::Failed(_), Some(Pending { id, record, .. })) => {
-                        recorder.record(&Event::Keys(KeysEvent::Refused { id }))?;
-                        not_appended(record, recorder)?;
-                        self.lose_session(now, producer);
-                    }
-                    (Fate::Failed(_) | Fate::Unknown { .. }, _) => self.lose_session(now, producer),
-                    // The brokers have forgotten the outcome.
-                    (Fate::Known, _) | (Fate::Transacted(_), None) => {}
-                    (Fate::Written(_), _) => unreachable!("a keeper sends no batches"),
-                }
+                self.transaction_ended(now, (producer, first), fate, recorder)?;
             }
             News::Answered { call, response: Response::Ranged(ranged) } => {
                 if let Some(pending) = self.keeper.calls.remove(&call) {
@@ -354,6 +340,30 @@ impl Client {
             other => return Ok(Some(other)),
         }
         Ok(None)
+    }
+
+    fn transaction_ended(
+        &mut self,
+        now: Time,
+        (producer, first): (ProducerKey, Sequence),
+        fate: Fate,
+        recorder: &mut Recorder,
+    ) -> Result<(), Violation> {
+        match (fate, self.keeper.open.remove(&(producer, first))) {
+            (Fate::Transacted(transacted), Some(pending)) => {
+                self.transacted(&pending, &transacted, recorder)?;
+            }
+            (Fate::Failed(_), Some(Pending { id, record, .. })) => {
+                recorder.record(&Event::Keys(KeysEvent::Refused { id }))?;
+                not_appended(record, recorder)?;
+                self.lose_session(now, producer);
+            }
+            (Fate::Failed(_) | Fate::Unknown { .. }, _) => self.lose_session(now, producer),
+            // The brokers have forgotten the outcome.
+            (Fate::Known, _) | (Fate::Transacted(_), None) => {}
+            (Fate::Written(_), _) => unreachable!("a keeper sends no batches"),
+        }
+        Ok(())
     }
 
     fn transacted(
