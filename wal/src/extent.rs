@@ -11,6 +11,7 @@
 //! [`NotInMemory`](ReadError::NotInMemory), and then has the pages loaded by a [`Fetch`].
 
 use std::cell::RefCell;
+use std::hint::black_box;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -20,7 +21,7 @@ use crate::ReadError;
 use crate::block::{self, HEADER_BYTES as BLOCK_HEADER_BYTES};
 use crate::entry::{self, ENTRY_HEADER_BYTES};
 use crate::terms::Terms;
-use crate::{Damage, Entry, Fetch, Index, Position, Region};
+use crate::{Damage, Entry, Index, Position, Region};
 
 /// Least distance between two marks. Bytes of log.
 const MARK_SPACING_BYTES: u64 = 16 << 10;
@@ -34,6 +35,9 @@ const FRESH_BYTES: u64 = 4 << 20;
 /// Most readers whose positions are remembered. Count.
 const PLACES_MAX: usize = 8;
 
+/// Least size of a page. Bytes.
+const PAGE_BYTES: usize = 4096;
+
 /// What a reader does if a page is not in memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Wait {
@@ -41,6 +45,27 @@ pub enum Wait {
     ForDisk,
     /// The reader gives up with [`ReadError::NotInMemory`].
     Never,
+}
+
+/// An order to load an entry, or a part of it, into memory. Any thread can run it, like a
+/// [`Ticket`](crate::Ticket).
+#[derive(Debug)]
+pub struct Fetch {
+    /// The stretch of log that holds the entry.
+    extent: Extent,
+    index: Index,
+    /// The part of the entry's data. Anything beyond the end of the data is ignored.
+    part: Range<usize>,
+}
+
+impl Fetch {
+    /// Waits until the page cache has the part. Ignores errors: the reader meets the same error and reports
+    /// it.
+    pub fn run(&self) {
+        if let Ok(bytes) = self.extent.part(self.index, self.part.clone(), Wait::ForDisk) {
+            bytes.iter().step_by(PAGE_BYTES).chain(bytes.last()).for_each(|byte| _ = black_box(*byte));
+        }
+    }
 }
 
 /// A stretch of the log in one segment.

@@ -18,12 +18,12 @@
 //! end is.
 
 use crate::checkpoint::{self, Checkpoint, CheckpointError};
+use crate::end::check_end;
 use crate::entry;
 use crate::fold::{Cut, FAULTS_MAX, Fold};
 use crate::identity::{self, IdentityError};
 use crate::segment::{self, Found, Header};
 use crate::survey::{Owner, Survey, Used, segments_of};
-use crate::truncated::check_end;
 use crate::vote::{self, Record, VoteFile};
 use crate::walk::Walk;
 use crate::{Damage, Disk, Identity, Index, OpenError, Position, Vote};

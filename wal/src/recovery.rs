@@ -6,7 +6,7 @@
 //!    (`table.rs`), recovery only opens the segments in the table, and reads those behind them.
 //! 2. The fold gives a verdict: all is well, or the tail is torn and will be cut, or durable bytes are
 //!    damaged. In the last case recovery changes nothing and does not open the log.
-//!    It does not open it either if the vote names a later segment than those that are there (`truncated.rs`).
+//!    It does not open it either if the vote names a later segment than those that are there (`end.rs`).
 //! 3. Recovery removes leftovers: spares that a crash left unfinished, and segments that hold only a torn
 //!    first block. Segment ids have no gap from 1 on, so that a lost file is noticed. So recovery also
 //!    removes all segments above a leftover, the highest id first. These can only be spares.
@@ -20,13 +20,12 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use crate::end::check_end;
 use crate::error::{OpenError, io_error};
 use crate::fold::Verdict;
-use crate::log::Found;
 use crate::segment;
 use crate::spares::Spares;
 use crate::survey::{Owner, Survey, segments_of};
-use crate::truncated::check_end;
 use crate::vote::{self, Record, VoteFile, Votes};
 use crate::{Damage, Disk, Identity, Index, Log, Position, Settings, SyncError, Table, Vote, VoteState};
 
@@ -117,7 +116,7 @@ pub(crate) fn open_trusting(
     let known = table.and_then(|table| table.open(owner, gone, &*disk, &names).ok());
     // If the table does not fit, or something is wrong behind it, only a look at everything can tell what it is.
     let mut read = |survey| read_all(survey, &*disk, &names, &mut tell);
-    let (survey, verdict) = match known.map(&mut read) {
+    let (mut survey, verdict) = match known.map(&mut read) {
         Some(Ok(read)) => read,
         Some(Err(_)) | None => read(Survey::new(owner, gone))?,
     };
@@ -140,13 +139,7 @@ pub(crate) fn open_trusting(
     if !names.iter().any(|name| name == vote::NAME) && vote.is_none() {
         vote::keep_missing(&*disk).map_err(|source| SyncError::new("create", vote::NAME, source))?;
     }
-    let next_segment = survey.first_leftover(&verdict.remove, &settings).unwrap_or(survey.next_segment);
-    // The first segment of a log always begins with the first entry of the cluster.
-    let next_segment = next_segment.max(if gone.index > 0 { 2 } else { 1 });
-    for segment in (next_segment..survey.next_segment).rev() {
-        let name = segment::file_name(segment);
-        disk.remove(&name).map_err(|source| SyncError::new("remove", &name, source))?;
-    }
+    let next_segment = remove_leftovers(&*disk, &survey, &verdict, &settings, gone)?;
     let spares = survey.spares(next_segment);
     let used = survey.fold.active.as_ref().map(|active| &active.region);
     let unsynced = used.into_iter().chain(spares.iter().map(|spare| &spare.region));
@@ -154,23 +147,29 @@ pub(crate) fn open_trusting(
         region.sync().map_err(|source| SyncError::new("sync", region.name(), source))?;
     }
 
-    let fold = survey.fold;
-    let commit = fold.commit.max(gone.index);
-    let found = Found {
-        start: fold.start,
-        last: fold.last,
-        terms: fold.terms,
-        extents: fold.extents,
-        commit,
-        active: fold.active,
-        cut_pending: verdict.cut_pending,
-        unproven: fold.unproven,
-        latest: fold.latest,
-        spares: Spares::new(disk, (identity.cluster, incarnation), spares, next_segment),
-        votes: Votes::new(vote),
-    };
-    let log = Log::new(settings, incarnation, found);
+    let commit = survey.fold.commit.max(gone.index);
+    survey.fold.commit = commit;
+    let spares = Spares::new(disk, (identity.cluster, incarnation), spares, next_segment);
+    let log = Log::new(settings, incarnation, survey.fold, verdict.cut_pending, spares, Votes::new(vote));
     Ok(Opened { log, vote: state, commit })
+}
+
+/// Step 3 of the file's header. Returns the id of the next segment.
+fn remove_leftovers(
+    disk: &dyn Disk,
+    survey: &Survey,
+    verdict: &Verdict,
+    settings: &Settings,
+    gone: Position,
+) -> Result<u64, SyncError> {
+    let next_segment = survey.first_leftover(&verdict.remove, settings).unwrap_or(survey.next_segment);
+    // The first segment of a log always begins with the first entry of the cluster.
+    let next_segment = next_segment.max(if gone.index > 0 { 2 } else { 1 });
+    for segment in (next_segment..survey.next_segment).rev() {
+        let name = segment::file_name(segment);
+        disk.remove(&name).map_err(|source| SyncError::new("remove", &name, source))?;
+    }
+    Ok(next_segment)
 }
 
 /// Reads all segments that the survey does not know yet.

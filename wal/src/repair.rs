@@ -33,11 +33,11 @@ use bytes::Bytes;
 
 use crate::block::{self, HEADER_BYTES as BLOCK_HEADER_BYTES, Reason, Salt};
 use crate::disk::Region;
+use crate::end::check_end;
 use crate::error::{OpenError, io_error};
 use crate::held::{Held, entries_of, held};
 use crate::segment::{self, Found, Header, Piece};
 use crate::survey::segments_of;
-use crate::truncated::check_end;
 use crate::{Disk, Entry, Haste, Identity, Index, Position, SyncError};
 
 /// Suffix of the new file until it is whole. A disk does not list such files.

@@ -22,9 +22,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use self::writing::Outstanding;
 use crate::cache::Cached;
-use crate::extent::{Extents, Wait};
+use crate::extent::{BlockPlace, Extents, Wait};
+use crate::fold::Fold;
 use crate::generations::Generations;
 use crate::segment::Active;
 use crate::spares::Spares;
@@ -88,25 +88,34 @@ pub struct Log {
     counters: Counters,
 }
 
-/// The result of recovery, from which the log starts.
+/// The ticket in flight.
 #[derive(Debug)]
-pub(crate) struct Found {
-    pub(crate) start: Position,
-    pub(crate) last: Position,
-    pub(crate) terms: Terms,
-    pub(crate) extents: Extents,
-    pub(crate) commit: Index,
-    pub(crate) active: Option<Active>,
-    pub(crate) cut_pending: bool,
-    pub(crate) unproven: bool,
-    pub(crate) latest: Position,
-    pub(crate) spares: Spares,
-    pub(crate) votes: Votes,
+struct Outstanding {
+    number: u64,
+    has_vote: bool,
+    block: Option<InFlight>,
+}
+
+#[derive(Debug)]
+struct InFlight {
+    /// Without the entries that were cut meanwhile.
+    place: BlockPlace,
+    /// The last entry in the block.
+    written: Position,
+    padded_bytes: u64,
+    is_sync_marker: bool,
 }
 
 impl Log {
     /// The log that recovery found. All its entries are durable.
-    pub(crate) fn new(settings: Settings, incarnation: [u8; 16], found: Found) -> Self {
+    pub(crate) fn new(
+        settings: Settings,
+        incarnation: [u8; 16],
+        found: Fold,
+        cut_pending: bool,
+        spares: Spares,
+        votes: Votes,
+    ) -> Self {
         assert_eq!(found.extents.last(), found.last.index, "the visible blocks end with the last entry");
         assert!(found.commit <= found.last.index, "what was committed was durable");
         Self {
@@ -119,13 +128,13 @@ impl Log {
             written: found.last.index,
             commit: found.commit,
             active: found.active,
-            cut_pending: found.cut_pending,
+            cut_pending,
             unproven: found.unproven,
             latest: found.latest,
             sync_marker_wanted: false,
-            spares: found.spares,
+            spares,
             cached: Cached::default(),
-            votes: found.votes,
+            votes,
             generations: Generations::default(),
             outstanding: None,
             tickets: 0,

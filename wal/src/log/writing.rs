@@ -4,30 +4,12 @@
 
 use std::sync::Arc;
 
-use super::Log;
+use super::{InFlight, Log, Outstanding};
 use crate::block::{self, HEADER_BYTES as BLOCK_HEADER_BYTES, Reason, Salt};
 use crate::extent::BlockPlace;
 use crate::segment::Active;
 use crate::ticket::BlockWrite;
-use crate::{Done, Position, Spare, Ticket};
-
-/// The ticket in flight.
-#[derive(Debug)]
-pub(super) struct Outstanding {
-    number: u64,
-    has_vote: bool,
-    pub(super) block: Option<InFlight>,
-}
-
-#[derive(Debug)]
-pub(super) struct InFlight {
-    /// Without the entries that were cut meanwhile.
-    pub(super) place: BlockPlace,
-    /// The last entry in the block.
-    written: Position,
-    padded_bytes: u64,
-    is_sync_marker: bool,
-}
+use crate::{Done, Spare, Ticket};
 
 impl Log {
     /// The next ticket, if there is something to write. At most one ticket is in flight at a time. Entries
