@@ -10,7 +10,7 @@ use std::{
 };
 
 use tokio::{
-    sync::{Semaphore, mpsc, oneshot, watch},
+    sync::{mpsc, oneshot, watch},
     task::JoinHandle,
     time::{Instant, timeout},
 };
@@ -18,25 +18,20 @@ use tokio::{
 use crate::{
     config::Config,
     core::Whom,
-    error::{CallError, ConnectError, TailError},
+    error::{CallError, ConnectError},
     health::Health,
-    keys::kv::Kv,
     locks::keeper::Keeper,
     network::{
-        command::{Command, Follower, Identity, Released},
+        command::{Command, Released},
         connection::{Endpoints, Network},
         credentials::Credentials,
         driver,
         trouble::Outlook,
     },
     protocol::{
-        self, BrokerId, End, Epoch, Filter, GetEnd, GetStatus, ListProducers, Member, Moment, Offset, Op,
-        ProducerId, Producers, Reads, Report, Request, Resolve, Resolved, Response, Retire, Retired,
-        Sequence, Token, Trim,
-    },
-    records::{
-        producer::OpenProducer,
-        tail::{DELIVERIES_MAX, Tail},
+        self, BrokerId, End, Epoch, GetEnd, GetStatus, ListProducers, Member, Moment, Offset, Op, ProducerId,
+        Producers, Reads, Report, Request, Resolve, Resolved, Response, Retire, Retired, Sequence, Token,
+        Trim,
     },
 };
 
@@ -136,53 +131,6 @@ impl Client {
                 ConnectError::Unreachable { seconds, tried, source: health.trouble() }
             }
         })
-    }
-
-    /// A producer with this name, which is 1 to 255 bytes long. Call [`OpenProducer::open`] to open it. It goes on
-    /// after the newest record of the name. So a program that begins again writes new records: to write the same ones
-    /// once, use [`Client::append_once`].
-    pub fn producer(&self, name: impl Into<String>) -> OpenProducer {
-        OpenProducer::new(self.clone(), Identity::Name(name.into()))
-    }
-
-    /// A producer without a name, for a program that writes once and does not come back. It belongs to a session. This
-    /// client keeps the session alive while the producer is open. The session ends when nobody has kept it alive for
-    /// `ttl` (500 ms to an hour).
-    ///
-    /// Each record is written once, through all retries and changes of leader. After the session has ended, the brokers
-    /// refuse late writes, and nobody can continue the producer.
-    pub fn session(&self, ttl: Duration) -> OpenProducer {
-        OpenProducer::new(self.clone(), Identity::Session(ttl))
-    }
-
-    /// The key-value view of the cluster.
-    #[must_use]
-    pub fn kv(&self) -> Kv {
-        Kv::new(self.clone())
-    }
-
-    /// Reads the log from an offset on. At the end of the log, the tail waits for new records. An offset beyond the end
-    /// is an error.
-    ///
-    /// # Errors
-    ///
-    /// [`TailError::Closed`]. The tail reports refusals of the brokers later.
-    pub async fn tail(&self, from: Offset) -> Result<Tail, TailError> {
-        self.tail_filtered(from, Filter::default()).await
-    }
-
-    /// Reads the records that a filter takes, from an offset on. The brokers leave out the batches that have none.
-    ///
-    /// # Errors
-    ///
-    /// As [`Client::tail`].
-    pub async fn tail_filtered(&self, from: Offset, filter: Filter) -> Result<Tail, TailError> {
-        let places = Arc::new(Semaphore::new(DELIVERIES_MAX));
-        let (deliveries, queue) = mpsc::unbounded_channel();
-        let (follower, sent) = (Follower::Log(deliveries), filter.clone());
-        let command = |reply| Command::Tail { from, filter: sent, places, follower, reply };
-        let key = self.command(command).await.ok_or(TailError::Closed)?;
-        Ok(Tail::new(self.clone(), key, (from, filter), queue))
     }
 
     /// Sends an operation to the leader: each operation is a type of [`protocol::ops`]. The client repeats the request

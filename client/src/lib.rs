@@ -74,7 +74,8 @@ pub use self::{
     config::{Config, ConfigError, ContextBroker, ContextFile, TlsFiles},
     error::{AppendError, CallError, ConnectError, OpenError, TailError},
     groups::{
-        consumer::{Consumer, ConsumerError, Joining},
+        consumer::{Consumer, Joining},
+        error::ConsumerError,
         partitions::Partitions,
         set_aside::SetAside,
     },
@@ -98,7 +99,8 @@ pub use self::{
     outcome::Outcome,
     records::{
         once::{AppendOnceError, AppendedOnce},
-        producer::{Acknowledgement, Lost, OpenProducer, Producer, Receipt},
+        producer::{Acknowledgement, OpenProducer, Producer},
+        receipt::{Lost, Receipt},
         tail::{Tail, TailBatch, TailRecord},
     },
     stats::Stats,

@@ -7,7 +7,7 @@
 
 use super::{
     Event, ProducerKey, SubscriptionFailure, SubscriptionKey, Time, Transmit,
-    calls::Asker,
+    asked::Asker,
     keeping::Keeping,
     producer::{News, Producer},
     session::{Owned, Owner, Session},

@@ -15,7 +15,7 @@
 use std::time::Duration;
 
 use super::{Time, routing::Route};
-use crate::protocol::{BrokerId, Refusal, RequestId};
+use crate::protocol::{BrokerId, Class, Refusal, RequestId};
 
 #[derive(Debug)]
 struct Attempt {
@@ -127,9 +127,13 @@ impl Attempts {
         Some(turn)
     }
 
-    /// Remembers what a broker said, to be told at the deadline. That another one leads, or not yet, is no reason: it
-    /// does not take the place of one.
-    pub(super) fn refused(&mut self, refusal: Refusal) {
+    /// Ends the attempt, and remembers what a broker said, to be told at the deadline. That another one leads, or not
+    /// yet, is no reason: it does not take the place of one.
+    pub(super) fn refused(&mut self, id: RequestId, refusal: Refusal) {
+        match refusal.class() {
+            Class::Unknown => self.lose(id),
+            Class::Elsewhere | Class::Later | Class::Final => self.close(id),
+        }
         let is_reason =
             |refusal: &Refusal| !matches!(refusal, Refusal::NotLeader { .. } | Refusal::Unavailable);
         if is_reason(&refusal) || !self.last.as_ref().is_some_and(is_reason) {
@@ -224,10 +228,10 @@ mod tests {
         let mut attempts = Attempts::new(Time(100));
         let full = Refusal::Full { lacking: Resource::Disk, segment_bytes: 1 };
         for refusal in [Refusal::Unavailable, full.clone(), Refusal::NotLeader { leader: None }] {
-            attempts.refused(refusal);
+            attempts.refused(RequestId(1), refusal);
         }
         assert_eq!(attempts.last(), Some(&full));
-        attempts.refused(Refusal::Behind);
+        attempts.refused(RequestId(1), Refusal::Behind);
         assert_eq!(attempts.last(), Some(&Refusal::Behind));
     }
 

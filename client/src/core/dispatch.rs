@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 
 use super::{
     Time, Transmit,
+    asked::Asker,
     attempts::Attempts,
-    calls::Asker,
     producer::Producer,
     routing::Route,
     session::{Owned, Owner, Session},

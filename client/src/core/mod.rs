@@ -17,7 +17,7 @@
 //! | `answers.rs` | what each answer means |
 //! | `event.rs` | what comes out |
 //! | `routing.rs` | which broker to talk to, and when to try another |
-//! | `calls.rs` | requests that are sent until they are answered |
+//! | `calls.rs`, `asked.rs` | requests that are sent until they are answered |
 //! | `attempts.rs` | the attempts of one request, and what is known of their outcomes |
 //! | `opening.rs` | how a producer's name is taken |
 //! | `producer.rs` | numbers, the window of batches in flight, what became of each |
@@ -32,6 +32,7 @@
 //! Every call ends by its deadline in one of three ways: done, definitely not (and why), or unknown.
 
 mod answers;
+mod asked;
 mod attempts;
 mod calls;
 mod consumer;
@@ -48,7 +49,7 @@ mod time;
 mod transaction;
 mod watching;
 
-pub use calls::Whom;
+pub use asked::Whom;
 pub use event::{
     AppendRefused, Call, Event, Failure, Fate, Numbers, OpenFailure, Placed, ProducerKey, ProducerOptions,
     SubscriptionFailure, SubscriptionKey, Transmit,

@@ -15,7 +15,7 @@
 
 use std::time::Duration;
 
-use super::{OpenFailure, ProducerOptions, attempts::Attempts, calls::Outcome};
+use super::{OpenFailure, ProducerOptions, asked::Outcome, attempts::Attempts};
 use crate::protocol::{
     Epoch, Instance, ListProducers, Open, OpenSession, Producer, Purpose, Refusal, Request, Response,
     Sequence,

@@ -285,20 +285,14 @@ impl Producer {
         news: &mut News,
     ) {
         let attempts = &mut self.window[at].attempts;
-        let class = refusal.class();
-        match class {
-            Class::Unknown => attempts.lose(id),
-            Class::Elsewhere | Class::Later | Class::Final => attempts.close(id),
-        }
-        attempts.refused(refusal.clone());
-        let again = match refusal {
+        attempts.refused(id, refusal.clone());
+        match refusal {
             Refusal::Fenced { .. } => {
                 self.fence(refusal.clone());
                 // What it repeats of the time before it was opened may be written; the rest is not.
                 if !self.cut(at, &[self.opened_next], news) {
                     self.fail(at, refusal, news);
                 }
-                false
             }
             Refusal::Sealed { first, end } => {
                 if !self.cut(at, &[first, end], news) {
@@ -307,43 +301,33 @@ impl Producer {
                     }
                     self.fail(at, refusal, news);
                 }
-                false
             }
             Refusal::SequenceReused { .. } => {
                 self.break_at(at);
                 self.fail(at, refusal, news);
-                false
             }
             // Where no number lies within, a broker contradicts itself; the deadline ends that.
-            Refusal::PartlyCommitted { up_to } => {
-                self.cut(at, &[up_to], news);
-                false
-            }
-            Refusal::AlreadyCommitted { .. } => {
-                self.already_committed(at, news);
-                false
-            }
+            Refusal::PartlyCommitted { up_to } => _ = self.cut(at, &[up_to], news),
+            Refusal::AlreadyCommitted { .. } => self.already_committed(at, news),
             // The gap is told apart from a lost number only by time: the batch in front is sent again, or fails.
             Refusal::SequenceGap { .. } | Refusal::DeadlinePassed { .. } => {
                 attempts.pause(now, pause(attempts.pauses()));
-                true
+                self.send_again(now, at);
             }
-            _ => match class {
+            _ => match refusal.class() {
                 Class::Later => {
                     attempts.pause(now, refusal.pause().unwrap_or_else(|| pause(attempts.pauses())));
-                    true
+                    self.send_again(now, at);
                 }
-                Class::Elsewhere | Class::Unknown => true,
-                Class::Final => {
-                    self.doom(at, Failure::Refused(refusal));
-                    false
-                }
+                Class::Elsewhere | Class::Unknown => self.send_again(now, at),
+                Class::Final => self.doom(at, Failure::Refused(refusal)),
             },
-        };
-        if again {
-            self.wake = self.wake.min(self.window[at].attempts.wake(now));
-            self.unsent = self.unsent.min(at);
         }
+    }
+
+    fn send_again(&mut self, now: Time, at: usize) {
+        self.wake = self.wake.min(self.window[at].attempts.wake(now));
+        self.unsent = self.unsent.min(at);
     }
 
     /// A broker knows the batch's numbers as written, and no more. Only numbers from before this producer was opened

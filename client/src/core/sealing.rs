@@ -19,7 +19,7 @@
 
 use super::{
     Failure, Time,
-    calls::Outcome,
+    asked::Outcome,
     in_flight::InFlight,
     producer::{News, Producer},
 };

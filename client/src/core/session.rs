@@ -14,8 +14,8 @@ use rand_chacha::ChaCha8Rng;
 use super::{
     AppendRefused, Call, Event, Failure, Numbers, ProducerKey, ProducerOptions, SubscriptionKey, Time,
     Transaction, Transmit,
+    asked::{Asked, Asker, Whom},
     attempts::Attempts,
-    calls::{Asked, Asker, Whom},
     consumer::Consumer,
     keeping::Keeping,
     opening::Opening,

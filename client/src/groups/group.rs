@@ -17,7 +17,7 @@ use crate::{
     client::Client,
     core::Transaction,
     error::{CallError, TailError},
-    groups::{consumer::ConsumerError, descent, lag::Counting, set_aside::forgetting_from},
+    groups::{descent, error::ConsumerError, lag::Counting, set_aside::forgetting_from},
     keys::kv::KvError,
     locks::lock::LockError,
     protocol::{

@@ -16,7 +16,7 @@ use crate::{
     client::Client,
     core::Transaction,
     error::CallError,
-    groups::consumer::ConsumerError,
+    groups::error::ConsumerError,
     protocol::{Counted, Filter, Group, Keys, Lag, ListGroups, Offset, POSITIONS, Sieve, Step},
     recipe::reserved,
 };
@@ -45,14 +45,6 @@ struct Found {
     first: Option<Offset>,
     /// Whether the beginning of that part was trimmed. The figures are those of the rest.
     is_cut: bool,
-}
-
-impl ConsumerError {
-    /// The error for a group that has [missed](Client::missed) so many records.
-    pub(crate) fn trimmed(lag: &Lag, records: u64) -> Self {
-        let group = lag.group.family().to_owned();
-        Self::Trimmed { group, records, is_counted: lag.is_counted, offsets: lag.open..lag.first }
-    }
 }
 
 impl Client {

@@ -2,6 +2,7 @@
 
 pub(crate) mod consumer;
 pub(crate) mod descent;
+pub(crate) mod error;
 pub(crate) mod group;
 pub(crate) mod lag;
 pub(crate) mod partitions;

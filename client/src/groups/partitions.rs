@@ -21,7 +21,8 @@ use crate::{
     core::Transaction,
     error::TailError,
     groups::{
-        consumer::{Age, Consumer, ConsumerError, Joining, PARTITIONS_MAX},
+        consumer::{Age, Consumer, Joining},
+        error::{ConsumerError, PARTITIONS_MAX},
         lag::Counting,
         set_aside::first_retried,
     },
@@ -158,11 +159,8 @@ impl Joining {
             let whole = Group { partitions: Some(of), ..group.clone() };
             divide = divide.then(Step::put(whole.key(), whole.value()));
             if kv.transact(divide).await?.unmet.is_none() {
-                return Ok(Some(if known.is_none() && !self.from_end {
-                    Counting::New
-                } else {
-                    Counting::Briefly
-                }));
+                let is_new = known.is_none() && !self.from_end;
+                return Ok(Some(if is_new { Counting::New } else { Counting::Briefly }));
             }
             // Another member was first, or one that is at work has moved its partition.
             contention.pause().await?;

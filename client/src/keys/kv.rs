@@ -171,15 +171,19 @@ impl KvError {
     }
 }
 
+impl Client {
+    /// The key-value view of the cluster.
+    #[must_use]
+    pub fn kv(&self) -> Kv {
+        Kv { client: self.clone(), writing: Arc::default(), reads: Reads::Leader }
+    }
+}
+
 impl Kv {
     /// The client that reads and writes these keys.
     #[must_use]
     pub fn client(&self) -> &Client {
         &self.client
-    }
-
-    pub(crate) fn new(client: Client) -> Self {
-        Self { client, writing: Arc::default(), reads: Reads::Leader }
     }
 
     /// The same keys, with other brokers allowed to answer reads. [`Reads::Any`] takes load off the leader.

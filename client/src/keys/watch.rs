@@ -8,18 +8,9 @@ use crate::{
     client::Client,
     core::SubscriptionKey,
     error::{CallError, TailError},
-    network::command::{Command, Follower, Released},
-    protocol::{Changed, Changes, Revision, Watch},
-    records::tail::DELIVERIES_MAX,
+    network::command::{Command, DELIVERIES_MAX, Follower, Released, Told},
+    protocol::{Changed, Revision, Watch},
 };
-
-/// What the driver hands to a watcher.
-#[derive(Debug)]
-pub(crate) struct Told {
-    pub(crate) changes: Changes,
-    /// Released when the caller takes the changes.
-    pub(crate) place: Option<OwnedSemaphorePermit>,
-}
 
 /// An item that a [`Watcher`] delivers.
 #[derive(Clone, Debug, PartialEq, Eq)]

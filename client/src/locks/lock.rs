@@ -305,12 +305,7 @@ impl Locking {
             return Ok(grant(asked));
         }
         let place = if place_ttl < self.ttl { place.insert(self.lease(place_ttl).await?) } else { hold };
-        let anybody = Step::get(Query::new(queue.clone()).keys_only().limit(1));
-        let joining =
-            others(&queue, &Keys::prefix(same)).into_iter().fold(Transaction::new(), |joining, others| {
-                joining.when(Compare::Version(others, Relation::Equal, 0))
-            });
-        let joined = kv.transact(joining.then(claim(false, place)).otherwise(anybody)).await?;
+        let joined = kv.transact(joining(&queue, &Keys::prefix(same), claim(false, place))).await?;
         if joined.unmet.is_some() {
             // If the brokers have forgotten the number, the next attempt reads it again.
             return Err(slots(&joined, slots_at).map_or(LockError::Lost, |slots| LockError::Slots { slots }));
@@ -397,6 +392,13 @@ struct Leases {
     hold: Lease,
     /// The client waits with it. None if it does not wait, or waits with the other one.
     place: Option<Lease>,
+}
+
+/// A transaction that joins a queue in which all say the same number of slots. Otherwise it reads one of its keys.
+fn joining(queue: &Keys, same: &Keys, claim: Step) -> Transaction {
+    let nobody = others(queue, same).into_iter().map(|others| Compare::Version(others, Relation::Equal, 0));
+    let anybody = Step::get(Query::new(queue.clone()).keys_only().limit(1));
+    nobody.fold(Transaction::new(), Transaction::when).then(claim).otherwise(anybody)
 }
 
 /// The keys of a queue before and behind some of them.

@@ -6,7 +6,7 @@
 //!
 //! ```text
 //!   driver ── Lines ──► Wire ──►  (a virtual network)  ──► broker
-//!   driver ◄── ConnectionEvent ─── serve, follow ◄── Arrivals ──────────┘
+//!   driver ◄── ConnectionEvent ─── connection.rs ◄── Arrivals ──────────┘
 //! ```
 //!
 //! This is not for programs: it may change from one version to the next.
@@ -21,13 +21,7 @@ use std::{
 
 use tokio::sync::mpsc;
 
-use crate::{
-    network::{
-        connection::{ConnectionEvent, Dial, Follow, Lines, Never},
-        trouble::LinkError,
-    },
-    protocol::{BrokerId, RequestId, Response, ServerHello, frame::Frame},
-};
+use crate::protocol::{BrokerId, RequestId, Response, ServerHello, frame::Frame};
 
 /// A network of its own.
 pub trait Carrier: Debug + Send + Sync {
@@ -85,46 +79,10 @@ pub enum Arrival {
     Response(RequestId, Response),
 }
 
-/// Makes the connection and serves it until it ends.
-pub(crate) async fn serve(dial: Dial, carrier: &dyn Carrier) -> Result<Never, LinkError> {
-    let (broker, link, news) = (dial.broker, dial.link, dial.news);
-    let (sender, mut arrivals) = mpsc::unbounded_channel();
-    let wire = carrier.connect(broker, sender);
-    let Some(Arrival::Hello(hello)) = arrivals.recv().await else { return Err(LinkError::Ended) };
-    let lines = Lines::Carried(wire);
-    let _gone = news.send(ConnectionEvent::Connected { broker, link, hello, lines }).await;
-    while let Some(arrival) = arrivals.recv().await {
-        if let Arrival::Response(id, response) = arrival {
-            let _gone =
-                news.send(ConnectionEvent::Response { broker, link, id, response, place: None }).await;
-        }
-    }
-    Err(LinkError::Ended)
-}
-
-/// Begins a subscription and hands on what arrives until it ends.
-pub(crate) async fn follow(follow: Follow, wire: Arc<dyn Wire>) -> Result<(), LinkError> {
-    let Follow { broker, link, id, subscribe, places, news, .. } = follow;
-    let (sender, mut arrivals) = mpsc::unbounded_channel();
-    wire.subscribe(id, subscribe, sender);
-    let reading = Reading { wire, id };
-    loop {
-        let Ok(place) = Arc::clone(&places).acquire_owned().await else { return Ok(()) };
-        let Some(Arrival::Response(id, response)) = arrivals.recv().await else {
-            return Err(LinkError::Ended);
-        };
-        reading.wire.took(id);
-        let response = ConnectionEvent::Response { broker, link, id, response, place: Some(place) };
-        if news.send(response).await.is_err() {
-            return Ok(());
-        }
-    }
-}
-
 /// A subscription that is read. To drop it ends it, whoever drops it.
-struct Reading {
-    wire: Arc<dyn Wire>,
-    id: RequestId,
+pub(crate) struct Reading {
+    pub(crate) wire: Arc<dyn Wire>,
+    pub(crate) id: RequestId,
 }
 
 impl Drop for Reading {

@@ -1,24 +1,47 @@
-//! What handles say to the driver: commands, and that they are gone.
+//! What handles say to the driver: commands, and that they are gone. And what it hands to those that follow something.
 
 use std::{sync::Arc, time::Duration};
 
 use tokio::{
-    sync::{Semaphore, mpsc, oneshot},
+    sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot},
     time::Instant,
 };
 
 use crate::{
-    core::{ProducerKey, ProducerOptions, SubscriptionKey, Transaction, Whom},
+    core::{Placed, ProducerKey, ProducerOptions, SubscriptionKey, Transaction, Whom},
     error::{AppendError, CallError, OpenError, TailError},
-    keys::watch::Told,
-    protocol::{
-        self, Filter, Member, Offset, Request, Response, Token, Watch,
-        batch::{BatchBuilder, Record},
+    protocol::{self, Changes, Filter, Member, Offset, ProducerId, Request, Response, Token, Watch},
+    records::{
+        callers::Caller,
+        pipeline::{Content, Limits},
+        receipt::Lost,
     },
-    records::{callers::Caller, pipeline::Limits, producer::Lost, tail::Delivered},
 };
 
 pub(crate) type Reply<T> = oneshot::Sender<T>;
+
+/// Maximum number of deliveries that wait for the caller or are on their way to it. Count.
+pub(crate) const DELIVERIES_MAX: usize = 8;
+
+/// What the driver hands to a tail.
+#[derive(Debug)]
+pub(crate) struct Delivered {
+    pub(crate) batches: Vec<Placed>,
+    pub(crate) names: Vec<(ProducerId, String)>,
+    /// Everything before this offset is delivered or left out.
+    pub(crate) next: Offset,
+    pub(crate) end: Offset,
+    /// Released when the caller takes the delivery. Only then does the client read more from the broker.
+    pub(crate) place: Option<OwnedSemaphorePermit>,
+}
+
+/// What the driver hands to a watcher.
+#[derive(Debug)]
+pub(crate) struct Told {
+    pub(crate) changes: Changes,
+    /// Released when the caller takes the changes.
+    pub(crate) place: Option<OwnedSemaphorePermit>,
+}
 
 /// Who gets what a subscription brings.
 #[derive(Debug)]
@@ -46,21 +69,9 @@ pub(crate) enum Command {
         limits: Limits,
         reply: Reply<Opened>,
     },
-    Record {
+    Write {
         producer: ProducerKey,
-        record: Record,
-        deadline: Instant,
-        caller: Caller,
-    },
-    Batch {
-        producer: ProducerKey,
-        batch: BatchBuilder,
-        deadline: Instant,
-        caller: Caller,
-    },
-    Transaction {
-        producer: ProducerKey,
-        transaction: Transaction,
+        content: Content,
         deadline: Instant,
         caller: Caller,
     },

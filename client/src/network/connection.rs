@@ -12,6 +12,7 @@
 //! that news of a connection that was given up can be told from news of its successor.
 
 use std::{
+    convert::Infallible,
     future::pending,
     io,
     net::{Ipv4Addr, Ipv6Addr, SocketAddr},
@@ -28,7 +29,7 @@ use tokio::{
 };
 
 #[cfg(feature = "carrier")]
-use crate::network::carrier::{self, Carrier, Wire};
+use crate::network::carrier::{Arrival, Carrier, Reading, Wire};
 use crate::{
     network::{
         address::{self, Address, Resolver},
@@ -212,13 +213,13 @@ impl Dial {
                 over.map_err(|why| why.explained(broker, &address, cluster, certificate))
             }
             #[cfg(feature = "carrier")]
-            Network::Carried(carrier) => carrier::serve(self, &**carrier).await,
+            Network::Carried(carrier) => self.serve_carried(&**carrier).await,
         };
         // If nobody listens any more, nobody wants to know.
         let _gone = news.send(ConnectionEvent::Lost { broker, link, why }).await;
     }
 
-    async fn serve(self, endpoints: &Endpoints) -> Result<Never, LinkError> {
+    async fn serve(self, endpoints: &Endpoints) -> Result<Infallible, LinkError> {
         let set = endpoints.credentials.read().await;
         let (connection, control, answers, hello) = self.greet(endpoints, &set).await?;
         let since = UnixTime::now();
@@ -239,6 +240,23 @@ impl Dial {
             over = self.read(Frames::new(recv)) => over,
             over = self.renew(endpoints, &connection, &set, since) => over,
         }
+    }
+
+    #[cfg(feature = "carrier")]
+    async fn serve_carried(self, carrier: &dyn Carrier) -> Result<Infallible, LinkError> {
+        let (broker, link, news) = (self.broker, self.link, self.news);
+        let (sender, mut arrivals) = mpsc::unbounded_channel();
+        let wire = carrier.connect(broker, sender);
+        let Some(Arrival::Hello(hello)) = arrivals.recv().await else { return Err(LinkError::Ended) };
+        let lines = Lines::Carried(wire);
+        let _gone = news.send(ConnectionEvent::Connected { broker, link, hello, lines }).await;
+        while let Some(arrival) = arrivals.recv().await {
+            if let Arrival::Response(id, response) = arrival {
+                let _gone =
+                    news.send(ConnectionEvent::Response { broker, link, id, response, place: None }).await;
+            }
+        }
+        Err(LinkError::Ended)
     }
 
     /// Connects, and says hello.
@@ -264,7 +282,7 @@ impl Dial {
         connection: &Connection,
         made_with: &Arc<Set>,
         since: UnixTime,
-    ) -> Result<Never, LinkError> {
+    ) -> Result<Infallible, LinkError> {
         let mut last = Arc::clone(made_with);
         let mut said = String::new();
         loop {
@@ -312,7 +330,7 @@ impl Dial {
         }
     }
 
-    async fn read(&self, mut frames: Frames) -> Result<Never, LinkError> {
+    async fn read(&self, mut frames: Frames) -> Result<Infallible, LinkError> {
         loop {
             let (id, response) = frames.next().await?.response()?;
             let (broker, link) = (self.broker, self.link);
@@ -321,10 +339,6 @@ impl Dial {
         }
     }
 }
-
-/// The result of what only ends by failing.
-#[derive(Debug)]
-pub(crate) enum Never {}
 
 /// Ends when the system, or the host at the other end, says that nothing can be reached there. A socket that is
 /// connected to one place is told so; the one that QUIC uses for all of them is not, and would ask for seconds.
@@ -359,7 +373,7 @@ async fn begin(send: &mut SendStream, kind: StreamKind, frame: Frame) -> Result<
 }
 
 /// Writes frames as they come, all that wait in one go.
-async fn write(mut send: SendStream, mut frames: mpsc::Receiver<Frame>) -> Result<Never, LinkError> {
+async fn write(mut send: SendStream, mut frames: mpsc::Receiver<Frame>) -> Result<Infallible, LinkError> {
     let mut waiting = Vec::new();
     loop {
         if frames.recv_many(&mut waiting, FRAMES_PER_WRITE).await == 0 {
@@ -413,7 +427,7 @@ impl Follow {
         let over = match self.source.clone() {
             Source::Quic(connection) => self.read(connection).await,
             #[cfg(feature = "carrier")]
-            Source::Carried(wire) => carrier::follow(self, wire).await,
+            Source::Carried(wire) => self.read_carried(wire).await,
         };
         if let Err(why) = over {
             tracing::debug!(%broker, error = &why as &dyn std::error::Error, "a subscription's stream ended");
@@ -431,6 +445,25 @@ impl Follow {
             let (broker, link, place) = (self.broker, self.link, Some(place));
             let response = ConnectionEvent::Response { broker, link, id, response, place };
             if self.news.send(response).await.is_err() {
+                return Ok(());
+            }
+        }
+    }
+
+    #[cfg(feature = "carrier")]
+    async fn read_carried(self, wire: Arc<dyn Wire>) -> Result<(), LinkError> {
+        let Self { broker, link, id, subscribe, places, news, .. } = self;
+        let (sender, mut arrivals) = mpsc::unbounded_channel();
+        wire.subscribe(id, subscribe, sender);
+        let reading = Reading { wire, id };
+        loop {
+            let Ok(place) = Arc::clone(&places).acquire_owned().await else { return Ok(()) };
+            let Some(Arrival::Response(id, response)) = arrivals.recv().await else {
+                return Err(LinkError::Ended);
+            };
+            reading.wire.took(id);
+            let response = ConnectionEvent::Response { broker, link, id, response, place: Some(place) };
+            if news.send(response).await.is_err() {
                 return Ok(());
             }
         }

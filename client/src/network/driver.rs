@@ -27,10 +27,9 @@ use crate::{
     core::{self, Call, Event, Failure, OpenFailure, ProducerKey, Session, SubscriptionKey, Time, Transmit},
     error::{CallError, OpenError},
     health::Health,
-    keys::watch::Told,
     locks::stopwatch::Stopwatch,
     network::{
-        command::{Command, Follower, Identity, Opened, Released, Reply},
+        command::{Command, Delivered, Follower, Identity, Opened, Released, Reply, Told},
         connection::{ConnectionEvent, Dial, FRAMES_MAX, Follow, Lines, Network},
         transport::IDLE_TIMEOUT,
         trouble::LinkError,
@@ -41,8 +40,7 @@ use crate::{
     },
     records::{
         pipeline::{Limits, Pipeline},
-        producer::Receipt,
-        tail::Delivered,
+        receipt::Receipt,
     },
     stats::Stats,
 };
@@ -229,22 +227,10 @@ impl Driver {
                 };
                 self.opening.insert(key, (limits, reply));
             }
-            Command::Record { producer, record, deadline, caller } => {
+            Command::Write { producer, content, deadline, caller } => {
                 let deadline = self.time(deadline);
                 if let Some(pipeline) = self.pipelines.get_mut(&producer) {
-                    pipeline.record((&mut self.session, now), &record, deadline, caller);
-                }
-            }
-            Command::Batch { producer, batch, deadline, caller } => {
-                let deadline = self.time(deadline);
-                if let Some(pipeline) = self.pipelines.get_mut(&producer) {
-                    pipeline.batch((&mut self.session, now), batch, deadline, caller);
-                }
-            }
-            Command::Transaction { producer, transaction, deadline, caller } => {
-                let deadline = self.time(deadline);
-                if let Some(pipeline) = self.pipelines.get_mut(&producer) {
-                    pipeline.transaction((&mut self.session, now), transaction, deadline, caller);
+                    pipeline.take(&mut self.session, now, content, deadline, caller);
                 }
             }
             Command::Flush { producer, reply } => {
@@ -504,16 +490,7 @@ impl Driver {
                 self.note(broker, LinkError::Hello(why));
             }
             Event::Opened { producer, state } => self.opened(producer, state),
-            Event::OpenFailed { producer, why } => {
-                if let Some((_, reply)) = self.opening.remove(&producer) {
-                    let _gone = reply.send(Err(match why {
-                        OpenFailure::DeadlinePassed { last } => {
-                            OpenError::Unanswered { last, source: trouble() }
-                        }
-                        why => OpenError::Failed(why),
-                    }));
-                }
-            }
+            Event::OpenFailed { producer, why } => self.not_opened(producer, why),
             Event::Accepted { producer, first, place } => {
                 if let Some(pipeline) = self.pipelines.get_mut(&producer) {
                     pipeline.callers.accepted(&Receipt { provisional: true, ..Receipt::of(first, place) });
@@ -549,13 +526,9 @@ impl Driver {
             }
             Event::Answered { call, response } => self.answer(call, Ok(response)),
             Event::CallUnknown { call, last } => {
-                let source = trouble();
-                self.answer(call, Err(CallError::Unknown { last, source }));
+                self.answer(call, Err(CallError::Unknown { last, source: trouble() }));
             }
-            Event::CallFailed { call, why } => {
-                let why = self.why(why);
-                self.answer(call, Err(why));
-            }
+            Event::CallFailed { call, why } => self.answer(call, Err(self.why(why))),
         }
     }
 
@@ -566,6 +539,16 @@ impl Driver {
             pipeline.release(&mut self.session, now);
         }
         self.pipelines.insert(producer, pipeline);
+    }
+
+    fn not_opened(&mut self, producer: ProducerKey, why: OpenFailure) {
+        let Some((_, reply)) = self.opening.remove(&producer) else { return };
+        let _gone = reply.send(Err(match why {
+            OpenFailure::DeadlinePassed { last } => {
+                OpenError::Unanswered { last, source: self.health.borrow().trouble() }
+            }
+            why => OpenError::Failed(why),
+        }));
     }
 
     fn answer(&mut self, call: Call, answer: Result<Response, CallError>) {

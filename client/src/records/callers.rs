@@ -14,7 +14,7 @@ use crate::{
     error::AppendError,
     network::trouble::LinkError,
     protocol::{Sequence, Transacted},
-    records::producer::{Lost, Receipt},
+    records::receipt::{Lost, Receipt},
 };
 
 /// Losses that wait for somebody to ask. Count.

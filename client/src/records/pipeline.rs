@@ -37,6 +37,14 @@ impl Limits {
     }
 }
 
+/// What a caller hands over.
+#[derive(Debug)]
+pub(crate) enum Content {
+    Record(Record),
+    Batch(BatchBuilder),
+    Transaction(Transaction),
+}
+
 /// See the module's header.
 ///
 /// Invariant: the last of `callers` are those of the records in `gathering`. The session has what came from the others.
@@ -66,10 +74,34 @@ impl Pipeline {
         }
     }
 
-    /// Takes a record.
-    pub(crate) fn record(
+    /// Takes something to write, behind what came before it.
+    pub(crate) fn take(
         &mut self,
-        (session, now): (&mut Session, Time),
+        session: &mut Session,
+        now: Time,
+        content: Content,
+        deadline: Time,
+        caller: Caller,
+    ) {
+        let (numbers, handed) = match content {
+            Content::Record(record) => return self.gather(session, now, &record, deadline, caller),
+            Content::Batch(batch) => {
+                self.send_gathered(session, now);
+                (batch.count() as u32, session.append(now, self.key, batch, deadline))
+            }
+            Content::Transaction(transaction) => {
+                self.send_gathered(session, now);
+                (transaction.numbers(), session.transact(now, self.key, transaction, deadline))
+            }
+        };
+        self.callers.push(caller);
+        self.callers.begin(1, numbers, handed);
+    }
+
+    fn gather(
+        &mut self,
+        session: &mut Session,
+        now: Time,
         record: &Record,
         deadline: Time,
         mut caller: Caller,
@@ -91,34 +123,6 @@ impl Pipeline {
         if self.gathering.count() == self.limits.batch_records {
             self.send_gathered(session, now);
         }
-    }
-
-    /// Takes a batch, behind the records that came before it.
-    pub(crate) fn batch(
-        &mut self,
-        (session, now): (&mut Session, Time),
-        batch: BatchBuilder,
-        deadline: Time,
-        caller: Caller,
-    ) {
-        self.send_gathered(session, now);
-        self.callers.push(caller);
-        let records = batch.count() as u32;
-        self.callers.begin(1, records, session.append(now, self.key, batch, deadline));
-    }
-
-    /// Takes a transaction, behind what came before it.
-    pub(crate) fn transaction(
-        &mut self,
-        (session, now): (&mut Session, Time),
-        transaction: Transaction,
-        deadline: Time,
-        caller: Caller,
-    ) {
-        self.send_gathered(session, now);
-        self.callers.push(caller);
-        let numbers = transaction.numbers();
-        self.callers.begin(1, numbers, session.transact(now, self.key, transaction, deadline));
     }
 
     /// Hands what is gathered to the session.

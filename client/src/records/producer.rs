@@ -19,13 +19,14 @@ use crate::{
     locks::stopwatch::Stopwatch,
     network::command::{Command, Identity, Released},
     protocol::{
-        self, Acks, Appended, Codec, Epoch, KeepAlive, Offset, Sequence, Span, Transacted,
+        self, Acks, Codec, Epoch, KeepAlive, Sequence, Transacted,
         batch::{BatchBuilder, Record},
         limits::{BATCH_BYTES_MAX, BATCH_RECORDS_MAX, IN_FLIGHT_BATCHES_MAX},
     },
     records::{
         callers::{Answer, Caller, Outcome, Room},
-        pipeline::Limits,
+        pipeline::{Content, Limits},
+        receipt::{Lost, Receipt},
     },
 };
 
@@ -37,103 +38,6 @@ fn room_for(record: &Record) -> usize {
     let headers: usize = record.headers.iter().map(|header| header.name.len() + header.value.len()).sum();
     let content = [&record.key, &record.value].into_iter().flatten().map(bytes::Bytes::len);
     content.sum::<usize>() + headers + RECORD_OVERHEAD_BYTES
-}
-
-/// The place of a written batch or record. A majority of the brokers has it on stable storage.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Receipt {
-    /// Sequence of the first record.
-    pub first_sequence: Sequence,
-    /// Offset of the first record.
-    pub first_offset: Offset,
-    /// Offset of the last record.
-    pub last_offset: Offset,
-    /// How many records.
-    pub records: u32,
-    /// The epoch that wrote the records. Normally this is the producer's own epoch. With
-    /// [`OpenProducer::from_sequence`], a producer can repeat numbers from before it was opened. An older epoch may
-    /// have written those. If several epochs did, this is the epoch of the first record.
-    pub epoch: Epoch,
-    /// Whether an earlier attempt had written the records, or some of them. They were not written again.
-    pub duplicate: bool,
-    /// True if only the leader is known to have the batch ([`Acks::Leader`]). Another leader may give it other offsets,
-    /// or lose it.
-    pub provisional: bool,
-    /// The places of the last records, if they do not follow the first ones or another epoch wrote them. This happens
-    /// when an earlier attempt wrote them in other batches.
-    pub rest: Vec<Span>,
-}
-
-impl Receipt {
-    /// The receipt of records that begin at `start`. `rest` has the places of the last ones.
-    pub(crate) fn new(first_sequence: Sequence, start: Span, duplicate: bool, rest: Vec<Span>) -> Self {
-        let last = rest.last().unwrap_or(&start);
-        Self {
-            first_sequence,
-            first_offset: start.offset,
-            last_offset: last.offset.plus(u64::from(last.count.max(1)) - 1),
-            records: start.count + rest.iter().map(|span| span.count).sum::<u32>(),
-            epoch: start.epoch,
-            duplicate,
-            provisional: false,
-            rest,
-        }
-    }
-
-    /// The receipt of a batch that lies there.
-    pub(crate) fn of(first_sequence: Sequence, place: Appended) -> Self {
-        let Appended { first: offset, count, epoch, duplicate, rest, .. } = place;
-        let scattered: u32 = rest.iter().map(|span| span.count).sum();
-        Self::new(first_sequence, Span { offset, count: count - scattered, epoch }, duplicate, rest)
-    }
-
-    /// One receipt for both, if `next` belongs to the records that follow these.
-    pub(crate) fn joined(&self, next: &Self) -> Self {
-        let duplicate = self.duplicate || next.duplicate;
-        let mut places: Vec<Span> = Vec::new();
-        for place in self.places().chain(next.places()) {
-            match places.last_mut() {
-                Some(last) if last.is_followed_by(&place) => last.count += place.count,
-                _ => places.push(place),
-            }
-        }
-        let start = places.remove(0);
-        Self::new(self.first_sequence, start, duplicate, places)
-    }
-
-    /// The places of the records, in order.
-    pub fn places(&self) -> impl Iterator<Item = Span> {
-        let scattered: u32 = self.rest.iter().map(|span| span.count).sum();
-        let start = Span { offset: self.first_offset, count: self.records - scattered, epoch: self.epoch };
-        std::iter::once(start).chain(self.rest.iter().copied())
-    }
-
-    /// The receipt of each record of a batch, in order.
-    pub(crate) fn of_records(&self) -> impl Iterator<Item = Self> {
-        let places = self.places().flat_map(|span| {
-            (span.offset.0..).take(span.count as usize).map(move |offset| Span {
-                offset: Offset(offset),
-                count: 1,
-                epoch: span.epoch,
-            })
-        });
-        (self.first_sequence.0..).zip(places).map(|(sequence, place)| {
-            let record = Self::new(Sequence(sequence), place, self.duplicate, Vec::new());
-            Self { provisional: self.provisional, ..record }
-        })
-    }
-}
-
-/// Records that are lost, or may be, without their caller knowing it. The caller had its answer before the outcome was
-/// known ([`Acks::Leader`]), or did not wait for an answer.
-#[derive(Clone, Debug)]
-pub struct Lost {
-    /// The first sequence.
-    pub first: Sequence,
-    /// The last sequence.
-    pub last: Sequence,
-    /// What became of the records. If several consecutive batches were lost, this is the outcome of the first one.
-    pub why: AppendError,
 }
 
 /// A future with the outcome of a batch or record. Dropping it does not cancel the write.
@@ -152,6 +56,25 @@ impl Future for Acknowledgement {
     }
 }
 
+impl Client {
+    /// A producer with this name, which is 1 to 255 bytes long. Call [`OpenProducer::open`] to open it. It goes on
+    /// after the newest record of the name. So a program that begins again writes new records: to write the same ones
+    /// once, use [`Client::append_once`].
+    pub fn producer(&self, name: impl Into<String>) -> OpenProducer {
+        OpenProducer::new(self.clone(), Identity::Name(name.into()))
+    }
+
+    /// A producer without a name, for a program that writes once and does not come back. It belongs to a session. This
+    /// client keeps the session alive while the producer is open. The session ends when nobody has kept it alive for
+    /// `ttl` (500 ms to an hour).
+    ///
+    /// Each record is written once, through all retries and changes of leader. After the session has ended, the brokers
+    /// refuse late writes, and nobody can continue the producer.
+    pub fn session(&self, ttl: Duration) -> OpenProducer {
+        OpenProducer::new(self.clone(), Identity::Session(ttl))
+    }
+}
+
 /// A producer that is not open yet, from [`Client::producer`] or [`Client::session`].
 #[derive(Debug)]
 #[must_use = "nothing happens before `open`"]
@@ -165,7 +88,7 @@ pub struct OpenProducer {
 }
 
 impl OpenProducer {
-    pub(crate) fn new(client: Client, identity: Identity) -> Self {
+    fn new(client: Client, identity: Identity) -> Self {
         let config = client.config();
         let limits = Limits {
             batch_records: config.batch_records.clamp(1, BATCH_RECORDS_MAX),
@@ -376,7 +299,8 @@ impl Producer {
         }
         let (reply, outcome) = oneshot::channel();
         let caller = Caller::new(Answer::Receipt(reply), Room { bytes, batch: None });
-        (Command::Record { producer: self.key, record, deadline, caller }, Acknowledgement { outcome })
+        let content = Content::Record(record);
+        (Command::Write { producer: self.key, content, deadline, caller }, Acknowledgement { outcome })
     }
 
     /// Sends a batch as it is. This call waits only for room, and returns a future with the outcome.
@@ -389,13 +313,8 @@ impl Producer {
             return Err(AppendError::Empty);
         }
         let deadline = Instant::now() + self.deadline;
-        let permit = Arc::clone(&self.batches).acquire_owned().await;
-        let permit = permit.map_err(|_| AppendError::Closed)?;
-        let room = Room { bytes: self.room(batch.bytes()).await?, batch: Some(permit) };
         let (reply, outcome) = oneshot::channel();
-        let caller = Caller::new(Answer::Receipt(reply), room);
-        let command = Command::Batch { producer: self.key, batch, deadline, caller };
-        self.client.send(command).await.ok_or(AppendError::Closed)?;
+        self.send_whole(batch.bytes(), Content::Batch(batch), deadline, Answer::Receipt(reply)).await?;
         Ok(Acknowledgement { outcome })
     }
 
@@ -414,14 +333,24 @@ impl Producer {
         transaction: Transaction,
         deadline: Instant,
     ) -> Result<Transacted, AppendError> {
-        let permit = Arc::clone(&self.batches).acquire_owned().await;
-        let permit = permit.map_err(|_| AppendError::Closed)?;
-        let room = Room { bytes: self.room(transaction.bytes()).await?, batch: Some(permit) };
         let (reply, outcome) = oneshot::channel();
-        let caller = Caller::new(Answer::Transacted(reply), room);
-        let command = Command::Transaction { producer: self.key, transaction, deadline, caller };
-        self.client.send(command).await.ok_or(AppendError::Closed)?;
+        let (bytes, content) = (transaction.bytes(), Content::Transaction(transaction));
+        self.send_whole(bytes, content, deadline, Answer::Transacted(reply)).await?;
         outcome.await.unwrap_or(Err(AppendError::Closed))
+    }
+
+    /// Waits for room, and sends what takes the place of a whole batch.
+    async fn send_whole(
+        &self,
+        bytes: usize,
+        content: Content,
+        deadline: Instant,
+        answer: Answer,
+    ) -> Result<(), AppendError> {
+        let permit = Arc::clone(&self.batches).acquire_owned().await.map_err(|_| AppendError::Closed)?;
+        let caller = Caller::new(answer, Room { bytes: self.room(bytes).await?, batch: Some(permit) });
+        let command = Command::Write { producer: self.key, content, deadline, caller };
+        self.client.send(command).await.ok_or(AppendError::Closed)
     }
 
     async fn room(&self, bytes: usize) -> Result<OwnedSemaphorePermit, AppendError> {

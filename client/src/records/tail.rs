@@ -5,33 +5,18 @@ use std::{
     sync::Arc,
 };
 
-use tokio::sync::{OwnedSemaphorePermit, mpsc};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 use crate::{
     client::Client,
     core::{Placed, SubscriptionKey},
     error::TailError,
-    network::command::Released,
+    network::command::{Command, DELIVERIES_MAX, Delivered, Follower, Released},
     protocol::{
         Filter, Offset, ProducerId, Sequence,
         batch::{Batch, Record, RecordRef},
     },
 };
-
-/// Maximum number of deliveries that wait for the caller or are on their way to it. Count.
-pub(crate) const DELIVERIES_MAX: usize = 8;
-
-/// What the driver hands to a tail.
-#[derive(Debug)]
-pub(crate) struct Delivered {
-    pub(crate) batches: Vec<Placed>,
-    pub(crate) names: Vec<(ProducerId, String)>,
-    /// Everything before this offset is delivered or left out.
-    pub(crate) next: Offset,
-    pub(crate) end: Offset,
-    /// Released when the caller takes the delivery. Only then does the client read more from the broker.
-    pub(crate) place: Option<OwnedSemaphorePermit>,
-}
 
 /// A record with its offset and producer.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -126,16 +111,31 @@ pub struct Tail {
     end: Offset,
 }
 
-impl Tail {
-    pub(crate) fn new(
-        client: Client,
-        key: SubscriptionKey,
-        (from, filter): (Offset, Filter),
-        deliveries: mpsc::UnboundedReceiver<Result<Delivered, TailError>>,
-    ) -> Self {
-        Self {
+impl Client {
+    /// Reads the log from an offset on. At the end of the log, the tail waits for new records. An offset beyond the end
+    /// is an error.
+    ///
+    /// # Errors
+    ///
+    /// [`TailError::Closed`]. The tail reports refusals of the brokers later.
+    pub async fn tail(&self, from: Offset) -> Result<Tail, TailError> {
+        self.tail_filtered(from, Filter::default()).await
+    }
+
+    /// Reads the records that a filter takes, from an offset on. The brokers leave out the batches that have none.
+    ///
+    /// # Errors
+    ///
+    /// As [`Client::tail`].
+    pub async fn tail_filtered(&self, from: Offset, filter: Filter) -> Result<Tail, TailError> {
+        let places = Arc::new(Semaphore::new(DELIVERIES_MAX));
+        let (sender, deliveries) = mpsc::unbounded_channel();
+        let (follower, sent) = (Follower::Log(sender), filter.clone());
+        let command = |reply| Command::Tail { from, filter: sent, places, follower, reply };
+        let key = self.command(command).await.ok_or(TailError::Closed)?;
+        Ok(Tail {
             key,
-            client,
+            client: self.clone(),
             deliveries,
             batches: VecDeque::new(),
             place: None,
@@ -146,9 +146,11 @@ impl Tail {
             position: from,
             reach: from,
             end: from,
-        }
+        })
     }
+}
 
+impl Tail {
     /// Everything before this offset was returned or left out. Without a filter, it is the offset of the next record.
     #[must_use]
     pub fn position(&self) -> Offset {

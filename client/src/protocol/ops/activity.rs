@@ -4,9 +4,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::Report;
-
-/// What a broker runs, and what it has done since it started. [`Report::rates_since`] makes rates of the counts.
+/// What a broker runs, and what it has done since it started. Two reports give [`Rates`] of the counts.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Activity {
     /// The version of its program, such as `0.1.0`.
@@ -38,13 +36,13 @@ pub struct Timed {
 
 impl Timed {
     /// The mean of what was timed since an earlier look.
-    fn mean_since(self, earlier: Self) -> Option<Duration> {
+    pub(super) fn mean_since(self, earlier: Self) -> Option<Duration> {
         let count = self.count.checked_sub(earlier.count)?;
         Some(Duration::from_micros(self.sum_us.checked_sub(earlier.sum_us)?.checked_div(count)?))
     }
 }
 
-/// What a broker did between two of its reports.
+/// What a broker did between two of its reports, from [`Report::rates_since`](super::Report::rates_since).
 #[derive(Clone, Copy, Debug, PartialEq)]
 #[non_exhaustive]
 pub struct Rates {
@@ -58,22 +56,4 @@ pub struct Rates {
     pub sync: Option<Duration>,
     /// The mean time until a majority had an entry. None if it has committed nothing as leader.
     pub commit: Option<Duration>,
-}
-
-impl Report {
-    /// What the broker did since an earlier report of its own. None if its uptime or one of its counts has not grown
-    /// as it must: it was started again then.
-    #[must_use]
-    pub fn rates_since(&self, earlier: &Self) -> Option<Rates> {
-        let (now, then) = (&self.activity, &earlier.activity);
-        let ms = now.uptime_ms.checked_sub(then.uptime_ms).filter(|ms| *ms > 0)?;
-        let rate = |now: u64, then: u64| Some(now.checked_sub(then)? as f64 * 1000.0 / ms as f64);
-        Some(Rates {
-            writes: rate(now.writes, then.writes)?,
-            reads: rate(now.reads, then.reads)?,
-            records: rate(self.status.counters.records, earlier.status.counters.records)?,
-            sync: now.syncs.mean_since(then.syncs),
-            commit: now.commits.mean_since(then.commits),
-        })
-    }
 }

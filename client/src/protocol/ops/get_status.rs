@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{Activity, BrokerHealth, Op};
+use super::{Activity, BrokerHealth, Op, Rates, Resource};
 use crate::protocol::{BrokerId, Offset, Refusal, StreamKind};
 
 /// This broker's own view of itself. Answered by every broker, never by a quorum.
@@ -32,6 +32,24 @@ pub struct Report {
     pub health: BrokerHealth,
     /// What it runs, and how much it is asked.
     pub activity: Activity,
+}
+
+impl Report {
+    /// What the broker did since an earlier report of its own. None if its uptime or one of its counts has not grown
+    /// as it must: it was started again then.
+    #[must_use]
+    pub fn rates_since(&self, earlier: &Self) -> Option<Rates> {
+        let (now, then) = (&self.activity, &earlier.activity);
+        let ms = now.uptime_ms.checked_sub(then.uptime_ms).filter(|ms| *ms > 0)?;
+        let rate = |now: u64, then: u64| Some(now.checked_sub(then)? as f64 * 1000.0 / ms as f64);
+        Some(Rates {
+            writes: rate(now.writes, then.writes)?,
+            reads: rate(now.reads, then.reads)?,
+            records: rate(self.status.counters.records, earlier.status.counters.records)?,
+            sync: now.syncs.mean_since(then.syncs),
+            commit: now.commits.mean_since(then.commits),
+        })
+    }
 }
 
 /// A broker's place in the cluster, and what it did.
@@ -80,19 +98,6 @@ pub enum Role {
     Leader,
     /// Replicates, but has no vote.
     Learner,
-}
-
-/// What a broker needs for each segment of its log, and may run out of.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-#[non_exhaustive]
-pub enum Resource {
-    /// Room on its disk.
-    Disk,
-    /// Files that it may have open.
-    Files,
-    /// Memory that it may map.
-    Memory,
 }
 
 /// What a broker did since it started. Counts.

@@ -3,7 +3,6 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::Resource;
 use crate::protocol::{BrokerId, Usage};
 
 /// How a broker is.
@@ -23,6 +22,19 @@ pub struct BrokerHealth {
     pub clock: Clock,
     /// Who is connected, and who is turned away.
     pub callers: Callers,
+}
+
+/// What a broker needs for each segment of its log, and may run out of.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+#[non_exhaustive]
+pub enum Resource {
+    /// Room on its disk.
+    Disk,
+    /// Files that it may have open.
+    Files,
+    /// Memory that it may map.
+    Memory,
 }
 
 /// Who is connected to a broker, and whom it turns away.

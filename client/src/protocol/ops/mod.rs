@@ -49,10 +49,10 @@ pub use append::{Acks, Append, Appended, Span};
 pub use change_member::{ChangeMember, MemberChange};
 pub use copy_piece::{CopyPiece, LogPiece, Piece, StatePiece};
 pub use get_end::{End, GetEnd, Moment};
-pub use get_status::{Counters, GetStatus, Report, Resource, Role, StateHash, Status};
+pub use get_status::{Counters, GetStatus, Report, Role, StateHash, Status};
 pub use health::{
     BrokerHealth, Callers, Certificate, Certified, ClientsTurnedAway, Clock, LogKeeper, Obstacle,
-    PeerTurnedAway, Readiness, Room,
+    PeerTurnedAway, Readiness, Resource, Room,
 };
 pub use keep_alive::{Alive, KeepAlive};
 pub use list_groups::{Groups, Lag, ListGroups};
