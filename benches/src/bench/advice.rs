@@ -1,9 +1,6 @@
 //! What to do with the figures, one sentence for each round trip; and which of them are doubtful, and why.
 
-use super::{
-    load::GRACE,
-    outcome::{Outcome, time},
-};
+use super::{form::time, load::GRACE, outcome::Outcome};
 use sequor_cli::terminal::words::{count, grouped};
 
 /// A batch is large enough when it gives this share of what the best gives. Of a hundred.

@@ -13,11 +13,11 @@
 
 use std::{path::PathBuf, time::Duration};
 
-use clap::{ValueEnum, ValueHint};
-use serde::Serialize;
+use clap::ValueHint;
 
 use super::{
-    advice::{advice, doubts},
+    findings::{Findings, Settings},
+    form::Form,
     limits::Limits,
     lists::{Point, Pressure, Stage, Sweep, between, round_trip},
     machine::Machine,
@@ -115,44 +115,6 @@ pub(super) struct AppendArgs {
     output: Form,
 }
 
-/// How to print results.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(super) enum Form {
-    /// For people.
-    Table,
-    /// For programs.
-    Json,
-    /// For spreadsheets.
-    Csv,
-}
-
-/// How the measurement was done.
-#[derive(Clone, Debug, Serialize)]
-pub(super) struct Settings {
-    pub(super) seconds: u64,
-    /// The part of the warm-up that does not depend on the round trip.
-    pub(super) warm_up_ms: u64,
-    pub(super) acks: &'static str,
-    /// `own` or `existing`.
-    pub(super) cluster: &'static str,
-    /// Keys of the brokers that were set beside the defaults.
-    pub(super) set: Vec<String>,
-    /// Combinations that were left out, and why.
-    pub(super) left_out: Vec<String>,
-}
-
-/// Everything that was measured.
-#[derive(Debug, Serialize)]
-pub(super) struct Findings {
-    pub(super) machine: Machine,
-    pub(super) settings: Settings,
-    pub(super) limits: Option<Limits>,
-    pub(super) results: Vec<Outcome>,
-    pub(super) advice: Vec<String>,
-    /// Reasons to doubt single results.
-    pub(super) doubts: Vec<String>,
-}
-
 pub(super) async fn run(args: AppendArgs, global: &Global) -> Result<(), Failure> {
     let mut interruptions = Interruptions::listen()?;
     let mut findings = None;
@@ -170,24 +132,13 @@ pub(super) async fn run(args: AppendArgs, global: &Global) -> Result<(), Failure
     ended
 }
 
-impl Findings {
-    /// Adds advice and doubts to the results.
-    fn judge(&mut self, is_whole: bool) {
-        self.advice = advice(&self.results);
-        self.doubts = self.results.iter().flat_map(doubts).collect();
-        if !is_whole {
-            self.doubts.push("this is not all that was to be measured: it ended before".to_owned());
-        }
-    }
-}
-
 fn tell(args: &AppendArgs, findings: &Findings) -> Result<(), Failure> {
     // Prints the results before anything else can fail.
     if args.output == Form::Csv {
         findings.doubts.iter().for_each(|doubt| say(doubt));
     }
     output::tell(&match args.output {
-        Form::Table => text(findings),
+        Form::Table => findings.text(),
         Form::Json => serde_json::to_string(findings).expect("it has string keys") + "\n",
         Form::Csv => outcome::csv(&findings.results),
     })?;
@@ -204,23 +155,6 @@ fn tell(args: &AppendArgs, findings: &Findings) -> Result<(), Failure> {
         )),
         false => Ok(()),
     }
-}
-
-fn text(findings: &Findings) -> String {
-    let mut text = String::new();
-    if let Some(limits) = &findings.limits {
-        for (name, value) in limits.rows() {
-            text.push_str(&format!("{name:<36}{value}\n"));
-        }
-        text.push('\n');
-    }
-    text.push_str(&outcome::table(&findings.results));
-    text.push('\n');
-    let shares = findings.limits.iter().flat_map(|limits| limits.shares(&findings.results));
-    for sentence in shares.chain(findings.advice.iter().chain(&findings.doubts).cloned()) {
-        text.push_str(&(sentence + "\n"));
-    }
-    text
 }
 
 /// Measures everything. `findings` always holds the results so far.

@@ -23,13 +23,12 @@ use sequor_client::{
 };
 
 use super::{
-    append::Form,
+    form::{Form, late, short},
     gauges::Processes,
     lists::between,
     load::Window,
     machine::Machine,
     meter::{histogram, micros},
-    outcome::{late, short},
     progress::Progress,
     report,
     target::{OneCluster, Target, place},
@@ -116,7 +115,7 @@ pub(super) struct KvArgs {
 /// An operation that is repeated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ValueEnum)]
 #[serde(rename_all = "lowercase")]
-pub(super) enum Op {
+enum Op {
     /// Write one key.
     Put,
     /// Read one key.
@@ -127,12 +126,12 @@ pub(super) enum Op {
 
 /// What came of one load.
 #[derive(Clone, Debug, PartialEq, Serialize)]
-pub(super) struct Outcome {
-    pub(super) op: Op,
-    pub(super) in_flight: u64,
-    pub(super) ops_per_s: f64,
-    pub(super) p50_us: u64,
-    pub(super) p99_us: u64,
+struct Outcome {
+    op: Op,
+    in_flight: u64,
+    ops_per_s: f64,
+    p50_us: u64,
+    p99_us: u64,
     /// Of all brokers, for each operation. Absent if they are not ours.
     broker_cpu_us_per_op: Option<f64>,
 }
@@ -150,16 +149,16 @@ struct Heard {
 
 /// All that came of it.
 #[derive(Debug, Serialize)]
-pub(super) struct Findings {
+struct Findings {
     machine: Machine,
     brokers: u64,
-    pub(super) keys: u64,
+    keys: u64,
     size: u64,
     /// Of the largest broker: its own memory, in no file. After it had started, with all keys, and at the end. Bytes.
     memory_before: Option<u64>,
     memory_filled: Option<u64>,
     memory_after: Option<u64>,
-    pub(super) results: Vec<Outcome>,
+    results: Vec<Outcome>,
     watched: Option<Heard>,
 }
 
@@ -177,7 +176,9 @@ pub(super) async fn run(args: KvArgs, global: &Global) -> Result<(), Failure> {
         Form::Csv => findings.csv(),
     })?;
     if let Some(dir) = &args.report {
-        let path = report::write(dir, &report::Page::of_keys(&findings))?;
+        let speed = |it: &Outcome| (format!("{:?}", it.op).to_lowercase(), it.in_flight, it.ops_per_s);
+        let speeds: Vec<_> = findings.results.iter().map(speed).collect();
+        let path = report::write(dir, &report::Page::of_keys(&speeds, &findings.text()))?;
         if args.output == Form::Table {
             output::tell(&format!("\nThe report is {}\n", visible_path(&path)))?;
         }
@@ -395,7 +396,7 @@ async fn watch(target: &Target, args: &KvArgs, watchers: u64) -> Result<Heard, F
 }
 
 impl Findings {
-    pub(super) fn text(&self) -> String {
+    fn text(&self) -> String {
         let mut table = Table::new(["operation", "in flight", "ops/s", "p50", "p99", "broker cpu us/op"]);
         for outcome in &self.results {
             let cpu = outcome.broker_cpu_us_per_op.map_or_else(|| "-".to_owned(), short);

@@ -9,13 +9,18 @@ use std::time::Duration;
 use hdrhistogram::Histogram;
 use serde::Serialize;
 
-use super::{lists::Pressure, load::Window, trial::Recorder};
+use super::{lists::Pressure, load::Window};
 use sequor_cli::local::load::Answered;
 
 /// Significant digits of the histogram.
 const DIGITS: u8 = 3;
 /// Longest time that it tells from longer ones. Microseconds.
 const LATENCY_US_MAX: u64 = 600_000_000;
+
+/// Who is told of each answer.
+pub(super) trait Recorder: Send + 'static {
+    fn note(&mut self, answered: Answered);
+}
 
 /// See the file's header.
 #[derive(Debug)]

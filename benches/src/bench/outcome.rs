@@ -1,4 +1,4 @@
-//! What was measured, and how it is told: a table, JSON, or CSV.
+//! What was measured, and how it is told in words, JSON or CSV.
 
 use std::{borrow::Cow, time::Duration};
 
@@ -6,17 +6,14 @@ use serde::Serialize;
 use serde_json::Value;
 
 use super::{
-    advice::doubt,
+    form::late,
     gauges::Costs,
     lists::{Point, Pressure},
     meter::{Latency, Meter},
     target::Target,
     trial::Trial,
 };
-use sequor_cli::terminal::{
-    table::{Table, Tone},
-    words::grouped,
-};
+use sequor_cli::terminal::words::grouped;
 
 /// One measurement.
 #[derive(Clone, Debug, PartialEq, Serialize)]
@@ -168,89 +165,6 @@ impl Outcome {
     }
 }
 
-/// A latency for people: of a request that never left, if there are so many of these that it falls on one.
-pub(super) fn late(us: Option<u64>, unsent: u64) -> String {
-    match us {
-        Some(us) => time(us),
-        None if unsent > 0 => "unsent".to_owned(),
-        None => "-".to_owned(),
-    }
-}
-
-/// A time for people: 0, 87 us, 1.24 ms, 12.4 ms, 1.24 s.
-pub(super) fn time(us: u64) -> String {
-    let (value, unit) = match us {
-        0 => return "0".to_owned(),
-        1..1_000 => return format!("{us} us"),
-        1_000..1_000_000 => (us as f64 / 1e3, "ms"),
-        _ => (us as f64 / 1e6, "s"),
-    };
-    if value < 10.0 { format!("{value:.2} {unit}") } else { format!("{value:.1} {unit}") }
-}
-
-/// What is told to people of each measurement.
-pub(super) fn table(outcomes: &[Outcome]) -> String {
-    let mut table = Table::new([
-        "brokers",
-        "rtt",
-        "size",
-        "batch",
-        "in flight",
-        "records/s",
-        "MB/s",
-        "p50",
-        "p99",
-        "p99.9",
-        "rec/sync",
-        "dgrams/cycle",
-        "cpu us/rec",
-        "client",
-        "RSS MB",
-    ]);
-    let absent = || "-".to_owned();
-    let ratio = |value: Option<f64>| value.map_or_else(absent, short);
-    for outcome in outcomes {
-        let Outcome { latency, costs, .. } = outcome;
-        let pressure = match (outcome.in_flight, outcome.rate) {
-            (Some(count), _) => count.to_string(),
-            (None, rate) => format!("{}/s", rate.unwrap_or(0)),
-        };
-        let is_steady =
-            costs.elections.unwrap_or(0) == 0 && outcome.relay_overflowed == 0 && doubt(outcome).is_none();
-        table.row(
-            if is_steady { Tone::Plain } else { Tone::Bad },
-            [
-                outcome.brokers.to_string(),
-                outcome.rtt_us.map_or_else(absent, time),
-                outcome.size.to_string(),
-                outcome.batch.to_string(),
-                pressure,
-                outcome.records_per_s.map_or_else(absent, |records| grouped(records.round() as u64)),
-                ratio(outcome.bytes_per_s.map(|bytes| bytes / 1e6)),
-                outcome.late(latency.p50_us),
-                outcome.late(latency.p99_us),
-                outcome.late(latency.p999_us),
-                ratio(costs.records_per_sync),
-                ratio(costs.datagrams_per_cycle),
-                ratio(costs.broker_cpu_us_per_record),
-                ratio(costs.client_cpu_us_per_record),
-                costs.rss_bytes.map_or_else(absent, |bytes| short(bytes as f64 / 1e6)),
-            ],
-        );
-    }
-    table.text(0..15)
-}
-
-/// A number with as many digits as it deserves.
-pub(super) fn short(value: f64) -> String {
-    match value {
-        _ if value >= 1000.0 => grouped(value.round() as u64),
-        _ if value >= 100.0 => format!("{value:.0}"),
-        _ if value >= 10.0 => format!("{value:.1}"),
-        _ => format!("{value:.2}"),
-    }
-}
-
 /// All of it, for a spreadsheet.
 pub(super) fn csv(outcomes: &[Outcome]) -> String {
     let mut text = COLUMNS.join(",") + "\n";
@@ -326,15 +240,5 @@ mod tests {
         let row = "3,0,30,150,closed,10,1,,256,3.0,30,300,1000.0,10000.0,2560000.0,410.5,400,500,1240,12400,20000,\
                    ,,,12.5,,,,,,,,,,,,0,";
         assert_eq!(lines, [head, row]);
-    }
-
-    #[test]
-    fn times_and_numbers_read_well() {
-        let times: Vec<_> = [0, 87, 1_240, 12_400, 1_240_000].map(time).to_vec();
-        assert_eq!(times, ["0", "87 us", "1.24 ms", "12.4 ms", "1.24 s"]);
-        let numbers: Vec<_> = [0.5, 12.345, 123.4, 12_345.6].map(short).to_vec();
-        assert_eq!(numbers, ["0.50", "12.3", "123", "12,346"]);
-        assert_eq!(table(&[example(10, 1, 1e4), example(1, 1, 1e3)]).lines().count(), 3);
-        assert_eq!([late(Some(87), 3), late(None, 3), late(None, 0)], ["87 us", "unsent", "-"]);
     }
 }

@@ -18,16 +18,15 @@ use serde::Serialize;
 
 use super::{
     advice::rate_doubt,
-    append::Form,
+    form::{Form, late, short, time},
     gauges::Costs,
     lists::{Point, Pressure, between},
     load::Window,
     machine::Machine,
-    meter::{Latency, histogram, latency, micros},
-    outcome::{late, short, time},
+    meter::{Latency, Recorder, histogram, latency, micros},
     progress::Progress,
     target::{OneCluster, Target, place},
-    trial::{Recorder, Trial},
+    trial::Trial,
 };
 use sequor_cli::{
     command_line::global::Global,

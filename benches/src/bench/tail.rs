@@ -21,11 +21,10 @@ use tokio::{runtime, task::JoinSet};
 use sequor_client::{Client, Config, protocol::Offset};
 
 use super::{
-    append::Form,
+    form::{Form, short, time},
     gauges::Processes,
     lists::between,
     machine::Machine,
-    outcome::{short, time},
     progress::Progress,
     target::{OneCluster, Target, place},
 };

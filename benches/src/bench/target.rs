@@ -11,11 +11,11 @@ use tokio::time::sleep;
 use sequor_client::{Client, Config};
 
 use super::{
+    form::time,
     gauges::{Costs, Processes, Sample},
     lists::{Stage, Timing, between, round_trip},
     load::Window,
     meter::micros,
-    outcome::time,
     progress::Progress,
 };
 use crate::relay::{Conditions, Relay};

@@ -6,20 +6,16 @@ use super::{
     gauges::Costs,
     lists::Point,
     load::{Load, Window},
+    meter::Recorder,
     progress::Progress,
     target::Target,
 };
-use sequor_cli::{exit::Failure, local::load::Answered};
+use sequor_cli::exit::Failure;
 
 /// Time before the window: for connections to find their speed, for files to be written to.
 pub(super) const WARM_UP: Duration = Duration::from_millis(500);
 /// Round trips that are added to it: a connection begins with a small window and doubles it with each.
 pub(super) const WARM_UP_ROUND_TRIPS: u32 = 20;
-
-/// Who is told of each answer.
-pub(super) trait Recorder: Send + 'static {
-    fn note(&mut self, answered: Answered);
-}
 
 /// What came of it.
 #[derive(Debug)]

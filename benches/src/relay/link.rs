@@ -9,13 +9,24 @@ use std::time::Instant;
 use rand::{Rng as _, RngExt as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
 
-use super::{Conditions, End};
+use sequor_client::protocol::BrokerId;
+
+use super::Conditions;
 
 /// Most bytes that are on their way on one link: as much as one connection may have unacknowledged, so that a long way
 /// alone loses nothing.
 const ON_THEIR_WAY_BYTES_MAX: usize = 64 << 20;
 /// What shares are counted in.
 const THOUSAND: u32 = 1000;
+
+/// An end of a link.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) enum End {
+    /// All clients.
+    Clients,
+    /// One broker.
+    Broker(BrokerId),
+}
 
 /// From where to where.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -112,8 +123,6 @@ impl Link {
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
-
-    use sequor_client::protocol::BrokerId;
 
     use super::*;
 

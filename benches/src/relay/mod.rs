@@ -31,72 +31,24 @@ mod socket;
 mod visitors;
 
 use std::{
-    collections::BTreeMap,
     io,
-    net::{IpAddr, Ipv4Addr, SocketAddr},
-    sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
-        atomic::{AtomicBool, Ordering},
-    },
+    net::SocketAddr,
+    sync::{Arc, PoisonError, atomic::Ordering},
     thread,
 };
 
-use serde::Serialize;
-
 use sequor_client::protocol::BrokerId;
 
-pub(crate) use self::conditions::Conditions;
+pub(crate) use self::{conditions::Conditions, link::End, post::Traffic};
 use self::{
     link::Route,
-    post::{Front, Post},
+    post::{Front, Post, Shared},
+    socket::ANYWHERE,
 };
 use sequor_cli::exit::{Failure, cannot};
 
-/// Any free port of the loopback interface.
-const ANYWHERE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
-
 fn cannot_listen(address: SocketAddr) -> impl FnOnce(io::Error) -> Failure {
     move |error| cannot(format_args!("listen on {address} as a relay"))(error)
-}
-
-/// An end of a link.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) enum End {
-    /// All clients.
-    Clients,
-    /// One broker.
-    Broker(BrokerId),
-}
-
-/// What passed the relay.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
-pub(crate) struct Traffic {
-    /// Datagrams that were received.
-    pub(crate) received: u64,
-    /// Datagrams that were sent on: doubled ones count twice.
-    pub(crate) forwarded: u64,
-    /// Lost by the conditions of their link: cut, or by lot.
-    pub(crate) lost: u64,
-    /// Sent a second time.
-    pub(crate) doubled: u64,
-    /// Overtaken on purpose.
-    pub(crate) reordered: u64,
-    /// Lost because a queue or a socket was full.
-    pub(crate) overflowed: u64,
-}
-
-/// What is shared with the relay's thread.
-#[derive(Debug, Default)]
-struct Shared {
-    conditions: Mutex<BTreeMap<Route, Conditions>>,
-    traffic: Mutex<Traffic>,
-    stop: AtomicBool,
-}
-
-impl Shared {
-    fn conditions(&self) -> MutexGuard<'_, BTreeMap<Route, Conditions>> {
-        self.conditions.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 /// A running relay; it ends when this is dropped.

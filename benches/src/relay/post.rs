@@ -8,7 +8,10 @@ use std::{
     io,
     net::SocketAddr,
     num::NonZeroU64,
-    sync::{Arc, PoisonError, atomic::Ordering},
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicBool, Ordering},
+    },
     time::{Duration, Instant},
 };
 
@@ -16,13 +19,14 @@ use rustix::{
     event::{PollFd, PollFlags, Timespec, poll},
     thread::set_current_timer_slack,
 };
+use serde::Serialize;
 
 use sequor_client::protocol::BrokerId;
 
 use super::{
-    Conditions, End, Shared, Traffic,
+    Conditions,
     delay_line::DelayLine,
-    link::{Link, Loss, Route},
+    link::{End, Link, Loss, Route},
     socket::{Socket, Train, datagrams},
     visitors::Visitors,
 };
@@ -37,6 +41,37 @@ pub(super) const TIMER_SLACK_NS: u64 = 1_000;
 const SLEEP_MAX: Duration = Duration::from_millis(20);
 /// Pause between two looks for silent clients.
 const TIDY_PAUSE: Duration = Duration::from_secs(1);
+
+/// What passed the relay.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+pub(crate) struct Traffic {
+    /// Datagrams that were received.
+    pub(crate) received: u64,
+    /// Datagrams that were sent on: doubled ones count twice.
+    pub(crate) forwarded: u64,
+    /// Lost by the conditions of their link: cut, or by lot.
+    pub(crate) lost: u64,
+    /// Sent a second time.
+    pub(crate) doubled: u64,
+    /// Overtaken on purpose.
+    pub(crate) reordered: u64,
+    /// Lost because a queue or a socket was full.
+    pub(crate) overflowed: u64,
+}
+
+/// What is shared with the thread.
+#[derive(Debug, Default)]
+pub(super) struct Shared {
+    conditions: Mutex<BTreeMap<Route, Conditions>>,
+    pub(super) traffic: Mutex<Traffic>,
+    pub(super) stop: AtomicBool,
+}
+
+impl Shared {
+    pub(super) fn conditions(&self) -> MutexGuard<'_, BTreeMap<Route, Conditions>> {
+        self.conditions.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
 
 /// Where a broker is known, and where it is.
 #[derive(Debug)]

@@ -6,13 +6,15 @@
 
 use std::{
     io::{self, IoSliceMut},
-    net::{SocketAddr, UdpSocket},
+    net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket},
     os::fd::{AsFd, BorrowedFd},
 };
 
 use quinn::udp::{RecvMeta, Transmit, UdpSocketState};
 use sequor_client::network::transport;
 
+/// Any free port of the loopback interface.
+pub(super) const ANYWHERE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
 /// Most that one call of the kernel sends over UDP. Bytes.
 const SEND_BYTES_MAX: usize = 65_507;
 

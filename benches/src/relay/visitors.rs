@@ -11,7 +11,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::{ANYWHERE, socket::Socket};
+use super::socket::{ANYWHERE, Socket};
 
 /// Most ways at once. The one that was silent for longest makes room. Count.
 const VISITORS_MAX: usize = 512;

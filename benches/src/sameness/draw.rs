@@ -4,10 +4,8 @@ use rand::{RngExt as _, SeedableRng as _, seq::IndexedRandom as _};
 use rand_chacha::ChaCha8Rng;
 use sequor_client::{
     Compare, Keys, Query, Relation, Step,
-    protocol::{Revision, StepResult},
+    protocol::{KeyValue, Revision, StepResult},
 };
-
-use super::Answer;
 
 /// The keys. Some are prefixes of others.
 const KEYS: [&str; 9] = ["a", "a/", "a/1", "a/2", "b", "b\u{0}", "b/1", "c/1/2", "d"];
@@ -20,6 +18,23 @@ pub(crate) enum Operation {
     Read(Query),
     Transact { when: Vec<Compare>, then: Vec<Step>, otherwise: Vec<Step> },
     Compact(Revision),
+}
+
+/// An answer in a form that both have. Fields that only one of them knows are left out.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Answer {
+    /// Keys that were read.
+    Read { items: Vec<KeyValue>, more: bool, revision: Revision },
+    /// The result of a transaction.
+    Done { conditions_held: bool, results: Vec<StepResult>, revision: Revision },
+    /// The revision is compacted.
+    Compacted,
+    /// The revision does not exist yet.
+    Future,
+    /// The transaction would write a key twice.
+    KeyTwice,
+    /// The compaction is done.
+    Forgotten,
 }
 
 /// See the file's header.
@@ -117,7 +132,7 @@ impl Draw {
             let back = self.random.random_range(0..BACK_MAX);
             query.at = Some(Revision((self.newest + 2).saturating_sub(back).max(1)));
         }
-        super::plain(query)
+        query
     }
 
     fn compare(&mut self) -> Compare {

@@ -9,7 +9,7 @@ use sequor_client::{
 };
 use serde_json::{Value, json};
 
-use super::{Answer, draw::Operation};
+use super::draw::{Answer, Operation};
 
 /// See the file's header.
 pub(crate) struct Etcd {

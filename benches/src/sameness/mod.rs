@@ -3,7 +3,7 @@
 //! | file | noun |
 //! |---|---|
 //! | `mod.rs` | one operation after the other, on both |
-//! | `draw.rs` | the operations, drawn from a seed |
+//! | `draw.rs` | the operations, drawn from a seed, and their answers |
 //! | `etcd.rs` | etcd's side, over its JSON gateway |
 //!
 //! These must be equal: revisions, versions, previous values, the keys of a read and their order, and the branch that a
@@ -15,12 +15,12 @@ mod etcd;
 use std::path::PathBuf;
 
 use sequor_client::{
-    Client, Config, Keys, Kv, KvError, Query, Step, Transaction,
-    protocol::{KeyValue, Refusal, Revision, Selection, StepResult},
+    Client, Config, Keys, Kv, KvError, Step, Transaction,
+    protocol::{Refusal, Selection, StepResult},
 };
 
 use self::{
-    draw::{Draw, Operation},
+    draw::{Answer, Draw, Operation},
     etcd::Etcd,
 };
 use sequor_cli::{
@@ -42,23 +42,6 @@ pub(crate) struct SamenessArgs {
     /// Seed of the random operations.
     #[arg(long, default_value = "1")]
     seed: u64,
-}
-
-/// An answer in a form that both have. Fields that only one of them knows are left out.
-#[derive(Clone, Debug, PartialEq, Eq)]
-enum Answer {
-    /// Keys that were read.
-    Read { items: Vec<KeyValue>, more: bool, revision: Revision },
-    /// The result of a transaction.
-    Done { conditions_held: bool, results: Vec<StepResult>, revision: Revision },
-    /// The revision is compacted.
-    Compacted,
-    /// The revision does not exist yet.
-    Future,
-    /// The transaction would write a key twice.
-    KeyTwice,
-    /// The compaction is done.
-    Forgotten,
 }
 
 pub(crate) async fn run(args: &SamenessArgs) -> Result<(), Failure> {
@@ -149,9 +132,4 @@ fn refused(error: &KvError) -> Option<Answer> {
         }
     }
     None
-}
-
-/// A query whose answer etcd gives in the same form.
-fn plain(query: Query) -> Query {
-    Query { count: false, ..query }
 }

@@ -18,9 +18,9 @@ use sequor_broker::history::Event;
 use sequor_client::{Config, protocol::Offset};
 
 use super::{
-    TortureArgs,
     allowance::Allowance,
     arena::{Arena, HEALING_TIMEOUT},
+    args::TortureArgs,
     disks::Disks,
     faults::Fault,
     goal::{Goal, Reached},
@@ -86,7 +86,7 @@ impl Attack {
     ) -> Result<Self, Failure> {
         let seed = args.seed.unwrap_or_else(|| rand::rng().random_range(0..1 << 32));
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
-        let goal = super::wanted(args);
+        let goal = args.goal();
         let portion = goal.portion(steps_per_kill(&faults));
         let listen = free_addresses(args.brokers)?;
         let relay = Relay::start(&listen, rng.next_u64())?;

@@ -45,7 +45,7 @@ use crate::{
     records::{append::AppendArgs, producer::ProducerArgs, tail::TailArgs, trim::TrimArgs},
     rotate::RotateArgs,
     supervisor::WatchdogArgs,
-    terminal::{outlet, output, stderr},
+    terminal::{outlet, stderr},
     top::TopArgs,
 };
 
@@ -190,7 +190,7 @@ fn say(said: &clap::Error) -> ExitCode {
         }
         false => match said.print().and_then(|()| io::stdout().flush()) {
             Ok(()) => Exit::Ok.into(),
-            Err(error) => output::failed(error).report("sequor"),
+            Err(error) => outlet::failed(error).report("sequor"),
         },
     };
     outlet::finish_stderr();

@@ -6,12 +6,9 @@ use clap::ValueEnum;
 use sequor_client::protocol::limits::{
     LEASE_TTL_MS_MAX, NAME_BYTES_MAX, SESSION_TTL_MS_MAX, SESSION_TTL_MS_MIN,
 };
-use tracing_subscriber::filter::Targets;
+use tracing_subscriber::filter::{LevelFilter, Targets};
 
-use crate::{
-    command_line::setting::{Read, Setting, unless_empty},
-    terminal::logging::{self, LogFormat},
-};
+use crate::command_line::setting::{Read, Setting, unless_empty};
 
 /// Flags that every command has.
 #[derive(Clone, Debug, clap::Args)]
@@ -37,12 +34,12 @@ pub struct Global {
     /// What to log on stderr: error, warn, info, debug, trace, or a filter such as `warn,sequor_broker=debug`.
     ///
     /// Default: info for `serve`, warn for other commands.
-    #[arg(long, global = true, env = unless_empty("SEQUOR_LOG"), value_name = "LEVEL", value_parser = Read(logging::filter))]
+    #[arg(long, global = true, env = unless_empty("SEQUOR_LOG"), value_name = "LEVEL", value_parser = Read(log_filter))]
     pub log: Option<Setting<Targets>>,
 
     /// How to write the log: text or json. Default: text on a terminal, and json elsewhere.
     #[arg(long, global = true, env = unless_empty("SEQUOR_LOG_FORMAT"), value_name = "FORMAT",
-          value_parser = Read(logging::format))]
+          value_parser = Read(log_format))]
     pub log_format: Option<Setting<LogFormat>>,
 }
 
@@ -52,6 +49,15 @@ pub enum Shape {
     /// For people.
     Table,
     /// JSON, for programs.
+    Json,
+}
+
+/// How a line of the log looks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LogFormat {
+    /// For people.
+    Text,
+    /// One object on each line.
     Json,
 }
 
@@ -133,9 +139,70 @@ pub fn number(text: &str) -> Result<u64, String> {
     text.parse().map_err(|_| format!("it has to be a whole number, from 0 to {}", u64::MAX))
 }
 
+/// Reads the format of the log.
+///
+/// # Errors
+/// In words, if it is none.
+fn log_format(text: &str) -> Result<LogFormat, String> {
+    match text {
+        "text" => Ok(LogFormat::Text),
+        "json" => Ok(LogFormat::Json),
+        _ => Err("it is text or json".to_owned()),
+    }
+}
+
+/// Reads levels by commas: for all, or for one part of the program. To the library's own reader a word that is no level
+/// is somebody of whom all is meant: a level with a wrong letter would be silence.
+///
+/// # Errors
+/// In words, if one of them is no level, or does not say of whom one is meant.
+fn log_filter(text: &str) -> Result<Targets, String> {
+    text.split(',').try_fold(Targets::new(), |targets, word| {
+        let unlike = || {
+            format!(
+                "{word:?} is not a log level: it is error, warn, info, debug, trace, or a filter such as \
+                 sequor_broker=debug"
+            )
+        };
+        let level = |of: &str| of.parse::<LevelFilter>().ok().filter(|_| !of.is_empty()).ok_or_else(unlike);
+        match word.split_once('=') {
+            None => Ok(targets.with_default(level(word)?)),
+            Some((part, of)) if is_path(part) => Ok(targets.with_target(part, level(of)?)),
+            Some(_) => Err(unlike()),
+        }
+    })
+}
+
+/// Whether it can be the name of a module.
+fn is_path(part: &str) -> bool {
+    !part.is_empty() && part.chars().all(|letter| letter.is_alphanumeric() || "_:".contains(letter))
+}
+
 #[cfg(test)]
 mod tests {
+    use tracing::Level;
+
     use super::*;
+
+    #[test]
+    fn a_filter_is_levels_for_all_or_for_some() {
+        let some = log_filter("warn,sequor_broker=debug").unwrap();
+        assert!(some.would_enable("sequor_broker::io", &Level::DEBUG));
+        assert!(some.would_enable("quinn", &Level::WARN) && !some.would_enable("quinn", &Level::INFO));
+        assert!(!log_filter("off").unwrap().would_enable("sequor_broker", &Level::ERROR));
+        for wrong in [
+            "",
+            "wran",
+            "warn,sequor_broker",
+            "warn,",
+            "=x",
+            "sequor_broker=loud",
+            "sequor_broker=",
+            "warn, quinn=info",
+        ] {
+            assert!(log_filter(wrong).is_err(), "{wrong:?}");
+        }
+    }
 
     #[test]
     fn a_deadline_is_in_seconds_or_has_a_unit_and_has_bounds() {

@@ -4,7 +4,7 @@ use serde::Serialize;
 
 use sequor_client::{Client, Group, SetAside, protocol::Offset};
 
-use super::known;
+use super::lag::known;
 use crate::{
     command_line::global::{Shape, number},
     exit::{Exit, Failure},

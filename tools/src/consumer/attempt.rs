@@ -13,10 +13,9 @@ use tokio::{
 use sequor_client::{Consumer, ConsumerError, TailRecord, protocol::Offset};
 
 use super::{
-    Mode,
     acknowledgements::{Done, Ledger, Lines, fit_together},
     fault::Fault,
-    member::{Way, stopped},
+    way::{Mode, Way, stopped},
 };
 use crate::{
     exit::{Exit, Failure, cannot},

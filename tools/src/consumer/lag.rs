@@ -1,4 +1,5 @@
-//! How far consumer groups are behind: the records that they still have to process, and no others.
+//! Which consumer groups there are, and how far they are behind: the records that they still have to process, and no
+//! others.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -7,7 +8,6 @@ use tokio::time::timeout;
 
 use sequor_client::{Client, ConsumerError, Group, Lag, TailRecord, protocol::Offset};
 
-use super::absent;
 use crate::{
     command_line::global::Shape,
     exit::{Exit, Failure},
@@ -30,6 +30,17 @@ pub(crate) struct Standing {
     pub(crate) missed: u64,
     /// If not, that is an upper bound.
     pub(crate) is_missed_counted: bool,
+}
+
+/// The group of this name, or its partitions: at least one.
+pub(super) async fn known(client: &Client, group: &str) -> Result<Vec<Group>, Failure> {
+    let known = client.partitions(group).await?;
+    if known.is_empty() { Err(absent(group)) } else { Ok(known) }
+}
+
+pub(super) fn absent(group: &str) -> Failure {
+    Exit::Precondition
+        .because(format!("there is no group {}: `sequor consumer run` begins one", visible(group)))
 }
 
 /// What a look at the log finds. None if it takes too long, or if this client may not do it.

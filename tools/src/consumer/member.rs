@@ -3,21 +3,19 @@
 use std::{
     ffi::OsString,
     num::NonZeroU32,
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering},
-    },
+    sync::{Arc, atomic::Ordering},
     time::Duration,
 };
 
 use tokio::time::sleep;
 
-use sequor_client::{
-    Client, ConsumerError, Joining, LockError,
-    protocol::{Filter, Offset},
-};
+use sequor_client::{Client, ConsumerError, Joining, LockError, protocol::Filter};
 
-use super::{Mode, processing::process, sharing::share};
+use super::{
+    processing::process,
+    sharing::share,
+    way::{Way, stopped},
+};
 use crate::{
     command_line::global::Global,
     exit::{Exit, Failure},
@@ -32,35 +30,6 @@ use crate::{
 
 /// Pause before a member joins its group again.
 const PAUSE: Duration = Duration::from_secs(1);
-
-/// How a member processes records.
-#[derive(Debug)]
-pub(super) struct Way {
-    pub(super) mode: Mode,
-    /// Whether the group stops at the end that the log has when this member joins it.
-    pub(super) until_end: bool,
-    /// The group stops before this offset.
-    pub(super) end: Option<Offset>,
-    pub(super) ttl: Duration,
-    pub(super) prefetch: Prefetch,
-    /// The first state of a group that keeps one. JSON.
-    pub(super) state: Option<String>,
-    /// When a record is set aside, if any is.
-    pub(super) set_aside: Option<sequor_supervisor::restarts::Rules>,
-    /// How long the command may have records without an acknowledgement.
-    pub(super) patience: Option<Duration>,
-    /// How many records this run has set aside.
-    pub(super) aside: AtomicU64,
-}
-
-/// How many records the command gets before it has acknowledged earlier ones.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Prefetch {
-    /// Count.
-    pub(super) records: usize,
-    /// Whether somebody has said so. Else a command that waits for more of them gets more.
-    pub(super) is_fixed: bool,
-}
 
 /// Who processes records, and which.
 #[derive(Debug)]
@@ -161,26 +130,6 @@ impl Member<'_> {
     }
 }
 
-impl Way {
-    /// The member's lock has not been renewed for its time to live.
-    pub(super) fn unheard(&self) -> Failure {
-        Exit::Precondition.because(format!(
-            "the cluster has not heard this member for {}, so another one can be active. If this machine is busy, a longer \
-             --ttl helps",
-            humantime::format_duration(self.ttl)
-        ))
-    }
-
-    /// Whether only this member's time is over: neither the command has failed, nor is anything wrong with the group.
-    /// If the cluster cannot be reached, who waits for an end has to hear it.
-    pub(super) fn is_over(&self, failure: &Failure) -> bool {
-        match failure {
-            Failure::Told { exit: Exit::Unreachable, .. } => !self.until_end,
-            failure => *failure == self.unheard() || *failure == ConsumerError::Superseded.into(),
-        }
-    }
-}
-
 /// How a group with this filter is begun.
 fn flags(filter: &Filter) -> String {
     let producer = filter.producer.as_ref().map(|name| format!("--producer {}", visible(name)));
@@ -191,13 +140,6 @@ fn flags(filter: &Filter) -> String {
     } else {
         format!("with {}", flags.join(" "))
     }
-}
-
-/// Why a member cannot go on. If its group has lost records, also how the group goes on.
-pub(super) fn stopped(error: ConsumerError) -> Failure {
-    let ConsumerError::Trimmed { group, .. } = &error else { return error.into() };
-    let word = shell::word(group.as_ref());
-    Exit::Error.because(format!("{error}. `sequor consumer seek {word} --skip-trimmed` leaves them out"))
 }
 
 /// Why this member cannot join its group.

@@ -13,21 +13,23 @@ mod lag;
 mod member;
 mod processing;
 mod sharing;
+mod way;
 
 use std::{ffi::OsString, num::NonZeroU32, sync::atomic::AtomicU64, time::Duration};
 
-use clap::ValueEnum;
 use serde::de::IgnoredAny;
 
 use sequor_client::{
-    Client, ConsumerError, Group, LockError,
+    Client, ConsumerError, LockError,
     protocol::{Filter, Offset},
 };
 
 pub(crate) use self::lag::{Standing, Unprocessed, all_lags, standings, time};
 use self::{
     aside::AsideArgs,
-    member::{Member, Prefetch, Way},
+    lag::{absent, known},
+    member::Member,
+    way::{Mode, Prefetch, Way},
 };
 
 use crate::{
@@ -249,16 +251,6 @@ fn json(text: &str) -> Result<String, String> {
     Ok(text.replace(['\n', '\r'], " "))
 }
 
-/// When a record counts as processed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-enum Mode {
-    /// When the command acknowledges it. Its results are in the log exactly once; other effects happen at least once.
-    #[value(alias = "at-least-once")]
-    ExactlyOnce,
-    /// When the command gets it.
-    AtMostOnce,
-}
-
 impl Verdict for ConsumerError {
     fn exit(&self) -> Exit {
         match self {
@@ -365,17 +357,6 @@ async fn take_part(
     let partitions = args.partitions.and_then(NonZeroU32::new);
     let member = Member { client, group: &args.group, joining, partitions };
     member.run(way, (&args.command, global), interruptions).await
-}
-
-/// The group of this name, or its partitions: at least one.
-async fn known(client: &Client, group: &str) -> Result<Vec<Group>, Failure> {
-    let known = client.partitions(group).await?;
-    if known.is_empty() { Err(absent(group)) } else { Ok(known) }
-}
-
-fn absent(group: &str) -> Failure {
-    Exit::Precondition
-        .because(format!("there is no group {}: `sequor consumer run` begins one", visible(group)))
 }
 
 async fn seek(client: &Client, group: String, offset: Offset, yes: bool) -> Result<(), Failure> {

@@ -16,7 +16,7 @@ use sequor_supervisor::restarts::{Restarts, Rules, Suspect, Verdict};
 
 use super::{
     attempt::{Blame, Ended, Portion, attempt},
-    member::Way,
+    way::Way,
 };
 use crate::{
     command_line::global::Global,

@@ -7,8 +7,8 @@ use tokio::task::JoinSet;
 use sequor_client::{Client, Partitions, protocol::Offset};
 
 use super::{
-    member::{Way, stopped},
     processing::process,
+    way::{Way, stopped},
 };
 use crate::{
     command_line::global::Global,

@@ -4,10 +4,7 @@ use sequor_client::Client;
 use sequor_jobs::{Due, Pause, Refused, Schedule, Schedules};
 use serde::Serialize;
 
-use super::{
-    HistoryArgs, ListArgs,
-    outcome::{Ended, no_room},
-};
+use super::outcome::{Ended, no_room};
 use crate::{
     command_line::global::Shape,
     exit::Failure,
@@ -18,6 +15,33 @@ use crate::{
         words::moment,
     },
 };
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Examples:
+  sequor cron list
+  sequor cron list -o json")]
+pub(super) struct ListArgs {
+    /// How to print them.
+    #[arg(short, long, default_value = "table")]
+    output: Shape,
+}
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Examples:
+  sequor cron history report
+  sequor cron history report --limit 1000 -o json")]
+pub(super) struct HistoryArgs {
+    /// The schedule.
+    name: String,
+    /// How many due times, the newest ones.
+    #[arg(long, value_name = "N", default_value = "20", value_parser = clap::value_parser!(u32).range(1..))]
+    limit: u32,
+    /// How to print them.
+    #[arg(short, long, default_value = "table")]
+    output: Shape,
+}
 
 /// A schedule, as JSON.
 #[derive(Debug, Serialize)]

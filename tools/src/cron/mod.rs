@@ -26,7 +26,7 @@ use sequor_jobs::{
 use tokio::time::{Instant, sleep};
 
 use crate::{
-    command_line::global::{Global, Shape, duration},
+    command_line::global::{Global, duration},
     exit::{Exit, Failure, Verdict},
     remote,
     supervisor::ENDS_WITHIN,
@@ -56,9 +56,9 @@ enum CronCommand {
     /// Run commands when they are due. Start it on as many machines as you like.
     Run(worker::RunArgs),
     /// List all schedules, with their next due times.
-    List(ListArgs),
+    List(listing::ListArgs),
     /// Show what became of each due time of a schedule.
-    History(HistoryArgs),
+    History(listing::HistoryArgs),
     /// Skip due times until `resume`.
     Pause(NameArgs),
     /// Go on with a paused schedule.
@@ -139,33 +139,6 @@ enum OverlapRule {
 enum InterruptedRule {
     Leave,
     Again,
-}
-
-#[derive(Debug, clap::Args)]
-#[command(after_help = "\
-Examples:
-  sequor cron list
-  sequor cron list -o json")]
-struct ListArgs {
-    /// How to print them.
-    #[arg(short, long, default_value = "table")]
-    output: Shape,
-}
-
-#[derive(Debug, clap::Args)]
-#[command(after_help = "\
-Examples:
-  sequor cron history report
-  sequor cron history report --limit 1000 -o json")]
-struct HistoryArgs {
-    /// The schedule.
-    name: String,
-    /// How many due times, the newest ones.
-    #[arg(long, value_name = "N", default_value = "20", value_parser = clap::value_parser!(u32).range(1..))]
-    limit: u32,
-    /// How to print them.
-    #[arg(short, long, default_value = "table")]
-    output: Shape,
 }
 
 #[derive(Debug, clap::Args)]
@@ -301,21 +274,28 @@ async fn add(args: AddArgs, client: &Client) -> Result<(), Failure> {
         );
     }
     if args.replace {
-        let waits = |due: &&Due| due.name == args.name && due.worker.is_none();
-        let waiting = schedules.open().await?.iter().filter(waits).count();
-        if waiting > 0 {
-            waiting::say(&format!(
-                "{} that were due before will run the new command as soon as a worker is free. To skip them: `sequor cron \
-                 pause {name}`, and then `sequor cron resume {name}`",
-                count(waiting as u64, "run")
-            ));
-        }
+        say_what_waits(&schedules, &args.name).await?;
     }
     if !listing::is_served(client).await? {
         waiting::say(
             "no worker runs, so nothing will happen. Start one on each machine that may run commands: `sequor cron run \
              --allow FILE`, with the commands in the file, or `sequor cron run --allow-any`",
         );
+    }
+    Ok(())
+}
+
+/// Says how many due times of a schedule that was replaced will run its new command.
+async fn say_what_waits(schedules: &Schedules, name: &str) -> Result<(), Failure> {
+    let waits = |due: &&Due| due.name == name && due.worker.is_none();
+    let waiting = schedules.open().await?.iter().filter(waits).count();
+    if waiting > 0 {
+        let name = visible(name);
+        waiting::say(&format!(
+            "{} that were due before will run the new command as soon as a worker is free. To skip them: `sequor cron \
+             pause {name}`, and then `sequor cron resume {name}`",
+            count(waiting as u64, "run")
+        ));
     }
     Ok(())
 }

@@ -144,49 +144,10 @@ pub(crate) async fn run(args: JobArgs, global: &Global) -> Result<(), Failure> {
     let Some(command) = args.command else { return runner::run(args.run, global).await };
     let client = remote::connect(global).await?;
     let mut output = Output::new();
-    let known = async |name: &RunName| {
-        let steps = Steps::new(&client, &name.job, &name.id);
-        let events = steps.last_events().await?;
-        if events.is_empty() {
-            let run = format!("run {} of {}", name.id, name.job);
-            return Err(Exit::Precondition.because(format!("there is no {}", visible(&run))));
-        }
-        Ok((steps, events))
-    };
     match command {
-        JobCommand::Status(ShownRun { name, output: shape }) => {
-            let (steps, mut last) = known(&name).await?;
-            if shape == Shape::Json {
-                // Only this form has the results.
-                for noted in steps.events().await? {
-                    if let Some(known) =
-                        last.iter_mut().find(|known| known.event.step() == noted.event.step())
-                    {
-                        *known = noted;
-                    }
-                }
-            }
-            let mut table = Table::new(["step", "state", "since"]);
-            for shown in last.iter().map(Shown::new) {
-                match shape {
-                    Shape::Json => output.push_json(&shown),
-                    Shape::Table => {
-                        table.row(
-                            shown.tone(),
-                            [visible(shown.step), visible(&shown.words()), moment(shown.at_ms)],
-                        );
-                    }
-                }
-            }
-            if shape == Shape::Table {
-                output.buffer().extend_from_slice(table.text(..0).as_bytes());
-                if let Some(worker) = steps.worker().await? {
-                    output.line(&format!("{} runs it now", visible(&worker)));
-                }
-            }
-        }
+        JobCommand::Status(args) => status(&args, &client, &mut output).await?,
         JobCommand::Why(ShownRun { name, output: shape }) => {
-            for shown in known(&name).await?.0.events().await?.iter().map(Shown::new) {
+            for shown in known(&client, &name).await?.0.events().await?.iter().map(Shown::new) {
                 match shape {
                     Shape::Json => output.push_json(&shown),
                     Shape::Table => {
@@ -199,7 +160,7 @@ pub(crate) async fn run(args: JobArgs, global: &Global) -> Result<(), Failure> {
             }
         }
         JobCommand::History(args) => history(&args, &client, &mut output).await?,
-        JobCommand::Cancel(name) => _ = known(&name).await?.0.cancel().await?,
+        JobCommand::Cancel(name) => _ = known(&client, &name).await?.0.cancel().await?,
         JobCommand::Forget(args) => {
             let forgotten = forget_runs(&client, &args.job, args.keep).await?;
             output.line(&format!("{} forgotten", count(forgotten, "run")));
@@ -207,6 +168,40 @@ pub(crate) async fn run(args: JobArgs, global: &Global) -> Result<(), Failure> {
     }
     output.flush().await?;
     client.close().await;
+    Ok(())
+}
+
+/// The steps of a run that has begun, and the last event of each.
+async fn known(client: &Client, name: &RunName) -> Result<(Steps, Vec<Noted<StepEvent>>), Failure> {
+    let steps = Steps::new(client, &name.job, &name.id);
+    let events = steps.last_events().await?;
+    if events.is_empty() {
+        let run = format!("run {} of {}", name.id, name.job);
+        return Err(Exit::Precondition.because(format!("there is no {}", visible(&run))));
+    }
+    Ok((steps, events))
+}
+
+async fn status(args: &ShownRun, client: &Client, output: &mut Output) -> Result<(), Failure> {
+    let (steps, mut last) = known(client, &args.name).await?;
+    if args.output == Shape::Json {
+        // Only this form has the results.
+        for noted in steps.events().await? {
+            if let Some(known) = last.iter_mut().find(|known| known.event.step() == noted.event.step()) {
+                *known = noted;
+            }
+        }
+        last.iter().for_each(|noted| output.push_json(&Shown::new(noted)));
+        return Ok(());
+    }
+    let mut table = Table::new(["step", "state", "since"]);
+    for shown in last.iter().map(Shown::new) {
+        table.row(shown.tone(), [visible(shown.step), visible(&shown.words()), moment(shown.at_ms)]);
+    }
+    output.buffer().extend_from_slice(table.text(..0).as_bytes());
+    if let Some(worker) = steps.worker().await? {
+        output.line(&format!("{} runs it now", visible(&worker)));
+    }
     Ok(())
 }
 

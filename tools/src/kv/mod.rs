@@ -124,23 +124,26 @@ impl KvCommand {
             }
             Self::Compact { revision } => Work::Compact(Revision(revision)),
             Self::Retain { time } => Work::Retain(time),
-            Self::Txn { file, output } => {
-                let file = file.filter(|file| file != Path::new("-"));
-                let text = input(file.as_deref(), SCRIPT_BYTES_MAX)?;
-                // JSON says itself where it ends. Half of `del --prefix user/7` would delete much more.
-                let is_whole = text.ends_with(b"\n") || text.trim_ascii_start().starts_with(b"{");
-                if !is_whole && !text.is_empty() && is_pipe(file.as_deref()) {
-                    return Err(Exit::Usage.because(
-                        "nothing was done: the last line of the transaction has no line feed, so its writer may have \
-                         died. End it with one",
-                    ));
-                }
-                let script = script::parse(&text, wall_clock_ms());
-                let from = || format!("cannot read the transaction from {}", name_of(file.as_deref()));
-                Work::Transact(script.map_err(|wrong| Exit::Usage.because(wrong)).context(from)?, output)
-            }
+            Self::Txn { file, output } => Work::Transact(read_script(file.as_deref())?, output),
         })
     }
+}
+
+/// The transaction in a file, or on standard input.
+fn read_script(file: Option<&Path>) -> Result<Script, Failure> {
+    let file = file.filter(|file| *file != Path::new("-"));
+    let text = input(file, SCRIPT_BYTES_MAX)?;
+    // JSON says itself where it ends. Half of `del --prefix user/7` would delete much more.
+    let is_whole = text.ends_with(b"\n") || text.trim_ascii_start().starts_with(b"{");
+    if !is_whole && !text.is_empty() && is_pipe(file) {
+        return Err(Exit::Usage.because(
+            "nothing was done: the last line of the transaction has no line feed, so its writer may have \
+             died. End it with one",
+        ));
+    }
+    let script = script::parse(&text, wall_clock_ms());
+    let from = || format!("cannot read the transaction from {}", name_of(file));
+    script.map_err(|wrong| Exit::Usage.because(wrong)).context(from)
 }
 
 pub(crate) async fn run(args: KvArgs, global: &Global) -> Result<(), Failure> {
@@ -181,19 +184,7 @@ async fn carry_out(client: &Client, work: Work) -> Result<(), Failure> {
             Ok(())
         }
         Work::Delete(keys, lines) => delete(&kv, keys, lines, &mut output).await,
-        Work::History(key, shape) => {
-            let mut items: Vec<KeyValue> = Vec::new();
-            loop {
-                let before = items.last().map(|item| item.modified);
-                let page = kv.history(key.clone(), before, 0).await?.selection;
-                items.extend(page.items);
-                if page.rest.is_none() {
-                    break;
-                }
-            }
-            list(&items, None, shape, &mut output);
-            Ok(())
-        }
+        Work::History(key, shape) => history(&kv, key, shape, &mut output).await,
         Work::Watch(watch, count, lines) => follow(&kv, watch, count, lines, &mut output).await,
         Work::Compact(revision) => {
             let oldest = kv.compact(revision).await?;
@@ -255,6 +246,19 @@ async fn range(kv: &Kv, query: Query, shape: Shape, output: &mut Output) -> Resu
         next = query.following(&page);
     }
     Ok(())
+}
+
+async fn history(kv: &Kv, key: Bytes, shape: Shape, output: &mut Output) -> Result<(), Failure> {
+    let mut items: Vec<KeyValue> = Vec::new();
+    loop {
+        let before = items.last().map(|item| item.modified);
+        let page = kv.history(key.clone(), before, 0).await?.selection;
+        items.extend(page.items);
+        if page.rest.is_none() {
+            list(&items, None, shape, output);
+            return Ok(());
+        }
+    }
 }
 
 fn list(items: &[KeyValue], newest: Option<Revision>, shape: Shape, output: &mut Output) {

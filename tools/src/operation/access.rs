@@ -160,7 +160,7 @@ fn rule(text: &str) -> Result<Rule, String> {
     text.trim().parse().map_err(|error: sequor_client::protocol::NoRule| error.to_string())
 }
 
-pub(crate) async fn run(args: AccessArgs, global: &Global) -> Result<(), Failure> {
+pub(crate) async fn run(args: AccessArgs, global: &Global, program: clap::Command) -> Result<(), Failure> {
     let connected = remote::connect(global).await?;
     let work = async {
         match args.command {
@@ -168,7 +168,7 @@ pub(crate) async fn run(args: AccessArgs, global: &Global) -> Result<(), Failure
             AccessCommand::Revoke { client, rules, all } => revoke(&connected, &client, rules, all).await,
             AccessCommand::List { client, output } => list(&connected, client.as_deref(), output).await,
             AccessCommand::Explain { client, rule, command } => {
-                let rule = rule.map_or_else(|| command::needed(&command), Ok)?;
+                let rule = rule.map_or_else(|| command::needed(program, &command), Ok)?;
                 explain(&connected, &client, &rule).await
             }
             AccessCommand::History { limit, since, output } => {

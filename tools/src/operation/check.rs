@@ -166,21 +166,10 @@ async fn look(args: &CheckArgs, global: &Global) -> Result<Report, Failure> {
             }
             // Without a leader nobody can say how they are.
             if status::leader(&rows).is_ok() {
-                match tokio::try_join!(
-                    jobs::look(&client),
-                    groups::look(&client, args.group_wait),
-                    captures::look(&client)
-                ) {
-                    Ok((jobs, groups, captures)) => findings.extend([jobs, groups, captures].concat()),
+                match look_at_work(&client, args).await {
+                    Ok(found) => findings.extend(found),
                     // What is wrong with the brokers is the cause.
                     Err(_) if !findings.is_empty() => {}
-                    // The brokers name the rule that the first question lacks, and not the one for all of them.
-                    Err(Failure::Told { exit: Exit::NotAllowed, .. }) => {
-                        return Err(Exit::NotAllowed.because(
-                            "this client may not see how jobs and groups are. An administrator can give it the rule for that: \
-                             `sequor access grant NAME 'read state'`",
-                        ));
-                    }
                     Err(error) => return Err(error),
                 }
             }
@@ -205,6 +194,20 @@ async fn look(args: &CheckArgs, global: &Global) -> Result<Report, Failure> {
         }
     };
     Ok(Report::new(summary, findings))
+}
+
+/// What is wrong with jobs, groups and captures.
+async fn look_at_work(client: &Client, args: &CheckArgs) -> Result<Vec<Finding>, Failure> {
+    let groups = groups::look(client, args.group_wait);
+    match tokio::try_join!(jobs::look(client), groups, captures::look(client)) {
+        Ok((jobs, groups, captures)) => Ok([jobs, groups, captures].concat()),
+        // The brokers name the rule that the first question lacks, and not the one for all of them.
+        Err(Failure::Told { exit: Exit::NotAllowed, .. }) => Err(Exit::NotAllowed.because(
+            "this client may not see how jobs and groups are. An administrator can give it the rule for that: \
+             `sequor access grant NAME 'read state'`",
+        )),
+        Err(error) => Err(error),
+    }
 }
 
 const ADVICE_UNREACHABLE: &str = "look on its machine whether `sequor serve` runs, whether its log says that it \

@@ -6,8 +6,8 @@ use serde::Serialize;
 
 use sequor_client::protocol::{Rates, Readiness, Report, Role};
 
-use super::excerpt;
 use crate::operation::status::{Row, room};
+use crate::terminal::visible::excerpt;
 
 /// Rates are taken over at least this time, also if rounds follow each other sooner. Milliseconds.
 const RATES_MS_MIN: u64 = 800;

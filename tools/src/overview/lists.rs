@@ -1,7 +1,6 @@
 //! The lists of an overview: consumer groups, locks and schedules. Each fails alone.
 
-use std::cmp::Reverse;
-use std::time::Duration;
+use std::{cmp::Reverse, time::Duration};
 
 use serde::Serialize;
 use tokio::time::timeout;
@@ -9,11 +8,11 @@ use tokio::time::timeout;
 use sequor_client::{Claimant, Client, Lag, protocol::Recipe};
 use sequor_jobs::Schedules;
 
-use super::{PATIENCE, excerpt};
 use crate::{
     cron::{listing::Waiting, outcome::Ended},
     exit::{Exit, Failure},
     operation::status::Members,
+    terminal::visible::excerpt,
 };
 
 /// Rows of one list. Count.
@@ -167,10 +166,10 @@ pub(super) struct Read {
 }
 
 impl Read {
-    pub(super) async fn of(client: Client) -> Self {
+    pub(super) async fn of(client: Client, patience: Duration) -> Self {
         let (groups, locks, schedules) =
             tokio::join!(in_time(groups(&client)), in_time(locks(&client)), in_time(schedules(&client)));
-        let members = Members::of(&client, PATIENCE).await.ok().filter(|members| members.is_from_leader);
+        let members = Members::of(&client, patience).await.ok().filter(|members| members.is_from_leader);
         Self { groups, locks, schedules, members }
     }
 }

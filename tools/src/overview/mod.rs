@@ -32,10 +32,10 @@ pub use self::{
     lists::{Group, List, Lists, Lock, Party, Schedule},
     story::{Event, Mood},
 };
+pub use crate::terminal::visible::excerpt;
 use crate::{
     exit::Failure,
     operation::status::{self, Members},
-    terminal::visible::visible,
 };
 
 /// Time from one round to the next.
@@ -47,8 +47,6 @@ const PATIENCE: Duration = Duration::from_millis(500);
 /// What each row of a list adds to the pause before the lists are read again. So a thousand groups cost the leader as
 /// little as a hundred.
 const PAUSE_PER_ROW: Duration = Duration::from_millis(10);
-/// What is shown of one text of others. Characters.
-const TEXT_CHARACTERS_MAX: usize = 200;
 
 /// The cluster at one moment.
 #[derive(Clone, Debug, Serialize)]
@@ -107,7 +105,7 @@ impl Lookout {
         self.last = (Instant::now(), self.client.health().borrow().leader);
         let at_ms = self.client.wall_clock_ms();
         if self.reading.is_empty() && self.lists_due <= self.last.0 {
-            self.reading.spawn(Read::of(self.client.clone()));
+            self.reading.spawn(Read::of(self.client.clone(), PATIENCE));
         }
         let (reports, read) = tokio::join!(
             self.members.reports(&self.client, PATIENCE),
@@ -147,28 +145,5 @@ impl Lookout {
         self.look().await;
         sleep_until(self.last.0 + ROUND).await;
         self.look().await
-    }
-}
-
-/// Bytes of others as one line for people. The end of a long text is left out.
-#[must_use]
-pub fn excerpt(bytes: &[u8]) -> String {
-    // No character has more than four bytes.
-    let text = String::from_utf8_lossy(&bytes[..bytes.len().min(4 * TEXT_CHARACTERS_MAX + 1)]);
-    match text.char_indices().nth(TEXT_CHARACTERS_MAX) {
-        Some((end, _)) => visible(&text[..end]) + "…",
-        None => visible(&text),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn an_excerpt_is_short_and_gives_no_orders() {
-        assert_eq!(excerpt(b"a\x1b[2J\xff"), "a\\u{1b}[2J\u{fffd}");
-        assert_eq!(excerpt("𝄞".repeat(200).as_bytes()), "𝄞".repeat(200));
-        assert_eq!(excerpt("𝄞".repeat(201).as_bytes()), "𝄞".repeat(200) + "…");
     }
 }

@@ -12,8 +12,8 @@ use tokio::{sync::mpsc, task::JoinSet, time::sleep};
 
 use sequor_client::{Client, LockChange, LockChangeKind, protocol::Recipe};
 
-use super::{Broker, Party, excerpt};
-use crate::terminal::words::count;
+use super::{Broker, Party};
+use crate::terminal::{visible::excerpt, words::count};
 
 /// Events of brokers that are kept, and as many of locks: a busy lock does not push an election out. Count.
 const EVENTS_MAX: usize = 20;

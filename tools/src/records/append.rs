@@ -56,10 +56,10 @@ use crate::{
     interruption::{Interruption, Interruptions},
     records::{
         confirmation::{Confirmation, Kind, OnItsWay, Print, Run},
-        form::Form,
+        form::{Form, is_marked_unended},
         input_check::{InputCheck, Suspect, is_same},
         past::Past,
-        pieces::{Pieces, Rules, Skipped, Unended, is_marked_unended, is_pipe, wall_clock_ms},
+        pieces::{Pieces, Rules, Skipped, Unended, is_pipe, wall_clock_ms},
     },
     remote,
     terminal::{

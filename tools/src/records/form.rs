@@ -18,11 +18,25 @@ use bytes::{Bytes, BytesMut};
 
 use sequor_client::Record;
 
-use super::pieces::is_marked_unended;
 use crate::exit::{Exit, Failure};
 
 /// Bytes of a length before a record.
 pub(crate) const LENGTH_BYTES: usize = 4;
+
+/// Name of the header on a line without a newline.
+const LINE_END: &[u8] = b"line-end";
+/// Its value.
+const NONE: &[u8] = b"none";
+
+/// Whether a record was a last line without a newline.
+pub(crate) fn is_marked_unended(record: &Record) -> bool {
+    record.headers.iter().any(|header| header.name == LINE_END && header.value == NONE)
+}
+
+/// The record of the same line, had it been a last one without a newline.
+pub(crate) fn marked_unended(record: Record) -> Record {
+    if is_marked_unended(&record) { record } else { record.with_header(LINE_END, NONE) }
+}
 
 // How records lie in a stream of bytes.
 #[derive(Clone, Debug, Default, clap::Args)]

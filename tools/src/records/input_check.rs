@@ -15,7 +15,7 @@ use sequor_client::protocol::{
     limits::BATCH_BYTES_MAX,
 };
 
-use crate::records::pieces::{is_marked_unended, marked_unended};
+use crate::records::form::{is_marked_unended, marked_unended};
 
 /// Compares pieces with what a producer wrote.
 ///

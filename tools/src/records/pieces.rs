@@ -32,7 +32,7 @@ use sequor_client::protocol::{
     limits::{BATCH_BYTES_MAX, KEY_BYTES_MAX},
 };
 
-use super::form::{Form, LENGTH_BYTES};
+use super::form::{Form, LENGTH_BYTES, marked_unended};
 use crate::{
     exit::{Context as _, Exit, Failure},
     terminal::words::plain_count,
@@ -42,21 +42,6 @@ use crate::{
 const ENVELOPE_BYTES: usize = HEADER_BYTES + 64;
 /// Longest piece, its key and the separator included. Bytes.
 pub(crate) const PIECE_BYTES_MAX: usize = BATCH_BYTES_MAX - ENVELOPE_BYTES;
-
-/// Name of the header on a line without a newline.
-const LINE_END: &[u8] = b"line-end";
-/// Its value.
-const NONE: &[u8] = b"none";
-
-/// Whether a record was a last line without a newline.
-pub(crate) fn is_marked_unended(record: &Record) -> bool {
-    record.headers.iter().any(|header| header.name == LINE_END && header.value == NONE)
-}
-
-/// The record of the same line, had it been a last one without a newline.
-pub(crate) fn marked_unended(record: Record) -> Record {
-    if is_marked_unended(&record) { record } else { record.with_header(LINE_END, NONE) }
-}
 
 /// Whether this file, or else stdin, is written by a program that may die half way.
 pub(crate) fn is_pipe(file: Option<&Path>) -> bool {
@@ -404,7 +389,7 @@ mod tests {
     #[test]
     fn a_line_is_its_bytes_without_the_newline() {
         let lines = lines(b"a\n\nb\r\nc", 3).unwrap();
-        let last = Record::new("c").with_header(LINE_END, NONE);
+        let last = Record::new("c").with_header("line-end", "none");
         assert_eq!(lines, [Record::new("a"), Record::new(""), Record::new("b\r"), last]);
     }
 
@@ -485,7 +470,7 @@ mod tests {
             Record::new(vec![b'x'; PIECE_BYTES_MAX - KEY_BYTES_MAX]).with_key(vec![b'k'; KEY_BYTES_MAX]);
         for record in [long, with_key] {
             let mut builder = sequor_client::protocol::batch::BatchBuilder::new();
-            builder.push(&record.with_header(LINE_END, NONE)).unwrap();
+            builder.push(&record.with_header("line-end", "none")).unwrap();
         }
     }
 }

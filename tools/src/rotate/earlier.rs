@@ -3,16 +3,26 @@
 //! A command that has failed until its period was over still has to run: its program writes to a file that was taken.
 //! The new log stays empty then, so no later period would find a reason to run it.
 
-use std::{collections::BTreeSet, ffi::OsString, os::unix::ffi::OsStringExt as _, path::PathBuf};
+use std::{
+    collections::BTreeSet,
+    ffi::OsString,
+    os::unix::ffi::OsStringExt as _,
+    path::{Path, PathBuf},
+};
 
-use sequor_client::steps::{RunState, StepState, Steps, runs, step_state};
+use sequor_client::{
+    Client,
+    steps::{RunState, StepState, Steps, runs, step_state},
+};
 
 use super::{
-    COMMAND, Rotation,
     files::{Log, Rotated},
-    job, period_of,
+    period::period_of,
 };
 use crate::exit::Failure;
+
+/// The step that runs the command.
+pub(super) const COMMAND: &str = "command";
 
 /// See the file's header.
 #[derive(Default)]
@@ -26,18 +36,22 @@ pub(super) struct Earlier {
 }
 
 impl Earlier {
-    /// What the runs before this one have left.
-    pub(super) async fn than(rotation: &Rotation<'_>) -> Result<Self, Failure> {
-        let Rotation { id, args, client, .. } = *rotation;
+    /// What the runs of a job before this one have left. `finish` does the rest for a log that was taken half way.
+    pub(super) async fn than(
+        client: &Client,
+        job: &str,
+        id: &str,
+        finish: impl AsyncFn(&Path, &str) -> Result<Rotated, Failure>,
+    ) -> Result<Self, Failure> {
         let machine = |id: &str| id.rsplit_once('/').map(|(machine, _)| machine.to_owned());
         let mut earlier = Self::default();
-        for run in runs(client, Some(&job(args))).await? {
+        for run in runs(client, Some(job)).await? {
             if run.id == id || machine(&run.id) != machine(id) {
                 continue;
             }
             if run.stands_still() {
                 let steps = Steps::new(client, &run.job, &run.id);
-                earlier.untold.extend(untold(&steps, period_of(&run.id), rotation).await?);
+                earlier.untold.extend(untold(&steps, period_of(&run.id), &finish).await?);
                 earlier.unfinished.push(steps);
             } else if let RunState::Complete { steps, .. } = run.state {
                 earlier.logs.extend(steps.into_iter().filter_map(|(step, _)| log(&step)));
@@ -48,7 +62,11 @@ impl Earlier {
 }
 
 /// What was taken in a period, if its command has not ended well.
-async fn untold(steps: &Steps, period: &str, rotation: &Rotation<'_>) -> Result<Vec<PathBuf>, Failure> {
+async fn untold(
+    steps: &Steps,
+    period: &str,
+    finish: impl AsyncFn(&Path, &str) -> Result<Rotated, Failure>,
+) -> Result<Vec<PathBuf>, Failure> {
     let (events, mut untold) = (steps.events().await?, Vec::new());
     let state = |step: &str| step_state(events.iter().map(|noted| &noted.event), step);
     if matches!(state(COMMAND), StepState::Done { .. }) {
@@ -63,7 +81,7 @@ async fn untold(steps: &Steps, period: &str, rotation: &Rotation<'_>) -> Result<
             // Somebody was killed half way.
             StepState::Begun { .. } => {
                 let taken = Log(&path).of(period);
-                if taken.exists() && rotation.rotate(&path, period).await? == Rotated::Yes {
+                if taken.exists() && finish(&path, period).await? == Rotated::Yes {
                     untold.push(taken);
                 }
             }

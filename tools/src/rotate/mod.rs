@@ -6,6 +6,7 @@
 //!
 //! | file | noun |
 //! |---|---|
+//! | `period.rs` | how often, and what a period is called |
 //! | `files.rs` | a log, and what was taken from it: each change of a file can be repeated |
 //! | `packing.rs` | an old file on its way to being compressed |
 //! | `earlier.rs` | what earlier periods have left to do |
@@ -15,6 +16,7 @@
 mod earlier;
 mod files;
 mod packing;
+mod period;
 
 use std::{
     collections::BTreeSet,
@@ -25,16 +27,16 @@ use std::{
     time::{Duration, UNIX_EPOCH},
 };
 
-use clap::{ValueEnum, ValueHint};
+use clap::ValueHint;
 use sequor_client::Client;
 use sequor_client::steps::{StepEvent, StepRun, StepState, Steps, forget_runs, step_state};
-use sequor_jobs::{Calendar, CalendarError};
 use tokio::task::spawn_blocking;
 
 use self::{
-    earlier::Earlier,
+    earlier::{COMMAND, Earlier},
     files::{Log, Oldest, Rotated, text},
     packing::Packing,
+    period::{Period, period_of},
 };
 use crate::{
     command_line::global::{Global, duration, lifetime},
@@ -53,8 +55,6 @@ use crate::{
 const WHOLE: &str = "rotation";
 /// Complete runs of which everything is kept that happened. Count.
 const RUNS_KEPT: usize = 100;
-/// The step that runs the command.
-const COMMAND: &str = "command";
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -122,35 +122,6 @@ pub(crate) struct RotateArgs {
     /// line.
     #[arg(last = true)]
     command: Vec<String>,
-}
-
-#[derive(Clone, Copy, Debug, ValueEnum)]
-enum Period {
-    Hour,
-    Day,
-    Week,
-    Month,
-}
-
-impl Period {
-    /// When it begins.
-    fn calendar(self) -> &'static str {
-        match self {
-            Self::Hour => "0 * * * *",
-            Self::Day => "0 0 * * *",
-            Self::Week => "0 0 * * 1",
-            Self::Month => "0 0 1 * *",
-        }
-    }
-
-    /// What the period that runs now is called: the date of its first day, or the hour too.
-    fn name(self, zone: &str, now_ms: i64) -> Result<String, CalendarError> {
-        let calendar = Calendar::new(self.calendar(), zone)?;
-        let never = || CalendarError::Never(self.calendar().to_owned());
-        let begin = calendar.last(now_ms).and_then(|begin| calendar.local(begin)).ok_or_else(never)?;
-        let digits = begin.chars().filter(char::is_ascii_digit);
-        Ok(digits.take(if matches!(self, Self::Hour) { 10 } else { 8 }).collect())
-    }
 }
 
 pub(crate) async fn run(args: RotateArgs, global: &Global) -> Result<(), Failure> {
@@ -257,7 +228,9 @@ impl Rotation<'_> {
             return Ok(());
         }
         let files: Vec<_> = args.files.iter().map(|path| followed(path)).collect();
-        let Earlier { logs: earlier, untold: mut rotated, unfinished } = Earlier::than(self).await?;
+        let finish = async |path: &Path, period: &str| self.rotate(path, period).await;
+        let Earlier { logs: earlier, untold: mut rotated, unfinished } =
+            Earlier::than(client, &job(args), self.id, finish).await?;
         // `*` finds what was taken before, too. Two names can lead to one log.
         let is_old = |path: &Path| Log(path).is_old_one_of(&files) || Log(path).is_old_one_of(&earlier);
         let mut logs: BTreeSet<_> = files.iter().filter(|path| !is_old(path)).collect();
@@ -411,28 +384,5 @@ impl Rotation<'_> {
         let own = path.to_owned();
         let changed = spawn_blocking(move || change(Log(&own))).await.map_err(io::Error::other).flatten();
         changed.context(|| format!("cannot {what} {}", path.display()))
-    }
-}
-
-/// The period of a run.
-fn period_of(id: &str) -> &str {
-    id.rsplit('/').next().unwrap_or(id)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_period_is_called_by_its_first_day() {
-        // 22:30 UTC on Sunday, 20 December 2026: Monday in Moscow.
-        let now_ms = 1_797_805_800_000;
-        let name = |period: Period, zone| period.name(zone, now_ms).unwrap();
-        assert_eq!(name(Period::Hour, "UTC"), "2026122022");
-        assert_eq!(name(Period::Day, "UTC"), "20261220");
-        assert_eq!(name(Period::Week, "UTC"), "20261214");
-        assert_eq!(name(Period::Month, "UTC"), "20261201");
-        assert_eq!(name(Period::Week, "Europe/Moscow"), "20261221");
-        assert!(Period::Day.name("Europe/Atlantis", now_ms).is_err());
     }
 }

@@ -25,10 +25,9 @@ use sequor_supervisor::{Report, Time, Word, watchdog::KILLED_WITHIN};
 use super::{
     descendants::{self, Process},
     link::{Brief, Link, News},
-    say,
     watchdog::{SURVIVE, cannot_start, own_program, pid},
 };
-use crate::exit::Failure;
+use crate::{exit::Failure, terminal::output};
 
 /// Pause between two rounds of killing.
 const PAUSE: Duration = Duration::from_millis(2);
@@ -181,7 +180,7 @@ impl Watched {
         let mut report = None;
         while let Some(news) = self.link.next().await {
             match news {
-                News::Remark(text) => say(&text),
+                News::Remark(text) => output::say("sequor", &text),
                 News::Report(last) => report = Some(last),
             }
         }
@@ -210,7 +209,7 @@ async fn kill_orphans(started: u64) {
         killed.into_iter().for_each(|process| _ = waitpid(Some(process), WaitOptions::NOHANG));
     }
     if let Some(named) = descendants::named(is_orphan) {
-        say(&format!("{SURVIVE}: {named}"));
+        output::say("sequor", &format!("{SURVIVE}: {named}"));
     }
 }
 

@@ -55,12 +55,12 @@ use self::{clock::Alarm, command::Watched};
 pub(crate) use self::{
     command::{Command, Outputs, by_signal},
     printed::{LAST_WORDS, Printed, last_line},
-    watchdog::{WatchdogArgs, bound, run as watch},
+    watchdog::{WatchdogArgs, become_command, bound, lost, watch},
 };
 use crate::{
     command_line::global::Global,
     context,
-    exit::{Exit, Failure, cannot},
+    exit::{Failure, cannot},
     interruption::{Interruptions, Listener},
     terminal::{
         output,
@@ -78,11 +78,6 @@ const UNSTARTED: Option<Report> = Some(Report::Code(127));
 pub(crate) const PASS_ON: Rules = Rules { places: usize::MAX, on_signal: OnSignal::PassOn };
 /// For a holder that has work of its own, which a signal ends.
 pub(crate) const END_AT_ONCE: Rules = Rules { on_signal: OnSignal::EndAfter(Duration::ZERO), ..PASS_ON };
-
-/// What a command needs is gone.
-pub(crate) fn lost() -> Failure {
-    Exit::Precondition.because("the lock is lost: somebody else may have it. The command has ended")
-}
 
 /// The commands under one lease. They are only looked after within [`Supervisor::during`].
 #[derive(Clone, Debug)]
@@ -164,7 +159,10 @@ impl Supervisor {
         let gives_back = self.state().gives_back;
         if gives_back && !matches!(timeout(FAREWELL, release).await, Ok(Ok(()))) {
             let ttl = humantime::format_duration(self.0.tenure.ttl());
-            say(&format!("the cluster was not told that the lock is free: others may wait for {ttl}"));
+            output::say(
+                "sequor",
+                &format!("the cluster was not told that the lock is free: others may wait for {ttl}"),
+            );
         }
         gives_back
     }
@@ -261,15 +259,11 @@ impl Supervisor {
                 // The caller may have released the place.
                 let _unheard = state.slots.remove(&place).map(|slot| slot.ending.send(ending));
             }
-            Order::Say(remark) => say(&words(remark)),
+            Order::Say(remark) => output::say("sequor", &words(remark)),
             Order::GiveBack => state.gives_back = true,
             Order::Leave => state.has_left = true,
         }
     }
-}
-
-fn say(text: &str) {
-    output::say("sequor", text);
 }
 
 fn words(remark: Remark) -> String {

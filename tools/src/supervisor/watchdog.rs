@@ -35,12 +35,12 @@ use super::{
     clock::{Alarm, now},
     descendants::{self, Process},
     link::{Link, News},
-    lost, say, signals,
+    signals,
 };
 use crate::{
-    block_on,
-    exit::Failure,
+    exit::{Exit, Failure},
     interruption::{Interruptions, Listener},
+    terminal::output,
 };
 
 /// What is said of processes that were killed, and have not ended.
@@ -57,7 +57,7 @@ pub(crate) struct WatchdogArgs {
     parent: u32,
     /// Become the command.
     #[arg(long)]
-    exec: bool,
+    pub(crate) exec: bool,
     /// Give the command a session of its own, without a terminal.
     #[arg(long)]
     no_terminal: bool,
@@ -66,8 +66,9 @@ pub(crate) struct WatchdogArgs {
     command: Vec<OsString>,
 }
 
-pub(crate) fn run(args: &WatchdogArgs) -> Result<(), Failure> {
-    if args.exec { become_command(args) } else { block_on(watch(args)) }
+/// What a command needs is gone.
+pub(crate) fn lost() -> Failure {
+    Exit::Precondition.because("the lock is lost: somebody else may have it. The command has ended")
 }
 
 pub(super) fn cannot_start(program: &OsStr) -> impl Fn(io::Error) -> Failure + use<> {
@@ -104,7 +105,7 @@ fn bind(args: &WatchdogArgs, signal: Signal) -> Result<(), Failure> {
     Ok(())
 }
 
-fn become_command(args: &WatchdogArgs) -> Result<(), Failure> {
+pub(crate) fn become_command(args: &WatchdogArgs) -> Result<(), Failure> {
     let (program, rest) = args.command.split_first().expect("clap wants one");
     bind(args, Signal::KILL)?;
     if args.no_terminal {
@@ -120,7 +121,7 @@ fn become_command(args: &WatchdogArgs) -> Result<(), Failure> {
     Err(Failure::Code(if is_absent { ABSENT } else { UNRUNNABLE }))
 }
 
-async fn watch(args: &WatchdogArgs) -> Result<(), Failure> {
+pub(crate) async fn watch(args: &WatchdogArgs) -> Result<(), Failure> {
     let cannot = cannot_start(&args.command[0]);
     let _deaf = (Interruptions::listen()?, Listener::new(signals::OTHERS)?);
     bind(args, Signal::CONT)?;
@@ -250,7 +251,7 @@ impl Driver<'_> {
         };
         let Some(text) = descendants::named(|_| true).map(|named| format!("{what}: {named}")) else { return };
         if !self.link.send(&News::Remark(text.clone())) {
-            say(&text);
+            output::say("sequor", &text);
         }
     }
 }

@@ -20,7 +20,7 @@ use std::{
     pin::pin,
     sync::{
         Arc, Condvar, LazyLock, Mutex, MutexGuard, OnceLock, PoisonError,
-        atomic::{AtomicUsize, Ordering},
+        atomic::{AtomicBool, AtomicUsize, Ordering},
     },
     thread,
     time::{Duration, Instant},
@@ -35,8 +35,8 @@ use rustix::{
 use tokio::{sync::Notify, time::timeout};
 
 use crate::{
-    exit::Failure,
-    terminal::{logging, output::failed},
+    exit::{Failure, cannot},
+    terminal::words::plain_count,
 };
 
 /// What may wait for the reader of stderr. Bytes.
@@ -64,6 +64,8 @@ const AFTER_A_SIGNAL: Patience = Patience { idle: Duration::from_secs(1), total:
 
 /// The number of the last signal that has asked for an end; 0 before.
 pub(crate) static SIGNAL: LazyLock<Arc<AtomicUsize>> = LazyLock::new(Arc::default);
+/// Whether the log of this process is JSON. Then so is the line that says what was dropped.
+pub(crate) static IS_LOG_JSON: AtomicBool = AtomicBool::new(false);
 
 static OF_STDERR: LazyLock<Outlet> = LazyLock::new(Outlet::new);
 static OF_STDOUT: LazyLock<Option<Outlet>> = LazyLock::new(|| {
@@ -228,12 +230,12 @@ impl Outlet {
         let (stream, held, bytes) = match piece {
             Piece::Bytes(stream, bytes) => (stream, bytes.len(), bytes),
             Piece::Gap { lines, bytes } if !std::ptr::eq(self, Stream::Err.outlet()) => {
-                Stream::Err.push((logging::dropped(lines, bytes, "standard output") + "\n").as_bytes());
+                Stream::Err.push((dropped(lines, bytes, "standard output") + "\n").as_bytes());
                 (Stream::Out, 0, Vec::new())
             }
             Piece::Gap { lines, bytes } => {
                 let line = if is_line_ended { "" } else { "\n" };
-                let dropped = logging::dropped(lines, bytes, "standard error");
+                let dropped = dropped(lines, bytes, "standard error");
                 (Stream::Err, 0, format!("{line}{dropped}\n").into_bytes())
             }
         };
@@ -330,6 +332,30 @@ impl Queue {
 
     fn refused(&mut self) -> Result<(), Failure> {
         self.refusal.take().map_or(Ok(()), |error| Err(failed(error.into())))
+    }
+}
+
+/// What it means that stdout has refused something.
+pub(crate) fn failed(error: io::Error) -> Failure {
+    match error.kind() {
+        io::ErrorKind::BrokenPipe => Failure::ReaderGone,
+        _ => cannot("write to standard output")(error),
+    }
+}
+
+/// The line that stands in the place of what was dropped.
+fn dropped(lines: usize, bytes: usize, output: &str) -> String {
+    let (some, size) = (plain_count(lines as u64, "line"), plain_count(bytes as u64, "byte"));
+    let message = format!("dropped {some} ({size}) here: {output} was not read in time");
+    match IS_LOG_JSON.load(Ordering::Relaxed) {
+        true => {
+            let timestamp = jiff::Timestamp::now().to_string();
+            let line = serde_json::json!({
+                "timestamp": timestamp, "level": "WARN", "message": message, "lines": lines, "bytes": bytes,
+            });
+            line.to_string()
+        }
+        false => format!("sequor: {message}"),
     }
 }
 

@@ -6,16 +6,12 @@
 //! Only a write notices that the reader is gone. A command that may wait long before its next write must also ask the
 //! system ([`Reader`]). Otherwise `sequor tail | head -1` would run until the second record.
 
-use std::{
-    future::pending,
-    io::{self, ErrorKind},
-    os::fd::AsFd as _,
-};
+use std::{future::pending, io, os::fd::AsFd as _};
 
 use tokio::{io::Interest, net::unix::pipe::Sender};
 
 use crate::{
-    exit::{Failure, cannot},
+    exit::Failure,
     terminal::{
         outlet::{self, Stream},
         stderr,
@@ -77,14 +73,6 @@ impl Output {
         Stream::Out.push(&self.pending);
         self.pending.clear();
         outlet::written().await
-    }
-}
-
-/// What it means that stdout has refused something.
-pub fn failed(error: io::Error) -> Failure {
-    match error.kind() {
-        ErrorKind::BrokenPipe => Failure::ReaderGone,
-        _ => cannot("write to standard output")(error),
     }
 }
 

@@ -6,6 +6,9 @@
 
 use std::path::Path;
 
+/// What is shown of one text of others. Characters.
+const TEXT_CHARACTERS_MAX: usize = 200;
+
 /// `text` in one line, with nothing in it that a terminal would obey.
 pub fn visible(text: &str) -> String {
     escaped(text, obeyed)
@@ -19,6 +22,17 @@ pub fn visible_lines(text: &str) -> String {
 /// The same for a path.
 pub fn visible_path(path: &Path) -> String {
     visible(&path.to_string_lossy())
+}
+
+/// Bytes of others as one line for people. The end of a long text is left out.
+#[must_use]
+pub fn excerpt(bytes: &[u8]) -> String {
+    // No character has more than four bytes.
+    let text = String::from_utf8_lossy(&bytes[..bytes.len().min(4 * TEXT_CHARACTERS_MAX + 1)]);
+    match text.char_indices().nth(TEXT_CHARACTERS_MAX) {
+        Some((end, _)) => visible(&text[..end]) + "…",
+        None => visible(&text),
+    }
 }
 
 fn escaped(text: &str, hide: impl Fn(char) -> bool) -> String {
@@ -51,6 +65,13 @@ mod tests {
         assert_eq!(visible("import/1 \"käse\" 日本 e\u{301}"), "import/1 \"käse\" 日本 e\u{301}");
         assert_eq!(visible("a\u{1b}[2Jb\r\n\t\0"), r"a\u{1b}[2Jb\r\n\t\u{0}");
         assert_eq!(visible("\u{9b}31m \u{202e}txt.exe \u{7f}"), r"\u{9b}31m \u{202e}txt.exe \u{7f}");
+    }
+
+    #[test]
+    fn an_excerpt_is_short_and_gives_no_orders() {
+        assert_eq!(excerpt(b"a\x1b[2J\xff"), "a\\u{1b}[2J\u{fffd}");
+        assert_eq!(excerpt("𝄞".repeat(200).as_bytes()), "𝄞".repeat(200));
+        assert_eq!(excerpt("𝄞".repeat(201).as_bytes()), "𝄞".repeat(200) + "…");
     }
 
     #[test]

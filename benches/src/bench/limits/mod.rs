@@ -23,7 +23,10 @@ use std::path::Path;
 
 use serde::Serialize;
 
-use super::outcome::{Outcome, short, time};
+use super::{
+    form::{short, time},
+    outcome::Outcome,
+};
 use sequor_cli::exit::Failure;
 
 /// Microseconds in a second.

@@ -5,9 +5,9 @@
 
 use super::{
     super::{
-        kv,
+        form::{short, time},
         limits::Limits,
-        outcome::{Outcome, short, time},
+        outcome::Outcome,
     },
     chart::{Across, Bound, Chart, Line, Scale},
 };
@@ -117,15 +117,14 @@ fn human_time(us: f64) -> String {
 }
 
 /// Operations a second over requests in flight, a line for each operation on keys.
-pub(super) fn of_keys(outcomes: &[kv::Outcome]) -> Chart {
-    let mut marks: Vec<_> = outcomes.iter().map(|outcome| outcome.in_flight).collect();
+pub(super) fn of_keys(speeds: &[(String, u64, f64)]) -> Chart {
+    let mut marks: Vec<_> = speeds.iter().map(|(_, in_flight, _)| *in_flight).collect();
     marks.sort_unstable();
     marks.dedup();
     let marks = marks.into_iter().map(|count| (count as f64, count.to_string())).collect();
     let mut lines: Vec<Line> = Vec::new();
-    for outcome in outcomes {
-        let name = format!("{:?}", outcome.op).to_lowercase();
-        let point = (outcome.in_flight as f64, outcome.ops_per_s);
+    for (name, in_flight, ops_per_s) in speeds.iter().cloned() {
+        let point = (in_flight as f64, ops_per_s);
         match lines.iter_mut().find(|line| line.name == name) {
             Some(line) => line.points.push(point),
             None => lines.push(Line { name, points: vec![point], colour: lines.len(), is_dashed: false }),

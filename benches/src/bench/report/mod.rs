@@ -19,9 +19,9 @@ use std::{
 
 use self::chart::{BOUND, COLOURS, Chart, GRID, INK, colour, number};
 use super::{
-    append::Findings,
-    kv,
-    outcome::{self, Outcome, short, time},
+    findings::Findings,
+    form::{short, time},
+    outcome::{self, Outcome},
 };
 use sequor_cli::{
     exit::{Failure, cannot},
@@ -97,10 +97,10 @@ impl Page {
         Self::with("sequor-lab bench append", &body)
     }
 
-    /// The page of what was found about keys.
-    pub(super) fn of_keys(findings: &kv::Findings) -> Self {
-        let mut body = figure(&charts::of_keys(&findings.results));
-        body.push_str(&element("pre", &findings.text()));
+    /// The page of what was found about keys: for each load its operation, requests in flight and operations a second.
+    pub(super) fn of_keys(speeds: &[(String, u64, f64)], text: &str) -> Self {
+        let mut body = figure(&charts::of_keys(speeds));
+        body.push_str(&element("pre", text));
         Self::with("sequor-lab bench kv", &body)
     }
 
@@ -353,7 +353,7 @@ pre{overflow-x:auto;font-size:12px}";
 #[cfg(test)]
 mod tests {
     use super::{
-        super::{append::Settings, limits::EXAMPLE, machine::Machine, outcome::example},
+        super::{findings::Settings, limits::EXAMPLE, machine::Machine, outcome::example},
         *,
     };
 

@@ -10,32 +10,29 @@
 //!
 //! | file | noun |
 //! |---|---|
-//! | `work.rs` | the cases |
+//! | `args.rs` | the flags |
+//! | `work.rs` | the cases, and their cluster |
 //! | `bystander.rs` | who writes beside them |
 
+mod args;
 mod bystander;
 mod work;
 
-use std::{path::PathBuf, time::Duration};
+use std::time::Duration;
 
-use clap::{ValueEnum, ValueHint, builder::ArgPredicate};
 use hdrhistogram::Histogram;
 use tokio::time::{Instant, sleep};
 
-use sequor_client::{Client, Config, protocol::BrokerId};
-
-use self::{bystander::Bystander, work::Tally};
-use super::{
-    gauges::Processes, lists::between, meter::micros, outcome::time, progress::Progress, target::place,
+pub(super) use self::args::StandstillArgs;
+use self::{
+    args::{Case, MB},
+    bystander::Bystander,
+    work::Stage,
 };
+use super::{form::time, gauges::Processes, meter::micros, progress::Progress, target::place};
 use sequor_cli::{
     exit::Failure,
     interruption::Interruptions,
-    local::{
-        cluster::{Cluster, connect, wait_for_leader},
-        ports::free_addresses,
-    },
-    operation::status,
     terminal::{
         output,
         table::{Table, Tone},
@@ -45,152 +42,6 @@ use sequor_cli::{
 
 /// Pause between two looks at the memory of the leader.
 const LOOK: Duration = Duration::from_millis(20);
-/// Longest wait for one broker to say its term, when the work is over.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
-const MB: u64 = 1_000_000;
-
-#[derive(Debug, clap::Args)]
-#[command(after_help = "\
-Each case runs on a cluster of its own, three brokers with default settings, beside somebody who writes one key \
-again and again:
-
-  delete        one deletion of all --keys keys
-  transactions  --transactions transactions of 10,000 puts, one after the other
-  listings      ten clients that list all --keys keys at once
-  watchers      --watchers watchers of --values values of 100 kB
-  large-values  --watchers watchers of a fifth as many values of 900 kB
-  follower      a broker that was away while --missed MB were written
-  reads         --reads reads of 500 kB in flight
-  semaphore     --waiters clients that wait for a lock with two slots
-  limits        100 clients that ask for ten times as much as their limit allows
-
-\"p99\" is how long 99 of 100 writers would have waited who come at any moment, \"busy p99\" the same beside threads \
-that only spin, as many as the case has clients; for `limits` there are none. \"Memory\" is the leader's own (RssAnon), before and at its peak. The \
-last column names what misses its goal.
-
-Examples:
-  sequor-lab bench standstill --quick
-  sequor-lab bench standstill --case delete,listings --keys 100000")]
-pub(super) struct StandstillArgs {
-    /// Cases to run.
-    #[arg(
-        long = "case",
-        value_name = "LIST",
-        value_delimiter = ',',
-        default_value = "delete,transactions,listings,watchers,large-values,follower,reads,semaphore,limits"
-    )]
-    cases: Vec<Case>,
-
-    /// Run all cases in small sizes, to see whether everything works.
-    #[arg(long)]
-    quick: bool,
-
-    /// Number of keys to delete, and to list.
-    #[arg(
-        long,
-        default_value = "1000000",
-        default_value_if("quick", ArgPredicate::Equals("true".into()), "20000"),
-        value_parser = between(1..=100_000_000),
-    )]
-    keys: u64,
-
-    /// Number of transactions.
-    #[arg(
-        long,
-        default_value = "100",
-        default_value_if("quick", ArgPredicate::Equals("true".into()), "5"),
-        value_parser = between(1..=100_000),
-    )]
-    transactions: u64,
-
-    /// Number of watchers.
-    #[arg(
-        long,
-        default_value = "170",
-        default_value_if("quick", ArgPredicate::Equals("true".into()), "20"),
-        value_parser = between(1..=1000),
-    )]
-    watchers: u64,
-
-    /// Number of values of 100 kB that they watch. Of 900 kB there are a fifth as many.
-    #[arg(
-        long,
-        default_value = "300",
-        default_value_if("quick", ArgPredicate::Equals("true".into()), "20"),
-        value_parser = between(5..=100_000),
-    )]
-    values: u64,
-
-    /// What a follower missed. MB.
-    #[arg(
-        long,
-        value_name = "MB",
-        default_value = "2000",
-        default_value_if("quick", ArgPredicate::Equals("true".into()), "100"),
-        value_parser = between(1..=100_000),
-    )]
-    missed: u64,
-
-    /// Number of reads in flight.
-    #[arg(
-        long,
-        default_value = "2000",
-        default_value_if("quick", ArgPredicate::Equals("true".into()), "100"),
-        value_parser = between(1..=16_000),
-    )]
-    reads: u64,
-
-    /// Number of clients that wait for a semaphore.
-    #[arg(
-        long,
-        default_value = "400",
-        default_value_if("quick", ArgPredicate::Equals("true".into()), "40"),
-        value_parser = between(1..=10_000),
-    )]
-    waiters: u64,
-
-    /// Longest time for the work of a case. What is not done by then is given up. Seconds.
-    #[arg(
-        long,
-        value_name = "S",
-        default_value = "300",
-        default_value_if("quick", ArgPredicate::Equals("true".into()), "20"),
-        value_parser = between(1..=600),
-    )]
-    seconds: u64,
-
-    /// How long the bystander writes beside threads that only spin. Seconds.
-    #[arg(
-        long,
-        value_name = "S",
-        default_value = "10",
-        default_value_if("quick", ArgPredicate::Equals("true".into()), "1"),
-        value_parser = between(1..=600),
-    )]
-    busy_seconds: u64,
-
-    /// Run the brokers with this `sequor` program, for example that of another version.
-    #[arg(long, value_name = "PATH", value_hint = ValueHint::FilePath)]
-    program: Option<PathBuf>,
-
-    /// Create the clusters in this existing directory.
-    #[arg(long, value_name = "DIR", value_hint = ValueHint::DirPath)]
-    dir: Option<PathBuf>,
-}
-
-/// What is done beside the bystander. See `work.rs`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-enum Case {
-    Delete,
-    Transactions,
-    Listings,
-    Watchers,
-    LargeValues,
-    Follower,
-    Reads,
-    Semaphore,
-    Limits,
-}
 
 /// What a case has to keep to. The term must not change in any.
 #[derive(Clone, Copy, Debug, Default)]
@@ -222,17 +73,6 @@ impl Case {
             Self::Semaphore => Goal::default(),
         }
     }
-}
-
-/// A cluster under work.
-struct Stage {
-    cluster: Cluster,
-    config: Config,
-    client: Client,
-    leader: BrokerId,
-    tally: Tally,
-    /// Longest time for the work.
-    limit: Duration,
 }
 
 /// What came of a case.
@@ -290,9 +130,9 @@ async fn run_case(case: Case, args: &StandstillArgs, progress: &Progress) -> Res
         goal.within = Some(within);
     }
     progress.begin(&format!("{}: somebody writes beside threads that spin", case.name()));
-    let busy = stage.busy(case.clients(), Duration::from_secs(args.busy_seconds)).await?;
+    let busy = busy(&stage, case.clients(), Duration::from_secs(args.busy_seconds)).await?;
     progress.begin(&case.name());
-    let before = (stage.term().await, stage.memory()?);
+    let before = (stage.term().await, memory(stage.process())?);
     let bystander = Bystander::begin(&stage.config, stage.limit).await?;
     let (begun, mut peak) = (Instant::now(), before.1);
     let (process, tally) = (stage.process(), stage.tally.clone());
@@ -316,45 +156,15 @@ async fn run_case(case: Case, args: &StandstillArgs, progress: &Progress) -> Res
     Ok(Outcome { case, goal, done: tally.get(), total, took, terms, waits, busy, memory: (before.1, peak) })
 }
 
-impl Stage {
-    async fn begin(dir: &std::path::Path, args: &StandstillArgs) -> Result<Self, Failure> {
-        let mut cluster = Cluster::make(&dir.join("cluster"), &free_addresses(3)?)?;
-        args.program.iter().for_each(|program| cluster.run_by(program));
-        cluster.launch_all()?;
-        let limit = Duration::from_secs(args.seconds);
-        let config = Config { deadline: limit, ..Config::load(cluster.context())? };
-        let client = connect(&mut cluster, &config).await?;
-        let leader = wait_for_leader(&mut cluster, &client, &config).await?;
-        Ok(Self { cluster, config, client, leader, tally: Tally::default(), limit })
+/// How long a bystander waits beside so many threads that only spin.
+async fn busy(stage: &Stage, threads: u64, length: Duration) -> Result<Histogram<u64>, Failure> {
+    let bystander = Bystander::begin(&stage.config, stage.limit).await?;
+    let until = Instant::now() + length;
+    for _ in 0..threads {
+        std::thread::spawn(move || while Instant::now() < until {});
     }
-
-    /// The process of the broker that led at first.
-    fn process(&self) -> Option<u32> {
-        self.cluster.process(self.leader)
-    }
-
-    fn memory(&self) -> Result<u64, Failure> {
-        memory(self.process())
-    }
-
-    /// The newest term that a broker knows, once there is a leader again.
-    async fn term(&mut self) -> u64 {
-        // Without a leader, the term still says something.
-        let _nobody = wait_for_leader(&mut self.cluster, &self.client, &self.config).await;
-        let rows = status::ask(&self.client, &self.config.brokers, ANSWER_TIMEOUT).await;
-        rows.iter().filter_map(|row| row.term).max().unwrap_or(0)
-    }
-
-    /// How long a bystander waits beside so many threads that only spin.
-    async fn busy(&self, threads: u64, length: Duration) -> Result<Histogram<u64>, Failure> {
-        let bystander = Bystander::begin(&self.config, self.limit).await?;
-        let until = Instant::now() + length;
-        for _ in 0..threads {
-            std::thread::spawn(move || while Instant::now() < until {});
-        }
-        tokio::time::sleep_until(until).await;
-        bystander.end().await
-    }
+    tokio::time::sleep_until(until).await;
+    bystander.end().await
 }
 
 fn memory(process: Option<u32>) -> Result<u64, Failure> {

@@ -3,6 +3,7 @@
 //! Each client has a thread with a runtime of its own, so that to the scheduler it is like a process.
 
 use std::{
+    path::Path,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
@@ -23,13 +24,18 @@ use sequor_client::{
     protocol::{BrokerId, Offset, Quota, Rule},
 };
 
-use super::{super::kv::fill, Case, Stage, StandstillArgs};
+use super::{
+    super::kv::fill,
+    args::{Case, MB, StandstillArgs},
+};
 use sequor_cli::{
     exit::Failure,
     local::{
-        cluster::LOOK,
+        cluster::{Cluster, LOOK, connect, wait_for_leader},
         load::{SESSION_TTL, batch},
+        ports::free_addresses,
     },
+    operation::status,
 };
 
 /// Puts in a transaction. Count.
@@ -55,6 +61,8 @@ const MISSED_BATCH: u64 = 9;
 const MISSED_BYTES: u64 = 100_000;
 /// Longest wait for one answer of a broker that was away.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
+/// Longest wait for one broker to say its term, when the work is over.
+const TERM_TIMEOUT: Duration = Duration::from_secs(2);
 /// Clients with a limit, what each may ask for, and how long they try ten times as much. Count, requests a second, and
 /// seconds.
 const LIMITED: u64 = 100;
@@ -74,6 +82,43 @@ impl Tally {
 
     pub(super) fn get(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
+    }
+}
+
+/// A cluster under work.
+pub(super) struct Stage {
+    pub(super) cluster: Cluster,
+    pub(super) config: Config,
+    client: Client,
+    leader: BrokerId,
+    pub(super) tally: Tally,
+    /// Longest time for the work.
+    pub(super) limit: Duration,
+}
+
+impl Stage {
+    pub(super) async fn begin(dir: &Path, args: &StandstillArgs) -> Result<Self, Failure> {
+        let mut cluster = Cluster::make(&dir.join("cluster"), &free_addresses(3)?)?;
+        args.program.iter().for_each(|program| cluster.run_by(program));
+        cluster.launch_all()?;
+        let limit = Duration::from_secs(args.seconds);
+        let config = Config { deadline: limit, ..Config::load(cluster.context())? };
+        let client = connect(&mut cluster, &config).await?;
+        let leader = wait_for_leader(&mut cluster, &client, &config).await?;
+        Ok(Self { cluster, config, client, leader, tally: Tally::default(), limit })
+    }
+
+    /// The process of the broker that led at first.
+    pub(super) fn process(&self) -> Option<u32> {
+        self.cluster.process(self.leader)
+    }
+
+    /// The newest term that a broker knows, once there is a leader again.
+    pub(super) async fn term(&mut self) -> u64 {
+        // Without a leader, the term still says something.
+        let _nobody = wait_for_leader(&mut self.cluster, &self.client, &self.config).await;
+        let rows = status::ask(&self.client, &self.config.brokers, TERM_TIMEOUT).await;
+        rows.iter().filter_map(|row| row.term).max().unwrap_or(0)
     }
 }
 
@@ -271,7 +316,7 @@ async fn watch(stage: &Stage, watchers: u64, values: u64, size: usize) -> Result
 }
 
 fn records_missed(args: &StandstillArgs) -> u64 {
-    (args.missed * super::MB / MISSED_BYTES).next_multiple_of(MISSED_BATCH)
+    (args.missed * MB / MISSED_BYTES).next_multiple_of(MISSED_BATCH)
 }
 
 fn follower(stage: &Stage) -> BrokerId {

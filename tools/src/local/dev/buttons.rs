@@ -20,7 +20,7 @@ use sequor_client::{
 use super::writer::{Tally, Writer};
 use crate::{
     exit::{Exit, Failure},
-    overview::excerpt,
+    terminal::visible::excerpt,
 };
 
 /// Longest wait of a button for the cluster.

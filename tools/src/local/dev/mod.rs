@@ -173,20 +173,7 @@ pub(crate) async fn run(args: DevArgs, global: &Global) -> Result<(), Failure> {
         return output::tell(&format!("{}: {what}\n", visible_path(&args.data)));
     }
     if args.detach {
-        let waiting = Waiting::begin("making and starting the brokers");
-        let ready = background::start(&args.data).await?;
-        let dir = ClusterDir::find(&args.data)?.expect("a cluster runs in it");
-        drop(waiting);
-        let leader = BrokerId(ready["leader"].as_u64().unwrap_or_default());
-        // In the foreground, the gateway says it itself.
-        if let Some(url) = ready["gateway"].as_str().filter(|_| args.output == Shape::Table) {
-            output::say("sequor gateway", &format!("streams are at {url}/v1/stream/NAME"));
-            let etcd = ready["etcd"].as_str().unwrap_or(url);
-            output::say("sequor gateway", &format!("etcd's clients are served at {etcd}"));
-            output::say("sequor gateway", &format!("see the cluster, live, at {url}/"));
-        }
-        ready["gateway_warning"].as_str().into_iter().for_each(|warning| output::say("sequor", warning));
-        return announce(&args, global, &dir, leader, &ready.to_string());
+        return detach(&args, global).await;
     }
     let mut stop = Interruptions::listen()?;
     let (cluster, leader) = tokio::select! {
@@ -227,6 +214,24 @@ pub(crate) async fn run(args: DevArgs, global: &Global) -> Result<(), Failure> {
         // What still runs is killed: its log is as safe as that of the one that failed is not.
         Some(failure) => Err(failed(failure)),
     }
+}
+
+/// Has the cluster run in the background, and says when it is ready.
+async fn detach(args: &DevArgs, global: &Global) -> Result<(), Failure> {
+    let waiting = Waiting::begin("making and starting the brokers");
+    let ready = background::start(&args.data).await?;
+    let dir = ClusterDir::find(&args.data)?.expect("a cluster runs in it");
+    drop(waiting);
+    let leader = BrokerId(ready["leader"].as_u64().unwrap_or_default());
+    // In the foreground, the gateway says it itself.
+    if let Some(url) = ready["gateway"].as_str().filter(|_| args.output == Shape::Table) {
+        output::say("sequor gateway", &format!("streams are at {url}/v1/stream/NAME"));
+        let etcd = ready["etcd"].as_str().unwrap_or(url);
+        output::say("sequor gateway", &format!("etcd's clients are served at {etcd}"));
+        output::say("sequor gateway", &format!("see the cluster, live, at {url}/"));
+    }
+    ready["gateway_warning"].as_str().into_iter().for_each(|warning| output::say("sequor", warning));
+    announce(args, global, &dir, leader, &ready.to_string())
 }
 
 /// Makes the cluster, or finds it, and waits until it takes writes.

@@ -19,7 +19,7 @@ use sequor_client::{
 
 use crate::{
     exit::{Exit, Failure},
-    overview::excerpt,
+    terminal::visible::excerpt,
 };
 
 /// The name of its producer.

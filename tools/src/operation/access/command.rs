@@ -5,11 +5,10 @@
 
 use std::ffi::OsString;
 
-use clap::{ArgMatches, CommandFactory as _};
+use clap::ArgMatches;
 use sequor_client::protocol::Rule;
 
 use crate::{
-    command_line::cli::Cli,
     exit::{Exit, Failure},
     terminal::visible::visible,
 };
@@ -38,9 +37,9 @@ const COMMANDS: &[(&str, &[&str])] = &[
 ///
 /// # Errors
 /// If it is no command line, or if its arguments do not tell.
-pub(super) fn needed(command: &[OsString]) -> Result<Rule, Failure> {
+pub(super) fn needed(program: clap::Command, command: &[OsString]) -> Result<Rule, Failure> {
     let line = [OsString::from("sequor")].into_iter().chain(command.iter().cloned());
-    let matches = Cli::command().try_get_matches_from(line);
+    let matches = program.try_get_matches_from(line);
     let matches = matches.map_err(|error| Exit::Usage.because(error.to_string().trim_end()))?;
     let (mut name, mut arguments) = (String::new(), &matches);
     while let Some((word, below)) = arguments.subcommand() {
@@ -75,11 +74,14 @@ fn given(arguments: &ArgMatches, name: &str) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
+    use clap::CommandFactory as _;
+
     use super::*;
+    use crate::command_line::cli::Cli;
 
     fn rule(line: &str) -> Result<String, String> {
         let words: Vec<_> = line.split(' ').map(OsString::from).collect();
-        needed(&words).map(|rule| rule.to_string()).map_err(|failure| failure.to_string())
+        needed(Cli::command(), &words).map(|rule| rule.to_string()).map_err(|failure| failure.to_string())
     }
 
     #[test]

@@ -38,17 +38,15 @@ fn judge(family: &str, all: &[Standing], wait: Duration) -> Vec<Finding> {
     let missed = records(|it| it.missed, |it| it.is_missed_counted);
     if let Some(missed) = &missed {
         let what = format!("has lost {missed}: the log was trimmed before the group had processed them");
-        find(
-            Level::Critical,
-            what,
-            format!("`sequor consumer seek {word} --skip-trimmed` lets it go on without them"),
-        );
+        let advice = format!("`sequor consumer seek {word} --skip-trimmed` lets it go on without them");
+        find(Level::Critical, what, advice);
     }
     if let Some(aside) = records(|it| it.lag.set_aside, |_| true) {
         let advice = format!("`sequor consumer set-aside {word}` says why, and --retry has them tried again");
         find(Level::Warning, format!("has set aside {aside}, without a result"), advice);
     }
     let lags = || all.iter().map(|standing| &standing.lag);
+    let has_members = lags().any(|lag| lag.members > 0);
     let delete = format!("`sequor consumer delete {word}` removes a group that nobody needs");
     let waiting_ms = lags().map(|lag| lag.waiting_ms).max().unwrap_or_default();
     let (waits, waited) = (Duration::from_millis(waiting_ms), time(waiting_ms));
@@ -57,7 +55,7 @@ fn judge(family: &str, all: &[Standing], wait: Duration) -> Vec<Finding> {
             Some(fault) => visible(fault),
             None => format!("its record has failed {}", plain_count(group.failures.into(), "time")),
         };
-        let advice = match lags().any(|lag| lag.members > 0) {
+        let advice = match has_members {
             true => "see what its command says. Its member tries again by itself".to_owned(),
             false => {
                 format!("see what its command says, and run the group again when that is mended; {delete}")
@@ -67,25 +65,18 @@ fn judge(family: &str, all: &[Standing], wait: Duration) -> Vec<Finding> {
     } else if let Some(open) =
         records(|it| it.lag.records, |it| it.lag.is_counted).filter(|_| missed.is_none())
     {
-        let has_members = lags().any(|lag| lag.members > 0);
         if !has_members && waits >= wait {
             let advice = format!(
                 "start its `sequor consumer run`; `sequor check --group-wait 25h` has patience with groups that run \
                  once a day; {delete}"
             );
-            find(
-                Level::Warning,
-                format!("has had {open} to process for {waited}, and nobody runs it"),
-                advice,
-            );
+            let what = format!("has had {open} to process for {waited}, and nobody runs it");
+            find(Level::Warning, what, advice);
         } else if has_members && waits >= wait.max(HANGS_AFTER) {
             let advice =
                 "`sequor consumer list` names its member. With --timeout, it ends a command that hangs";
-            find(
-                Level::Warning,
-                format!("has {open} to process, and has stood still for {waited}"),
-                advice.into(),
-            );
+            let what = format!("has {open} to process, and has stood still for {waited}");
+            find(Level::Warning, what, advice.into());
         }
     }
     findings

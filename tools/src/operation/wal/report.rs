@@ -4,18 +4,25 @@ use std::borrow::Cow;
 
 use serde::Serialize;
 
-use sequor_wal::Damage;
+use sequor_wal::{Damage, Findings};
 
 use super::{
     audit::Counts,
     comparison::{Common, Comparison, Held},
     directory::Directory,
-    verify::Verified,
 };
 use crate::terminal::{
     table::{Table, Tone},
     visible::{visible, visible_path},
 };
+
+/// A directory, and all that was found out about it.
+#[derive(Debug)]
+pub(super) struct Verified {
+    pub(super) directory: Directory,
+    pub(super) counts: Counts,
+    pub(super) findings: Findings,
+}
 
 /// For people: a table, every finding, and what came of the comparison.
 pub(super) fn text(verified: &[Verified], comparison: Option<&Comparison>) -> String {

@@ -8,13 +8,13 @@ use std::path::PathBuf;
 
 use clap::ValueHint;
 
-use sequor_wal::{Findings, WalkedEntry};
+use sequor_wal::WalkedEntry;
 
 use super::{
-    audit::{Audit, Counts},
+    audit::Audit,
     comparison::{Comparing, Comparison, strangers},
     directory::{Directory, Locked},
-    report,
+    report::{self, Verified},
 };
 use crate::{
     command_line::global::Shape,
@@ -52,14 +52,6 @@ pub(super) struct VerifyArgs {
     /// How to print the result.
     #[arg(short, long, default_value = "table")]
     output: Shape,
-}
-
-/// A directory, and all that was found out about it.
-#[derive(Debug)]
-pub(super) struct Verified {
-    pub(super) directory: Directory,
-    pub(super) counts: Counts,
-    pub(super) findings: Findings,
 }
 
 pub(super) fn run(args: &VerifyArgs) -> Result<(), Failure> {

@@ -23,10 +23,7 @@ use sequor_client::{Record, protocol::Producer};
 
 use crate::{
     exit::{Exit, Failure},
-    records::{
-        past::Past,
-        pieces::{Pieces, is_marked_unended},
-    },
+    records::{form::is_marked_unended, past::Past, pieces::Pieces},
     terminal::words::plain_count,
 };
 
@@ -221,8 +218,8 @@ mod tests {
 
     use super::*;
     use crate::records::{
-        form::Form,
-        pieces::{PIECE_BYTES_MAX, marked_unended},
+        form::{Form, marked_unended},
+        pieces::PIECE_BYTES_MAX,
     };
 
     /// What is written of this input, if the log holds these records and has lost so many before them. A star marks

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use rand_chacha::ChaCha8Rng;
 
-use super::{Verdict, tree::Tree, world::Cluster};
+use super::{Verdict, cluster::Cluster, tree::Tree};
 use crate::{
     Time,
     supervisor::{Ending, Event, Order, Place, Remark, Rules, Supervisor},

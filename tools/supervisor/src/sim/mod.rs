@@ -12,13 +12,15 @@
 //!
 //! | file | noun |
 //! |---|---|
-//! | `world.rs` | the cluster, the faults, and the judge of the locks |
+//! | `world.rs` | the faults, and the judge of the locks |
+//! | `cluster.rs` | leases and locks |
 //! | `machine.rs` | a holder and its caller |
 //! | `tree.rs` | a watchdog and its processes |
 //! | `records.rs` | a command that fails on records, for `restarts.rs` |
 //!
 //! `SEQUOR_TEST_SEEDS=100..200` runs other seeds.
 
+mod cluster;
 mod machine;
 mod records;
 mod tree;

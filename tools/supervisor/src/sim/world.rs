@@ -1,15 +1,16 @@
-//! The cluster, the faults, and the judge of the locks.
+//! The faults, and the judge of the locks.
 //!
 //! Faults never strike a holder and its watchdog at once, unless they strike the commands as well: then nobody is left
 //! to end them. `docs/locks.md` says so.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::time::Duration;
 
 use rand::{RngExt as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
 
 use super::{
     Verdict,
+    cluster::{Cluster, JOBS, STEP},
     machine::{LIMIT, Machine},
     ms,
 };
@@ -18,9 +19,7 @@ use crate::{
     supervisor::{Event, OnSignal, Rules},
 };
 
-const JOBS: usize = 3;
 const MACHINES: usize = 3;
-const STEP: Duration = Duration::from_millis(25);
 /// For so long faults begin, and for so long a run lasts.
 const STORM: Duration = Duration::from_secs(30);
 const RUN: Duration = Duration::from_secs(75);
@@ -66,64 +65,6 @@ const ALL: [Fault; 13] = {
     ]
 };
 
-/// Leases, and the lock of each job.
-#[derive(Default)]
-pub(super) struct Cluster {
-    pub(super) ttl: Duration,
-    /// Whether this run has no faults.
-    pub(super) is_calm: bool,
-    pub(super) down_until: Time,
-    /// It stands still while the cluster is down.
-    log_time: Time,
-    /// When each one ends.
-    leases: BTreeMap<u64, Time>,
-    granted: u64,
-    locks: [Option<u64>; JOBS],
-    /// For how long each job could have begun, and has not.
-    waited: [Duration; JOBS],
-}
-
-impl Cluster {
-    pub(super) fn grant(&mut self) -> u64 {
-        self.granted += 1;
-        self.leases.insert(self.granted, self.log_time + self.ttl);
-        self.granted
-    }
-
-    /// False if it has ended.
-    pub(super) fn renew(&mut self, lease: u64) -> bool {
-        self.leases.get_mut(&lease).map(|end| *end = self.log_time + self.ttl).is_some()
-    }
-
-    pub(super) fn revoke(&mut self, lease: u64) {
-        self.leases.remove(&lease);
-        (0..JOBS).for_each(|job| self.end(job, lease));
-    }
-
-    /// The job that has waited for the longest time, if this lease lives.
-    pub(super) fn free_job(&self, lease: u64) -> Option<usize> {
-        let free = (0..JOBS).filter(|job| self.locks[*job].is_none() && self.leases.contains_key(&lease));
-        free.max_by_key(|job| self.waited[*job])
-    }
-
-    pub(super) fn claim(&mut self, job: usize, lease: u64) {
-        (self.locks[job], self.waited[job]) = (Some(lease), Duration::ZERO);
-    }
-
-    pub(super) fn end(&mut self, job: usize, lease: u64) {
-        self.locks[job].take_if(|holder| *holder == lease);
-    }
-
-    fn step(&mut self, now: Time) {
-        if now >= self.down_until {
-            self.log_time += STEP;
-        }
-        while let Some((lease, _)) = self.leases.iter().find(|(_, end)| self.log_time >= **end) {
-            self.revoke(*lease);
-        }
-    }
-}
-
 struct World {
     now: Time,
     random: ChaCha8Rng,
@@ -143,8 +84,7 @@ pub(super) fn run(seed: u64) -> Verdict {
     let rules = Rules { places: random.random_range(1..=JOBS), on_signal };
     let share = random.random_range(0..=4);
     let faults: Vec<_> = ALL.into_iter().filter(|_| random.random_ratio(share, 4)).collect();
-    let cluster =
-        Cluster { ttl: ms(&mut random, 2000..5000), is_calm: faults.is_empty(), ..Cluster::default() };
+    let cluster = Cluster::new(ms(&mut random, 2000..5000), faults.is_empty());
     let mut world = World { now: Time::ZERO, random, rules, cluster, machines: Default::default() };
     while world.now < RUN {
         world.now += STEP;
