@@ -10,7 +10,10 @@ use crate::{
     interruption::Interruptions,
     remote,
     supervisor::{self, Command},
-    terminal::waiting::{self, Told},
+    terminal::{
+        output,
+        waiting::{self, Told},
+    },
 };
 
 #[derive(Debug, clap::Args)]
@@ -62,7 +65,7 @@ pub(crate) async fn run(args: InstanceArgs, global: &Global) -> Result<(), Failu
         let versions =
             waiting::during(&client, Told::Person, async { Ok(migrator.versions().await?) }).await?;
         let lines = versions.iter().map(|(version, count)| format!("version {version}: {count}\n"));
-        return crate::terminal::output::print(&lines.collect::<String>());
+        return output::print(&lines.collect::<String>());
     };
     let mut interruptions = Interruptions::listen()?;
     let begun = async { Ok(migrator.instance(version, args.ttl).await?) };

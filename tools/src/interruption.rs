@@ -117,6 +117,18 @@ impl Interruptions {
         Ok(Self(listener))
     }
 
+    /// Does some work, and drops it at the first of them.
+    ///
+    /// # Errors
+    /// Those of the work, and the signal.
+    pub async fn during<T>(&mut self, work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
+        tokio::select! {
+            biased;
+            interruption = self.next() => Err(interruption.into()),
+            done = Box::pin(work) => done,
+        }
+    }
+
     /// After the first one: waits for another. Cancel safe.
     pub async fn again(&mut self) -> Interruption {
         let first = Instant::now();

@@ -118,11 +118,7 @@ pub(super) struct AppendArgs {
 pub(super) async fn run(args: AppendArgs, global: &Global) -> Result<(), Failure> {
     let mut interruptions = Interruptions::listen()?;
     let mut findings = None;
-    let ended: Result<(), Failure> = tokio::select! {
-        biased;
-        interruption = interruptions.next() => Err(interruption.into()),
-        found = find(&args, global, &mut findings) => found,
-    };
+    let ended = interruptions.during(find(&args, global, &mut findings)).await;
     // If something fails late, the earlier results are still printed.
     if let Some(mut findings) = findings.filter(|findings| ended.is_ok() || !findings.results.is_empty()) {
         findings.judge(ended.is_ok());

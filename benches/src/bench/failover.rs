@@ -120,11 +120,7 @@ struct Measured {
 
 pub(super) async fn run(args: FailoverArgs, global: &Global) -> Result<(), Failure> {
     let mut interruptions = Interruptions::listen()?;
-    tokio::select! {
-        biased;
-        interruption = interruptions.next() => Err(interruption.into()),
-        measured = measure(args, global) => measured,
-    }
+    interruptions.during(measure(args, global)).await
 }
 
 async fn measure(args: FailoverArgs, global: &Global) -> Result<(), Failure> {

@@ -165,11 +165,7 @@ struct Findings {
 pub(super) async fn run(args: KvArgs, global: &Global) -> Result<(), Failure> {
     let mut interruptions = Interruptions::listen()?;
     args.report.as_deref().map(report::prepare).transpose()?;
-    let findings = tokio::select! {
-        biased;
-        interruption = interruptions.next() => return Err(interruption.into()),
-        found = find(&args, global) => found?,
-    };
+    let findings = interruptions.during(find(&args, global)).await?;
     output::tell(&match args.output {
         Form::Table => findings.text(),
         Form::Json => serde_json::to_string(&findings).expect("it has string keys") + "\n",

@@ -198,11 +198,7 @@ fn bins(slots: &[Slot]) -> Vec<Bin> {
 
 pub(super) async fn run(args: StallArgs, global: &Global) -> Result<(), Failure> {
     let mut interruptions = Interruptions::listen()?;
-    let findings = tokio::select! {
-        biased;
-        interruption = interruptions.next() => return Err(interruption.into()),
-        found = find(&args, global) => found?,
-    };
+    let findings = interruptions.during(find(&args, global)).await?;
     output::tell(&match args.output {
         Form::Table => text(&findings),
         Form::Json => serde_json::to_string(&findings).expect("it has string keys") + "\n",

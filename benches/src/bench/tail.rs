@@ -135,11 +135,7 @@ struct Findings {
 
 pub(super) async fn run(args: TailArgs, global: &Global) -> Result<(), Failure> {
     let mut interruptions = Interruptions::listen()?;
-    let findings = tokio::select! {
-        biased;
-        interruption = interruptions.next() => return Err(interruption.into()),
-        found = find(&args, global) => found?,
-    };
+    let findings = interruptions.during(find(&args, global)).await?;
     output::tell(&match args.output {
         Form::Table => text(&findings.results),
         Form::Json => serde_json::to_string(&findings).expect("it has string keys") + "\n",

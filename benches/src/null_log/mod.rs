@@ -92,12 +92,8 @@ pub(crate) async fn run(args: NullLogArgs) -> Result<(), Failure> {
     match args.command {
         Command::Run(args) => {
             let mut interruptions = Interruptions::listen()?;
-            tokio::select! {
-                biased;
-                // What runs is ended, and its logs are removed.
-                interruption = interruptions.next() => Err(interruption.into()),
-                done = run::run(args) => done,
-            }
+            // A signal ends what runs, and its logs are removed.
+            interruptions.during(run::run(args)).await
         }
         Command::Follower(args) => node(args, false).await,
         Command::Leader(args) => node(args, true).await,

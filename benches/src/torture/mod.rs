@@ -76,12 +76,8 @@ pub(crate) async fn run(args: TortureArgs, global: &Global) -> Result<(), Failur
         return Err(Exit::Usage.because("--kills counts the fault `leader`: name it in --faults too"));
     }
     let mut interruptions = Interruptions::listen()?;
-    // `select!` drops an unfinished run, which stops and removes its cluster.
-    tokio::select! {
-        biased;
-        interruption = interruptions.next() => Err(interruption.into()),
-        played = play(args, global) => played,
-    }
+    // A signal drops an unfinished run, which stops and removes its cluster.
+    interruptions.during(play(args, global)).await
 }
 
 fn tell(report: &Report<'_>, shape: Shape) -> Result<(), Failure> {

@@ -51,26 +51,19 @@ impl Member<'_> {
     ) -> Result<(), Failure> {
         if way.until_end {
             // To join would be to wait through any outage. Who waits for an end has to hear that there is no cluster.
-            tokio::select! {
-                reached = self.client.end() => drop(reached?),
-                interruption = interruptions.next() => return Err(interruption.into()),
-            }
+            interruptions.during(async { Ok(self.client.end().await?) }).await?;
         }
         let mut way = Arc::new(way);
         while let Err(failure) = self.take_part(&mut way, command, interruptions).await {
             if !way.is_over(&failure) {
                 return Err(failure);
             }
-            tokio::select! {
-                is_there = self.is_there(&way) => match is_there? {
-                    true => say(&format!("joining group {} again: {failure}", visible(self.group))),
-                    // To join it would be to begin it anew.
-                    false => {
-                        return Err(failure.context(format!("somebody has deleted group {}", visible(self.group))));
-                    }
-                },
-                interruption = interruptions.next() => return Err(interruption.into()),
+            let group = visible(self.group);
+            if !interruptions.during(self.is_there(&way)).await? {
+                // To join it would be to begin it anew.
+                return Err(failure.context(format!("somebody has deleted group {group}")));
             }
+            say(&format!("joining group {group} again: {failure}"));
         }
         match way.aside.load(Ordering::Relaxed) {
             0 => Ok(()),
@@ -92,18 +85,13 @@ impl Member<'_> {
         let (joining, told) = (self.joining.clone(), |error| refused(self.group, error));
         match self.partitions {
             Some(partitions) => {
-                let partitions = tokio::select! {
-                    partitions = joining.share(partitions) => partitions.map_err(told)?,
-                    interruption = interruptions.next() => return Err(interruption.into()),
-                };
+                let shared = async { joining.share(partitions).await.map_err(told) };
+                let partitions = interruptions.during(shared).await?;
                 self.find_end(way).await?;
                 share(self.client, partitions, way, command, interruptions).await
             }
             None => {
-                let consumer = tokio::select! {
-                    consumer = joining.join() => consumer.map_err(told)?,
-                    interruption = interruptions.next() => return Err(interruption.into()),
-                };
+                let consumer = interruptions.during(async { joining.join().await.map_err(told) }).await?;
                 self.find_end(way).await?;
                 process(self.client, consumer, way, command, interruptions).await
             }

@@ -31,6 +31,7 @@ use crate::{
     supervisor::{self, Command, END_AT_ONCE, End, Place, Stop, Supervisor, by_signal, last_line},
     terminal::{
         output,
+        visible::visible,
         waiting::{self, Told},
         words::time,
     },
@@ -78,7 +79,7 @@ fn settlement(text: &str) -> Result<(String, bool), String> {
 }
 
 fn say(text: &str) -> Result<(), Failure> {
-    output::tell(&format!("{}\n", crate::terminal::visible::visible(text)))
+    output::tell(&format!("{}\n", visible(text)))
 }
 
 pub(super) async fn run(mut args: RunArgs, global: &Global) -> Result<(), Failure> {
@@ -91,10 +92,7 @@ pub(super) async fn run(mut args: RunArgs, global: &Global) -> Result<(), Failur
     let settled = last_of_settled(&args, &steps).await?;
     let done = loop {
         let taking = async { Ok(steps.run(remote::own_name(), args.ttl).await?) };
-        let mut run = tokio::select! {
-            run = waiting::during(&client, Told::Person, taking) => run?,
-            interruption = interruptions.next() => return Err(interruption.into()),
-        };
+        let mut run = interruptions.during(waiting::during(&client, Told::Person, taking)).await?;
         let supervisor = Supervisor::new(run.tenure(), END_AT_ONCE, global);
         let mut runner = Runner { job: &job, run: &mut run, supervisor: &supervisor };
         let done = supervisor.during(&mut interruptions, runner.work(&args, settled)).await;
@@ -382,7 +380,7 @@ impl Runner<'_> {
             Ok(started) => started,
             Err(error) if self.supervisor.stop().is_some() => return Err(error),
             Err(error) => {
-                output::say("sequor run", &crate::terminal::visible::visible(&error.to_string()));
+                output::say("sequor run", &visible(&error.to_string()));
                 return Ok(Ended::Code(127, Kept::new(0)));
             }
         };

@@ -82,12 +82,8 @@ pub(crate) struct Sweep {
 
 pub(crate) async fn run(args: BenchArgs, global: &Global) -> Result<(), Failure> {
     let mut interruptions = Interruptions::listen()?;
-    // `select!` drops an unfinished measurement, which stops and removes its cluster.
-    let rows = tokio::select! {
-        biased;
-        interruption = interruptions.next() => return Err(interruption.into()),
-        rows = measure(&args, global) => rows?,
-    };
+    // A signal drops an unfinished measurement, which stops and removes its cluster.
+    let rows = interruptions.during(measure(&args, global)).await?;
     match args.output {
         Shape::Table => output::tell(&args.sweep.table(&rows)),
         Shape::Json => output::tell(&(serde_json::to_string(&rows).expect("rows have string keys") + "\n")),

@@ -178,10 +178,7 @@ pub(crate) async fn run(args: RebootLockArgs, global: &Global) -> Result<(), Fai
             }
         }
     };
-    let done = tokio::select! {
-        done = waiting::during(&client, Told::Person, work) => done,
-        interruption = interruptions.next() => Err(interruption.into()),
-    };
+    let done = interruptions.during(waiting::during(&client, Told::Person, work)).await;
     // Whoever waits leaves the queue.
     client.close().await;
     done

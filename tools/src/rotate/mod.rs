@@ -127,11 +127,7 @@ pub(crate) struct RotateArgs {
 pub(crate) async fn run(args: RotateArgs, global: &Global) -> Result<(), Failure> {
     let client = remote::connect(global).await?;
     let mut interruptions = Interruptions::listen()?;
-    let taken = tokio::select! {
-        biased;
-        interruption = interruptions.next() => Err(interruption.into()),
-        taken = take_run(&args, &client) => taken,
-    };
+    let taken = interruptions.during(take_run(&args, &client)).await;
     let Ok(Some((mut run, id))) = taken else {
         client.close().await;
         return taken.map(drop);

@@ -214,6 +214,9 @@ fn pairs(rows: impl Iterator<Item = (&'static str, String)>) -> String {
     format!("<table class=\"pairs\"><tbody>{rows}</tbody></table>\n")
 }
 
+/// The heads of the cells of [`load`].
+const LOAD: [&str; 5] = ["brokers", "round trip", "bytes", "batch", "load"];
+
 /// What was asked for: the first cells of a row.
 fn load(outcome: &Outcome) -> Vec<String> {
     let pressure = match (outcome.in_flight, outcome.rate) {
@@ -235,21 +238,7 @@ fn measured(value: Option<f64>, written: impl Fn(f64) -> String) -> String {
 }
 
 fn results(outcomes: &[Outcome]) -> String {
-    let head = [
-        "brokers",
-        "round trip",
-        "bytes",
-        "batch",
-        "load",
-        "records/s",
-        "requests/s",
-        "MB/s",
-        "p50",
-        "p90",
-        "p99",
-        "p99.9",
-        "longest",
-    ];
+    let head = ["records/s", "requests/s", "MB/s", "p50", "p90", "p99", "p99.9", "longest"];
     let row = |outcome: &Outcome| {
         let latency = &outcome.latency;
         let times = [latency.p50_us, latency.p90_us, latency.p99_us, latency.p999_us, latency.max_us];
@@ -261,16 +250,11 @@ fn results(outcomes: &[Outcome]) -> String {
         ];
         [load(outcome), rates.to_vec(), times.to_vec()].concat()
     };
-    grid(&head, outcomes.iter().map(row))
+    grid(&[&LOAD[..], &head].concat(), outcomes.iter().map(row))
 }
 
 fn costs(outcomes: &[Outcome]) -> String {
     let head = [
-        "brokers",
-        "round trip",
-        "bytes",
-        "batch",
-        "load",
         "records/sync",
         "syncs/cycle",
         "sendmsg/cycle",
@@ -301,7 +285,7 @@ fn costs(outcomes: &[Outcome]) -> String {
         let ratios = ratios.map(|ratio| measured(ratio, short));
         [load(outcome), ratios.to_vec()].concat()
     };
-    grid(&head, outcomes.iter().map(row))
+    grid(&[&LOAD[..], &head].concat(), outcomes.iter().map(row))
 }
 
 fn style() -> String {

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use clap::{ValueEnum, ValueHint, builder::ArgPredicate};
+use clap::{ValueEnum, ValueHint};
 
 use super::super::lists::between;
 
@@ -45,87 +45,43 @@ pub(crate) struct StandstillArgs {
     pub(super) quick: bool,
 
     /// Number of keys to delete, and to list.
-    #[arg(
-        long,
-        default_value = "1000000",
-        default_value_if("quick", ArgPredicate::Equals("true".into()), "20000"),
-        value_parser = between(1..=100_000_000),
-    )]
+    #[arg(long, default_value = "1000000", default_value_if("quick", "true", "20000"),
+          value_parser = between(1..=100_000_000))]
     pub(super) keys: u64,
 
     /// Number of transactions.
-    #[arg(
-        long,
-        default_value = "100",
-        default_value_if("quick", ArgPredicate::Equals("true".into()), "5"),
-        value_parser = between(1..=100_000),
-    )]
+    #[arg(long, default_value = "100", default_value_if("quick", "true", "5"), value_parser = between(1..=100_000))]
     pub(super) transactions: u64,
 
     /// Number of watchers.
-    #[arg(
-        long,
-        default_value = "170",
-        default_value_if("quick", ArgPredicate::Equals("true".into()), "20"),
-        value_parser = between(1..=1000),
-    )]
+    #[arg(long, default_value = "170", default_value_if("quick", "true", "20"), value_parser = between(1..=1000))]
     pub(super) watchers: u64,
 
     /// Number of values of 100 kB that they watch. Of 900 kB there are a fifth as many.
-    #[arg(
-        long,
-        default_value = "300",
-        default_value_if("quick", ArgPredicate::Equals("true".into()), "20"),
-        value_parser = between(5..=100_000),
-    )]
+    #[arg(long, default_value = "300", default_value_if("quick", "true", "20"), value_parser = between(5..=100_000))]
     pub(super) values: u64,
 
     /// What a follower missed. MB.
-    #[arg(
-        long,
-        value_name = "MB",
-        default_value = "2000",
-        default_value_if("quick", ArgPredicate::Equals("true".into()), "100"),
-        value_parser = between(1..=100_000),
-    )]
+    #[arg(long, value_name = "MB", default_value = "2000", default_value_if("quick", "true", "100"),
+          value_parser = between(1..=100_000))]
     pub(super) missed: u64,
 
     /// Number of reads in flight.
-    #[arg(
-        long,
-        default_value = "2000",
-        default_value_if("quick", ArgPredicate::Equals("true".into()), "100"),
-        value_parser = between(1..=16_000),
-    )]
+    #[arg(long, default_value = "2000", default_value_if("quick", "true", "100"), value_parser = between(1..=16_000))]
     pub(super) reads: u64,
 
     /// Number of clients that wait for a semaphore.
-    #[arg(
-        long,
-        default_value = "400",
-        default_value_if("quick", ArgPredicate::Equals("true".into()), "40"),
-        value_parser = between(1..=10_000),
-    )]
+    #[arg(long, default_value = "400", default_value_if("quick", "true", "40"), value_parser = between(1..=10_000))]
     pub(super) waiters: u64,
 
     /// Longest time for the work of a case. What is not done by then is given up. Seconds.
-    #[arg(
-        long,
-        value_name = "S",
-        default_value = "300",
-        default_value_if("quick", ArgPredicate::Equals("true".into()), "20"),
-        value_parser = between(1..=600),
-    )]
+    #[arg(long, value_name = "S", default_value = "300", default_value_if("quick", "true", "20"),
+          value_parser = between(1..=600))]
     pub(super) seconds: u64,
 
     /// How long the bystander writes beside threads that only spin. Seconds.
-    #[arg(
-        long,
-        value_name = "S",
-        default_value = "10",
-        default_value_if("quick", ArgPredicate::Equals("true".into()), "1"),
-        value_parser = between(1..=600),
-    )]
+    #[arg(long, value_name = "S", default_value = "10", default_value_if("quick", "true", "1"),
+          value_parser = between(1..=600))]
     pub(super) busy_seconds: u64,
 
     /// Run the brokers with this `sequor` program, for example that of another version.

@@ -91,11 +91,7 @@ struct Outcome {
 
 pub(super) async fn run(args: StandstillArgs) -> Result<(), Failure> {
     let mut interruptions = Interruptions::listen()?;
-    tokio::select! {
-        biased;
-        interruption = interruptions.next() => Err(interruption.into()),
-        done = run_all(&args) => done,
-    }
+    interruptions.during(run_all(&args)).await
 }
 
 async fn run_all(args: &StandstillArgs) -> Result<(), Failure> {

@@ -64,12 +64,8 @@ pub(crate) struct QuickstartArgs {
 
 pub(crate) async fn run(args: QuickstartArgs, global: &Global) -> Result<(), Failure> {
     let mut interruptions = Interruptions::listen()?;
-    // `select!` drops an unfinished scenario, which stops and removes its cluster.
-    tokio::select! {
-        biased;
-        interruption = interruptions.next() => Err(interruption.into()),
-        played = play(args, global) => played,
-    }
+    // A signal drops an unfinished scenario, which stops and removes its cluster.
+    interruptions.during(play(args, global)).await
 }
 
 async fn play(args: QuickstartArgs, global: &Global) -> Result<(), Failure> {
