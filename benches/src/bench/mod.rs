@@ -14,7 +14,7 @@
 //! | `trial.rs` | one load on one cluster |
 //! | `meter.rs`, `gauges.rs` | times and counts, and their costs |
 //! | `limits/` | the limits of the machine |
-//! | `outcome.rs`, `advice.rs`, `findings.rs` | the figures of one load, the advice below them, and all of it together |
+//! | `outcome.rs`, `advice.rs`, `findings.rs` | the figures of one load, advice, and all of it together |
 //! | `form.rs` | table, JSON or CSV; times and numbers for people |
 //! | `report/` | the same as a page with charts |
 //! | `machine.rs`, `progress.rs` | the machine, and the progress of a run |

@@ -52,8 +52,8 @@ impl Way {
     /// The member's lock has not been renewed for its time to live.
     pub(super) fn unheard(&self) -> Failure {
         Exit::Precondition.because(format!(
-            "the cluster has not heard this member for {}, so another one can be active. If this machine is busy, a longer \
-             --ttl helps",
+            "the cluster has not heard this member for {}, so another one can be active. If this machine is busy, a \
+             longer --ttl helps",
             humantime::format_duration(self.ttl)
         ))
     }

@@ -4,14 +4,16 @@
 
 mod list;
 mod rotation;
+pub(crate) mod validity;
 
 use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
 
-use sequor_broker::setup::{AddressError, ClusterDir, SetupError, Validity, addresses, remains_of_another};
+use sequor_broker::setup::{AddressError, ClusterDir, SetupError, addresses, remains_of_another};
 use sequor_client::Address;
 
+use self::validity::{CLIENT_DAYS, DAYS_MAX, validity};
 use crate::{
     exit::{Exit, Failure, Verdict},
     terminal::{output, shell, stderr, visible::visible_path},
@@ -19,16 +21,6 @@ use crate::{
 
 /// Maximum number of brokers that `certs init` creates. Count.
 const BROKERS_MAX: u64 = 9;
-
-/// Longest life of a certificate that expires. Days.
-const DAYS_MAX: i64 = 36_500;
-/// Life of a client's certificate, if nobody asks for another one. Days.
-const CLIENT_DAYS: u32 = 365;
-
-/// How long new certificates are valid, if somebody asks for so many days or for none.
-pub(crate) fn validity(days: Option<u32>) -> Validity {
-    Validity { brokers: days, clients: Some(days.unwrap_or(CLIENT_DAYS)) }
-}
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\

@@ -7,6 +7,7 @@
 
 mod callers;
 mod captures;
+mod finding;
 mod groups;
 mod jobs;
 
@@ -24,8 +25,9 @@ use sequor_client::{
 use serde::Serialize;
 use tokio::{task::JoinSet, time::sleep};
 
+use self::finding::{Finding, Level, level_of_use};
 use crate::{
-    command_line::global::{Global, Shape},
+    command_line::global::{Global, Shape, duration},
     exit::{Exit, Failure},
     operation::status::{self, ANSWER_TIMEOUT, Members, Row},
     remote,
@@ -41,8 +43,6 @@ pub(crate) const UNKNOWN: u8 = 3;
 /// A broker has applied what was committed this long ago.
 const APPLIED_WITHIN: Duration = Duration::from_secs(1);
 pub(crate) const DAY_S: u64 = 86_400;
-/// From this part of a limit on, `check` warns. Percent.
-const USED_PERCENT: u64 = 80;
 /// So long before its end a certificate is to be renewed. Days.
 pub(crate) const EXPIRY_DAYS: u64 = 30;
 
@@ -68,46 +68,12 @@ pub(crate) struct CheckArgs {
 
     /// Warn if records have waited so long for a consumer group that nobody runs. A group that has a member
     /// gets this time, too, but at least 5min.
-    #[arg(long, value_name = "TIME", default_value = "0s", value_parser = crate::command_line::global::duration)]
+    #[arg(long, value_name = "TIME", default_value = "0s", value_parser = duration)]
     group_wait: Duration,
 
     /// How to print the findings.
     #[arg(short, long, default_value = "table")]
     output: Shape,
-}
-
-/// How bad it is. The numbers are the exit codes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
-#[serde(rename_all = "lowercase")]
-enum Level {
-    Ok = 0,
-    Warning = 1,
-    Critical = 2,
-}
-
-impl Level {
-    fn word(self) -> &'static str {
-        match self {
-            Self::Ok => "OK",
-            Self::Warning => "WARNING",
-            Self::Critical => "CRITICAL",
-        }
-    }
-}
-
-/// Something that is wrong.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-struct Finding {
-    level: Level,
-    what: String,
-    /// What to do about it.
-    advice: String,
-}
-
-impl Finding {
-    fn new(level: Level, what: impl Into<String>, advice: impl Into<String>) -> Self {
-        Self { level, what: what.into(), advice: advice.into() }
-    }
 }
 
 /// What is found out, and said.
@@ -351,12 +317,6 @@ fn judge_clock(whose: &str, ahead_ms: i64) -> Option<Finding> {
     let what = format!("the clock of {whose} is {} that of the brokers", clock_differs(ahead_ms)?);
     let advice = "set it, best with NTP; as long as the clocks of most brokers are right, nothing goes by it";
     Some(Finding::new(Level::Warning, what, advice))
-}
-
-/// How bad it is that so much of a limit is used up.
-fn level_of_use(count: u64, limit: u64) -> Option<Level> {
-    let is_near = u128::from(count) * 100 >= u128::from(limit) * u128::from(USED_PERCENT);
-    is_near.then_some(if count >= limit { Level::Critical } else { Level::Warning })
 }
 
 /// Whether the cluster can soon hold no more of something.

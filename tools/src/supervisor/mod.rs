@@ -159,10 +159,8 @@ impl Supervisor {
         let gives_back = self.state().gives_back;
         if gives_back && !matches!(timeout(FAREWELL, release).await, Ok(Ok(()))) {
             let ttl = humantime::format_duration(self.0.tenure.ttl());
-            output::say(
-                "sequor",
-                &format!("the cluster was not told that the lock is free: others may wait for {ttl}"),
-            );
+            let text = format!("the cluster was not told that the lock is free: others may wait for {ttl}");
+            output::say("sequor", &text);
         }
         gives_back
     }

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use clap::ValueEnum;
 use sequor_broker::setup::{ClusterDir, Kind, Round, SetupError};
 
-use super::validity;
+use super::validity::{DAYS_MAX, validity};
 use crate::{
     exit::Failure,
     terminal::{output, shell, visible::visible_path},
@@ -39,7 +39,7 @@ pub(super) struct RotationArgs {
 
     /// Let the certificates of the round `renew` expire after this many days. Default: those of clients after 365,
     /// those of brokers never.
-    #[arg(long, value_parser = clap::value_parser!(u32).range(1..=super::DAYS_MAX))]
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..=DAYS_MAX))]
     days: Option<u32>,
 }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use sequor_client::protocol::{BrokerHealth, Callers, ClientsTurnedAway, Obstacle};
 
-use super::{Finding, Level, level_of_use};
+use super::finding::{Finding, Level, level_of_use};
 use crate::{operation::status::Row, terminal::words::plain_count};
 
 /// What helps when a broker has no place for a client.

@@ -3,7 +3,7 @@
 use sequor_client::Client;
 use sequor_jobs::{Capture, CaptureStanding};
 
-use super::{Finding, Level};
+use super::finding::{Finding, Level};
 use crate::{
     exit::Failure,
     terminal::words::{bytes, moment},

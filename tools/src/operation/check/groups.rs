@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use sequor_client::Client;
 
-use super::{Finding, Level};
+use super::finding::{Finding, Level};
 use crate::{
     consumer::{Standing, all_lags, standings, time},
     exit::Failure,

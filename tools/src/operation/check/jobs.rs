@@ -4,7 +4,7 @@ use sequor_client::Client;
 use sequor_client::steps::{JobRun, ONCE, runs};
 use sequor_jobs::{Outcome, Pause, Schedules, Standing};
 
-use super::{Finding, Level};
+use super::finding::{Finding, Level};
 use crate::{
     cron::{
         listing::{Open, Waiting},

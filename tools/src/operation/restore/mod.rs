@@ -17,7 +17,7 @@ use crate::{
     exit::{Context as _, Exit, Failure, Verdict},
     operation::{
         backup::progress,
-        certs::{Places, describe, tell_of_remains, validity},
+        certs::{Places, describe, tell_of_remains, validity::validity},
     },
     terminal::{
         output,
