@@ -8,16 +8,17 @@ use std::{
     sync::{Arc, Mutex, PoisonError},
 };
 
-use axum::{extract::FromRequestParts, http::request::Parts};
 use sequor_client::{Client, Config};
 use tokio::sync::OnceCell;
 
 use crate::{
-    door::Caller,
-    refusal::Refusal,
-    routes::Gateway,
-    streams::{Streams, causes},
+    refusal::{Refusal, causes},
+    streams::Streams,
 };
+
+/// The name that belongs to the token of a request.
+#[derive(Clone, Debug)]
+pub(crate) struct Caller(pub(crate) Arc<str>);
 
 /// The streams, as each caller may use them.
 #[derive(Debug)]
@@ -42,24 +43,11 @@ impl Callers {
         let connect = async || {
             let config = Config { impersonates: Some(name.to_string()), ..self.config.clone() };
             let client = Client::connect(&config).await.map_err(|error| {
-                let text = format!("nothing was done: the cluster cannot be reached: {}", causes(&error));
-                Refusal::new(503, text).with("retry-after", 1)
+                Refusal::later(format!("nothing was done: the cluster cannot be reached: {}", causes(&error)))
             })?;
             let caller = (Arc::clone(name), self.own.clone());
             Ok(Streams::new(client, self.own.shared.history, Some(caller)))
         };
         known.get_or_try_init(connect).await.cloned()
-    }
-}
-
-/// The gateway, as the sender of a request may use it.
-impl FromRequestParts<Self> for Gateway {
-    type Rejection = Refusal;
-
-    async fn from_request_parts(parts: &mut Parts, gateway: &Self) -> Result<Self, Refusal> {
-        match parts.extensions.get::<Caller>() {
-            Some(caller) => gateway.of(caller).await,
-            None => Ok(gateway.clone()),
-        }
     }
 }

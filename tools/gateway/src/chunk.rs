@@ -19,6 +19,8 @@ use serde_json::value::RawValue;
 const FORMAT: u8 = 1;
 /// Stands for the log, which has the data of this chunk.
 pub(crate) const IN_LOG: u32 = u32::MAX;
+/// What a chunk can hold itself, and what each key with a part of its data has. Bytes.
+pub(crate) const PART_BYTES_MAX: usize = 768 << 10;
 
 /// A chunk without its data.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -55,6 +57,13 @@ pub(crate) struct Numbered {
     pub(crate) number: u64,
     /// Of its body.
     pub(crate) digest: u64,
+}
+
+impl Numbered {
+    /// Whether both have one producer, epoch and number. Their bodies may differ.
+    pub(crate) fn has_number_of(&self, other: &Self) -> bool {
+        (&self.producer, self.epoch, self.number) == (&other.producer, other.epoch, other.number)
+    }
 }
 
 /// A chunk that was read.

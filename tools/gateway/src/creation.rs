@@ -13,7 +13,7 @@ use crate::{
     name::Name,
     offset::{self, Offset},
     refusal::Refusal,
-    streams::{Found, Streams, unread, unwritten, with_slack},
+    streams::{Found, Streams, with_slack},
 };
 
 /// Type of a stream that was created without one.
@@ -182,7 +182,7 @@ impl Streams {
             ExpiryRule::At(moment) => self.until(*moment).await?,
         };
         let lease = self.shared.client.grant(ttl.clamp(EXPIRY_MIN, EXPIRY_MAX)).await;
-        Ok(Expiry { lease: lease.map_err(|error| unwritten(&error.into()))?.0, rule })
+        Ok(Expiry { lease: lease.map_err(Refusal::unwritten)?.0, rule })
     }
 
     /// How long it is until a moment, by the clock of the cluster. Zero if it is over.
@@ -190,8 +190,7 @@ impl Streams {
     /// # Errors
     /// If the cluster does not answer.
     pub(crate) async fn until(&self, moment: Timestamp) -> Result<Duration, Refusal> {
-        let now = self.shared.client.time_ms().await.map_err(|error| unread(&error.into()))?;
-        let left = moment.as_millisecond().saturating_sub(now);
+        let left = moment.as_millisecond().saturating_sub(self.now_ms().await?);
         Ok(Duration::from_millis(u64::try_from(left).unwrap_or_default()))
     }
 
@@ -255,7 +254,7 @@ impl Streams {
             None => (source.place.clone(), u64::MAX),
         };
         let query = Query::new(place.0.after(position)).limit(1);
-        let chunk = self.kv().range(query).await.map_err(|error| unread(&error))?.selection.items.pop();
+        let chunk = self.kv().range(query).await.map_err(Refusal::unread)?.selection.items.pop();
         let Some(chunk) = chunk else { return Ok(position) };
         let chunk = Chunk::decode(&chunk.value.unwrap_or_default(), source.about.is_json());
         let chunk = chunk.map_err(|error| Refusal::new(500, error.to_string()))?;

@@ -10,7 +10,15 @@
 //! A browser carries a request of any web page to the loopback address. Its headers give that away: `Origin` names the
 //! page, `Sec-Fetch-Site` says that it is of another site, and `Host` has the name under which it knows this machine.
 
-use std::{fs, io, net::IpAddr, path::Path, sync::Arc};
+use std::{
+    fs, io,
+    net::IpAddr,
+    path::Path,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+};
 
 use axum::{
     extract::Request,
@@ -22,9 +30,9 @@ use sequor_client::protocol::{ADMINISTRATOR, limits::CLIENT_NAME_BYTES_MAX};
 use subtle::ConstantTimeEq as _;
 
 use crate::{
+    callers::Caller,
     page,
     refusal::{Missing, Refusal},
-    server::Guest,
 };
 
 /// Shortest token. Characters.
@@ -58,9 +66,20 @@ struct Token {
     digest: [u8; 32],
 }
 
-/// The name that belongs to the token of a request.
-#[derive(Clone, Debug)]
-pub(crate) struct Caller(pub(crate) Arc<str>);
+/// Who is at the other end of a connection. Each of its requests has it.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Guest(Arc<AtomicBool>);
+
+impl Guest {
+    /// A request was let in.
+    pub(crate) fn welcome(&self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn is_welcome(&self) -> bool {
+        self.0.load(Ordering::Relaxed)
+    }
+}
 
 impl Door {
     /// Reads a file with a name and a token in each line. Empty lines and those that begin with `#` are left out.
@@ -222,9 +241,8 @@ impl Door {
             }
         };
         // To the official producers, 403 means a newer epoch: they would take the next one again and again.
-        if !has_number
-            && response.extensions().get::<Missing>().is_some_and(|missing| missing.is_of(name.as_ref()))
-        {
+        let missing = response.extensions().get::<Missing>().filter(|_| !has_number);
+        if missing.zip(name).is_some_and(|(missing, Caller(name))| missing.client == *name) {
             *response.status_mut() = StatusCode::FORBIDDEN;
         }
         let headers = response.headers_mut();

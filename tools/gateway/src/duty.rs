@@ -6,7 +6,7 @@ use std::time::Duration;
 use sequor_client::{Keys, Watch, Watched};
 use tokio::time::sleep;
 
-use crate::streams::{Streams, causes};
+use crate::{refusal::causes, streams::Streams};
 
 /// How long others wait when the gateway with the duty dies.
 const TTL: Duration = Duration::from_secs(10);

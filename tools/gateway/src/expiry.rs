@@ -10,8 +10,8 @@ use crate::{
     duty::Duty,
     keys::{ABOUT, ENDS, Place},
     name::Name,
-    refusal::Refusal,
-    streams::{Streams, causes, found, unread},
+    refusal::{Refusal, causes},
+    streams::{Streams, found},
 };
 
 /// The duty of one gateway.
@@ -55,10 +55,10 @@ impl Streams {
     async fn clean_missed(&self) -> Result<(), Refusal> {
         let ends = self.kv().all(Query::new(Keys::prefix(ENDS)).keys_only()).await;
         let ends: HashSet<Bytes> =
-            ends.map_err(|error| unread(&error))?.selection.items.into_iter().map(|item| item.key).collect();
+            ends.map_err(Refusal::unread)?.selection.items.into_iter().map(|item| item.key).collect();
         let mut next = Some(Query::new(Keys::prefix(ABOUT)));
         while let Some(query) = next {
-            let page = self.kv().range(query.clone()).await.map_err(|error| unread(&error))?;
+            let page = self.kv().range(query.clone()).await.map_err(Refusal::unread)?;
             for item in &page.selection.items {
                 let name =
                     str::from_utf8(&item.key).ok().and_then(|key| Name::new(key.strip_prefix(ABOUT)?).ok());

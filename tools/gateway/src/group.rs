@@ -5,10 +5,10 @@
 
 use std::sync::Arc;
 
-use sequor_client::{Compare, Step, Transaction};
+use sequor_client::{Compare, Kv, Step, Transaction};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
-use crate::{parts::PART_BYTES_MAX, refusal::Refusal, streams::Streams};
+use crate::{chunk::PART_BYTES_MAX, refusal::Refusal, transaction::carry_out};
 
 /// Joined transactions on their way. Count.
 const IN_FLIGHT: usize = 4;
@@ -48,10 +48,11 @@ fn joined(drafts: impl IntoIterator<Item = Draft>) -> Transaction {
 }
 
 impl Group {
-    /// Returns the group, and the work that has to run for it.
-    pub(crate) fn new() -> (Self, impl FnOnce(Streams)) {
+    /// Starts the task that writes for it.
+    pub(crate) fn start(kv: Kv) -> Self {
         let (sender, queue) = mpsc::channel(WAITING_MAX);
-        (Self(sender), |streams| drop(tokio::spawn(run(streams, queue))))
+        tokio::spawn(run(Arc::new(kv), queue));
+        Self(sender)
     }
 
     /// Writes a draft together with others. False: nothing is written, or it is not known, and the stream has to try
@@ -68,7 +69,7 @@ impl Group {
     }
 }
 
-async fn run(streams: Streams, mut queue: mpsc::Receiver<(Draft, oneshot::Sender<Outcome>)>) {
+async fn run(kv: Arc<Kv>, mut queue: mpsc::Receiver<(Draft, oneshot::Sender<Outcome>)>) {
     let places = Arc::new(Semaphore::new(IN_FLIGHT));
     let mut next = None;
     loop {
@@ -90,9 +91,9 @@ async fn run(streams: Streams, mut queue: mpsc::Receiver<(Draft, oneshot::Sender
             drafts.push(draft);
             replies.push(reply);
         }
-        let streams = streams.clone();
+        let kv = Arc::clone(&kv);
         tokio::spawn(async move {
-            let outcome = match streams.transact(joined(drafts)).await {
+            let outcome = match carry_out(&kv, joined(drafts)).await {
                 Ok(done) => Ok(done.unmet.is_none()),
                 Err(refusal) if refusal.status() == 503 => Err(refusal),
                 // It is the fault of one of them.

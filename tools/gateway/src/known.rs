@@ -10,23 +10,23 @@ use std::collections::HashMap;
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use sequor_client::{
-    Compare, Keys, Query, Relation, Step, Transaction,
+    Compare, Keys, Query, Record, Relation, Step, Transaction,
     protocol::{KeyValue, Revision, StepResult, Token, Transacted, encoding::size_of},
 };
+use serde_json::value::RawValue;
 
 use crate::{
     about::essence,
+    append::{Answer, Append, Appended, Asked},
     author::Author,
     chunk::{Chunk, Header, IN_LOG, Numbered, Request},
     group::Draft,
     keys::{self, Place},
-    log,
     name::Name,
     offset::Offset,
     producer::{Block, Producer, Verdict},
-    refusal::Refusal,
-    streams::{Found, Streams, postcard_value, uncalled, unread},
-    writer::{Answer, Append, Appended, Asked},
+    refusal::{Refusal, causes},
+    streams::{Found, Streams, postcard_value},
 };
 
 /// Writes that go alone after another gateway was faster. Count.
@@ -70,7 +70,7 @@ struct Change {
 }
 
 /// What comes of the requests that wait, if nobody else has written.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Plan {
     requests: Vec<Request>,
     data: Vec<Bytes>,
@@ -86,6 +86,33 @@ pub(crate) struct Plan {
     tokens: Vec<Token>,
     /// What has to hold so that the names that write together may do so. Empty if it is one name: it writes itself.
     rights: Vec<Compare>,
+}
+
+impl Plan {
+    /// Adds a request behind the others. What it is answered, if the plan is written.
+    fn add(&mut self, append: &Append, line: u64) -> Appended {
+        let numbered = append.numbered.as_ref();
+        self.end += append.count;
+        self.requests.push(Request {
+            count: append.count,
+            bytes: u32::try_from(append.data.len()).expect("a body is bounded"),
+            numbered: numbered.cloned(),
+        });
+        if !append.data.is_empty() {
+            self.data.push(append.data.clone());
+            self.keys.push(append.keys.clone());
+        }
+        self.seq = append.seq.clone().or(self.seq.take());
+        if append.closes {
+            self.closed = Some(numbered.cloned());
+        }
+        if let Some(one) = numbered {
+            self.newest.insert(one.producer.clone(), (one.epoch, one.number));
+        }
+        let producer = numbered.map(|one| (one.epoch, one.number));
+        let next = Offset { position: self.end, line };
+        Appended { next, is_closed: append.closes, is_repeated: false, producer }
+    }
 }
 
 /// How a transaction has ended.
@@ -112,9 +139,9 @@ impl Known {
         };
         let (mut end, mut summed_up) = (found.about.begin(), found.about.begin());
         let last = Query::new(found.place.data()).descending().limit(1);
-        let last = streams.kv().range(last).await.map_err(|error| unread(&error))?.selection.items.pop();
+        let last = streams.kv().range(last).await.map_err(Refusal::unread)?.selection.items.pop();
         if let Some(last) = last.filter(|last| found.place.end(&last.key).is_some()) {
-            summed_up = decode(&found, &last)?.header.summed_up;
+            summed_up = found.chunk(&last)?.header.summed_up;
             end = summed_up;
         }
         let mut known = Self {
@@ -130,20 +157,14 @@ impl Known {
             contested: 0,
             author: None,
         };
-        known.read_on(streams).await?;
+        let items = known.news(streams).await?;
+        known.replay(streams, &items).await?;
         Ok(known)
-    }
-
-    /// Reads what others have written since. Whether it was something.
-    async fn read_on(&mut self, streams: &Streams) -> Result<bool, Refusal> {
-        let items = self.news(streams).await?;
-        self.replay(streams, &items).await?;
-        Ok(!items.is_empty())
     }
 
     /// Takes the chunks that others have written.
     async fn replay(&mut self, streams: &Streams, items: &[KeyValue]) -> Result<(), Refusal> {
-        let chunks = items.iter().map(|item| decode(&self.found, item)).collect::<Result<Vec<_>, _>>()?;
+        let chunks = items.iter().map(|item| self.found.chunk(item)).collect::<Result<Vec<_>, _>>()?;
         let numbered =
             |chunk: &Chunk| chunk.header.requests.iter().filter_map(|one| one.numbered.clone()).collect();
         let sent: Vec<Vec<Numbered>> = chunks.iter().map(numbered).collect();
@@ -215,16 +236,12 @@ impl Known {
         asked: &[Asked],
     ) -> Result<Plan, Refusal> {
         let mut plan = Plan {
-            requests: Vec::new(),
-            data: Vec::new(),
-            keys: Vec::new(),
             end: self.end,
             closed: self.closed.clone(),
             seq: self.seq.clone(),
-            newest: HashMap::new(),
-            answers: Vec::new(),
             tokens: asked.first().map(|one| one.append.tokens.clone()).unwrap_or_default(),
             rights: rights.to_vec(),
+            ..Plan::default()
         };
         // All of them wait at the same time, so any order is right. In this one, no request of a producer finds a gap
         // because it has overtaken another.
@@ -259,13 +276,9 @@ impl Known {
         let is_closed = plan.closed.is_some();
         let repeated = Ok(Appended { next, is_closed, is_repeated: true, producer: newest });
         // Who closes a stream again may do it with another last message: the first one counts.
-        let has_closed = append.closes
-            && numbered.is_some_and(|one| {
-                let closer = plan.closed.iter().flatten().next();
-                closer.is_some_and(|closer| {
-                    (&closer.producer, closer.epoch, closer.number) == (&one.producer, one.epoch, one.number)
-                })
-            });
+        let closer = plan.closed.iter().flatten().next();
+        let has_closed =
+            append.closes && numbered.zip(closer).is_some_and(|(one, closer)| one.has_number_of(closer));
         if verdict == Verdict::Repeated || has_closed {
             return Ok(repeated);
         }
@@ -285,48 +298,8 @@ impl Known {
                 .with("stream-closed", true)
                 .with("stream-next-offset", next)));
         }
-        if let Some(refusal) = self.mismatch(append, plan) {
-            return Ok(Err(refusal));
-        }
-        match (verdict, numbered) {
-            (Verdict::Reused, Some(one)) => {
-                let text = format!(
-                    "Producer-Seq {} of this epoch was used for another message. If this is the same work again, it is \
-                     stored already: do nothing. A program that has begun again with other work takes the next \
-                     Producer-Epoch, and so does a second one",
-                    one.number
-                );
-                return Ok(Err(Refusal::new(403, text).with("producer-epoch", epoch)));
-            }
-            (Verdict::BadBeginning, _) => {
-                return Ok(Err(Refusal::malformed("a new Producer-Epoch begins with Producer-Seq 0")));
-            }
-            (Verdict::Gap { expected }, Some(one)) => {
-                let text = format!("Producer-Seq {expected} is missing before {}", one.number);
-                return Ok(Err(gap(Refusal::conflict(text), expected, one.number)));
-            }
-            _ => {}
-        }
-        plan.end += append.count;
-        plan.requests.push(Request {
-            count: append.count,
-            bytes: u32::try_from(append.data.len()).expect("a body is bounded"),
-            numbered: numbered.cloned(),
-        });
-        if !append.data.is_empty() {
-            plan.data.push(append.data.clone());
-            plan.keys.push(append.keys.clone());
-        }
-        plan.seq = append.seq.clone().or(plan.seq.take());
-        if append.closes {
-            plan.closed = Some(numbered.cloned());
-        }
-        if let Some(one) = numbered {
-            plan.newest.insert(one.producer.clone(), (one.epoch, one.number));
-        }
-        let producer = numbered.map(|one| (one.epoch, one.number));
-        let next = Offset { position: plan.end, line };
-        Ok(Ok(Appended { next, is_closed: append.closes, is_repeated: false, producer }))
+        let refusal = self.mismatch(append, plan).or_else(|| out_of_order(verdict, numbered?.number, epoch));
+        Ok(refusal.map_or_else(|| Ok(plan.add(append, line)), Err))
     }
 
     /// Whether data of this type, with this `Stream-Seq`, does not belong behind what is there.
@@ -354,9 +327,7 @@ impl Known {
         one: &Numbered,
     ) -> Result<Verdict, Refusal> {
         let Numbered { producer, epoch, number, digest } = one;
-        let is_same = |other: &&Numbered| {
-            (&other.producer, other.epoch, other.number) == (&one.producer, one.epoch, one.number)
-        };
+        let is_same = |other: &&Numbered| one.has_number_of(other);
         if let Some(first) = plan.requests.iter().filter_map(|one| one.numbered.as_ref()).find(is_same) {
             return Ok(if first.digest == *digest { Verdict::Repeated } else { Verdict::Reused });
         }
@@ -368,7 +339,7 @@ impl Known {
             return Ok(Producer::compare(digests, *number, *digest));
         }
         let key = self.found.place.numbers(producer, *epoch, block);
-        let digests = streams.kv().get(key).await.map_err(|error| unread(&error))?;
+        let digests = streams.kv().get(key).await.map_err(Refusal::unread)?;
         let digests: Block = digests.map(|item| postcard_value(&item)).transpose()?.unwrap_or_default();
         Ok(Producer::compare(&digests, *number, *digest))
     }
@@ -410,17 +381,7 @@ impl Known {
     async fn try_to_write(&mut self, streams: &Streams, plan: &mut Plan) -> Result<Written, Refusal> {
         if plan.requests.is_empty() && plan.rights.is_empty() {
             // Nothing but repetitions and refusals. What they were decided on may be old.
-            if !self.is_there() {
-                let there = streams.look(&self.found.place.name).await?;
-                return Ok(if there.is_some() { Written::Gone } else { Written::Done });
-            }
-            let (alive, new) = tokio::join!(streams.kv().get(self.found.place.alive()), self.news(streams));
-            let new = new?;
-            return match alive.map_err(|error| unread(&error))? {
-                None => Ok(Written::Gone),
-                Some(_) if new.is_empty() => Ok(Written::Done),
-                Some(_) => self.replay(streams, &new).await.map(|()| Written::Changed),
-            };
+            return self.confirm(streams).await;
         }
         let tag = rand::random();
         let is_log = self.found.place.is_log();
@@ -437,7 +398,7 @@ impl Known {
         self.contested = self.contested.saturating_sub(1);
         let mut transaction = draft.alone().otherwise(Step::get(Query::new(self.behind())));
         for (data, keys) in plan.data.iter().zip(&plan.keys).filter(|_| is_log) {
-            transaction = log::with_records(transaction, data, keys, streams.shared.client.wall_clock_ms())?;
+            transaction = with_records(transaction, data, keys, streams.shared.client.wall_clock_ms())?;
         }
         let done = match is_log {
             true => self.write_records(streams, plan, transaction).await?,
@@ -466,7 +427,7 @@ impl Known {
             _ => self.news(streams).await?,
         };
         // It may be the chunk itself, if it was sent twice.
-        let first = new.first().map(|item| decode(&self.found, item)).transpose()?;
+        let first = new.first().map(|item| self.found.chunk(item)).transpose()?;
         if first.is_some_and(|first| first.header.tag == tag) {
             if is_log {
                 let end = streams.log().await?.1.end.0;
@@ -476,6 +437,21 @@ impl Known {
         }
         self.contested = CONTESTED;
         self.replay(streams, &new).await.map(|()| Written::Changed)
+    }
+
+    /// Looks whether what is known is still the newest, and writes nothing.
+    async fn confirm(&mut self, streams: &Streams) -> Result<Written, Refusal> {
+        if !self.is_there() {
+            let there = streams.look(&self.found.place.name).await?;
+            return Ok(if there.is_some() { Written::Gone } else { Written::Done });
+        }
+        let (alive, new) = tokio::join!(streams.kv().get(self.found.place.alive()), self.news(streams));
+        let new = new?;
+        match alive.map_err(Refusal::unread)? {
+            None => Ok(Written::Gone),
+            Some(_) if new.is_empty() => Ok(Written::Done),
+            Some(_) => self.replay(streams, &new).await.map(|()| Written::Changed),
+        }
     }
 
     /// Carries out a transaction with records, in the name of their producer. None: look at what is new, and decide
@@ -494,7 +470,8 @@ impl Known {
             None => {
                 let known = request.and_then(|one| self.producers.get(&one.producer)?.as_ref());
                 let is_new = known.map(|known| known.epoch) != epoch;
-                let author = Author::of(client, request, is_new, tokens.clone()).await.map_err(uncalled)?;
+                let author =
+                    Author::of(client, request, is_new, tokens.clone()).await.map_err(Refusal::uncalled)?;
                 author.ok_or_else(|| {
                     let text = "somebody else has opened the producer of this name, as `sequor append` does: the next \
                                 Producer-Epoch takes it back";
@@ -502,7 +479,7 @@ impl Known {
                 })?
             }
         };
-        let done = author.write(client, transaction, tokens).await.map_err(uncalled)?;
+        let done = author.write(client, transaction, tokens).await.map_err(Refusal::uncalled)?;
         self.author = done.is_some().then_some((epoch, author));
         Ok(done)
     }
@@ -592,17 +569,53 @@ async fn read_producer(
     place: Place,
     producer: String,
 ) -> Result<(String, Option<Producer>), Refusal> {
-    let state = streams.kv().get(place.producer(&producer)).await.map_err(|error| unread(&error))?;
+    let state = streams.kv().get(place.producer(&producer)).await.map_err(Refusal::unread)?;
     Ok((producer, state.map(|item| postcard_value(&item)).transpose()?))
+}
+
+/// Adds the messages of a request to a transaction, as records.
+///
+/// # Errors
+/// If they do not fit.
+fn with_records(
+    mut transaction: Transaction,
+    messages: &Bytes,
+    keys: &[Bytes],
+    timestamp: i64,
+) -> Result<Transaction, Refusal> {
+    let array = [b"[", &messages[..], b"]"].concat();
+    let parsed: Vec<&RawValue> = serde_json::from_slice(&array).expect("it was parsed before");
+    for (at, message) in parsed.into_iter().enumerate() {
+        let record =
+            Record { timestamp, key: keys.get(at).cloned(), ..Record::new(message.get().to_owned()) };
+        let larger = transaction.append(&record);
+        transaction =
+            larger.map_err(|error| Refusal::new(413, format!("this does not fit: {}", causes(&error))))?;
+    }
+    Ok(transaction)
+}
+
+/// The refusal of a request whose number is not the next one. `epoch` is the newest one of its producer.
+fn out_of_order(verdict: Verdict, number: u64, epoch: u64) -> Option<Refusal> {
+    match verdict {
+        Verdict::Reused => {
+            let text = format!(
+                "Producer-Seq {number} of this epoch was used for another message. If this is the same work again, it \
+                 is stored already: do nothing. A program that has begun again with other work takes the next \
+                 Producer-Epoch, and so does a second one"
+            );
+            Some(Refusal::new(403, text).with("producer-epoch", epoch))
+        }
+        Verdict::BadBeginning => Some(Refusal::malformed("a new Producer-Epoch begins with Producer-Seq 0")),
+        Verdict::Gap { expected } => {
+            let text = format!("Producer-Seq {expected} is missing before {number}");
+            Some(gap(Refusal::conflict(text), expected, number))
+        }
+        _ => None,
+    }
 }
 
 /// Adds what a client needs to see that its number was not taken.
 fn gap(refusal: Refusal, expected: u64, received: u64) -> Refusal {
     refusal.with("producer-expected-seq", expected).with("producer-received-seq", received)
-}
-
-fn decode(found: &Found, item: &KeyValue) -> Result<Chunk, Refusal> {
-    let value = item.value.clone().unwrap_or_default();
-    let chunk = Chunk::decode(&value, found.about.is_json());
-    chunk.map_err(|error| Refusal::new(500, format!("{}: {error}", item.key.escape_ascii())))
 }

@@ -5,13 +5,13 @@
 //! | file | noun |
 //! |---|---|
 //! | `server.rs`, `door.rs`, `callers.rs` | sockets and their limits; who may come in, and in whose name the gateway asks |
-//! | `routes.rs` | requests and answers of the protocol |
+//! | `site.rs`, `routes.rs` | which part answers a request; requests and answers of the protocol |
 //! | `name.rs`, `offset.rs`, `cursor.rs`, `json.rs`, `answer.rs`, `refusal.rs` | what is in them |
 //! | `keys.rs`, `about.rs`, `chunk.rs`, `parts.rs`, `producer.rs` | how a stream lies in the cluster |
-//! | `streams.rs`, `creation.rs`, `removal.rs` | finding, creating, forking and deleting |
+//! | `streams.rs`, `creation.rs`, `removal.rs`, `transaction.rs` | finding, creating, forking and deleting |
 //! | `restored.rs` | what becomes of streams when the cluster is restored from a backup |
-//! | `writer.rs`, `known.rs`, `rights.rs`, `group.rs` | appending: all who wait share a transaction |
-//! | `reading.rs`, `feed.rs`, `sse.rs` | reading, and waiting for more |
+//! | `append.rs`, `writer.rs`, `known.rs`, `rights.rs`, `group.rs` | appending: all who wait share a transaction |
+//! | `reading.rs`, `feed.rs`, `news.rs`, `sse.rs` | reading, and waiting for more |
 //! | `log.rs`, `author.rs` | the log itself, as a stream, and who writes there |
 //! | `duty.rs`, `expiry.rs` | what one gateway does for all; cleaning up behind expired streams |
 //! | `subscriptions/` | waking workers when there is something new |
@@ -22,6 +22,7 @@
 
 mod about;
 mod answer;
+mod append;
 mod author;
 mod callers;
 mod chunk;
@@ -38,6 +39,7 @@ mod keys;
 mod known;
 mod log;
 mod name;
+mod news;
 mod offset;
 mod page;
 mod parts;
@@ -49,9 +51,11 @@ mod restored;
 mod rights;
 mod routes;
 mod server;
+mod site;
 mod sse;
 mod streams;
 mod subscriptions;
+mod transaction;
 mod writer;
 
 use std::{net::SocketAddr, path::PathBuf, process::ExitCode, sync::Arc, time::Duration};
@@ -79,11 +83,7 @@ use sequor_cli::{
 };
 
 use crate::{
-    callers::Callers,
-    door::Door,
-    page::Pages,
-    routes::{Gateway, Site},
-    streams::Streams,
+    callers::Callers, door::Door, page::Pages, routes::Gateway, site::Site, streams::Streams, writer::Writers,
 };
 
 /// How long an append waits for a leader, before its sender hears that nobody knows. The official clients wait 30 s.
@@ -210,16 +210,16 @@ async fn run(cli: Cli) -> Result<(), Failure> {
         _ = stop.next() => return Ok(()),
         connected = connect(&config) => connected?,
     };
-    let streams = Streams::new(client.clone(), history, None);
+    let (streams, writers) = (Streams::new(client.clone(), history, None), Writers::default());
     let serves_others = open.is_some() || cli.bearer_tokens.is_some();
-    tokio::spawn(subscriptions::drive(streams.clone(), serves_others));
+    tokio::spawn(subscriptions::drive(streams.clone(), writers.clone(), serves_others));
     tokio::spawn(expiry::clean(streams.clone()));
-    let (long_poll, is_secure, room) = (cli.long_poll, tls.is_some(), routes::room(false));
+    let (long_poll, is_secure, room) = (cli.long_poll, tls.is_some(), streams::room(false));
     let callers = Arc::new(Callers::new(config, streams.clone()));
     let url = cli.advertise.unwrap_or_else(|| format!("{scheme}://{}", host(last)));
     let member = etcd::Member::join(client.clone(), history, url.clone()).await;
-    let gateway = Gateway { member, callers, streams, long_poll, room, is_secure, serves_others };
-    let site = Site::new(door, gateway, Pages::new(cli.dev));
+    let gateway = Gateway { callers, writers, streams, long_poll, room, is_secure, serves_others };
+    let site = Site::new(door, gateway, member, Pages::new(cli.dev));
     output::say("sequor gateway", &format!("streams are at {scheme}://{first}/v1/stream/NAME"));
     output::say("sequor gateway", &format!("etcd's clients are served at {url}"));
     output::say("sequor gateway", &format!("see the cluster, live, at {scheme}://{}/", host(first)));

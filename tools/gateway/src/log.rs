@@ -12,7 +12,7 @@ use axum::http::HeaderMap;
 use bytes::Bytes;
 use sequor_cli::records::tail::Printed;
 use sequor_client::{
-    Record, TailBatch, TailError, TailRecord, Transaction,
+    Record, TailBatch, TailError, TailRecord,
     core::SubscriptionFailure,
     protocol::{
         End, Offset as LogOffset, Revision,
@@ -25,15 +25,15 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::{
     about::About,
-    chunk::Chunk,
+    append::{Answer, Append, Appended},
+    chunk::{Chunk, PART_BYTES_MAX},
     keys::Place,
     name::Name,
     offset::{self, Offset},
-    parts::PART_BYTES_MAX,
     reading::{PAGE_BYTES, Page},
-    refusal::Refusal,
-    streams::{Found, Streams, causes, unread},
-    writer::{Answer, Append},
+    refusal::{Refusal, causes},
+    streams::{Found, Streams},
+    writer::Writers,
 };
 
 /// The type of its messages.
@@ -48,7 +48,7 @@ impl Streams {
     /// # Errors
     /// If the cluster does not answer.
     pub(crate) async fn log(&self) -> Result<(Found, End), Refusal> {
-        let end = self.shared.client.end().await.map_err(|error| unread(&error.into()))?;
+        let end = self.shared.client.end().await.map_err(Refusal::unread)?;
         let about =
             About { line: self.shared.history, ..About::new(0, self.shared.history, JSON.to_owned()) };
         let found = Found {
@@ -75,7 +75,7 @@ impl Streams {
         if page.is_up_to_date {
             // Who lacks the rule to read the log hears of it also when there is nothing to read.
             let looked = self.shared.client.offset_at(i64::MAX).await;
-            return looked.map(|_| page).map_err(|error| unread(&error.into()));
+            return looked.map(|_| page).map_err(Refusal::unread);
         }
         let failed = |error: TailError| {
             let refused = match &error {
@@ -109,7 +109,7 @@ impl Streams {
     ///
     /// # Errors
     /// Why they were not appended, or why that is not known.
-    pub(crate) async fn append_to_log(&self, append: Append) -> Answer {
+    pub(crate) async fn append_to_log(&self, writers: &Writers, append: Append) -> Answer {
         if append.closes {
             return Err(Refusal::new(405, "the log cannot be closed"));
         }
@@ -127,12 +127,12 @@ impl Streams {
             Some(producer) => Name::log_of(producer),
             None => Name::log(),
         };
-        let appended = self.append(&name, append).await?;
+        let appended = writers.append(self, &name, append).await?;
         let (found, end) = self.log().await?;
         let line = found.about.line;
         // Where a repetition has its first records is not kept.
         let position = if appended.is_repeated { end.end.0 } else { appended.next.position };
-        Ok(crate::writer::Appended { next: Offset { position, line }, ..appended })
+        Ok(Appended { next: Offset { position, line }, ..appended })
     }
 }
 
@@ -210,28 +210,6 @@ fn field(message: &RawValue, name: &str) -> Option<Bytes> {
         true => Some(value.to_owned().into()),
         false => serde_json::from_str::<String>(value).ok().map(Bytes::from),
     }
-}
-
-/// Adds the messages of a request to a transaction, as records.
-///
-/// # Errors
-/// If they do not fit.
-pub(crate) fn with_records(
-    mut transaction: Transaction,
-    messages: &Bytes,
-    keys: &[Bytes],
-    timestamp: i64,
-) -> Result<Transaction, Refusal> {
-    let array = [b"[", &messages[..], b"]"].concat();
-    let parsed: Vec<&RawValue> = serde_json::from_slice(&array).expect("it was parsed before");
-    for (at, message) in parsed.into_iter().enumerate() {
-        let record =
-            Record { timestamp, key: keys.get(at).cloned(), ..Record::new(message.get().to_owned()) };
-        let larger = transaction.append(&record);
-        transaction =
-            larger.map_err(|error| Refusal::new(413, format!("this does not fit: {}", causes(&error))))?;
-    }
-    Ok(transaction)
 }
 
 /// The records of a batch, as messages.

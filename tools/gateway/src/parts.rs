@@ -6,10 +6,12 @@
 use bytes::Bytes;
 use sequor_client::{Compare, Keys, Relation, Step, Transaction};
 
-use crate::{chunk::Chunk, keys::Place, refusal::Refusal, streams::Streams};
-
-/// What a chunk can hold itself, and what each of the keys has. Bytes.
-pub(crate) const PART_BYTES_MAX: usize = 768 << 10;
+use crate::{
+    chunk::{Chunk, PART_BYTES_MAX},
+    keys::Place,
+    refusal::Refusal,
+    streams::Streams,
+};
 
 impl Streams {
     /// Writes the data of a chunk that is too large, and returns how many keys have them. 0 if it is not.

@@ -4,10 +4,9 @@ use bytes::Bytes;
 use sequor_client::{Query, protocol::Revision};
 
 use crate::{
-    chunk::Chunk,
     keys::Place,
     refusal::Refusal,
-    streams::{Found, Streams, unread},
+    streams::{Found, Streams},
 };
 
 /// Data after which an answer ends. Bytes.
@@ -69,8 +68,7 @@ impl Streams {
         until: u64,
         page: &mut Page,
     ) -> Result<bool, Refusal> {
-        let read =
-            self.kv().range(Query::new(place.after(page.next))).await.map_err(|error| unread(&error))?;
+        let read = self.kv().range(Query::new(place.after(page.next))).await.map_err(Refusal::unread)?;
         page.revision = read.revision;
         for item in read.selection.items {
             let Some((end, closes)) = place.end(&item.key) else { continue };
@@ -78,9 +76,7 @@ impl Streams {
                 page.is_closed = *place == found.place;
                 continue;
             }
-            let chunk = Chunk::decode(&item.value.unwrap_or_default(), found.about.is_json());
-            let mut chunk =
-                chunk.map_err(|error| Refusal::new(500, format!("{}: {error}", item.key.escape_ascii())))?;
+            let mut chunk = found.chunk(&item)?;
             self.complete(place, &mut chunk).await?;
             page.parts.push(chunk.between(page.next, until));
             page.next = end.min(until);

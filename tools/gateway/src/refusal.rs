@@ -1,25 +1,26 @@
 //! A refusal: a status of HTTP, a sentence for people, and what programs decide on in headers.
 
+use std::{error::Error, fmt};
+
 use axum::{
     http::StatusCode,
     response::{IntoResponse, Response},
 };
-use sequor_client::protocol::Refusal as Refused;
+use sequor_cli::exit;
+use sequor_client::{
+    AppendError, CallError, KvError, OpenError,
+    core::{Failure, OpenFailure},
+    protocol::{KeyValue, Refusal as Refused},
+};
 
-use crate::{answer::Answer, door::Caller};
+use crate::answer::Answer;
 
 /// A rule is missing. The answer has it among its extensions.
 #[derive(Clone, Debug)]
 pub(crate) struct Missing {
-    client: String,
+    /// Who lacks it: the sender of the request, or the gateway.
+    pub(crate) client: String,
     rule: String,
-}
-
-impl Missing {
-    /// Whether it is the sender of the request who lacks the rule, and not the gateway.
-    pub(crate) fn is_of(&self, caller: Option<&Caller>) -> bool {
-        caller.is_some_and(|caller| *caller.0 == *self.client)
-    }
 }
 
 /// Why a request is not carried out.
@@ -98,6 +99,57 @@ impl Refusal {
         Self::new(410, "this stream was deleted, and is kept only for its forks")
     }
 
+    /// It may succeed in a moment.
+    pub(crate) fn later(text: impl Into<String>) -> Self {
+        Self::new(503, text).with("retry-after", 1)
+    }
+
+    /// What to tell if the value of a key has another form than it should.
+    pub(crate) fn unreadable(item: &KeyValue, error: &dyn fmt::Display) -> Self {
+        let key = item.key.escape_ascii();
+        Self::new(500, format!("the key {key} cannot be read: a newer gateway may have written it: {error}"))
+    }
+
+    /// What to tell if keys cannot be read. Nothing was changed.
+    pub(crate) fn unread(error: impl Into<KvError>) -> Self {
+        let error = &error.into();
+        if let Some(missing) = refused(error).and_then(Self::not_allowed) {
+            return missing;
+        }
+        tracing::warn!("cannot read: {}", causes(error));
+        Self::later(format!("the cluster does not answer: {}", causes(error)))
+    }
+
+    /// What to tell if a call that changes something failed.
+    pub(crate) fn uncalled(error: CallError) -> Self {
+        Self::unwritten(match error {
+            CallError::Unknown { last, source } => KvError::Write(AppendError::Unknown { last, source }),
+            other => other.into(),
+        })
+    }
+
+    /// What to tell if a transaction failed.
+    pub(crate) fn unwritten(error: impl Into<KvError>) -> Self {
+        let error = &error.into();
+        if let Some(missing) = refused(error).and_then(Self::not_allowed) {
+            return missing;
+        }
+        tracing::warn!("cannot write: {}", causes(error));
+        match refused(error) {
+            Some(refused @ Refused::Guarded { .. }) => {
+                Self::new(423, format!("nothing was stored: {refused}"))
+            }
+            Some(refused @ Refused::Retired) => Self::new(410, format!("nothing was stored: {refused}")),
+            Some(refused @ Refused::NoRoom { .. }) => Self::new(413, refused.to_string()),
+            Some(Refused::TooLarge { .. }) => Self::new(413, format!("this is too large: {}", causes(error))),
+            _ if error.outcome().is_unknown() => Self::later(
+                "it is not known whether this was stored: the cluster has not answered in time. Send it again with \
+                 the same Producer-Seq, and it is stored once",
+            ),
+            _ => Self::later(format!("nothing was stored: {}", causes(error))),
+        }
+    }
+
     /// Adds a header.
     pub(crate) fn with(self, name: &'static str, value: impl ToString) -> Self {
         Self { answer: self.answer.with(name, value).into(), ..self }
@@ -124,4 +176,19 @@ impl IntoResponse for Refusal {
         }
         response
     }
+}
+
+/// What the brokers have refused.
+pub(crate) fn refused(error: &KvError) -> Option<&Refused> {
+    match error {
+        KvError::Write(AppendError::Failed(Failure::Refused(refused)))
+        | KvError::Read(CallError::Refused(refused))
+        | KvError::Session(OpenError::Failed(OpenFailure::Refused(refused))) => Some(refused),
+        _ => None,
+    }
+}
+
+/// An error with all its causes.
+pub(crate) fn causes(error: &(dyn Error + 'static)) -> String {
+    [vec![error.to_string()], exit::causes(error)].concat().join(": ")
 }

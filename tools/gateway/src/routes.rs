@@ -7,10 +7,9 @@ use std::{
 };
 
 use axum::{
-    Router,
     body::Body,
-    extract::Request,
-    http::{HeaderMap, HeaderValue, Method, StatusCode, header},
+    extract::{FromRequestParts, Request},
+    http::{HeaderMap, HeaderValue, Method, StatusCode, header, request::Parts},
     response::{IntoResponse, Response},
 };
 use bytes::Bytes;
@@ -22,46 +21,36 @@ use tokio::{
     sync::{AcquireError, OwnedSemaphorePermit, Semaphore},
     time::{timeout, timeout_at},
 };
-use tower::ServiceExt as _;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::{
     about::{ExpiryRule, is_json},
     answer::Answer,
-    callers::Callers,
+    append::Append,
+    callers::{Caller, Callers},
     chunk::Numbered,
     creation::{Creation, ForkOf},
-    cursor,
-    door::{Caller, Door},
-    etcd,
-    feed::Next,
-    json,
+    cursor, json,
     log::{self, Keying},
     name::Name,
+    news::Next,
     offset::{Offset, Start},
-    page::{self, Pages},
-    reading::{Page, joined},
+    reading::Page,
     refusal::Refusal,
-    server::Guest,
     sse::Reader,
     streams::{Found, Streams},
-    subscriptions,
-    writer::{Append, BODY_BYTES_MAX},
+    writer::Writers,
 };
 
 /// Where streams are.
-const STREAMS: &str = "/v1/stream/";
-/// Where subscriptions are. No stream can be called so.
-const SUBSCRIPTIONS: &str = "/v1/stream/__ds/";
+pub(crate) const STREAMS: &str = "/v1/stream/";
+/// Largest body of a request. The official producers join messages up to a MiB. Bytes.
+const BODY_BYTES_MAX: usize = 8 << 20;
 /// Longest time that a body may take to arrive.
 const BODY_TIME: Duration = Duration::from_secs(30);
 /// What is read of a body that is too large, so that its sender hears why it is refused. Bytes.
 const FORGOTTEN_BYTES_MAX: usize = 64 << 20;
-/// Bodies that are in memory at one time. Others wait for room. KiB.
-const BODIES_KIB_MAX: usize = 512 << 10;
-/// What one name takes of that room. So who sends slowly, and may write nothing, holds up no other name. KiB.
-const BODIES_KIB_OF_NAME: usize = BODIES_KIB_MAX / 4;
-/// Longest wait for that room.
+/// Longest wait for room for a body.
 const ROOM_TIME: Duration = Duration::from_secs(20);
 /// Largest epoch and number of a producer: what JavaScript can count.
 const INTEGER_MAX: u64 = (1 << 53) - 1;
@@ -78,9 +67,8 @@ const UP_TO_DATE: &str = "stream-up-to-date";
 /// What the routes need.
 #[derive(Clone, Debug)]
 pub(crate) struct Gateway {
-    /// As clients of etcd know it.
-    pub(crate) member: Arc<etcd::Member>,
     pub(crate) callers: Arc<Callers>,
+    pub(crate) writers: Writers,
     /// As the sender of the request may use them.
     pub(crate) streams: Streams,
     /// How long a reader waits for the next message before it hears that there is none.
@@ -93,65 +81,16 @@ pub(crate) struct Gateway {
     pub(crate) serves_others: bool,
 }
 
-/// Answers all requests that the gateway lets in.
-#[derive(Debug)]
-pub(crate) struct Site {
-    door: Door,
-    gateway: Gateway,
-    subscriptions: Router,
-    pages: Pages,
-}
+/// The gateway, as the sender of a request may use it.
+impl FromRequestParts<Self> for Gateway {
+    type Rejection = Refusal;
 
-impl Site {
-    pub(crate) fn new(door: Door, gateway: Gateway, pages: Pages) -> Self {
-        let stream = async |gateway: Gateway, request| gateway.stream(request).await;
-        let subscriptions = subscriptions::routes().fallback(stream).with_state(gateway.clone());
-        Self { door, gateway, subscriptions, pages }
-    }
-
-    pub(crate) async fn answer(&self, guest: &Guest, request: Request) -> Response {
-        if let Some(call) = etcd::Call::of(&request) {
-            return call.answer(&self.door, &self.gateway, guest, request).await;
-        }
-        // Each request copies its future several times. Without the box, that of etcd's calls would have 10 kB.
-        Box::pin(self.door.guard(guest, request, async |request, caller| self.found(request, caller).await))
-            .await
-    }
-
-    /// Streams do without axum's router, which would allocate memory for each message.
-    async fn found(&self, mut request: Request, caller: Option<Caller>) -> Response {
-        if request.uri().path().starts_with(SUBSCRIPTIONS) {
-            if let Some(caller) = caller {
-                request.extensions_mut().insert(caller);
-            }
-            return self.subscriptions.clone().oneshot(request).await.unwrap_or_else(|never| match never {});
-        }
-        let of_caller;
-        let gateway = match caller {
-            None => &self.gateway,
-            Some(caller) => match self.gateway.of(&caller).await {
-                Ok(gateway) => {
-                    of_caller = gateway;
-                    &of_caller
-                }
-                Err(refusal) => return refusal.into_response(),
-            },
-        };
-        match request.uri().path() {
-            "/v1/log" => gateway.log(request).await,
-            path if path.len() > STREAMS.len() && path.starts_with(STREAMS) => gateway.stream(request).await,
-            page::LIVE => self.pages.live(gateway, &request).into_response(),
-            page::PRESS => self.pages.press(gateway, request).await.into_response(),
-            path => page::file(request.method(), path).unwrap_or_else(|| {
-                Refusal::new(404, "nothing is here: streams are at /v1/stream/NAME").into_response()
-            }),
+    async fn from_request_parts(parts: &mut Parts, gateway: &Self) -> Result<Self, Refusal> {
+        match parts.extensions.get::<Caller>() {
+            Some(caller) => gateway.of(caller).await,
+            None => Ok(gateway.clone()),
         }
     }
-}
-
-/// Room for bodies: all, or what one name takes of it.
-pub(crate) fn room(is_of_name: bool) -> Arc<Semaphore> {
-    Arc::new(Semaphore::new(if is_of_name { BODIES_KIB_OF_NAME } else { BODIES_KIB_MAX }))
 }
 
 impl Gateway {
@@ -160,7 +99,7 @@ impl Gateway {
         Ok(Self { streams: self.callers.streams(caller).await?, ..self.clone() })
     }
 
-    async fn stream(&self, request: Request) -> Response {
+    pub(crate) async fn stream(&self, request: Request) -> Response {
         let name = match Name::of_path(request.uri().path().strip_prefix(STREAMS).unwrap_or_default()) {
             Ok(name) => name,
             Err(refusal) => return refusal.into_response(),
@@ -185,7 +124,7 @@ impl Gateway {
         answer.unwrap_or_else(IntoResponse::into_response)
     }
 
-    async fn log(&self, request: Request) -> Response {
+    pub(crate) async fn log(&self, request: Request) -> Response {
         let answer = match *request.method() {
             Method::POST => self.append(&Name::log(), request).await,
             Method::GET => self.read_log(request).await,
@@ -228,12 +167,8 @@ impl Gateway {
             let own = Arc::clone(&self.streams.shared.room).acquire_many_owned(kib).await?;
             Ok::<_, AcquireError>([own, Arc::clone(&self.room).acquire_many_owned(kib).await?])
         };
-        match timeout(ROOM_TIME, room).await {
-            Ok(Ok(room)) => Ok(room),
-            _ => {
-                Err(Refusal::new(503, "this gateway has too many messages in memory").with("retry-after", 1))
-            }
-        }
+        let room = timeout(ROOM_TIME, room).await.ok().and_then(Result::ok);
+        room.ok_or_else(|| Refusal::later("this gateway has too many messages in memory"))
     }
 
     async fn create(&self, name: &Name, request: Request) -> Result<Response, Refusal> {
@@ -297,8 +232,8 @@ impl Gateway {
         let append =
             Append { data, count, content_type, seq, numbered, closes, tokens, is_record: to_log, keys };
         let appended = match to_log {
-            true => self.streams.append_to_log(append).await?,
-            false => self.streams.append(name, append).await?,
+            true => self.streams.append_to_log(&self.writers, append).await?,
+            false => self.writers.append(&self.streams, name, append).await?,
         };
         // New data of a producer is 200. All else says by 204 that there is no more to say.
         let is_new = appended.producer.is_some() && !appended.is_repeated && has_data;
@@ -429,13 +364,14 @@ impl Gateway {
         cursor: Option<u64>,
     ) -> Result<Response, Refusal> {
         let until = Instant::now() + self.long_poll;
+        let tell = |page: &Page| {
+            let answer = page_answer(found, page).with("stream-cursor", cursor::after(cursor));
+            answer.with("cache-control", "no-store").done(page.body(found.about.is_json()).into())
+        };
         loop {
             let page = self.streams.read(found, position).await?;
             if page.next > position {
-                let answer = page_answer(found, &page).with("stream-cursor", cursor::after(cursor));
-                return Ok(answer
-                    .with("cache-control", "no-store")
-                    .done(page.body(found.about.is_json()).into()));
+                return Ok(tell(&page));
             }
             position = page.next;
             let nothing = |is_closed| {
@@ -458,13 +394,9 @@ impl Gateway {
                 let next = news.borrow_and_update().after(position);
                 match next {
                     Next::Chunk { fresh, is_last, is_closed } => {
-                        let data = fresh.chunk.between(position, u64::MAX);
+                        let parts = vec![fresh.chunk.between(position, u64::MAX)];
                         let next = fresh.chunk.header.end();
-                        let page =
-                            Page { parts: vec![data], next, is_up_to_date: is_last, is_closed, ..page };
-                        let answer = page_answer(found, &page).with("stream-cursor", cursor::after(cursor));
-                        let body = joined(&page.parts, found.about.is_json());
-                        return Ok(answer.with("cache-control", "no-store").done(body.into()));
+                        return Ok(tell(&Page { parts, next, is_up_to_date: is_last, is_closed, ..page }));
                     }
                     Next::Closed => return Ok(nothing(true)),
                     Next::Read => break,

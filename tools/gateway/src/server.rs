@@ -1,17 +1,6 @@
 //! The sockets: connections, TLS, and their limits.
 
-use std::{
-    convert::Infallible,
-    io,
-    net::SocketAddr,
-    path::Path,
-    pin::pin,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
-    time::Duration,
-};
+use std::{convert::Infallible, io, net::SocketAddr, path::Path, pin::pin, sync::Arc, time::Duration};
 
 use axum::{body::Body, http::Request};
 use futures_util::future::select_all;
@@ -33,7 +22,7 @@ use tokio::{
 };
 use tokio_rustls::TlsAcceptor;
 
-use crate::routes::Site;
+use crate::{door::Guest, site::Site};
 
 /// Connections at one time, if the system allows so many open files. Count.
 const CONNECTIONS_MAX: usize = 20_000;
@@ -90,23 +79,16 @@ pub(crate) async fn serve(
             }
         };
         let Ok(place) = Arc::clone(&places).try_acquire_owned() else {
-            // There is always room for it in a new socket.
-            let _gone = socket.try_write(FULL.as_bytes());
-            if let Ok(place) = Arc::clone(&turned_away).try_acquire_owned() {
-                tokio::spawn(async move {
-                    let _late = timeout(TURNED_AWAY_TIME, take_leave(socket)).await;
-                    drop(place);
-                });
-            }
+            turn_away(socket, &turned_away);
             continue;
         };
         // Answers are small, and somebody waits for each of them.
         let _slower = socket.set_nodelay(true);
         let (server, tls, watcher) = (server.clone(), tls.clone(), goodbye.watcher());
         let (site, guest) = (Arc::clone(&site), Guest::default());
-        let is_known = Arc::clone(&guest.0);
+        let asker = guest.clone();
         let service = service_fn(move |request: Request<Incoming>| {
-            let (site, guest) = (Arc::clone(&site), guest.clone());
+            let (site, guest) = (Arc::clone(&site), asker.clone());
             async move { Ok::<_, Infallible>(site.answer(&guest, request.map(Body::new)).await) }
         });
         tokio::spawn(async move {
@@ -120,7 +102,7 @@ pub(crate) async fn serve(
             let connection = server.serve_connection(TokioIo::new(socket), service);
             let mut connection = pin!(watcher.watch(connection.into_owned()));
             // Whoever breaks a connection off knows it.
-            if timeout(STRANGER_TIME, &mut connection).await.is_err() && is_known.load(Ordering::Relaxed) {
+            if timeout(STRANGER_TIME, &mut connection).await.is_err() && guest.is_welcome() {
                 let _broken = connection.await;
             }
             drop(place);
@@ -128,17 +110,6 @@ pub(crate) async fn serve(
     }
     drop(listeners);
     let _cut = timeout(FAREWELL, goodbye.shutdown()).await;
-}
-
-/// Who is at the other end of a connection. Each of its requests has it.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Guest(Arc<AtomicBool>);
-
-impl Guest {
-    /// A request was let in.
-    pub(crate) fn welcome(&self) {
-        self.0.store(true, Ordering::Relaxed);
-    }
 }
 
 /// A connection, with or without TLS.
@@ -158,11 +129,18 @@ fn server() -> auto::Builder<TokioExecutor> {
     server
 }
 
-/// Closes a connection when the other side has. A request that arrives at a closed socket would take the answer away
-/// from its sender.
-async fn take_leave(mut socket: TcpStream) -> io::Result<()> {
-    socket.shutdown().await?;
-    tokio::io::copy(&mut socket, &mut tokio::io::sink()).await.map(drop)
+/// Says that there is no room, and closes the connection when the other side has. A request that arrives at a closed
+/// socket would take the answer away from its sender.
+fn turn_away(mut socket: TcpStream, places: &Arc<Semaphore>) {
+    // There is always room for it in a new socket.
+    let _gone = socket.try_write(FULL.as_bytes());
+    let Ok(place) = Arc::clone(places).try_acquire_owned() else { return };
+    let leave = async move {
+        let _place = place;
+        socket.shutdown().await?;
+        tokio::io::copy(&mut socket, &mut tokio::io::sink()).await
+    };
+    tokio::spawn(timeout(TURNED_AWAY_TIME, leave));
 }
 
 /// TLS with a certificate and its key, both in PEM files.

@@ -14,7 +14,7 @@ use tokio::{sync::watch, time::timeout_at};
 
 use crate::{
     cursor,
-    feed::{Fresh, News, Next},
+    news::{Fresh, News, Next},
     offset::Offset,
     reading::joined,
     refusal::Refusal,

@@ -2,39 +2,31 @@
 
 use std::{
     collections::HashMap,
-    error::Error,
-    fmt,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex, PoisonError, Weak},
     time::{Duration, Instant},
 };
 
 use bytes::Bytes;
-use sequor_cli::exit;
 use sequor_client::{
-    AppendError, CallError, Client, Compare, Keys, Kv, KvError, OpenError, Query, Relation, Step,
-    Transaction,
-    core::{Failure, OpenFailure},
-    protocol::{KeepAlive, KeyValue, ProducerId, Refusal as Refused, Revision, Transacted},
+    Client, Compare, Keys, Kv, Query, Relation, Step, Transaction,
+    protocol::{KeepAlive, KeyValue, ProducerId, Revision, Transacted},
 };
 use serde::de::DeserializeOwned;
-use tokio::{
-    sync::{Semaphore, mpsc},
-    time::sleep,
-};
+use tokio::sync::{Semaphore, watch};
 
 use crate::{
-    about::About, feed::Feeds, group::Group, keys, keys::Place, name::Name, refusal::Refusal, routes::room,
-    writer::Asked,
+    about::About, chunk::Chunk, group::Group, keys, keys::Place, name::Name, news::News, refusal::Refusal,
+    transaction,
 };
 
 /// The part of its time to live that a stream may live longer, so that not each read has to renew it.
 const SLACK: u32 = 10;
-/// How long a write is tried again when nobody knows what became of it, or when the session is lost that it belongs to.
-const PATIENCE: Duration = Duration::from_secs(20);
-/// Pause before that.
-const PAUSE: Duration = Duration::from_millis(20);
 /// Leases whose last renewal is remembered. Count.
 const RENEWALS_MAX: usize = 10_000;
+/// Bodies that are in memory at one time. Others wait for room. KiB.
+const BODIES_KIB_MAX: usize = 512 << 10;
+/// What one name takes of that room. So who sends slowly, and may write nothing, holds up no other name. KiB.
+const BODIES_KIB_OF_NAME: usize = BODIES_KIB_MAX / 4;
 
 /// All streams of a cluster. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -46,11 +38,10 @@ pub(crate) struct Streams {
 pub(crate) struct Shared {
     pub(crate) client: Client,
     pub(crate) kv: Kv,
-    /// Those that are written to now.
-    pub(crate) writers: Mutex<HashMap<Name, mpsc::Sender<Asked>>>,
-    /// Joins what they write.
+    /// Joins what the writers of streams write.
     pub(crate) group: Group,
-    pub(crate) feeds: Feeds,
+    /// The streams that readers wait for. Each feed ends with its last reader.
+    pub(crate) feeds: Mutex<HashMap<Place, Weak<watch::Sender<News>>>>,
     /// When this gateway has last renewed the lease of a stream.
     renewals: Mutex<HashMap<ProducerId, Instant>>,
     /// Distinguishes the history of the cluster from others. A restored cluster has another one.
@@ -70,18 +61,20 @@ pub(crate) struct Found {
     pub(crate) modified: Revision,
 }
 
+impl Found {
+    /// Reads one of its chunks.
+    pub(crate) fn chunk(&self, item: &KeyValue) -> Result<Chunk, Refusal> {
+        let chunk = Chunk::decode(&item.value.clone().unwrap_or_default(), self.about.is_json());
+        chunk.map_err(|error| Refusal::new(500, format!("{}: {error}", item.key.escape_ascii())))
+    }
+}
+
 impl Streams {
     /// The streams of a cluster with this history.
     pub(crate) fn new(client: Client, history: u64, caller: Option<(Arc<str>, Self)>) -> Self {
-        let kv = client.kv();
-        let (writers, renewals) = (Mutex::default(), Mutex::default());
-        let (group, begin) = Group::new();
-        let room = room(caller.is_some());
-        let feeds = Feeds::default();
-        let shared = Shared { client, kv, writers, group, feeds, renewals, history, room, caller };
-        let streams = Self { shared: Arc::new(shared) };
-        begin(streams.clone());
-        streams
+        let (kv, feeds, renewals) = (client.kv(), Mutex::default(), Mutex::default());
+        let (group, room) = (Group::start(kv.clone()), room(caller.is_some()));
+        Self { shared: Arc::new(Shared { client, kv, group, feeds, renewals, history, room, caller }) }
     }
 
     pub(crate) fn kv(&self) -> &Kv {
@@ -114,7 +107,7 @@ impl Streams {
     /// # Errors
     /// If the cluster does not answer.
     pub(crate) async fn look_as_it_is(&self, name: &Name) -> Result<Option<Found>, Refusal> {
-        let about = self.kv().get(keys::about(name)).await.map_err(|error| unread(&error))?;
+        let about = self.kv().get(keys::about(name)).await.map_err(Refusal::unread)?;
         about.map(|about| found(name, &about)).transpose()
     }
 
@@ -156,7 +149,7 @@ impl Streams {
     /// If the cluster does not answer.
     pub(crate) async fn lives(&self, found: &Found) -> Result<bool, Refusal> {
         let Some(expiry) = &found.about.expiry else { return Ok(true) };
-        let alive = self.kv().get(found.place.alive()).await.map_err(|error| unread(&error))?;
+        let alive = self.kv().get(found.place.alive()).await.map_err(Refusal::unread)?;
         Ok(alive.is_some_and(|alive| alive.lease == Some(ProducerId(expiry.lease))))
     }
 
@@ -211,7 +204,7 @@ impl Streams {
             return Ok(false);
         }
         let alive = self.shared.client.call(KeepAlive { sessions: vec![lease] }).await;
-        let lives = alive.map_err(|error| unread(&error.into()))?.ttls_ms != [0];
+        let lives = alive.map_err(Refusal::unread)?.ttls_ms != [0];
         let mut renewals = renewals();
         if renewals.len() >= RENEWALS_MAX {
             renewals.clear();
@@ -228,28 +221,22 @@ impl Streams {
     /// If the cluster does not answer.
     pub(crate) async fn end(&self, found: &Found) -> Result<(u64, bool), Refusal> {
         let last = Query::new(found.place.data()).descending().limit(1).keys_only();
-        let last = self.kv().range(last).await.map_err(|error| unread(&error))?;
+        let last = self.kv().range(last).await.map_err(Refusal::unread)?;
         let end = last.selection.items.first().and_then(|item| found.place.end(&item.key));
         Ok(end.unwrap_or((found.about.begin(), false)))
     }
 
-    /// Carries out a transaction. It may be sent several times. So it has a condition that does not hold any more once
-    /// it was done, or the second time changes nothing.
-    ///
-    /// # Errors
-    /// If nothing was written, or if that is not known.
-    pub(crate) async fn transact(&self, transaction: Transaction) -> Result<Transacted, Refusal> {
-        let begun = Instant::now();
-        loop {
-            match self.kv().transact(transaction.clone()).await {
-                Ok(done) => return Ok(done),
-                Err(error) if is_final(&error) || begun.elapsed() >= PATIENCE => {
-                    return Err(unwritten(&error));
-                }
-                Err(error) => tracing::debug!("a transaction is sent again: {}", causes(&error)),
-            }
-            sleep(PAUSE).await;
-        }
+    /// See [`transaction::carry_out`].
+    pub(crate) fn transact(
+        &self,
+        transaction: Transaction,
+    ) -> impl Future<Output = Result<Transacted, Refusal>> {
+        transaction::carry_out(self.kv(), transaction)
+    }
+
+    /// The time of the cluster. Milliseconds since 1970.
+    pub(crate) async fn now_ms(&self) -> Result<i64, Refusal> {
+        self.shared.client.time_ms().await.map_err(Refusal::unread)
     }
 
     /// All keys of an interval.
@@ -257,9 +244,14 @@ impl Streams {
     /// # Errors
     /// If the cluster does not answer.
     pub(crate) async fn all(&self, keys: Keys) -> Result<Vec<KeyValue>, Refusal> {
-        let all = self.kv().all(Query::new(keys)).await.map_err(|error| unread(&error))?;
+        let all = self.kv().all(Query::new(keys)).await.map_err(Refusal::unread)?;
         Ok(all.selection.items)
     }
+}
+
+/// Room for bodies: all, or what one name takes of it.
+pub(crate) fn room(is_of_name: bool) -> Arc<Semaphore> {
+    Arc::new(Semaphore::new(if is_of_name { BODIES_KIB_OF_NAME } else { BODIES_KIB_MAX }))
 }
 
 /// How long the lease of a stream lives that may be idle for so long. It is renewed when a part of that time is over,
@@ -274,7 +266,7 @@ pub(crate) fn with_slack(idle: Duration) -> Duration {
 /// 500 if it is none.
 pub(crate) fn found(name: &Name, item: &KeyValue) -> Result<Found, Refusal> {
     let value = item.value.as_ref().map_or(&[][..], Bytes::as_ref);
-    let about: About = serde_json::from_slice(value).map_err(|error| unreadable(item, &error))?;
+    let about: About = serde_json::from_slice(value).map_err(|error| Refusal::unreadable(item, &error))?;
     let place = Place { name: name.clone(), id: about.id };
     Ok(Found { place, about: Arc::new(about), modified: item.modified })
 }
@@ -284,84 +276,6 @@ pub(crate) fn found(name: &Name, item: &KeyValue) -> Result<Found, Refusal> {
 /// # Errors
 /// 500 if it is none.
 pub(crate) fn postcard_value<T: DeserializeOwned>(item: &KeyValue) -> Result<T, Refusal> {
-    postcard::from_bytes(item.value.as_deref().unwrap_or_default()).map_err(|error| unreadable(item, &error))
-}
-
-/// What to tell if the value of a key has another form than it should.
-pub(crate) fn unreadable(item: &KeyValue, error: &dyn fmt::Display) -> Refusal {
-    let key = item.key.escape_ascii();
-    Refusal::new(500, format!("the key {key} cannot be read: a newer gateway may have written it: {error}"))
-}
-
-/// What to tell if keys cannot be read. Nothing was changed.
-pub(crate) fn unread(error: &KvError) -> Refusal {
-    if let Some(missing) = refused(error).and_then(Refusal::not_allowed) {
-        return missing;
-    }
-    tracing::warn!("cannot read: {}", causes(error));
-    Refusal::new(503, format!("the cluster does not answer: {}", causes(error))).with("retry-after", 1)
-}
-
-/// What the brokers have refused.
-fn refused(error: &KvError) -> Option<&Refused> {
-    match error {
-        KvError::Write(AppendError::Failed(Failure::Refused(refused)))
-        | KvError::Read(CallError::Refused(refused))
-        | KvError::Session(OpenError::Failed(OpenFailure::Refused(refused))) => Some(refused),
-        _ => None,
-    }
-}
-
-/// Whether the brokers refuse what a transaction asks for, and not only this attempt.
-fn is_final(error: &KvError) -> bool {
-    let refused = refused(error);
-    refused.is_some_and(|refused| {
-        matches!(
-            refused,
-            Refused::TooLarge { .. }
-                | Refused::KeyTwice { .. }
-                | Refused::Guarded { .. }
-                | Refused::Malformed { .. }
-                | Refused::NoSuchLease { .. }
-                | Refused::Unsupported { .. }
-                | Refused::OtherLineage { .. }
-                | Refused::NotAllowed { .. }
-                | Refused::NoRoom { .. }
-                | Refused::Administrator { .. }
-        )
-    })
-}
-
-/// What to tell if a call that changes something failed.
-pub(crate) fn uncalled(error: CallError) -> Refusal {
-    unwritten(&match error {
-        CallError::Unknown { last, source } => KvError::Write(AppendError::Unknown { last, source }),
-        other => other.into(),
-    })
-}
-
-/// What to tell if a transaction failed.
-pub(crate) fn unwritten(error: &KvError) -> Refusal {
-    if let Some(missing) = refused(error).and_then(Refusal::not_allowed) {
-        return missing;
-    }
-    tracing::warn!("cannot write: {}", causes(error));
-    match refused(error) {
-        Some(refused @ Refused::Guarded { .. }) => Refusal::new(423, format!("nothing was stored: {refused}")),
-        Some(refused @ Refused::Retired) => Refusal::new(410, format!("nothing was stored: {refused}")),
-        Some(refused @ Refused::NoRoom { .. }) => Refusal::new(413, refused.to_string()),
-        Some(Refused::TooLarge { .. }) => Refusal::new(413, format!("this is too large: {}", causes(error))),
-        _ if error.outcome().is_unknown() => Refusal::new(
-            503,
-            "it is not known whether this was stored: the cluster has not answered in time. Send it again with the same \
-             Producer-Seq, and it is stored once",
-        )
-        .with("retry-after", 1),
-        _ => Refusal::new(503, format!("nothing was stored: {}", causes(error))).with("retry-after", 1),
-    }
-}
-
-/// An error with all its causes.
-pub(crate) fn causes(error: &(dyn Error + 'static)) -> String {
-    [vec![error.to_string()], exit::causes(error)].concat().join(": ")
+    postcard::from_bytes(item.value.as_deref().unwrap_or_default())
+        .map_err(|error| Refusal::unreadable(item, &error))
 }

@@ -11,142 +11,60 @@
 //! can be any number of gateways, and each can die at any moment.
 
 use std::{
-    collections::VecDeque,
-    sync::{Arc, PoisonError},
+    collections::{HashMap, VecDeque},
+    sync::{Arc, Mutex, PoisonError},
     time::Duration,
 };
 
-use bytes::Bytes;
-use sequor_client::{Compare, protocol::Token};
+use sequor_client::Compare;
 use tokio::{
     sync::{mpsc, oneshot},
     time::timeout,
 };
 
 use crate::{
-    chunk::Numbered,
+    append::{Answer, Append, Asked, next_together},
     known::{Known, Written},
     name::Name,
-    offset::Offset,
-    parts::PART_BYTES_MAX,
     refusal::Refusal,
     rights::Rights,
     streams::Streams,
 };
 
-/// Largest body of a request. The official producers join messages up to a MiB. Bytes.
-pub(crate) const BODY_BYTES_MAX: usize = 8 << 20;
 /// Requests that wait for one stream. Others wait for a place. Count.
 const WAITING_MAX: usize = 4096;
-/// What a chunk has of each request beside its data and its producer, at most. Bytes.
-const REQUEST_BYTES: usize = 64;
 /// How long a writer stays when nobody writes.
 const IDLE: Duration = Duration::from_secs(30);
 
-/// What somebody wants to add to a stream.
-#[derive(Clone, Debug)]
-pub(crate) struct Append {
-    /// JSON messages are joined by commas.
-    pub(crate) data: Bytes,
-    /// Messages, or bytes.
-    pub(crate) count: u64,
-    /// Without data, none is needed.
-    pub(crate) content_type: Option<String>,
-    /// `Stream-Seq`.
-    pub(crate) seq: Option<String>,
-    pub(crate) numbered: Option<Numbered>,
-    pub(crate) closes: bool,
-    /// `Fencing-Token`.
-    pub(crate) tokens: Vec<Token>,
-    /// It goes to the log.
-    pub(crate) is_record: bool,
-    /// The key of each record, or nothing.
-    pub(crate) keys: Vec<Bytes>,
-}
+/// The writers of the streams that are written to now. Cheap to clone.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Writers(Arc<Mutex<HashMap<Name, mpsc::Sender<Asked>>>>);
 
-impl Append {
-    /// The size of its data and its keys. Bytes.
-    pub(crate) fn bytes(&self) -> usize {
-        self.data.len() + self.keys.iter().map(Bytes::len).sum::<usize>()
-    }
-}
-
-/// An append that is in the stream.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Appended {
-    /// The place behind it.
-    pub(crate) next: Offset,
-    pub(crate) is_closed: bool,
-    /// It was there before.
-    pub(crate) is_repeated: bool,
-    /// The epoch and the last number of its producer.
-    pub(crate) producer: Option<(u64, u64)>,
-}
-
-pub(crate) type Answer = Result<Appended, Refusal>;
-
-/// An append, and who waits for its outcome. Small, because each queue has room for some before any has come.
-#[derive(Debug)]
-pub(crate) struct Asked {
-    pub(crate) append: Box<Append>,
-    /// The streams, as the sender may use them.
-    streams: Streams,
-    reply: oneshot::Sender<Answer>,
-}
-
-impl Asked {
-    /// Whether both can be written at once. Records have one author, and each of them has only its own tokens.
-    fn goes_with(&self, other: &Self, rights: &Rights) -> bool {
-        let epoch = |asked: &Self| asked.append.numbered.as_ref().map(|one| one.epoch);
-        let can_share = |asked: &Self| rights.can_share(asked.streams.caller());
-        match self.append.is_record {
-            true => {
-                self.is_of(other) && self.append.tokens == other.append.tokens && epoch(self) == epoch(other)
-            }
-            false => self.is_of(other) || can_share(self) && can_share(other),
-        }
-    }
-
-    /// Whether both are of one name.
-    fn is_of(&self, other: &Self) -> bool {
-        Arc::ptr_eq(&self.streams.shared, &other.streams.shared)
-    }
-
-    fn bytes(&self) -> usize {
-        let producer = self.append.numbered.as_ref().map_or(0, |one| one.producer.len());
-        self.append.bytes() + producer + REQUEST_BYTES
-    }
-}
-
-impl Streams {
+impl Writers {
     /// Adds to a stream, together with all others who do at this moment.
     ///
     /// # Errors
     /// Why it was not added, or why that is not known.
-    pub(crate) async fn append(&self, name: &Name, append: Append) -> Answer {
+    pub(crate) async fn append(&self, streams: &Streams, name: &Name, append: Append) -> Answer {
         let (reply, answer) = oneshot::channel();
-        let mut asked = Asked { append: Box::new(append), streams: self.clone(), reply };
+        let mut asked = Asked { append: Box::new(append), streams: streams.clone(), reply };
         // A writer that has just ended gives the request back.
-        while let Err(returned) = self.writer(name).send(asked).await {
+        while let Err(returned) = self.writer(streams.keeper(), name).send(asked).await {
             asked = returned.0;
         }
-        answer.await.unwrap_or_else(|_| {
-            Err(Refusal::new(503, "this gateway stops: ask again").with("retry-after", 1))
-        })
+        answer.await.unwrap_or_else(|_| Err(Refusal::later("this gateway stops: ask again")))
     }
 
     /// All callers share the writer of a stream, so that they do not hold each other up.
-    fn writer(&self, name: &Name) -> mpsc::Sender<Asked> {
-        let keeper = self.keeper();
-        let mut writers = keeper.shared.writers.lock().unwrap_or_else(PoisonError::into_inner);
+    fn writer(&self, keeper: &Streams, name: &Name) -> mpsc::Sender<Asked> {
+        let mut writers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(writer) = writers.get(name).filter(|writer| !writer.is_closed()) {
             return writer.clone();
         }
         let (sender, queue) = mpsc::channel(WAITING_MAX);
         writers.insert(name.clone(), sender.clone());
         let (keeper, name, rights) = (keeper.clone(), name.clone(), Rights::default());
-        let writer = Writer { keeper, name, known: None, rights };
-        tokio::spawn(writer.run(queue));
+        tokio::spawn(Writer { keeper, name, known: None, rights }.run(queue, self.clone()));
         sender
     }
 }
@@ -161,7 +79,7 @@ struct Writer {
 }
 
 impl Writer {
-    async fn run(mut self, mut queue: mpsc::Receiver<Asked>) {
+    async fn run(mut self, mut queue: mpsc::Receiver<Asked>, all: Writers) {
         let mut waiting = VecDeque::new();
         loop {
             if waiting.is_empty() {
@@ -183,7 +101,7 @@ impl Writer {
             // On the heap, so that a writer takes little room while it waits.
             Box::pin(self.serve(&mut waiting)).await;
         }
-        let mut writers = self.keeper.shared.writers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut writers = all.0.lock().unwrap_or_else(PoisonError::into_inner);
         if writers.get(&self.name).is_some_and(mpsc::Sender::is_closed) {
             writers.remove(&self.name);
         }
@@ -261,22 +179,4 @@ impl Writer {
             }
         }
     }
-}
-
-/// Takes the first request that waits, and all that can be written with it. Requests of a producer stay in order.
-fn next_together(waiting: &mut VecDeque<Asked>, rights: &Rights) -> Vec<Asked> {
-    let (mut next, mut others, mut bytes) = (Vec::new(), VecDeque::new(), 0);
-    for asked in waiting.drain(..) {
-        let fits = next.first().is_none_or(|first| bytes <= PART_BYTES_MAX && asked.goes_with(first, rights));
-        if fits {
-            bytes += asked.bytes() + rights.bytes(asked.streams.caller());
-        }
-        if fits && (next.is_empty() || bytes <= PART_BYTES_MAX) {
-            next.push(asked);
-        } else {
-            others.push_back(asked);
-        }
-    }
-    *waiting = others;
-    next
 }

@@ -34,7 +34,7 @@ use super::{
     },
     wire::of_json,
 };
-use crate::streams::causes;
+use crate::refusal::causes;
 
 /// The lock.
 const GATEWAYS: &str = "streams/gateways";

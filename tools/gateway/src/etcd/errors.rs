@@ -3,7 +3,7 @@
 use sequor_client::{CallError, KvError, TailError, protocol::Refusal};
 use tonic::{Code, Status};
 
-use crate::streams::causes;
+use crate::refusal::causes;
 
 pub(super) type Result<T> = std::result::Result<T, Status>;
 

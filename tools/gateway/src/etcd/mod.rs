@@ -43,7 +43,10 @@ use self::{
     messages::{AuthStatusResponse, AuthenticateRequest, AuthenticateResponse, Empty, Header},
     wire::{Form, Message, Messages},
 };
-use crate::{door::Door, routes::Gateway, server::Guest};
+use crate::{
+    door::{Door, Guest},
+    routes::Gateway,
+};
 
 /// The version of etcd whose API this is. Clients parse it as three numbers.
 const VERSION: &str = "3.7.0";
@@ -122,6 +125,7 @@ impl Call {
         self,
         door: &Door,
         gateway: &Gateway,
+        member: &Arc<Member>,
         guest: &Guest,
         mut request: Request,
     ) -> Response {
@@ -130,7 +134,9 @@ impl Call {
         if !is_grpc && let Err(refusal) = door.is_open_to(&mut request) {
             return refusal.into_response();
         }
-        let own = Asker::of(gateway, request.headers());
+        let needs_leader =
+            ["hasleader", "grpc-metadata-hasleader"].iter().any(|name| request.headers().contains_key(*name));
+        let own = Asker { kv: gateway.streams.kv().clone(), member: Arc::clone(member), needs_leader };
         let Asked::Method(form, name) = self.0 else {
             return Box::pin(cluster::page(own, request.uri())).await;
         };
@@ -142,7 +148,7 @@ impl Call {
                 let door = door.clone();
                 Box::pin(form.unary(request, |asked| authenticate(own, door, asked))).await
             }
-            name => match asker(door, gateway, request.headers()).await {
+            name => match asker(own, door, gateway, request.headers()).await {
                 Ok(asker) => {
                     guest.welcome();
                     Exchange { asker, form, request }.method(name, door.has_tokens()).await
@@ -153,16 +159,17 @@ impl Call {
     }
 }
 
-/// Who has sent a request, if it may come in.
-async fn asker(door: &Door, gateway: &Gateway, headers: &HeaderMap) -> Result<Asker> {
+/// Who has sent a request, if it may come in. `own` has the rights of the gateway.
+async fn asker(own: Asker, door: &Door, gateway: &Gateway, headers: &HeaderMap) -> Result<Asker> {
     if !door.has_tokens() {
-        return Ok(Asker::of(gateway, headers));
+        return Ok(own);
     }
     let token = headers.get("token").or_else(|| headers.get(header::AUTHORIZATION));
     let token = token.and_then(|token| token.to_str().ok()).ok_or_else(|| invalid("user name is empty"))?;
     let caller = door.owner(token.strip_prefix("Bearer ").unwrap_or(token));
     let caller = caller.ok_or_else(|| error(Code::Unauthenticated, "invalid auth token"))?;
-    Ok(Asker::of(&Box::pin(gateway.of(&caller)).await.map_err(|_| no_leader())?, headers))
+    let streams = Box::pin(gateway.callers.streams(&caller)).await.map_err(|_| no_leader())?;
+    Ok(Asker { kv: streams.kv().clone(), ..own })
 }
 
 /// A user is a name of the gateway's file, and its password is that name's token. So each gateway knows each token.
@@ -186,12 +193,6 @@ struct Asker {
 }
 
 impl Asker {
-    fn of(gateway: &Gateway, headers: &HeaderMap) -> Self {
-        let needs_leader =
-            ["hasleader", "grpc-metadata-hasleader"].iter().any(|name| headers.contains_key(*name));
-        Self { kv: gateway.streams.kv().clone(), member: Arc::clone(&gateway.member), needs_leader }
-    }
-
     fn client(&self) -> &Client {
         self.kv.client()
     }

@@ -3,11 +3,7 @@
 use sequor_client::{Keys, Step, Transaction, protocol::Token};
 
 use super::{BlockId, Change, Known};
-use crate::{
-    producer::Block,
-    refusal::Refusal,
-    streams::{Streams, uncalled},
-};
+use crate::{producer::Block, refusal::Refusal, streams::Streams};
 
 /// Chunks behind the last summary. Count.
 const CHUNKS_MAX: usize = 64;
@@ -115,7 +111,7 @@ impl Known {
         // In the name of the producer, because it may be the one that is guarded.
         let Some((epoch, mut author)) = self.author.take() else { return Ok(false) };
         let done = author.write(&streams.shared.client, transaction, tokens.to_vec()).await;
-        let Some(done) = done.map_err(uncalled)? else { return Ok(false) };
+        let Some(done) = done.map_err(Refusal::uncalled)? else { return Ok(false) };
         self.author = Some((epoch, author));
         Ok(done.unmet.is_none())
     }

@@ -72,6 +72,13 @@ impl<K: Clone + Eq + Hash + Send + 'static> Audiences<K> {
     }
 }
 
+/// A line for pages.
+pub(super) fn line(value: &impl serde::Serialize) -> Bytes {
+    let mut line = serde_json::to_vec(value).expect("it has a JSON form");
+    line.push(b'\n');
+    line.into()
+}
+
 #[cfg(test)]
 mod tests {
     use std::future::pending;

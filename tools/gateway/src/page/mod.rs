@@ -108,10 +108,3 @@ fn lines(mut told: watch::Receiver<Bytes>) -> impl Stream<Item = Bytes> {
         Some((line, told))
     })
 }
-
-/// A line for pages.
-fn line(value: &impl serde::Serialize) -> Bytes {
-    let mut line = serde_json::to_vec(value).expect("it has a JSON form");
-    line.push(b'\n');
-    line.into()
-}

@@ -11,7 +11,7 @@ use axum::{
 };
 use sequor_cli::local::dev::{self, Press};
 
-use super::{Pages, line};
+use super::{Pages, audience::line};
 use crate::{
     answer::Answer,
     refusal::Refusal,

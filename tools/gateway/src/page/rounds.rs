@@ -14,7 +14,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::line;
+use super::audience::line;
 
 /// Longest wait for `dev`.
 const PATIENCE: Duration = Duration::from_secs(1);

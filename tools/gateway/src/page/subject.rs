@@ -18,7 +18,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::line;
+use super::audience::line;
 
 /// Pause between a change and the next look.
 const PAUSE: Duration = Duration::from_millis(400);

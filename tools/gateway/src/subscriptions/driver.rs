@@ -14,13 +14,14 @@ use tokio::{
     time::{Instant, sleep_until},
 };
 
-use super::{Kind, Subscription, Wanted, all_keys, key, webhook::Address};
+use super::{Kind, Subscription, Wanted, key, missing, webhook::Address};
 use crate::{
+    append::Append,
     duty::Duty,
     name::Name,
-    refusal::Refusal,
-    streams::{Streams, unread},
-    writer::Append,
+    refusal::{Refusal, causes},
+    streams::Streams,
+    writer::Writers,
 };
 
 /// The duty of one gateway.
@@ -39,9 +40,10 @@ const RETRY_MS_MAX: i64 = 60_000;
 const LOOK: Duration = Duration::from_secs(30);
 
 /// Wakes workers as long as this gateway runs.
-pub(crate) async fn drive(streams: Streams, serves_others: bool) {
-    let work = move |streams| async move {
-        Driver { streams, serves_others, known: BTreeMap::new(), sent: JoinSet::new() }.run().await
+pub(crate) async fn drive(streams: Streams, writers: Writers, serves_others: bool) {
+    let work = |streams| {
+        let (known, sent) = Default::default();
+        Driver { streams, writers: writers.clone(), serves_others, known, sent }.run()
     };
     WAKING.attend(streams, work).await;
 }
@@ -49,6 +51,7 @@ pub(crate) async fn drive(streams: Streams, serves_others: bool) {
 /// What the gateway that wakes workers knows.
 struct Driver {
     streams: Streams,
+    writers: Writers,
     serves_others: bool,
     known: BTreeMap<String, Known>,
     /// Webhooks on their way. They end with the lock.
@@ -66,26 +69,27 @@ struct Known {
 }
 
 impl Driver {
-    async fn run(&mut self) -> Result<(), String> {
+    async fn run(mut self) -> Result<(), String> {
         let kv = self.streams.kv().clone();
-        let told = |error: &(dyn std::error::Error + 'static)| crate::streams::causes(error);
         let watch = async |keys: Keys, snapshot: bool| -> Result<Watcher, String> {
             let watch = Watch::new(keys);
-            kv.watch(if snapshot { watch.with_snapshot() } else { watch }).await.map_err(|error| told(&error))
+            kv.watch(if snapshot { watch.with_snapshot() } else { watch })
+                .await
+                .map_err(|error| causes(&error))
         };
         // What comes from now on is heard. What was there before is looked for once.
         let mut data = watch(Keys::prefix("streams/data/"), false).await?;
-        let mut subscriptions = watch(all_keys(), true).await?;
+        let mut subscriptions = watch(Keys::prefix(WAKING.keys), true).await?;
         loop {
             let due =
                 self.known.values().map(|known| known.due).min().unwrap_or_else(|| Instant::now() + LOOK);
             tokio::select! {
-                told_of = subscriptions.next() => match told_of.map_err(|error| told(&error))? {
+                told_of = subscriptions.next() => match told_of.map_err(|error| causes(&error))? {
                     Watched::Begin => self.known.clear(),
                     Watched::Until(_) => {}
                     Watched::Changed(changed) => self.take(&changed.now.key, changed.now.value.as_ref()).await,
                 },
-                new = data.next() => match new.map_err(|error| told(&error))? {
+                new = data.next() => match new.map_err(|error| causes(&error))? {
                     Watched::Begin => return Err("changes were compacted before they were seen".to_owned()),
                     Watched::Until(_) => {}
                     Watched::Changed(changed) => self.notice(&changed.now.key).await,
@@ -159,26 +163,8 @@ impl Driver {
     /// How long there is nothing to do.
     async fn try_to_look(&mut self, id: &str, name: Option<&str>) -> Result<Duration, Refusal> {
         let now_ms = self.streams.now_ms().await?;
-        let changed = self.streams.change(id, |subscription, followed| {
-            if let Some(name) = name
-                && subscription.wanted.has(name)
-            {
-                subscription.follow(name, None, false)?;
-            }
-            if subscription
-                .wake
-                .as_ref()
-                .is_some_and(|wake| wake.until_ms.is_some_and(|until| until <= now_ms))
-            {
-                subscription.wake = None;
-            }
-            let is_new = name.is_some_and(|name| followed.iter().all(|one| one.path != name));
-            // Of a stream that was not followed before, the end is known the next time.
-            if subscription.wake.is_none() && !is_new && followed.iter().any(|one| one.has_pending) {
-                subscription.wake(followed);
-            }
-            Ok(is_new && subscription.cursors.contains_key(name.unwrap_or_default()))
-        });
+        let changed =
+            self.streams.change(id, |subscription, followed| subscription.look(name, followed, now_ms));
         let (is_new, subscription, followed) = match changed.await {
             Err(refusal) if refusal.status() == 404 => return Ok(LOOK),
             changed => changed?,
@@ -194,7 +180,7 @@ impl Driver {
         match &subscription.wanted.kind {
             Kind::PullWake(wake_stream) => {
                 let pending = followed.iter().find(|one| one.has_pending).map(|one| one.path.clone());
-                self.streams.tell(&subscription, wake_stream, pending.unwrap_or_default(), now_ms).await?;
+                self.tell(&subscription, wake_stream, pending.unwrap_or_default(), now_ms).await?;
                 Ok(LOOK)
             }
             Kind::Webhook(url) => {
@@ -202,7 +188,7 @@ impl Driver {
                 if wait > 0 {
                     return Ok(Duration::from_millis(wait.unsigned_abs()));
                 }
-                let known = self.known.get_mut(id).ok_or_else(super::missing)?;
+                let known = self.known.get_mut(id).ok_or_else(missing)?;
                 let this = Some((subscription.generation, subscription.failures));
                 if known.sending != this {
                     known.sending = this;
@@ -226,13 +212,6 @@ impl Driver {
             }
         }
     }
-}
-
-impl Streams {
-    /// The time of the cluster. Milliseconds since 1970.
-    pub(super) async fn now_ms(&self) -> Result<i64, Refusal> {
-        self.shared.client.time_ms().await.map_err(|error| unread(&error.into()))
-    }
 
     /// Writes a wake into its stream. If this gateway dies in between, it is written again.
     async fn tell(
@@ -244,19 +223,10 @@ impl Streams {
     ) -> Result<(), Refusal> {
         let (id, generation) = (&subscription.id, subscription.generation);
         let event = json!({"type": "wake", "subscription_id": id, "stream": stream, "generation": generation, "ts": ts});
-        let append = Append {
-            data: event.to_string().into(),
-            count: 1,
-            content_type: Some("application/json".to_owned()),
-            seq: None,
-            numbered: None,
-            closes: false,
-            tokens: Vec::new(),
-            is_record: false,
-            keys: Vec::new(),
-        };
-        self.append(&Name::new(wake_stream)?, append).await?;
-        let changed = self.change(id, |now, _| {
+        let content_type = Some("application/json".to_owned());
+        let append = Append { data: event.to_string().into(), count: 1, content_type, ..Append::default() };
+        self.writers.append(&self.streams, &Name::new(wake_stream)?, append).await?;
+        let changed = self.streams.change(id, |now, _| {
             if let Some(wake) = now.wake.as_mut().filter(|_| now.generation == generation) {
                 wake.is_told = true;
             }
@@ -264,7 +234,9 @@ impl Streams {
         });
         changed.await.map(|_| ())
     }
+}
 
+impl Streams {
     /// Sends a webhook, and takes its answer.
     async fn deliver(
         &self,

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 use crate::{
     refusal::Refusal,
-    streams::{Streams, postcard_value, unread, unreadable, unwritten},
+    streams::{Streams, postcard_value},
 };
 
 /// Where they lie.
@@ -43,10 +43,10 @@ impl Streams {
         loop {
             // They are the gateway's, whoever asks.
             let kv = self.keeper().kv();
-            if let Some(item) = kv.get(KEY).await.map_err(|error| unread(&error))? {
+            if let Some(item) = kv.get(KEY).await.map_err(Refusal::unread)? {
                 let written: Written = postcard_value(&item)?;
                 let signing = Ed25519KeyPair::from_pkcs8(&written.signing);
-                let signing = signing.map_err(|error| unreadable(&item, &error))?;
+                let signing = signing.map_err(|error| Refusal::unreadable(&item, &error))?;
                 return Ok(Keyring { signing, tokens: hmac::Key::new(hmac::HMAC_SHA256, &written.tokens) });
             }
             let unlucky = |_| Refusal::new(500, "this machine gives no random numbers");
@@ -55,7 +55,7 @@ impl Streams {
             let written = Written { signing: signing.as_ref().to_vec(), tokens };
             let value = postcard::to_stdvec(&written).expect("secrets have a postcard form");
             // Another gateway may do the same. One of them is first.
-            kv.create(KEY, value).await.map_err(|error| unwritten(&error))?;
+            kv.create(KEY, value).await.map_err(Refusal::unwritten)?;
         }
     }
 }

@@ -29,7 +29,7 @@ use crate::{
     name::Name,
     offset::Offset,
     refusal::Refusal,
-    streams::{Found, Streams, unread, unwritten},
+    streams::{Found, Streams},
 };
 
 pub(crate) use self::{driver::drive, routes::routes};
@@ -131,10 +131,6 @@ fn key(id: &str) -> Bytes {
     format!("streams/subscriptions/{id}").into()
 }
 
-fn all_keys() -> Keys {
-    Keys::prefix("streams/subscriptions/")
-}
-
 fn missing() -> Refusal {
     Refusal::coded(404, "SUBSCRIPTION_NOT_FOUND", "there is no such subscription")
 }
@@ -157,6 +153,21 @@ impl Subscription {
         cursor.is_explicit |= is_explicit;
         cursor.is_matched |= !is_explicit;
         Ok(())
+    }
+
+    /// Ends a wake whose lease is over, and begins one if something is new. `name` is a stream that has news. Whether
+    /// that one is followed from now on.
+    fn look(&mut self, name: Option<&str>, followed: &[Followed], now_ms: i64) -> Result<bool, Refusal> {
+        if let Some(name) = name.filter(|name| self.wanted.has(name)) {
+            self.follow(name, None, false)?;
+        }
+        self.wake.take_if(|wake| wake.until_ms.is_some_and(|until| until <= now_ms));
+        let is_new = name.is_some_and(|name| followed.iter().all(|one| one.path != name));
+        // Of a stream that was not followed before, the end is known the next time.
+        if self.wake.is_none() && !is_new && followed.iter().any(|one| one.has_pending) {
+            self.wake(followed);
+        }
+        Ok(is_new && self.cursors.contains_key(name.unwrap_or_default()))
     }
 
     /// Begins a wake.
@@ -244,7 +255,7 @@ fn is_of_another(one: &str, other: &str) -> bool {
 
 impl Streams {
     async fn subscription(&self, id: &str) -> Result<Option<(Subscription, Revision)>, Refusal> {
-        let Some(item) = self.kv().get(key(id)).await.map_err(|error| unread(&error))? else {
+        let Some(item) = self.kv().get(key(id)).await.map_err(Refusal::unread)? else {
             return Ok(None);
         };
         let read = serde_json::from_slice(item.value.as_deref().unwrap_or_default());
@@ -257,7 +268,7 @@ impl Streams {
     async fn replace(&self, subscription: &Subscription, modified: Revision) -> Result<bool, Refusal> {
         let value = serde_json::to_vec(subscription).expect("it has string keys");
         let swap = self.kv().update(key(&subscription.id), value, modified).await;
-        Ok(matches!(swap.map_err(|error| unwritten(&error))?, Swap::Done { .. }))
+        Ok(matches!(swap.map_err(Refusal::unwritten)?, Swap::Done { .. }))
     }
 
     /// Changes a subscription: as it is now, whatever others do meanwhile.
@@ -319,7 +330,7 @@ impl Streams {
     async fn matching(&self, pattern: &str) -> Result<Vec<String>, Refusal> {
         let prefix = "streams/about/";
         let query = Query::new(Keys::prefix(format!("{prefix}{}", glob::beginning(pattern)))).keys_only();
-        let all = self.kv().all(query).await.map_err(|error| unread(&error))?.selection.items;
+        let all = self.kv().all(query).await.map_err(Refusal::unread)?.selection.items;
         let names = all.iter().filter_map(|item| str::from_utf8(&item.key).ok()?.strip_prefix(prefix));
         Ok(names.filter(|name| glob::matches(pattern, name)).map(str::to_owned).collect())
     }

@@ -19,7 +19,6 @@ use crate::{
     name::Name,
     refusal::Refusal,
     routes::{Gateway, origin},
-    streams::unwritten,
 };
 
 /// Longest id of a subscription, and longest text in one. Bytes.
@@ -175,7 +174,7 @@ async fn create(gateway: Gateway, Path(id): Path<String>, request: Request) -> R
             }
         }
         let value = serde_json::to_vec(&new).expect("it has string keys");
-        let created = streams.kv().create(key(&id), value).await.map_err(|error| unwritten(&error))?;
+        let created = streams.kv().create(key(&id), value).await.map_err(Refusal::unwritten)?;
         if matches!(created, Swap::Done { .. }) {
             let shown = new.shown(&streams.followed(&new).await?, &key_id);
             return Ok((StatusCode::CREATED, Json(shown)).into_response());
@@ -190,7 +189,7 @@ async fn show(gateway: Gateway, Path(id): Path<String>) -> Result<Response, Refu
 }
 
 async fn remove(gateway: Gateway, Path(id): Path<String>) -> Result<StatusCode, Refusal> {
-    gateway.streams.kv().delete(Keys::One(key(&id))).await.map_err(|error| unwritten(&error))?;
+    gateway.streams.kv().delete(Keys::One(key(&id))).await.map_err(Refusal::unwritten)?;
     Ok(StatusCode::NO_CONTENT)
 }
 
