@@ -10,12 +10,13 @@ use sequor_client::{
 use crate::{
     calendar::CalendarError,
     due::{Due, Progress, Refused},
+    keys::{due_of, key, next, read, time, unchanged, value},
     schedule::{Interrupted, LATE_MS, Outcome, Schedule},
-    schedules::{ScheduleError, Schedules, due_of, key, next, read, time, unchanged, value},
+    schedules::{ScheduleError, Schedules},
 };
 
 /// Due times that one transaction decides about. Count.
-pub(crate) const TOGETHER_MAX: usize = 100;
+const TOGETHER_MAX: usize = 100;
 
 /// What was decided: [`Schedules::decide`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -53,50 +54,10 @@ impl Schedules {
                     None => continue,
                 }
             }
-            let has_come = schedule.next_ms <= now_ms;
-            let mut is_busy = busy.contains(&name);
-            let mut begun = BTreeSet::new();
-            if has_come {
-                begun = self.begun(&name, schedule.next_ms, now_ms, is_busy).await?;
-            }
-            while schedule.next_ms <= now_ms {
-                let mut step = lock.transaction().when(unchanged(&name, revision));
-                for _ in 0..TOGETHER_MAX {
-                    let due_ms = schedule.next_ms;
-                    if due_ms > now_ms {
-                        break;
-                    }
-                    match schedule.after(due_ms) {
-                        Ok(next_ms) => schedule.next_ms = next_ms,
-                        // Somebody with newer time zones has made it. The others go on.
-                        Err(error) => {
-                            decided.unknown.push((name.clone(), error));
-                            break;
-                        }
-                    }
-                    if begun.contains(&due_ms) {
-                        continue;
-                    }
-                    let time = |kind| time(kind, &name, due_ms);
-                    step = step.then(match schedule.skips(due_ms, now_ms, is_busy) {
-                        Some(outcome) => Step::put(time("done"), value(&outcome)),
-                        None => {
-                            is_busy = true;
-                            Step::put(time("open"), value(&Progress::new(schedule.next_ms)))
-                        }
-                    });
-                }
-                if decided.unknown.last().is_some_and(|(unknown, _)| *unknown == name) {
-                    break;
-                }
-                step = step.then(Step::put(next(&name), value(&schedule.next_ms)));
-                let done = self.kv.transact(step).await?;
-                match done.unmet {
-                    None => revision = done.revision,
-                    Some(unmet) if unmet.compare == 0 => return Err(LockError::Lost.into()),
-                    // Somebody has changed or removed it. The next look sees that.
-                    Some(_) => break,
-                }
+            match self.open_due(lock, &name, &mut schedule, revision, now_ms, busy.contains(&name)).await {
+                // Somebody with newer time zones has made it. The others go on.
+                Err(ScheduleError::Calendar(error)) => decided.unknown.push((name, error)),
+                opened => opened?,
             }
             if schedule.next_ms > now_ms {
                 decided.next_ms =
@@ -104,6 +65,48 @@ impl Schedules {
             }
         }
         Ok(decided)
+    }
+
+    /// Opens or skips the due times of one schedule that have come, and moves its next one.
+    async fn open_due(
+        &self,
+        lock: &Lock,
+        name: &str,
+        schedule: &mut Schedule,
+        mut revision: Revision,
+        now_ms: i64,
+        mut is_busy: bool,
+    ) -> Result<(), ScheduleError> {
+        if schedule.next_ms > now_ms {
+            return Ok(());
+        }
+        let begun = self.begun(name, schedule.next_ms, now_ms, is_busy).await?;
+        while schedule.next_ms <= now_ms {
+            let mut step = lock.transaction().when(unchanged(name, revision));
+            for _ in 0..TOGETHER_MAX {
+                let due_ms = schedule.next_ms;
+                if due_ms > now_ms {
+                    break;
+                }
+                schedule.next_ms = schedule.after(due_ms)?;
+                if begun.contains(&due_ms) {
+                    continue;
+                }
+                let time = |kind| time(kind, name, due_ms);
+                step = step.then(match schedule.skips(due_ms, now_ms, is_busy) {
+                    Some(outcome) => Step::put(time("done"), value(&outcome)),
+                    None => {
+                        is_busy = true;
+                        Step::put(time("open"), value(&Progress::new(schedule.next_ms)))
+                    }
+                });
+            }
+            let step = step.then(Step::put(next(name), value(&schedule.next_ms)));
+            // Else somebody has changed or removed it. The next look sees that.
+            let Some(written) = self.carry_out(step).await? else { break };
+            revision = written;
+        }
+        Ok(())
     }
 
     /// Takes back what was decided about the due times that are yet to come, and about the last one before them: the
@@ -139,7 +142,7 @@ impl Schedules {
                 step = step.when(Compare::Modified(key.clone(), Relation::Equal, *revision));
                 step = step.then(Step::delete(key));
             }
-            if !self.is_done(step).await? {
+            if self.carry_out(step).await?.is_none() {
                 return Ok(None);
             }
         }
@@ -206,6 +209,19 @@ impl Schedules {
         Ok(())
     }
 
+    /// Skips the due times of a paused schedule that nobody has begun. False if somebody has changed the schedule since
+    /// this revision, or one of them.
+    pub(crate) async fn skip_waiting(&self, name: &str, revision: Revision) -> Result<bool, KvError> {
+        let (mut waiting, mut is_skipped) = (self.open_of(name).await?, true);
+        waiting.retain(|due| due.worker.is_none());
+        for some in waiting.chunks(TOGETHER_MAX) {
+            let same = Transaction::new().when(unchanged(name, revision));
+            let skip = some.iter().fold(same, |step, due| due.done(step, &Outcome::Paused));
+            is_skipped &= self.kv.transact(skip).await?.unmet.is_none();
+        }
+        Ok(is_skipped)
+    }
+
     /// Skips a due time that no worker has taken. One whose command may not run somewhere waits until it expires.
     async fn give_up(&self, lock: &Lock, due: &Due) -> Result<(), ScheduleError> {
         let refusals = self.refusals_of(due).await?;
@@ -213,7 +229,7 @@ impl Schedules {
         if full.is_empty() && !refusals.is_empty() {
             return Ok(());
         }
-        self.carry_out(due.done(lock.transaction(), &Outcome::Untaken { full })).await
+        self.carry_out(due.done(lock.transaction(), &Outcome::Untaken { full })).await.map(drop)
     }
 
     /// Ends the due times that expire. Some worker has refused each of them, and no other worker has taken it within
@@ -243,16 +259,14 @@ impl Schedules {
         Ok(())
     }
 
-    /// Does what the worker that decides has decided. False if somebody has changed the due time.
-    async fn is_done(&self, decided: Transaction) -> Result<bool, ScheduleError> {
-        match self.kv.transact(decided).await?.unmet {
+    /// Does what the worker that decides has decided, and gives the revision. None if somebody has changed the due time
+    /// or its schedule.
+    async fn carry_out(&self, decided: Transaction) -> Result<Option<Revision>, ScheduleError> {
+        let done = self.kv.transact(decided).await?;
+        match done.unmet {
             // Its first condition is the lock.
             Some(unmet) if unmet.compare == 0 => Err(LockError::Lost.into()),
-            unmet => Ok(unmet.is_none()),
+            unmet => Ok(unmet.is_none().then_some(done.revision)),
         }
-    }
-
-    async fn carry_out(&self, decided: Transaction) -> Result<(), ScheduleError> {
-        self.is_done(decided).await.map(drop)
     }
 }

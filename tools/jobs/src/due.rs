@@ -20,8 +20,9 @@ use sequor_client::{
 };
 
 use crate::{
+    keys::{due_of, key, read, time, times, value},
     schedule::{Outcome, Overlap, Schedule},
-    schedules::{ScheduleError, Schedules, due_of, key, read, time, times, value},
+    schedules::{ScheduleError, Schedules},
 };
 
 /// Due times of one schedule that wait and that [`Schedules::next`] gives. Count.

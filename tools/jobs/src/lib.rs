@@ -3,6 +3,7 @@
 //! | file | noun |
 //! |---|---|
 //! | `schedules.rs`, `schedule.rs`, `calendar.rs` | commands that are due at certain times, and when that is |
+//! | `keys.rs` | how schedules and their due times lie in the cluster |
 //! | `deciding.rs`, `due.rs` | how one worker opens the due times that have come, and how others run them |
 //! | `migrator/` | scripts in one order, and in which database each of them ran |
 //! | `capture.rs` | up to where the log has the changes of a database |
@@ -13,6 +14,7 @@ mod calendar;
 mod capture;
 mod deciding;
 mod due;
+mod keys;
 mod migrator;
 mod schedule;
 mod schedules;

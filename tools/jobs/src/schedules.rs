@@ -1,20 +1,4 @@
-//! Schedules: commands that are due at certain times, each time once.
-//!
-//! ```text
-//!   \0cron\0\0schedule\0NAME      -> Schedule
-//!   \0cron\0\0schedule\0NAME\0next -> its next due time
-//!   \0cron\0\0open\0NAME\0DUE     -> Progress      a due time that has no outcome yet
-//!   \0cron\0\0done\0NAME\0DUE     -> Outcome
-//!   \0cron\0\0alive\0NAME\0DUE    ->               its worker is alive; the key ends with the worker's lease
-//!   \0cron\0\0stop\0NAME\0DUE     ->               somebody wants its command to end
-//!   \0cron\0\0refused\0NAME\0DUE\0WORKER -> since when, why   this worker may not run its command, or has no room
-//!   \0cron\0\0success\0NAME      -> the last due time whose command has ended well
-//!   lock cron                       held by the worker that decides what is due
-//! ```
-//!
-//! Only people change the first key: `sequor access history` lists them. It says what a command is, also for the due
-//! times: so nobody can have a command run that is not in that list. Each change also writes the next due time. So who
-//! compares the revision of the latter knows that the schedule is still the same.
+//! Schedules: commands that are due at certain times, each time once. `keys.rs` says how they lie in the cluster.
 //!
 //! One transaction moves the next due time and opens the one that has come. So a due time can neither be left out nor
 //! come twice, whoever decides. From then on exactly one outcome is written for it.
@@ -30,8 +14,6 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
-use serde::{Serialize, de::DeserializeOwned};
 use thiserror::Error;
 use tokio::{task::JoinSet, time::sleep};
 
@@ -44,8 +26,7 @@ use sequor_client::{
 
 use crate::{
     calendar::CalendarError,
-    deciding::TOGETHER_MAX,
-    due::Due,
+    keys::{both, due_of, key, next, read, time, times, unchanged, value},
     schedule::{Outcome, Past, Pause, Schedule},
 };
 
@@ -254,21 +235,11 @@ impl Schedules {
                 return Ok(());
             }
             // Perhaps no worker has decided since the pause.
-            let mut is_skipped = true;
-            for some in self.waiting(name).await?.chunks(TOGETHER_MAX) {
-                let same = Transaction::new().when(unchanged(name, revision));
-                let skip = some.iter().fold(same, |step, due| due.done(step, &Outcome::Paused));
-                is_skipped &= self.kv.transact(skip).await?.unmet.is_none();
-            }
+            let is_skipped = self.skip_waiting(name, revision).await?;
             if is_skipped && self.put(name, &Schedule { pause: None, ..schedule }, revision).await? {
                 return Ok(());
             }
         }
-    }
-
-    /// The due times of a schedule that have come and that nobody has begun.
-    async fn waiting(&self, name: &str) -> Result<Vec<Due>, KvError> {
-        Ok(self.open_of(name).await?.into_iter().filter(|due| due.worker.is_none()).collect())
     }
 
     /// Writes a schedule, if nobody has changed it since this revision.
@@ -419,37 +390,9 @@ impl Schedules {
     }
 }
 
-pub(crate) fn key(kind: &str, rest: &str) -> Bytes {
-    [&reserved("cron", "")[..], kind.as_bytes(), b"\0", rest.as_bytes()].concat().into()
-}
-
-/// The key with the next due time of a schedule.
-pub(crate) fn next(name: &str) -> Bytes {
-    key("schedule", &format!("{name}\0next"))
-}
-
-/// The two keys of a schedule.
-fn both(name: &str) -> Keys {
-    Keys::between(key("schedule", name), key("schedule", &format!("{name}\0o")))
-}
-
-/// Holds if nobody has changed a schedule or its next due time since this revision.
-pub(crate) fn unchanged(name: &str, revision: Revision) -> Compare {
-    Compare::Modified(Keys::One(next(name)), Relation::Equal, revision)
-}
-
 fn written(step: Transaction, name: &str, schedule: &Schedule) -> Transaction {
     let put = Step::put(key("schedule", name), value(schedule));
     step.then(put).then(Step::put(next(name), value(&schedule.next_ms)))
-}
-
-/// The beginning of the keys of a schedule's due times.
-pub(crate) fn times(kind: &str, name: &str) -> Bytes {
-    key(kind, &format!("{name}\0"))
-}
-
-pub(crate) fn time(kind: &str, name: &str, due_ms: i64) -> Bytes {
-    key(kind, &format!("{name}\0{due_ms:016x}"))
 }
 
 /// The newest of these outcomes, the oldest of them first.
@@ -460,16 +403,4 @@ async fn newest(kv: &Kv, outcomes: Keys, limit: u32) -> Result<Vec<Past>, KvErro
         Some(Past { due_ms: due_of(&item.key[at..])?, outcome: read(item)? })
     };
     Ok(newest.iter().rev().filter_map(past).collect())
-}
-
-pub(crate) fn due_of(key: &[u8]) -> Option<i64> {
-    i64::from_str_radix(std::str::from_utf8(key).ok()?, 16).ok()
-}
-
-pub(crate) fn value(of: &impl Serialize) -> Vec<u8> {
-    postcard::to_stdvec(of).expect("it has a postcard form")
-}
-
-pub(crate) fn read<T: DeserializeOwned>(item: &KeyValue) -> Option<T> {
-    postcard::from_bytes(item.value.as_ref()?).ok()
 }

@@ -7,6 +7,7 @@ use rand_chacha::ChaCha8Rng;
 use sequor_broker::testing::simulate;
 use sequor_jobs::{Calendar, CatchUp, Interrupted, Outcome, Overlap, Schedule, ScheduleError, Schedules};
 
+const MINUTE_MS: i64 = 60_000;
 const HOUR_MS: i64 = 3_600_000;
 /// 2027-01-01, in UTC. Milliseconds since 1970.
 const START_MS: i64 = 1_798_761_600_000;
@@ -26,7 +27,6 @@ fn ended(code: i32) -> Outcome {
 /// 5.
 #[test]
 fn what_came_while_no_worker_ran_follows_the_rule() {
-    const MINUTE_MS: i64 = 60_000;
     let rules = [
         ("none", CatchUp::None, vec![5], vec![2, 3, 4]),
         ("last", CatchUp::Last, vec![5], vec![2, 3, 4]),
@@ -54,16 +54,13 @@ fn what_came_while_no_worker_ran_follows_the_rule() {
             assert!(past.iter().all(|past| is_late(&past.outcome)), "{past:?}");
             assert_eq!(past.iter().map(|past| minute(past.due_ms)).collect::<Vec<_>>(), skipped, "{name}");
         }
-        Ok::<(), std::convert::Infallible>(())
-    })
-    .unwrap();
+    });
 }
 
 /// A command that runs since minute 1, and what becomes of the newest due time when somebody decides in minute 2, or
 /// only an hour later.
 #[test]
 fn catch_up_comes_before_overlap() {
-    const MINUTE_MS: i64 = 60_000;
     let rules = [
         ("all", CatchUp::All, 2, None),
         ("last", CatchUp::Last, 2, Some(Outcome::Overlapped)),
@@ -216,9 +213,7 @@ fn a_due_time_that_somebody_has_written_runs_the_command_of_its_schedule() {
         let due = schedules.open().await.unwrap();
         let running = schedules.claim(&due[0], "worker", &lease).await.unwrap().unwrap();
         assert_eq!(running.schedule.command, ["changed"]);
-        Ok::<(), std::convert::Infallible>(())
-    })
-    .unwrap();
+    });
 }
 
 /// Log time stands still while no broker runs. So a lease can go on whose worker has stopped its command.
@@ -246,15 +241,12 @@ fn a_command_that_its_worker_has_stopped_is_interrupted_at_once() {
             let past = schedules.history(name, 10).await.unwrap();
             assert_eq!(past[0].outcome, Outcome::Interrupted { worker: "worker".into() });
         }
-        Ok::<(), std::convert::Infallible>(())
-    })
-    .unwrap();
+    });
 }
 
 /// Whoever had to remove a schedule to change it would lose what keeps its command from running twice at once.
 #[test]
 fn a_schedule_is_changed_while_its_command_runs_and_removed_only_afterwards() {
-    const MINUTE_MS: i64 = 60_000;
     simulate(1, 1, |cluster| async move {
         let client = cluster.client().await.unwrap();
         let schedules = Schedules::new(&client);
@@ -290,14 +282,11 @@ fn a_schedule_is_changed_while_its_command_runs_and_removed_only_afterwards() {
         assert_eq!((standing.failures(), standing.success_ms), (0, Some(open[1].due_ms)));
         schedules.remove("sync").await.unwrap();
         assert_eq!(schedules.open().await.unwrap(), []);
-        Ok::<(), std::convert::Infallible>(())
-    })
-    .unwrap();
+    });
 }
 
 #[test]
 fn what_comes_while_a_schedule_is_paused_is_skipped_though_no_worker_runs() {
-    const MINUTE_MS: i64 = 60_000;
     simulate(1, 1, |cluster| async move {
         let schedules = Schedules::new(&cluster.client().await.unwrap());
         let made = schedule("a", "* * * * *", "UTC", CatchUp::All, Overlap::Wait);
@@ -314,9 +303,7 @@ fn what_comes_while_a_schedule_is_paused_is_skipped_though_no_worker_runs() {
         assert_eq!(past.iter().filter(|past| past.outcome == Outcome::Paused).count(), 4, "{past:?}");
         assert_eq!(schedules.forget("a", 1).await.unwrap(), 3);
         assert_eq!(schedules.forget("a", 0).await.unwrap(), 1);
-        Ok::<(), std::convert::Infallible>(())
-    })
-    .unwrap();
+    });
 }
 
 #[test]
@@ -366,15 +353,12 @@ fn each_due_time_of_a_year_has_one_outcome() {
             assert_eq!(due, expected, "{name}");
             assert!(due.iter().all(|due| begun[&(name.to_owned(), *due)] == 1), "{name}");
         }
-        Ok::<(), std::convert::Infallible>(())
-    })
-    .unwrap();
+    });
 }
 
 /// The clocks of the machines were ten days ahead for a moment, and are right again.
 #[test]
 fn what_was_decided_ahead_of_time_is_taken_back_and_nothing_runs_twice() {
-    const MINUTE_MS: i64 = 60_000;
     const TEN_DAYS_MS: i64 = 10 * 24 * HOUR_MS;
     simulate(1, 1, |cluster| async move {
         let client = cluster.client().await.unwrap();
@@ -411,9 +395,7 @@ fn what_was_decided_ahead_of_time_is_taken_back_and_nothing_runs_twice() {
         assert_eq!(of("often").len(), 479, "two in each hour, and the last has run");
         let past = schedules.history("often", 100_000).await.unwrap();
         assert_eq!(past.len(), 14_400, "each minute has one outcome");
-        Ok::<(), std::convert::Infallible>(())
-    })
-    .unwrap();
+    });
 }
 
 /// As in the days after a country has changed its clocks.
@@ -447,7 +429,5 @@ fn a_due_time_comes_once_though_the_next_worker_has_other_time_zones() {
             let ran: Vec<_> = ran.iter().filter(|(ran, _)| ran == name).map(|(_, at)| *at).collect();
             assert_eq!(ran, [DAY_MS + due_ms, 2 * DAY_MS + 3 * HOUR_MS], "{name}");
         }
-        Ok::<(), std::convert::Infallible>(())
-    })
-    .unwrap();
+    });
 }

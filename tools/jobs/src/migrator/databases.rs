@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use sequor_client::{KeyValue, Keys, KvError, Query, protocol::Token};
 
-use super::{Migration, Migrator, versions::text_number};
+use super::{Migration, Migrator, text_number};
 
 /// Which database. Two databases can have one address, and one database two: only the number tells them apart.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -33,7 +33,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use thiserror::Error;
 
-use self::versions::text_number;
 pub use self::{
     databases::Identity,
     run::Run,
@@ -332,6 +331,10 @@ impl Migrator {
     fn script(&self, rank: u64) -> Bytes {
         self.key(&format!("script\0{rank:020}"))
     }
+}
+
+fn text_number(text: &[u8]) -> Option<u64> {
+    std::str::from_utf8(text).ok()?.parse().ok()
 }
 
 /// The first key behind a value, which may have pieces.

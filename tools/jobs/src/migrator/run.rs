@@ -200,11 +200,8 @@ impl Run {
         source: &str,
         least: Option<u64>,
     ) -> Result<(), MigratorError> {
-        let event = MigrationEvent::Adopted {
-            script: migration.script.name.clone(),
-            database: database.to_string(),
-            source: source.to_owned(),
-        };
+        let (script, source) = (migration.script.name.clone(), source.to_owned());
+        let event = MigrationEvent::Adopted { script, database: database.to_string(), source };
         self.note_with(&event, &self.has(migration, database, least)).await
     }
 

@@ -10,7 +10,7 @@ use sequor_client::{
     recipe::{is_name, reserved},
 };
 
-use super::{Identity, Migrator, MigratorError};
+use super::{Identity, Migrator, MigratorError, text_number};
 
 impl Migrator {
     /// Says that this version of the program runs, as long as the lease lives. Scripts that need it to be gone wait.
@@ -94,8 +94,4 @@ impl Migrator {
 
 fn number(item: &KeyValue) -> Option<u64> {
     text_number(item.value.as_ref()?)
-}
-
-pub(super) fn text_number(text: &[u8]) -> Option<u64> {
-    std::str::from_utf8(text).ok()?.parse().ok()
 }
