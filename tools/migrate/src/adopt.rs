@@ -14,13 +14,13 @@ use sequor_cli::{
 };
 
 use crate::{
-    Where, Which, connected, known,
+    known,
+    options::{Where, Which, script_name},
     publish::{Difference, of_folder},
-    script_name,
     scripts::{self, Wishes},
     target_database::History,
-    turn::lead,
-    up::no_such,
+    turn::{connected, lead},
+    up::place_of,
 };
 
 #[derive(Debug, clap::Args)]
@@ -80,13 +80,8 @@ pub(crate) async fn run(args: AdoptArgs, global: &Global) -> Result<(), Failure>
 
 async fn adopt(args: AdoptArgs, folder: &[Script], client: &Client) -> Result<(), Failure> {
     let migrator = Migrator::new(client, &args.which.name);
-    let up_to = match &args.up_to {
-        Some(name) => {
-            let last = folder.iter().position(|script| script.name == *name);
-            Some(last.ok_or_else(|| no_such(name))?)
-        }
-        None => None,
-    };
+    let names = folder.iter().map(|script| &script.name);
+    let up_to = args.up_to.as_ref().map(|name| place_of(name, names)).transpose()?;
     let mut run = lead(&migrator, args.place.ttl).await?;
     Difference::between(&migrator.migrations().await?, folder).put(&migrator, Some(&run), true).await?;
     let published = migrator.migrations().await?;
@@ -142,11 +137,7 @@ async fn adopt(args: AdoptArgs, folder: &[Script], client: &Client) -> Result<()
     Ok(())
 }
 
-pub(crate) async fn settle(args: SettleArgs, global: &Global) -> Result<(), Failure> {
-    connected(global, async |client| note_found(args, client).await).await
-}
-
-async fn note_found(args: SettleArgs, client: &Client) -> Result<(), Failure> {
+pub(crate) async fn settle(args: SettleArgs, client: &Client) -> Result<(), Failure> {
     let migrator = Migrator::new(client, &args.which.name);
     let mut before = Vec::new();
     for address in args.place.on.addresses() {
@@ -154,8 +145,7 @@ async fn note_found(args: SettleArgs, client: &Client) -> Result<(), Failure> {
     }
     let mut run = lead(&migrator, args.place.ttl).await?;
     let all = migrator.migrations().await?;
-    let migration = all.iter().find(|migration| migration.script.name == args.script);
-    let migration = migration.ok_or_else(|| no_such(&args.script))?;
+    let migration = &all[place_of(&args.script, all.iter().map(|migration| &migration.script.name))?];
     for (address, before) in before {
         let (mut target, seen) = args.place.take_over(address, &migrator, &mut run, &all).await?;
         let (script, database) = (&args.script, &target.shown);

@@ -7,19 +7,20 @@ use sequor_client::Client;
 use sequor_jobs::{Identity, Migration, MigrationEvent, Migrator};
 
 use sequor_cli::{
-    command_line::global::{Global, lifetime},
+    command_line::global::lifetime,
     exit::{Context as _, Exit, Failure},
     remote,
     terminal::output,
 };
 
 use crate::{
-    Where, Which, connected,
     database::Address,
-    known, say, script_name,
+    known,
+    options::{Where, Which, script_name},
     scripts::Wishes,
+    telling::say,
     turn::{lead, patiently},
-    up::{no_such, unpublished},
+    up::{place_of, unpublished},
 };
 
 #[derive(Debug, clap::Args)]
@@ -59,11 +60,7 @@ pub(crate) struct ForgetArgs {
     ttl: Duration,
 }
 
-pub(crate) async fn run(args: DownArgs, global: &Global) -> Result<(), Failure> {
-    connected(global, async |client| take_back(args, client).await).await
-}
-
-async fn take_back(args: DownArgs, client: &Client) -> Result<(), Failure> {
+pub(crate) async fn take_back(args: DownArgs, client: &Client) -> Result<(), Failure> {
     let migrator = Migrator::new(client, &args.which.name);
     if migrator.migrations().await?.is_empty() {
         return Err(unpublished(&args.which.name));
@@ -72,13 +69,8 @@ async fn take_back(args: DownArgs, client: &Client) -> Result<(), Failure> {
     let mut run = lead(&migrator, args.place.ttl).await?;
     let meanwhile = news.read().await?;
     let (all, mut undone) = (migrator.migrations().await?, Vec::new());
-    let first = match &args.to {
-        Some(to) => {
-            let kept = all.iter().position(|migration| migration.script.name == *to);
-            Some(kept.ok_or_else(|| no_such(to))? + 1)
-        }
-        None => None,
-    };
+    let names = all.iter().map(|migration| &migration.script.name);
+    let first = args.to.as_ref().map(|to| place_of(to, names)).transpose()?.map(|kept| kept + 1);
     for address in args.place.on.addresses() {
         known::look(address, &args.which.name).await?;
         let (mut target, seen) = args.place.take_over(address, &migrator, &mut run, &all).await?;
@@ -142,21 +134,18 @@ async fn tell_if_needed(migrator: &Migrator, migration: &Migration) -> Result<()
     Ok(())
 }
 
-pub(crate) async fn forget(args: ForgetArgs, global: &Global) -> Result<(), Failure> {
-    connected(global, async |client| {
-        let migrator = Migrator::new(client, &args.which.name);
-        let mut run = lead(&migrator, args.ttl).await?;
-        let all: Vec<_> = migrator.databases().await?.into_iter().map(|(known, _)| known).collect();
-        let gone: Result<Vec<_>, _> = args.database.iter().map(|name| named(name.trim(), &all)).collect();
-        let how = format!("forgotten: {} says that this database is gone", remote::own_name());
-        for database in gone? {
-            for migration in run.forget(&database, &how).await? {
-                output::tell(&format!("{}  {database}  forgotten\n", migration.script.name))?;
-            }
+pub(crate) async fn forget(args: ForgetArgs, client: &Client) -> Result<(), Failure> {
+    let migrator = Migrator::new(client, &args.which.name);
+    let mut run = lead(&migrator, args.ttl).await?;
+    let all: Vec<_> = migrator.databases().await?.into_iter().map(|(known, _)| known).collect();
+    let gone: Result<Vec<_>, _> = args.database.iter().map(|name| named(name.trim(), &all)).collect();
+    let how = format!("forgotten: {} says that this database is gone", remote::own_name());
+    for database in gone? {
+        for migration in run.forget(&database, &how).await? {
+            output::tell(&format!("{}  {database}  forgotten\n", migration.script.name))?;
         }
-        Ok(())
-    })
-    .await
+    }
+    Ok(())
 }
 
 /// The one database that has this address or this number.

@@ -10,11 +10,11 @@ use sequor_jobs::{Identity, Migration, Migrator, MigratorError, Run};
 use sequor_cli::exit::{Exit, Failure};
 
 use crate::{
-    Where,
     database::Address,
-    say,
+    options::Where,
     scripts::Wishes,
     target_database::{State, Target},
+    telling::say,
     turn::patiently,
 };
 

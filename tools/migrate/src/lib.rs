@@ -9,6 +9,7 @@
 //! | `target_database/` | one database, and what it says was done to it |
 //! | `known.rs` | what the log knows of a database, and how it comes to agree with the database |
 //! | `turn.rs` | how a command waits until it is the runner, and says what takes long |
+//! | `options.rs`, `telling.rs` | what commands are told, and what they tell |
 //! | `publish.rs`, `up.rs`, `down.rs`, `adopt.rs`, `status.rs` | the commands |
 //! | `capture/` | `sequor capture`, the other program that needs a driver |
 //!
@@ -20,35 +21,28 @@ pub mod capture;
 mod database;
 mod down;
 mod known;
+mod options;
 mod publish;
 mod scripts;
 mod sql;
 mod status;
 mod target_database;
+mod telling;
 mod turn;
 mod up;
 
-use std::{convert::Infallible, ffi::OsStr, process::ExitCode, sync::OnceLock, time::Duration};
+use std::process::ExitCode;
 
-use clap::{Parser, Subcommand, builder::TypedValueParser, error::ErrorKind};
-use sequor_client::Client;
-use sequor_client::steps::Noted;
-use sequor_jobs::MigrationEvent;
+use clap::{Parser, Subcommand};
 use tracing_subscriber::filter::LevelFilter;
 
 use sequor_cli::{
     block_on,
-    command_line::{
-        cli,
-        global::{Global, lifetime},
-        setting::unless_empty,
-    },
+    command_line::{cli, global::Global},
     exit::Failure,
-    remote,
-    terminal::output,
 };
 
-use crate::database::Address;
+use crate::turn::connected;
 
 const EXAMPLES: &str = "\
 Publish the scripts when they are merged, and run them when you deploy, from as many machines at once as you like. One runner \
@@ -92,145 +86,28 @@ enum Command {
     Why(status::WhyArgs),
 }
 
-/// Which migrations.
-#[derive(Clone, Debug, clap::Args)]
-struct Which {
-    /// What these migrations are called: one name for each program that has some.
-    #[arg(long, env = unless_empty("SEQUOR_MIGRATIONS"), value_name = "NAME", value_parser = trimmed)]
-    name: String,
-}
-
-/// Where they are done.
-#[derive(Clone, Debug, clap::Args)]
-struct Databases {
-    /// The database: postgres://USER:PASSWORD@HOST/NAME, mysql://USER:PASSWORD@HOST/NAME or sqlite:FILE. It can be
-    /// given several times; then no database gets a script before all have the one before it.
-    #[arg(
-        long,
-        env = unless_empty("DATABASE_URL"),
-        value_name = "URL",
-        required = true,
-        value_parser = AddressParser,
-        hide_env_values = true
-    )]
-    database: Vec<Addresses>,
-}
-
-impl Databases {
-    fn addresses(&self) -> impl Iterator<Item = &Address> {
-        self.database.iter().flat_map(|addresses| &addresses.0)
-    }
-}
-
-/// Where they are run, and how.
-#[derive(Clone, Debug, clap::Args)]
-struct Where {
-    #[command(flatten)]
-    on: Databases,
-
-    /// How long others wait when this machine or its connection dies: from 500ms to 1h.
-    #[arg(long, value_name = "TIME", default_value = "10s", value_parser = lifetime)]
-    ttl: Duration,
-
-    /// Take over a database that another cluster has migrated: because that is gone, or because the database is a
-    /// copy.
-    #[arg(long)]
-    from_another_cluster: bool,
-}
-
-/// Reads a name that may come from a file, with the end of its line.
-fn trimmed(text: &str) -> Result<String, Infallible> {
-    Ok(text.trim_ascii().to_owned())
-}
-
-/// Reads the name of a script.
-fn script_name(text: &str) -> Result<String, Infallible> {
-    Ok(scripts::name(text))
-}
-
-/// What one `--database` names, or the variable. White space divides addresses, and is no part of one.
-#[derive(Clone, Debug)]
-struct Addresses(Vec<Address>);
-
-/// Reads addresses. The usual error would repeat them, with the password that may be in them.
-#[derive(Clone, Debug)]
-struct AddressParser;
-
-impl TypedValueParser for AddressParser {
-    type Value = Addresses;
-
-    fn parse_ref(
-        &self,
-        command: &clap::Command,
-        _: Option<&clap::Arg>,
-        value: &OsStr,
-    ) -> Result<Addresses, clap::Error> {
-        let wrong = |why: String| clap::Error::raw(ErrorKind::ValueValidation, why + "\n").with_cmd(command);
-        let text =
-            value.to_str().ok_or_else(|| wrong("the address of the database is no UTF-8".to_owned()))?;
-        if text.trim().is_empty() {
-            return Err(wrong("the address of the database is empty".to_owned()));
-        }
-        let all: Result<_, database::DatabaseError> = text.split_whitespace().map(str::parse).collect();
-        all.map(Addresses).map_err(|error| wrong(error.to_string()))
-    }
-}
-
 /// Does what the command line asks for. All that the program does.
 pub fn main() -> ExitCode {
-    let cli: Cli = match cli::read() {
+    let Cli { global, command } = match cli::read() {
         Ok(cli) => cli,
         Err(exit) => return exit,
     };
-    let global = cli.global.clone();
-    sequor_cli::program("sequor migrate", &global, Some(LevelFilter::WARN), || block_on(run(cli)))
+    sequor_cli::program("sequor migrate", &global, Some(LevelFilter::WARN), || {
+        block_on(run(command, &global))
+    })
 }
 
-/// Who speaks, if that is not `sequor migrate`.
-static PROGRAM: OnceLock<&str> = OnceLock::new();
-
-/// A line for people who wait.
-fn say(text: &str) {
-    output::say(PROGRAM.get().unwrap_or(&"sequor migrate"), text);
-}
-
-/// Works with a client. After an error the client says goodbye, too: so the next runner need not wait for the lock.
-async fn connected(
-    global: &Global,
-    work: impl AsyncFnOnce(&Client) -> Result<(), Failure>,
-) -> Result<(), Failure> {
-    let client = remote::connect(global).await?;
-    let worked = work(&client).await;
-    client.close().await;
-    worked
-}
-
-async fn run(cli: Cli) -> Result<(), Failure> {
-    let global = cli.global;
-    match cli.command {
-        Command::Publish(args) => publish::run(args, &global).await,
-        Command::Up(args) => up::run(args, &global).await,
-        Command::Down(args) => down::run(args, &global).await,
-        Command::Forget(args) => down::forget(args, &global).await,
-        Command::Status(args) => status::run(args, &global).await,
-        Command::Adopt(args) => adopt::run(args, &global).await,
-        Command::Settle(args) => adopt::settle(args, &global).await,
-        Command::Why(args) => status::why(args, &global).await,
+async fn run(command: Command, global: &Global) -> Result<(), Failure> {
+    match command {
+        Command::Publish(args) => publish::run(args, global).await,
+        Command::Up(args) => up::run(args, global).await,
+        Command::Down(args) => connected(global, async |client| down::take_back(args, client).await).await,
+        Command::Forget(args) => connected(global, async |client| down::forget(args, client).await).await,
+        Command::Status(args) => status::run(args, global).await,
+        Command::Adopt(args) => adopt::run(args, global).await,
+        Command::Settle(args) => connected(global, async |client| adopt::settle(args, client).await).await,
+        Command::Why(args) => status::why(args, global).await,
     }
-}
-
-/// An event, as people read it.
-fn line(noted: &Noted<MigrationEvent>) -> String {
-    let (script, database) = noted.event.place();
-    let what = match &noted.event {
-        MigrationEvent::Begun { runner, .. } => format!("begun by {runner}"),
-        MigrationEvent::Done { took_ms, .. } => format!("done in {took_ms} ms"),
-        MigrationEvent::Failed { reason, .. } => format!("failed: {reason}"),
-        MigrationEvent::Undone { how, .. } => how.clone(),
-        MigrationEvent::Adopted { source, .. } => format!("was done before, says {source}"),
-        MigrationEvent::Settled { found, .. } => found.clone(),
-    };
-    sequor_cli::terminal::visible::visible(&format!("{script}  {database}  {what}"))
 }
 
 #[cfg(test)]
@@ -238,6 +115,7 @@ mod tests {
     use clap::CommandFactory as _;
 
     use super::*;
+    use crate::database::Address;
 
     #[test]
     fn the_command_line_is_consistent() {

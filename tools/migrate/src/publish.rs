@@ -19,7 +19,13 @@ use sequor_cli::{
     terminal::output,
 };
 
-use crate::{Which, connected, known, say, scripts, turn::lead};
+use crate::{
+    known,
+    options::Which,
+    scripts,
+    telling::say,
+    turn::{connected, lead},
+};
 
 /// How long others wait if this command dies while it is the runner.
 const TTL: Duration = Duration::from_secs(10);

@@ -44,8 +44,12 @@ pub(crate) fn name(text: &str) -> String {
     text.nfc().collect()
 }
 
-fn cannot(what: &str, path: &Path, error: &io::Error) -> Failure {
-    Exit::Usage.because(format!("cannot {what} {}", path.display())).caused_by(error)
+fn cannot(what: &str, path: &Path) -> impl FnOnce(io::Error) -> Failure {
+    move |error| Exit::Usage.because(format!("cannot {what} {}", path.display())).caused_by(&error)
+}
+
+fn wrong(path: &Path, what: &str) -> Failure {
+    Exit::Usage.because(format!("{}{what}", path.display()))
 }
 
 /// Writes the order of scripts into their folder, for whoever begins with a new name.
@@ -58,7 +62,7 @@ pub(crate) fn save_order<'a>(
 ) -> Result<PathBuf, Failure> {
     let path = folder.join(ORDER);
     let text: String = names.map(|name| format!("{name}\n")).collect();
-    fs::write(&path, text).map_err(|error| cannot("write", &path, &error))?;
+    fs::write(&path, text).map_err(cannot("write", &path))?;
     Ok(path)
 }
 
@@ -67,7 +71,7 @@ fn order(folder: &Path, scripts: &mut [Script]) -> Result<(), Failure> {
     let path = folder.join(ORDER);
     let text = match fs::read_to_string(&path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        read => name(&read.map_err(|error| cannot("read", &path, &error))?),
+        read => name(&read.map_err(cannot("read", &path))?),
     };
     let lines: Vec<_> = text.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
     let names: BTreeSet<_> = scripts.iter().map(|script| &*script.name).collect();
@@ -87,19 +91,14 @@ fn order(folder: &Path, scripts: &mut [Script]) -> Result<(), Failure> {
 /// # Errors
 /// If there are none, or one of them has no number.
 pub(crate) fn read(folder: &Path) -> Result<Vec<Script>, Failure> {
-    let unreadable = |path: &Path| {
-        let path = path.to_owned();
-        move |error| cannot("read", &path, &error)
-    };
-    let wrong = |path: &Path, what: &str| Exit::Usage.because(format!("{}{what}", path.display()));
     let mut ups: BTreeMap<(Vec<u64>, String), (String, Option<String>)> = BTreeMap::new();
     let mut downs: BTreeMap<(Vec<u64>, String), (String, PathBuf)> = BTreeMap::new();
-    for entry in fs::read_dir(folder).map_err(unreadable(folder))? {
-        let path = entry.map_err(unreadable(folder))?.path();
+    for entry in fs::read_dir(folder).map_err(cannot("read", folder))? {
+        let path = entry.map_err(cannot("read", folder))?.path();
         let file = name(&path.file_name().unwrap_or_default().to_string_lossy());
         // Other tools read subfolders.
         if path.is_dir() {
-            let mut within = fs::read_dir(&path).map_err(unreadable(&path))?.flatten();
+            let mut within = fs::read_dir(&path).map_err(cannot("read", &path))?.flatten();
             if within.any(|entry| is_script(&entry.file_name().to_string_lossy())) {
                 return Err(wrong(&path, " has scripts, too, and subfolders are not read: move them up"));
             }
@@ -115,24 +114,9 @@ pub(crate) fn read(folder: &Path) -> Result<Vec<Script>, Failure> {
                         V1__create_orders.sql";
             return Err(wrong(&path, what));
         };
-        let text = String::from_utf8(fs::read(&path).map_err(unreadable(&path))?).map_err(|error| {
-            let read = &error.as_bytes()[..error.utf8_error().valid_up_to()];
-            let line = 1 + read.iter().filter(|byte| **byte == b'\n').count();
-            wrong(&path, &format!(", line {line}: this is not UTF-8; save the file in that encoding"))
-        })?;
-        // Some editors begin a file with this mark. It would hide the first line from the runner, and the database
-        // refuses it.
-        let text = text.trim_start_matches('\u{feff}').to_owned();
-        if let Some(line) = Wishes::unread(&text) {
-            let what =
-                format!(": cannot read {line:?}; write for example `-- requires: no instance below 42`");
-            return Err(wrong(&path, &what));
-        }
+        let text = text_of(&path)?;
         let is_new = match way {
-            Way::Up => {
-                let (up, down) = sections(&text);
-                ups.insert((version, name.clone()), (up, down)).is_none()
-            }
+            Way::Up => ups.insert((version, name.clone()), sections(&text)).is_none(),
             Way::Down => downs.insert((version, name.clone()), (text, path)).is_none(),
         };
         if !is_new {
@@ -154,6 +138,23 @@ pub(crate) fn read(folder: &Path) -> Result<Vec<Script>, Failure> {
     Ok(scripts)
 }
 
+/// The text of a script, if the runner can read all of it.
+fn text_of(path: &Path) -> Result<String, Failure> {
+    let text = String::from_utf8(fs::read(path).map_err(cannot("read", path))?).map_err(|error| {
+        let read = &error.as_bytes()[..error.utf8_error().valid_up_to()];
+        let line = 1 + read.iter().filter(|byte| **byte == b'\n').count();
+        wrong(path, &format!(", line {line}: this is not UTF-8; save the file in that encoding"))
+    })?;
+    // Some editors begin a file with this mark. It would hide the first line from the runner, and the database
+    // refuses it.
+    let text = text.trim_start_matches('\u{feff}').to_owned();
+    if let Some(line) = Wishes::unread(&text) {
+        let what = format!(": cannot read {line:?}; write for example `-- requires: no instance below 42`");
+        return Err(wrong(path, &what));
+    }
+    Ok(text)
+}
+
 fn is_script(name: &str) -> bool {
     Path::new(name).extension().is_some_and(|ending| ending.eq_ignore_ascii_case("sql"))
         && !name.starts_with('.')
@@ -169,7 +170,7 @@ impl Name {
         // V1_2__name: with two underscores before the name, one of them divides the number.
         if let Some(rest) = stem.strip_prefix(['V', 'U']).filter(|_| stem.contains("__")) {
             let (number, title) = rest.split_once("__")?;
-            let version = number.split(['.', '_']).map(|part| part.parse().ok()).collect::<Option<_>>()?;
+            let version = self::number(number)?;
             let way = if stem.starts_with('U') { Way::Down } else { way };
             return Some(Self { version, name: format!("V{number}__{title}"), way });
         }

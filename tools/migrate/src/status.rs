@@ -8,15 +8,17 @@ use sequor_cli::{
         output::Output,
         table::{Table, Tone},
         visible::visible,
+        words::moment,
     },
 };
 use sequor_jobs::Migrator;
 use serde::Serialize;
 
 use crate::{
-    Databases, Which, line, script_name,
+    options::{Databases, Which, script_name},
     target_database::Target,
-    up::{no_such, unpublished},
+    telling::line,
+    up::{place_of, unpublished},
 };
 
 #[derive(Debug, clap::Args)]
@@ -100,17 +102,10 @@ pub(crate) async fn run(args: StatusArgs, global: &Global) -> Result<(), Failure
 pub(crate) async fn why(args: WhyArgs, global: &Global) -> Result<(), Failure> {
     let client = remote::connect(global).await?;
     let migrator = Migrator::new(&client, &args.which.name);
-    if !migrator.migrations().await?.iter().any(|migration| migration.script.name == args.script) {
-        return Err(no_such(&args.script));
-    }
+    place_of(&args.script, migrator.migrations().await?.iter().map(|migration| &migration.script.name))?;
     let mut output = Output::new();
     for noted in migrator.events().await?.iter().filter(|noted| noted.event.place().0 == args.script) {
-        output.line(&format!(
-            "{}  revision {}  {}",
-            sequor_cli::terminal::words::moment(noted.at_ms),
-            noted.revision,
-            line(noted)
-        ));
+        output.line(&format!("{}  revision {}  {}", moment(noted.at_ms), noted.revision, line(noted)));
     }
     output.flush().await?;
     client.close().await;

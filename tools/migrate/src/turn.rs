@@ -4,21 +4,34 @@
 
 use std::{convert::Infallible, pin::pin, time::Duration};
 
+use sequor_client::Client;
 use sequor_jobs::{Migrator, MigratorError, Run};
 use tokio::time::{Instant, sleep, timeout};
 
 use sequor_cli::{
-    exit::{Exit, Verdict as _},
+    command_line::global::Global,
+    exit::{Exit, Failure, Verdict as _},
     remote,
     terminal::words::time,
 };
 
-use crate::{line, say};
+use crate::telling::{line, say};
 
 /// Pause between two looks at what another runner does, or whether old instances have ended.
 pub(crate) const LOOK: Duration = Duration::from_millis(500);
 /// After so long, people hear that a database has not answered yet. Each later silence is twice as long.
 const SILENCE: Duration = Duration::from_secs(15);
+
+/// Works with a client. After an error the client says goodbye, too: so the next runner need not wait for the lock.
+pub(crate) async fn connected(
+    global: &Global,
+    work: impl AsyncFnOnce(&Client) -> Result<(), Failure>,
+) -> Result<(), Failure> {
+    let client = remote::connect(global).await?;
+    let worked = work(&client).await;
+    client.close().await;
+    worked
+}
 
 /// Whether the cluster could not be reached, or has heard nothing of this process for too long.
 pub(crate) fn is_outage(error: &MigratorError) -> bool {

@@ -22,14 +22,15 @@ use sequor_cli::{
 };
 
 use crate::{
-    Where, Which, connected,
     database::{Address, DatabaseError},
     known::Seen,
+    options::{Where, Which, script_name},
     publish::{Difference, LogError, has_other_way_back, of_folder},
-    say, script_name, scripts,
+    scripts,
     scripts::Wishes,
     target_database::{History, Target, TargetError},
-    turn::{LOOK, is_outage, lead, patiently},
+    telling::say,
+    turn::{LOOK, connected, is_outage, lead, patiently},
 };
 
 #[derive(Debug, clap::Args)]
@@ -76,9 +77,10 @@ pub(crate) fn unpublished(name: &str) -> Failure {
     ))
 }
 
-/// No script is called so.
-pub(crate) fn no_such(script: &str) -> Failure {
-    Exit::Usage.because(format!("no script is called {script}"))
+/// Where a script is among these.
+pub(crate) fn place_of<'a>(name: &str, mut all: impl Iterator<Item = &'a String>) -> Result<usize, Failure> {
+    all.position(|other| other == name)
+        .ok_or_else(|| Exit::Usage.because(format!("no script is called {name}")))
 }
 
 pub(crate) async fn run(args: UpArgs, global: &Global) -> Result<(), Failure> {
@@ -119,9 +121,9 @@ enum Turn {
 
 impl<'a> Up<'a> {
     /// How many of these scripts are to be done.
-    fn up_to<'n>(&self, mut names: impl ExactSizeIterator<Item = &'n String>) -> Result<usize, Failure> {
+    fn up_to<'n>(&self, names: impl ExactSizeIterator<Item = &'n String>) -> Result<usize, Failure> {
         let Some(until) = &self.args.until else { return Ok(names.len()) };
-        names.position(|name| name == until).map(|last| last + 1).ok_or_else(|| no_such(until))
+        Ok(place_of(until, names)? + 1)
     }
 
     /// What is to be done, in its order.

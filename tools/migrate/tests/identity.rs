@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use super::{Place, TTL, ok, said};
+use super::{Place, TTL, ok, refused, said};
 
 const SCRIPTS: [(&str, &str); 3] = [
     ("1_users.sql", "CREATE TABLE users (id int, old text);"),
@@ -86,10 +86,6 @@ fn a_copy_runs_no_script_again_and_takes_none_back_that_it_has_with_another_text
     let place = Place::new(&[SCRIPTS[0], insert, ("2_row.down.sql", "DELETE FROM users;")]);
     let (shop, file) = (place.databases.place().join("sqlite"), |name| place.folder.path().join(name));
     let copy = format!("sqlite:{}", shop.with_file_name("copy").display());
-    let refused = |command: &mut std::process::Command, why: &str| {
-        let output = command.output().unwrap();
-        assert!(output.status.code() == Some(3) && said(&output).contains(why), "{}", said(&output));
-    };
     ok(&mut place.up("sqlite"));
     fs::copy(&shop, shop.with_file_name("copy")).unwrap();
     down(&place, "sqlite");

@@ -34,12 +34,13 @@ mod cluster {
 
 use std::{
     fs,
-    io::{BufRead as _, BufReader},
+    io::{BufRead as _, BufReader, Write as _},
     mem,
     os::unix::{fs::chown, process::CommandExt as _},
     process::{Child, Command, Output, Stdio},
 };
 
+use rustix::process::{Pid, Signal, kill_process};
 use sequor_broker::testing::Cluster;
 use sequor_client::{Client, recipe::reserved};
 use tempfile::TempDir;
@@ -69,6 +70,11 @@ impl Place {
         let place = Self { runtime, cluster, databases, mariadb, folder: tempfile::tempdir().unwrap() };
         scripts.iter().for_each(|(name, text)| place.write(name, text));
         place
+    }
+
+    /// None if PostgreSQL is not installed.
+    fn with_postgres(scripts: &[(&str, &str)]) -> Option<Self> {
+        Some(Self::new(scripts)).filter(|place| place.names().contains(&"postgres".to_owned()))
     }
 
     fn write(&self, name: &str, text: &str) {
@@ -124,6 +130,17 @@ impl Place {
         self.databases.try_run(database, sql).unwrap().trim().to_owned()
     }
 
+    /// Somebody who has run a statement in PostgreSQL, and leaves its transaction open until his input ends.
+    fn hold(&self, sql: &str) -> Child {
+        let mut shell = Command::new("sh");
+        shell.arg(self.databases.path().join("postgres")).stdin(Stdio::piped()).stdout(Stdio::null());
+        let mut holder = shell.spawn().unwrap();
+        writeln!(holder.stdin.as_mut().unwrap(), "BEGIN; {sql};").unwrap();
+        let is_held = "SELECT count(*) FROM pg_stat_activity WHERE state = 'idle in transaction';";
+        cluster::wait_for("an open transaction", || (self.ask("postgres", is_held) == "1").then_some(()));
+        holder
+    }
+
     /// Each database with its own statement to ask how many rows a table has.
     fn names(&self) -> Vec<String> {
         self.databases.names()
@@ -176,6 +193,18 @@ fn ok(command: &mut Command) -> String {
     let output = command.output().unwrap();
     assert!(output.status.success(), "{command:?}: {}", said(&output));
     String::from_utf8(output.stdout).unwrap()
+}
+
+/// Runs a command that has to end with code 3 and these words. All that it has said.
+fn refused(command: &mut Command, words: &str) -> String {
+    let output = command.output().unwrap();
+    assert!(output.status.code() == Some(3) && said(&output).contains(words), "{}", said(&output));
+    said(&output)
+}
+
+fn end_well(command: Child) {
+    let output = command.wait_with_output().unwrap();
+    assert!(output.status.success(), "{}", said(&output));
 }
 
 fn said(output: &Output) -> String {
@@ -264,20 +293,14 @@ fn a_script_that_comes_later_with_a_lower_number_runs_and_a_changed_one_is_refus
         assert!(told.starts_with("0002_b") && told.lines().count() == 1, "{told}");
     }
     place.write("0003_c.sql", "INSERT INTO notes VALUES ('d');");
-    let refused = place.up(&place.names()[0]).output().unwrap();
-    let told = said(&refused);
-    assert_eq!(refused.status.code(), Some(3), "{told}");
-    assert!(told.contains("- INSERT INTO notes VALUES ('c');") && told.contains("+ INSERT"), "{told}");
+    let told = refused(&mut place.up(&place.names()[0]), "- INSERT INTO notes VALUES ('c');");
+    assert!(told.contains("+ INSERT"), "{told}");
     place.end();
 }
 
 #[test]
 fn a_script_with_another_name_is_not_run_again() {
     let place = Place::new(&[FIRST]);
-    let refused = |command: &mut Command, words: &str| {
-        let output = command.output().unwrap();
-        assert!(output.status.code() == Some(3) && said(&output).contains(words), "{}", said(&output));
-    };
     for database in place.names() {
         ok(&mut place.up(&database));
     }
@@ -348,10 +371,6 @@ fn a_script_that_is_done_nowhere_is_withdrawn_with_its_file() {
 fn whoever_replaces_a_text_or_takes_nothing_back_is_told() {
     let place = Place::new(&[FIRST]);
     let publish = || said(&place.migrate("publish", "").arg(place.folder.path()).output().unwrap());
-    let refused = |command: &mut Command, words: &str| {
-        let output = command.output().unwrap();
-        assert!(output.status.code() == Some(3) && said(&output).contains(words), "{}", said(&output));
-    };
     publish();
     place.write(FIRST.0, "CREATE TABLE notes (note text);");
     let told = publish();
@@ -392,16 +411,10 @@ fn what_is_done_nowhere_any_more_can_change() {
     assert_eq!(place.ask(first, "SELECT count(*) FROM notes;"), "3");
 
     rows("('d')");
-    let refused = place.up(last).output().unwrap();
-    let told = said(&refused);
-    assert!(refused.status.code() == Some(3) && told.contains("migrate forget"), "{told}");
+    let told = refused(&mut place.up(last), "migrate forget");
     let gone = told.split_once("run in ").unwrap().1.split_once(". Put").unwrap().0;
-    let unknown = place.migrate("forget", "").arg("elsewhere").output().unwrap();
-    assert!(
-        said(&unknown).contains("It knows these databases") && said(&unknown).contains(gone),
-        "{}",
-        said(&unknown)
-    );
+    let unknown = refused(place.migrate("forget", "").arg("elsewhere"), "It knows these databases");
+    assert!(unknown.contains(gone), "{unknown}");
     ok(place.migrate("forget", "").arg(gone));
     ok(&mut place.up(last));
     assert_eq!(place.ask(last, "SELECT count(*) FROM notes;"), "1");
@@ -417,9 +430,7 @@ fn a_database_of_another_cluster_is_taken_over_if_somebody_says_so() {
     }
     let take_over = |place: &Place| {
         for database in place.names() {
-            let refused = place.up(&database).output().unwrap();
-            assert_eq!(refused.status.code(), Some(3), "{}", said(&refused));
-            assert!(said(&refused).contains("of another cluster"), "{}", said(&refused));
+            refused(&mut place.up(&database), "of another cluster");
             assert_eq!(ok(place.up(&database).arg("--from-another-cluster")), "nothing to do\n");
             assert_eq!(ok(&mut place.up(&database)), "nothing to do\n");
             assert_eq!(place.ask(&database, "SELECT count(*) FROM notes;"), "1");
@@ -512,10 +523,7 @@ fn a_dump_can_be_the_first_script() {
 
 #[test]
 fn each_tenant_can_have_a_schema() {
-    let place = Place::new(&[FIRST]);
-    if !place.names().contains(&"postgres".to_owned()) {
-        return;
-    }
+    let Some(place) = Place::with_postgres(&[FIRST]) else { return };
     place.ask("postgres", "CREATE SCHEMA tenant1; CREATE SCHEMA tenant2;");
     ok(&mut place.up("tenant1"));
     let told = ok(place.up("tenant1").args(["--database", &place.url("tenant2")]));
@@ -543,10 +551,7 @@ fn ten_runners_at_once_do_each_script_once() {
         for database in place.names() {
             let start = |_| place.up(&database).stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
             let runners: Vec<Child> = (0..10).map(start).collect();
-            for runner in runners {
-                let output = runner.wait_with_output().unwrap();
-                assert!(output.status.success(), "{}", said(&output));
-            }
+            runners.into_iter().for_each(end_well);
             assert_eq!(place.ask(&database, "SELECT count(*) FROM notes;"), "2");
         }
         place.end();
@@ -571,10 +576,11 @@ fn a_script_that_fails_leaves_nothing_and_goes_on_when_it_is_mended() {
 
 #[test]
 fn a_setting_holds_for_the_whole_script_whatever_stands_alone_in_it() {
-    let place = Place::new(&[("0001_a.sql", "CREATE SCHEMA archive; CREATE TABLE orders (a int);")]);
-    if !place.names().contains(&"postgres".to_owned()) {
+    let Some(place) =
+        Place::with_postgres(&[("0001_a.sql", "CREATE SCHEMA archive; CREATE TABLE orders (a int);")])
+    else {
         return;
-    }
+    };
     let database = "postgres";
     place.write(
         "0002_b.sql",
@@ -611,10 +617,7 @@ fn a_database_with_two_addresses_is_named_once() {
 
 #[test]
 fn a_run_that_looks_in_another_schema_runs_nothing_again() {
-    let place = Place::new(&[FIRST]);
-    if !place.names().contains(&"postgres".to_owned()) {
-        return;
-    }
+    let Some(place) = Place::with_postgres(&[FIRST]) else { return };
     let refused = place.up("archive").output().unwrap();
     assert!(said(&refused).contains("names no schema that is there"), "{}", said(&refused));
     ok(&mut place.up("postgres"));
@@ -637,10 +640,11 @@ fn a_run_that_looks_in_another_schema_runs_nothing_again() {
 
 #[test]
 fn what_the_database_refuses_is_not_done_the_second_time() {
-    let place = Place::new(&[FIRST, ("0002_index.sql", "CREATE INDEX taken ON notes (note);")]);
-    if !place.names().contains(&"postgres".to_owned()) {
+    let Some(place) =
+        Place::with_postgres(&[FIRST, ("0002_index.sql", "CREATE INDEX taken ON notes (note);")])
+    else {
         return;
-    }
+    };
     let database = "postgres";
     // As pg_dump writes it: from here on no table is found without its schema.
     place.write(
@@ -699,15 +703,11 @@ fn a_killed_runner_needs_no_hand() {
 
 #[test]
 fn a_pooler_that_gives_each_transaction_another_connection_changes_nothing() {
-    let place = Place::new(&[FIRST, SECOND]);
-    let is_there = place.names().contains(&"postgres".to_owned());
-    let Some(_pooler) = is_there.then(|| Pooler::start(&place.databases)).flatten() else { return };
+    let Some(place) = Place::with_postgres(&[FIRST, SECOND]) else { return };
+    let Some(_pooler) = Pooler::start(&place.databases) else { return };
     let start = || place.up("pooled").stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     let runners: Vec<Child> = (0..10).map(|_| start()).collect();
-    for runner in runners {
-        let output = runner.wait_with_output().unwrap();
-        assert!(output.status.success(), "{}", said(&output));
-    }
+    runners.into_iter().for_each(end_well);
     assert_eq!(place.ask("postgres", "SELECT count(*) FROM notes;"), "2");
     for round in 0..rounds(3) {
         let script = format!(
@@ -727,10 +727,7 @@ fn a_pooler_that_gives_each_transaction_another_connection_changes_nothing() {
 
 #[test]
 fn a_frozen_runner_commits_nothing_when_it_wakes_up() {
-    let place = Place::new(&[FIRST]);
-    if !place.names().contains(&"postgres".to_owned()) {
-        return;
-    }
+    let Some(place) = Place::with_postgres(&[FIRST]) else { return };
     let database = "postgres";
     ok(&mut place.up(database));
     place.write(
@@ -740,14 +737,11 @@ fn a_frozen_runner_commits_nothing_when_it_wakes_up() {
     let frozen = place.up(database).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     let asks = "SELECT 1 FROM pg_stat_activity WHERE query LIKE '%pg_sleep%' AND pid <> pg_backend_pid();";
     cluster::wait_for("the script to run", || (place.ask(database, asks) == "1").then_some(()));
-    let signal = |signal| {
-        let pid = rustix::process::Pid::from_child(&frozen);
-        rustix::process::kill_process(pid, signal).unwrap();
-    };
-    signal(rustix::process::Signal::STOP);
+    let signal = |signal| kill_process(Pid::from_child(&frozen), signal).unwrap();
+    signal(Signal::STOP);
     let told = ok(&mut place.up(database));
     assert!(told.starts_with("0002_slow"), "{told}");
-    signal(rustix::process::Signal::CONT);
+    signal(Signal::CONT);
     let output = frozen.wait_with_output().unwrap();
     assert!(!output.status.success(), "{}", said(&output));
     assert_eq!(place.ask(database, "SELECT count(*) FROM notes WHERE note = 'slow';"), "2");
@@ -756,10 +750,7 @@ fn a_frozen_runner_commits_nothing_when_it_wakes_up() {
 
 #[test]
 fn an_index_that_was_interrupted_is_made_without_a_hand() {
-    let place = Place::new(&[FIRST]);
-    if !place.names().contains(&"postgres".to_owned()) {
-        return;
-    }
+    let Some(place) = Place::with_postgres(&[FIRST]) else { return };
     let database = "postgres";
     ok(&mut place.up(database));
     place.write(
@@ -767,14 +758,8 @@ fn an_index_that_was_interrupted_is_made_without_a_hand() {
         "CREATE INDEX CONCURRENTLY by_note ON notes (note); INSERT INTO notes VALUES ('indexed');",
     );
     // An index that is made beside writers waits for those who were there before.
-    let mut reader = Command::new("sh");
-    reader.arg(place.databases.path().join(database)).stdin(Stdio::piped()).stdout(Stdio::null());
-    let mut reader = reader.spawn().unwrap();
-    let hold = "BEGIN; INSERT INTO notes VALUES ('held');\n";
-    std::io::Write::write_all(reader.stdin.as_mut().unwrap(), hold.as_bytes()).unwrap();
+    let mut reader = place.hold("INSERT INTO notes VALUES ('held')");
     let is_made = "SELECT count(*) FROM pg_class WHERE relname = 'by_note';";
-    let is_held = "SELECT count(*) FROM pg_stat_activity WHERE state = 'idle in transaction';";
-    cluster::wait_for("somebody to write", || (place.ask(database, is_held) == "1").then_some(()));
     let mut first = place.up(database).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
     cluster::wait_for("the index to be begun", || (place.ask(database, is_made) == "1").then_some(()));
     first.kill().unwrap();
@@ -783,8 +768,7 @@ fn an_index_that_was_interrupted_is_made_without_a_hand() {
     let second = place.up(database).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     drop(reader.stdin.take());
     reader.wait().unwrap();
-    let output = second.wait_with_output().unwrap();
-    assert!(output.status.success(), "{}", said(&output));
+    end_well(second);
     let valid = "SELECT indisvalid FROM pg_index WHERE indexrelid = 'by_note'::regclass;";
     assert_eq!(place.ask(database, valid), "t");
     assert_eq!(place.ask(database, "SELECT count(*) FROM notes WHERE note = 'indexed';"), "1");
@@ -793,19 +777,11 @@ fn an_index_that_was_interrupted_is_made_without_a_hand() {
 
 #[test]
 fn a_busy_table_is_asked_for_again() {
-    let place = Place::new(&[FIRST]);
-    if !place.names().contains(&"postgres".to_owned()) {
-        return;
-    }
+    let Some(place) = Place::with_postgres(&[FIRST]) else { return };
     let database = "postgres";
     ok(&mut place.up(database));
     place.write("0002_new.sql", "INSERT INTO notes VALUES ('new'); ALTER TABLE notes ADD COLUMN a int;");
-    let mut reader = Command::new("sh");
-    reader.arg(place.databases.path().join(database)).stdin(Stdio::piped()).stdout(Stdio::null());
-    let mut reader = reader.spawn().unwrap();
-    std::io::Write::write_all(reader.stdin.as_mut().unwrap(), b"BEGIN; SELECT * FROM notes;\n").unwrap();
-    let is_held = "SELECT count(*) FROM pg_stat_activity WHERE state = 'idle in transaction';";
-    cluster::wait_for("somebody to read", || (place.ask(database, is_held) == "1").then_some(()));
+    let mut reader = place.hold("SELECT * FROM notes");
     let mut up = place.up(database).stderr(Stdio::piped()).spawn().unwrap();
     let told = BufReader::new(up.stderr.take().unwrap()).lines().map(Result::unwrap);
     let told = told.take_while(|line| !line.contains("It is tried again")).collect::<Vec<_>>();
@@ -830,19 +806,11 @@ fn the_history_of_another_tool_is_taken_over() {
     place.databases.run(&format!("{first} {history}"));
     for database in place.names() {
         place.ask(&database, "UPDATE schema_migrations SET dirty = true;");
-        for command in [&mut place.up(&database), place.migrate("adopt", &database).arg(place.folder.path())]
-        {
-            let refused = command.output().unwrap();
-            assert_eq!(refused.status.code(), Some(3), "{}", said(&refused));
-        }
+        refused(&mut place.up(&database), "");
+        refused(place.migrate("adopt", &database).arg(place.folder.path()), "");
         place.ask(&database, "UPDATE schema_migrations SET dirty = false;");
-        let refused = place.up(&database).output().unwrap();
-        assert_eq!(refused.status.code(), Some(3), "{}", said(&refused));
-        assert!(
-            said(&refused).contains("golang-migrate") && said(&refused).contains("adopt"),
-            "{}",
-            said(&refused)
-        );
+        let told = refused(&mut place.up(&database), "golang-migrate");
+        assert!(told.contains("adopt"), "{told}");
         let told = ok(place.migrate("adopt", &database).arg(place.folder.path()));
         assert!(told.starts_with("0001_notes") && told.lines().count() == 1, "{told}");
         let told = ok(&mut place.up(&database));
@@ -870,8 +838,7 @@ fn what_an_old_version_needs_goes_when_the_last_one_has_ended() {
     });
     assert_eq!(place.ask(&database, "SELECT count(*) FROM notes;"), "1", "the old version still runs");
     place.runtime.block_on(old.revoke()).unwrap();
-    let output = up.wait_with_output().unwrap();
-    assert!(output.status.success(), "{}", said(&output));
+    end_well(up);
     let refused = place.runtime.block_on(migrator.instance(41, ttl)).unwrap_err().to_string();
     assert!(refused.contains("version 41 is too old"), "{refused}");
     place.runtime.block_on(migrator.instance(42, ttl)).unwrap();

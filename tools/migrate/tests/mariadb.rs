@@ -18,7 +18,7 @@ use rustix::process::{Pid, Signal, geteuid, kill_process};
 use super::{
     FIRST, Place, cluster,
     databases::{Databases, NOBODY, find},
-    ok, rounds, said,
+    ok, refused, rounds, said,
     waits::hear,
 };
 
@@ -220,13 +220,8 @@ fn what_nobody_can_know_is_asked_and_not_repeated() {
     kill(first);
     writer.end();
     for _ in 0..2 {
-        let asks = place.up(DATABASE).output().unwrap();
-        assert_eq!(asks.status.code(), Some(3), "{}", said(&asks));
-        assert!(
-            said(&asks).contains("TRUNCATE TABLE notes") && said(&asks).contains("migrate settle"),
-            "{}",
-            said(&asks)
-        );
+        let asks = refused(&mut place.up(DATABASE), "TRUNCATE TABLE notes");
+        assert!(asks.contains("migrate settle"), "{asks}");
     }
     ok(place.migrate("settle", DATABASE).args(["0002_empty", "--again"]));
     ok(&mut place.up(DATABASE));
@@ -255,8 +250,7 @@ fn what_was_not_done_of_a_script_can_be_mended() {
         (output.status.code(), said(&output))
     };
     assert!(text.contains("nowhere"), "{text}");
-    let asks = place.up(DATABASE).output().unwrap();
-    assert!(asks.status.code() == Some(3) && said(&asks).contains("migrate settle"), "{}", said(&asks));
+    refused(&mut place.up(DATABASE), "migrate settle");
     ok(place.migrate("settle", DATABASE).args(["0003_drop", "--done"]));
     assert_eq!(ok(&mut place.up(DATABASE)), "nothing to do\n");
     place.end();

@@ -8,18 +8,13 @@ use std::{
 
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::{FIRST, Place, SECOND, TTL, cluster::wait_for, ok, said};
+use super::{FIRST, Place, SECOND, TTL, cluster::wait_for, end_well, ok, said};
 
 const BACK: (&str, &str) = ("0002_more.down.sql", "DELETE FROM notes WHERE note = 'second';");
 const COUNT: &str = "SELECT count(*) FROM notes;";
 
 fn start(command: &mut Command) -> Child {
     command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()
-}
-
-fn end_well(command: Child) {
-    let output = command.wait_with_output().unwrap();
-    assert!(output.status.success(), "{}", said(&output));
 }
 
 /// Waits until a command says these words, and gives their line.
@@ -129,10 +124,11 @@ fn up_as(place: &Place, user: &str, options: &[String]) -> Command {
 
 #[test]
 fn a_frozen_runner_is_found_whatever_user_and_role_it_has() {
-    let place = Place::new(&[("0001_a.sql", "CREATE TABLE a (i int); SELECT pg_sleep(pause) FROM pause;")]);
-    if !place.names().contains(&"postgres".to_owned()) {
+    let Some(place) =
+        Place::with_postgres(&[("0001_a.sql", "CREATE TABLE a (i int); SELECT pg_sleep(pause) FROM pause;")])
+    else {
         return;
-    }
+    };
     place.ask(
         "postgres",
         "CREATE ROLE owner; GRANT ALL ON SCHEMA public TO owner; CREATE ROLE one LOGIN IN ROLE owner;
@@ -161,10 +157,11 @@ fn a_frozen_runner_is_found_whatever_user_and_role_it_has() {
 #[test]
 fn many_tenants_need_few_connections_and_none_that_is_idle() {
     let slow = "SELECT pg_sleep(1.1) WHERE current_schema() = 't0';";
-    let place = Place::new(&[FIRST, ("0002_slow.sql", slow), ("0003_last.sql", "DELETE FROM notes;")]);
-    if !place.names().contains(&"postgres".to_owned()) {
+    let Some(place) =
+        Place::with_postgres(&[FIRST, ("0002_slow.sql", slow), ("0003_last.sql", "DELETE FROM notes;")])
+    else {
         return;
-    }
+    };
     let schemas: String = (0..6).map(|at| format!("CREATE SCHEMA t{at} AUTHORIZATION shop;")).collect();
     let user = "CREATE ROLE shop LOGIN CONNECTION LIMIT 4; ALTER ROLE shop SET statement_timeout = '1s';";
     place.ask("postgres", &format!("{user} {schemas}"));

@@ -26,7 +26,7 @@ use super::{
     setup::{Lack, Slot, identifier},
     take_slot,
 };
-use crate::{connected, say};
+use crate::{telling::say, turn::connected};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -167,12 +167,8 @@ pub(super) async fn list(args: ListArgs, global: &Global) -> Result<(), Failure>
 
 pub(super) async fn delete(args: DeleteArgs, global: &Global) -> Result<(), Failure> {
     let DeleteArgs { name, database, password_file, without_database } = args;
-    let database = database.filter(|_| !without_database).map(|(url, shown)| Database {
-        url,
-        shown,
-        password_file,
-        passed: 0,
-    });
+    let database = database.filter(|_| !without_database);
+    let database = database.map(|database| DatabaseArgs { database, password_file }.database());
     connected(global, async |client| {
         let lock = match client.lock(Capture::own(&name)).value(remote::own_name()).wait(Duration::ZERO).acquire().await {
             Err(held @ LockError::Held { .. }) => Err(held).context(|| format!("the capture {name} runs: stop it first"))?,

@@ -28,7 +28,7 @@ use tokio_postgres::config::{ChannelBinding, Host, SslMode};
 use tokio_rustls::TlsConnector;
 use x509_cert::{Certificate, der::Decode as _};
 
-use crate::{database::libpq::Options, say};
+use crate::{database::libpq::Options, telling::say};
 
 /// Longest time to connect, unless the address has a `connect_timeout`.
 const CONNECT_TIME: Duration = Duration::from_secs(10);

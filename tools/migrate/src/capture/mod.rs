@@ -39,13 +39,15 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use self::{
     connection::{Connection, Database},
-    setup::{Lack, Slot, Wanted},
+    setup::{Lack, OWN, Slot, Wanted},
     shape::Shape,
 };
-use crate::{AddressParser, Addresses, PROGRAM, database::Address};
+use crate::{
+    database::Address,
+    options::{AddressParser, Addresses},
+    telling::PROGRAM,
+};
 
-/// The beginning of the names that a capture gives its slot and its publication.
-const OWN: &str = "sequor_";
 /// PostgreSQL's longest name. Bytes.
 const NAME_BYTES_MAX: usize = 63;
 

@@ -28,16 +28,13 @@ use super::{
     connection::{Connection, columns},
     history::gap,
     pgoutput::{Cell, Change, Piece, Table},
-    reader::Reader,
+    reader::{OLD_ROWS, Reader},
     setup::{Named, describe, identifier},
     shape::Shape,
 };
-use crate::{database::quoted, say, turn::patiently};
+use crate::{database::quoted, telling::say, turn::patiently};
 
-/// The prefix of these messages. A table is an object of JSON, and each of its rows a list of texts.
-pub(super) const PREFIX: &str = "sequor old rows";
-
-/// Writes all rows of these tables into the WAL.
+/// Writes all rows of these tables into the WAL. A table is an object of JSON, and each of its rows a list of texts.
 pub(super) async fn send(sql: &mut Connection, tables: &[Named]) -> Result<OldRows, Failure> {
     // A commit that waits for its standby can lie before the slot, and not be seen yet.
     let [newest] = sql.row("SELECT pg_current_xact_id()").await?;
@@ -50,7 +47,8 @@ pub(super) async fn send(sql: &mut Connection, tables: &[Named]) -> Result<OldRo
     };
     patiently("the end of all transactions that are open, to read the rows that lie in the outbox", wait)
         .await?;
-    let emit = |text: &str| format!("pg_logical_emit_message(true, '{PREFIX}', convert_to({text}, 'UTF8'))");
+    let emit =
+        |text: &str| format!("pg_logical_emit_message(true, '{OLD_ROWS}', convert_to({text}, 'UTF8'))");
     // The lock comes before the snapshot, to which a table looks empty that is rewritten later. It only stops ALTER.
     let all: Vec<_> = tables.iter().map(|table| &*table.quoted).collect();
     let begin =
@@ -128,17 +126,7 @@ pub(super) async fn append(reader: &mut Reader<'_, '_>, shape: &Shape) -> Result
             }
             Piece::Commit { .. } if is_copy => break,
             Piece::Begin { commit: end, .. } | Piece::Keepalive { end, .. } if end >= until && !is_copy => {
-                // The copy is not in this history.
-                reader.writer.capture.old_rows = if known == 0 { OldRows::Wanted } else { OldRows::Done };
-                return match known {
-                    0 => Ok(()),
-                    _ => Err(gap(format!(
-                        "the database has lost its copy of the rows that lay in the outbox. The log has the first {}, and \
-                         the others are missing",
-                        count(known, "row")
-                    ))
-                    .into()),
-                };
+                return lose_copy(&mut reader.writer.capture.old_rows, known);
             }
             _ => {}
         }
@@ -147,6 +135,21 @@ pub(super) async fn append(reader: &mut Reader<'_, '_>, shape: &Shape) -> Result
     reader.writer.flush().await?;
     say(&format!("has appended what was in the outbox already: {}", count(number, "row")));
     Ok(())
+}
+
+/// The copy is not in this history. It is made anew, unless the log has some of its rows.
+fn lose_copy(old_rows: &mut OldRows, known: u64) -> Result<(), Stop> {
+    if known == 0 {
+        *old_rows = OldRows::Wanted;
+        return Ok(());
+    }
+    *old_rows = OldRows::Done;
+    Err(gap(format!(
+        "the database has lost its copy of the rows that lay in the outbox. The log has the first {}, and the others \
+         are missing",
+        count(known, "row")
+    ))
+    .into())
 }
 
 /// Whether a snapshot, `xmin:xmax:open,open`, sees a transaction that has committed. The stream has 32 bits of an id.

@@ -25,13 +25,13 @@ use super::{
     Stop,
     connection::{Connection, PostgresError},
     history::{self, Replay},
-    old_rows,
+    now_s,
     pgoutput::{self, Change, Lsn, Piece, Table},
     setup::{Named, Slot, Wanted, describe, general_lacks, identifier, ready},
     shape::{Unfit, told},
     writer::{Writer, too_large},
 };
-use crate::{database::quoted, say};
+use crate::{database::quoted, telling::say};
 
 /// Time between two notes.
 const NOTE: Duration = Duration::from_secs(3);
@@ -40,6 +40,8 @@ const NOTE: Duration = Duration::from_secs(3);
 const BACKLOG: Duration = Duration::from_secs(1);
 /// Time between two writes of a backlog, unless one is full. Few large ones cost the brokers less.
 const GATHERING: Duration = Duration::from_millis(25);
+/// The prefix of the messages that carry old rows (`old_rows.rs`).
+pub(super) const OLD_ROWS: &str = "sequor old rows";
 
 /// See the file's header.
 pub(super) struct Reader<'a, 'lock> {
@@ -140,22 +142,7 @@ impl<'a, 'lock> Reader<'a, 'lock> {
                     }
                 }
                 _ if self.is_open && open.known == u64::MAX => {}
-                (Piece::Change { table, change }, source) => {
-                    // An UPDATE has two numbers: the first one is for the tombstone, if its row gets another key.
-                    open.last.records += if matches!(change, Change::Update { .. }) { 2 } else { 1 };
-                    let is_wanted =
-                        matches!((source, &change), (Source::Tables(_), _) | (_, Change::Insert(_)));
-                    let Some(table) = self.tables.get(&table).filter(|_| is_wanted) else { continue };
-                    let (gone, record) = match self.wanted.shape.records(table, change) {
-                        Ok((gone, record)) => (gone, Ok(record)),
-                        Err(unfit) => (None, Err((unfit, table.name.clone()))),
-                    };
-                    if let Some(gone) = gone {
-                        let last = LastTransaction { records: open.last.records - 1, ..open.last };
-                        self.push(Open { last, ..open }, Ok(gone)).await?;
-                    }
-                    self.push(open, record).await?;
-                }
+                (Piece::Change { table, change }, _) => self.change(&mut open, table, change).await?,
                 (Piece::Truncate { tables }, source) => {
                     for id in tables {
                         open.last.records += 1;
@@ -166,7 +153,7 @@ impl<'a, 'lock> Reader<'a, 'lock> {
                     }
                 }
                 (Piece::Message { is_transactional, prefix, content }, Source::Messages(wanted))
-                    if prefix.starts_with(wanted.as_bytes()) && prefix != old_rows::PREFIX =>
+                    if prefix.starts_with(wanted.as_bytes()) && prefix != OLD_ROWS =>
                 {
                     if is_transactional {
                         open.last.records += 1;
@@ -183,6 +170,24 @@ impl<'a, 'lock> Reader<'a, 'lock> {
                 _ => {}
             }
         }
+    }
+
+    /// Counts the change of a row, and takes its records if it has any.
+    async fn change(&mut self, open: &mut Open, table: u32, change: Change) -> Result<(), Stop> {
+        // An UPDATE has two numbers: the first one is for the tombstone, if its row gets another key.
+        open.last.records += if matches!(change, Change::Update { .. }) { 2 } else { 1 };
+        let is_wanted =
+            matches!((&self.wanted.source, &change), (Source::Tables(_), _) | (_, Change::Insert(_)));
+        let Some(table) = self.tables.get(&table).filter(|_| is_wanted) else { return Ok(()) };
+        let (gone, record) = match self.wanted.shape.records(table, change) {
+            Ok((gone, record)) => (gone, Ok(record)),
+            Err(unfit) => (None, Err((unfit, table.name.clone()))),
+        };
+        if let Some(gone) = gone {
+            let last = LastTransaction { records: open.last.records - 1, ..open.last };
+            self.push(Open { last, ..*open }, Ok(gone)).await?;
+        }
+        self.push(*open, record).await
     }
 
     /// Takes a record of a transaction, unless the log has it.
@@ -356,7 +361,7 @@ impl<'a, 'lock> Reader<'a, 'lock> {
         }
         let figure = |number: u64| u32::try_from(number).unwrap_or(u32::MAX);
         self.writer.note = Some(Captured {
-            at_s: super::now_s(self.client).await?,
+            at_s: now_s(self.client).await?,
             lag_s: figure(lag.as_secs()),
             lag_kib: figure(end.saturating_sub(read) >> 10),
             held_kib: figure(end.saturating_sub(slot.restart) >> 10),

@@ -23,10 +23,10 @@ use sequor_jobs::{Capture, Gap, OldRows, Position, Source};
 use tokio::time::{sleep, timeout};
 
 use super::{
-    DatabaseArgs, Stop, WantedArgs,
+    DatabaseArgs, Stop, WantedArgs, caller,
     connection::{Connection, Database, PostgresError},
     history::{self, Replay, Server},
-    name, now_s, old_rows,
+    look, name, now_s, old_rows,
     pgoutput::Lsn,
     reader::Reader,
     setup::{Named, Slot, Wanted, ready},
@@ -34,7 +34,11 @@ use super::{
     take_slot,
     writer::Writer,
 };
-use crate::{connected, database::quoted, say, turn::LOOK};
+use crate::{
+    database::quoted,
+    telling::say,
+    turn::{LOOK, connected},
+};
 
 /// The pause after a failure doubles up to this.
 const PAUSE_MAX: Duration = Duration::from_secs(3);
@@ -104,6 +108,20 @@ pub(super) async fn run(args: RunArgs, global: &Global) -> Result<(), Failure> {
 
 fn passes(failure: &Failure) -> bool {
     matches!(failure, Failure::Told { exit: Exit::Unreachable, .. })
+}
+
+/// The gap with which a new capture begins, if somebody has read its slot before.
+async fn was_read(sql: &mut Connection, slot: &str) -> Result<Option<Gap>, PostgresError> {
+    let find = format!(
+        "SELECT 1 FROM pg_stat_replication_slots WHERE slot_name = {} AND total_txns > 0",
+        quoted(slot)
+    );
+    Ok(sql.find::<1>(&find).await?.map(|_| {
+        history::gap(format!(
+            "somebody has read the slot {slot} before: another cluster, or this one before it was restored from a \
+             backup. The log lacks the changes that were read then"
+        ))
+    }))
 }
 
 struct Runner<'a> {
@@ -247,7 +265,7 @@ impl Runner<'_> {
     async fn plan(&self, was_there: bool) -> Result<Capture, Failure> {
         let Wanted { source, shape: Shape { key, value }, slot, publication, old_rows, .. } =
             self.wanted.clone();
-        let (lacks, sql) = super::look(&self.database, Some(&self.wanted)).await?;
+        let (lacks, sql) = look(&self.database, Some(&self.wanted)).await?;
         ready(&lacks)?;
         let mut sql = sql.expect("else the right to replicate lacks");
         let system = Server::ask(&mut sql).await?.system;
@@ -276,16 +294,7 @@ impl Runner<'_> {
                  happened before its publication was made: say --publication if there is one, or another --slot"
             )));
         }
-        let was_read = format!(
-            "SELECT 1 FROM pg_stat_replication_slots WHERE slot_name = {} AND total_txns > 0",
-            quoted(&slot)
-        );
-        let gap = sql.find::<1>(&was_read).await?.map(|_| {
-            history::gap(format!(
-                "somebody has read the slot {slot} before: another cluster, or this one before it was restored from a \
-                 backup. The log lacks the changes that were read then"
-            ))
-        });
+        let gap = was_read(&mut sql, &slot).await?;
         if let Some(gap) = gap.as_ref().filter(|_| !self.accepts) {
             return Err(self.stopped(gap));
         }
@@ -308,7 +317,7 @@ impl Runner<'_> {
 
     /// Connects, compares and reads. It returns without an error only after the old rows of an outbox.
     async fn read(&mut self, lock: &Lock, writer: &mut Writer<'_>) -> Result<(), Stop> {
-        let caller = super::caller(self.client, lock);
+        let caller = caller(self.client, lock);
         let (mut stream, mut sql) = self.connect(&caller).await?;
         let mut server = Server::ask(&mut stream).await?;
         let (hosts, capture) = (self.database.hosts(), &writer.capture);

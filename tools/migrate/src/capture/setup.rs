@@ -11,7 +11,10 @@ use super::{
     pgoutput::{Column, Table},
     shape::Shape,
 };
-use crate::{database::quoted, say, turn::patiently};
+use crate::{database::quoted, telling::say, turn::patiently};
+
+/// The beginning of the names that a capture gives its slot and its publication.
+pub(super) const OWN: &str = "sequor_";
 
 /// What a user has asked for.
 #[derive(Clone, Debug)]
@@ -362,36 +365,44 @@ impl Wanted {
             );
             lacks.push(lack(what, format!("ALTER PUBLICATION {publication} SET (publish = '{publish}')")));
         }
-        for Named { id: table, quoted: shown, .. } in tables {
-            let [is_there, is_filtered, is_by_parts, may] = sql
-                .row(&format!(
-                    "SELECT {table} IN (SELECT relid FROM pg_get_publication_tables(pubname::text)), \
-                     EXISTS (SELECT FROM pg_publication_rel r WHERE prpubid = p.oid AND prrelid = {table} \
-                     AND coalesce(to_jsonb(r) ->> 'prqual', to_jsonb(r) ->> 'prattrs') IS NOT NULL), \
-                     NOT pubviaroot AND (SELECT relkind = 'p' FROM pg_class WHERE oid = {table}), \
-                     pg_has_role(pubowner, 'USAGE') AND {owns} FROM pg_publication p WHERE oid = {id}"
-                ))
-                .await?;
-            if is_by_parts == "t" {
-                let what =
-                    format!("the publication {name} names the partitions of {shown}, and not the table");
-                lacks.push(lack(
-                    what,
-                    format!("ALTER PUBLICATION {publication} SET (publish_via_partition_root = true)"),
-                ));
-            } else if is_there != "t" {
-                let what = format!("the publication {name} lacks {shown}");
-                let is_own = may == "t" && name.starts_with(super::OWN);
-                lacks.push(Lack {
-                    what,
-                    sql: format!("ALTER PUBLICATION {publication} ADD TABLE {shown}"),
-                    is_own,
-                });
-            } else if is_filtered == "t" {
-                lacks.push(lack(format!("the publication {name} leaves rows or columns of {shown} out: say another --publication"), ""));
-            }
+        for table in tables {
+            lacks.extend(self.unpublished(sql, &id, &owns, table).await?);
         }
         Ok(lacks)
+    }
+
+    /// What the publication with this id lacks of a table. `owns` is the condition that this role owns all tables.
+    async fn unpublished(
+        &self,
+        sql: &mut Connection,
+        id: &str,
+        owns: &str,
+        Named { id: table, quoted: shown, .. }: &Named,
+    ) -> Result<Option<Lack>, Failure> {
+        let (name, alter) =
+            (&self.publication, format!("ALTER PUBLICATION {}", identifier(&self.publication)));
+        let [is_there, is_filtered, is_by_parts, may] = sql
+            .row(&format!(
+                "SELECT {table} IN (SELECT relid FROM pg_get_publication_tables(pubname::text)), \
+                 EXISTS (SELECT FROM pg_publication_rel r WHERE prpubid = p.oid AND prrelid = {table} \
+                 AND coalesce(to_jsonb(r) ->> 'prqual', to_jsonb(r) ->> 'prattrs') IS NOT NULL), \
+                 NOT pubviaroot AND (SELECT relkind = 'p' FROM pg_class WHERE oid = {table}), \
+                 pg_has_role(pubowner, 'USAGE') AND {owns} FROM pg_publication p WHERE oid = {id}"
+            ))
+            .await?;
+        Ok(if is_by_parts == "t" {
+            let what = format!("the publication {name} names the partitions of {shown}, and not the table");
+            Some(lack(what, format!("{alter} SET (publish_via_partition_root = true)")))
+        } else if is_there != "t" {
+            let (what, is_own) =
+                (format!("the publication {name} lacks {shown}"), may == "t" && name.starts_with(OWN));
+            Some(Lack { what, sql: format!("{alter} ADD TABLE {shown}"), is_own })
+        } else {
+            let what = format!(
+                "the publication {name} leaves rows or columns of {shown} out: say another --publication"
+            );
+            (is_filtered == "t").then(|| lack(what, ""))
+        })
     }
 
     /// Makes the publication, if nothing else lacks.

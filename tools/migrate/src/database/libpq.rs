@@ -17,7 +17,7 @@ use rustls::{
 use sequor_client::network::crypto;
 use tokio_postgres::{Config, config::Host};
 
-use super::{is_for_others, options};
+use super::url::{is_for_others, options};
 
 /// What the library reads itself.
 const KNOWN: [&str; 18] = [

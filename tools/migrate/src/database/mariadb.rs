@@ -9,7 +9,10 @@ use mysql_async::{Conn, Error, Opts, OptsBuilder, Row, UrlError, Value, prelude:
 use tokio::time::timeout;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{Answer, DatabaseError, Mark, is_for_others};
+use super::{
+    statement::{Answer, DatabaseError, Mark},
+    url::{self, is_for_others},
+};
 
 /// Longest wait for a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -56,7 +59,7 @@ pub(super) fn own(url: &str) -> (String, Vec<String>) {
     while let Err(UrlError::UnknownParameter { param }) = self::options(&url)
         && is_for_others(&param)
     {
-        let (base, all) = super::options(&url);
+        let (base, all) = url::options(&url);
         let kept = all.into_iter().filter(|(name, _)| *name != param);
         let kept: Vec<_> = kept.map(|(name, value)| format!("{name}={value}")).collect();
         let without = format!("{base}?{}", kept.join("&"));
@@ -95,15 +98,12 @@ fn options(url: &str) -> Result<Opts, UrlError> {
 
 impl Mariadb {
     pub(super) async fn connect(url: &str, shown: &str, mark: &Mark) -> Result<Self, DatabaseError> {
-        let cannot = |source: Box<dyn std::error::Error + Send + Sync>| DatabaseError::Connect {
-            database: shown.to_owned(),
-            source,
-        };
-        let options = options(url).map_err(|error| cannot(error.into()))?;
+        let options = options(url).map_err(|error| DatabaseError::connect(shown, error))?;
         let database = options.db_name().unwrap_or_default().to_owned();
-        let connected =
-            timeout(CONNECT_TIMEOUT, Conn::new(options)).await.map_err(|late| cannot(late.into()))?;
-        let connection = connected.map_err(|error| cannot(error.into()))?;
+        let connected = timeout(CONNECT_TIMEOUT, Conn::new(options))
+            .await
+            .map_err(|late| DatabaseError::connect(shown, late))?;
+        let connection = connected.map_err(|error| DatabaseError::connect(shown, error))?;
         // The server has one set of names for all its databases, and does not tell capitals from others.
         let lock = format!("sequor-{:016x}", xxh3_64(format!("{}\0{database}", mark.name).as_bytes()));
         let mut mariadb = Self { connection, lock, database };

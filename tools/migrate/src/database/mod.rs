@@ -5,74 +5,24 @@
 //! | `postgres.rs`, `libpq.rs` | PostgreSQL, also behind a pooler; and what its addresses say |
 //! | `sqlite.rs` | SQLite, a file |
 //! | `mariadb.rs` | MariaDB and MySQL |
+//! | `statement.rs`, `url.rs` | any of them: a statement and its answer; the options of an address |
 
 pub(crate) mod libpq;
 mod mariadb;
 mod postgres;
 mod sqlite;
+mod statement;
+mod url;
 
 use std::path::PathBuf;
 
-use sequor_cli::exit::{Exit, Verdict};
-use thiserror::Error;
+use crate::telling::say;
 
-use crate::say;
-
-pub(crate) use self::mariadb::{Doing, Mariadb};
+pub(crate) use self::{
+    mariadb::{Doing, Mariadb},
+    statement::{Answer, DatabaseError, Mark, quoted},
+};
 use self::{postgres::Postgres, sqlite::Sqlite};
-
-/// Why a database did not do what it was asked.
-#[derive(Debug, Error)]
-pub(crate) enum DatabaseError {
-    /// It has no such address.
-    #[error(
-        "{address:?} is no address of a database ({why}): write postgres://USER:PASSWORD@HOST/NAME, \
-         mysql://USER:PASSWORD@HOST/NAME, or sqlite:FILE. In a password, a blank is written as %20, / as %2F, # as %23, ? as \
-         %3F and @ as %40"
-    )]
-    Address {
-        /// The address, without a password.
-        address: String,
-        /// What is wrong.
-        why: String,
-    },
-    /// It cannot be reached, or does not let us in.
-    #[error("cannot connect to {database}")]
-    Connect {
-        /// Its name.
-        database: String,
-        /// The cause.
-        source: Box<dyn std::error::Error + Send + Sync>,
-    },
-    /// It has refused a statement.
-    #[error("{0}")]
-    Refused(String),
-    /// The connection broke: it may be done.
-    #[error("the connection to the database broke")]
-    Broken(#[source] Box<dyn std::error::Error + Send + Sync>),
-    /// Somebody holds a lock that the statement needs.
-    #[error("somebody holds a lock that it needs: {0}")]
-    Locked(String),
-}
-
-impl Verdict for DatabaseError {
-    fn exit(&self) -> Exit {
-        match self {
-            Self::Address { .. } => Exit::Usage,
-            Self::Connect { .. } | Self::Broken(_) => Exit::Unreachable,
-            Self::Refused(_) | Self::Locked(_) => Exit::Error,
-        }
-    }
-}
-
-/// What a database answers.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Answer {
-    /// The rows, as text; none for NULL.
-    pub(crate) rows: Vec<Vec<Option<String>>>,
-    /// Rows that the last statement wrote.
-    pub(crate) changed: u64,
-}
 
 /// Where a database is.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -110,19 +60,6 @@ impl std::str::FromStr for Address {
             None => Err(wrong("there is no such kind".to_owned())),
         }
     }
-}
-
-/// An address without its options, and these, each with its value.
-fn options(url: &str) -> (&str, Vec<(&str, &str)>) {
-    let (base, options) = url.split_once('?').unwrap_or((url, ""));
-    let options = options.split('&').filter(|option| !option.is_empty());
-    (base, options.map(|option| option.split_once('=').unwrap_or((option, ""))).collect())
-}
-
-/// Whether an unknown option can be left out. Not if it may be about who can read what is sent.
-fn is_for_others(option: &str) -> bool {
-    let option = option.to_ascii_lowercase();
-    !option.contains("ssl") && !option.contains("tls")
 }
 
 fn tell_left_out(options: &[String]) {
@@ -166,17 +103,6 @@ impl Address {
             Self::Sqlite(file) => Database::Sqlite(Sqlite::open(file, mark.token == 0)?),
         })
     }
-}
-
-/// Whose statement it is.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Mark {
-    /// What the migrations are called.
-    pub(crate) name: String,
-    /// The cluster whose token it is.
-    pub(crate) cluster: String,
-    /// The runner's token; 0 for who only looks.
-    pub(crate) token: u64,
 }
 
 /// A connection.
@@ -327,11 +253,6 @@ impl Database {
             Self::Postgres(_) | Self::Sqlite(_) => quoted(text),
         }
     }
-}
-
-/// Text as a value in a statement.
-pub(crate) fn quoted(text: &str) -> String {
-    format!("'{}'", text.replace('\'', "''"))
 }
 
 #[cfg(test)]

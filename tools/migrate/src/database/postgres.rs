@@ -14,8 +14,11 @@ use tokio_postgres::{
 use tokio_postgres_rustls::MakeRustlsConnect;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{Answer, DatabaseError, Mark, libpq::Options, quoted};
-use crate::{say, sql::TABLE};
+use super::{
+    libpq::Options,
+    statement::{Answer, DatabaseError, Mark, quoted},
+};
+use crate::{sql::TABLE, telling::say};
 
 /// Longest wait until a connection that was ended is gone.
 const END_TIMEOUT: Duration = Duration::from_secs(30);
@@ -43,11 +46,8 @@ impl std::fmt::Debug for Postgres {
 
 impl Postgres {
     pub(super) async fn connect(url: &str, shown: &str, mark: &Mark) -> Result<Self, DatabaseError> {
-        let cannot = |source: Box<dyn std::error::Error + Send + Sync>| DatabaseError::Connect {
-            database: shown.to_owned(),
-            source,
-        };
-        let Options { mut config, tls, schema, .. } = Options::read(url).map_err(|why| cannot(why.into()))?;
+        let Options { mut config, tls, schema, .. } =
+            Options::read(url).map_err(|why| DatabaseError::connect(shown, why))?;
         if config.get_password().is_none()
             && let Ok(password) = env::var("PGPASSWORD")
         {
@@ -65,11 +65,14 @@ impl Postgres {
         let is_local = config.get_hosts().iter().all(|host| !matches!(host, Host::Tcp(_)));
         let (client, driver) = if is_local {
             // No server encrypts what does not leave the machine.
-            let (client, driver) = config.connect(NoTls).await.map_err(|error| cannot(error.into()))?;
+            let (client, driver) =
+                config.connect(NoTls).await.map_err(|error| DatabaseError::connect(shown, error))?;
             (client, tokio::spawn(driver))
         } else {
-            let tls = MakeRustlsConnect::new(tls.config().map_err(cannot)?);
-            let (client, driver) = config.connect(tls).await.map_err(|error| cannot(error.into()))?;
+            let tls =
+                MakeRustlsConnect::new(tls.config().map_err(|error| DatabaseError::connect(shown, error))?);
+            let (client, driver) =
+                config.connect(tls).await.map_err(|error| DatabaseError::connect(shown, error))?;
             (client, tokio::spawn(driver))
         };
         let mut postgres =

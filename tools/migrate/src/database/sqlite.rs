@@ -5,7 +5,7 @@ use std::{os::unix::fs::MetadataExt as _, path::Path, time::Duration};
 use rusqlite::{Connection, ErrorCode, fallible_iterator::FallibleIterator as _, types::ValueRef};
 use tokio::task::spawn_blocking;
 
-use super::{Answer, DatabaseError};
+use super::statement::{Answer, DatabaseError};
 
 /// Longest wait for somebody else who writes.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -22,7 +22,7 @@ pub(crate) struct Sqlite {
 impl Sqlite {
     /// Opens the file, or an empty database in memory if there is none and `only_looks`.
     pub(super) fn open(file: &Path, only_looks: bool) -> Result<Self, DatabaseError> {
-        let open = || {
+        let open = || -> rusqlite::Result<Connection> {
             let connection = match only_looks && !file.exists() {
                 true => Connection::open_in_memory()?,
                 false => Connection::open(file)?,
@@ -33,14 +33,9 @@ impl Sqlite {
             connection.pragma_update(None, "foreign_keys", false)?;
             Ok(connection)
         };
-        let connection: Result<Connection, rusqlite::Error> = open();
-        let database = file.display().to_string();
-        match connection {
-            Ok(connection) => {
-                Ok(Self { connection: Some(connection), inode: file.metadata().map_or(0, |file| file.ino()) })
-            }
-            Err(source) => Err(DatabaseError::Connect { database, source: source.into() }),
-        }
+        let connection =
+            open().map_err(|error| DatabaseError::connect(&file.display().to_string(), error))?;
+        Ok(Self { connection: Some(connection), inode: file.metadata().map_or(0, |file| file.ino()) })
     }
 
     pub(super) async fn run(&mut self, sql: &str) -> Result<Answer, DatabaseError> {

@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep};
 use super::{Target, TargetError};
 use crate::{
     database::{Database, DatabaseError, Doing},
-    say,
+    telling::say,
 };
 
 /// Longest wait until a session that was ended is gone. What it has written has to be undone first.

@@ -41,11 +41,10 @@ use sequor_cli::{
 };
 
 pub(crate) use self::histories::History;
-use self::script::BACK;
 use crate::{
     database::{Address, Database, DatabaseError, Mark},
-    say,
     sql::{SqlError, TABLE},
+    telling::say,
     turn::patiently,
 };
 
@@ -57,6 +56,8 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(360);
 const LOCK_PAUSE: Duration = Duration::from_secs(1);
 /// How often a database may refuse a runner that wants to take it over.
 const TAKE_TRIES: usize = 60;
+/// Stands before the evidence of a statement that takes something back.
+const BACK: &str = "back ";
 
 /// What the statements of a run are marked with.
 fn mark(name: &str, run: &Run) -> Mark {

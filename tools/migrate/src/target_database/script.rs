@@ -2,7 +2,7 @@
 
 use sequor_jobs::Script;
 
-use super::{State, Target, TargetError};
+use super::{BACK, State, Target, TargetError};
 use crate::{
     database::Database,
     scripts::Wishes,
@@ -200,6 +200,3 @@ impl Target {
         )
     }
 }
-
-/// Stands before the evidence of a statement that takes something back.
-pub(super) const BACK: &str = "back ";

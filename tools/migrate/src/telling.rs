@@ -1,0 +1,29 @@
+//! What people are told while a command works.
+
+use std::sync::OnceLock;
+
+use sequor_cli::terminal::{output, visible::visible};
+use sequor_client::steps::Noted;
+use sequor_jobs::MigrationEvent;
+
+/// Who speaks, if that is not `sequor migrate`.
+pub(crate) static PROGRAM: OnceLock<&str> = OnceLock::new();
+
+/// A line for people who wait.
+pub(crate) fn say(text: &str) {
+    output::say(PROGRAM.get().unwrap_or(&"sequor migrate"), text);
+}
+
+/// An event, as people read it.
+pub(crate) fn line(noted: &Noted<MigrationEvent>) -> String {
+    let (script, database) = noted.event.place();
+    let what = match &noted.event {
+        MigrationEvent::Begun { runner, .. } => format!("begun by {runner}"),
+        MigrationEvent::Done { took_ms, .. } => format!("done in {took_ms} ms"),
+        MigrationEvent::Failed { reason, .. } => format!("failed: {reason}"),
+        MigrationEvent::Undone { how, .. } => how.clone(),
+        MigrationEvent::Adopted { source, .. } => format!("was done before, says {source}"),
+        MigrationEvent::Settled { found, .. } => found.clone(),
+    };
+    visible(&format!("{script}  {database}  {what}"))
+}
