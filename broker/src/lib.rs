@@ -32,27 +32,27 @@ pub mod sim;
 #[cfg(feature = "testing")]
 pub mod testing;
 
-/// The examples in the project's README, so that they compile.
+// The examples in the README and in the pages of `docs`, so that they compile.
 #[cfg(all(doctest, feature = "virtual"))]
 #[doc = include_str!("../../README.md")]
 pub struct Readme;
 
-/// The examples in the page about keys, likewise.
+#[cfg(all(doctest, feature = "virtual"))]
+#[doc = include_str!("../../docs/library.md")]
+pub struct LibraryPage;
+
 #[cfg(all(doctest, feature = "virtual"))]
 #[doc = include_str!("../../docs/keys.md")]
 pub struct KeysPage;
 
-/// Those in the page about locks, likewise.
 #[cfg(all(doctest, feature = "virtual"))]
 #[doc = include_str!("../../docs/locks.md")]
 pub struct LocksPage;
 
-/// Those in the page about consumer groups, likewise.
 #[cfg(all(doctest, feature = "virtual"))]
 #[doc = include_str!("../../docs/groups.md")]
 pub struct GroupsPage;
 
-/// Those in the page about `once`, likewise.
 #[cfg(all(doctest, feature = "virtual"))]
-#[doc = include_str!("../../docs/once.md")]
-pub struct OncePage;
+#[doc = include_str!("../../docs/jobs.md")]
+pub struct JobsPage;

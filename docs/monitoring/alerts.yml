@@ -110,7 +110,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: The certificate `{{ $labels.certificate }}` of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}.
-          description: "`sequor certs renew` makes another one: docs/certificates.md."
+          description: "`sequor certs renew` makes another one: docs/access.md."
 
       - alert: SequorGroupFails
         expr: max by (job, group) (sequor_group_failed) > 0

@@ -142,7 +142,7 @@ tests:
           - exp_labels: { severity: warning, certificate: broker, instance: a }
             exp_annotations:
               summary: The certificate `broker` of a expires in 29d 23h 0m 0s.
-              description: "`sequor certs renew` makes another one: docs/certificates.md."
+              description: "`sequor certs renew` makes another one: docs/access.md."
 
   - name: a capture that does not get on
     interval: 1m

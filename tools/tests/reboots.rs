@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use crate::cluster::{Cluster, wait_for};
 
-const PAGE: &str = include_str!("../../docs/reboots.md");
+const PAGE: &str = include_str!("../../docs/locks.md");
 
 /// Asks for a machine whether it may go down, and waits for that.
 fn ask(cluster: &Cluster, machine: &str) -> Child {

@@ -1,4 +1,4 @@
-//! Why a broker must stop serving. `docs/when-a-broker-stops.md` says what an operator does about each fault.
+//! Why a broker must stop serving. `docs/operations.md` says what an operator does about each fault.
 
 use sequor_client::protocol::BrokerId;
 use sequor_state::checkpoint::StateError;

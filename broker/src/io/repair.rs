@@ -82,14 +82,12 @@ pub(super) enum Failure {
     #[error("there is no other broker that has the log")]
     Alone,
     /// All others have answered, and have lost their checkpoints, too.
-    #[error(
-        "no other broker has a readable checkpoint either: docs/when-a-broker-stops.md says how to go on"
-    )]
+    #[error("no other broker has a readable checkpoint either: docs/operations.md says how to go on")]
     Stateless,
     /// All other brokers have answered.
     #[error(
         "no broker has a good copy of the entries {first} to {last} in {file} any more. They held {loss}. Keep all data \
-         directories as they are: docs/when-a-broker-stops.md says how to go on"
+         directories as they are: docs/operations.md says how to go on"
     )]
     Lost {
         /// The segment here.

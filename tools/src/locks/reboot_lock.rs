@@ -24,7 +24,7 @@ use crate::{
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 A machine takes a slot before it goes down, and gives it back when it is up and well again. The slot belongs to the \
-machine and does not expire: as long as a machine is away, no other one takes its place. docs/reboots.md has units for \
+machine and does not expire: as long as a machine is away, no other one takes its place. docs/locks.md has units for \
 systemd.
 
 Exit code 3: all slots are taken, or another machine with the same name has one.

@@ -249,7 +249,7 @@ fn judge_brokers(rows: &[Row]) -> Vec<Finding> {
         findings.push(Finding::new(Level::Warning, what, ADVICE_UNREACHABLE));
     }
     if let Err(error) = status::compare(rows) {
-        findings.push(Finding::new(Level::Critical, error.to_string(), "see docs/when-a-broker-stops.md"));
+        findings.push(Finding::new(Level::Critical, error.to_string(), "see docs/operations.md"));
     }
     findings
 }
@@ -286,10 +286,10 @@ fn judge_healths(
                     (format!("the certificate of broker {id}"), "`sequor certs renew` makes another one")
                 }
                 Certified::PeerAuthority => {
-                    (format!("the authority of brokers that broker {id} trusts"), "see docs/certificates.md")
+                    (format!("the authority of brokers that broker {id} trusts"), "see docs/access.md")
                 }
                 Certified::ClientAuthority => {
-                    (format!("the authority of clients that broker {id} trusts"), "see docs/certificates.md")
+                    (format!("the authority of clients that broker {id} trusts"), "see docs/access.md")
                 }
                 Certified::Files => {
                     let what = format!(
@@ -349,7 +349,7 @@ fn judge_readiness(id: u64, readiness: Readiness, level: Level, is_led: bool) ->
         }
         Readiness::Full(lacking) => (
             format!("the log of broker {id} cannot grow: {}", lacking.shortage()),
-            "as long as it leads, nothing can be written. `sequor trim` makes room, or see docs/when-a-broker-stops.md".to_owned(),
+            "as long as it leads, nothing can be written. `sequor trim` makes room, or see docs/operations.md".to_owned(),
         ),
     };
     Some(Finding::new(level, what, advice))
@@ -381,7 +381,7 @@ fn judge_lag(rows: &[Row], goal: u64) -> Vec<Finding> {
 fn own_certificates(config: &Config, days: u64) -> Vec<Finding> {
     let files = [
         ("the certificate of this client", &config.tls.cert, "`sequor certs renew` makes another one"),
-        ("the authority of brokers that this client trusts", &config.tls.ca, "see docs/certificates.md"),
+        ("the authority of brokers that this client trusts", &config.tls.ca, "see docs/access.md"),
     ];
     let judge = |(whose, path, advice)| {
         let certificates = CertificateDer::pem_file_iter(path).ok()?;

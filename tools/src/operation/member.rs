@@ -34,7 +34,7 @@ const LOOK_AGAIN: Duration = Duration::from_millis(50);
 A new broker first receives the log, as a learner. It counts for no majority before `promote`. All commands can be \
 repeated.
 
-To replace a machine: `member replace`, start the new broker, `member promote`. docs/members.md says more.
+To replace a machine: `member replace`, start the new broker, `member promote`. docs/operations.md says more.
 
 Exit code 3: the change is not possible.
 

@@ -271,7 +271,7 @@ impl Exchange {
             }
             "Maintenance/Snapshot" => "`sequor backup` saves its cluster",
             "Maintenance/MoveLeader" => "`sequor member transfer` lets another broker lead",
-            "Maintenance/Downgrade" => "docs/upgrades.md says how to go back to an older version",
+            "Maintenance/Downgrade" => "docs/install.md says how to go back to an older version",
             _ if name.starts_with("Cluster/") => {
                 "`sequor member` changes the brokers, and gateways come and go"
             }

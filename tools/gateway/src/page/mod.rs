@@ -1,4 +1,4 @@
-//! The page at the gateway's address: the cluster, live. `docs/seeing.md` says what it shows.
+//! The page at the gateway's address: the cluster, live. `docs/monitoring.md` says what it shows.
 //!
 //! | path | answer | file |
 //! |---|---|---|

@@ -24,7 +24,7 @@ pub(super) fn judge_clients(id: u64, callers: &Callers) -> Vec<Finding> {
         let (why, advice) = match by {
             Obstacle::NoPlace => ("for want of a place", ADVICE_NO_PLACE),
             Obstacle::Limit => ("at their limit of connections", "`sequor access list` shows the limits"),
-            Obstacle::Certificate => ("for their certificates", "see docs/certificates.md"),
+            Obstacle::Certificate => ("for their certificates", "see docs/access.md"),
         };
         let times = plain_count(*times, "time");
         let what = format!("broker {id} has turned clients away {why}: {times}, in the last minute {last}");
