@@ -209,6 +209,21 @@ fn who_says_another_number_of_slots_than_the_holders_is_refused() {
 }
 
 #[test]
+fn who_deletes_across_two_guards_needs_the_tokens_of_both() {
+    run(1, |cluster, client| async move {
+        let other = another(&cluster).await;
+        let _own = client.lock("a").guard(Scope::Prefix("a/".into())).acquire().await.unwrap();
+        let scope = Scope::Prefix("b/".into());
+        let foreign = other.lock("b").guard(scope.clone()).acquire().await.unwrap();
+        foreign.kv().put("b/x", "1").await.unwrap();
+        let refused = client.kv().delete(sequor_client::Keys::all()).await.unwrap_err();
+        assert_eq!(refusal(refused), Refusal::Guarded { scope, token: foreign.token(), is_held: true });
+        client.carry(foreign.token()).await.unwrap();
+        assert_eq!(client.kv().delete(sequor_client::Keys::all()).await.unwrap(), 1);
+    });
+}
+
+#[test]
 fn only_the_holder_writes_what_is_guarded() {
     run(1, |cluster, client| async move {
         let [prefix, p, q] =

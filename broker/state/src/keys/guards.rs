@@ -10,6 +10,7 @@
 
 use std::ops::Bound;
 
+use bytes::Bytes;
 use imbl::OrdMap;
 use sequor_client::protocol::limits::GUARDS_MAX;
 use sequor_client::protocol::{
@@ -77,24 +78,24 @@ impl Guards {
             return None;
         }
         // Guards do not overlap. So only the last guard at or below the key can cover it.
-        let up_to = ..=Scope::Prefix(bytes::Bytes::copy_from_slice(key));
+        let up_to = ..=Scope::Prefix(Bytes::copy_from_slice(key));
         let last = self.by_scope.range(up_to).next_back().map(|(scope, _)| scope);
         last.filter(|scope| matches!(scope, Scope::Prefix(prefix) if key.starts_with(prefix)))
     }
 
-    /// The first guard that covers any of these keys.
-    fn of_keys(&self, keys: &Keys) -> Option<&Scope> {
-        let (from, until) = match keys {
-            Keys::One(key) => return self.of_key(key),
-            Keys::Between { from, until } => (from, until.as_ref()),
-        };
-        let is_within = |scope: &&Scope| match scope {
+    /// The guards that cover any key of these intervals. Each interval is its first key, and the key behind it.
+    fn of_intervals(&self, intervals: &[(&Bytes, Option<&Bytes>)]) -> Vec<&Scope> {
+        let reaches = |scope: &Scope, &(from, until): &(&Bytes, Option<&Bytes>)| match scope {
             Scope::Prefix(prefix) => {
                 prefix >= from && until.is_none_or(|until| prefix < until) || from.starts_with(prefix)
             }
-            Scope::Producer(_) | Scope::Log => false,
+            Scope::Producer(_) => false,
+            Scope::Log => true,
         };
-        self.by_scope.keys().find(is_within)
+        self.by_scope
+            .keys()
+            .filter(|scope| intervals.iter().any(|interval| reaches(scope, interval)))
+            .collect()
     }
 
     pub(super) fn of_producer(&self, name: &str) -> Option<&Scope> {
@@ -105,18 +106,22 @@ impl Guards {
         self.by_scope.get_key_value(&Scope::Log).map(|(scope, _)| scope)
     }
 
-    /// The guards that cover the keys that a commit writes.
+    /// All guards that cover a key that a commit writes.
     pub(super) fn of_commit(&self, commit: &Commit) -> Vec<&Scope> {
-        let mut guards = Vec::new();
+        let (mut guards, mut intervals) = (Vec::new(), Vec::new());
         for written in &commit.written {
-            let (guard, is_reserved) = match written {
-                Written::Put { key, .. } => (self.of_key(key), key.first() == Some(&0)),
-                Written::Delete { keys, .. } => {
-                    let is_reserved = matches!(keys, Keys::One(key) if key.first() == Some(&0));
-                    (self.of_keys(keys), is_reserved)
+            match written {
+                Written::Put { key, .. } | Written::Delete { keys: Keys::One(key), .. } => {
+                    let is_reserved = key.first() == Some(&0);
+                    guards.extend(self.of_key(key).or_else(|| self.of_everything().filter(|_| !is_reserved)));
                 }
-            };
-            guards.extend(guard.or_else(|| self.of_everything().filter(|_| !is_reserved)));
+                Written::Delete { keys: Keys::Between { from, until }, .. } => {
+                    intervals.push((from, until.as_ref()));
+                }
+            }
+        }
+        if !intervals.is_empty() {
+            guards.extend(self.of_intervals(&intervals));
         }
         guards
     }
@@ -197,9 +202,12 @@ mod tests {
         for key in ["", "a", "a0", "b", "d", "\0a/"] {
             assert_eq!(guards.of_key(key.as_bytes()), None, "{key}");
         }
-        assert_eq!(guards.of_keys(&Keys::between("a/x", "b")), Some(&prefix("a/")), "a part of it");
-        assert_eq!(guards.of_keys(&Keys::between("b", "c")), None);
-        assert_eq!(guards.of_keys(&Keys::all()), Some(&prefix("a/")));
+        let between = |from: &'static str, until: &'static str| {
+            guards.of_intervals(&[(&from.into(), Some(&until.into()))])
+        };
+        assert_eq!(between("a/x", "b"), [&prefix("a/")], "a part of it");
+        assert!(between("b", "c").is_empty());
+        assert_eq!(between("", "d"), [&prefix("a/"), &prefix("c")]);
         for overlapping in [prefix("a/b"), prefix(""), Scope::Log] {
             assert!(guards.judge(&overlapping).is_err(), "{overlapping}");
         }
