@@ -59,6 +59,8 @@ pub(super) struct Judge {
     history: Vec<Applied>,
     /// The data of these entries.
     archive: Vec<Bytes>,
+    /// Nobody will read the archive, so it stays empty.
+    pub(super) spares_archive: bool,
     /// Checksums of the brokers' states, by the last applied entry.
     states: BTreeMap<Index, u64>,
     seen: BTreeMap<u64, Seen>,
@@ -69,6 +71,8 @@ pub(super) struct Judge {
 
 /// The judge looks for every entry at a multiple of this index on the disks themselves.
 const LOOK_EVERY: Index = 256;
+/// A look reads a whole log. So after this many looks, the judge looks only when the log has doubled. Count.
+const LOOKS_AT_FIRST: u64 = 32;
 /// The judge compares the states of brokers at multiples of this index, if it sees two brokers there.
 const COMPARE_EVERY: Index = 16;
 
@@ -138,7 +142,9 @@ impl Judge {
                         seen.applied
                     ));
                 };
-                self.archive.push(entry.data.clone());
+                if !self.spares_archive {
+                    self.archive.push(entry.data.clone());
+                }
                 check_durable(id, position, machines, self.roll.as_ref(), reached)?;
                 if let Some(roll) = &mut self.roll {
                     self.has_new_members |= roll.follow(&entry).or_else(violated)?;
@@ -333,7 +339,8 @@ fn check_durable(
         let (holders, all) = (holders.len(), machines.len());
         return violated(format!("broker {id} applied {entry:?}, durable on {holders} of {all}"));
     }
-    if !entry.index.is_multiple_of(LOOK_EVERY) {
+    let look = entry.index / LOOK_EVERY;
+    if !entry.index.is_multiple_of(LOOK_EVERY) || look > LOOKS_AT_FIRST && !look.is_power_of_two() {
         return Ok(());
     }
     reached.note("disks asked themselves");

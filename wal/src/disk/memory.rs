@@ -8,9 +8,13 @@
 //! name. [`Disk::create`], [`Disk::replace`] and [`Disk::remove`] sync the name themselves, so only a crash
 //! *within* them can lose it. To crash there, let the n-th write or sync fail. The operation then stops where
 //! it is, and everything fails until [`MemoryDisk::crash`] or [`MemoryDisk::kill`].
+//!
+//! The zeros at the end of a sector take no memory, nor does a removed file that nobody has open. So the log of a
+//! simulated month fits.
 
 use std::collections::BTreeMap;
 use std::io;
+use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::Bytes;
@@ -47,6 +51,8 @@ struct State {
     /// loses a group of them together.
     unsynced_names: Vec<Vec<(String, Option<FileId>)>>,
     files: Vec<File>,
+    /// The files that have lost their last name for good, and still take memory.
+    removed: Vec<FileId>,
     counters: FileCounters,
     /// How many more writes or syncs succeed before one fails; `None` if none is to fail.
     writes_left: Option<u64>,
@@ -60,11 +66,17 @@ struct State {
 
 type FileId = usize;
 
+/// The bytes of a sector, without the zeros at its end.
+type Sector = Box<[u8]>;
+
 #[derive(Debug, Default)]
 struct File {
-    live: Vec<u8>,
+    bytes: usize,
+    live: Vec<Sector>,
     /// The last synced content of the sectors that were written since.
-    lost_content: BTreeMap<usize, Vec<u8>>,
+    lost_content: BTreeMap<usize, Sector>,
+    /// Each region of the file holds a clone.
+    openings: Arc<()>,
     /// The length is not synced: a crash may leave a shorter file.
     length_unsynced: bool,
     counters: FileCounters,
@@ -78,6 +90,7 @@ struct MemoryRegion {
     id: FileId,
     name: String,
     bytes: u64,
+    _opening: Arc<()>,
 }
 
 impl MemoryDisk {
@@ -119,9 +132,11 @@ impl MemoryDisk {
         let mut state = self.lock();
         let at = usize::try_from(position).expect("a position in memory");
         let file = state.file_named(name);
-        file.live[at] ^= 1 << bit;
-        if let Some(old) = file.lost_content.get_mut(&(at / SECTOR_BYTES)) {
-            old[at % SECTOR_BYTES] ^= 1 << bit;
+        assert!(at < file.bytes, "{name} has no byte {at}");
+        let number = at / SECTOR_BYTES;
+        for sector in file.lost_content.get_mut(&number).into_iter().chain([&mut file.live[number]]) {
+            let byte = sector.get(at % SECTOR_BYTES).unwrap_or(&0) ^ 1 << bit;
+            *sector = patched(sector, at % SECTOR_BYTES, &[byte]);
         }
     }
 
@@ -132,7 +147,8 @@ impl MemoryDisk {
     /// If there is no such file or range.
     pub fn overwrite(&self, name: &str, position: u64, content: &[u8]) {
         for (at, byte) in (position..).zip(content) {
-            let found = self.lock().file_named(name).live[usize::try_from(at).expect("a position in memory")];
+            let found =
+                self.lock().file_named(name).read(usize::try_from(at).expect("a position in memory"), 1)[0];
             (0..8).filter(|bit| (found ^ byte) >> bit & 1 == 1).for_each(|bit| self.flip(name, at, bit));
         }
     }
@@ -141,14 +157,14 @@ impl MemoryDisk {
     #[must_use]
     pub fn image(&self, name: &str) -> Option<Vec<u8>> {
         let state = self.lock();
-        state.names.get(name).map(|&id| state.files[id].live.clone())
+        state.names.get(name).map(|&id| state.files[id].image())
     }
 
     /// The durable image of a file: what remains after a crash that loses everything unsynced.
     #[must_use]
     pub fn durable_image(&self, name: &str) -> Option<Vec<u8>> {
         let state = self.lock();
-        state.names.get(name).map(|&id| state.files[id].durable())
+        state.names.get(name).map(|&id| state.files[id].durable().image())
     }
 
     /// Another disk with only the durable content of this one, as after a crash that loses everything
@@ -158,7 +174,7 @@ impl MemoryDisk {
         let state = self.lock();
         let mut kept = state.names.clone();
         state.unsynced_names.iter().rev().for_each(|group| take_back(&mut kept, group));
-        let files = kept.values().map(|&id| File { live: state.files[id].durable(), ..File::default() });
+        let files = kept.values().map(|&id| state.files[id].durable());
         let (files, names) = (files.collect(), kept.into_keys().zip(0..).collect());
         Self { state: Arc::new(Mutex::new(State { names, files, ..State::default() })) }
     }
@@ -221,7 +237,8 @@ impl MemoryDisk {
             life: state.life,
             id,
             name: name.into(),
-            bytes: state.files[id].live.len() as u64,
+            bytes: state.files[id].bytes as u64,
+            _opening: Arc::clone(&state.files[id].openings),
         })
     }
 }
@@ -277,7 +294,9 @@ impl State {
         let fails = strikes(&mut self.syncs_left);
         self.counters.syncs += 1;
         self.fail_if(fails, "this sync was told to fail")?;
-        self.unsynced_names.clear();
+        let before = self.unsynced_names.drain(..).flatten().filter_map(|(_, before)| before);
+        self.removed.extend(before.filter(|id| !self.names.values().any(|named| named == id)));
+        self.removed.retain(|&id| !self.files[id].free());
         Ok(())
     }
 
@@ -331,32 +350,72 @@ fn strikes(left: &mut Option<u64>) -> bool {
     }
 }
 
+/// The sector with these bytes at this place.
+fn patched(sector: &[u8], at: usize, content: &[u8]) -> Sector {
+    const ZEROS: [u8; SECTOR_BYTES] = [0; SECTOR_BYTES];
+    let mut whole = ZEROS;
+    whole[..sector.len()].copy_from_slice(sector);
+    whole[at..at + content.len()].copy_from_slice(content);
+    // In steps, because a loop over bytes takes long in a build that is not optimised.
+    let mut end = SECTOR_BYTES;
+    for step in [512, 256, 128, 64, 32, 16] {
+        if end >= step && whole[end - step..end] == ZEROS[..step] {
+            end -= step;
+        }
+    }
+    whole[..end].into()
+}
+
+/// Cuts a range of a file at the borders of sectors. Each piece is the number of a sector, the place in that sector, and
+/// the part of the range.
+fn pieces(position: usize, bytes: usize) -> impl Iterator<Item = (usize, usize, Range<usize>)> {
+    let mut done = 0;
+    std::iter::from_fn(move || {
+        let (from, at) = (done, position + done);
+        done = bytes.min(done + SECTOR_BYTES - at % SECTOR_BYTES);
+        (from < done).then_some((at / SECTOR_BYTES, at % SECTOR_BYTES, from..done))
+    })
+}
+
 impl File {
+    fn resize(&mut self, bytes: usize) {
+        self.bytes = bytes;
+        self.live.resize(bytes.div_ceil(SECTOR_BYTES), Sector::default());
+    }
+
     fn write(&mut self, position: usize, content: &[u8]) {
-        let end = position + content.len();
-        if end > self.live.len() {
-            // `resize` would write byte for byte in a build that is not optimised.
-            self.live.append(&mut vec![0; end - self.live.len()]);
+        self.resize(self.bytes.max(position + content.len()));
+        for (number, at, part) in pieces(position, content.len()) {
+            let new = patched(&self.live[number], at, &content[part]);
+            let old = std::mem::replace(&mut self.live[number], new);
+            if !self.length_unsynced {
+                self.lost_content.entry(number).or_insert(old);
+            }
         }
-        if content.is_empty() || self.length_unsynced {
-            self.live[position..end].copy_from_slice(content);
-            return;
+    }
+
+    fn read(&self, position: usize, bytes: usize) -> Vec<u8> {
+        let mut read = vec![0; bytes];
+        for (number, at, part) in pieces(position, bytes) {
+            let held = self.live[number].get(at..).unwrap_or_default();
+            let bytes = held.len().min(part.len());
+            read[part][..bytes].copy_from_slice(&held[..bytes]);
         }
-        for sector in position / SECTOR_BYTES..=(end - 1) / SECTOR_BYTES {
-            let from = sector * SECTOR_BYTES;
-            let to = (from + SECTOR_BYTES).min(self.live.len());
-            let live = &self.live;
-            self.lost_content.entry(sector).or_insert_with(|| live[from..to].to_vec());
-        }
-        self.live[position..end].copy_from_slice(content);
+        read
+    }
+
+    fn image(&self) -> Vec<u8> {
+        self.read(0, self.bytes)
     }
 
     /// Writes zeros from `end` to the end of its page, as a real disk does. If the caller was wrong and bytes
     /// follow there, they are lost here too.
     fn fill_page(&mut self, end: usize) {
-        let page_end = end.next_multiple_of(PAGE_BYTES).min(self.live.len());
-        if self.live[end..page_end].iter().any(|&byte| byte != 0) {
-            self.write(end, &vec![0; page_end - end]);
+        let rest = end.next_multiple_of(PAGE_BYTES).min(self.bytes) - end;
+        let is_used =
+            |(number, at, _): (usize, usize, _)| self.live[number].iter().skip(at).any(|&byte| byte != 0);
+        if pieces(end, rest).any(is_used) {
+            self.write(end, &vec![0; rest]);
         }
     }
 
@@ -365,27 +424,35 @@ impl File {
         self.length_unsynced = false;
     }
 
-    fn durable(&self) -> Vec<u8> {
-        let mut image = self.live.clone();
-        for (sector, old) in &self.lost_content {
-            image[sector * SECTOR_BYTES..][..old.len()].copy_from_slice(old);
+    fn durable(&self) -> Self {
+        let mut live = self.live.clone();
+        self.lost_content.iter().for_each(|(number, old)| live[*number].clone_from(old));
+        Self { bytes: self.bytes, live, ..Self::default() }
+    }
+
+    /// Gives the memory of a removed file back, unless it is open or a crash can still change it. Returns whether it
+    /// has.
+    fn free(&mut self) -> bool {
+        let is_over =
+            Arc::strong_count(&self.openings) == 1 && self.lost_content.is_empty() && !self.length_unsynced;
+        if is_over {
+            *self = Self::default();
         }
-        image
+        is_over
     }
 
     fn crash(&mut self, random: &mut Random) {
-        for (sector, old) in std::mem::take(&mut self.lost_content) {
+        for (number, old) in std::mem::take(&mut self.lost_content) {
             if random.coin() {
-                self.live[sector * SECTOR_BYTES..][..old.len()].copy_from_slice(&old);
+                self.live[number] = old;
             }
         }
         if std::mem::take(&mut self.length_unsynced) {
             // A file that was never synced may have any length after a crash, and any of its sectors may be
             // zeros.
-            let sectors = self.live.len() / SECTOR_BYTES + 1;
-            let keep = random.below(sectors as u64 + 1) as usize * SECTOR_BYTES;
-            self.live.truncate(keep);
-            self.live.chunks_mut(SECTOR_BYTES).filter(|_| random.coin()).for_each(|sector| sector.fill(0));
+            let sectors = self.bytes / SECTOR_BYTES + 1;
+            self.resize(self.bytes.min(random.below(sectors as u64 + 1) as usize * SECTOR_BYTES));
+            self.live.iter_mut().filter(|_| random.coin()).for_each(|sector| *sector = Sector::default());
         }
     }
 }
@@ -426,14 +493,14 @@ impl Disk for MemoryDisk {
         let state = self.lock();
         state.alive(state.life)?;
         let Some(&id) = state.names.get(name) else { return Ok(None) };
-        let live = &state.files[id].live;
-        if live.len() as u64 > SMALL_FILE_BYTES_MAX {
+        let file = &state.files[id];
+        if file.bytes as u64 > SMALL_FILE_BYTES_MAX {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidData,
                 format!("{name} is too large to be read whole"),
             ));
         }
-        Ok(Some(Bytes::copy_from_slice(live)))
+        Ok(Some(file.image().into()))
     }
 
     fn replace_with(&self, name: &str, pieces: &[&[u8]], _haste: &Haste) -> io::Result<()> {
@@ -513,12 +580,12 @@ impl Region for MemoryRegion {
 
     fn read(&self, position: u64, bytes: usize) -> io::Result<Bytes> {
         let at = self.check(position, bytes)?;
-        Ok(Bytes::copy_from_slice(&self.lock()?.files[self.id].live[at..at + bytes]))
+        Ok(self.lock()?.files[self.id].read(at, bytes).into())
     }
 
     fn scan(&self, position: u64, into: &mut [u8]) -> io::Result<()> {
         let at = self.check(position, into.len())?;
-        into.copy_from_slice(&self.lock()?.files[self.id].live[at..at + into.len()]);
+        into.copy_from_slice(&self.lock()?.files[self.id].read(at, into.len()));
         Ok(())
     }
 
