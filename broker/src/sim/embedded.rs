@@ -24,16 +24,12 @@ use super::network::Node;
 pub(crate) use super::network::Weather;
 use super::world::{Event, World, genesis};
 use crate::core::time::Time;
-use crate::core::{Readiness, Timing};
+use crate::core::{Keep, Readiness, Timing};
 
 /// Segments large enough for the largest entry. Timers as in `testing`: a heartbeat every 50 ms, and an
 /// election after 500 ms to 1 s without a heartbeat.
-const BUILD: Build = Build {
-    segment_bytes: 2 << 20,
-    block_bytes_max: 1 << 20,
-    tick_us: 25_000,
-    timing: Timing { heartbeat_ticks: 2, election_ticks: 20 },
-};
+const BUILD: Build =
+    Build { tick_us: 25_000, timing: Timing { heartbeat_ticks: 2, election_ticks: 20 }, ..Build::LARGE };
 /// Time between two skipped periods. After a skip, all brokers make up for a few ticks, and then hear from
 /// the leader. A second skip before that could add enough ticks to start an election. Microseconds, plus two
 /// network delays.
@@ -64,10 +60,11 @@ pub(crate) struct Embedded {
 
 impl Embedded {
     /// A cluster with this number of brokers, which start at once.
-    pub(crate) fn new(seed: u64, brokers: u64) -> Self {
-        let genesis = genesis(brokers);
-        let machines = (1..=brokers).map(|id| Machine::new(id, &genesis, BUILD, Clock::right())).collect();
+    pub(crate) fn new(seed: u64, brokers: u64, keep: Keep) -> Self {
+        let (genesis, build) = (genesis(brokers), Build { keep, ..BUILD });
+        let machines = (1..=brokers).map(|id| Machine::new(id, &genesis, build, Clock::right())).collect();
         let mut world = World::empty(machines, ChaCha8Rng::seed_from_u64(seed));
+        world.judge.spares_archive = true;
         for broker in world.brokers() {
             world.at(Time(0), Event::Start { broker });
         }

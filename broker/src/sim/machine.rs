@@ -34,7 +34,7 @@ const SLOW_SYNC_US: (u64, u64) = (200_000, 500_000);
 /// Time that the disk needs while it hangs. Microseconds.
 const HUNG_DISK_US: (u64, u64) = (50_000, 2_000_000);
 
-/// The sizes of a broker's log, and its timers.
+/// The sizes of a broker's log, its timers, and what it keeps.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Build {
     /// Bytes.
@@ -44,6 +44,7 @@ pub(super) struct Build {
     /// Microseconds.
     pub(super) tick_us: u64,
     pub(super) timing: Timing,
+    pub(super) keep: Keep,
 }
 
 impl Build {
@@ -54,6 +55,7 @@ impl Build {
         block_bytes_max: 16 << 10,
         tick_us: 10_000,
         timing: Timing { heartbeat_ticks: 3, election_ticks: 15 },
+        keep: Keep { bytes: None, age_ms: None },
     };
 
     /// The same timers, and segments that can hold the largest entry.
@@ -287,7 +289,7 @@ impl Machine {
             tick_us: self.build.tick_us,
             timing: self.build.timing,
             level: sequor_state::effect::LEVEL,
-            keep: Keep::default(),
+            keep: self.build.keep,
             seed,
         }
     }

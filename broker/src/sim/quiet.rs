@@ -1,6 +1,6 @@
 //! Skips quiet periods, in which only heartbeats happen.
 //!
-//! A period is quiet if one broker leads, all running brokers follow it, all have written and applied the
+//! A period is quiet if one broker leads, all brokers that are awake follow it, all have written and applied the
 //! same log, and no client wants anything. Then every second is like the one before, until something new
 //! arrives. So the simulator may *skip* to a later time. The clocks of all machines go on, and all ticks and
 //! heartbeats are delayed by the skipped time.
@@ -32,8 +32,7 @@ impl World {
         if !self.network.is_sound() || self.is_muted() || !self.agree() {
             return None;
         }
-        let leads = |machine: &&Machine| machine.core.as_ref().is_some_and(Core::leads);
-        let leader = self.machines.iter().find(leads)?;
+        let leader = self.awake().find(|machine| machine.core.as_ref().is_some_and(Core::leads))?;
         let until_expiry = leader.core.as_ref()?.until_expiry(leader.clock.read(self.now));
         let mut others = self.events.iter().filter(|(_, event)| !is_regular(event));
         let until_other = others.next().map(|((at, _), _)| at.since(self.now));
@@ -41,10 +40,14 @@ impl World {
         (spell >= SPELL_US_MIN).then_some(spell)
     }
 
-    /// Whether one broker leads, a majority runs, and all running brokers follow the leader and have the same
-    /// log.
+    /// The machines whose brokers run and are not paused.
+    fn awake(&self) -> impl Iterator<Item = &Machine> {
+        self.machines.iter().filter(|machine| machine.is_awake())
+    }
+
+    /// Whether one broker leads, a majority is awake, and all of these follow the leader and have the same log.
     fn agree(&self) -> bool {
-        let running: Vec<&Core> = self.machines.iter().filter_map(|machine| machine.core.as_ref()).collect();
+        let running: Vec<&Core> = self.awake().filter_map(|machine| machine.core.as_ref()).collect();
         let Some(leader) = running.iter().find(|core| core.leads()) else { return false };
         let (own, last) = (leader.status(), leader.log().last());
         let follows = |core: &&Core| {
@@ -56,7 +59,7 @@ impl World {
         };
         running.len() * 2 > self.machines.len()
             && running.iter().all(follows)
-            && !self.machines.iter().any(|machine| machine.paused || machine.is_writing())
+            && !self.awake().any(Machine::is_writing)
     }
 
     /// Skips the time until `now`, in a quiet period.
@@ -67,7 +70,8 @@ impl World {
             false => ((at, tie), event),
         };
         self.events = std::mem::take(&mut self.events).into_iter().map(later).collect();
-        let cores = self.machines.iter_mut().filter_map(|machine| machine.core.as_mut());
+        let awake = self.machines.iter_mut().filter(|machine| machine.is_awake());
+        let cores = awake.filter_map(|machine| machine.core.as_mut());
         cores.for_each(|core| core.handle_suspension(by_us));
         self.now = self.now.max(now);
     }

@@ -21,6 +21,7 @@ use std::{
 
 use tokio::sync::mpsc;
 
+use super::trouble::LinkError;
 use crate::protocol::{BrokerId, RequestId, Response, ServerHello, frame::Frame};
 
 /// A network of its own.
@@ -75,6 +76,8 @@ pub type Arrivals = mpsc::UnboundedSender<Arrival>;
 pub enum Arrival {
     /// The broker is there.
     Hello(Box<ServerHello>),
+    /// The broker does not let the client in.
+    Refused(Box<LinkError>),
     /// An answer.
     Response(RequestId, Response),
 }

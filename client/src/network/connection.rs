@@ -247,7 +247,11 @@ impl Dial {
         let (broker, link, news) = (self.broker, self.link, self.news);
         let (sender, mut arrivals) = mpsc::unbounded_channel();
         let wire = carrier.connect(broker, sender);
-        let Some(Arrival::Hello(hello)) = arrivals.recv().await else { return Err(LinkError::Ended) };
+        let hello = match arrivals.recv().await {
+            Some(Arrival::Hello(hello)) => hello,
+            Some(Arrival::Refused(why)) => return Err(*why),
+            Some(Arrival::Response(..)) | None => return Err(LinkError::Ended),
+        };
         let lines = Lines::Carried(wire);
         let _gone = news.send(ConnectionEvent::Connected { broker, link, hello, lines }).await;
         while let Some(arrival) = arrivals.recv().await {

@@ -408,12 +408,7 @@ async fn run(scene: Scene, cluster: SimulatedCluster) {
 
 #[test]
 fn nothing_is_lost_or_doubled_while_clients_are_away() {
-    let seeds: Vec<u64> =
-        std::env::var("SEQUOR_TEST_SEEDS").map_or(SEEDS.chain(OLD_SEEDS).collect(), |seeds| {
-            let (from, until) = seeds.split_once("..").expect("SEQUOR_TEST_SEEDS has the form 100..200");
-            (from.parse::<u64>().unwrap()..until.parse().unwrap()).collect()
-        });
-    for seed in seeds {
+    for seed in super::seeds(SEEDS.chain(OLD_SEEDS)) {
         let seen = Seen {
             random: ChaCha8Rng::seed_from_u64(seed),
             holders: BTreeMap::new(),

@@ -1,15 +1,15 @@
 //! The simulated cluster as a program sees it: starts and stops brokers, injects faults, and shows the status
 //! of each broker.
 
-use std::{collections::BTreeMap, path::PathBuf, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use sequor_client::{
-    Client, Config, ConnectError, TlsFiles,
+    Client, Config, ConnectError,
     protocol::{BrokerId, Status},
 };
 use tokio::time::timeout;
 
-use super::{process::SimulatedProcess, stage::Stage, weather::Weather, wire::Wires};
+use super::{process::SimulatedProcess, stage::Stage, weather::Weather};
 use crate::{
     sim::embedded::{Embedded, Ending},
     testing::{
@@ -48,16 +48,7 @@ impl SimulatedCluster {
     /// A new process, whose clients and tasks can be frozen or cut off.
     #[must_use]
     pub fn process(&self) -> SimulatedProcess {
-        SimulatedProcess::new(self.clone(), Arc::clone(&self.stage))
-    }
-
-    pub(super) fn config_with(&self, wires: Arc<Wires>) -> Config {
-        let none = PathBuf::new;
-        let tls = TlsFiles { ca: none(), cert: none(), key: none() };
-        let (cluster, brokers) = self.stage.with(|world| (world.cluster(), world.members()));
-        let mut config = Config::new(cluster, brokers, tls);
-        config.carrier = Some(wires);
-        config
+        SimulatedProcess::new(Arc::clone(&self.stage))
     }
 
     /// Makes a new client with the default limits.

@@ -38,8 +38,9 @@
 //! microseconds.
 //!
 //! The simulator skips periods in which the brokers would exchange only heartbeats. So idle time is cheap, but
-//! not free: each timer of a client still fires. A busy hour takes seconds. Unoptimised code takes ten
-//! times as long, so add this to your `Cargo.toml`:
+//! not free: each timer of a client still fires, and each renewal of a lease is an entry. Nothing is skipped
+//! while a link is cut. `examples/month.rs` measures a month. Unoptimised code takes ten times as long, so add
+//! this to your `Cargo.toml`:
 //!
 //! ```toml
 //! [profile.dev.package."*"]
@@ -76,6 +77,7 @@
 //! | [`hang_disk`], [`fill_disk`] | a disk takes seconds, or is full |
 //! | [`jump_clock`] | the clock jumps, as after a virtual machine was suspended |
 //! | [`SimulatedProcess::freeze`], [`SimulatedProcess::cut_off`] | a *client* stands still, or has no network |
+//! | [`SimulatedProcess::expire_certificate`] | a client keeps its connections, and gets no new one |
 //!
 //! [`kill`]: SimulatedCluster::kill
 //! [`kill_leader`]: SimulatedCluster::kill_leader
@@ -98,11 +100,13 @@
 //! |---|---|
 //! | `cluster.rs` | the cluster as the program sees it |
 //! | `process.rs` | a part of the program that can be frozen or cut off |
+//! | `condition.rs` | what has befallen such a part |
 //! | `stage.rs` | connects the world and the program: one lock, and tokio's clock |
 //! | `wire.rs` | the connections between clients and brokers |
 //! | `weather.rs` | the quality of the network |
 
 mod cluster;
+mod condition;
 mod process;
 mod stage;
 mod weather;
@@ -114,6 +118,7 @@ use sequor_client::protocol::limits::MEMBERS_MAX;
 
 use self::stage::{Curtain, Stage};
 pub use self::{cluster::SimulatedCluster, process::SimulatedProcess, weather::Weather};
+use crate::core::Keep;
 
 /// Default limit of virtual time for a program. A program that runs longer probably waits for something that
 /// never comes.
@@ -145,12 +150,13 @@ pub struct Simulation {
     seed: u64,
     brokers: u64,
     limit: Duration,
+    keep: Keep,
 }
 
 impl Simulation {
     /// A simulation with this seed and three brokers.
     pub fn new(seed: u64) -> Self {
-        Self { seed, brokers: 3, limit: LIMIT }
+        Self { seed, brokers: 3, limit: LIMIT, keep: Keep::default() }
     }
 
     /// The number of brokers, from 1 to [`MEMBERS_MAX`].
@@ -165,6 +171,12 @@ impl Simulation {
         self
     }
 
+    /// Lets the brokers trim records that are older than this, in segments of 2 MiB. By default they keep all.
+    pub fn keep(mut self, age: Duration) -> Self {
+        self.keep.age_ms = Some(u64::try_from(age.as_millis()).unwrap_or(u64::MAX));
+        self
+    }
+
     /// Runs the program.
     ///
     /// # Panics
@@ -174,14 +186,14 @@ impl Simulation {
     where
         P: Future<Output = T>,
     {
-        let Self { seed, brokers, limit } = self;
+        let Self { seed, brokers, limit, keep } = self;
         assert!((1..=MEMBERS_MAX as u64).contains(&brokers), "a cluster has 1 to {MEMBERS_MAX} brokers");
         let mut runtime = tokio::runtime::Builder::new_current_thread();
         let runtime = runtime.enable_time().start_paused(true).build();
         let runtime = runtime.expect("a runtime without I/O takes nothing of the system");
         let stage = {
             let _clock = runtime.enter();
-            Arc::new(Stage::new(seed, brokers))
+            Arc::new(Stage::new(seed, brokers, keep))
         };
         // Dropped before the runtime, which then drops the remaining tasks of the program.
         let curtain = Curtain::new(Arc::clone(&stage));

@@ -1,22 +1,17 @@
 //! A process of the program in virtual time: its clients and tasks can be frozen or cut off together.
 
-use std::{
-    mem,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    task::{Context, Poll, Waker},
-    time::Duration,
-};
+use std::{mem, path::PathBuf, sync::Arc, task::Waker, time::Duration};
 
-use sequor_client::{Client, Config, ConnectError, network::carrier::awake};
+use sequor_client::{Client, Config, ConnectError, TlsFiles, network::carrier::awake};
 use tokio::{task::JoinHandle, time::sleep};
 
-use super::{cluster::SimulatedCluster, stage::Stage, wire::Wires};
+use super::{stage::Stage, wire::Wires};
 
 /// After this much silence, both ends give a connection up.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// A process that uses the cluster, from [`SimulatedCluster::process`]. Cloning is cheap, and all clones are the same
-/// process.
+/// A process that uses the cluster, from [`SimulatedCluster::process`](super::SimulatedCluster::process). Cloning is
+/// cheap, and all clones are the same process.
 ///
 /// ```
 /// use std::time::Duration;
@@ -33,74 +28,30 @@ const PATIENCE: Duration = Duration::from_secs(5);
 /// ```
 #[derive(Clone, Debug)]
 pub struct SimulatedProcess {
-    cluster: SimulatedCluster,
     wires: Arc<Wires>,
 }
 
-/// What has befallen a process. Its connections and tasks look at it.
-#[derive(Debug, Default)]
-pub(super) struct Condition(Mutex<State>);
-
-#[derive(Debug, Default)]
-struct State {
-    /// Which freeze this is, counted from 1. None while the process runs.
-    frozen: Option<u64>,
-    freezes: u64,
-    /// The tasks that wait for the end of the freeze.
-    sleepers: Vec<Waker>,
-    is_cut_off: bool,
-    /// The connections that carry frames.
-    connections: Vec<u64>,
-}
-
-impl Condition {
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    pub(super) fn poll_awake(&self, context: &mut Context<'_>) -> Poll<()> {
-        let mut state = self.state();
-        if state.frozen.is_none() {
-            return Poll::Ready(());
-        }
-        state.sleepers.push(context.waker().clone());
-        Poll::Pending
-    }
-
-    /// Takes note of a new connection. It carries nothing if the process is cut off.
-    pub(super) fn connects(&self, connection: u64) {
-        let mut state = self.state();
-        if !state.is_cut_off {
-            state.connections.push(connection);
-        }
-    }
-
-    pub(super) fn closes(&self, connection: u64) {
-        self.state().connections.retain(|open| *open != connection);
-    }
-
-    /// Whether frames travel on a connection.
-    pub(super) fn carries(&self, connection: u64) -> bool {
-        self.state().connections.contains(&connection)
-    }
-}
-
 impl SimulatedProcess {
-    pub(super) fn new(cluster: SimulatedCluster, stage: Arc<Stage>) -> Self {
-        Self { cluster, wires: Arc::new(Wires { stage, condition: Arc::default() }) }
+    pub(super) fn new(stage: Arc<Stage>) -> Self {
+        Self { wires: Arc::new(Wires { stage, condition: Arc::default() }) }
     }
 
-    /// As [`SimulatedCluster::client_config`], for a client of this process.
+    /// The configuration of a client of this process. `tls` and `mtu` have no effect here.
     #[must_use]
     pub fn client_config(&self) -> Config {
-        self.cluster.config_with(Arc::clone(&self.wires))
+        let none = PathBuf::new;
+        let tls = TlsFiles { ca: none(), cert: none(), key: none() };
+        let (cluster, brokers) = self.wires.stage.with(|world| (world.cluster(), world.members()));
+        let mut config = Config::new(cluster, brokers, tls);
+        config.carrier = Some(Arc::clone(&self.wires) as _);
+        config
     }
 
     /// Makes a new client of this process, with the default limits.
     ///
     /// # Errors
     ///
-    /// As [`SimulatedCluster::client`].
+    /// [`ConnectError`], if no broker answers for 30 s or takes the certificate.
     pub async fn client(&self) -> Result<Client, ConnectError> {
         Client::connect(&self.client_config()).await
     }
@@ -148,6 +99,12 @@ impl SimulatedProcess {
     /// Gives the network back. The clients make new connections by themselves.
     pub fn reconnect(&self) {
         self.wires.condition.state().is_cut_off = false;
+    }
+
+    /// Sets whether the certificate of the process has expired. Connections that stand go on. The brokers refuse each
+    /// new one, as real ones do.
+    pub fn expire_certificate(&self, has_expired: bool) {
+        self.wires.condition.state().has_expired_certificate = has_expired;
     }
 
     /// Lets the present connections carry nothing any more, and returns them.

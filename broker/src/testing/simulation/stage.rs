@@ -18,7 +18,7 @@ use tokio::{
 };
 
 use crate::{
-    core::time::Time,
+    core::{Keep, time::Time},
     sim::{Violation, embedded::Embedded},
 };
 
@@ -71,8 +71,8 @@ struct State {
 
 impl Stage {
     /// Makes a stage whose clock begins now. Call this in the runtime of the program.
-    pub(super) fn new(seed: u64, brokers: u64) -> Self {
-        let world = Embedded::new(seed, brokers);
+    pub(super) fn new(seed: u64, brokers: u64, keep: Keep) -> Self {
+        let world = Embedded::new(seed, brokers, keep);
         Self {
             seed,
             start: Instant::now(),

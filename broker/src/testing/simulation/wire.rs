@@ -7,12 +7,17 @@ use std::{
     task::{Context, Poll},
 };
 
+use quinn::{ConnectionClose, ConnectionError, TransportErrorCode};
 use sequor_client::{
-    network::carrier::{Arrival, Arrivals, Carrier, Wire},
+    LinkError,
+    network::{
+        carrier::{Arrival, Arrivals, Carrier, Wire},
+        flaw::Flaw,
+    },
     protocol::{BrokerId, RequestId, Response, ServerHello, frame::Frame},
 };
 
-use super::{process::Condition, stage::Stage};
+use super::{condition::Condition, stage::Stage};
 use crate::sim::embedded::{Embedded, Port};
 
 /// The network as the clients of one process see it.
@@ -121,8 +126,11 @@ struct Inbox {
 impl Port for Inbox {
     fn greet(&mut self, hello: Box<ServerHello>) {
         if self.ends.carries() {
+            let has_expired = self.ends.condition.state().has_expired_certificate;
+            let arrival =
+                if has_expired { Arrival::Refused(expired(hello.broker)) } else { Arrival::Hello(hello) };
             // This fails only if the client is gone, which is fine. The same holds below.
-            let _gone = self.arrivals.send(Arrival::Hello(hello));
+            let _gone = self.arrivals.send(arrival);
         }
     }
 
@@ -141,6 +149,22 @@ impl Port for Inbox {
             readers.remove(&id);
         }
     }
+}
+
+/// What a client makes of the alert with which TLS refuses an expired certificate.
+fn expired(broker: BrokerId) -> Box<LinkError> {
+    const CERTIFICATE_EXPIRED: u8 = 45;
+    let error_code = TransportErrorCode::crypto(CERTIFICATE_EXPIRED);
+    Box::new(LinkError::Certificate {
+        address: format!("broker-{broker}:7400"),
+        certificate: "(simulated)".into(),
+        flaw: Some(Flaw::Expired),
+        source: ConnectionError::ConnectionClosed(ConnectionClose {
+            error_code,
+            frame_type: None,
+            reason: "expired".into(),
+        }),
+    })
 }
 
 impl Drop for Inbox {

@@ -1,0 +1,53 @@
+//! What a month of virtual time costs.
+//!
+//! ```text
+//! cargo run --release -p sequor-broker --features virtual --example month -- 30
+//! ```
+//!
+//! Three brokers, and a record each hour. In the first run nobody holds a lease. In the second one, three clients hold
+//! one each: the holder of a lock, a waiter for that lock, and the member of a group. Each renewal is an entry.
+
+use std::error::Error;
+use std::time::Duration;
+
+use rustix::time::{ClockId, clock_gettime};
+use sequor_broker::testing::{SimulatedCluster, Simulation};
+use sequor_client::Record;
+use tokio::time::sleep;
+
+const HOUR: Duration = Duration::from_secs(3600);
+
+fn main() -> Result<(), Box<dyn Error>> {
+    let days: u32 = std::env::args().nth(1).unwrap_or_else(|| "30".into()).parse()?;
+    let processor_time = || Duration::try_from(clock_gettime(ClockId::ProcessCPUTime));
+    for (name, has_leases) in [("no lease", false), ("a lock, a waiter and a group", true)] {
+        let before = processor_time()?;
+        let simulation = Simulation::new(1).limit(HOUR * 24 * (days + 1));
+        let entries = simulation.run(|cluster| live(cluster, days * 24, has_leases))?;
+        let took = (processor_time()? - before).as_secs_f64();
+        println!("{days} days, {name}: {took:.1} s of processor time, {entries} entries");
+    }
+    Ok(())
+}
+
+/// Returns the number of entries in the end.
+async fn live(cluster: SimulatedCluster, hours: u32, has_leases: bool) -> Result<u64, Box<dyn Error>> {
+    let writer = cluster.client().await?;
+    let producer = writer.producer("hours").open().await?;
+    let mut holders = None;
+    if has_leases {
+        let lock = cluster.client().await?.lock("nightly").acquire().await?;
+        let waiter = tokio::spawn(cluster.client().await?.lock("nightly").acquire());
+        holders = Some((lock, waiter, cluster.client().await?.consumer("billing").join().await?));
+    }
+    for hour in 0..hours {
+        producer.append(Record::new(hour.to_string())).await?;
+        if let Some((lock, waiter, member)) = &mut holders {
+            assert_eq!(member.next().await?.offset.0, u64::from(hour));
+            member.commit([]).await?;
+            assert!(lock.lease().left() > Duration::ZERO && !waiter.is_finished());
+        }
+        sleep(HOUR).await;
+    }
+    Ok(cluster.status(cluster.leader().await?).map_or(0, |status| status.commit))
+}
