@@ -5,13 +5,15 @@ use std::{collections::BTreeMap, time::Duration};
 
 use sequor_broker::testing::{Cluster, ClusterError, SimulatedCluster, simulate};
 use sequor_client::{
-    Acknowledgement, AppendError, Client, Producer, Record,
+    AppendError, Client,
     protocol::{BrokerId, Offset, Role, Sequence, Status},
 };
-use tokio::time::timeout;
 
-/// No test takes longer, whatever hangs.
-const TEST_TIMEOUT: Duration = Duration::from_secs(120);
+use crate::{
+    one_cluster::in_time,
+    records::{append, hand_over, numbered, open, read},
+};
+
 /// For an answer that is not to come: long enough that it would have come.
 const SHORT_DEADLINE: Duration = Duration::from_secs(2);
 /// Seeds in virtual time. Count.
@@ -55,6 +57,10 @@ impl World {
         in_both!(self, it => it.kill(id).await, it.kill(id)).unwrap();
     }
 
+    async fn terminate(&self, id: BrokerId) {
+        in_both!(self, it => it.terminate(id).await, it.terminate(id).await).unwrap();
+    }
+
     async fn restart(&self, id: BrokerId) {
         in_both!(self, it => it.restart(id).await, it.restart(id)).unwrap();
     }
@@ -92,55 +98,44 @@ impl World {
 
 /// Tries a story with this many brokers in both worlds.
 fn tell<F: Future<Output = ()> + 'static>(brokers: u64, story: impl Fn(World) -> F) {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    runtime.block_on(async {
-        let cluster = Cluster::start(brokers).await.unwrap();
-        timeout(TEST_TIMEOUT, story(World::Threads(cluster.into()))).await.expect("the test hangs");
-    });
+    in_time(async { story(World::Threads(Cluster::start(brokers).await.unwrap().into())).await });
     for seed in 0..SEEDS {
         simulate(seed, brokers, |cluster| story(World::Virtual(cluster)));
     }
 }
 
-pub(crate) async fn open(client: &Client) -> Producer {
-    client.producer("p").open().await.unwrap()
-}
-
-async fn hand_over(producer: &Producer, value: &'static str) -> Acknowledgement {
-    producer.send(Record::new(value)).await.unwrap()
-}
-
-/// Appends a record and waits for it. Returns its offset.
-pub(crate) async fn append(producer: &Producer, value: &'static str) -> u64 {
-    hand_over(producer, value).await.await.unwrap().first_offset.0
-}
-
-/// The whole log.
-pub(crate) async fn read(client: &Client) -> Vec<String> {
-    let end = client.end().await.unwrap().end;
-    let mut tail = client.tail(Offset(0)).await.unwrap();
-    let mut values = Vec::new();
-    while tail.position() < end {
-        let value = tail.next().await.unwrap().record.value.unwrap();
-        values.push(String::from_utf8(value.to_vec()).unwrap());
-    }
-    values
-}
-
+/// A leader that is told to stop hangs up, and one that dies falls silent. The one that has come back is needed for the
+/// next majority.
 #[test]
-fn appends_go_on_through_the_death_of_the_leader() {
+fn batches_in_flight_and_a_tail_go_on_through_the_stop_and_the_death_of_leaders() {
     tell(3, |cluster| async move {
         let client = cluster.connect().await;
-        let producer = open(&client).await;
-        assert_eq!(append(&producer, "a").await, 0);
-        let leader = cluster.leader().await;
-        cluster.kill(leader).await;
-        assert_eq!(cluster.status(leader), None);
-        assert_eq!(append(&producer, "b").await, 1);
-        assert_ne!(cluster.leader().await, leader);
-        cluster.restart(leader).await;
-        cluster.reach(2).await;
-        assert_eq!(read(&client).await, ["a", "b"]);
+        let producer = client.producer("p").in_flight(4).batch_records(10).open().await.unwrap();
+        let mut tail = client.tail(Offset(0)).await.unwrap();
+        let values = numbered(900);
+        for (values, dies) in values.chunks(300).zip([false, true, false]) {
+            let leader = cluster.leader().await;
+            let mut sent = Vec::new();
+            for value in values {
+                sent.push(hand_over(&producer, value).await);
+            }
+            sent.remove(0).await.unwrap();
+            if dies {
+                cluster.kill(leader).await;
+            } else {
+                cluster.terminate(leader).await;
+            }
+            assert_eq!(cluster.status(leader), None);
+            producer.flush().await.unwrap();
+            assert_ne!(cluster.leader().await, leader);
+            cluster.restart(leader).await;
+        }
+        cluster.reach(900).await;
+        for (value, number) in values.iter().zip(0..) {
+            let next = tail.next().await.unwrap();
+            assert_eq!((next.offset.0, next.sequence.0, next.text()), (number, number, Some(&**value)));
+        }
+        assert_eq!(client.end().await.unwrap().end, Offset(900));
     });
 }
 

@@ -13,19 +13,14 @@ use sequor_client::{
     protocol::{BrokerId, ChangeMember, Filter, MemberChange, Offset, Status},
 };
 use sequor_wal::{Damage, disk::read_only::ReadOnlyDisk};
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
-/// No test takes longer, whatever hangs.
-const TEST_TIMEOUT: Duration = Duration::from_secs(120);
+use crate::one_cluster::in_time;
+
 /// Between two looks at the files.
 const POLL: Duration = Duration::from_millis(20);
 const RECORDS: u64 = 20;
 const RECORD_BYTES: usize = 600_000;
-
-pub(crate) fn run(test: impl Future<Output = ()>) {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    runtime.block_on(async { timeout(TEST_TIMEOUT, test).await.expect("the test hangs") });
-}
 
 pub(crate) fn record(number: u64) -> Vec<u8> {
     vec![b'a' + u8::try_from(number % 26).unwrap(); RECORD_BYTES]
@@ -138,7 +133,7 @@ async fn stop_and_inspect(cluster: &Cluster) {
 
 #[test]
 fn brokers_damaged_in_different_places_heal_each_other() {
-    run(async {
+    in_time(async {
         let cluster = written().await;
         for id in cluster.brokers() {
             cluster.kill(id).await.unwrap();
@@ -163,7 +158,7 @@ fn brokers_damaged_in_different_places_heal_each_other() {
 
 #[test]
 fn a_broker_whose_readers_meet_damage_repairs_itself() {
-    run(async {
+    in_time(async {
         let cluster = written().await;
         let leader = cluster.leader().await.unwrap();
         damage(&segment(&cluster, leader, 1), 3);
@@ -179,7 +174,7 @@ fn a_broker_whose_readers_meet_damage_repairs_itself() {
 /// part.
 #[test]
 fn no_reader_skips_a_segment_that_is_gone() {
-    run(async {
+    in_time(async {
         let cluster = written().await;
         let id = cluster.leader().await.unwrap();
         cluster.kill(id).await.unwrap();
@@ -203,7 +198,7 @@ fn no_reader_skips_a_segment_that_is_gone() {
 
 #[test]
 fn the_last_good_copy_is_not_made_up() {
-    run(async {
+    in_time(async {
         let cluster = written().await;
         for id in cluster.brokers() {
             cluster.kill(id).await.unwrap();
@@ -237,7 +232,7 @@ fn the_last_good_copy_is_not_made_up() {
 /// In a young cluster nobody has written another one yet.
 #[test]
 fn a_broker_without_the_first_checkpoint_gets_it_from_another() {
-    run(async {
+    in_time(async {
         let cluster = Cluster::start(3).await.unwrap();
         write(&cluster, 0, 3).await;
         for lose in [
@@ -260,7 +255,7 @@ fn a_broker_without_the_first_checkpoint_gets_it_from_another() {
 /// Without the beginning of the log, only another broker has a state.
 #[test]
 fn a_broker_without_any_checkpoint_gets_one_from_another() {
-    run(async {
+    in_time(async {
         let cluster = start().await;
         write(&cluster, 0, 40).await;
         let client = Client::connect(&cluster.client_config()).await.unwrap();
@@ -301,7 +296,7 @@ fn a_broker_without_any_checkpoint_gets_one_from_another() {
 
 #[test]
 fn a_broker_without_its_vote_asks_all_others_for_their_terms() {
-    run(async {
+    in_time(async {
         let cluster = written().await;
         let [one, two, three] = cluster.brokers()[..] else { panic!("three brokers") };
         for lose in [

@@ -13,9 +13,10 @@ use sequor_client::{
     core::SubscriptionFailure,
     protocol::{BrokerId, Offset, Refusal},
 };
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
-const TEST_TIMEOUT: Duration = Duration::from_secs(120);
+use crate::one_cluster::in_time;
+
 const VALUE_BYTES: usize = 500_000;
 
 /// The lowest id of a segment in a data directory.
@@ -43,8 +44,7 @@ async fn append_until_removed(cluster: &Cluster, client: &Client, brokers: &[Bro
 /// The files of trimmed records stay until there are two newer checkpoints. Here there is none.
 #[test]
 fn old_records_are_trimmed_by_size_and_by_age_before_their_files_go() {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    let test = async {
+    in_time(async {
         let settings = Layer { segment_bytes: Some(8 << 20), ..Layer::default() };
         for (settings, left_bytes) in [
             (Layer { keep_bytes: Some(20 << 20), ..settings.clone() }, (20 << 20)..=(34 << 20)),
@@ -67,14 +67,12 @@ fn old_records_are_trimmed_by_size_and_by_age_before_their_files_go() {
             }
             cluster.stop().await.unwrap();
         }
-    };
-    runtime.block_on(async { timeout(TEST_TIMEOUT, test).await.expect("the log stays too long") });
+    });
 }
 
 #[test]
 fn trimmed_files_go_and_a_broker_that_was_away_gets_a_new_log() {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    let test = async {
+    in_time(async {
         let settings =
             Layer { checkpoint_entries: Some(10), segment_bytes: Some(8 << 20), ..Layer::default() };
         let cluster = Cluster::builder().brokers(3).settings(settings).start().await.unwrap();
@@ -105,6 +103,5 @@ fn trimmed_files_go_and_a_broker_that_was_away_gets_a_new_log() {
         let mode = client.kv().get("mode").await.unwrap().unwrap();
         assert!(mode.value.unwrap().starts_with(b"a value"));
         cluster.stop().await.unwrap();
-    };
-    runtime.block_on(async { timeout(TEST_TIMEOUT, test).await.expect("the test hangs") });
+    });
 }

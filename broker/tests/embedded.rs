@@ -13,29 +13,16 @@ use sequor_broker::{
     io::ServeError,
     testing::{Cluster, ClusterError},
 };
-use sequor_client::{
-    Client,
-    protocol::{BrokerId, Offset},
-};
+use sequor_client::protocol::{BrokerId, Offset};
 use sequor_wal::disk::mmap::{MmapDisk, OpenDirError};
-use tokio::time::timeout;
 
-use crate::both_worlds::{append, open, read};
-
-/// No test takes longer, whatever hangs.
-const TEST_TIMEOUT: Duration = Duration::from_secs(120);
-
-fn run(test: impl Future<Output = ()>) {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    runtime.block_on(async { timeout(TEST_TIMEOUT, test).await.expect("the test hangs") });
-}
+use crate::{
+    one_cluster::{connect, in_time},
+    records::{append, open, read},
+};
 
 async fn start(brokers: u64) -> Cluster {
     Cluster::start(brokers).await.unwrap()
-}
-
-async fn connect(cluster: &Cluster) -> Client {
-    Client::connect(&cluster.client_config()).await.unwrap()
 }
 
 fn place(port: u16) -> SocketAddr {
@@ -53,7 +40,7 @@ async fn reach(cluster: &Cluster, end: u64, brokers: usize) {
 
 #[test]
 fn a_paused_broker_can_be_killed() {
-    run(async {
+    in_time(async {
         let cluster = start(1).await;
         let only = cluster.leader().await.unwrap();
         cluster.pause(only).await.unwrap();
@@ -66,7 +53,7 @@ fn a_paused_broker_can_be_killed() {
 
 #[test]
 fn a_named_directory_stays_and_goes_on() {
-    run(async {
+    in_time(async {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("kept");
         let cluster = Cluster::builder().brokers(1).data(&path).start().await.unwrap();
@@ -92,7 +79,7 @@ fn a_named_directory_stays_and_goes_on() {
 
 #[test]
 fn a_directory_or_a_port_that_is_in_use_is_named() {
-    run(async {
+    in_time(async {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("kept");
         let cluster = Cluster::builder().brokers(1).data(&path).start().await.unwrap();
@@ -110,7 +97,7 @@ fn a_directory_or_a_port_that_is_in_use_is_named() {
 
 #[test]
 fn a_dropped_cluster_leaves_nothing_behind() {
-    run(async {
+    in_time(async {
         let cluster = start(3).await;
         cluster.leader().await.unwrap();
         cluster.pause(BrokerId(2)).await.unwrap();
@@ -132,7 +119,7 @@ fn a_cluster_and_what_it_does_can_be_sent() {
     fn shared<T: Sync>(thing: T) -> T {
         thing
     }
-    run(async {
+    in_time(async {
         let cluster = shared(sent(sent(Cluster::start(1)).await.unwrap()));
         let only = sent(cluster.leader()).await.unwrap();
         sent(cluster.wait_until("nothing", |_| true)).await.unwrap();
@@ -147,7 +134,7 @@ fn a_cluster_and_what_it_does_can_be_sent() {
 
 #[test]
 fn what_a_cluster_does_not_have_is_named() {
-    run(async {
+    in_time(async {
         let cluster = start(1).await;
         let nobody = BrokerId(2);
         for refused in [
@@ -173,7 +160,7 @@ fn what_a_cluster_does_not_have_is_named() {
 
 #[test]
 fn every_wait_ends_at_the_deadline_and_says_what_the_brokers_say() {
-    run(async {
+    in_time(async {
         let deadline = Duration::from_secs(5);
         let cluster = Cluster::builder().brokers(3).deadline(deadline).start().await.unwrap();
         let leader = cluster.leader().await.unwrap();
@@ -192,7 +179,7 @@ fn every_wait_ends_at_the_deadline_and_says_what_the_brokers_say() {
 
 #[test]
 fn a_broker_whose_disk_fails_ends_alone() {
-    run(async {
+    in_time(async {
         let cluster = start(3).await;
         let client = connect(&cluster).await;
         let producer = open(&client).await;
@@ -200,10 +187,9 @@ fn a_broker_whose_disk_fails_ends_alone() {
         let leader = cluster.leader().await.unwrap();
         fs::remove_dir_all(cluster.dir().path().join(format!("broker-{leader}"))).unwrap();
 
-        let mebibyte: &'static str = "x".repeat(512 << 10).leak();
         let appended = async {
             for _ in 0..32 {
-                append(&producer, mebibyte).await;
+                append(&producer, "x".repeat(512 << 10)).await;
             }
         };
         let (failure, ()) = tokio::join!(cluster.failure(), appended);
@@ -218,7 +204,7 @@ fn a_broker_whose_disk_fails_ends_alone() {
 
 #[test]
 fn a_damaged_log_is_refused_at_the_restart() {
-    run(async {
+    in_time(async {
         let cluster = start(1).await;
         let client = connect(&cluster).await;
         append(&open(&client).await, "a").await;
@@ -241,7 +227,7 @@ fn damage(data: &Path) {
 
 #[test]
 fn settings_go_over_the_files() {
-    run(async {
+    in_time(async {
         let settings = Layer { segment_bytes: Some(16 << 20), ..Layer::default() };
         let cluster = Cluster::builder().brokers(1).settings(settings).start().await.unwrap();
         cluster.leader().await.unwrap();
@@ -263,7 +249,7 @@ fn checkpoints(data: &Path) -> Vec<u64> {
 
 #[test]
 fn a_start_goes_on_from_the_newest_checkpoint_that_can_be_read() {
-    run(async {
+    in_time(async {
         let settings = Layer { checkpoint_entries: Some(10), ..Layer::default() };
         let cluster = Cluster::builder().brokers(3).settings(settings).start().await.unwrap();
         let client = connect(&cluster).await;
@@ -299,7 +285,7 @@ fn a_start_goes_on_from_the_newest_checkpoint_that_can_be_read() {
 /// A broker lets a client open more streams only when it has opened some.
 #[test]
 fn one_client_can_have_hundreds_of_readers() {
-    run(async {
+    in_time(async {
         let cluster = start(1).await;
         let client = connect(&cluster).await;
         let mut readers = Vec::new();

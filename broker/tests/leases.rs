@@ -12,7 +12,7 @@ use sequor_client::{
 };
 use tokio::time::timeout;
 
-use crate::one_cluster::{another, run};
+use crate::one_cluster::{connect, run};
 
 const TTL: Duration = Duration::from_secs(2);
 
@@ -59,7 +59,7 @@ fn many_leases_of_a_client_live_and_one_that_is_revoked_does_not() {
             leases.push(client.lease(TTL).await.unwrap());
         }
         let revoked = leases.swap_remove(7);
-        another(&cluster).await.revoke(revoked.id()).await.unwrap();
+        connect(&cluster).await.revoke(revoked.id()).await.unwrap();
         let begun = Instant::now();
         revoked.lost().await;
         assert!(begun.elapsed() < TTL, "its holder hears of it with the next renewal");
@@ -137,7 +137,7 @@ fn what_nobody_keeps_alive_ends_by_itself_and_not_before_its_time() {
 fn one_has_the_lock_after_the_other_in_their_order() {
     run(3, |cluster, client| async move {
         let first = client.lock("l").value("first").acquire().await.unwrap();
-        let (second, third) = (another(&cluster).await, another(&cluster).await);
+        let (second, third) = (connect(&cluster).await, connect(&cluster).await);
         let why = second.lock("l").wait(Duration::ZERO).acquire().await.unwrap_err();
         assert!(matches!(&why, LockError::Held { holders } if holders[0].value == "first"), "{why}");
         assert_eq!(why.to_string(), "first has it");
@@ -166,7 +166,7 @@ fn one_has_the_lock_after_the_other_in_their_order() {
 fn who_loses_his_place_in_the_queue_waits_again() {
     run(1, |cluster, client| async move {
         let held = client.lock("a").acquire().await.unwrap();
-        let other = another(&cluster).await;
+        let other = connect(&cluster).await;
         let waiting = tokio::spawn(async move { other.lock("a").ttl(TTL).value("waits").acquire().await });
         let lease = loop {
             let mut claimants = client.claimants("a").await.unwrap();
@@ -230,7 +230,7 @@ fn only_the_holder_writes_what_is_guarded() {
             [Scope::Prefix("g/".into()), Scope::Producer("p".into()), Scope::Producer("q".into())];
         let holder = client.lock("l").guard(prefix).guard(p.clone()).guard(q.clone());
         let holder = holder.acquire().await.unwrap();
-        let other = another(&cluster).await;
+        let other = connect(&cluster).await;
         let (kv, others) = (client.kv(), other.kv());
         kv.put("g/a", "1").await.unwrap();
         let scope = Scope::Prefix("g/".into());
@@ -298,7 +298,7 @@ fn the_next_holder_learns_what_was_left_open() {
 #[test]
 fn an_election_can_be_observed() {
     run(3, |cluster, client| async move {
-        let mut observer = another(&cluster).await.observe("e").await.unwrap();
+        let mut observer = connect(&cluster).await.observe("e").await.unwrap();
         assert_eq!(observer.next().await.unwrap(), None);
         let mut last = Token(0);
         for name in ["a", "b"] {
@@ -317,7 +317,7 @@ fn an_election_can_be_observed() {
 fn nobody_gets_a_number_twice_and_none_is_missing_in_the_end() {
     run(3, |cluster, client| async move {
         let takers = (0..4).map(|_| async {
-            let ids = another(&cluster).await.ids("n");
+            let ids = connect(&cluster).await.ids("n");
             let mut taken = Vec::new();
             for count in 1..=20 {
                 taken.extend(ids.take(count).await.unwrap());

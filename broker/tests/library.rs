@@ -4,8 +4,10 @@ use std::{sync::Arc, time::Duration};
 
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use sequor_broker::testing::simulate;
-use sequor_client::{Client, Config, Keys, Outcome, Record, Watch, Watched, protocol::Offset};
+use sequor_client::{Client, Config, Keys, Outcome, Record, TailError, Watch, Watched, protocol::Offset};
 use tokio::time::{sleep, timeout};
+
+use crate::records::{append, hand_over, numbered, open, read};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -53,6 +55,32 @@ fn records_come_in_batches_and_as_streams() {
             assert_eq!(group.group().position, Offset(position));
         }
         assert_eq!(client.stats().records_written, 10);
+    });
+}
+
+#[test]
+fn records_that_come_during_a_flight_share_a_batch() {
+    simulate(1, 1, |cluster| async move {
+        let client = cluster.client().await.unwrap();
+        let producer = open(&client).await;
+        for value in numbered(5_000) {
+            drop(hand_over(&producer, value).await);
+        }
+        producer.flush().await.unwrap();
+        assert_eq!(read(&client).await, numbered(5_000));
+        let batches = cluster.status(cluster.brokers()[0]).unwrap().counters.batches;
+        assert!((1..1_000).contains(&batches), "{batches} batches");
+    });
+}
+
+#[test]
+fn a_tail_that_has_failed_is_over_and_its_client_goes_on() {
+    simulate(1, 1, |cluster| async move {
+        let client = cluster.client().await.unwrap();
+        let mut beyond = client.tail(Offset(1)).await.unwrap();
+        assert!(matches!(beyond.next().await, Err(TailError::Failed(_))));
+        assert!(matches!(beyond.next().await, Err(TailError::Closed)));
+        append(&open(&client).await, "a").await;
     });
 }
 

@@ -15,7 +15,10 @@ use sequor_client::{
 };
 use tokio::time::timeout;
 
-use crate::damage::{check, data, files, record, run, start, write};
+use crate::{
+    damage::{check, data, files, record, start, write},
+    one_cluster::in_time,
+};
 
 /// Long enough for an election among two brokers, if they held one.
 const ELECTION: Duration = Duration::from_secs(2);
@@ -66,7 +69,7 @@ async fn has_a_say(cluster: &Cluster, broker: BrokerId, end: u64) {
 
 #[test]
 fn without_its_newest_segments_a_broker_does_not_help_to_lose_records() {
-    run(async {
+    in_time(async {
         let cluster = start().await;
         write(&cluster, 0, 20).await;
         let two = cluster.brokers()[1];
@@ -94,7 +97,7 @@ fn without_its_newest_segments_a_broker_does_not_help_to_lose_records() {
 
 #[test]
 fn a_newest_segment_that_was_cut_short_is_filled_again() {
-    run(async {
+    in_time(async {
         let cluster = start().await;
         write(&cluster, 0, 20).await;
         let cut = |segments: Vec<PathBuf>, bytes: u64| {

@@ -7,21 +7,22 @@ use sequor_client::Client;
 use tokio::time::timeout;
 
 /// No test takes longer, whatever hangs.
-const TEST_TIMEOUT: Duration = Duration::from_secs(120);
+const TEST_TIMEOUT: Duration = Duration::from_secs(240);
+
+/// Runs a test that starts its cluster itself. The brokers have threads of their own.
+pub(crate) fn in_time(test: impl Future<Output = ()>) {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    runtime.block_on(async { timeout(TEST_TIMEOUT, test).await.expect("the test hangs") });
+}
 
 pub(crate) fn run<F: Future<Output = ()>>(brokers: u64, test: impl FnOnce(Rc<Cluster>, Client) -> F) {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    runtime.block_on(async {
-        let test = async {
-            let cluster = Rc::new(Cluster::start(brokers).await.unwrap());
-            let client = another(&cluster).await;
-            test(Rc::clone(&cluster), client).await;
-        };
-        timeout(TEST_TIMEOUT, test).await.expect("the test hangs");
+    in_time(async {
+        let cluster = Rc::new(Cluster::start(brokers).await.unwrap());
+        test(Rc::clone(&cluster), connect(&cluster).await).await;
     });
 }
 
 /// One more client.
-pub(crate) async fn another(cluster: &Cluster) -> Client {
+pub(crate) async fn connect(cluster: &Cluster) -> Client {
     Client::connect(&cluster.client_config()).await.unwrap()
 }

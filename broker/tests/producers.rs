@@ -11,6 +11,8 @@ use sequor_client::{
     AppendError, AppendOnceError, AppendedOnce, Client, OpenError, Producer, Receipt, Record, core,
 };
 
+use crate::records::read;
+
 type Outcome = Result<(), Box<dyn Error>>;
 
 async fn one_broker() -> Result<(Cluster, Client), Box<dyn Error>> {
@@ -26,15 +28,6 @@ async fn send(producer: &Producer, numbers: std::ops::Range<u32>) -> Result<Rece
         batch.push(&Record::new(format!("value {number}"))).unwrap();
     }
     producer.send_batch(batch).await?.await
-}
-
-async fn everything(client: &Client, end: u64) -> Result<Vec<String>, Box<dyn Error>> {
-    let mut tail = client.tail(Offset(0)).await?;
-    let mut values = Vec::new();
-    while (values.len() as u64) < end {
-        values.push(String::from_utf8(tail.next().await?.record.value.unwrap().to_vec())?);
-    }
-    Ok(values)
 }
 
 fn places(receipt: &Receipt) -> Vec<(u64, u32)> {
@@ -53,12 +46,31 @@ async fn of_two_who_write_the_same_line_one_is_told_that_it_is_written() -> Outc
     let AppendError::Failed(core::Failure::Refused(Refusal::Fenced { by, .. })) = refused else {
         panic!("{refused:?}");
     };
-    assert_eq!(by, second.epoch());
+    assert!(by == second.epoch() && by > first.epoch());
+    let later = first.append(line()).await;
+    assert!(matches!(later, Err(AppendError::Fenced { by }) if by == second.epoch()), "{later:?}");
+    assert!(first.flush().await.is_err(), "a flush tells of the failure before it");
     assert_eq!(client.end().await?.end, Offset(1));
     // Who has the name again after somebody else learns who wrote what.
     let again = client.producer("job").open().await?;
     let wrote = client.resolve(again.opened().id, again.epoch(), Sequence(0), false).await?;
     assert_eq!(wrote, Resolved::Committed { offset: Some(Offset(0)), epoch: Some(second.epoch()) });
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_receipt_says_where_records_are_and_a_tail_gives_them_or_the_rest_of_their_batch() -> Outcome {
+    let (_cluster, client) = one_broker().await?;
+    let producer = client.producer("ours").open().await?;
+    let (batch, one) = (send(&producer, 0..5).await?, producer.append(Record::new("one")).await?);
+    assert_eq!((batch.first_offset, batch.last_offset, batch.records), (Offset(0), Offset(4), 5));
+    assert_eq!((one.first_offset, one.last_offset, one.records), (Offset(5), Offset(5), 1));
+    let mut tail = client.tail(Offset(1)).await?;
+    assert_eq!(tail.next().await?.offset, Offset(1));
+    let rest = tail.next_batch().await?;
+    assert_eq!(rest.records().map(|record| record.offset.0).collect::<Vec<_>>(), [2, 3, 4]);
+    assert_eq!(tail.next_batch().await?.first_offset, Offset(5));
+    assert_eq!(tail.position(), Offset(6));
     Ok(())
 }
 
@@ -93,7 +105,7 @@ async fn a_stream_is_resumed_in_the_middle_in_whatever_batches() -> Outcome {
     let new = send(&again, 8..9).await?;
     assert_eq!((new.duplicate, places(&new)), (false, vec![(11, 1)]));
 
-    let values = everything(&client, 12).await?;
+    let values = read(&client).await;
     let ours: Vec<_> = [0, 1, 2, 3, 7, 8, 9, 10, 11].map(|at| values[at].clone()).to_vec();
     assert_eq!(ours, (0..9).map(|number| format!("value {number}")).collect::<Vec<_>>());
     Ok(())
@@ -118,7 +130,7 @@ async fn a_program_that_runs_again_writes_nothing_twice() -> Outcome {
         panic!("{refused:?}");
     };
     assert_eq!(client.append_once("nothing", []).await?, AppendedOnce { already: 0, new: 0 });
-    let values = everything(&client, 301).await?;
+    let values = read(&client).await;
     assert_eq!(values, (0..301).map(|number| format!("value {number}")).collect::<Vec<_>>());
     Ok(())
 }
@@ -173,8 +185,7 @@ async fn what_was_accepted_is_kept_through_a_change_of_leader() -> Outcome {
     cluster.heal();
     producer.flush().await?;
     assert!(producer.lost().await?.is_empty());
-    assert_eq!(everything(&client, 3).await?, ["value 0", "value 1", "value 2"]);
-    assert_eq!(client.end().await?.end, Offset(3), "once");
+    assert_eq!(read(&client).await, ["value 0", "value 1", "value 2"]);
     Ok(())
 }
 
@@ -190,6 +201,8 @@ async fn names_are_listed_given_up_and_closed() -> Outcome {
     assert_eq!(resolve(1, true).await?, written);
     assert_eq!(resolve(3, false).await?, Resolved::Open);
     assert_eq!(resolve(3, true).await?, Resolved::Sealed);
+    assert_eq!(client.lookup("b").await?.map(|known| known.next), Some(Sequence(4)));
+    assert_eq!(client.lookup("c").await?, None);
     let listed = client.producers("", 1).await?;
     assert_eq!((listed.producers[0].name.as_str(), listed.next.as_deref()), ("a", Some("b")));
     let listed = client.producers("b", 9).await?;

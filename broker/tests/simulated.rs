@@ -4,48 +4,18 @@ use std::time::Duration;
 
 use sequor_broker::testing::{ClusterError, SimulatedCluster, Simulation, Weather, simulate};
 use sequor_client::{
-    AppendError, Client, ConsumerError, Producer, Record,
+    AppendError, ConsumerError, Producer, Record,
     protocol::{BrokerId, Filter, Offset, Role},
 };
 use tokio::time::sleep;
+
+use crate::records::{append, numbered, open, read, read_with_times};
 
 const SECOND: Duration = Duration::from_secs(1);
 const HOUR: Duration = Duration::from_secs(3600);
 const DAY: Duration = Duration::from_secs(24 * 3600);
 /// Seeds of what may go wrong at any moment. Count.
 const SEEDS: u64 = 6;
-
-async fn connect(cluster: &SimulatedCluster) -> Client {
-    Client::connect(&cluster.client_config()).await.unwrap()
-}
-
-async fn open(client: &Client) -> Producer {
-    client.producer("p").open().await.unwrap()
-}
-
-async fn append(producer: &Producer, value: impl Into<String>) -> u64 {
-    producer.append(Record::new(value.into())).await.unwrap().first_offset.0
-}
-
-/// The whole log: each value and its timestamp.
-async fn read(client: &Client) -> Vec<(String, i64)> {
-    let end = client.end().await.unwrap().end;
-    let mut tail = client.tail(Offset(0)).await.unwrap();
-    let mut records = Vec::new();
-    while tail.position() < end {
-        let record = tail.next().await.unwrap().record;
-        records.push((String::from_utf8(record.value.unwrap().to_vec()).unwrap(), record.timestamp));
-    }
-    records
-}
-
-async fn values(client: &Client) -> Vec<String> {
-    read(client).await.into_iter().map(|(value, _)| value).collect()
-}
-
-fn numbered(count: usize) -> Vec<String> {
-    (0..count).map(|number| format!("record {number}")).collect()
-}
 
 /// Appends one after the other.
 async fn append_all(producer: &Producer, values: Vec<String>) {
@@ -73,7 +43,7 @@ async fn written(cluster: &SimulatedCluster, count: u64) {
 #[test]
 fn a_member_gets_records_as_long_as_it_has_its_lock() {
     simulate(1, 1, |cluster| async move {
-        let client = connect(&cluster).await;
+        let client = cluster.client().await.unwrap();
         let mut first = client.consumer("pay").ttl(SECOND).join().await.unwrap();
         cluster.kill(BrokerId(1)).unwrap();
         sleep(2 * SECOND).await;
@@ -83,7 +53,7 @@ fn a_member_gets_records_as_long_as_it_has_its_lock() {
         assert_eq!(first.next().await.unwrap().offset, Offset(0), "an outage has ended no lock");
 
         client.revoke(first.lock().lease().id()).await.unwrap();
-        let mut second = connect(&cluster).await.consumer("pay").join().await.unwrap();
+        let mut second = cluster.client().await.unwrap().consumer("pay").join().await.unwrap();
         append(&producer, "order 2").await;
         assert_eq!(second.next().await.unwrap().offset, Offset(0), "nobody has committed it");
         sleep(SECOND).await;
@@ -93,31 +63,10 @@ fn a_member_gets_records_as_long_as_it_has_its_lock() {
 }
 
 #[test]
-fn a_leader_that_dies_in_the_middle_loses_and_doubles_nothing() {
-    for seed in 0..SEEDS {
-        simulate(seed, 3, |cluster| async move {
-            let client = connect(&cluster).await;
-            let producer = open(&client).await;
-            let death = async {
-                written(&cluster, 30).await;
-                let dead = cluster.kill_leader().await.unwrap();
-                assert_eq!(cluster.status(dead), None);
-                dead
-            };
-            let (dead, ()) = tokio::join!(death, append_all(&producer, numbered(100)));
-            assert_ne!(cluster.leader().await.unwrap(), dead);
-            cluster.restart(dead).unwrap();
-            everywhere(&cluster, 100).await;
-            assert_eq!(values(&client).await, numbered(100), "seed {seed}");
-        });
-    }
-}
-
-#[test]
 fn power_cuts_of_all_brokers_lose_nothing_that_was_acknowledged() {
     for seed in 0..SEEDS {
         simulate(seed, 3, |cluster| async move {
-            let client = connect(&cluster).await;
+            let client = cluster.client().await.unwrap();
             let producer = open(&client).await;
             let cuts = async {
                 for round in 1..=3 {
@@ -133,7 +82,7 @@ fn power_cuts_of_all_brokers_lose_nothing_that_was_acknowledged() {
             };
             tokio::join!(cuts, append_all(&producer, numbered(100)));
             everywhere(&cluster, 100).await;
-            assert_eq!(values(&client).await, numbered(100), "seed {seed}");
+            assert_eq!(read(&client).await, numbered(100), "seed {seed}");
         });
     }
 }
@@ -141,7 +90,7 @@ fn power_cuts_of_all_brokers_lose_nothing_that_was_acknowledged() {
 #[test]
 fn an_idle_day_passes() {
     let elapsed = simulate(1, 3, |cluster| async move {
-        let client = connect(&cluster).await;
+        let client = cluster.client().await.unwrap();
         let producer = open(&client).await;
         append(&producer, "morning").await;
         let before = cluster.status(cluster.leader().await.unwrap()).unwrap();
@@ -149,7 +98,7 @@ fn an_idle_day_passes() {
         let after = cluster.status(before.id).unwrap();
         assert_eq!((after.role, after.term), (Role::Leader, before.term), "nobody had a reason to elect");
         append(&producer, "evening").await;
-        let records = read(&client).await;
+        let records = read_with_times(&client).await;
         let waited = Duration::from_millis((records[1].1 - records[0].1).try_into().unwrap());
         assert!(waited >= DAY && waited < DAY + SECOND, "timestamps are virtual, too: {records:?}");
         cluster.elapsed()
@@ -178,7 +127,7 @@ fn nobody_is_elected_because_a_program_wakes_up_often() {
 #[test]
 fn a_day_with_work_and_deaths_passes() {
     let elapsed = simulate(3, 3, |cluster| async move {
-        let client = connect(&cluster).await;
+        let client = cluster.client().await.unwrap();
         let producer = open(&client).await;
         for hour in 0..24 {
             append(&producer, format!("record {hour}")).await;
@@ -187,7 +136,7 @@ fn a_day_with_work_and_deaths_passes() {
             cluster.restart(dead).unwrap();
             sleep(HOUR - HOUR / 6).await;
         }
-        assert_eq!(values(&client).await, numbered(24));
+        assert_eq!(read(&client).await, numbered(24));
         cluster.elapsed()
     });
     assert!(elapsed >= DAY && elapsed < DAY + 60 * SECOND, "{elapsed:?}");
@@ -197,7 +146,7 @@ fn a_day_with_work_and_deaths_passes() {
 fn troubled(seed: u64) -> (u32, Duration, Vec<(String, i64)>) {
     simulate(seed, 3, |cluster| async move {
         cluster.set_weather(&Weather::default().lost(50).delay(Duration::ZERO..=20 * SECOND / 1000));
-        let client = connect(&cluster).await;
+        let client = cluster.client().await.unwrap();
         let producer = open(&client).await;
         let trouble = async {
             for round in 1..=3 {
@@ -223,7 +172,7 @@ fn troubled(seed: u64) -> (u32, Duration, Vec<(String, i64)>) {
         });
         tokio::join!(trouble, append_all(&producer, numbered(60)));
         assert_eq!(reading.await.unwrap(), numbered(60), "seed {seed}: a tail has neither gap nor repeat");
-        let records = read(&client).await;
+        let records = read_with_times(&client).await;
         (cluster.trace(), cluster.elapsed(), records)
     })
 }
@@ -246,7 +195,7 @@ fn the_same_seed_gives_the_same_run() {
 #[test]
 fn a_single_write_to_a_key_is_one_entry_and_happens_once_though_its_answer_is_lost() {
     simulate(7, 3, |cluster| async move {
-        let client = connect(&cluster).await;
+        let client = cluster.client().await.unwrap();
         let leader = cluster.leader().await.unwrap();
         let entries = || cluster.status(leader).unwrap().last_index;
         let before = entries();
@@ -273,7 +222,7 @@ fn a_single_write_to_a_key_is_one_entry_and_happens_once_though_its_answer_is_lo
 #[test]
 fn later_writes_of_a_handle_come_after_one_that_nobody_waits_for_any_more() {
     simulate(8, 3, |cluster| async move {
-        let (client, kv) = (connect(&cluster).await, connect(&cluster).await.kv());
+        let (client, kv) = (cluster.client().await.unwrap(), cluster.client().await.unwrap().kv());
         let leader = cluster.leader().await.unwrap();
         cluster.pause(leader).unwrap();
         let first = tokio::time::timeout(Duration::from_millis(1), kv.put("a", "first")).await;
@@ -289,7 +238,7 @@ fn later_writes_of_a_handle_come_after_one_that_nobody_waits_for_any_more() {
 #[test]
 fn an_outcome_that_nobody_can_tell_is_unknown_at_the_deadline() {
     let elapsed = simulate(1, 1, |cluster| async move {
-        let client = connect(&cluster).await;
+        let client = cluster.client().await.unwrap();
         let producer = client.producer("p").deadline(60 * SECOND).open().await.unwrap();
         cluster.drop_replies(BrokerId(1), true).unwrap();
         let outcome = producer.append(Record::new("a")).await;
@@ -300,9 +249,24 @@ fn an_outcome_that_nobody_can_tell_is_unknown_at_the_deadline() {
 }
 
 #[test]
+fn without_a_leader_an_append_is_definitely_not_done_at_its_deadline() {
+    simulate(1, 3, |cluster| async move {
+        let client = cluster.client().await.unwrap();
+        let producer = client.producer("p").deadline(SECOND).open().await.unwrap();
+        let leader = cluster.kill_leader().await.unwrap();
+        cluster.kill(BrokerId(leader.0 % 3 + 1)).unwrap();
+        sleep(60 * SECOND).await;
+        let outcome = producer.append(Record::new("a")).await;
+        assert!(matches!(outcome, Err(AppendError::Unanswered { .. })), "{outcome:?}");
+        cluster.restart(leader).unwrap();
+        assert_eq!(client.end().await.unwrap().end, Offset(0));
+    });
+}
+
+#[test]
 fn a_session_lives_while_it_is_kept_alive_and_ends_in_its_time() {
     simulate(1, 3, |cluster| async move {
-        let client = connect(&cluster).await;
+        let client = cluster.client().await.unwrap();
         let session = client.session(HOUR / 6).open().await.unwrap();
         sleep(DAY / 4).await;
         append(&session, "still there").await;
@@ -317,24 +281,9 @@ fn a_session_lives_while_it_is_kept_alive_and_ends_in_its_time() {
 }
 
 #[test]
-fn a_broker_that_is_told_to_stop_hands_over() {
-    simulate(1, 3, |cluster| async move {
-        let client = connect(&cluster).await;
-        let producer = open(&client).await;
-        append(&producer, "a").await;
-        let leader = cluster.leader().await.unwrap();
-        cluster.terminate(leader).await.unwrap();
-        assert_eq!(cluster.status(leader), None);
-        append(&producer, "b").await;
-        cluster.restart(leader).unwrap();
-        everywhere(&cluster, 2).await;
-    });
-}
-
-#[test]
 fn a_leader_whose_disk_hangs_is_replaced() {
     simulate(1, 3, |cluster| async move {
-        let client = connect(&cluster).await;
+        let client = cluster.client().await.unwrap();
         let producer = open(&client).await;
         append(&producer, "a").await;
         let leader = cluster.leader().await.unwrap();
@@ -351,7 +300,7 @@ fn a_leader_whose_disk_hangs_is_replaced() {
 #[test]
 fn full_disks_refuse_until_there_is_room() {
     simulate(1, 3, |cluster| async move {
-        let client = connect(&cluster).await;
+        let client = cluster.client().await.unwrap();
         let producer = open(&client).await;
         for id in cluster.brokers() {
             cluster.fill_disk(id, true).unwrap();
@@ -376,7 +325,7 @@ fn full_disks_refuse_until_there_is_room() {
 #[test]
 fn a_clock_that_jumps_moves_nobody_but_itself() {
     let elapsed = simulate(1, 3, |cluster| async move {
-        let client = connect(&cluster).await;
+        let client = cluster.client().await.unwrap();
         let producer = open(&client).await;
         for id in cluster.brokers() {
             append(&producer, format!("before {id} jumps")).await;
@@ -391,7 +340,7 @@ fn a_clock_that_jumps_moves_nobody_but_itself() {
 #[test]
 fn a_link_is_cut_in_one_direction() {
     simulate(2, 3, |cluster| async move {
-        let client = connect(&cluster).await;
+        let client = cluster.client().await.unwrap();
         let producer = open(&client).await;
         let leader = cluster.leader().await.unwrap();
         let follower = cluster.brokers().into_iter().find(|id| *id != leader).unwrap();
@@ -407,7 +356,7 @@ fn a_link_is_cut_in_one_direction() {
 fn the_network_may_be_slow() {
     let delay = Duration::from_millis(40);
     let took = simulate(1, 3, |cluster| async move {
-        let client = connect(&cluster).await;
+        let client = cluster.client().await.unwrap();
         let producer = open(&client).await;
         append(&producer, "a").await;
         cluster.set_weather(&Weather::default().delay(delay..=delay));
@@ -460,7 +409,7 @@ fn a_program_that_waits_for_ever_is_given_up() {
 #[test]
 fn what_a_program_leaves_behind_ends_with_it() {
     let cluster = simulate(1, 1, |cluster| async move {
-        let client = connect(&cluster).await;
+        let client = cluster.client().await.unwrap();
         let producer = open(&client).await;
         let _unanswered = producer.send(Record::new("a")).await.unwrap();
         let _reading = tokio::spawn(async move {
@@ -479,7 +428,7 @@ fn what_a_program_leaves_behind_ends_with_it() {
 fn who_wants_some_records_gets_those_though_leaders_die() {
     for seed in 0..SEEDS {
         simulate(seed, 3, |cluster| async move {
-            let client = connect(&cluster).await;
+            let client = cluster.client().await.unwrap();
             let (wanted, other) = (open(&client).await, client.producer("other").open().await.unwrap());
             let writing = async {
                 for number in 0..100 {

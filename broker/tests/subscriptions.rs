@@ -18,6 +18,8 @@ fn a_subscription_reads_on_where_it_stopped() {
     }
     let first = trio.core(1).deliver(&mut subscription, 1).unwrap().expect("there are records");
     assert_eq!((first.placed().count(), first.next, first.end), (1, Offset(1), Offset(3)));
+    let placed = first.placed().next().unwrap().unwrap();
+    assert_eq!(placed.batch, batch(producer, 0, "x"), "in the bytes of its producer");
     assert_eq!(first.names, [(producer, "a".to_owned())]);
     let rest = trio.core(1).deliver(&mut subscription, 1 << 20).unwrap().expect("there are more");
     assert_eq!((rest.placed().count(), rest.next), (2, Offset(3)));

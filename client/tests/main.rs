@@ -4,16 +4,10 @@
 
 mod batch;
 mod calls;
-#[cfg(feature = "driver")]
-mod driver;
 mod frame;
 mod golden;
 mod greeting;
 mod leads;
 mod messages;
-mod model;
 mod sealing;
-mod session;
-#[cfg(feature = "driver")]
-mod stub;
 mod unreadable;

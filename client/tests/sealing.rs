@@ -167,6 +167,42 @@ fn what_is_refused_for_good_is_sealed_before_it_is_said_and_the_next_number_foll
     assert!(matches!(played.fate(), Some((12, _, Fate::Written(_)))));
 }
 
+/// No broker answers twice, so the simulator cannot show this.
+#[test]
+fn answers_that_come_twice_or_out_of_order_give_each_batch_one_outcome() {
+    let mut played = Played::open(Numbers::Own, None);
+    for value in ["a", "b"] {
+        played.append(&[value], PATIENCE).unwrap();
+    }
+    let (first, second) = (played.batch().0, played.batch().0);
+    for (id, offset) in [(second, 71), (second, 71), (first, 70), (first, 70)] {
+        played.answer(id, written(offset, 1, false));
+    }
+    let outcomes = std::iter::from_fn(|| played.fate()).map(|outcome| match outcome {
+        (number, _, Fate::Written(place)) => (number, place.first.0),
+        other => panic!("{other:?}"),
+    });
+    let mut outcomes: Vec<_> = outcomes.collect();
+    outcomes.sort_unstable();
+    assert_eq!(outcomes, [(10, 70), (11, 71)]);
+}
+
+#[test]
+fn a_batch_is_sent_again_after_each_refusal_that_passes() {
+    let mut played = Played::open(Numbers::Own, None);
+    played.append(&["a"], PATIENCE).unwrap();
+    let (busy, nobody) = (Refusal::Busy { limit_bytes: 1 }, Refusal::NotLeader { leader: None });
+    for refusal in [Refusal::Unavailable, busy, Refusal::OutcomeUnknown, nobody] {
+        let (id, _) = played.batch();
+        (0..2).for_each(|_| played.refuse(id, refusal.clone()));
+        assert_eq!(played.event(), None, "{refusal:?}");
+        assert!(played.session.next_timeout() > played.now, "a session that is never content runs hot");
+    }
+    let (id, _) = played.batch();
+    played.answer(id, written(70, 1, false));
+    assert!(matches!(played.fate(), Some((10, 1, Fate::Written(_)))));
+}
+
 #[test]
 fn a_refusal_waits_for_the_batches_before_it() {
     let mut played = Played::open(Numbers::Own, None);

@@ -84,8 +84,6 @@ pub mod signals;
 mod socket;
 mod spread;
 mod subscription;
-#[cfg(test)]
-mod tests;
 pub mod tls;
 mod worker;
 

@@ -3,10 +3,9 @@
 use sequor_broker::setup::ClusterDir;
 use sequor_client::protocol::{ALPN_CLIENT, ALPN_PEER};
 
-use super::{
-    WRONG_ROLE,
-    good::Good,
-    run, start,
+use super::{WRONG_ROLE, good::Good, start};
+use crate::{
+    one_cluster::in_time,
     wire::{Ending, Shown, closed, connect},
 };
 
@@ -24,7 +23,7 @@ enum Refused {
 
 #[test]
 fn certificates() {
-    run(async {
+    in_time(async {
         let cluster = start(1).await;
         let leader = cluster.leader().await.unwrap();
         let mut good = Good::new(&cluster).await;

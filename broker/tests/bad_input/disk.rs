@@ -16,7 +16,8 @@ use sequor_broker::{
 use sequor_client::protocol::BrokerId;
 use sequor_wal::disk::mmap::MmapDisk;
 
-use super::{good::Good, run, start};
+use super::{good::Good, start};
+use crate::one_cluster::in_time;
 
 /// A directory in which nobody can make a file, not even root.
 const UNWRITABLE: &str = "/proc/self";
@@ -133,7 +134,7 @@ fn cases(
 
 #[test]
 fn directories_that_are_not_this_brokers() {
-    run(async {
+    in_time(async {
         let cluster = start(3).await;
         let leader = cluster.leader().await.unwrap();
         let others: Vec<_> = cluster.brokers().into_iter().filter(|id| *id != leader).collect();
@@ -178,7 +179,7 @@ fn directories_that_are_not_this_brokers() {
 
 #[test]
 fn an_older_copy_of_a_directory_runs_once_at_most() {
-    run(async {
+    in_time(async {
         let cluster = start(3).await;
         let leader = cluster.leader().await.unwrap();
         let own = cluster.brokers().into_iter().find(|id| *id != leader).unwrap();

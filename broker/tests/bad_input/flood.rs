@@ -9,7 +9,8 @@ use std::{
     thread,
 };
 
-use super::{RESERVED_BYTES_MAX, good::Good, reserved_ever, run, start};
+use super::{RESERVED_BYTES_MAX, good::Good, reserved_ever, start};
+use crate::one_cluster::in_time;
 
 /// Datagrams of garbage. Count.
 const GARBAGE: u32 = 20_000;
@@ -54,7 +55,7 @@ fn flood(target: SocketAddr) {
 
 #[test]
 fn garbage_beside_a_client_that_appends() {
-    run(async {
+    in_time(async {
         let cluster = start(1).await;
         let mut good = Good::new(&cluster).await;
         let target = cluster.dir().brokers()[0].1.ip().unwrap();

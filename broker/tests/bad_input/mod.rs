@@ -16,15 +16,11 @@ mod peer;
 mod requests;
 mod silence;
 mod streams;
-mod wire;
 
-use std::{fs, time::Duration};
+use std::fs;
 
 use sequor_broker::{config::Layer, testing::Cluster};
-use tokio::time::timeout;
 
-/// No test takes longer, whatever hangs.
-const TEST_TIMEOUT: Duration = Duration::from_secs(240);
 /// Clients that may be connected at once: fewer than there are cases in any table. Count.
 const CONNECTIONS_MAX: u32 = 6;
 /// What bytes that lie about their length may make this process reserve: far below what they claim, far above what the
@@ -40,11 +36,6 @@ const PROTOCOL: u64 = 4;
 const BUSY: u64 = 5;
 const TOO_SLOW: u64 = 6;
 const OTHER_INCARNATION: u64 = 8;
-
-fn run(test: impl Future<Output = ()>) {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    runtime.block_on(async { timeout(TEST_TIMEOUT, test).await.expect("the test hangs") });
-}
 
 async fn start(brokers: u64) -> Cluster {
     let settings = Layer {

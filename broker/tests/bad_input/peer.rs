@@ -12,10 +12,9 @@ use sequor_broker::{
 };
 use sequor_client::protocol::{ALPN_PEER, BrokerId, ClusterId, Incarnation, Lineage};
 
-use super::{
-    DONE, HELLO, OTHER_INCARNATION, PROTOCOL, RESERVED_BYTES_MAX,
-    good::Good,
-    reserved_ever, run, start,
+use super::{DONE, HELLO, OTHER_INCARNATION, PROTOCOL, RESERVED_BYTES_MAX, good::Good, reserved_ever, start};
+use crate::{
+    one_cluster::in_time,
     wire::{Ending, closed, connect, greeted},
 };
 
@@ -192,7 +191,7 @@ fn lanes(from: BrokerId, to: BrokerId) -> Vec<(&'static str, Vec<u8>, String)> {
 
 #[test]
 fn what_no_peer_would_say() {
-    run(async {
+    in_time(async {
         let cluster = start(3).await;
         let leader = cluster.leader().await.unwrap();
         let others: Vec<_> = cluster.brokers().into_iter().filter(|id| *id != leader).collect();

@@ -8,9 +8,9 @@ use sequor_client::protocol::{
 };
 use sequor_client::{AppendError, CallError, Record};
 
-use super::{
-    good::Good,
-    run, start,
+use super::{good::Good, start};
+use crate::{
+    one_cluster::in_time,
     wire::{Stream, greeted, request, with_header},
 };
 
@@ -148,7 +148,7 @@ fn refused_requests(id: ProducerId) -> Vec<(&'static str, Vec<u8>, Refusal)> {
 
 #[test]
 fn requests_of_a_client() {
-    run(async {
+    in_time(async {
         let cluster = start(1).await;
         let leader = cluster.leader().await.unwrap();
         let mut good = Good::new(&cluster).await;
@@ -169,7 +169,7 @@ fn requests_of_a_client() {
 
 #[test]
 fn offsets_that_are_not_there() {
-    run(async {
+    in_time(async {
         let cluster = start(1).await;
         let leader = cluster.leader().await.unwrap();
         let mut good = Good::new(&cluster).await;
@@ -193,7 +193,7 @@ fn offsets_that_are_not_there() {
 
 #[test]
 fn records_that_the_library_refuses_and_clocks_that_go_back() {
-    run(async {
+    in_time(async {
         let cluster = start(1).await;
         let mut good = Good::new(&cluster).await;
         let long = vec![0; KEY_BYTES_MAX + 1];
@@ -227,7 +227,7 @@ fn records_that_the_library_refuses_and_clocks_that_go_back() {
 
 #[test]
 fn brokers_that_do_not_lead_and_a_leader_without_a_majority() {
-    run(async {
+    in_time(async {
         let cluster = start(3).await;
         let leader = cluster.leader().await.unwrap();
         let others: Vec<_> = cluster.brokers().into_iter().filter(|id| *id != leader).collect();

@@ -21,10 +21,9 @@ use quinn::{
 use sequor_broker::{setup::Validity, testing::Cluster};
 use sequor_client::protocol::{ALPN_CLIENT, BrokerId, StreamKind, frame::encode_client_hello};
 
-use super::{
-    BUSY, CONNECTIONS_MAX, TOO_SLOW,
-    good::Good,
-    run, start,
+use super::{BUSY, CONNECTIONS_MAX, TOO_SLOW, good::Good, start};
+use crate::{
+    one_cluster::in_time,
     wire::{Ending, Stream, bytes_of, client, client_config, closed, connect, dial, greeted, hello},
 };
 
@@ -104,7 +103,7 @@ fn handshake(endpoint: &Endpoint, cluster: &Cluster) -> Connecting {
 
 #[test]
 fn handshakes_that_never_end() {
-    run(async {
+    in_time(async {
         let cluster = start(1).await;
         let mut good = Good::new(&cluster).await;
         good.is_served_after("nothing yet").await;
@@ -141,7 +140,7 @@ fn handshakes_that_never_end() {
 
 #[test]
 fn connections_without_a_hello() {
-    run(async {
+    in_time(async {
         let cluster = start(1).await;
         let mut good = Good::new(&cluster).await;
         cluster.dir().add_client("silent", Validity::default()).unwrap();

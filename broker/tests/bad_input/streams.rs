@@ -11,7 +11,10 @@ use super::{
     HELLO, PROTOCOL, RESERVED_BYTES_MAX,
     good::Good,
     requests::{append, batch},
-    reserved_ever, run, start,
+    reserved_ever, start,
+};
+use crate::{
+    one_cluster::in_time,
     wire::{Ending, Stream, bytes_of, client, closed, greeted, hello, request, with_header},
 };
 
@@ -41,7 +44,7 @@ fn with_header_body(frame: &[u8], body: u32) -> Vec<u8> {
 
 #[test]
 fn streams_of_a_client_that_cannot_be_followed() {
-    run(async {
+    in_time(async {
         let cluster = start(1).await;
         let leader = cluster.leader().await.unwrap();
         let mut good = Good::new(&cluster).await;
@@ -61,7 +64,10 @@ fn streams_of_a_client_that_cannot_be_followed() {
                 good.is_served_after(case).await;
             }
         }
-        let (connection, _control, _) = greeted(&cluster, leader).await;
+        let (connection, mut control, _) = greeted(&cluster, leader).await;
+        control.write(&append(batch(ProducerId(1)))).await;
+        let refusal = Refusal::Unsupported { what: Feature::Stream(StreamKind::Control as u8) };
+        assert_eq!(control.response().await, Response::Refused(refusal), "an append on the control stream");
         let mut unknown = Stream::open(&connection, 9).await;
         let refusal = Refusal::Unsupported { what: Feature::Stream(9) };
         assert_eq!(unknown.response().await, Response::Refused(refusal));
@@ -135,7 +141,7 @@ fn refused_hellos(cluster: &Cluster) -> Vec<(&'static str, Vec<u8>, Option<Refus
 
 #[test]
 fn hellos_of_a_client() {
-    run(async {
+    in_time(async {
         let cluster = start(1).await;
         let leader = cluster.leader().await.unwrap();
         let mut good = Good::new(&cluster).await;

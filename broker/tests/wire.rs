@@ -59,7 +59,7 @@ pub(crate) async fn connect(
     let runtime = Arc::new(quinn::TokioRuntime);
     let endpoint = Endpoint::new(transport::endpoint_config(transport::MTU), None, socket, runtime).unwrap();
     let connecting = dial(&endpoint, cluster, broker, client_config(cluster, alpn, shown));
-    in_time(connecting).await.map_err(|error| ending_of(&error))
+    patiently(connecting).await.map_err(|error| ending_of(&error))
 }
 
 /// Begins a handshake.
@@ -124,7 +124,7 @@ pub(crate) async fn greeted(cluster: &Cluster, broker: BrokerId) -> (Connection,
 
 /// How the other end closed a connection.
 pub(crate) async fn closed(connection: &Connection) -> Ending {
-    ending_of(&in_time(connection.closed()).await)
+    ending_of(&patiently(connection.closed()).await)
 }
 
 fn ending_of(error: &ConnectionError) -> Ending {
@@ -150,7 +150,7 @@ impl Stream {
     }
 
     pub(crate) async fn write(&mut self, bytes: &[u8]) {
-        in_time(self.send.write_all(bytes)).await.unwrap();
+        patiently(self.send.write_all(bytes)).await.unwrap();
     }
 
     /// The next frame, or how the stream or its connection ended instead.
@@ -159,7 +159,7 @@ impl Stream {
             if let Some(frame) = self.decoder.next().unwrap() {
                 return Ok(frame);
             }
-            match in_time(self.recv.read_chunk(usize::MAX, true)).await {
+            match patiently(self.recv.read_chunk(usize::MAX, true)).await {
                 Ok(Some(chunk)) => self.decoder.push(chunk.bytes),
                 Ok(None) => return Err(Ending::Finished),
                 Err(ReadError::Reset(code)) => return Err(Ending::Reset(code.into_inner())),
@@ -197,6 +197,6 @@ pub(crate) fn with_header(mut frame: Vec<u8>, change: impl FnOnce(&mut [u8])) ->
     frame
 }
 
-async fn in_time<T>(wait: impl Future<Output = T>) -> T {
+async fn patiently<T>(wait: impl Future<Output = T>) -> T {
     timeout(PATIENCE, wait).await.expect("the broker answers in time")
 }
