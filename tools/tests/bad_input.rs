@@ -12,16 +12,8 @@ use std::{
 
 use tempfile::TempDir;
 
-use crate::cluster::{Cluster, DEADLINE, free_listen, sequor};
+use crate::cluster::{Cluster, DEADLINE, code, free_listen, said, sequor};
 use crate::made::fingerprint;
-
-fn code(output: &Output) -> i32 {
-    output.status.code().unwrap_or_else(|| panic!("ended by a signal: {output:?}"))
-}
-
-fn said(output: &Output) -> String {
-    String::from_utf8_lossy(&output.stderr).into_owned()
-}
 
 /// A directory with a cluster of one broker that does not run.
 struct Made {

@@ -12,15 +12,7 @@ use std::{
 
 use sequor_wal::disk::mmap::MmapDisk;
 
-use crate::cluster::{DEADLINE, free_listen, paste, sequor};
-
-fn code(output: &Output) -> i32 {
-    output.status.code().unwrap_or_else(|| panic!("ended by a signal: {output:?}"))
-}
-
-fn said(output: &Output) -> String {
-    String::from_utf8_lossy(&output.stderr).into_owned()
-}
+use crate::cluster::{DEADLINE, code, free_listen, paste, said, sequor};
 
 #[test]
 fn wrong_usage_is_code_2() {

@@ -8,11 +8,11 @@ use std::{
     process::{Child, Command, Output, Stdio},
 };
 
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 use sequor_cli::local::ports::free_addresses;
 use serde_json::Value;
 
-use crate::cluster::{interrupt, sequor, wait_for};
+use crate::cluster::{interrupt, send, sequor, wait_for};
 
 /// A `dev` that is ready, killed when it is dropped.
 struct Dev {
@@ -50,10 +50,6 @@ impl Drop for Dev {
         let _ended = self.child.kill();
         let _ended = self.child.wait();
     }
-}
-
-fn send(child: &Child, signal: Signal) {
-    kill_process(Pid::from_child(child), signal).unwrap();
 }
 
 fn dev(here: &Path, args: &[&str]) -> Command {

@@ -2,7 +2,7 @@
 
 use std::{
     fs,
-    io::{BufRead as _, BufReader, Write as _},
+    io::{BufRead as _, BufReader},
     process::Stdio,
 };
 
@@ -12,14 +12,7 @@ use crate::cluster::Cluster;
 
 /// Runs a command that reads `input`. Returns its exit code, its output and its errors.
 fn kv_with(cluster: &Cluster, args: &[&str], input: &[u8]) -> (i32, String, String) {
-    let mut command = cluster.command(&[&["kv"], args].concat());
-    let piped = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let mut child = piped.spawn().unwrap();
-    // Who refuses an input need not read all of it.
-    let _refused = child.stdin.take().unwrap().write_all(input);
-    let output = child.wait_with_output().unwrap();
-    let text = |bytes| String::from_utf8(bytes).unwrap();
-    (output.status.code().unwrap(), text(output.stdout), text(output.stderr))
+    cluster.feed(&[&["kv"], args].concat(), input)
 }
 
 fn kv(cluster: &Cluster, args: &[&str]) -> (i32, String, String) {
@@ -161,15 +154,9 @@ fn a_watcher_prints_each_change_though_the_leader_is_killed() {
 #[test]
 fn a_record_is_appended_if_the_log_ends_where_it_should() {
     let cluster = Cluster::start();
-    let append = |end: &str| {
-        let mut command = cluster.command(&["append", "--expect-end", end]);
-        let mut child = command.stdin(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-        child.stdin.take().unwrap().write_all(b"a\nb\n").unwrap();
-        let output = child.wait_with_output().unwrap();
-        (output.status.code().unwrap(), String::from_utf8(output.stderr).unwrap())
-    };
+    let append = |end| cluster.feed(&["append", "--expect-end", end], b"a\nb\n");
     assert_eq!(append("0").0, 0);
-    let (code, said) = append("0");
+    let (code, _, said) = append("0");
     assert!(code == 3 && said.contains("the log ends at offset 2, not at 0"), "{said}");
     assert_eq!(append("2").0, 0);
     assert_eq!(cluster.ok(&["tail"]), b"a\nb\na\nb\n");

@@ -10,15 +10,10 @@ use std::{
 use rustix::process::{Pid, Signal, getpgrp, kill_process};
 use serde_json::Value;
 
-use crate::cluster::{Cluster, sequor, wait_for};
+use crate::cluster::{Cluster, send, sequor, wait_for};
 
 /// The program under test, for the commands that it starts.
 const SEQUOR: &str = env!("CARGO_BIN_EXE_sequor");
-
-fn send(child: &Child, signal: Signal) {
-    let pid = Pid::from_raw(i32::try_from(child.id()).unwrap()).unwrap();
-    kill_process(pid, signal).unwrap();
-}
 
 /// The exit code of a command, what it printed, and what it said.
 fn run(cluster: &Cluster, args: &[&str]) -> (i32, String, String) {

@@ -1,13 +1,13 @@
 //! Members that come and go, as real processes.
 
-use std::{fs, process::Output};
+use std::fs;
 
 use serde_json::Value;
 
 use crate::cluster::{
     Cluster,
     appending::{Appending, Input, assert_log_is},
-    free_listen, sequor, wait_for,
+    free_listen, said, sequor, wait_for,
 };
 
 /// Runs a `member` command that has the cluster's directory as its first argument.
@@ -28,10 +28,6 @@ fn seats(cluster: &Cluster) -> Vec<(u64, String)> {
 
 fn voters(ids: &[u64]) -> Vec<(u64, String)> {
     ids.iter().map(|id| (*id, "Voter".to_owned())).collect()
-}
-
-fn said(output: &Output) -> String {
-    String::from_utf8_lossy(&output.stderr).into_owned()
 }
 
 /// Waits until the process of a broker has ended by itself.

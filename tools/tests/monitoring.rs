@@ -19,7 +19,7 @@ use sequor_jobs::Capture;
 use serde_json::Value;
 
 use crate::{
-    cluster::{Cluster, DEADLINE, sequor, wait_for},
+    cluster::{Cluster, DEADLINE, code, sequor, wait_for},
     cron::{self, due_now, rules},
 };
 
@@ -77,10 +77,6 @@ fn names(text: &str) -> BTreeSet<&str> {
 
 fn docs() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs")
-}
-
-fn code(output: &Output) -> i32 {
-    output.status.code().unwrap()
 }
 
 fn printed(output: &Output) -> String {

@@ -9,13 +9,13 @@ use std::{
 };
 
 use rustix::{
-    process::{Pid, Signal, kill_process},
+    process::{Signal, kill_process},
     pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt},
 };
 use sequor_jobs::{CatchUp, Interrupted, Schedule};
 
 use crate::{
-    cluster::{Cluster, is_ignored, sequor, wait_for},
+    cluster::{Cluster, is_ignored, send, sequor, wait_for},
     cron::{due_now, rules},
     locks::{processes, watchdog},
     unread::{full_pipe, product_lines},
@@ -39,10 +39,6 @@ const HOLDERS: [&str; 9] = [
 
 fn text(cluster: &Cluster, args: &[&str]) -> String {
     String::from_utf8(cluster.run(args).stdout).unwrap()
-}
-
-fn send(child: &Child, signal: Signal) {
-    kill_process(Pid::from_child(child), signal).unwrap();
 }
 
 fn end(mut child: Child) {

@@ -18,16 +18,12 @@ use serde_json::Value;
 use crate::cluster::{
     Cluster,
     appending::{Appending, Input, assert_log_is},
-    sequor,
+    said, sequor,
 };
 use crate::made::{Made, Writing, fingerprint, flip, segment};
 
 fn wal(args: &[&str], directories: &[&Path]) -> Output {
     sequor().arg("wal").args(args).args(directories).output().unwrap()
-}
-
-fn said(output: &Output) -> String {
-    String::from_utf8_lossy(&output.stderr).into_owned()
 }
 
 fn told(output: &Output) -> String {

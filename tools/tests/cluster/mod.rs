@@ -7,10 +7,11 @@ pub(crate) mod appending;
 use std::{
     ffi::OsString,
     fs,
+    io::Write as _,
     net::SocketAddr,
     os::unix::process::ExitStatusExt as _,
     path::{Path, PathBuf},
-    process::{Child, Command, ExitStatus, Output},
+    process::{Child, Command, ExitStatus, Output, Stdio},
     time::{Duration, Instant},
 };
 
@@ -78,6 +79,20 @@ pub(crate) fn is_ignored(number: u32) -> bool {
 /// How a process has ended: its exit code, or 128 and the number of the signal, as a shell says it.
 pub(crate) fn ended(status: ExitStatus) -> Option<i32> {
     status.code().or_else(|| status.signal().map(|signal| 128 + signal))
+}
+
+/// The exit code of a process that no signal has ended.
+pub(crate) fn code(output: &Output) -> i32 {
+    output.status.code().unwrap_or_else(|| panic!("ended by a signal: {output:?}"))
+}
+
+/// What a process has written to stderr.
+pub(crate) fn said(output: &Output) -> String {
+    String::from_utf8_lossy(&output.stderr).into_owned()
+}
+
+pub(crate) fn send(child: &Child, signal: Signal) {
+    kill_process(Pid::from_child(child), signal).unwrap();
 }
 
 /// The signal of Ctrl-C, or SIGTERM if whoever runs the tests has the first one ignored.
@@ -192,6 +207,18 @@ impl Cluster {
     /// Runs a command on this cluster to its end.
     pub(crate) fn run(&self, args: &[&str]) -> Output {
         self.command(args).output().unwrap()
+    }
+
+    /// Runs a command that reads `input`; its exit code, what it printed, and what it said.
+    pub(crate) fn feed(&self, args: &[&str], input: &[u8]) -> (i32, String, String) {
+        let mut command = self.command(args);
+        let piped = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        let mut child = piped.spawn().unwrap();
+        // A command that refuses its input need not read all of it.
+        let _refused = child.stdin.take().unwrap().write_all(input);
+        let output = child.wait_with_output().unwrap();
+        let text = |bytes| String::from_utf8(bytes).unwrap();
+        (code(&output), text(output.stdout), text(output.stderr))
     }
 
     /// Runs a command that has to succeed; what it printed.
