@@ -14,6 +14,10 @@
 //!   that does not come has none.
 //! * Otherwise each due time counts once. One in the hour that does not come is due when the clocks go forward. One in
 //!   the hour that comes twice is due the first time.
+//!
+//! The crate `croner` 5.1.0 cannot take this file's place: with any of its options it leaves a due time out when the
+//! clocks go forward into the next day, as with `30 23 * * 6` in America/Nuuk on 27 March 2027. It also takes
+//! `*/90 * * * *`, and says of `60 * * * *` neither the field nor what to write, so our parser would have to stay.
 
 use std::{fmt, str::FromStr};
 
@@ -327,6 +331,8 @@ mod tests {
         assert_eq!(due("15 2 * * *", "Australia/Lord_Howe", "2027-10-02", 1), ["10-03 02:30 +1100"]);
         let apia = due("0 12 * * *", "Pacific/Apia", "2011-12-29", 3);
         assert_eq!(apia, ["12-29 12:00 -1000", "12-31 00:00 +1400", "12-31 12:00 +1400"]);
+        // The last hour of a Saturday is left out.
+        assert_eq!(due("30 23 * * 6", "America/Nuuk", "2027-03-27", 1), ["03-28 00:00 -0100"]);
     }
 
     #[test]
