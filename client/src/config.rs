@@ -105,7 +105,7 @@ pub struct ContextBroker {
 #[derive(Debug, Error)]
 pub enum ConfigError {
     /// There is none.
-    #[error("{}", crate::context::not_found(*.is_named, .tried))]
+    #[error("{}", not_found(*.is_named, .tried))]
     NotFound {
         /// Whether somebody has named the file.
         is_named: bool,
@@ -153,6 +153,20 @@ pub enum ConfigError {
         /// How many different ones.
         different: usize,
     },
+}
+
+fn not_found(is_named: bool, tried: &[PathBuf]) -> String {
+    if let (true, [named]) = (is_named, tried) {
+        return format!(
+            "there is no context file {}: `--context` or SEQUOR_CONTEXT names it",
+            named.display()
+        );
+    }
+    let tried: String = tried.iter().map(|path| format!(", {} (not there)", path.display())).collect();
+    format!(
+        "no cluster was found. `sequor dev` runs one right here; --context FILE names another. Looked in \
+         SEQUOR_CONTEXT (not set, or empty){tried}"
+    )
 }
 
 impl Config {

@@ -70,20 +70,6 @@ fn look_up(
     found.ok_or(ConfigError::NotFound { is_named: named.is_some(), tried })
 }
 
-pub(crate) fn not_found(is_named: bool, tried: &[PathBuf]) -> String {
-    if let (true, [named]) = (is_named, tried) {
-        return format!(
-            "there is no context file {}: `--context` or SEQUOR_CONTEXT names it",
-            named.display()
-        );
-    }
-    let tried: String = tried.iter().map(|path| format!(", {} (not there)", path.display())).collect();
-    format!(
-        "no cluster was found. `sequor dev` runs one right here; --context FILE names another. Looked in \
-         SEQUOR_CONTEXT (not set, or empty){tried}"
-    )
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -123,14 +123,6 @@ pub struct Damage {
     pub found: String,
 }
 
-impl Damage {
-    /// Whether the damage is in a segment of the log, and not in one of the files beside it.
-    #[must_use]
-    pub fn is_in_log(&self) -> bool {
-        segment::file_segment(&self.file).is_some()
-    }
-}
-
 impl fmt::Display for Damage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { file, offset, expected, found } = self;

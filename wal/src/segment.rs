@@ -180,6 +180,14 @@ pub(crate) fn file_segment(name: &str) -> Option<u64> {
     (digits.len() == 20 && digits.bytes().all(|byte| byte.is_ascii_digit())).then(|| digits.parse().ok())?
 }
 
+impl Damage {
+    /// Whether the damage is in a segment of the log, and not in one of the files beside it.
+    #[must_use]
+    pub fn is_in_log(&self) -> bool {
+        file_segment(&self.file).is_some()
+    }
+}
+
 /// Reads a whole file into `buffer`.
 pub(crate) fn read_whole(region: &dyn Region, buffer: &mut Vec<u8>) -> io::Result<()> {
     if region.bytes() > SEGMENT_BYTES_MAX {

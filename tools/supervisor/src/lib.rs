@@ -40,8 +40,6 @@ pub mod watchdog;
 use core::time::Duration;
 
 pub use self::message::{Cause, Report, Signal, Word};
-#[cfg(test)]
-use self::sim::is_planted;
 
 /// A moment: how long after the start of the machine it is. Time in which the machine sleeps counts.
 pub type Time = Duration;
@@ -59,7 +57,18 @@ fn last_moment(until: Time, ttl: Duration) -> Time {
     until.saturating_sub(ttl / 20)
 }
 
-/// Whether a fault is built in, for the simulator to find. Only tests have any.
+#[cfg(test)]
+thread_local! {
+    static PLANTED: core::cell::Cell<&'static str> = const { core::cell::Cell::new("") };
+}
+
+/// Whether a fault is built in, for the simulator to find.
+#[cfg(test)]
+fn is_planted(fault: &str) -> bool {
+    PLANTED.get() == fault
+}
+
+/// Only tests have any.
 #[cfg(not(test))]
 const fn is_planted(_fault: &str) -> bool {
     false

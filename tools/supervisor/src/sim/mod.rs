@@ -26,7 +26,7 @@ mod records;
 mod tree;
 mod world;
 
-use std::{cell::Cell, ops::Range, time::Duration};
+use std::{ops::Range, time::Duration};
 
 use rand::RngExt as _;
 use rand_chacha::ChaCha8Rng;
@@ -45,15 +45,6 @@ const FAULTS: [(&str, &str); 9] = [
     ("gives-back-too-soon", "TWO COMMANDS"),
     ("late-success", "FALSE SUCCESS"),
 ];
-
-thread_local! {
-    static PLANTED: Cell<&'static str> = const { Cell::new("") };
-}
-
-/// Whether this fault is built in.
-pub(crate) fn is_planted(fault: &str) -> bool {
-    PLANTED.get() == fault
-}
 
 /// What the judge says of a run that breaks a promise.
 type Verdict = Result<(), String>;
@@ -82,7 +73,7 @@ fn no_seed_breaks_a_promise() {
 #[test]
 fn the_judge_finds_each_fault_that_is_built_in() {
     for (fault, expected) in FAULTS {
-        PLANTED.set(fault);
+        crate::PLANTED.set(fault);
         let is_found = |seed: &u64| run(*seed).is_err_and(|said| said.starts_with(expected));
         let seed = SEEDS.clone().find(is_found).unwrap_or_else(|| panic!("nobody has found {fault}"));
         println!("{fault}: {expected} in seed {seed}");

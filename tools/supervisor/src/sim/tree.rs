@@ -5,9 +5,9 @@ use std::{collections::VecDeque, time::Duration};
 use rand::RngExt as _;
 use rand_chacha::ChaCha8Rng;
 
-use super::{Verdict, is_planted, ms};
+use super::{Verdict, ms};
 use crate::{
-    Report, Signal, Time, Word,
+    Report, Signal, Time, Word, is_planted,
     supervisor::Place,
     watchdog::{Event, Order, Watchdog},
 };
