@@ -1,4 +1,4 @@
-//! Sessions as the core keeps them: by log time, through its own entries only.
+//! Sessions as the core keeps them: by log time, through its own entries only. `leases.rs` tests them with a client.
 
 use sequor_client::protocol::{
     Alive, Instance, KeepAlive, OpenSession, ProducerId, Purpose, Refusal, Request, Response,

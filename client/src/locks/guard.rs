@@ -1,4 +1,4 @@
-//! The guards of locks: to list them, and to remove one.
+//! The guards of locks: to list them, and to remove one. The leader enforces them: `broker/state/src/keys/tokens.rs`.
 
 use crate::{
     client::Client,

@@ -9,7 +9,8 @@
 //! 11 log           Index: the log of this broker begins with this entry or an earlier one, or it has lost files
 //! ```
 //!
-//! The log adds its table of old segments, which a start need not read.
+//! The log adds its table of old segments, which a start need not read. `newest` in `io/checkpoints.rs` loads a
+//! checkpoint from the disk.
 
 use sequor_client::protocol::{ClusterId, Revision};
 use sequor_state::checkpoint::StateError;

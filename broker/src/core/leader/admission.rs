@@ -4,6 +4,9 @@
 //! copy of the head state (`head.rs`). All their writes become **one** entry, or several if one would be too large. The
 //! draft becomes the new head state only if raft takes the entry, at the index and term that the leader expected.
 //! Otherwise the leader drops the draft, and nothing has changed. Drafts are cheap: a copy of the state is O(1).
+//!
+//! A leader that steps down drops its head state (`notice_leadership` in `replies.rs`). A new one decides nothing until
+//! it has applied an entry of its own term, and so all earlier ones (`Replica::may_decide`).
 
 use std::collections::VecDeque;
 

@@ -1,4 +1,5 @@
-//! A decoded transaction, and the reader that carries out its steps. `ops/transact.rs` decides it.
+//! A decoded transaction, and the reader that carries out its steps. `ops/transact.rs` decides it, and `tokens.rs`
+//! checks that its client may write.
 //!
 //! A step sees what the steps before it have done. The reader keeps those changes aside (`own`, `gone`), and the
 //! state stays as it is.

@@ -1,7 +1,8 @@
 //! Transactions that belong to no producer: each is done once, however often and however late it comes.
 //!
 //! The client draws an id, and says until which log time the transaction may be done. The state keeps the id until
-//! then. So a program that writes once needs no session: its write is one entry of the log.
+//! then. So a program that writes once needs no session: its write is one entry of the log. Repeated records
+//! are recognised elsewhere: in `append/producer.rs`.
 //!
 //! ```text
 //!   log time ──►   the first copy is done, others get its answer   │ until │   every copy is refused   ──►
