@@ -211,7 +211,7 @@ fn who_says_another_number_of_slots_than_the_holders_is_refused() {
 #[test]
 fn who_deletes_across_two_guards_needs_the_tokens_of_both() {
     run(1, |cluster, client| async move {
-        let other = another(&cluster).await;
+        let other = connect(&cluster).await;
         let _own = client.lock("a").guard(Scope::Prefix("a/".into())).acquire().await.unwrap();
         let scope = Scope::Prefix("b/".into());
         let foreign = other.lock("b").guard(scope.clone()).acquire().await.unwrap();

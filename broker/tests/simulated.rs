@@ -106,6 +106,19 @@ fn an_idle_day_passes() {
     assert!(elapsed >= DAY && elapsed < DAY + 10 * SECOND, "{elapsed:?}");
 }
 
+#[test]
+fn records_grow_old_while_nobody_does_anything() {
+    Simulation::new(1).keep(DAY).run(async |cluster| {
+        let client = cluster.client().await.unwrap();
+        append_all(&open(&client).await, vec!["x".repeat(500_000); 40]).await;
+        sleep(23 * HOUR).await;
+        assert_eq!(client.end().await.unwrap().first, Offset(0));
+        sleep(HOUR + HOUR / 2).await;
+        let first = client.end().await.unwrap().first;
+        assert!(first >= Offset(36), "only the newest segment stays, and not those from {first} on");
+    });
+}
+
 /// Spells are left out whenever the program sleeps, however short: what brokers make up for after each of them must not
 /// add up.
 #[test]

@@ -12,7 +12,7 @@
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::{Rng, SeedableRng};
 use sequor_client::protocol::frame::Frame;
-use sequor_client::protocol::{ClusterId, Member, RequestId, Status};
+use sequor_client::protocol::{ClusterId, Member, Offset, RequestId, Status};
 
 use super::clock::Clock;
 use super::cluster::slot;
@@ -34,6 +34,10 @@ const BUILD: Build =
 /// the leader. A second skip before that could add enough ticks to start an election. Microseconds, plus two
 /// network delays.
 const SETTLE_US: u64 = 3 * BUILD.tick_us;
+/// Brokers that trim by age wake up this often in that age. Count.
+const LOOKS_PER_AGE: u64 = 100;
+/// Time between two trims of a leader. Microseconds.
+const TRIMS_US: u64 = 1_000_000;
 /// A late message takes this many times as long.
 const LATE: u64 = 10;
 
@@ -56,6 +60,10 @@ pub(crate) struct Embedded {
     asleep: Option<Time>,
     /// No period may be skipped before this time.
     settled: Time,
+    /// Longest skip. Microseconds.
+    spell_us_max: u64,
+    /// The highest offset before which a broker has trimmed the log.
+    trimmed: Offset,
 }
 
 impl Embedded {
@@ -68,7 +76,14 @@ impl Embedded {
         for broker in world.brokers() {
             world.at(Time(0), Event::Start { broker });
         }
-        Self { world, asleep: None, settled: Time(SETTLE_US) }
+        let spell_us_max = keep.age_ms.map_or(u64::MAX, |age_ms| age_ms.saturating_mul(1000) / LOOKS_PER_AGE);
+        Self {
+            world,
+            asleep: None,
+            settled: Time(SETTLE_US),
+            spell_us_max: spell_us_max.max(TRIMS_US),
+            trimmed: Offset(0),
+        }
     }
 
     /// Runs all events that are due up to `now`.
@@ -90,6 +105,16 @@ impl Embedded {
         if now >= self.settled
             && let Some(spell) = self.world.quiet_us()
         {
+            // After a trim, another segment may be as old.
+            let first = self
+                .world
+                .machines
+                .iter()
+                .filter_map(|machine| Some(machine.core.as_ref()?.first_offset()))
+                .max();
+            let has_trimmed = first > Some(self.trimmed);
+            self.trimmed = self.trimmed.max(first.unwrap_or_default());
+            let spell = spell.min(if has_trimmed { TRIMS_US } else { self.spell_us_max });
             self.asleep = Some(now + spell);
             return now + spell;
         }

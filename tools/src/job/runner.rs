@@ -92,7 +92,11 @@ pub(super) async fn run(mut args: RunArgs, global: &Global) -> Result<(), Failur
     let settled = last_of_settled(&args, &steps).await?;
     let done = loop {
         let taking = async { Ok(steps.run(remote::own_name(), args.ttl).await?) };
-        let mut run = interruptions.during(waiting::during(&client, Told::Person, taking)).await?;
+        let mut run = match interruptions.during(waiting::during(&client, Told::Person, taking)).await {
+            Ok(run) => run,
+            // It may have the lock already. To close the client gives that back.
+            Err(failure) => break Err(failure),
+        };
         let supervisor = Supervisor::new(run.tenure(), END_AT_ONCE, global);
         let mut runner = Runner { job: &job, run: &mut run, supervisor: &supervisor };
         let done = supervisor.during(&mut interruptions, runner.work(&args, settled)).await;

@@ -43,7 +43,7 @@
 //!
 //! # If the end of the log is lost, too
 //!
-//! Then this broker may have acknowledged entries that it no longer has (`truncated.rs` in the log). It takes a log
+//! Then this broker may have acknowledged entries that it no longer has (`wal/src/end.rs`). It takes a log
 //! that is at least as good as that of every other member: its last entry has a later term, or the same one and no
 //! lower index. Let E be an entry that is committed, or will be, because this broker acknowledged it.
 //!

@@ -263,7 +263,7 @@ impl Node {
     /// # Errors
     /// If the message shows that a disk has lost entries, or has returned wrong ones. The broker must stop.
     pub(super) fn step(&mut self, from: u64, mut message: Message) -> Result<bool, Halt> {
-        if !self.check(from, &message)? {
+        if !self.is_sound(from, &message)? {
             return Ok(false);
         }
         self.believe_what_was_acknowledged(&mut message);

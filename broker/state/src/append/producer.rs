@@ -1,4 +1,5 @@
-//! One producer: which sequence number comes next, and what became of the earlier ones.
+//! One producer: which sequence number comes next, and what became of the earlier ones. Here a repetition, or
+//! duplicate, is recognised.
 //!
 //! ```text
 //!   0                          window                        next

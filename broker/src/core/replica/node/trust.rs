@@ -8,7 +8,8 @@ use super::{Node, ROUND_BYTES, TERM_LEAP_MAX};
 use crate::core::Halt;
 
 impl Node {
-    pub(super) fn check(&self, from: u64, message: &Message) -> Result<bool, Halt> {
+    /// Whether raft may get this message. Any other one is dropped.
+    pub(super) fn is_sound(&self, from: u64, message: &Message) -> Result<bool, Halt> {
         let raft = &self.raw.raft;
         let last = raft.raft_log.last_index();
         let addressed = message.from == from && message.to == raft.id;
