@@ -122,7 +122,7 @@ fn no_wall_clock_makes_records_old() {
         trio.wait(200);
         assert_eq!(trio.core(1).first_offset(), Offset(0), "{clocks:?}");
     }
-    trio.now = trio.now + (HOUR_MS + 1000) * 1000;
+    trio.now = trio.now + (HOUR_MS + HOUR_MS / 5) * 1000;
     trio.wait(200);
     assert!(trio.core(1).leads() && trio.core(1).first_offset() > Offset(0), "an hour has passed");
 }

@@ -119,6 +119,37 @@ fn records_grow_old_while_nobody_does_anything() {
     });
 }
 
+#[test]
+fn a_log_with_few_records_keeps_the_young_ones() {
+    Simulation::new(1).brokers(1).limit(21 * DAY).keep(DAY).run(async |cluster| {
+        let client = cluster.client().await.unwrap();
+        let (producer, each_day) = (open(&client).await, 144);
+        for offset in 0..20 * each_day {
+            append(&producer, "small").await;
+            sleep(DAY / each_day).await;
+            let first = client.end().await.unwrap().first;
+            assert!(
+                first.0 <= (offset + 2).saturating_sub(each_day).into(),
+                "{first} is the first after {offset}"
+            );
+        }
+        assert!(client.end().await.unwrap().first > Offset(0));
+    });
+}
+
+#[test]
+fn the_last_records_grow_old_though_only_keys_follow() {
+    Simulation::new(1).brokers(1).keep(DAY).run(async |cluster| {
+        let client = cluster.client().await.unwrap();
+        append(&open(&client).await, "last").await;
+        for _ in 0..15 {
+            client.kv().put("large", vec![b'x'; 200_000]).await.unwrap();
+        }
+        sleep(DAY + HOUR).await;
+        assert_eq!(client.end().await.unwrap().first, Offset(1));
+    });
+}
+
 /// Spells are left out whenever the program sleeps, however short: what brokers make up for after each of them must not
 /// add up.
 #[test]

@@ -2,9 +2,11 @@
 //! indexes.
 //!
 //! Offsets have no gaps, but an entry may hold many batches or none. To keep the index of every record would cost
-//! memory for ever. So a broker keeps only marks, at most one for each 64 KiB of log. A reader starts at the last
+//! memory for ever. So a broker keeps only marks, one for each 64 KiB of log. A reader starts at the last
 //! mark that is not behind its offset, and goes through the log from there. That is never more than the distance
 //! between two marks.
+//!
+//! The first record in each ten minutes of log time has a mark, too. So all records of a mark are about equally old.
 //!
 //! ```text
 //!   entries   | marked, of any size | … less than 64 KiB, with numbers … | … none with numbers … | marked | …
@@ -17,6 +19,8 @@ use serde::{Deserialize, Serialize};
 
 /// Size of the log between two marks. Bytes.
 pub(in crate::core) const BYTES_PER_MARK: usize = 64 << 10;
+/// All records of a mark lie between two multiples of this log time. Milliseconds.
+pub(super) const MS_PER_MARK: u64 = 600_000;
 
 /// The marks. Each says that the entry at an index begins with an offset, or with a revision.
 ///

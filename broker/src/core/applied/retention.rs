@@ -30,7 +30,7 @@ use sequor_state::machine::Machine;
 use sequor_state::ops::{Carried, Carry, Operation};
 use sequor_wal::{Index, ReadError, Wait};
 
-use super::positions::BYTES_PER_MARK;
+use super::positions::{BYTES_PER_MARK, MS_PER_MARK};
 use super::start::Needs;
 use super::state::Applied;
 use crate::core::Keep;
@@ -263,15 +263,16 @@ fn next_trim(
         |bytes: u64| bytes.saturating_add(BYTES_PER_MARK as u64).div_ceil(log.settings().segment_bytes);
     let kept = keep.bytes.map(|bytes| full(bytes) as usize + 1);
     let first_kept = kept.and_then(|kept| log.firsts_of_segments().rev().nth(kept - 1));
-    let by_size = first_kept.and_then(|index| applied.state.positions().first_from(index));
-    if let Some(before) = by_size.map(Offset).filter(|before| *before > first) {
+    // Without a later mark, only entries without records follow.
+    let first_from =
+        |index| applied.state.positions().first_from(index).map_or(applied.machine().end(), Offset);
+    if let Some(before) = first_kept.map(first_from).filter(|before| *before > first) {
         return Some(Operation::Trim(Trim { before, at_once: false }));
     }
 
     // The oldest segment with records that clients can read can go if the one after it begins late enough.
     let age_ms = keep.age_ms?;
-    let begins = |index| Some((index, Offset(applied.state.positions().first_from(index)?)));
-    let mut later = log.firsts_of_segments().skip(1).filter_map(begins);
+    let mut later = log.firsts_of_segments().skip(1).map(|index| (index, first_from(index)));
     let (next, before) = later.find(|(_, before)| *before > first)?;
     // An entry without data has no time. No two of them follow each other.
     let place = LOG_TIME_AT..LOG_TIME_AT + size_of::<u64>();
@@ -288,7 +289,8 @@ fn next_trim(
         reads.set_aside(Aside::Nobody, lacking);
     }
     let time = time?;
-    let is_old = u64_at(&time, 0).saturating_add(age_ms) < log_time_ms;
+    // The trim reaches as far as the next mark.
+    let is_old = (u64_at(&time, 0) + MS_PER_MARK).saturating_add(age_ms) < log_time_ms;
     is_old.then_some(Operation::Trim(Trim { before, at_once: false }))
 }
 

@@ -12,7 +12,7 @@ use sequor_state::keys::kv::Kv;
 use sequor_state::machine::Machine;
 use sequor_wal::{Entry, Fetch, Index, Log, Wait};
 
-use super::positions::Positions;
+use super::positions::{MS_PER_MARK, Positions};
 use super::start::{Needs, Start, needed_by};
 use super::values::LogValues;
 use crate::core::Halt;
@@ -143,6 +143,9 @@ impl State {
         let Envelope { level, log_time_ms, .. } = effects.envelope;
         if level > self.known_level {
             return Err(damaged(EntryError::NewerLevel(level)));
+        }
+        if log_time_ms / MS_PER_MARK > self.machine.log_time_ms() / MS_PER_MARK {
+            self.positions.mark_next();
         }
         if !self.machine.begin(index, log_time_ms) {
             return Err(Halt::TimeFell { index, before: self.machine.log_time_ms(), found: log_time_ms });
