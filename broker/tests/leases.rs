@@ -224,6 +224,19 @@ fn who_deletes_across_two_guards_needs_the_tokens_of_both() {
 }
 
 #[test]
+fn an_interval_of_reserved_keys_is_in_no_scope() {
+    run(1, |cluster, client| async move {
+        let other = connect(&cluster).await;
+        for scope in [Scope::Log, Scope::Prefix("".into())] {
+            let _lock = client.lock(format!("{scope:?}")).guard(scope.clone()).acquire().await.unwrap();
+            other.kv().put("\0own/1", "").await.unwrap();
+            assert_eq!(other.kv().delete(sequor_client::Keys::prefix("\0own/")).await.unwrap(), 1, "{scope}");
+            assert!(client.unguard(scope).await.unwrap());
+        }
+    });
+}
+
+#[test]
 fn only_the_holder_writes_what_is_guarded() {
     run(1, |cluster, client| async move {
         let [prefix, p, q] =

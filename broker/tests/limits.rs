@@ -33,6 +33,9 @@ fn a_guard_can_be_removed_when_there_are_as_many_as_there_can_be() {
     run(1, |_cluster, client| async move {
         let lease = client.grant(Duration::from_secs(60)).await.unwrap();
         for from in (0..GUARDS_MAX).step_by(128) {
+            if from + 128 == GUARDS_MAX {
+                guard(&client, lease, from..=GUARDS_MAX).await.expect_err("together they are one too many");
+            }
             guard(&client, lease, from..from + 128).await.unwrap();
         }
         let limit = GUARDS_MAX as u64;

@@ -41,19 +41,23 @@ pub(crate) struct Guards {
 }
 
 impl Guards {
-    /// Checks whether a transaction may guard this scope.
+    /// Checks whether one transaction may guard all these scopes.
     ///
     /// # Errors
     /// [`Refusal::GuardOverlaps`], or [`Refusal::TooMany`].
-    pub(crate) fn judge(&self, scope: &Scope) -> Result<(), Refusal> {
-        if self.by_scope.contains_key(scope) {
-            return Ok(());
-        }
-        if let Some(by) = self.by_scope.keys().find(|guarded| guarded.overlaps(scope)) {
-            return Err(Refusal::GuardOverlaps { scope: scope.clone(), by: by.clone() });
-        }
-        if self.by_scope.len() >= GUARDS_MAX {
-            return Err(Refusal::TooMany { of: Limited::Guards, limit: GUARDS_MAX as u64 });
+    pub(crate) fn judge(&self, scopes: &[&Scope]) -> Result<(), Refusal> {
+        let mut count = self.by_scope.len();
+        for (number, &scope) in scopes.iter().enumerate() {
+            let is_new = !self.by_scope.contains_key(scope);
+            let mut others =
+                self.by_scope.keys().take_while(|_| is_new).chain(scopes[..number].iter().copied());
+            if let Some(by) = others.find(|other| other.overlaps(scope)) {
+                return Err(Refusal::GuardOverlaps { scope: scope.clone(), by: by.clone() });
+            }
+            count += usize::from(is_new);
+            if is_new && count > GUARDS_MAX {
+                return Err(Refusal::TooMany { of: Limited::Guards, limit: GUARDS_MAX as u64 });
+            }
         }
         Ok(())
     }
@@ -83,19 +87,15 @@ impl Guards {
         last.filter(|scope| matches!(scope, Scope::Prefix(prefix) if key.starts_with(prefix)))
     }
 
-    /// The guards that cover any key of these intervals. Each interval is its first key, and the key behind it.
-    fn of_intervals(&self, intervals: &[(&Bytes, Option<&Bytes>)]) -> Vec<&Scope> {
-        let reaches = |scope: &Scope, &(from, until): &(&Bytes, Option<&Bytes>)| match scope {
-            Scope::Prefix(prefix) => {
-                prefix >= from && until.is_none_or(|until| prefix < until) || from.starts_with(prefix)
+    /// The guards that cover any key of these intervals.
+    fn of_intervals(&self, intervals: &[Keys]) -> Vec<&Scope> {
+        let reaches = |scope: &Scope, keys: &Keys| match (scope, keys) {
+            (Scope::Prefix(prefix), Keys::Between { from, .. }) => {
+                keys.contains(prefix) || from.starts_with(prefix)
             }
-            Scope::Producer(_) => false,
-            Scope::Log => true,
+            (scope, _) => *scope == Scope::Log,
         };
-        self.by_scope
-            .keys()
-            .filter(|scope| intervals.iter().any(|interval| reaches(scope, interval)))
-            .collect()
+        self.by_scope.keys().filter(|scope| intervals.iter().any(|keys| reaches(scope, keys))).collect()
     }
 
     pub(super) fn of_producer(&self, name: &str) -> Option<&Scope> {
@@ -115,9 +115,8 @@ impl Guards {
                     let is_reserved = key.first() == Some(&0);
                     guards.extend(self.of_key(key).or_else(|| self.of_everything().filter(|_| !is_reserved)));
                 }
-                Written::Delete { keys: Keys::Between { from, until }, .. } => {
-                    intervals.push((from, until.as_ref()));
-                }
+                // Reserved keys are in no scope.
+                Written::Delete { keys, .. } => intervals.extend(keys.common(&Keys::all())),
             }
         }
         if !intervals.is_empty() {
@@ -193,7 +192,7 @@ mod tests {
         let mut guards = Guards::default();
         let prefix = |prefix: &'static str| Scope::Prefix(prefix.into());
         for scope in [prefix("a/"), prefix("c"), Scope::Producer("p".into())] {
-            guards.judge(&scope).unwrap();
+            guards.judge(&[&scope]).unwrap();
             guards.absorb(&scope, Some(ProducerId(1)), Token(7));
         }
         for (key, guard) in [("a/", "a/"), ("a/b", "a/"), ("c", "c"), ("cc", "c")] {
@@ -202,16 +201,15 @@ mod tests {
         for key in ["", "a", "a0", "b", "d", "\0a/"] {
             assert_eq!(guards.of_key(key.as_bytes()), None, "{key}");
         }
-        let between = |from: &'static str, until: &'static str| {
-            guards.of_intervals(&[(&from.into(), Some(&until.into()))])
-        };
+        let between =
+            |from: &'static str, until: &'static str| guards.of_intervals(&[Keys::between(from, until)]);
         assert_eq!(between("a/x", "b"), [&prefix("a/")], "a part of it");
         assert!(between("b", "c").is_empty());
         assert_eq!(between("", "d"), [&prefix("a/"), &prefix("c")]);
         for overlapping in [prefix("a/b"), prefix(""), Scope::Log] {
-            assert!(guards.judge(&overlapping).is_err(), "{overlapping}");
+            assert!(guards.judge(&[&overlapping]).is_err(), "{overlapping}");
         }
-        assert!(guards.judge(&prefix("c")).is_ok(), "who takes over guards the same");
+        assert!(guards.judge(&[&prefix("c")]).is_ok(), "who takes over guards the same");
         guards.absorb(&prefix("c"), None, Token(8));
         assert_eq!(guards.of_key(b"c"), None);
     }

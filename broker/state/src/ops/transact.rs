@@ -96,10 +96,6 @@ impl Machine {
                     *lease
                 }
                 Step::Guard { scope, lease } => {
-                    self.guards.judge(scope)?;
-                    if let Some(by) = scopes.iter().find(|other| other.overlaps(scope)) {
-                        return Err(Refusal::GuardOverlaps { scope: scope.clone(), by: (*by).clone() });
-                    }
                     scopes.push(scope);
                     *lease
                 }
@@ -109,6 +105,7 @@ impl Machine {
                 return Err(Refusal::NoSuchLease { lease });
             }
         }
+        self.guards.judge(&scopes)?;
         match loads.into_values().max().filter(|load| *load > LEASE_KEYS_BYTES_MAX) {
             Some(load) => {
                 let (found, limit) = (load as u64, LEASE_KEYS_BYTES_MAX as u64);
