@@ -286,19 +286,28 @@ impl Names {
 
     /// The keys of the streams with these names.
     fn streams(&self, write: bool) -> Vec<Grant> {
-        let below = |kind: &str| {
-            Keys::prefix(match self.0.strip_suffix('*') {
-                Some(beginning) => format!("{STREAMS}{kind}/{beginning}"),
-                None => format!("{STREAMS}{kind}/{}//", self.0),
-            })
+        let below = |kind: &str| match self
+            .0
+            .strip_suffix('*')
+            .map(|beginning| format!("{STREAMS}{kind}/{beginning}"))
+        {
+            None => vec![Keys::prefix(format!("{STREAMS}{kind}/{}//", self.0))],
+            // A second slash ends a name. So `chats//` is the stream `chats`, and not one of `chats/*`.
+            Some(beginning) => match beginning.strip_suffix('/').filter(|_| self.0 != "*") {
+                Some(name) => vec![
+                    Keys::between(format!("{name}/"), format!("{name}//")),
+                    Keys::between(format!("{name}/0"), format!("{name}0")),
+                ],
+                None => vec![Keys::prefix(beginning)],
+            },
         };
-        let about = match self.0.ends_with('*') {
-            true => below(ABOUT),
-            false => Keys::one(format!("{STREAMS}{ABOUT}/{}", self.0)),
+        let about = match self.0.strip_suffix('*') {
+            Some(beginning) => Keys::prefix(format!("{STREAMS}{ABOUT}/{beginning}")),
+            None => Keys::one(format!("{STREAMS}{ABOUT}/{}", self.0)),
         };
-        let keys = OF_STREAMS.iter().map(|kind| below(kind)).chain([about]);
-        let forks = Grant::Keys { keys: below(FORKS), write: true };
-        keys.map(|keys| Grant::Keys { keys, write }).chain([forks]).collect()
+        let keys = OF_STREAMS.iter().flat_map(|kind| below(kind)).chain([about]);
+        let forks = below(FORKS).into_iter().map(|keys| Grant::Keys { keys, write: true });
+        keys.map(|keys| Grant::Keys { keys, write }).chain(forks).collect()
     }
 }
 
@@ -632,6 +641,10 @@ mod tests {
         for key in keys("chats") {
             assert!(may("read stream:chats", &key, false) && !may("read stream:chats", &key, true), "{key}");
             assert!(may("write stream:chats", &key, true) && may("write stream:ch*", &key, true), "{key}");
+            assert!(!may("write stream:chats/*", &key, false), "{key}");
+        }
+        for key in [keys("chats/7"), keys("chats/-7"), keys("chats/a/b")].concat() {
+            assert!(may("write stream:chats/*", &key, true), "{key}");
         }
         for key in [keys("chats/7"), keys("chats2"), keys("a")].concat() {
             assert!(!may("write stream:chats", &key, false), "{key}");
