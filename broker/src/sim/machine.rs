@@ -242,8 +242,9 @@ impl Machine {
         self.struck.heal();
         self.older_vote = self.disk.image(VOTE).unwrap_or_default();
         self.life += 1;
-        // In every second life, the page cache of the machine is cold.
-        self.disk.cool(self.life.is_multiple_of(2));
+        // In every second life, the page cache of the machine is cold. It stays cold, unlike a real one, so a trim by age
+        // would never find the time of an entry there.
+        self.disk.cool(self.life.is_multiple_of(2) && self.build.keep.age_ms.is_none());
         self.newest_checkpoint = start.index();
         assert!(
             log.first_index() <= start.log_begins_by(),

@@ -1,8 +1,8 @@
 //! Five months of an office in virtual time, from November to April.
 //!
-//! A server and a laptop run three nightly schedules. Each run writes a report, and a group on the laptop counts the
-//! reports. The brokers keep records for a week. The clocks change in all three time zones. The laptop sleeps each
-//! weekend, and each weekend has a trouble of its own ([`Weekend`]).
+//! A server runs three nightly schedules. Each run writes a report, and a group on a laptop counts the reports. The
+//! brokers keep records for a week. The clocks change in all three time zones. The laptop sleeps each weekend, with the
+//! lock of the schedules and with its group. And each weekend has a trouble of its own ([`Weekend`]).
 //!
 //! `SEQUOR_TEST_SEEDS=100..200` runs other seeds.
 
@@ -14,12 +14,13 @@ use std::{
 
 use jiff::{Timestamp, civil::DateTime};
 use sequor_broker::testing::{SimulatedCluster, SimulatedProcess, Simulation};
-use sequor_client::{Client, ConsumerError, Lock, Record, protocol::Offset};
+use sequor_client::{Client, Consumer, Record};
 use sequor_jobs::{CatchUp, Outcome, Schedule, Schedules};
 use tokio::time::sleep;
 
 const HOUR: Duration = Duration::from_secs(3600);
 const HOUR_MS: i64 = 3_600_000;
+const WEEK_MS: i64 = 7 * 24 * HOUR_MS;
 const WEEKS: u32 = 22;
 /// From the beginning of the world, a Tuesday night, to Friday evening; and from there to Monday morning.
 const UNTIL_FRIDAY: Duration = Duration::from_hours(68);
@@ -86,55 +87,42 @@ impl Weekend {
     }
 }
 
-/// Runs the schedules whenever it gets their lock. A waiter would renew its place each second, so it only asks.
+/// Runs the schedules. It holds their lock only while it works, because months of renewals would take minutes.
 async fn work(client: Client, runs: Runs) {
     loop {
-        if let Ok(lock) = Schedules::new(&client).lead().ttl(HOUR).wait(Duration::ZERO).acquire().await {
-            while run_what_is_due(&client, &lock, &runs).await.is_ok() {}
-        }
-        sleep(4 * HOUR).await;
+        sleep(run_what_is_due(&client, &runs).await.unwrap_or(HOUR)).await;
     }
 }
 
-/// Then sleeps until the next due time.
-async fn run_what_is_due(
-    client: &Client,
-    lock: &Lock,
-    runs: &Runs,
-) -> Result<(), Box<dyn Error + Send + Sync>> {
+/// Returns the time until the next due time.
+async fn run_what_is_due(client: &Client, runs: &Runs) -> Result<Duration, Box<dyn Error + Send + Sync>> {
     let (schedules, now_ms) = (Schedules::new(client), client.time_ms().await?);
-    let next_ms = schedules.decide(lock, now_ms).await?.next_ms.unwrap();
+    let lock = schedules.lead().acquire().await?;
+    let next_ms = schedules.decide(&lock, now_ms).await?.next_ms.unwrap();
     for due in schedules.open().await? {
         let due = schedules.claim(&due, "worker", lock.lease()).await?.unwrap();
         runs.lock().unwrap().push((due.name.clone(), due.due_ms, client.wall_clock_ms()));
-        client.producer("reports").open().await?.append(Record::new(vec![b'x'; 50_000])).await?;
+        client.producer("reports").open().await?.append(Record::new(vec![b'x'; 100_000])).await?;
         let (worker, last_line) = (String::new(), String::new());
         schedules
             .end(&due, Outcome::Ran { worker, code: 0, took_ms: 0, last_line, interruptions: 0 })
             .await?;
     }
-    sleep(Duration::from_millis((next_ms - now_ms) as u64)).await;
-    Ok(())
+    Ok(Duration::from_millis((next_ms - now_ms) as u64))
 }
 
-/// Counts the reports in the state of a group.
-async fn count(client: Client) {
-    loop {
-        let mut member = client.consumer("count").ttl(HOUR).join().await.unwrap();
-        let error = loop {
-            let offset = match member.next().await {
-                Ok(report) => report.offset.0,
-                Err(error) => break error,
-            };
-            let counted = member.state().map_or(0, |state| u64::from_le_bytes(state[..].try_into().unwrap()));
-            assert_eq!(offset, counted, "a report is skipped or doubled");
-            member.set_state((counted + 1).to_le_bytes().to_vec());
-            if let Err(error) = member.commit([]).await {
-                break error;
-            }
-        };
-        assert!(!matches!(error, ConsumerError::Trimmed { .. }), "{error}");
+/// Counts the new reports, in the state of a group. Returns the member, and the count.
+async fn count(client: &Client) -> (Consumer, u64) {
+    let mut member = client.consumer("count").join().await.unwrap();
+    let mut counted = member.state().map_or(0, |state| u64::from_le_bytes(state[..].try_into().unwrap()));
+    let end = client.end().await.unwrap().end;
+    while let Some(report) = member.next_before(end).await.unwrap() {
+        assert_eq!(report.offset.0, counted, "a report is skipped or doubled");
+        counted += 1;
     }
+    member.set_state(counted.to_le_bytes().to_vec());
+    member.commit([]).await.unwrap();
+    (member, counted)
 }
 
 async fn live(cluster: SimulatedCluster) {
@@ -146,28 +134,30 @@ async fn live(cluster: SimulatedCluster) {
         let nightly = Schedule { zone: zone.into(), catch_up: CatchUp::All, ..nightly };
         Schedules::new(&client).add(&zone.replace('/', "."), nightly, begin_ms).await.unwrap();
     }
-    let tasks = [
-        laptop.spawn(work(on_laptop.clone(), runs.clone())),
-        laptop.spawn(count(on_laptop)),
-        server.spawn(work(client.clone(), runs.clone())),
-    ];
+    let worker = server.spawn(work(client.clone(), runs.clone()));
     sleep(UNTIL_FRIDAY).await;
     for week in 0..WEEKS {
+        let (mut member, counted) = count(&on_laptop).await;
+        assert_eq!(counted, runs.lock().unwrap().len() as u64, "week {week}: each run writes one report");
+        let lock = Schedules::new(&on_laptop).lead().acquire().await.unwrap();
         laptop.freeze();
         Weekend::of(week).passes(&cluster, &server, &client).await;
         laptop.thaw();
-        sleep(WEEK - WEEKEND).await;
-        assert!(tasks.iter().all(|task| !task.is_finished()), "a task has ended in week {week}: see above");
-        let (log, reports) = (client.end().await.unwrap(), runs.lock().unwrap().clone());
-        assert_eq!(log.end, Offset(reports.len() as u64), "each run has written one report");
-        let age_ms = |offset: usize| client.wall_clock_ms() - reports[offset].2;
-        let first = log.first.0 as usize;
-        assert!(
-            first == 0 || age_ms(first - 1) > 7 * 24 * HOUR_MS,
-            "week {week}: a young record was trimmed"
-        );
-        assert!(age_ms(first) < 3 * 7 * 24 * HOUR_MS, "week {week}: an old record was kept");
-        assert_eq!(client.groups().await.unwrap()[0].position, log.end, "week {week}");
+        assert_eq!(lock.lease().left(), Duration::ZERO, "week {week}");
+        // The brokers spare leases for a moment after they have slept themselves.
+        sleep(HOUR).await;
+        lock.begin("late").await.expect_err("the lock is lost");
+        member.commit([Record::new("late")]).await.expect_err("the group is lost");
+        drop((lock, member));
+        count(&on_laptop).await;
+        sleep(WEEK - WEEKEND - HOUR).await;
+
+        assert!(!worker.is_finished(), "the worker has ended in week {week}: see above");
+        let first = client.end().await.unwrap().first.0 as usize;
+        let age_ms = |offset: usize| client.wall_clock_ms() - runs.lock().unwrap()[offset].2;
+        assert!(first == 0 || age_ms(first - 1) > WEEK_MS, "week {week}: a young record was trimmed");
+        // A segment holds the reports of a week.
+        assert!(age_ms(first) < 2 * WEEK_MS + 72 * HOUR_MS, "week {week}: an old record was kept");
     }
     ZONES.into_iter().for_each(|zone| judge(zone, &runs.lock().unwrap()));
 }
