@@ -289,8 +289,8 @@ fn next_trim(
         reads.set_aside(Aside::Nobody, lacking);
     }
     let time = time?;
-    // The trim reaches as far as the next mark.
-    let is_old = (u64_at(&time, 0) + MS_PER_MARK).saturating_add(age_ms) < log_time_ms;
+    // The trim reaches as far as the next mark, to records that are a little younger.
+    let is_old = age_ms == 0 || (u64_at(&time, 0) + MS_PER_MARK).saturating_add(age_ms) < log_time_ms;
     is_old.then_some(Operation::Trim(Trim { before, at_once: false }))
 }
 
