@@ -150,6 +150,25 @@ fn the_last_records_grow_old_though_only_keys_follow() {
     });
 }
 
+#[test]
+fn a_long_lease_ends_in_its_time_through_elections_and_power_cuts() {
+    simulate(1, 3, async |cluster| {
+        let client = cluster.client().await.unwrap();
+        client.kv().put_for("key", "", DAY).await.unwrap();
+        sleep(9 * HOUR + HOUR / 7).await;
+        let dead = cluster.kill_leader().await.unwrap();
+        cluster.leader().await.unwrap();
+        cluster.restart(dead).unwrap();
+        sleep(14 * HOUR).await;
+        cluster.brokers().into_iter().for_each(|id| cluster.cut_power(id).unwrap());
+        cluster.brokers().into_iter().for_each(|id| cluster.restart(id).unwrap());
+        sleep(HOUR / 2).await;
+        assert!(client.kv().get("key").await.unwrap().is_some());
+        sleep(HOUR * 2 / 3).await;
+        assert_eq!(client.kv().get("key").await.unwrap(), None);
+    });
+}
+
 /// Spells are left out whenever the program sleeps, however short: what brokers make up for after each of them must not
 /// add up.
 #[test]

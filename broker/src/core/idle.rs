@@ -4,6 +4,7 @@
 //! time may skip such a period.
 
 use super::Core;
+use super::applied::retention::until_time_is_written_ms;
 use super::time::Time;
 
 impl Core {
@@ -18,11 +19,12 @@ impl Core {
         self.halt.is_none() && self.replica.is_idle(self.state.index()) && is_answered && !self.wants_pass()
     }
 
-    /// Microseconds from `now` until the first session expires, unless a keep-alive comes. `None` if there is no
-    /// session.
+    /// Microseconds from `now` until the leader writes for a session: its end, unless a keep-alive comes, or the log
+    /// time. `None` if there is no session.
     #[must_use]
-    pub fn until_expiry(&self, now: Time) -> Option<u64> {
-        let deadline_ms = self.state.machine().sessions().first_deadline_ms()?;
-        Some(deadline_ms.saturating_sub(self.replica.log_time_ms(now)).saturating_mul(1000))
+    pub fn until_own_entry(&self, now: Time) -> Option<u64> {
+        let (state, log_time_ms) = (self.state.machine(), self.replica.log_time_ms(now));
+        let until_end_ms = state.sessions().first_deadline_ms()?.saturating_sub(log_time_ms);
+        Some(until_end_ms.min(until_time_is_written_ms(state, log_time_ms)?) * 1000)
     }
 }

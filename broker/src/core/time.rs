@@ -89,6 +89,12 @@ impl LogClock {
         (self.heard_ms, self.at) = (ms.max(self.floor_ms), now);
     }
 
+    /// Counts so many of the coming microseconds without caution, as if the leader's heartbeats had told of them.
+    pub fn count_in_full(&mut self, micros: u64) {
+        let ms = micros / 1000;
+        (self.heard_ms, self.at) = (self.heard_ms + ms, self.at + ms * 1000);
+    }
+
     /// Notes the log time of an entry.
     pub fn pass(&mut self, ms: u64, now: Time) {
         self.floor_ms = self.floor_ms.max(ms);

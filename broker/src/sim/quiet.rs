@@ -33,10 +33,10 @@ impl World {
             return None;
         }
         let leader = self.awake().find(|machine| machine.core.as_ref().is_some_and(Core::leads))?;
-        let until_expiry = leader.core.as_ref()?.until_expiry(leader.clock.read(self.now));
+        let until_own_entry = leader.core.as_ref()?.until_own_entry(leader.clock.read(self.now));
         let mut others = self.events.iter().filter(|(_, event)| !is_regular(event));
         let until_other = others.next().map(|((at, _), _)| at.since(self.now));
-        let spell = [until_expiry, until_other].into_iter().flatten().fold(SPELL_US_MAX, u64::min);
+        let spell = [until_own_entry, until_other].into_iter().flatten().fold(SPELL_US_MAX, u64::min);
         (spell >= SPELL_US_MIN).then_some(spell)
     }
 

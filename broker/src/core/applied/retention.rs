@@ -43,6 +43,8 @@ pub const CHECKPOINTS_KEPT: usize = 2;
 /// Microseconds.
 const SLICE_EVERY_US: u64 = 10_000;
 const TRIM_EVERY_US: u64 = 1_000_000;
+/// Most log time between two entries while a session lives. Milliseconds.
+const TIME_WRITTEN_EVERY_MS: u64 = 600_000;
 /// Keys that the leader looks at for one slice. Count.
 const KEYS_PER_SLICE: usize = 1024;
 /// Values in one slice, unless a single one is larger. Bytes.
@@ -186,7 +188,8 @@ impl Retention {
         // old versions.
         let is_saved = self.checkpoints.back().is_some_and(|needs| needs.state == applied.state.index());
         let is_past_due = applied.replica.lacking().is_some() && head.kv().is_past_due(log_time_ms);
-        if is_past_due || is_saved && self.is_held_by_checkpoints(applied) {
+        let is_time_unwritten = until_time_is_written_ms(head, log_time_ms) == Some(0);
+        if is_past_due || is_time_unwritten || is_saved && self.is_held_by_checkpoints(applied) {
             operations.push(Operation::Carry(Carry::nothing(false)));
         }
         operations
@@ -247,6 +250,15 @@ impl Retention {
             carrying.is_aside = false;
         }
     }
+}
+
+/// Milliseconds until the leader writes an entry only for its log time. `None` if no session lives.
+///
+/// After all brokers were down, log time goes on from the last entry. Without such entries, a long lease on a quiet
+/// cluster would then begin its life again.
+pub(in crate::core) fn until_time_is_written_ms(state: &Machine, log_time_ms: u64) -> Option<u64> {
+    state.sessions().first_deadline_ms()?;
+    Some((state.log_time_ms() + TIME_WRITTEN_EVERY_MS).saturating_sub(log_time_ms))
 }
 
 /// The trim that [`Keep`] asks for. Segments that are trimmed already may still be there, because they wait for

@@ -225,6 +225,7 @@ impl Replica {
     pub(super) fn handle_suspension(&mut self, micros: u64) {
         self.next_tick = self.next_tick + micros;
         self.alarm = self.alarm + micros;
+        self.clock.count_in_full(micros);
     }
 
     /// When to tick next. A broker that has nothing else to do sleeps until a heartbeat or an election is due.
