@@ -74,6 +74,8 @@ impl Build {
 const PIECE_BYTES: usize = 16 << 10;
 /// Entries between two checkpoints. Few, so that the beginning of the log often goes. Count.
 const CHECKPOINT_ENTRIES: u64 = 60;
+/// A checkpoint lists all segments. So a long log has to grow by one part in so many before the next one. Count.
+const CHECKPOINT_SHARE: u64 = 256;
 
 /// How a broker dies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -242,8 +244,8 @@ impl Machine {
         self.struck.heal();
         self.older_vote = self.disk.image(VOTE).unwrap_or_default();
         self.life += 1;
-        // In every second life, the page cache of the machine is cold. It stays cold, unlike a real one, so a trim by age
-        // would never find the time of an entry there.
+        // In every second life, the page cache of the machine is cold. It stays cold, unlike a real one, so a trim by
+        // age would never find the time of an entry there.
         self.disk.cool(self.life.is_multiple_of(2) && self.build.keep.age_ms.is_none());
         self.newest_checkpoint = start.index();
         assert!(
@@ -430,9 +432,10 @@ impl Machine {
         }
         self.readings.extend(std::iter::from_fn(|| core.poll_reading()));
         self.copy_jobs.extend(std::iter::from_fn(|| core.poll_copy_job()));
+        let share = core.log().last_index().saturating_sub(core.log().first_index()) / CHECKPOINT_SHARE;
         if let Some(every) = self.checkpoint_every
             && self.to_save.is_none()
-            && core.is_checkpoint_due(self.newest_checkpoint, every)
+            && core.is_checkpoint_due(self.newest_checkpoint, every.max(share))
         {
             self.to_save = core.freeze().ok();
         }

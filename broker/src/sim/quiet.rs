@@ -8,7 +8,7 @@
 //! All machines and the network seem to be suspended together. The brokers are told, so that they do not take late
 //! ticks for a machine that is overloaded. So an idle day costs nothing.
 //! Everything that depends on time still works: the time in the log follows the clocks, and a skip ends when
-//! the first session does.
+//! the leader has something to write for a session.
 
 use super::machine::Machine;
 use super::world::{Event, World};

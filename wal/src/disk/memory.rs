@@ -366,8 +366,8 @@ fn patched(sector: &[u8], at: usize, content: &[u8]) -> Sector {
     whole[..end].into()
 }
 
-/// Cuts a range of a file at the borders of sectors. Each piece is the number of a sector, the place in that sector, and
-/// the part of the range.
+/// Cuts a range of a file at the borders of sectors. Each piece is the number of a sector, the place in that sector,
+/// and the part of the range.
 fn pieces(position: usize, bytes: usize) -> impl Iterator<Item = (usize, usize, Range<usize>)> {
     let mut done = 0;
     std::iter::from_fn(move || {

@@ -9,8 +9,8 @@
 //!   number. Here the sequence goes on across epochs: a (name, sequence) is written at most once, ever.
 //! * *Two copies in flight pass the same check.* Here the leader checks against the head state, which holds every
 //!   effect that it has proposed so far. Every broker checks again when it applies the entry.
-//! * *A restart forgets.* Here the table is in each checkpoint (`checkpoint.rs`), and a broker applies all later entries
-//!   again before it decides anything.
+//! * *A restart forgets.* Here the table is in each checkpoint (`checkpoint.rs`), and a broker applies all later
+//!   entries again before it decides anything.
 //!
 //! `producer.rs` judges the requests of a single producer.
 
