@@ -10,7 +10,7 @@ use sequor_wal::disk::memory::MemoryDisk;
 use sequor_wal::{
     Checkpoint, CheckpointError, Damage, Disk, Gap, Haste, Identity, IdentityError, Index, Log, OpenError,
     Opened, Position, SpareOrder, SyncError, Ticket, TruncatedLog, Vote, VoteState, copies, installation,
-    open_after,
+    open_after, open_with,
 };
 use thiserror::Error;
 
@@ -234,8 +234,10 @@ impl Machine {
             false => installation::discard(&disk)?,
         }
         let start = self.newest_state(&self.disk)?;
+        // A real broker leaves rot in the segments of its table to the scrub. Here the start has to find it.
+        let table = start.segments().filter(|_| self.struck.is_empty());
         let Opened { log, commit, vote } =
-            open_after(start.position(), disk, &identity, self.build.wal_settings(), |_, _| {})?;
+            open_with(table, start.position(), disk, &identity, self.build.wal_settings(), |_, _| {})?;
         let settings = self.settings(incarnation, seed);
         if let VoteState::Damaged(damage) = vote {
             let core = Core::new(settings, start, log, commit, Time(0));

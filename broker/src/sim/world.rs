@@ -220,8 +220,9 @@ impl World {
         let mut machine = |id| Machine::new(id, &genesis, build, Clock::draw(&mut random));
         let mut machines: Vec<Machine> = (1..=brokers + newcomers).map(&mut machine).collect();
         machines.iter_mut().for_each(|machine| machine.is_stranger = machine.id > brokers);
-        if profile == Profile::Loss {
-            // What this profile says of lost files holds for a whole log.
+        // What the profile `Loss` says of lost files holds for a whole log. And a checkpoint would hide most faults of a
+        // recovery, because it tells how long the log has to be.
+        if profile == Profile::Loss || profile == Profile::Swarm && seed % 4 == 3 {
             machines.iter_mut().for_each(|machine| machine.checkpoint_every = None);
         }
         if profile == Profile::Swarm {
