@@ -142,10 +142,10 @@ async fn live(cluster: SimulatedCluster) {
         let lock = Schedules::new(&on_laptop).lead().acquire().await.unwrap();
         laptop.freeze();
         Weekend::of(week).passes(&cluster, &server, &client).await;
+        // Brokers that have slept spare all leases for a moment. A laptop that wakes with them may keep its lock.
+        sleep(HOUR).await;
         laptop.thaw();
         assert_eq!(lock.lease().left(), Duration::ZERO, "week {week}");
-        // The brokers spare leases for a moment after they have slept themselves.
-        sleep(HOUR).await;
         lock.begin("late").await.expect_err("the lock is lost");
         member.commit([Record::new("late")]).await.expect_err("the group is lost");
         drop((lock, member));
