@@ -12,13 +12,13 @@ pub struct Traffic {
     pub sends: u64,
     /// Datagrams sent.
     pub datagrams_sent: u64,
-    /// Bytes of those datagrams.
+    /// Bytes of the datagrams sent.
     pub bytes_sent: u64,
     /// System calls that received something.
     pub receives: u64,
     /// Datagrams received.
     pub datagrams_received: u64,
-    /// Bytes of those datagrams.
+    /// Bytes of the datagrams received.
     pub bytes_received: u64,
 }
 
@@ -29,7 +29,7 @@ pub struct Surroundings {
     pub room: Option<Room>,
     /// The certificates that the broker uses.
     pub certificates: Vec<Certificate>,
-    /// Who is connected, and who is turned away.
+    /// The clients that are connected, and those that the broker has turned away.
     pub callers: Callers,
     /// The memory of the process, without the pages of the log. Bytes.
     pub memory: Option<u64>,

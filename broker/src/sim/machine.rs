@@ -34,7 +34,7 @@ const SLOW_SYNC_US: (u64, u64) = (200_000, 500_000);
 /// Time that the disk needs while it hangs. Microseconds.
 const HUNG_DISK_US: (u64, u64) = (50_000, 2_000_000);
 
-/// The sizes of a broker's log, its timers, and what it keeps.
+/// The settings of a simulated broker: sizes of its log, timers, and retention.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Build {
     /// Bytes.

@@ -275,7 +275,7 @@ fn next_trim(
         |bytes: u64| bytes.saturating_add(BYTES_PER_MARK as u64).div_ceil(log.settings().segment_bytes);
     let kept = keep.bytes.map(|bytes| full(bytes) as usize + 1);
     let first_kept = kept.and_then(|kept| log.firsts_of_segments().rev().nth(kept - 1));
-    // Without a later mark, only entries without records follow.
+    // Without a later mark, all records belong to earlier marks. The trim then reaches the end of the log.
     let first_from =
         |index| applied.state.positions().first_from(index).map_or(applied.machine().end(), Offset);
     if let Some(before) = first_kept.map(first_from).filter(|before| *before > first) {

@@ -1,4 +1,4 @@
-//! How long a sync has taken, and what is due about it. `stall.rs` has the rules.
+//! The sync in flight: how long it has taken, and what the broker has to do then. `stall.rs` has the rules.
 
 use crate::core::time::Time;
 

@@ -1,5 +1,5 @@
-//! One producer: which sequence number comes next, and what became of the earlier ones. Here a repetition, or
-//! duplicate, is recognised.
+//! One producer: which sequence number comes next, and what became of the earlier ones.
+//! `judge_append` recognises a repetition (a duplicate).
 //!
 //! ```text
 //!   0                          window                        next
