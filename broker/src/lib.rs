@@ -16,6 +16,8 @@
 //! `setup` (feature `setup`) makes what a broker needs before its first start, and `testing` (feature `testing`) runs a
 //! real cluster inside somebody's tests; with feature `virtual`, also one in memory, in virtual time.
 
+#[cfg(any(feature = "fuzzing", feature = "sim"))]
+mod boundary;
 #[cfg(feature = "io")]
 pub mod config;
 pub mod core;

@@ -74,7 +74,7 @@ fn what_was_written_stays_and_nobody_holds_anything() {
     assert_eq!(replayed.state().hash(), old.hash(), "the log gives the state again");
 
     let renewed = replayed.renewed(members(2), 0).unwrap();
-    let read = Start::read(&renewed.checkpoint().unwrap()).unwrap();
+    let read = Start::read(&renewed.checkpoint()).unwrap();
     let new = read.state();
     assert_eq!(new.hash(), renewed.state().hash());
     assert_eq!(new.members().iter().map(|seated| seated.member.id.0).collect::<Vec<_>>(), [1, 2]);

@@ -37,7 +37,7 @@ pub(crate) fn trim(trio: &mut Trio, before: u64) -> Response {
 }
 
 /// Appends records until several segments are full. Returns the next number.
-fn fill(trio: &mut Trio, producer: ProducerId, from: u64) -> u64 {
+pub(crate) fn fill(trio: &mut Trio, producer: ProducerId, from: u64) -> u64 {
     (from..from + 20).for_each(|first| _ = trio.call(append(producer, first, &"x".repeat(900_000))));
     from + 20
 }
@@ -46,7 +46,7 @@ fn fill(trio: &mut Trio, producer: ProducerId, from: u64) -> u64 {
 pub(crate) fn save(trio: &mut Trio, id: u64) {
     let disk = trio.disks[usize::try_from(id - 1).unwrap()].clone();
     let state = trio.core(id).freeze().unwrap();
-    state.checkpoint().unwrap().save(&disk, &Haste::at_once()).unwrap();
+    state.save(&disk, &Haste::at_once()).unwrap();
     if let Some(removal) = trio.core(id).handle_checkpoint(state.needs()) {
         let segments = removal.run().unwrap();
         assert!(segments > 0);

@@ -25,7 +25,10 @@ use crate::{
 
 /// A cluster whose brokers answer monitors at free ports.
 fn watched() -> Cluster {
-    let mut cluster = Cluster::make("127.0.0.1");
+    launch_watched(Cluster::make("127.0.0.1"))
+}
+
+fn launch_watched(mut cluster: Cluster) -> Cluster {
     for broker in 0..3 {
         let path = cluster.path(&format!("made/broker-{}.toml", broker + 1));
         let made = fs::read_to_string(&path).unwrap();
@@ -346,4 +349,31 @@ fn a_monitor_is_told_why_a_broker_is_turned_away() {
     });
     assert!(said.contains("`sequor member replace 1`") && !said.contains("UDP"), "{said}");
     assert!(log(&cluster, 2).matches("a peer was turned away").count() <= 1);
+}
+
+/// Needs a build with the injected bugs, as in `.ci/run`: see `tools/with-bugs`.
+#[cfg(sequor_bugs)]
+#[test]
+fn panics_in_a_request_and_in_a_lease_expiry_stop_no_broker_and_make_check_critical() {
+    let mut cluster = Cluster::make("127.0.0.1");
+    cluster.inject_bug("operation-panics");
+    let cluster = launch_watched(cluster);
+    let (exit, _, said) = cluster.feed(&["kv", "put", "panic/put", "v"], b"");
+    assert!(exit == 1 && said.contains("internal error"), "{exit}: {said}");
+    cluster.ok(&["kv", "put", "panic/delete", "v", "--ttl", "1s"]);
+    let report = wait_for("`check` to name the expiry", || {
+        Some(cluster.run(&["check"])).filter(|output| printed(output).contains("LeaseExpiry"))
+    });
+    assert_eq!(code(&report), 2, "{}", printed(&report));
+    assert!(printed(&report).contains("the operation Transact has caused 1 panic"), "{}", printed(&report));
+
+    cluster.ok(&["kv", "put", "other", "v"]);
+    assert_eq!(code(&cluster.run(&["kv", "get", "panic/put"])), 3, "the failed put has written nothing");
+    assert!(cluster.status().iter().all(|broker| broker["reachable"] == true), "{}", cluster.logs());
+    wait_for("the metric to count both panics", || {
+        let count =
+            |broker| value(&get(http(&cluster, broker), "/metrics").1, "sequor_operation_panics_total");
+        ((0..3).map(count).sum::<f64>() >= 2.0).then_some(())
+    });
+    assert!(cluster.logs().contains(r#""operation":"LeaseExpiry""#), "{}", cluster.logs());
 }

@@ -90,6 +90,8 @@ pub(crate) enum Profile {
     Members,
     /// Processors are slow and shared, and clients ask for much at once. Nobody may be elected for that.
     Busy,
+    /// One client also sends requests at the documented limits, with all faults of `swarm`.
+    Limits,
     /// No faults.
     Quiet,
 }
@@ -101,6 +103,7 @@ impl From<Profile> for sim::Profile {
             Profile::Loss => Self::Loss,
             Profile::Members => Self::Members,
             Profile::Busy => Self::Busy,
+            Profile::Limits => Self::Limits,
             Profile::Quiet => Self::Quiet,
         }
     }
@@ -113,6 +116,7 @@ fn replay(seed: u64, profile: Profile) -> String {
         Profile::Loss => " --profile loss",
         Profile::Members => " --profile members",
         Profile::Busy => " --profile busy",
+        Profile::Limits => " --profile limits",
         Profile::Quiet => " --profile quiet",
     };
     format!("sequor-lab simulate --replay {seed}{profile}")

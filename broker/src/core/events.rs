@@ -1,13 +1,17 @@
 //! What the driver of a core hands in (`handle_*`), and what it takes out (`poll_*`).
 
 use sequor_client::protocol::{BrokerId, Delivery, LeaderChanged, Refusal, RequestId, Resource, Response};
+use sequor_state::panics;
+use sequor_state::work::Meter;
 use sequor_wal::{Damage, Done, Prepared, SpareOrder, Ticket};
 
 use super::applied::state::Applied;
 use super::clients::{Caller, StreamId};
 use super::reads::{Aside, Found, Question, Tries};
 use super::time::Time;
-use super::{CopyDone, CopyJob, Core, PeerMessage, Read, Readiness, Reading, Reply, Subscription};
+use super::{
+    CopyDone, CopyJob, Core, PanicReport, PeerMessage, Read, Readiness, Reading, Reply, Subscription,
+};
 
 /// Time and answers.
 impl Core {
@@ -49,14 +53,20 @@ impl Core {
     }
 
     fn answer(&mut self, asked: (Caller, Question, Tries)) {
-        let (now, caller) = (self.replica.next_tick(), asked.0);
-        if let Some(asker) = self.clients.asker(caller.client)
-            && let Err(refusal) = self.state.machine().check_access(asker, &asked.1.needs())
-        {
-            return self.reply(caller, Response::Refused(refusal));
-        }
+        let (now, caller, name) = (self.replica.next_tick(), asked.0, asked.1.name());
         let applied = Applied { state: &self.state, replica: &self.replica, effort: &self.effort };
-        match self.reads.answer((now, self.replica.log_time_ms(now)), applied, asked) {
+        let (effort, meter) = (self.effort.get(), Meter::start());
+        let answered = panics::catch(|| {
+            if let Some(asker) = self.clients.asker(caller.client)
+                && let Err(refusal) = applied.machine().check_access(asker, &asked.1.needs())
+            {
+                return Ok(Some(Response::Refused(refusal)));
+            }
+            self.reads.answer((now, self.replica.log_time_ms(now)), applied, asked)
+        });
+        self.charge_measured(effort, meter);
+        let internal = |panic| Ok(Some(Response::Refused(self.panics.fail_request(name, panic))));
+        match answered.unwrap_or_else(internal) {
             Ok(Some(mut response)) => {
                 if let Response::Members(members) = &mut response {
                     self.say_who_lacks_what(now, members);
@@ -66,6 +76,11 @@ impl Core {
             Ok(None) => {}
             Err(halt) => self.halt(halt),
         }
+    }
+
+    /// The next panic that this broker has contained. The driver logs it.
+    pub fn poll_panic(&mut self) -> Option<PanicReport> {
+        self.panics.next_report()
     }
 
     /// The current leader, if it or its term has changed since the last call. The driver tells all connected clients.
@@ -87,7 +102,7 @@ impl Core {
         }
         self.does("deliveries to readers and watchers");
         let applied = Applied { state: &self.state, replica: &self.replica, effort: &self.effort };
-        match self.reads.next_delivery(applied, &self.clients, bytes_max) {
+        match self.reads.next_delivery(applied, &self.clients, &mut self.panics, bytes_max) {
             Ok(delivery) => delivery.map(|(caller, response)| Reply { caller, response }),
             Err(halt) => {
                 self.halt(halt);

@@ -37,6 +37,8 @@ pub struct Surroundings {
     pub syncs: Timed,
     /// How long it took until a majority had an entry.
     pub commits: Timed,
+    /// Why the last checkpoint failed. None if it succeeded.
+    pub checkpoint_error: Option<String>,
 }
 
 /// The requests that a broker got since it started, as its `Activity` explains them. Counts.

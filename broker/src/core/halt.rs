@@ -1,7 +1,6 @@
 //! Why a broker must stop serving. `docs/operations.md` says what an operator does about each fault.
 
 use sequor_client::protocol::BrokerId;
-use sequor_state::checkpoint::StateError;
 use sequor_state::effect::EntryError;
 use sequor_state::machine::Mismatch;
 use sequor_wal::{Index, ReadError};
@@ -20,9 +19,6 @@ pub enum Halt {
         #[source]
         cause: Mismatch,
     },
-    /// The state does not match the hash that its changes have kept.
-    #[error("the state of this broker cannot be written down")]
-    State(#[source] StateError),
     /// An entry of the log cannot be decoded.
     #[error("entry {index} cannot be read")]
     Entry {

@@ -39,7 +39,8 @@
 //!
 //! After some faults a broker must not go on: this state cannot reproduce an entry, the disk returns other bytes than
 //! were written, or the log has lost entries that the broker had acknowledged. The core then *halts*. It answers
-//! nobody any more, and [`Core::halted`] says why.
+//! nobody any more, and [`Core::halted`] says why. A panic in one operation, before its commit, does not stop the broker
+//! (`panics.rs`).
 
 pub mod applied;
 mod clients;
@@ -50,6 +51,7 @@ mod halt;
 mod idle;
 mod leader;
 mod limits;
+mod panics;
 mod reads;
 mod replica;
 mod settings;
@@ -66,6 +68,7 @@ use sequor_state::cluster::access::Asker;
 use sequor_state::cluster::members::Members;
 use sequor_state::keys::kv::Kv;
 use sequor_state::machine::Machine;
+use sequor_state::work::Meter;
 use sequor_wal::{Index, Log};
 
 use self::applied::retention::Retention;
@@ -76,15 +79,17 @@ use self::leader::head::Leader;
 use self::leader::queue::Queue;
 use self::leader::waiting::Waiting;
 use self::limits::{Accounts, check_connections};
+use self::panics::Panics;
 use self::reads::Reads;
 use self::replica::{Replica, Work, from_raft};
 use self::time::Time;
 
 pub use self::applied::retention::CHECKPOINTS_KEPT;
-pub use self::applied::start::{Needs, Start};
+pub use self::applied::start::{Needs, SaveError, Start};
 pub use self::clients::{Caller, ClientId, StreamId};
 pub use self::figures::{Surroundings, Traffic};
 pub use self::halt::Halt;
+pub use self::panics::PanicReport;
 pub use self::reads::{CopyDone, CopyJob, DELIVERIES_AHEAD_MAX, Read, Reading, Subscription};
 pub use self::replica::loss::Loss;
 pub use self::replica::lost_vote::{LostVote, Standing};
@@ -94,11 +99,12 @@ pub use self::replica::peer::{
 pub use self::replica::resource;
 pub use self::settings::{Keep, Settings, Timing};
 #[cfg(feature = "sim")]
-pub(crate) use self::{leader::queue::Task, reads::Question};
+pub(crate) use self::{leader::queue::Task, panics::INJECTED, reads::Question};
 pub use sequor_client::protocol::Readiness;
 pub use sequor_state::checkpoint::StateError;
 
-/// After so much work a pass ends, and the driver can hand in events again. The unit is one look at a key. Count.
+/// After so much work a pass ends, and the driver can hand in events again. An entry ends there, too, so this also
+/// bounds the work of a follower that applies it. The unit is the step of [`sequor_state::work`].
 const EFFORT_PER_PASS_MAX: usize = 1 << 16;
 /// The effort for an entry. Count.
 const EFFORT_PER_ENTRY: usize = 64;
@@ -147,6 +153,9 @@ pub struct Core {
     effort: Cell<usize>,
     counters: Counters,
     requests: Requests,
+    panics: Panics,
+    #[cfg(feature = "sim")]
+    injected_panics: panics::InjectedPanics,
     /// When this core was made.
     begun: Time,
     traffic: Traffic,
@@ -185,6 +194,9 @@ impl Core {
             effort: Cell::new(0),
             counters: Counters::default(),
             requests: Requests::default(),
+            panics: Panics::default(),
+            #[cfg(feature = "sim")]
+            injected_panics: panics::InjectedPanics::default(),
             begun: now,
             traffic: Traffic::default(),
             surroundings: Surroundings::default(),
@@ -393,6 +405,7 @@ impl Core {
         let (index, members) = (entry.index, Arc::clone(self.state.machine().members()));
         let keys = self.take_keys(index);
         let (is_new, mut writes) = (keys.is_none(), 0);
+        let (effort, meter) = (self.effort.get(), Meter::start());
         self.state.apply(entry, keys, |effect| {
             writes += if is_new { effect.writes() } else { 0 };
             if let Some(change) = effect.change_of_keys() {
@@ -402,6 +415,7 @@ impl Core {
         // A new leader has applied all earlier entries. So its clock goes on from the latest time in the log.
         self.replica.clock_mut().pass(self.state.machine().log_time_ms(), now);
         self.works(EFFORT_PER_ENTRY + (entry.data.len() / 1024 + writes) * EFFORT_PER_WRITE);
+        self.charge_measured(effort, meter);
         #[cfg(sequor_bugs)]
         if sequor_wal::bugs::is_planted("producers-lost-at-restart")
             && index == self.replica.found_committed()
@@ -422,6 +436,23 @@ impl Core {
     /// Counts work of this pass, in looks at a key.
     fn works(&self, effort: usize) {
         self.effort.set(self.effort.get() + effort);
+    }
+
+    /// Counts the work that `meter` has measured since the effort was `before`, unless more was charged for it already.
+    fn charge_measured(&self, before: usize, meter: Meter) {
+        self.effort.set(self.effort.get().max(before + meter.steps() as usize));
+    }
+
+    /// Makes the next `count` operations with this name panic, after they have changed the leader's draft. The name is
+    /// that of a request that writes, or `LeaseExpiry` or `Retention`.
+    #[cfg(feature = "sim")]
+    pub fn inject_panics(&mut self, operation: &'static str, count: u32) {
+        self.injected_panics.set(operation, count);
+    }
+
+    fn trigger_injected_panic(&self, _operation: &str) {
+        #[cfg(feature = "sim")]
+        self.injected_panics.trigger(_operation);
     }
 
     /// The keys after an entry that this leader has proposed. Admission has already computed them. So the leader

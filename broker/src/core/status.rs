@@ -1,9 +1,12 @@
 //! What a broker says about itself: its status, and its greetings to clients and to peers.
 
+use std::cmp::Reverse;
 use std::sync::Arc;
 
+use sequor_client::protocol::limits::{CLIENT_NAME_BYTES_MAX, STATUS_QUOTAS_MAX};
 use sequor_client::protocol::{
-    self as wire, Activity, BrokerHealth, Clock, Counters, Member, Offset, ServerHello, Status, Usage,
+    self as wire, Activity, BrokerHealth, Clock, Counters, Member, Offset, OperationPanics, ServerHello,
+    Status, Usage,
 };
 use sequor_state::machine::Machine;
 
@@ -24,10 +27,20 @@ impl Core {
     /// Says whether this broker takes part in writes, and names what could soon stop it.
     #[must_use]
     pub fn health(&self) -> BrokerHealth {
-        let Surroundings { room, certificates, callers, .. } = self.surroundings.clone();
-        let (readiness, usage) = (self.readiness(), self.usage());
+        let Surroundings { room, certificates, callers, checkpoint_error, .. } = self.surroundings.clone();
+        let (readiness, usage, panics) = (self.readiness(), self.fullest_usage(), self.panics.counts());
         let (log_kept_by, clock) = (self.retention.log_kept_by(self.applied()), self.clock());
-        BrokerHealth { readiness, room, certificates, usage, log_kept_by, clock, callers }
+        BrokerHealth {
+            readiness,
+            room,
+            certificates,
+            usage,
+            log_kept_by,
+            clock,
+            callers,
+            panics,
+            checkpoint_error,
+        }
     }
 
     /// What this broker runs, and how much it is asked.
@@ -45,10 +58,27 @@ impl Core {
         self.replica.wall_clock()
     }
 
-    /// How much of each limit of the state is used up.
+    /// The usage of the cluster's limits, and of the quotas that are closest to their limits. A status has no pages.
+    fn fullest_usage(&self) -> Vec<Usage> {
+        let all = self.state.machine().usage().into_iter();
+        let (mut of_clients, mut usage): (Vec<_>, Vec<_>) = all.partition(|usage| usage.client.is_some());
+        let per_mille = |usage: &Usage| u128::from(usage.count) * 1000 / u128::from(usage.limit.max(1));
+        of_clients.sort_by_key(|usage| Reverse(per_mille(usage)));
+        for mut of_client in of_clients.into_iter().take(STATUS_QUOTAS_MAX) {
+            // The name in the key of a rule can be longer than that of any client.
+            of_client
+                .client
+                .iter_mut()
+                .for_each(|name| name.truncate(name.floor_char_boundary(CLIENT_NAME_BYTES_MAX)));
+            usage.push(of_client);
+        }
+        usage
+    }
+
+    /// The panics that this broker has contained since its start, by operation.
     #[must_use]
-    pub fn usage(&self) -> Vec<Usage> {
-        self.state.machine().usage()
+    pub fn panics(&self) -> Vec<OperationPanics> {
+        self.panics.counts()
     }
 
     /// The applied state, and the log time. Another thread can read it: the copy shares its memory with the core.

@@ -13,11 +13,13 @@
 //! | `broker_peer_stream` | `io/fuzz.rs` | a peer's stream: its hello, its lanes |
 //! | `broker_core` | `core.rs` | what a broker makes of messages that no peer should send |
 //! | `broker_effects` | `effects.rs` | the data of an entry, and what the state makes of it |
+//! | `broker_limits` | `limits/` | valid requests at the documented limits, with checkpoints, trims, backups and restarts |
 //! | `broker_sections` | `sections.rs`, `io/fuzz.rs` | the genesis; the pins of the peers |
 //! | `broker_config` | here | the configuration file |
 
 mod core;
 mod effects;
+mod limits;
 mod peer;
 mod sections;
 
@@ -26,6 +28,7 @@ use std::path::Path;
 pub use self::core::core;
 pub use crate::io::fuzz::peer_stream;
 pub use effects::effects;
+pub use limits::limits;
 pub use peer::peer_message;
 pub use sections::sections;
 
@@ -40,6 +43,7 @@ pub const TARGETS: &[Target] = &[
     ("broker_peer_stream", peer_stream),
     ("broker_core", core),
     ("broker_effects", effects),
+    ("broker_limits", limits),
     ("broker_sections", sections),
     ("broker_config", config),
 ];

@@ -6,7 +6,7 @@
 //! checkpoint also holds a table of the old segments of the log, so that a start need not read them either.
 //!
 //! ```text
-//!   driver: the state after entry N, frozen ──► keeper: sections ─► checkpoint-N, synced ─► older ones removed
+//!   driver: the state after entry N, frozen ──► keeper: sections ─► checkpoint-N, synced ─► read back ─► older ones removed
 //! ```
 //!
 //! To freeze the state costs a few pointers. The keeper, a thread of its own, writes it.
@@ -23,7 +23,7 @@ use super::{
     host::DiskFailure,
     worker::{Order, Worker},
 };
-use crate::core::{CHECKPOINTS_KEPT, Core, Needs, Start};
+use crate::core::{CHECKPOINTS_KEPT, Core, Needs, SaveError, Start};
 
 /// A checkpoint is due after so much log, however few entries that is: a start reads what lies behind the checkpoint.
 /// Bytes.
@@ -46,6 +46,8 @@ pub(super) struct Checkpoints {
     is_busy: bool,
     /// A checkpoint is damaged.
     has_damaged: bool,
+    /// Why the last checkpoint failed. None if it succeeded.
+    pub(super) error: Option<String>,
 }
 
 /// What a broker needs for that: where, how often, and which one there is.
@@ -62,7 +64,17 @@ impl Checkpoints {
     pub(super) fn start(schedule: Schedule, ends: DiskFailure) -> io::Result<Self> {
         let Schedule { disk, every, newest, has_damaged } = schedule;
         let (keeper, until_next) = (Worker::start(ends)?, LOG_BYTES);
-        Ok(Self { keeper, disk, every, newest, written: 0, until_next, is_busy: false, has_damaged })
+        Ok(Self {
+            keeper,
+            disk,
+            every,
+            newest,
+            written: 0,
+            until_next,
+            is_busy: false,
+            has_damaged,
+            error: None,
+        })
     }
 
     /// Notes that a checkpoint on the disk is damaged. From now on, the log has to hold what the others need.
@@ -75,14 +87,19 @@ impl Checkpoints {
     pub(super) fn look(&mut self, core: &mut Core) {
         while let Some(report) = self.keeper.try_report() {
             self.is_busy = false;
-            let (needs, bytes) = match report.ok().flatten() {
-                Some(Kept::Saved { needs, bytes }) => (needs, bytes),
-                Some(Kept::Removed { segments }) => {
+            let (needs, bytes) = match report {
+                Ok(Kept::Saved { needs, bytes }) => (needs, bytes),
+                Ok(Kept::Removed { segments }) => {
                     core.handle_removed(segments);
                     continue;
                 }
-                None => continue,
+                Ok(Kept::Failed(error)) => {
+                    self.error = Some(error);
+                    continue;
+                }
+                Err(_) => continue,
             };
+            self.error = None;
             self.until_next = LOG_BYTES.max(bytes * LOG_PER_STATE);
             if let Some(removal) = core.handle_checkpoint(needs) {
                 self.give(Keeping::Remove(removal));
@@ -128,47 +145,36 @@ enum Kept {
     Saved { needs: Needs, bytes: u64 },
     /// It has removed so many files. Count.
     Removed { segments: u64 },
+    /// It could not write a state, for this reason.
+    Failed(String),
 }
 
 impl Order for Keeping {
-    /// `None` if no state could be saved.
-    type Report = Option<Kept>;
+    type Report = Kept;
     const WORKER: &'static str = "sequor-keeper";
     const IS_AWAITED: bool = false;
 
-    fn carry_out(&self) -> Result<Option<Kept>, SyncError> {
+    fn carry_out(&self) -> Result<Kept, SyncError> {
         let (state, disk, haste, first) = match self {
             Self::Save { state, disk, haste, first } => (state, &**disk, haste, first),
             Self::Remove(removal) => {
                 let segments = removal.run()?;
                 tracing::info!(segments, "the log begins later: nobody needs the files before that");
-                return Ok(Some(Kept::Removed { segments }));
+                return Ok(Kept::Removed { segments });
             }
         };
-        // This looks at every key.
-        let needs = state.needs();
-        let checkpoint = match state.checkpoint_with(&needs) {
-            Ok(checkpoint) => checkpoint,
-            // A bug in this program: the broker would halt if it had to rely on it.
-            Err(error) => {
-                tracing::error!(error = with_causes(&error), "no checkpoint can be made of the state");
-                return Ok(None);
-            }
+        let save = || -> Result<Kept, SaveError> {
+            let (needs, bytes) = state.save(disk, haste)?;
+            first.as_ref().map_or(Ok(()), |first| replace_damaged(disk, state.index(), first))?;
+            Checkpoint::prune(disk, CHECKPOINTS_KEPT)?;
+            tracing::debug!(index = state.index(), bytes, "a checkpoint is written");
+            Ok(Kept::Saved { needs, bytes })
         };
-        let mended = || first.as_ref().map_or(Ok(()), |first| replace_damaged(disk, state.index(), first));
-        let saved = checkpoint.save(disk, haste).and_then(|()| mended());
-        match saved.and_then(|()| Checkpoint::prune(disk, CHECKPOINTS_KEPT)) {
-            Ok(()) => {
-                let bytes = checkpoint.sections.iter().map(|section| section.len() as u64).sum();
-                tracing::debug!(index = checkpoint.index, bytes, "a checkpoint is written");
-                Ok(Some(Kept::Saved { needs, bytes }))
-            }
-            Err(error) => {
-                let error = with_causes(&error);
-                tracing::warn!(error, "no checkpoint is written: the next start reads more of the log");
-                Ok(None)
-            }
-        }
+        Ok(save().unwrap_or_else(|error| {
+            let error = with_causes(&error);
+            tracing::warn!(error, "no checkpoint is written: the next start reads more of the log");
+            Kept::Failed(error)
+        }))
     }
 }
 

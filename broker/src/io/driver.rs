@@ -50,7 +50,7 @@ use super::{
     spread::Spread,
     worker::Worker,
 };
-use crate::core::{CopyJob, Core, Halt, Reading, Reply, Surroundings};
+use crate::core::{CopyJob, Core, Halt, PanicReport, Reading, Reply, Surroundings};
 
 /// The phase of a broker between serving and stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -267,6 +267,10 @@ impl<'a> Driver<'a> {
             self.courier.give(copy_job);
         }
         self.checkpoints.look(core);
+        while let Some(PanicReport { operation, lease, panic }) = core.poll_panic() {
+            let lease = lease.map(|lease| lease.0);
+            tracing::error!(operation, lease, error = %panic, "an operation has failed, and has changed nothing");
+        }
         self.scrubs.look(core, &mut self.checkpoints);
     }
 
@@ -289,6 +293,7 @@ impl<'a> Driver<'a> {
             memory,
             syncs: self.syncs.timed(),
             commits: self.commits.times.timed(),
+            checkpoint_error: self.checkpoints.error.clone(),
         });
         self.monitor.tell(Seen {
             at: Instant::now(),
@@ -297,7 +302,8 @@ impl<'a> Driver<'a> {
             readiness: core.readiness(),
             first: core.first_offset(),
             clock: core.clock(),
-            usage: core.usage(),
+            panics: core.panics(),
+            is_checkpoint_failing: self.checkpoints.error.is_some(),
             state: core.state_now(),
             is_behind: false,
             callers,

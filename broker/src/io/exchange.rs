@@ -20,7 +20,7 @@ use std::{
 use bytes::Bytes;
 use quinn::SendStream;
 use sequor_client::protocol::{
-    RequestId, Response,
+    Refusal, RequestId, Response,
     frame::{self, Chunks},
 };
 use tokio::{sync::Notify, time::timeout};
@@ -181,6 +181,10 @@ impl Exchange {
         let before = ready.frames.len();
         let put = frame::put_response(&mut ready.frames, id, response).or_else(|refusal| {
             tracing::error!(%id, %refusal, "an answer does not fit its frame");
+            // The state machine measures the response of a transaction before the commit, so this would be a bug. The
+            // client must not be told that nothing was written.
+            let refusal =
+                if matches!(response, Response::Transacted(_)) { Refusal::OutcomeUnknown } else { refusal };
             frame::put_response(&mut ready.frames, id, &Response::Refused(refusal))
         });
         put.expect("a refusal with two numbers fits any frame");

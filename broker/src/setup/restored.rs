@@ -30,7 +30,7 @@ use thiserror::Error;
 
 use super::{Begins, ClusterDir, Remains, RemainsError, SetupError, Validity, data, random};
 use crate::core::{
-    Halt, Start, StateError,
+    Halt, SaveError, Start,
     applied::{
         import::{Import, ImportError},
         restoring,
@@ -96,7 +96,7 @@ pub enum RestoreError {
     Apply(#[from] Halt),
     /// The new state cannot be written.
     #[error("the new state cannot be written")]
-    State(#[from] StateError),
+    State(#[from] SaveError),
     /// The members make no cluster.
     #[error("these brokers make no cluster")]
     Genesis(#[from] GenesisError),
@@ -299,10 +299,10 @@ fn finish(
         return Err(RemainsError::NoState.into());
     }
     let first = renew(start.replay(&log)?)?;
-    first.checkpoint()?.save(&*disk, &Haste::at_once())?;
+    first.save(&*disk, &Haste::at_once())?;
     let mut whole = vec![(disk, identity)];
     for Copy { disk, identity, log } in copies {
-        first.with_segments(log.table(first.index())).checkpoint()?.save(&*disk, &Haste::at_once())?;
+        first.with_segments(log.table(first.index())).save(&*disk, &Haste::at_once())?;
         whole.push((disk, identity));
     }
     for (disk, identity) in whole {

@@ -174,7 +174,7 @@ fn fold(
         open.retain(|given| !given.is_written_by(index, &operation, &response));
     }
     if index.is_multiple_of(CHECKPOINT_EVERY) {
-        let sections = state.encode().map_err(|error| wrong(&error))?;
+        let sections = state.encode();
         let sections = sections.iter().map(|section| (section.id, section.content()));
         *state = Machine::decode(sections).map_err(|error| wrong(&error))?;
     }
@@ -185,8 +185,13 @@ fn fold(
 fn is_of_the_state(response: &Response) -> bool {
     match response {
         Response::Status(_) | Response::LeaderChanged(_) | Response::MembersChanged(_) => false,
+        // These also depend on the broker's clock: they say how long a lease still lives, and how long a group has waited.
+        Response::Leases(_) | Response::Groups(_) => false,
         Response::Refused(
-            Refusal::DeadlinePassed { .. } | Refusal::OtherLineage { .. } | Refusal::Unsupported { .. },
+            Refusal::Internal { .. }
+            | Refusal::DeadlinePassed { .. }
+            | Refusal::OtherLineage { .. }
+            | Refusal::Unsupported { .. },
         ) => false,
         Response::Refused(refusal) => refusal.class() == Class::Final,
         _ => true,

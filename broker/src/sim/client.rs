@@ -15,6 +15,7 @@
 //! - If a name is retired, its client continues with a new name.
 
 mod keeper;
+mod limits;
 mod much;
 mod news;
 mod plan;
@@ -34,6 +35,7 @@ use sequor_client::protocol::{
 };
 
 use self::keeper::Keeper;
+use self::limits::LimitProbe;
 use super::chance::{chance, within};
 use super::clock::Clock;
 use super::content::{self, TICKS};
@@ -97,6 +99,8 @@ pub(super) struct Client {
     is_idle: bool,
     /// The client also sends requests that take a broker long.
     pub(super) asks_for_much: bool,
+    /// Present if the client also sends requests at the limits.
+    limits: Option<LimitProbe>,
     /// The names that the client is closing.
     retiring: BTreeMap<Call, String>,
     /// The batches without an outcome.
@@ -181,6 +185,7 @@ impl Client {
             nameless: false,
             is_idle: false,
             asks_for_much: false,
+            limits: None,
             retiring: BTreeMap::new(),
             sent: Sent::default(),
             questions: Questions::default(),
@@ -211,6 +216,7 @@ impl Client {
         self.sent.forget();
         self.questions.forget();
         self.keeper.forget(now);
+        self.limits.iter_mut().for_each(LimitProbe::forget_calls);
         self.generation += 1;
         self.reader += 1;
         self.connections.clear();
@@ -307,7 +313,7 @@ impl Client {
 
     /// Does everything that is due. Returns the time of the next action.
     pub(super) fn act(&mut self, now: Time, recorder: &mut Recorder) -> Result<Time, Violation> {
-        Ok(self.keep(now, recorder)?.min(self.write(now, recorder)?))
+        Ok(self.keep(now, recorder)?.min(self.write(now, recorder)?).min(self.send_at_limits(now)))
     }
 
     fn write(&mut self, now: Time, recorder: &mut Recorder) -> Result<Time, Violation> {

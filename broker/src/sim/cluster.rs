@@ -5,7 +5,7 @@ use std::error::Error;
 
 use bytes::Bytes;
 use sequor_client::protocol::{BrokerId, Response};
-use sequor_state::simulated_steps;
+use sequor_state::work;
 
 use super::chance::{chance, within};
 use super::faults::Fault;
@@ -15,7 +15,7 @@ use super::network::Node;
 use super::world::{Event, World};
 
 use crate::core::time::Time;
-use crate::core::{Core, Halt, PeerMessage};
+use crate::core::{Core, Halt, INJECTED, PanicReport, PeerMessage};
 
 /// A pass begins at most this long after the event that requests it. So events gather, as in reality.
 const PASS_WITHIN_US: u64 = 60;
@@ -152,11 +152,11 @@ impl World {
 
     pub(super) fn pass(&mut self, broker: u64, life: u64) -> Result<(), Violation> {
         let now = self.now;
+        self.meter = work::Meter::start();
         let Some(machine) = self.alive(broker, life) else { return Ok(()) };
         machine.pass_due = false;
         let (local, wall_ms) = (machine.clock.read(now), machine.clock.wall_ms(now));
         let Some(core) = &mut machine.core else { return Ok(()) };
-        let _of_others = simulated_steps::take();
         core.pass(local, wall_ms);
         match core.halted() {
             Some(Halt::LostEntries { .. } | Halt::OtherAcknowledged { .. } | Halt::OtherCommitted { .. })
@@ -205,6 +205,12 @@ impl World {
         let messages: Vec<(BrokerId, PeerMessage)> = std::iter::from_fn(|| core.poll_peer()).collect();
         let replies: Vec<_> = std::iter::from_fn(|| core.poll_reply()).collect();
         let (leads, members) = (core.poll_leads(), core.poll_members());
+        while let Some(PanicReport { operation, panic, .. }) = core.poll_panic() {
+            if !panic.to_string().ends_with(INJECTED) {
+                return violated(format!("{operation} failed in broker {broker}: {panic}"));
+            }
+            self.reached.note("panic contained");
+        }
         if let Some(micros) = written_after {
             self.after(micros, Event::Written { broker, life });
         }
@@ -239,7 +245,7 @@ impl World {
 
     /// Lets a broker with a slow processor do nothing else for as long as its last work takes.
     pub(super) fn be_busy(&mut self, broker: u64) {
-        let busy_us = simulated_steps::take() * STEP_US;
+        let busy_us = std::mem::replace(&mut self.meter, work::Meter::start()).steps() * STEP_US;
         if busy_us < BUSY_US_MIN || !self.machine(broker).is_slow_to_compute {
             return;
         }
@@ -443,6 +449,10 @@ impl World {
             Fault::Retire { client } => self.retire_producer(client),
             Fault::PauseClient { client, for_us } => self.pause_client(client, for_us),
             Fault::JumpClient { client, by_us } => self.jump_client(client, by_us),
+            Fault::Panic { operation, count } => {
+                let cores = self.machines.iter_mut().filter_map(|machine| machine.core.as_mut());
+                cores.for_each(|core| core.inject_panics(operation, count));
+            }
         }
         Ok(())
     }
@@ -477,6 +487,7 @@ impl World {
             | Fault::Remember { .. }
             | Fault::CutClient { .. }
             | Fault::JumpClient { .. }
+            | Fault::Panic { .. }
             | Fault::Replace { .. } => true,
         }
     }
@@ -590,7 +601,7 @@ impl World {
 
 /// Counts the work of sending these bytes.
 pub(super) fn spend_for(bytes: &Bytes) {
-    simulated_steps::spend((bytes.len() / BYTES_PER_STEP) as u64);
+    work::spend((bytes.len() / BYTES_PER_STEP) as u64);
 }
 
 /// The message of an error, followed by those of its causes.

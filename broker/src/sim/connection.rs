@@ -20,7 +20,7 @@ use sequor_client::protocol::limits::DELIVERY_BYTES_MAX;
 use sequor_client::protocol::{
     Acks, Append, Context, Epoch, ProducerId, Request, RequestId, Response, Sequence, ServerHello, Subscribe,
 };
-use sequor_state::simulated_steps;
+use sequor_state::work;
 
 use super::answers::Since;
 use super::chance::{chance, within};
@@ -319,9 +319,9 @@ impl World {
         let now = self.time_at(broker);
         let caller = Caller { stream: StreamId(connection), id, ..Caller::default() };
         self.note_request(broker, caller, &context, &request);
+        self.meter = work::Meter::start();
         if let Some(core) = self.core(broker) {
             // Some questions are answered at once.
-            let _of_others = simulated_steps::take();
             core.handle_request(now, caller, &context, request);
             self.be_busy(broker);
         }

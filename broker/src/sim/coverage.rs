@@ -20,6 +20,7 @@ const fn expected(profile: Profile) -> &'static [&'static str] {
         Profile::Loss => LOSS,
         Profile::Members => MEMBERS,
         Profile::Busy => BUSY,
+        Profile::Limits => LIMITS,
     }
 }
 
@@ -34,6 +35,17 @@ const BUSY: &[&str] = &[
     "fault: retry storm",
     "wrote Append",
     "wrote Commit",
+];
+
+const LIMITS: &[&str] = &[
+    "acked",
+    "elected",
+    "fault: all die",
+    "panic contained",
+    "restarted from a written state",
+    "wrote Commit",
+    "wrote EndSession",
+    "wrote Trim",
 ];
 
 const MEMBERS: &[&str] = &[

@@ -77,6 +77,8 @@ pub(super) enum Fault {
     PauseClient { client: usize, for_us: u64 },
     /// A client's clocks jump, the monotonic clock forwards by this many microseconds.
     JumpClient { client: usize, by_us: u64 },
+    /// The next operations with this name panic in the leader, after they have changed its draft.
+    Panic { operation: &'static str, count: u32 },
 }
 
 impl Fault {
@@ -111,6 +113,7 @@ impl Fault {
             Self::Retire { .. } => "fault: name retired",
             Self::PauseClient { .. } => "fault: client paused",
             Self::JumpClient { .. } => "fault: client's clock jumped",
+            Self::Panic { .. } => "fault: operation to panic",
         }
     }
 }
@@ -129,6 +132,9 @@ pub enum Profile {
     /// Processors are slow and shared, and clients ask for much at once. Brokers and their network stay whole, so
     /// nobody has a reason to elect another leader.
     Busy,
+    /// One client also sends requests at the documented limits. A random subset of all faults happens, and
+    /// operations panic.
+    Limits,
 }
 
 /// All faults of a run, in the order of time.
@@ -194,11 +200,18 @@ pub(super) fn schedule(
             let kind = *pick(random, &kinds);
             schedule.push((now, draw(random, kind, brokers, clients)));
         }
+        if profile == Profile::Limits && chance(random, PANICS_PER_MILLE) {
+            let (operation, count) = (*pick(random, &PANICKING), within(random, (1, 3)) as u32);
+            schedule.push((now, Fault::Panic { operation, count }));
+        }
         now = now + 1000 * within(random, STEP_MS);
     }
     Script(schedule)
 }
 
+/// In the profile [`Profile::Limits`]: how many steps also inject a panic (per thousand), and into which operations.
+const PANICS_PER_MILLE: u64 = 100;
+const PANICKING: [&str; 5] = ["Append", "Transact", "Open", "Trim", "Retention"];
 /// Time between two faults. Milliseconds.
 const STEP_MS: (u64, u64) = (20, 900);
 /// How often a step ends all faults instead of adding one. Per thousand. Together with the length of the

@@ -20,7 +20,9 @@ use super::files::{IDENTITY, VOTE};
 use super::rot::{self, Struck};
 use crate::core::applied::snapshot::{Next, Snapshot, SnapshotReceiver};
 use crate::core::time::Time;
-use crate::core::{CHECKPOINTS_KEPT, CopyJob, Core, Keep, LostVote, Reading, Settings, Start, Timing};
+use crate::core::{
+    CHECKPOINTS_KEPT, CopyJob, Core, Keep, LostVote, Reading, SaveError, Settings, Start, Timing,
+};
 
 /// Longest time that a follower in a [`Build::SMALL`] waits for a leader before it starts an election.
 /// Microseconds.
@@ -475,6 +477,7 @@ impl Machine {
     pub(super) fn calm_down(&mut self) {
         self.disk.fill(false);
         self.disk.forget_faults();
+        self.core.iter_mut().for_each(|core| core.inject_panics("", 0));
         self.hangs_until = Time(0);
         self.thaws_at = Time(0);
     }
@@ -542,14 +545,16 @@ impl Machine {
             core.handle_copy_job(local, copy_job.run());
         }
         if let Some(state) = self.to_save.take() {
-            let checkpoint = state.checkpoint().expect("its changes have kept its hash");
-            if checkpoint
-                .save(&self.disk, &Haste::at_once())
-                .and_then(|()| Checkpoint::prune(&self.disk, CHECKPOINTS_KEPT))
-                .is_ok()
+            let saved = state.save(&self.disk, &Haste::at_once());
+            assert!(
+                !matches!(saved, Err(SaveError::State(_))),
+                "a checkpoint cannot be read back: {saved:?}"
+            );
+            if let Ok((needs, _)) = saved
+                && Checkpoint::prune(&self.disk, CHECKPOINTS_KEPT).is_ok()
             {
-                self.newest_checkpoint = checkpoint.index;
-                let removal = core.handle_checkpoint(state.needs());
+                self.newest_checkpoint = state.index();
+                let removal = core.handle_checkpoint(needs);
                 if let Some(removal) = removal {
                     core.handle_removed(removal.run()?);
                 }

@@ -13,7 +13,7 @@ use super::chance::chance;
 use super::cluster::slot;
 use super::judge::{Violation, violated};
 use super::machine::{Synced, identity, incarnation};
-use super::world::{Event, FAULTS_UNTIL, World};
+use super::world::{Event, World};
 use crate::core::{Core, LostVote};
 
 /// Time between two rounds of questions. Microseconds.
@@ -97,7 +97,8 @@ impl World {
     /// Asks those that are missing once more.
     pub(super) fn recall(&mut self, broker: u64) -> Result<(), Violation> {
         // Who comes back later cannot catch up before the end.
-        let Some(mut lost_vote) = self.machine(broker).lost_vote.take().filter(|_| self.now < FAULTS_UNTIL)
+        let Some(mut lost_vote) =
+            self.machine(broker).lost_vote.take().filter(|_| self.now < self.faults_until)
         else {
             return Ok(());
         };

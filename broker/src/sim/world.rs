@@ -13,6 +13,7 @@ use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::{Rng, SeedableRng};
 use sequor_client::protocol::{BrokerId, Status};
 use sequor_state::cluster::genesis::{Genesis, Member};
+use sequor_state::work::Meter;
 
 use super::answers::Answers;
 use super::chance::within;
@@ -32,7 +33,11 @@ use crate::core::Core;
 use crate::core::time::Time;
 
 /// Faults happen until this time. After that, the cluster must come to rest.
-pub(super) const FAULTS_UNTIL: Time = Time::from_ms(60_000);
+const FAULTS_UNTIL: Time = Time::from_ms(60_000);
+/// The same time in the profile [`Profile::Limits`], in which each second costs far more to simulate.
+const LIMITS_FAULTS_UNTIL: Time = Time::from_ms(15_000);
+/// Entries between two checkpoints in that profile. Its states are large.
+const LIMITS_CHECKPOINT_ENTRIES: u64 = 200;
 /// Most time after the last fault until the cluster must work well again.
 pub(super) const WELL_WITHIN_US: u64 = 10 * ELECTION_TIMEOUT_US;
 /// The same limit for worlds in which syncs take longer than an election timeout: ten elections, with twice
@@ -49,8 +54,8 @@ const STEADY_FROM: Time = Time::from_ms(15_000);
 const PEER_QUEUE_MAX: usize = 32;
 /// Most events in a run. This is more than a hundred times the average.
 const EVENTS_MAX: u64 = 50_000_000;
-/// The cluster must be at rest by this time.
-const REST_UNTIL: Time = Time::from_ms(110_000);
+/// The cluster must be at rest this long after the last fault. Microseconds.
+const REST_WITHIN_US: u64 = 50_000_000;
 
 /// An event of the simulated world.
 #[derive(Debug)]
@@ -135,6 +140,8 @@ pub(super) struct World {
     pub(super) connections: Connections,
     pub(super) network: Network,
     pub(super) judge: Judge,
+    /// Faults happen until this time.
+    pub(super) faults_until: Time,
     /// From this time on, nobody has a reason to elect another leader.
     steady_from: Option<Time>,
     pub(super) recorder: Recorder,
@@ -151,6 +158,8 @@ pub(super) struct World {
     /// Most events in this world. A world with more would never come to rest.
     events_max: u64,
     pub(super) summary: Summary,
+    /// Measures the work of the broker that runs now.
+    pub(super) meter: Meter,
 }
 
 /// Runs the world of a seed to its end, and judges it.
@@ -216,7 +225,8 @@ impl World {
         };
         let genesis = genesis(brokers);
         let newcomers = if profile == Profile::Members { NEWCOMERS } else { 0 };
-        let build = if profile == Profile::Busy { Build::LARGE } else { Build::SMALL };
+        let build =
+            if matches!(profile, Profile::Busy | Profile::Limits) { Build::LARGE } else { Build::SMALL };
         let mut machine = |id| Machine::new(id, &genesis, build, Clock::draw(&mut random));
         let mut machines: Vec<Machine> = (1..=brokers + newcomers).map(&mut machine).collect();
         machines.iter_mut().for_each(|machine| machine.is_stranger = machine.id > brokers);
@@ -238,12 +248,25 @@ impl World {
             machines.iter_mut().for_each(|machine| machine.is_slow_to_compute = true);
             clients.iter_mut().for_each(|client| client.asks_for_much = true);
         }
+        if profile == Profile::Limits {
+            machines
+                .iter_mut()
+                .for_each(|machine| machine.checkpoint_every = Some(LIMITS_CHECKPOINT_ENTRIES));
+            clients[0].probe_limits();
+        }
         let targets = brokers + newcomers;
-        let script = faults::schedule(&mut random, profile, targets, clients.len(), FAULTS_UNTIL);
+        let faults_until = if profile == Profile::Limits { LIMITS_FAULTS_UNTIL } else { FAULTS_UNTIL };
+        let script = faults::schedule(&mut random, profile, targets, clients.len(), faults_until);
         let losses = Losses::new(profile);
         let network = Network::new(Weather::CALM, Some(PEER_QUEUE_MAX));
-        let mut world =
-            Self { clients, losses, network, events_max: EVENTS_MAX, ..Self::empty(machines, random) };
+        let mut world = Self {
+            clients,
+            losses,
+            network,
+            faults_until,
+            events_max: EVENTS_MAX,
+            ..Self::empty(machines, random)
+        };
         if profile == Profile::Members {
             world.judge.follow_members(&genesis);
             world.at(Time::from_ms(1_000), Event::Operate);
@@ -264,6 +287,7 @@ impl World {
             connections: Connections::default(),
             network: Network::new(Weather::CALM, None),
             judge: Judge::default(),
+            faults_until: FAULTS_UNTIL,
             steady_from: None,
             recorder: Recorder::default(),
             answers: Answers::default(),
@@ -276,6 +300,7 @@ impl World {
             trace: crc32fast::Hasher::new(),
             events_max: u64::MAX,
             summary: Summary::default(),
+            meter: Meter::start(),
         }
     }
 
@@ -314,13 +339,13 @@ impl World {
             self.turn(from)?;
             self.judge.forbid_elections();
         }
-        self.turn(FAULTS_UNTIL)?;
+        self.turn(self.faults_until)?;
         self.calm_down()?;
         let committed = self.statuses().map(|status| status.commit).max().unwrap_or_default();
-        while self.now < FAULTS_UNTIL + well_within_us {
+        while self.now < self.faults_until + well_within_us {
             self.turn_and_help()?;
         }
-        let is_settled = |id| self.losses.is_settled(id, FAULTS_UNTIL) && self.is_member(id);
+        let is_settled = |id| self.losses.is_settled(id, self.faults_until) && self.is_member(id);
         let settled = self.machines.iter().filter(|machine| is_settled(machine.id));
         let cores: Vec<_> = settled.filter_map(|machine| machine.core.as_ref()).collect();
         self.judge.is_well(&cores, committed)?;
@@ -406,11 +431,11 @@ impl World {
 
     fn turn_until_rest(&mut self) -> Result<(), Violation> {
         while !self.is_at_rest() {
-            if self.now >= REST_UNTIL {
+            if self.now >= self.faults_until + REST_WITHIN_US {
                 let clients: Vec<String> = self.clients.iter().map(Client::state).collect();
                 return Err(Violation(format!(
                     "{} s after the last fault the world is not at rest: {clients:?}, brokers {:?}",
-                    (REST_UNTIL - FAULTS_UNTIL) / 1_000_000,
+                    REST_WITHIN_US / 1_000_000,
                     self.statuses().collect::<Vec<_>>()
                 )));
             }

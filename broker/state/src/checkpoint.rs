@@ -16,9 +16,9 @@
 //!
 //! The state before the first entry has only the sections 1 and 2.
 //!
-//! The state keeps a hash of itself, which every change updates. The writer of a checkpoint computes the hash again
-//! from the items that it writes, and compares the two. The reader does the same. This finds a change that forgot to
-//! update the hash, and it finds a damaged section.
+//! The state keeps a hash of itself, which every change updates. The reader of a checkpoint computes the hash again
+//! from the items, and compares the two. This finds a change that forgot to update the hash, and it finds a damaged
+//! section. A broker reads each checkpoint back before it relies on it.
 
 use bytes::Bytes;
 use sequor_client::protocol::{Offset, Token};
@@ -36,6 +36,7 @@ use crate::keys::guards::Guards;
 use crate::keys::kv::Kv;
 use crate::leases::idempotency::IdempotencyKeys;
 use crate::leases::sessions::Sessions;
+use crate::panics::{self, Panic};
 
 const COUNTERS: u32 = 3;
 const PRODUCERS: u32 = 4;
@@ -57,7 +58,7 @@ struct Counters {
     hash: u64,
 }
 
-/// Why a state cannot be written or read.
+/// Why a state cannot be read.
 #[derive(Debug, PartialEq, Eq, Error)]
 pub enum StateError {
     /// A section is missing, unknown, malformed, or of a newer version.
@@ -71,14 +72,15 @@ pub enum StateError {
         /// The hash of the items.
         found: u64,
     },
+    /// The code that builds the state has panicked.
+    #[error(transparent)]
+    Panic(#[from] Panic),
 }
 
 impl Machine {
     /// The sections of this state. The blocks of the keys are not copied: together they can have hundreds of megabytes.
-    ///
-    /// # Errors
-    /// [`StateError::Hash`], which means a bug in this program.
-    pub fn encode(&self) -> Result<Vec<Section>, StateError> {
+    #[must_use]
+    pub fn encode(&self) -> Vec<Section> {
         let (producers, sessions) = (self.producers.images(), self.sessions.images());
         let ((keys, blocks), guards, once) = (self.kv.image(), self.guards.images(), self.once.images());
         let Self { level, log_time_ms, first, end, tokens, .. } = *self;
@@ -97,19 +99,9 @@ impl Machine {
         let mut sections = sections.map(|(id, content)| Section::new(id, content)).to_vec();
         let keys = sections.iter_mut().find(|section| section.id == KEYS).expect("it is one of these");
         keys.pieces.extend(blocks);
-        let groups = self.groups.image();
-        sections.extend((!self.groups.is_empty()).then(|| Section::new(GROUPS, section(&groups))));
-        let again = Self {
-            groups: Groups::from_image(groups),
-            producers: Producers::from_images(producers),
-            sessions: Sessions::from_images(sessions),
-            kv: self.kv.counted_again(),
-            guards: Guards::from_images(guards),
-            once: IdempotencyKeys::from_images(once),
-            ..self.clone()
-        };
-        check(self.hash(), again.hash())?;
-        Ok(sections)
+        sections
+            .extend((!self.groups.is_empty()).then(|| Section::new(GROUPS, section(&self.groups.image()))));
+        sections
     }
 
     /// Reads a state. The sections of a genesis give the state before the first entry.
@@ -117,6 +109,10 @@ impl Machine {
     /// # Errors
     /// See [`StateError`].
     pub fn decode(sections: impl IntoIterator<Item = (u32, Bytes)>) -> Result<Self, StateError> {
+        panics::catch(|| Self::from_sections(sections))?
+    }
+
+    fn from_sections(sections: impl IntoIterator<Item = (u32, Bytes)>) -> Result<Self, StateError> {
         let (mut genesis, mut counters, mut seats, mut once) = (Vec::new(), None, None, None);
         let (mut producers, mut sessions, mut keys, mut guards) = (None, None, None, None);
         let mut groups = Groups::default();
@@ -161,8 +157,8 @@ impl Machine {
             once,
             ..genesis
         };
-        check(hash, state.hash())?;
-        Ok(state)
+        let found = state.hash();
+        if found == hash { Ok(state) } else { Err(StateError::Hash { expected: hash, found }) }
     }
 
     /// The hash of the whole state. Two brokers that have applied the same entries have equal hashes.
@@ -179,8 +175,4 @@ impl Machine {
             .0
             .wrapping_add(self.groups.tally().0)
     }
-}
-
-fn check(expected: u64, found: u64) -> Result<(), StateError> {
-    if expected == found { Ok(()) } else { Err(StateError::Hash { expected, found }) }
 }

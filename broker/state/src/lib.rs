@@ -14,6 +14,8 @@
 //! | [`keys`] | versions of keys, transactions, guards |
 //! | [`leases`] | what ends with time: sessions, and idempotency keys |
 //! | [`cluster`] | members, settings, and the rules of clients |
+//! | [`work`] | counts the work that all of this takes |
+//! | [`panics`] | turns a panic into an error |
 //!
 //! A broker runs it. A tool that reads a log needs nothing else to know what that means.
 
@@ -26,5 +28,6 @@ pub mod leases;
 pub mod machine;
 pub mod ops;
 mod page;
-pub mod simulated_steps;
+pub mod panics;
 mod tally;
+pub mod work;

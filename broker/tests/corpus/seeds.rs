@@ -23,6 +23,8 @@ pub(crate) fn all() -> Vec<Seed> {
     seeds.extend(wire());
     seeds.extend(talk());
     seeds.extend(files());
+    // Any bytes are decisions of the generator.
+    seeds.push(("broker_limits", "counting".into(), (0..=u8::MAX).collect()));
     seeds
 }
 

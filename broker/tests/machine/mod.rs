@@ -412,7 +412,7 @@ fn a_stamp_that_this_state_does_not_give_is_a_mismatch() {
 
 /// The state after it was written into a checkpoint and read again.
 fn written_down(machine: &Machine) -> Machine {
-    let sections = machine.encode().unwrap();
+    let sections = machine.encode();
     let read = Machine::decode(sections.iter().map(|section| (section.id, section.content()))).unwrap();
     assert_eq!(read.hash(), machine.hash());
     read
@@ -422,13 +422,13 @@ fn written_down(machine: &Machine) -> Machine {
 fn a_checkpoint_holds_sessions_and_is_refused_if_a_part_of_it_is_another_one() {
     let mut machine = machine();
     run_at(&mut machine, 1000, &open("a", 1, 0));
-    let before = machine.encode().unwrap();
+    let before = machine.encode();
     run_at(&mut machine, 1000, &session(7, 500));
     let mut machine = written_down(&machine);
     assert!(matches!(run_at(&mut machine, 1499, &alive(2)), Verdict::Write(_)));
     let expire = Operation::EndSession(EndSession::of(ProducerId(2)));
     assert!(matches!(run_at(&mut machine, 1998, &expire), Verdict::Refuse(_)));
-    let mut mixed = machine.encode().unwrap();
+    let mut mixed = machine.encode();
     mixed[3] = before[3].clone();
     let refused = Machine::decode(mixed.iter().map(|section| (section.id, section.content()))).unwrap_err();
     assert!(matches!(refused, StateError::Hash { .. }), "{refused}");

@@ -11,10 +11,12 @@ use sequor_broker::core::time::Time;
 use sequor_broker::core::{
     Caller, ClientId, Core, Halt, Keep, PeerMessage, Settings, Start, StreamId, Timing,
 };
+use sequor_client::core::Transaction;
 use sequor_client::protocol::batch::BatchBuilder;
 use sequor_client::protocol::{
-    Acks, Append, Appended, BrokerId, ClusterId, Context, Epoch, Incarnation, Instance, Lineage, Offset,
-    Open, ProducerId, Request, RequestId, Response, Sequence,
+    Acks, Append, Appended, BrokerId, ClusterId, Context, Epoch, IdempotencyKey, Incarnation, Instance,
+    Lineage, Offset, Open, OpenSession, ProducerId, Purpose, Request, RequestId, Response, Sequence, Step,
+    Token,
 };
 use sequor_state::cluster::genesis::{Genesis, Member, Settings as Shared};
 use sequor_state::effect::LEVEL;
@@ -38,6 +40,8 @@ pub(crate) struct Trio {
     pub next_id: u64,
     /// This broker hears nobody, and nobody hears it.
     pub deaf: Option<u64>,
+    /// The fencing tokens that each request carries.
+    pub tokens: Vec<Token>,
 }
 
 impl Trio {
@@ -54,7 +58,17 @@ impl Trio {
         let (cores, disks) = (1..).zip(levels).map(start).unzip();
         let tickets = (0..3).map(|_| None).collect();
         let messages = VecDeque::new();
-        Self { now: Time(0), clocks_ms: [0; 3], cores, disks, messages, tickets, next_id: 0, deaf: None }
+        Self {
+            now: Time(0),
+            clocks_ms: [0; 3],
+            cores,
+            disks,
+            messages,
+            tickets,
+            next_id: 0,
+            deaf: None,
+            tokens: Vec::new(),
+        }
     }
 
     /// Starts, and lets broker 1 become leader with its no-op applied.
@@ -184,7 +198,7 @@ impl Trio {
     pub(crate) fn ask_as(&mut self, client: ClientId, request: Request) -> RequestId {
         self.next_id += 1;
         let (now, id) = (self.now, RequestId(self.next_id));
-        let context = Context { deadline_ms: 1000, ..Context::default() };
+        let context = Context { deadline_ms: 1000, tokens: self.tokens.clone(), ..Context::default() };
         self.core(1).handle_request(now, Caller { stream: StreamId(1), id, client }, &context, request);
         id
     }
@@ -215,6 +229,33 @@ impl Trio {
         let (answered, response) = self.answer().expect("it waits for nothing");
         assert_eq!(answered, id);
         response
+    }
+
+    /// A request for a transaction with a new idempotency key.
+    pub(crate) fn once(&mut self, transaction: Transaction) -> Request {
+        self.next_id += 1;
+        let (now, id) = (self.now, u128::from(self.next_id).to_le_bytes());
+        transaction.once(IdempotencyKey { id, until_ms: self.core(1).log_time_ms(now) + 60_000 }).into()
+    }
+
+    pub(crate) fn transact(&mut self, transaction: Transaction) -> Response {
+        let request = self.once(transaction);
+        self.call(request)
+    }
+
+    /// Carries out these steps in one transaction, which has to succeed.
+    pub(crate) fn commit(&mut self, steps: impl IntoIterator<Item = Step>) {
+        let response = self.transact(steps.into_iter().fold(Transaction::new(), Transaction::then));
+        assert!(matches!(response, Response::Transacted(_)), "{response:?}");
+    }
+
+    /// Grants a lease.
+    pub(crate) fn grant(&mut self, ttl_ms: u64) -> ProducerId {
+        let instance = Instance(u128::from(self.next_id).to_be_bytes());
+        match self.call(OpenSession { instance, ttl_ms, purpose: Purpose::Lease, chosen: None }.into()) {
+            Response::SessionOpened(session) => session.id,
+            other => panic!("not granted: {other:?}"),
+        }
     }
 
     pub(crate) fn open(&mut self, name: &str) -> ProducerId {

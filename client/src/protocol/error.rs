@@ -187,7 +187,7 @@ pub enum Refusal {
         /// The limit, in intervals.
         limit: u64,
     },
-    /// The answer is larger than an answer can be, and will be the next time.
+    /// The answer is larger than an answer can be, and will be the next time. A transaction has written nothing.
     #[error("the answer has {found} bytes, and {limit} are possible: ask for less at a time")]
     AnswerTooLarge {
         /// Its size. Bytes.
@@ -336,6 +336,15 @@ pub enum Refusal {
         /// The number.
         lease: ProducerId,
     },
+    /// A bug in the broker made this operation panic. The attempt has changed nothing, and the broker keeps running.
+    #[error(
+        "internal error: a bug in the broker made the operation {operation} fail, and it has changed nothing. The log \
+         of the broker has the details: please report them"
+    )]
+    Internal {
+        /// The name of the operation, such as `Transact`.
+        operation: String,
+    },
     /// Something that only a later version can say. It stays the last of this list: the others are numbered by their
     /// place.
     #[error("{text}")]
@@ -357,6 +366,7 @@ impl Refusal {
         match self {
             Self::NotLeader { .. } | Self::Behind | Self::LogUnreadable { .. } => Class::Elsewhere,
             Self::Unavailable | Self::Busy { .. } | Self::Full { .. } | Self::AtLimit { .. } => Class::Later,
+            Self::TooMany { of: Limited::BulkDeletions, .. } => Class::Later,
             Self::OutcomeUnknown => Class::Unknown,
             Self::Member { why, .. } => why.class(),
             Self::Later { class, .. } => *class,
@@ -391,6 +401,7 @@ impl Refusal {
             | Self::Administrator { .. }
             | Self::NoRoom { .. }
             | Self::NoCounter { .. }
+            | Self::Internal { .. }
             | Self::OtherLineage { .. } => Class::Final,
         }
     }
@@ -581,12 +592,14 @@ pub enum Field {
     Sessions,
     /// The id or the address of a member.
     Member,
-    /// The keys that a request has to look at, deleted ones included.
+    /// The work of a transaction: see [`TRANSACTION_STEPS_MAX`](super::limits::TRANSACTION_STEPS_MAX).
     Looks,
     /// The result of a step of a job.
     StepResult,
     /// A transaction that writes to the audit.
     Audit,
+    /// The bulk deletions of one transaction.
+    BulkDeletions,
 }
 
 impl std::fmt::Display for Field {
@@ -612,7 +625,10 @@ impl std::fmt::Display for Field {
             Self::Member => "id or address of a member",
             Self::StepResult => "the result of a step",
             Self::Audit => "transaction: only the brokers write to the audit",
-            Self::Looks => "the number of keys that the request looks at (ask for fewer keys at a time)",
+            Self::Looks => "the work of the transaction, in steps (read, compare or delete less at a time),",
+            Self::BulkDeletions => {
+                "the number of deleted intervals with more than 1024 keys (split the transaction)"
+            }
             Self::History => "the time for which old versions are kept, in milliseconds,",
         })
     }

@@ -107,7 +107,9 @@ impl Keys {
         match self {
             Self::One(key) => check_key(key),
             Self::Between { from, until } => {
-                let longest = from.len().max(until.as_ref().map_or(0, Bytes::len));
+                // The bound after a key is that key and a zero byte. It has to exist for the longest keys, too.
+                let key_bytes = |bound: &Bytes| bound.strip_suffix(&[0]).unwrap_or(bound).len();
+                let longest = key_bytes(from).max(until.as_ref().map_or(0, key_bytes));
                 within(Field::Key, longest, KV_KEY_BYTES_MAX)
             }
         }

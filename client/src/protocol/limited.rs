@@ -24,6 +24,8 @@ pub enum Limited {
     IdempotencyKeys,
     /// Bytes of the keys that a client may write, if it has a [`Quota::Keys`](super::Quota::Keys).
     KeyBytes,
+    /// Deletions of large intervals whose keys the brokers still have to move to the history.
+    BulkDeletions,
 }
 
 impl Limited {
@@ -50,6 +52,9 @@ impl Limited {
             }
             Self::IdempotencyKeys => "the brokers forget them soon after their deadlines",
             Self::KeyBytes => "it can delete keys, and `sequor access grant` gives it a higher `limit keys`",
+            Self::BulkDeletions => {
+                "the brokers finish them in the background, and the client retries until its timeout"
+            }
         }
     }
 }
@@ -64,6 +69,7 @@ impl fmt::Display for Limited {
             Self::Guards => "guarded scopes",
             Self::IdempotencyKeys => "single writes that clients may still repeat",
             Self::KeyBytes => "bytes of keys and values",
+            Self::BulkDeletions => "pending deletions of more than 1024 keys",
         })
     }
 }

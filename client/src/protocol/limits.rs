@@ -13,6 +13,16 @@ pub const BATCH_BYTES_MAX: usize = ENTRY_BYTES_MAX - (64 << 10);
 pub const KV_BYTES_MAX: usize = BATCH_BYTES_MAX;
 /// Largest control part (the part that is not a batch) of any other frame. Bytes.
 pub const BODY_BYTES_MAX: usize = 96 << 10;
+/// Most that the results of one transaction may take in its response, with the cursors of its reads. Bytes.
+pub const TRANSACTION_RESULTS_BYTES_MAX: usize = KV_BYTES_MAX + (64 << 10);
+/// The work budget of one transaction, in steps. To read a key takes one step, and one more for each 256 bytes of the
+/// key and of a value that is compared. To delete a key of an interval takes 16, and one more for each 32 bytes.
+pub const TRANSACTION_STEPS_MAX: usize = 1 << 18;
+/// The deletion of an interval with more keys than this is a *bulk deletion*. It takes effect at once, and later
+/// entries move its keys to the history. Count.
+pub const BULK_DELETION_KEYS: usize = 1024;
+/// Bulk deletions in one transaction, and pending ones in the cluster. Count.
+pub const BULK_DELETIONS_MAX: usize = 128;
 /// Largest run of batches in one frame of a subscription: one entry's worth, in their places. Bytes.
 pub const DELIVERY_BYTES_MAX: usize = ENTRY_BYTES_MAX + (64 << 10);
 /// Most records in one batch. Count.
@@ -65,6 +75,8 @@ pub const RENEWALS_MAX: usize = 4096;
 pub const LIST_MAX: usize = 512;
 /// Names in one page of a list: those of producers, keys or scopes. Bytes.
 pub const LIST_NAMES_BYTES_MAX: usize = 32 << 10;
+/// Clients whose quota for keys a status shows: those that are closest to their limit. Count.
+pub const STATUS_QUOTAS_MAX: usize = 64;
 /// Fencing tokens that one request may carry. Count.
 pub const TOKENS_MAX: usize = 64;
 /// Longest time a request may ask a broker to work on it. Milliseconds.
@@ -99,3 +111,7 @@ const _: () = assert!(LIST_NAMES_BYTES_MAX + LIST_MAX * 48 < BODY_BYTES_MAX, "a 
 const _: () =
     assert!(IN_FLIGHT_BATCHES_MAX * 23 < BODY_BYTES_MAX, "the places of a batch cut otherwise fit a frame");
 const _: () = assert!(SHOWN_BATCHES_MAX <= IN_FLIGHT_BATCHES_MAX);
+const _: () = assert!(
+    TRANSACTION_RESULTS_BYTES_MAX + 64 < KV_BYTES_MAX + BODY_BYTES_MAX,
+    "the results and the numbers of a transaction's response fit a frame"
+);

@@ -11,12 +11,12 @@ use sequor_client::protocol::{
     GetStatus, Group, Groups, Guard, Guards, IdempotencyKey, Incarnation, Instance, KeepAlive, KeyValue,
     Keys, Lag, LeaderChanged, Lease, Leases, Limited, Lineage, ListGroups, ListGuards, ListLeases,
     ListMembers, ListProducers, LogKeeper, LogPiece, Member, MemberChange, Members, Moment, Objection,
-    Obstacle, Offset, Open, OpenSession, Partition, Passed, PeerTurnedAway, Piece, Placed, Producer,
-    ProducerId, Producers, Purpose, Query, Range, Ranged, Readiness, Reads, Refusal, Relation, Remembered,
-    Report, Request, Resolve, Resolved, Resource, Response, Retain, Retained, Retire, Retired, Revision,
-    Revoke, Role, Room, Scope, Seat, Seated, SeenUpTo, Selection, Sequence, ServerHello, Span, StateHash,
-    StatePiece, Status, Step, StepResult, Subscribe, Timed, Token, Transact, Transacted, Trim, Trimmed,
-    Unmet, Usage, Watch, Watching,
+    Obstacle, Offset, Open, OpenSession, OperationPanics, Partition, Passed, PeerTurnedAway, Piece, Placed,
+    Producer, ProducerId, Producers, Purpose, Query, Range, Ranged, Readiness, Reads, Refusal, Relation,
+    Remembered, Report, Request, Resolve, Resolved, Resource, Response, Retain, Retained, Retire, Retired,
+    Revision, Revoke, Role, Room, Scope, Seat, Seated, SeenUpTo, Selection, Sequence, ServerHello, Span,
+    StateHash, StatePiece, Status, Step, StepResult, Subscribe, Timed, Token, Transact, Transacted, Trim,
+    Trimmed, Unmet, Usage, Watch, Watching,
     batch::{BatchBuilder, Record},
 };
 
@@ -300,6 +300,8 @@ pub(crate) fn responses() -> Vec<(&'static str, Response)> {
         entries: "entries".into(),
     };
     let health = BrokerHealth {
+        panics: vec![OperationPanics { operation: "Transact".into(), count: 2 }],
+        checkpoint_error: Some("no space left".into()),
         readiness: Readiness::Full(Resource::Disk),
         room: Some(Room { free: 1 << 20, size: 1 << 40 }),
         certificates: vec![Certificate { of: Certified::ClientAuthority, expires: 1_800_000_000 }],
@@ -522,6 +524,7 @@ pub(crate) fn refusals() -> Vec<(&'static str, Refusal)> {
             Refusal::Unprocessed { group: "billing".into(), producer: "orders".into(), offset: Offset(7) },
         ),
         ("lease-exists", Refusal::LeaseExists { lease: OpenSession::CHOSEN.start }),
+        ("internal", Refusal::Internal { operation: "Transact".into() }),
     ]
 }
 

@@ -50,8 +50,8 @@ pub struct Cluster {
     running: Vec<(BrokerId, Child)>,
     /// What is set over the configuration of a broker, key by key.
     keys: BTreeMap<(BrokerId, String), String>,
-    /// Variables of our environment that the brokers do not get.
-    hidden: Vec<OsString>,
+    /// How the environment of the brokers differs from ours. They do not get a variable without a value.
+    variables: BTreeMap<OsString, Option<OsString>>,
 }
 
 impl Cluster {
@@ -84,8 +84,8 @@ impl Cluster {
     fn of(made: ClusterDir) -> Result<Self, Failure> {
         let program = std::env::current_exe().map_err(cannot("find this program's own file"))?;
         // What the user's environment says of some other broker's place is not meant for these.
-        let hidden = PLACE_KEYS.iter().map(|key| variable(key).into()).collect();
-        Ok(Self { made, program, running: Vec::new(), keys: BTreeMap::new(), hidden })
+        let variables = PLACE_KEYS.iter().map(|key| (variable(key).into(), None)).collect();
+        Ok(Self { made, program, running: Vec::new(), keys: BTreeMap::new(), variables })
     }
 
     /// Starts the brokers with another `sequor` program than this one.
@@ -95,7 +95,12 @@ impl Cluster {
 
     /// Keeps a variable of our environment from the brokers.
     pub fn hide(&mut self, variable: OsString) {
-        self.hidden.push(variable);
+        self.variables.insert(variable, None);
+    }
+
+    /// Sets a variable in the environment of the brokers.
+    pub fn set_variable(&mut self, variable: OsString, value: OsString) {
+        self.variables.insert(variable, Some(value));
     }
 
     /// Sets a key over a broker's configuration, from its next start on.
@@ -155,7 +160,12 @@ impl Cluster {
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
             .stderr(log);
-        self.hidden.iter().for_each(|variable| _ = command.env_remove(variable));
+        for (variable, value) in &self.variables {
+            match value {
+                Some(value) => command.env(variable, value),
+                None => command.env_remove(variable),
+            };
+        }
         let child = command.spawn().map_err(cannot("start a broker"))?;
         self.running.push((id, child));
         Ok(())

@@ -20,7 +20,7 @@ use rustls::pki_types::{CertificateDer, pem::PemObject as _};
 use sequor_broker::io::certificate::expires;
 use sequor_client::{
     Client, Config, ConnectError, LinkError,
-    protocol::{BrokerHealth, BrokerId, Certified, Member, Readiness, Usage},
+    protocol::{BrokerHealth, BrokerId, Certified, Member, OperationPanics, Readiness, Usage},
 };
 use serde::Serialize;
 use tokio::{task::JoinSet, time::sleep};
@@ -266,6 +266,7 @@ fn judge_healths(
     let mut findings: Vec<_> = turned_away.values().cloned().collect();
     for (id, health) in healths {
         findings.extend(callers::judge_clients(*id, &health.callers));
+        findings.extend(judge_failures(*id, health));
         let of_leader = if leader == Some(*id) { Level::Critical } else { Level::Warning };
         // Of one that did not answer a moment ago, or is turned away, that is said already.
         if !rows.iter().any(|row| row.id == *id && !row.reachable) && !turned_away.contains_key(id) {
@@ -310,6 +311,22 @@ fn judge_healths(
     findings.extend(clocks.chain(own).filter_map(|(whose, ahead_ms)| judge_clock(&whose, ahead_ms)));
     findings.extend(known.into_iter().flat_map(|health| &health.usage).filter_map(judge_usage));
     findings
+}
+
+/// The operations of a broker that have panicked, and a checkpoint that has failed.
+fn judge_failures(id: u64, health: &BrokerHealth) -> impl Iterator<Item = Finding> {
+    let panics = health.panics.iter().map(move |OperationPanics { operation, count }| {
+        let what = format!("the operation {operation} has caused {} in broker {id}", plain_count(*count, "panic"));
+        let advice = "this is a bug in sequor, and the operation has changed nothing. The log of the broker has the \
+                      details: please report them. A restart of the broker resets the count";
+        Finding::new(Level::Critical, what, advice)
+    });
+    let checkpoint = health.checkpoint_error.iter().map(move |error| {
+        let advice = "until a checkpoint succeeds, the broker cannot free its log, and a start takes longer: see \
+                      docs/limits.md";
+        Finding::new(Level::Warning, format!("the last checkpoint of broker {id} has failed: {error}"), advice)
+    });
+    panics.chain(checkpoint)
 }
 
 /// Whether a clock is far from the one on which the brokers agree.
@@ -465,6 +482,8 @@ mod tests {
             room: Some(Room { free, size: 1000 << 20 }),
             certificates: vec![Certificate { of: Certified::Broker, expires: now_s() + 10 * DAY_S + 60 }],
             usage: Vec::new(),
+            panics: Vec::new(),
+            checkpoint_error: None,
             log_kept_by: LogKeeper::Readers,
             clock: Clock { now_ms: 0, ahead_ms: 0 },
             callers: Callers { clients_max: 1000, ..Callers::default() },

@@ -148,6 +148,12 @@ impl Cluster {
         Self { brokers, count: 3, dir }
     }
 
+    /// Activates an injected bug in the brokers that start from now on.
+    #[cfg(sequor_bugs)]
+    pub(crate) fn inject_bug(&mut self, name: &str) {
+        self.brokers.set_variable("SEQUOR_BUG".into(), name.into());
+    }
+
     /// A path in the test's own directory.
     pub(crate) fn path(&self, name: &str) -> PathBuf {
         self.dir.path().join(name)

@@ -23,9 +23,9 @@ impl Core {
     /// A checkpoint of the state up to [`Core::applied_index`].
     ///
     /// # Errors
-    /// As of [`Core::freeze`]. [`Halt::State`] if the state does not match its hash. The broker must stop.
+    /// As of [`Core::freeze`].
     pub fn checkpoint(&self) -> Result<Checkpoint, Halt> {
-        self.freeze()?.checkpoint().map_err(Halt::State)
+        Ok(self.freeze()?.checkpoint())
     }
 
     /// Whether it is time for a checkpoint, if the newest one holds the state after the entry `newest`. One is due

@@ -24,8 +24,7 @@ use std::collections::VecDeque;
 use bytes::{Bytes, BytesMut};
 use sequor_client::protocol::{LogKeeper, Offset, Trim};
 use sequor_state::effect::{LOG_TIME_AT, u64_at};
-use sequor_state::keys::kv::version::Value;
-use sequor_state::keys::transaction::Values as _;
+use sequor_state::keys::kv::version::{Value, Values as _};
 use sequor_state::machine::Machine;
 use sequor_state::ops::{Carried, Carry, Operation};
 use sequor_wal::{Index, ReadError, Wait};
@@ -47,7 +46,7 @@ const TRIM_EVERY_US: u64 = 1_000_000;
 const TIME_WRITTEN_EVERY_MS: u64 = 600_000;
 /// Keys that the leader looks at for one slice. Count.
 const KEYS_PER_SLICE: usize = 1024;
-/// Values in one slice, unless a single one is larger. Bytes.
+/// Keys and values in one slice, unless a single pair is larger. So a slice fits an entry. Bytes.
 const SLICE_BYTES: usize = 128 << 10;
 
 /// What this broker knows of its own checkpoints and of the beginning of its log.
@@ -69,7 +68,7 @@ pub(in crate::core) struct Retention {
 }
 
 /// The leader writes the values again that lie before `goal`.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct Carrying {
     goal: Index,
     /// The first key that it has not looked at.
@@ -79,7 +78,29 @@ struct Carrying {
     is_aside: bool,
 }
 
+/// How far the leader has come with writing old values again.
+#[derive(Debug)]
+pub(in crate::core) struct Progress {
+    carrying: Option<Carrying>,
+    is_carrying_to_free: bool,
+    carried_to: Index,
+}
+
 impl Retention {
+    pub(in crate::core) fn progress(&self) -> Progress {
+        let Self { is_carrying_to_free, carried_to, .. } = *self;
+        Progress { carrying: self.carrying.clone(), is_carrying_to_free, carried_to }
+    }
+
+    /// Forgets the operations that were returned since `progress`, because the leader has not written them.
+    pub(in crate::core) fn go_back_to(&mut self, progress: Progress) {
+        Progress {
+            carrying: self.carrying,
+            is_carrying_to_free: self.is_carrying_to_free,
+            carried_to: self.carried_to,
+        } = progress;
+    }
+
     /// Once there is another checkpoint, this broker removes the log before this entry, or less.
     pub(in crate::core) fn removes_before(&self) -> Index {
         self.checkpoints.back().map_or(0, Needs::first)
@@ -208,13 +229,14 @@ impl Retention {
         self.next_slice = now + SLICE_EVERY_US;
         let values = applied.values(carrying.tries.wait());
         let (mut keys, mut data, mut next) = (Vec::new(), BytesMut::new(), None);
+        let mut keys_bytes = 0;
         for (looked_at, (key, version)) in head.kv().live_from(&carrying.next).enumerate() {
             if looked_at == KEYS_PER_SLICE {
                 next = Some(key);
                 break;
             }
             let Value::There(place) = version.value else { continue };
-            if !data.is_empty() && data.len() + place.bytes as usize > SLICE_BYTES {
+            if !data.is_empty() && keys_bytes + data.len() + key.len() + place.bytes as usize > SLICE_BYTES {
                 next = Some(key);
                 break;
             }
@@ -222,6 +244,7 @@ impl Retention {
                 // An error is not lost here: the values remember it.
                 && let Ok(value) = values.value(place)
             {
+                keys_bytes += key.len();
                 keys.push(Carried { key, modified: version.modified, bytes: place.bytes });
                 data.extend_from_slice(&value);
             }

@@ -16,7 +16,8 @@ use sequor_client::protocol::{ClusterId, Revision};
 use sequor_state::checkpoint::StateError;
 use sequor_state::cluster::genesis::{Genesis, GenesisError, read, section};
 use sequor_state::machine::Machine;
-use sequor_wal::{Checkpoint, Index, Log, Position, Section, Table};
+use sequor_wal::{Checkpoint, CheckpointError, Disk, Haste, Index, Log, Position, Section, Table};
+use thiserror::Error;
 
 use super::positions::Positions;
 
@@ -34,6 +35,20 @@ pub struct Start {
     pub(super) segments: Option<Table>,
     /// That log begins with this entry or an earlier one.
     pub(super) begins_by: Index,
+}
+
+/// Why a checkpoint does not count. The broker keeps its older checkpoints, and the log after them.
+#[derive(Debug, Error)]
+pub enum SaveError {
+    /// The file could not be written or read.
+    #[error(transparent)]
+    File(#[from] CheckpointError),
+    /// The file was gone before it was read back.
+    #[error("another process has removed the checkpoint")]
+    Missing,
+    /// The file does not give the state that was written.
+    #[error("the checkpoint cannot be read back")]
+    State(#[from] StateError),
 }
 
 /// From where a state needs the log.
@@ -122,26 +137,41 @@ impl Start {
         Needs { state: self.index(), readers, values, old_value_bytes, oldest: kv.oldest() }
     }
 
-    /// The state as a checkpoint. A core can go on from it later.
+    /// Writes the state as a checkpoint, and reads it back as a start would. Returns what the state needs, and the size
+    /// of the checkpoint in bytes. Blocks until the disk has answered. The copy that is read back takes about twice
+    /// that much memory for a moment.
     ///
     /// # Errors
-    /// If the state does not match its hash, which means a bug in this program.
-    pub fn checkpoint(&self) -> Result<Checkpoint, StateError> {
+    /// Returns [`SaveError::File`] if the disk fails, or if the checkpoint would exceed 512 MiB. Returns
+    /// [`SaveError::State`] if no broker could start from it, which means a bug. The file is removed then.
+    pub fn save(&self, disk: &dyn Disk, haste: &Haste) -> Result<(Needs, u64), SaveError> {
+        let needs = self.needs();
+        let checkpoint = self.checkpoint_with(&needs);
+        checkpoint.save(disk, haste)?;
+        let bytes = checkpoint.sections.iter().map(|section| section.len() as u64).sum();
+        drop(checkpoint);
+        let written = Checkpoint::load(disk, self.index())?.ok_or(SaveError::Missing)?;
+        if let Err(error) = Self::read(&written) {
+            Checkpoint::remove(disk, self.index())?;
+            return Err(error.into());
+        }
+        Ok((needs, bytes))
+    }
+
+    /// The state as a checkpoint. A core can go on from it later.
+    #[must_use]
+    pub fn checkpoint(&self) -> Checkpoint {
         self.checkpoint_with(&self.needs())
     }
 
-    /// The same, for a caller who knows already what the state [needs](Self::needs).
-    ///
-    /// # Errors
-    /// As of [`Self::checkpoint`].
-    pub fn checkpoint_with(&self, needs: &Needs) -> Result<Checkpoint, StateError> {
-        let mut sections = self.state.encode()?;
+    fn checkpoint_with(&self, needs: &Needs) -> Checkpoint {
+        let mut sections = self.state.encode();
         sections.push(Section::new(POSITIONS, section(&(&self.positions, &self.revisions))));
         let begins = self.segments.as_ref().map_or(0, |table| table.start().index + 1);
         sections.push(Section::new(LOG, section(&self.begins_by.max(needs.first()).max(begins))));
         sections.extend(self.segments.as_ref().map(Table::section));
         let Position { index, term, chain } = self.position;
-        Ok(Checkpoint { index, term, chain, sections })
+        Checkpoint { index, term, chain, sections }
     }
 
     /// The entry after which the state is valid.
@@ -179,5 +209,33 @@ impl Start {
     #[must_use]
     pub fn fits(&self, log: &Log) -> bool {
         log.position(self.position.index).is_ok_and(|held| held == Some(self.position))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use sequor_client::protocol::{BrokerId, IdempotencyKey, Revision};
+    use sequor_state::cluster::genesis::Member;
+    use sequor_state::ops::{Commit, Done, Effect};
+    use sequor_wal::disk::memory::MemoryDisk;
+
+    use super::*;
+
+    #[test]
+    fn a_checkpoint_that_cannot_be_read_back_is_removed() {
+        let member = Member { id: BrokerId(1), address: "broker-1:7400".into(), certificate: [1; 32] };
+        let genesis = Genesis::new(vec![member], Default::default()).unwrap();
+        let (mut start, disk) = (Start::genesis(ClusterId([7; 16]), &genesis), MemoryDisk::new());
+        start.position.index = 1;
+        start.save(&disk, &Haste::at_once()).unwrap();
+
+        // To apply a commit twice, without deciding it, counts its idempotency key twice in the hash.
+        let once = Some(IdempotencyKey { id: [1; 16], until_ms: 1000 });
+        let op = Commit { once, ..Commit::unasked(Revision(1), Vec::new(), Default::default()) };
+        (0..2).for_each(|_| _ = start.state.absorb(&Effect::Commit(Done { op: op.clone(), stamp: () })));
+        start.position.index = 2;
+        let error = start.save(&disk, &Haste::at_once()).unwrap_err();
+        assert!(matches!(error, SaveError::State(StateError::Hash { .. })), "{error:?}");
+        assert_eq!(Checkpoint::list(&disk).unwrap(), [1]);
     }
 }

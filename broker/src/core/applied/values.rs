@@ -8,8 +8,7 @@ use std::cell::{Cell, RefCell};
 
 use bytes::Bytes;
 use sequor_client::protocol::{Offset, Refusal};
-use sequor_state::keys::kv::version::Place;
-use sequor_state::keys::transaction::Values;
+use sequor_state::keys::kv::version::{Place, Values};
 use sequor_wal::{Fetch, Index, ReadError, Wait};
 
 use crate::core::replica::Replica;
@@ -86,7 +85,7 @@ impl Values for LogValues<'_> {
         })
     }
 
-    fn looked_at(&self, keys: usize) {
-        self.effort.set(self.effort.get() + keys);
+    fn looked_at(&self, steps: usize) {
+        self.effort.set(self.effort.get() + steps);
     }
 }

@@ -5,65 +5,42 @@
 //! draft becomes the new head state only if raft takes the entry, at the index and term that the leader expected.
 //! Otherwise the leader drops the draft, and nothing has changed. Drafts are cheap: a copy of the state is O(1).
 //!
+//! If an operation panics, the leader rebuilds the draft without it (`Core::contain`). The request fails with an internal
+//! error, and the other requests of the draft stay as they were decided.
+//!
 //! A leader that steps down drops its head state (`notice_leadership` in `replies.rs`). A new one decides nothing until
 //! it has applied an entry of its own term, and so all earlier ones (`Replica::may_decide`).
 
 use std::collections::VecDeque;
 
-use bytes::Bytes;
 use sequor_client::protocol::limits::ENTRY_BYTES_MAX;
 use sequor_client::protocol::{
-    Acks, Context, Feature, MemberChange, ProducerId, Refusal, Report, Request, Response, Token,
+    Acks, Context, Feature, Limited, MemberChange, ProducerId, Refusal, Report, Request, Response, Token,
 };
 use sequor_state::cluster::access::{Asker, meant_by};
-use sequor_state::effect::{self, ENVELOPE_BYTES, Envelope};
+use sequor_state::effect::{self, Envelope};
 use sequor_state::machine::Machine;
-use sequor_state::ops::{Effect, Operation, RaiseLevel, Verdict, is_lasting};
+use sequor_state::ops::{Effect, Operation, Verdict, is_lasting};
+use sequor_state::panics::{self, Panic};
+use sequor_state::work::Meter;
+use sequor_wal::{Fetch, ReadError};
 
+use super::draft::Draft;
 use super::head::{Head, Leader};
 use super::queue::{Arrived, Task};
 use super::waiting::Answer;
-use crate::core::applied::state::Applied;
 use crate::core::reads::{Aside, Question, Tries};
 use crate::core::time::Time;
-use crate::core::{Caller, Core, EFFORT_PER_WRITE, Halt, StreamId};
+use crate::core::{Caller, Core, EFFORT_PER_PASS_MAX, EFFORT_PER_WRITE, Halt, StreamId};
 
-/// Maximum number of sessions that one entry ends. The next pass ends the others. Count.
-const EXPIRIES_PER_ENTRY_MAX: usize = 1024;
-
-/// The decisions that go into one entry.
-pub(in crate::core) struct Draft {
-    pub(in crate::core) machine: Machine,
-    effects: Vec<Effect>,
-    pub(in crate::core) bytes: usize,
-    /// Values that the entry writes to keys, each with its position in the entry's data, ascending.
-    values: Vec<(usize, Bytes)>,
-    pub(in crate::core) answers: Vec<(Caller, Answer)>,
-    /// Early answers. They leave as soon as this broker's own disk has the entry.
-    early: Vec<(Caller, Response)>,
-}
-
-impl Draft {
-    /// Adds an effect to the entry and applies it to the draft. Returns the answer for the client.
-    pub(in crate::core) fn write(&mut self, mut effect: Effect) -> Response {
-        self.bytes += effect.bytes();
-        effect.ends_at(self.bytes);
-        if let Effect::Commit(done) = &effect
-            && !done.op.values.is_empty()
-        {
-            self.values.push((done.op.values_at, done.op.values.clone()));
-        }
-        let response = self.machine.absorb(&effect);
-        self.effects.push(effect);
-        response
-    }
-
-    /// Adds an operation that no client has asked for, if the state allows it.
-    pub(in crate::core) fn do_it(&mut self, operation: &Operation) {
-        if let Verdict::Write(effect) = self.machine.decide(operation) {
-            self.write(effect);
-        }
-    }
+/// What the leader has found out about a request, before it writes anything.
+enum Evaluation {
+    /// The response needs no proof of leadership.
+    Immediate(Response),
+    /// The request needs values that are only on the disk.
+    Lacks(ProducerId, Vec<Fetch>),
+    Unreadable(ReadError),
+    Decided(Verdict),
 }
 
 impl Core {
@@ -83,8 +60,10 @@ impl Core {
         let queued = context
             .check()
             .and_then(|()| self.check_seen(context))
-            .and_then(|()| request.check())
-            .and_then(|()| Task::read(request))
+            .and_then(|()| {
+                let task = panics::catch(|| request.check().and_then(|()| Task::read(request)));
+                task.map_err(|panic| self.panics.fail_request(name, panic))?
+            })
             .and_then(|task| match task {
                 Task::Ask(question) if self.knows_enough(context, &question) => {
                     self.reads.ask(caller, question);
@@ -140,53 +119,13 @@ impl Core {
         }
         self.queue.resume_those(has_room);
         while self.queue.next_entry_bytes().is_some() && self.replica.may_propose() && !self.is_tired() {
-            let Some(head) = self.head() else { return };
-            let draft = self.draft(now, head.machine.clone(), has_room);
+            let Some(mut draft) = self.begin_draft(now) else { return };
+            self.fill(now, &mut draft, has_room);
             self.submit(draft);
         }
         if self.queue.next_entry_bytes().is_none() && self.replica.may_propose() {
-            self.do_its_own(now);
+            self.propose_internal(now);
         }
-    }
-
-    /// Proposes what no client asks for: the end of expired sessions, a new feature level, old values written again,
-    /// and trims. The leader waits until its queue is empty, so that a keep-alive that has already arrived still
-    /// counts.
-    fn do_its_own(&mut self, now: Time) {
-        self.settle_members(now);
-        let retention = self.next_retention(now);
-        let Some(head) = self.head() else { return };
-        let (due, level) = (self.sessions_due(now, head), self.next_level(head));
-        if due.is_empty() && level.is_none() && retention.is_empty() {
-            return;
-        }
-        let mut draft = self.draft(now, head.machine.clone(), &|_| true);
-        for session in due {
-            let operation = Operation::EndSession(draft.machine.end_of(session, false));
-            if draft.bytes + operation.bytes_max() > ENTRY_BYTES_MAX {
-                break;
-            }
-            draft.do_it(&operation);
-        }
-        level.iter().for_each(|operation| draft.do_it(operation));
-        for operation in retention {
-            if draft.bytes + operation.bytes_max() <= ENTRY_BYTES_MAX {
-                draft.do_it(&operation);
-            }
-        }
-        self.submit(draft);
-    }
-
-    /// What the leader writes for retention in this pass, if it is time for something.
-    fn next_retention(&mut self, now: Time) -> Vec<Operation> {
-        let Some(Leader { head: Some(Head { machine, .. }), .. }) = &self.leading else { return Vec::new() };
-        let applied = Applied { state: &self.state, replica: &self.replica, effort: &self.effort };
-        let mut due = self.retention.next_chores(now, applied, machine, self.settings.keep, &mut self.reads);
-        match self.retention.next_slice(now, applied, machine, &mut self.reads) {
-            Ok(slice) => due.extend(slice),
-            Err(error) => self.halt(Halt::Log(error)),
-        }
-        due
     }
 
     /// The state against which this leader decides. None if it may not decide yet, or does not lead.
@@ -194,38 +133,38 @@ impl Core {
         self.leading.as_ref()?.head.as_ref()
     }
 
-    /// The sessions to end because their keep-alives stopped. The list is empty while this broker refuses
-    /// keep-alives, and for a while after that.
-    fn sessions_due(&self, now: Time, head: &Head) -> Vec<ProducerId> {
-        let may_end = self.replica.may_end_sessions(now);
-        let is_stale = sequor_wal::bugs::is_planted("stale-expiry");
-        let state = if is_stale { self.state.machine() } else { &head.machine };
-        let due = may_end.then(|| state.sessions_due(self.replica.log_time_ms(now)));
-        due.into_iter().flatten().take(EXPIRIES_PER_ENTRY_MAX).collect()
+    /// An empty draft of the next entry. None if this broker may not decide.
+    pub(super) fn begin_draft(&self, now: Time) -> Option<Draft> {
+        Some(Draft::new(&self.head()?.machine, self.replica.next_index(), self.replica.log_time_ms(now)))
     }
 
-    /// The feature level to which the leader can raise the cluster, if every broker knows a higher one than the
-    /// cluster uses.
-    fn next_level(&self, head: &Head) -> Option<Operation> {
-        let members = self.state.machine().members().iter();
-        let level = members.map(|seated| self.replica.level_of(seated.member.id)).min()?;
-        (level > head.machine.level()).then_some(Operation::RaiseLevel(RaiseLevel { level }))
+    /// The size up to which an entry takes further operations, in bytes. Any single operation fits a usual log. The
+    /// segments of a test can be smaller.
+    pub(super) fn entry_bytes_max(&self) -> usize {
+        ENTRY_BYTES_MAX.min(self.log().settings().entry_data_bytes_max())
     }
 
-    /// Decides as many queued requests as one entry can hold.
-    pub(in crate::core) fn draft(
-        &mut self,
-        now: Time,
-        machine: Machine,
-        has_room: &dyn Fn(StreamId) -> bool,
-    ) -> Draft {
-        let (effects, values, answers, early) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
-        let mut draft = Draft { machine, effects, bytes: ENVELOPE_BYTES, values, answers, early };
-        let index = self.replica.next_index();
-        let follows = draft.machine.begin(index, self.replica.log_time_ms(now));
-        debug_assert!(follows, "a leader's clock goes on from the time of the last entry");
-        // Any single request fits, and so do many in the segments of a usual log. Those of a test can be smaller.
-        let bytes_max = ENTRY_BYTES_MAX.min(self.log().settings().entry_data_bytes_max());
+    /// Runs one step of an operation, and charges its work to this pass. If the step panics, this rebuilds the draft
+    /// without the step's effects. The step cannot change the core, so nothing else has to be undone.
+    pub(super) fn contain<T>(
+        &self,
+        draft: &mut Draft,
+        step: impl FnOnce(&Self, &mut Draft) -> T,
+    ) -> Result<T, Panic> {
+        let (kept, effort, meter) = (draft.effects.len(), self.effort.get(), Meter::start());
+        let result = panics::catch(|| step(self, draft));
+        self.charge_measured(effort, meter);
+        if result.is_err() {
+            draft.roll_back(kept, &self.head().expect("a draft is made from the head state").machine);
+            // The entry ends here. Otherwise each further panic would rebuild it again.
+            self.works(EFFORT_PER_PASS_MAX);
+        }
+        result
+    }
+
+    /// Decides as many queued requests as the size and the work budget of one entry allow.
+    fn fill(&mut self, now: Time, draft: &mut Draft, has_room: &dyn Fn(StreamId) -> bool) {
+        let bytes_max = self.entry_bytes_max();
         while let Some(bytes) = self.queue.next_entry_bytes().filter(|_| !self.is_tired()) {
             let is_for_members = self.queue.next_changes_members();
             let is_full = is_for_members || draft.bytes + bytes > bytes_max;
@@ -251,63 +190,116 @@ impl Core {
             self.does(arrived.name);
             match arrived.task {
                 Task::Ask(question) => draft.answers.push((arrived.caller, Answer::Question(question))),
-                task @ Task::Change(_) => self.decide(now, &mut draft, Arrived { task, ..arrived }),
+                task @ Task::Change(_) => {
+                    let Arrived { caller, name, .. } = arrived;
+                    if let Err(panic) = self.decide(now, draft, Arrived { task, ..arrived }) {
+                        let refusal = self.panics.fail_request(name, panic);
+                        draft.answers.push((caller, Answer::Nothing(Response::Refused(refusal))));
+                    }
+                }
             }
             if is_for_members && !draft.effects.is_empty() {
                 break;
             }
         }
-        draft
     }
 
-    /// Decides what a client wants to change. If that needs a value that is not in memory, sets it aside.
-    fn decide(&mut self, now: Time, draft: &mut Draft, arrived: Arrived) {
-        let Arrived { caller, tries, early, task: Task::Change(operation), tokens, .. } = &arrived else {
-            return;
+    /// Decides what a client wants to change. If that needs a value that is not in memory, sets it aside. After an
+    /// error, the request has no effect and no answer.
+    fn decide(&mut self, now: Time, draft: &mut Draft, mut arrived: Arrived) -> Result<(), Panic> {
+        if let Task::Change(Operation::KeepAlive(renewal)) = &mut arrived.task {
+            // No session has the id 0, so the response says that the lease has ended.
+            let expired =
+                renewal.sessions.iter_mut().filter(|id| self.is_expiry_failing(**id, &draft.machine));
+            expired.for_each(|id| *id = ProducerId(0));
+        }
+        let Arrived { caller, tries, early, name, task: Task::Change(operation), tokens, .. } = &arrived
+        else {
+            return Ok(());
         };
         let caller = *caller;
-        if let Some(asker) = self.clients.asker(caller.client)
+        let verdict = match self.contain(draft, |core, draft| core.evaluate(draft, &arrived, operation))? {
+            Evaluation::Decided(verdict) => verdict,
+            Evaluation::Immediate(response) => {
+                self.reply(caller, response);
+                return Ok(());
+            }
+            Evaluation::Lacks(producer, lacking) => {
+                self.queue.set_aside(producer, Arrived { tries: tries.more(), ..arrived });
+                self.reads.set_aside(Aside::Producer(producer), lacking);
+                return Ok(());
+            }
+            Evaluation::Unreadable(error) => {
+                self.halt(Halt::Log(error));
+                return Ok(());
+            }
+        };
+        if let Operation::ChangeMember(asked) = operation
+            && (matches!(verdict, Verdict::Write(_)) || asked.change == MemberChange::Lead)
+            && !matches!(verdict, Verdict::Refuse(_))
+            && let Some(refusal) = self.objection(now, &draft.machine, asked)
+        {
+            self.reply(caller, Response::Refused(refusal));
+            return Ok(());
+        }
+        if let (Verdict::Refuse(Refusal::TooMany { of: Limited::BulkDeletions, .. }), Some(leader)) =
+            (&verdict, &mut self.leading)
+        {
+            leader.is_deletion_blocked = true;
+        }
+        let answer = self.contain(draft, |core, draft| {
+            let answer = core.write_down(draft, core.clients.who(caller.client), tokens, verdict);
+            core.trigger_injected_panic(name);
+            answer
+        })?;
+        if *early && let Answer::Wrote(Response::Appended(appended)) = &answer {
+            draft.early.push((caller, Response::Accepted(appended.clone())));
+        }
+        draft.answers.push((caller, answer));
+        Ok(())
+    }
+
+    /// Evaluates a request against the draft. Nothing changes.
+    fn evaluate(&self, draft: &Draft, arrived: &Arrived, operation: &Operation) -> Evaluation {
+        if let Some(asker) = self.clients.asker(arrived.caller.client)
             && let Err(refusal) = draft.machine.check_access(asker, &operation.needs())
         {
-            return draft.answers.push((caller, Answer::Nothing(Response::Refused(refusal))));
+            return Evaluation::Decided(Verdict::Refuse(refusal));
         }
         if operation.level() > draft.machine.level() {
             let what = Feature::Level(operation.level());
-            return self.reply(caller, Response::Refused(Refusal::Unsupported { what }));
+            return Evaluation::Immediate(Response::Refused(Refusal::Unsupported { what }));
         }
-        let values = self.applied().values(tries.wait()).while_making(draft.machine.index(), &draft.values);
+        let values = self.applied().values(arrived.tries.wait());
+        let values = values.while_making(draft.machine.index(), &draft.values);
         let is_late = sequor_wal::bugs::is_planted("compared-on-applied")
             && matches!(operation, Operation::Transact(_));
         let state = if is_late { self.state.machine() } else { &draft.machine };
         let verdict = operation.decide(state, &values);
         match (values.into_lacking(), arrived.task.producer()) {
             (Ok(lacking), Some(producer)) if !lacking.is_empty() => {
-                self.queue.set_aside(producer, Arrived { tries: tries.more(), ..arrived });
-                return self.reads.set_aside(Aside::Producer(producer), lacking);
+                return Evaluation::Lacks(producer, lacking);
             }
             (Ok(_), _) => {}
-            (Err(error), _) => self.halt(Halt::Log(error)),
+            (Err(error), _) => return Evaluation::Unreadable(error),
         }
+        // A fact that no later entry can change needs no proof that this broker still leads.
         let unproven = sequor_wal::bugs::is_planted("unproven-duplicate");
-        if is_lasting(operation, &verdict) && (unproven || self.state.machine().decide(operation) == verdict)
-        {
-            return self.reply_lasting(caller, verdict);
+        let is_final = is_lasting(operation, &verdict)
+            && (unproven || self.state.machine().decide(operation) == verdict);
+        match verdict {
+            Verdict::Known(response) if is_final => Evaluation::Immediate(response),
+            Verdict::Refuse(refusal) if is_final => Evaluation::Immediate(Response::Refused(refusal)),
+            verdict => match self.replica.cannot_write(operation, &verdict) {
+                Some(refusal) => Evaluation::Immediate(Response::Refused(refusal)),
+                None => Evaluation::Decided(verdict),
+            },
         }
-        if let Some(refusal) = self.replica.cannot_write(operation, &verdict) {
-            return self.reply(caller, Response::Refused(refusal));
-        }
-        if let Operation::ChangeMember(asked) = operation
-            && (matches!(verdict, Verdict::Write(_)) || asked.change == MemberChange::Lead)
-            && !matches!(verdict, Verdict::Refuse(_))
-            && let Some(refusal) = self.objection(now, &draft.machine, asked)
-        {
-            return self.reply(caller, Response::Refused(refusal));
-        }
-        let answer = self.write_down(draft, self.clients.who(caller.client), tokens, verdict);
-        if *early && let Answer::Wrote(Response::Appended(appended)) = &answer {
-            draft.early.push((caller, Response::Accepted(appended.clone())));
-        }
-        draft.answers.push((caller, answer));
+    }
+
+    /// Whether a lease has expired in `state`, and the leader has failed to end it.
+    fn is_expiry_failing(&self, lease: ProducerId, state: &Machine) -> bool {
+        self.leading.as_ref().is_some_and(|leader| leader.backoffs.is_expiry_failing(lease, state))
     }
 
     /// Adds what a verdict writes to the draft, with its note for the audit, unless a guard or a limit forbids it.
@@ -326,11 +318,16 @@ impl Core {
             }
             _ => Ok(()),
         };
+        let may =
+            may.and_then(|()| match self.leading.as_ref().is_some_and(|leader| leader.backoffs.is_empty()) {
+                true => Ok(()),
+                false => state.check_not_expired(effects, |lease| self.is_expiry_failing(lease, state)),
+            });
         let changes = state.audited(asker, effects);
+        self.works(effects.iter().map(Effect::writes).sum::<usize>() * EFFORT_PER_WRITE);
         let answer = match may.map_or_else(Verdict::Refuse, |()| verdict) {
             Verdict::Write(effect) => Answer::Wrote(draft.write(effect)),
             Verdict::Commit(effects, response) => {
-                self.works(effects.iter().map(Effect::writes).sum::<usize>() * EFFORT_PER_WRITE);
                 effects.into_iter().for_each(|effect| _ = draft.write(effect));
                 Answer::Wrote(response)
             }
@@ -347,20 +344,9 @@ impl Core {
         answer
     }
 
-    /// Answers at once with a fact that no later entry can change. So this needs no proof that this broker still leads.
-    fn reply_lasting(&mut self, caller: Caller, verdict: Verdict) {
-        match verdict {
-            Verdict::Known(response) => self.reply(caller, response),
-            Verdict::Refuse(refusal) => self.reply(caller, Response::Refused(refusal)),
-            Verdict::Write(_) | Verdict::Commit(..) | Verdict::Regrouped(_) => {
-                debug_assert!(false, "neither is a lasting fact");
-            }
-        }
-    }
-
     /// Proposes the draft's entry. If the draft writes nothing, starts a proof of leadership for its answers instead.
-    pub(in crate::core) fn submit(&mut self, draft: Draft) {
-        let Some(Leader { term, head: Some(head) }) = &mut self.leading else { return };
+    pub(super) fn submit(&mut self, draft: Draft) {
+        let Some(Leader { term, head: Some(head), .. }) = &mut self.leading else { return };
         if draft.effects.is_empty() {
             if !draft.answers.is_empty() {
                 let is_proven = sequor_wal::bugs::is_planted("unproven-read");
@@ -378,7 +364,6 @@ impl Core {
         let wall_ms = u64::try_from(self.replica.agreed_ms()).unwrap_or_default();
         let envelope = Envelope { level, log_time_ms, wall_ms };
         let entry = effect::encode(envelope, &draft.effects);
-        assert!(entry.len() <= ENTRY_BYTES_MAX, "no follower takes an entry of {} bytes", entry.len());
         match self.replica.propose(entry, head.machine.members(), draft.machine.members()) {
             Some(place) => {
                 assert_eq!(place, expected, "raft put the entry elsewhere than admission decided it for");

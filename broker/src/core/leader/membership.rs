@@ -18,8 +18,7 @@ use std::sync::Arc;
 
 use sequor_client::protocol::{BrokerId, ChangeMember, MemberChange, Members as Listed, Objection, Refusal};
 use sequor_state::cluster::members::Members;
-use sequor_state::machine::{Machine, Operation};
-use sequor_state::ops::SettleMembers;
+use sequor_state::machine::Machine;
 use sequor_wal::Index;
 
 use crate::core::time::Time;
@@ -71,7 +70,7 @@ impl Core {
         }
         let stays = |voter: &BrokerId| state.members().voters().any(|before| before == *voter);
         let successors: Vec<_> = voters.into_iter().filter(stays).collect();
-        // If all voters are new, one of them can lead only after the change. `settle_members` then hands over.
+        // If all voters are new, one of them can lead only after the change. It hands over then.
         if self.is_leaving(&after) && !successors.is_empty() {
             self.replica.hand_over_to(now, successors);
             return Some(Refusal::Unavailable);
@@ -79,21 +78,20 @@ impl Core {
         None
     }
 
-    /// The leader ends a joint configuration. Then it removes the voters that have left. It takes each of the two steps
-    /// as soon as it has applied the one before.
-    pub(in crate::core) fn settle_members(&mut self, now: Time) {
-        let Some(head) = self.head() else { return };
+    /// Whether the leader takes the next step of a change now. It ends a joint configuration, and then removes the voters
+    /// that have left. A leader that is leaving hands leadership over instead.
+    pub(super) fn is_ready_to_settle_members(&mut self, now: Time) -> bool {
+        let Some(head) = self.head() else { return false };
         let members = Arc::clone(self.state.machine().members());
         let is_under_way = || members != *head.machine.members();
         if !members.is_changing() || self.replica.is_changing_members() || is_under_way() {
-            return;
+            return false;
         }
-        if self.is_leaving(&members) {
-            return self.replica.hand_over_to(now, members.voters());
+        let is_leaving = self.is_leaving(&members);
+        if is_leaving {
+            self.replica.hand_over_to(now, members.voters());
         }
-        let mut draft = self.draft(now, head.machine.clone(), &|_| true);
-        draft.do_it(&Operation::SettleMembers(SettleMembers));
-        self.submit(draft);
+        !is_leaving
     }
 
     fn is_leaving(&self, members: &Members) -> bool {

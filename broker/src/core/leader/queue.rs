@@ -50,8 +50,9 @@ impl Task {
     /// Size of the task in the queue. Bytes.
     fn bytes(&self) -> usize {
         match self {
+            // The entry of a revocation lists the keys of the lease, but the request does not.
+            Self::Change(Operation::Revoke(_)) | Self::Ask(_) => REQUEST_BYTES,
             Self::Change(operation) => REQUEST_BYTES + operation.bytes_max(),
-            Self::Ask(_) => REQUEST_BYTES,
         }
     }
 

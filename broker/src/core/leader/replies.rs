@@ -24,7 +24,7 @@ impl Core {
             self.give_up_waiting();
         }
         if let Some(term) = leads {
-            self.leading = Some(Leader { term, head: None });
+            self.leading = Some(Leader::new(term));
             self.counters.elections_won += 1;
             self.replica.begin_to_lead(now);
         }

@@ -27,11 +27,13 @@ mod watcher;
 
 use sequor_client::protocol::{GetEnd, Lineage, Moment, Request, RequestId, Response, Subscribe};
 use sequor_state::ops::{self, KeysChange, View};
+use sequor_state::panics::catch;
 use sequor_wal::{Fetch, Wait};
 
 use super::Halt;
 use super::applied::state::Applied;
 use super::clients::{Caller, Clients, StreamId};
+use super::panics::Panics;
 use super::time::Time;
 use asked::Asked;
 use cold::Cold;
@@ -201,6 +203,7 @@ impl Reads {
         &mut self,
         applied: Applied<'_>,
         clients: &Clients,
+        panics: &mut Panics,
         bytes_max: usize,
     ) -> Result<Option<(Caller, Response)>, Halt> {
         self.readers.look(applied);
@@ -212,7 +215,11 @@ impl Reads {
             }
             let found = match reader.lacks_next(applied) {
                 Some(fetch) => Found::Lacks(vec![fetch]),
-                None => reader.read(applied, bytes_max, self.readers.round, &mut self.lately)?,
+                None => match catch(|| reader.read(applied, bytes_max, self.readers.round, &mut self.lately))
+                {
+                    Ok(found) => found?,
+                    Err(panic) => Found::Answer(Response::Refused(panics.fail_request("Delivery", panic))),
+                },
             };
             match found {
                 Found::Answer(response) => {

@@ -16,7 +16,7 @@ use bytes::Bytes;
 use sequor_client::protocol::{Changed, Changes, KeyValue, Keys, Query, Response, Revision, Watch};
 use sequor_state::keys::key_ranges::KeyRanges;
 use sequor_state::keys::kv::{Kv, Written};
-use sequor_state::keys::transaction::Reader;
+use sequor_state::keys::reader::Reader;
 use sequor_state::machine::Machine;
 use sequor_state::ops::KeysChange;
 use sequor_wal::{Index, Wait};
@@ -193,7 +193,7 @@ impl Watcher {
             Keys::Between { .. } => kv.deleted_at(rest, at),
         };
         for (key, is_deleted) in rest.iter().flat_map(deleted) {
-            reader.look(1);
+            reader.charge_old_read(&key);
             let is_told = !reader.is_spent() && {
                 let now = KeyValue {
                     key: key.clone(),

@@ -6,7 +6,7 @@ use std::{
 };
 
 use sequor_client::protocol::{
-    BrokerId, Callers, Certificate, Clock, ClusterId, Obstacle, Offset, Room, Status, Usage,
+    BrokerId, Callers, Certificate, Clock, ClusterId, Obstacle, Offset, OperationPanics, Room, Status,
 };
 use sequor_state::machine::Machine;
 use tokio::sync::watch;
@@ -27,8 +27,8 @@ pub(in crate::io) struct Seen {
     pub(in crate::io) first: Offset,
     /// The clock of this machine.
     pub(in crate::io) clock: Clock,
-    /// How much of each limit of the state is used up.
-    pub(in crate::io) usage: Vec<Usage>,
+    pub(in crate::io) panics: Vec<OperationPanics>,
+    pub(in crate::io) is_checkpoint_failing: bool,
     /// The applied state, and the log time in milliseconds.
     pub(in crate::io) state: (Machine, u64),
     /// What was committed more than `APPLIED_WITHIN` ago is not applied yet.

@@ -105,6 +105,7 @@ impl Families {
             "How far the clock of this machine is from the time on which the brokers agree.",
             seen.clock.ahead_ms.unsigned_abs() / 1000,
         );
+        let usage = seen.state.0.usage();
         let all = |value: fn(&Usage) -> u64| {
             let label = |usage: &Usage| {
                 let of = match usage.of {
@@ -120,7 +121,7 @@ impl Families {
                 let client = usage.client.clone().unwrap_or_default();
                 ([("of", of.to_owned()), ("client", client)], value(usage))
             };
-            seen.usage.iter().map(label).collect::<Vec<_>>()
+            usage.iter().map(label).collect::<Vec<_>>()
         };
         let help = "What the state of the cluster holds, for all that has a limit.";
         self.gauge("sequor_state_used", help, all(|usage| usage.count));
@@ -195,6 +196,18 @@ impl Families {
 
     fn work(&mut self, seen: &Seen) {
         let counted = &seen.status.counters;
+        let panics = seen.panics.iter().map(|panics| panics.count).sum();
+        self.count(
+            "sequor_operation_panics_total",
+            "Panics in operations that this broker has contained.",
+            panics,
+        );
+        let is_failing = seen.is_checkpoint_failing.into();
+        self.one(
+            "sequor_checkpoint_failing",
+            "Whether the last checkpoint of this broker has failed.",
+            is_failing,
+        );
         self.count("sequor_elections_won_total", "Elections that this broker won.", counted.elections_won);
         self.count(
             "sequor_log_entries_proposed_total",

@@ -20,6 +20,9 @@ impl Client {
         news: News,
         recorder: &mut Recorder,
     ) -> Result<(), Violation> {
+        if self.limits.as_mut().is_some_and(|limits| limits.take(&news)) {
+            return Ok(());
+        }
         let Some(news) = self.hear_of_keys(now, news, recorder)? else { return Ok(()) };
         match news {
             News::Opened { producer, state } => {

@@ -28,6 +28,7 @@ use serde::{Deserialize, Serialize};
 use crate::keys::commit::Commit;
 use crate::keys::kv::{Kv, Written};
 use crate::tally::Tally;
+use crate::work;
 
 /// Largest value that can be a group: with its filter, it fits into a page of a list. Bytes.
 const GROUP_BYTES_MAX: usize = 72 << 10;
@@ -155,6 +156,7 @@ impl Groups {
 
     /// Adds a group, or replaces one with the same filter.
     fn put(&mut self, key: Bytes, followed: Followed) {
+        work::spend(8);
         let (group, is_caught_up) = (Arc::clone(&followed.group), followed.place.open.is_none());
         if !self.counters.contains_key(&group.filter) {
             let counter = Counter { filter_tally: tally_of(&group.filter), ..Counter::default() };
@@ -186,6 +188,7 @@ impl Groups {
 
     fn renew_sieve(&mut self) {
         let filters: Vec<_> = self.counters.keys().cloned().collect();
+        filters.iter().for_each(|filter| work::spend_on(filter.keys.as_ref().map_or(0, Bytes::len)));
         self.sieve = Arc::new((Sieve::new(filters.iter().map(|filter| &**filter)), filters));
     }
 
@@ -270,6 +273,7 @@ impl Groups {
         let sieve = Arc::clone(&self.sieve);
         for (place, sifted) in sieve.0.sift(producer, batch, first) {
             let filter = &*sieve.1[place];
+            work::spend(sifted.offsets.len() as u64 / 4);
             let caught_up = self.count(filter, |counter| {
                 counter.records += sifted.offsets.len() as u64;
                 counter.end = sifted.offsets.last().map_or(counter.end, |last| last.plus(1));

@@ -22,6 +22,7 @@ use sequor_client::protocol::{
 };
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::rules::Grants;
 pub use super::rules::{Access, Asker};
 use crate::machine::Machine;
 use crate::ops::Operation;
@@ -206,18 +207,15 @@ impl Machine {
     }
 
     /// The rule that somebody lacks for this need.
-    fn lacks(&self, asker: &Asker, grants: &[Grant], need: &Need) -> Option<Rule> {
-        let without = |wanted: &Grant| {
-            let is_allowed = grants.iter().any(|grant| grant.covers(wanted));
-            (!is_allowed).then(|| Rule::for_grant(wanted))
-        };
+    fn lacks(&self, asker: &Asker, grants: &Grants, need: &Need) -> Option<Rule> {
+        let without = |wanted: &Grant| (!grants.cover(wanted)).then(|| Rule::for_grant(wanted));
         match need {
             Need::AnyRule { suggested } => grants.is_empty().then(|| suggested.clone()),
             Need::Grant(wanted) => without(wanted),
             Need::End(session) => self.lacks(asker, grants, &Need::Producer(*session)).or_else(|| {
                 // All who come through a gateway share its certificate, and so its sessions.
                 let is_shared = asker.gateway().is_some() || OpenSession::CHOSEN.contains(session);
-                let mut keys = self.kv.attached_to(*session).take_while(|_| is_shared);
+                let mut keys = self.kv.attached_to(*session, &[]).take_while(|_| is_shared);
                 keys.find_map(|key| without(&Grant::Keys { keys: Keys::One(key), write: true }))
             }),
             // It may have come from another system, and belongs to nobody.

@@ -45,6 +45,21 @@ const NOTED: [Noted; 3] = [
 /// Something that was done, and to what.
 type Change = (&'static str, String);
 
+/// What one request changes: the first changes, and the number of all others.
+#[derive(Debug, Default)]
+pub struct Changes {
+    first: Vec<Change>,
+    others: usize,
+}
+
+impl Extend<Change> for Changes {
+    fn extend<I: IntoIterator<Item = Change>>(&mut self, changes: I) {
+        let mut changes = changes.into_iter();
+        self.first.extend(changes.by_ref().take(CHANGES_MAX - self.first.len()));
+        self.others += changes.count();
+    }
+}
+
 impl Operation {
     /// Most that notes about it take in an entry. Bytes.
     pub fn notes_bytes_max(&self) -> usize {
@@ -69,8 +84,8 @@ impl Operation {
 
 impl Machine {
     /// What is to be noted of these effects, which are yet to be applied.
-    pub fn audited(&self, asker: &Asker, effects: &[Effect]) -> Vec<Change> {
-        let mut changes = Vec::new();
+    pub fn audited(&self, asker: &Asker, effects: &[Effect]) -> Changes {
+        let mut changes = Changes::default();
         for effect in effects {
             let change = match effect {
                 Effect::Commit(done) => {
@@ -111,7 +126,7 @@ impl Machine {
         changes
     }
 
-    fn note_keys(&self, written: &Written, changes: &mut Vec<Change>) {
+    fn note_keys(&self, written: &Written, changes: &mut Changes) {
         let is_noted = |key: &[u8]| NOTED.iter().any(|noted| key.starts_with(noted.prefix));
         let (keys, [added, changed, removed]) = match written {
             Written::Put { key, .. } | Written::Delete { keys: Keys::One(key), .. } if !is_noted(key) => {
@@ -129,7 +144,12 @@ impl Machine {
             let Some(word) = word else { continue };
             let there = match common {
                 Keys::One(key) => vec![key],
-                between => self.kv.select(&between, self.kv.revision(), false).map(|(key, _)| key).collect(),
+                Keys::Between { ref from, ref until } => {
+                    let keys = self.kv.select(&common, self.kv.revision(), false).map(|(key, _)| key);
+                    let listed: Vec<_> = keys.take(CHANGES_MAX - changes.first.len()).collect();
+                    changes.others += self.kv.count(from, until.as_deref()) - listed.len();
+                    listed
+                }
             };
             for key in there {
                 let rest = String::from_utf8_lossy(&key[prefix.len()..]);
@@ -141,13 +161,11 @@ impl Machine {
 
     /// The effect that notes what a client has changed. If there are too many notes, the oldest ones go.
     #[must_use]
-    pub fn note(&self, asker: &Asker, at_ms: i64, mut changes: Vec<Change>) -> Option<Effect> {
+    pub fn note(&self, asker: &Asker, at_ms: i64, changes: Changes) -> Option<Effect> {
+        let Changes { first: mut changes, others } = changes;
+        changes.extend((others > 0).then(|| ("and others", format!("{others} more"))));
         if changes.is_empty() {
             return None;
-        }
-        if let Some(others) = changes.len().checked_sub(CHANGES_MAX).filter(|others| *others > 0) {
-            changes.truncate(CHANGES_MAX);
-            changes.push(("and others", format!("{others} more")));
         }
         let kv = &self.kv;
         let (at, notes) = (kv.revision(), Keys::prefix(AUDIT));

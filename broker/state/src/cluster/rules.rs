@@ -6,6 +6,7 @@ use bytes::Bytes;
 use sequor_client::protocol::{ADMINISTRATOR, Grant, Keys, Quota, RULES, Rule};
 
 use crate::keys::key_ranges::KeyRanges;
+use crate::work;
 
 /// Keys to which every client may write that may write any key: notes for the people who look after locks.
 const NOTES: [&[u8]; 2] = [b"\0late\0", b"\0unguarded\0"];
@@ -48,10 +49,53 @@ impl Asker {
 /// What the rules of each client allow. It follows from the keys, and is made anew when one of them changes.
 #[derive(Debug, Default)]
 pub struct Access {
-    grants: BTreeMap<String, Vec<Grant>>,
+    grants: BTreeMap<String, Grants>,
     limits: BTreeMap<String, Limits>,
-    /// All keys that a client may write, for those with a limit for what they take.
-    limited_keys: BTreeMap<String, KeyRanges>,
+}
+
+/// What one client may do. A transaction can touch thousands of keys, so a key is found without a scan of the rules.
+#[derive(Debug, Default)]
+pub(super) struct Grants {
+    readable: KeyRanges,
+    writable: KeyRanges,
+    /// The grants that are not for keys.
+    others: Vec<Grant>,
+}
+
+/// The grants of a client without a rule.
+static NO_GRANTS: Grants =
+    Grants { readable: KeyRanges::EMPTY, writable: KeyRanges::EMPTY, others: Vec::new() };
+
+impl Grants {
+    fn add(&mut self, grant: Grant) {
+        match &grant {
+            Grant::Keys { keys, write } => {
+                self.readable.add_keys(keys);
+                if *write {
+                    self.writable.add_keys(keys);
+                }
+                return;
+            }
+            Grant::Everything => self.writable.add_keys(&Keys::all()),
+            _ => {}
+        }
+        self.others.push(grant);
+    }
+
+    /// Whether the client may do this.
+    pub(super) fn cover(&self, wanted: &Grant) -> bool {
+        let covers_keys = match wanted {
+            Grant::Keys { keys, write: true } => self.writable.contains_all(keys),
+            Grant::Keys { keys, write: false } => self.readable.contains_all(keys),
+            _ => false,
+        };
+        covers_keys || self.others.iter().any(|grant| grant.covers(wanted))
+    }
+
+    /// Whether the client has no rule.
+    pub(super) fn is_empty(&self) -> bool {
+        self.readable.is_empty() && self.others.is_empty()
+    }
 }
 
 /// How much a client may have of something.
@@ -69,33 +113,24 @@ impl Access {
                     limits.entry(quota).and_modify(|known| *known = most.min(*known)).or_insert(most);
                 }
                 Some((client, rule)) => {
-                    access.grants.entry(client.to_owned()).or_default().extend(rule.grants());
+                    let grants = access.grants.entry(client.to_owned()).or_default();
+                    rule.grants().into_iter().inspect(|_| work::spend(4)).for_each(|grant| grants.add(grant));
                 }
                 None => {}
             }
         }
-        for grants in access.grants.values_mut() {
-            if grants.iter().any(|grant| matches!(grant, Grant::Keys { write: true, .. })) {
-                grants.extend(NOTES.map(|notes| Grant::Keys { keys: Keys::prefix(notes), write: true }));
-            }
-        }
-        for (client, _) in access.limits.iter().filter(|(_, limits)| limits.contains_key(&Quota::Keys)) {
-            let mut ranges = KeyRanges::default();
-            for grant in access.grants.get(client).into_iter().flatten() {
-                match grant {
-                    Grant::Everything => ranges.add_keys(&Keys::all()),
-                    Grant::Keys { keys, write: true } => ranges.add_keys(keys),
-                    _ => {}
-                }
-            }
-            access.limited_keys.insert(client.clone(), ranges);
+        for grants in access.grants.values_mut().filter(|grants| !grants.writable.is_empty()) {
+            work::spend(8);
+            NOTES
+                .into_iter()
+                .for_each(|notes| grants.add(Grant::Keys { keys: Keys::prefix(notes), write: true }));
         }
         access
     }
 
     /// What a client may do.
-    pub(super) fn of(&self, client: &str) -> &[Grant] {
-        self.grants.get(client).map_or(&[], |grants| grants)
+    pub(super) fn of(&self, client: &str) -> &Grants {
+        self.grants.get(client).unwrap_or(&NO_GRANTS)
     }
 
     /// How much a client may have. `None` if nothing is limited.
@@ -105,12 +140,14 @@ impl Access {
 
     /// The clients that have a limit for what their keys take, the keys that each may write, and the limit. Bytes.
     pub(crate) fn limited_keys(&self) -> impl Iterator<Item = (&str, &KeyRanges, u64)> + Clone {
-        self.limited_keys.iter().map(|(client, keys)| (&client[..], keys, self.limits[client][&Quota::Keys]))
+        let limited =
+            self.limits.iter().filter_map(|(client, limits)| Some((client, limits.get(&Quota::Keys)?)));
+        limited.map(|(client, limit)| (&client[..], &self.of(client).writable, *limit))
     }
 
     /// The same keys of one client.
     pub fn limited_keys_of(&self, client: &str) -> Option<&KeyRanges> {
-        self.limited_keys.get(client)
+        self.limits(client)?.contains_key(&Quota::Keys).then(|| &self.of(client).writable)
     }
 
     /// Whether a client has no rule, so that it may do nothing.
@@ -121,7 +158,7 @@ impl Access {
     /// Whether a gateway may ask for this client.
     pub(super) fn may_ask_for(&self, gateway: &str, client: &str) -> bool {
         let wanted = Grant::Impersonate(client.into());
-        gateway == ADMINISTRATOR || self.of(gateway).iter().any(|grant| grant.covers(&wanted))
+        gateway == ADMINISTRATOR || self.of(gateway).cover(&wanted)
     }
 
     /// Whose limits count. Who may not ask for another client does not use up what that one may have.
@@ -135,6 +172,6 @@ impl Access {
     /// Whether a client may do everything.
     #[must_use]
     pub fn is_administrator(&self, client: &str) -> bool {
-        client == ADMINISTRATOR || self.of(client).contains(&Grant::Everything)
+        client == ADMINISTRATOR || self.of(client).cover(&Grant::Everything)
     }
 }

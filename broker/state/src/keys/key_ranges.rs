@@ -11,6 +11,8 @@ use sequor_client::protocol::Keys;
 pub struct KeyRanges(BTreeMap<Bytes, Option<Bytes>>);
 
 impl KeyRanges {
+    pub(crate) const EMPTY: Self = Self(BTreeMap::new());
+
     /// Adds these keys.
     pub fn add_keys(&mut self, keys: &Keys) {
         match keys {
@@ -49,6 +51,16 @@ impl KeyRanges {
     pub fn contains(&self, key: &[u8]) -> bool {
         let last = self.0.range::<[u8], _>((Bound::Unbounded, Bound::Included(key))).next_back();
         last.is_some_and(|(_, until)| until.as_ref().is_none_or(|until| key < until))
+    }
+
+    /// Whether all of these keys lie in one of them.
+    pub(crate) fn contains_all(&self, keys: &Keys) -> bool {
+        match keys {
+            Keys::One(key) => self.contains(key),
+            Keys::Between { from, until } => self.last_up_to(Some(from)).is_some_and(|(_, end)| {
+                end.is_none_or(|end| from < end && until.as_ref().is_some_and(|until| until <= end))
+            }),
+        }
     }
 
     /// What they have in common with the keys from `from` up to, but not including, `until`.

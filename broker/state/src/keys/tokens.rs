@@ -2,10 +2,12 @@
 //!
 //! Only the leader checks tokens, when it admits a request. The log holds only what the leader has admitted.
 
-use sequor_client::protocol::{Refusal, Scope, Token};
+use sequor_client::protocol::{ProducerId, Refusal, Scope, Token};
 
 use super::guards::Holder;
-use crate::{machine::Machine, ops::Effect};
+use super::kv::Written;
+use crate::machine::Machine;
+use crate::ops::{Done, Effect};
 
 impl Machine {
     /// Checks whether a client that carries these tokens may write all these effects.
@@ -39,6 +41,37 @@ impl Machine {
             let may_write = is_granted || is_held && tokens.contains(&token) || is_forgotten;
             if !may_write {
                 return Err(Refusal::Guarded { scope: scope.clone(), token, is_held });
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that no effect relies on a lease that has expired, but that the leader has failed to end.
+    ///
+    /// # Errors
+    /// Returns [`Refusal::Guarded`] for a write that the lease fences, and [`Refusal::NoSuchLease`] for a key or a guard
+    /// that would be attached to it.
+    pub fn check_not_expired(
+        &self,
+        effects: &[Effect],
+        is_expired: impl Fn(ProducerId) -> bool,
+    ) -> Result<(), Refusal> {
+        for effect in effects {
+            for scope in self.guards_on(effect) {
+                if let Some(Holder { token, .. }) =
+                    self.guards.holder(scope).filter(|it| is_expired(it.lease))
+                {
+                    return Err(Refusal::Guarded { scope: scope.clone(), token, is_held: false });
+                }
+            }
+            let Effect::Commit(Done { op: commit, .. }) = effect else { continue };
+            let of_keys = commit.written.iter().filter_map(|written| match written {
+                Written::Put { lease, .. } => *lease,
+                Written::Delete { .. } => None,
+            });
+            let mut leases = of_keys.chain(commit.guards.iter().filter_map(|(_, lease)| *lease));
+            if let Some(lease) = leases.find(|lease| is_expired(*lease)) {
+                return Err(Refusal::NoSuchLease { lease });
             }
         }
         Ok(())

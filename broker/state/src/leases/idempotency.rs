@@ -16,9 +16,10 @@ use serde::{Deserialize, Serialize};
 use crate::append::producers::TransactionVerdict;
 use crate::keys::commit::Outcome;
 use crate::tally::{Tally, halves};
+use crate::work;
 
 /// Ids that the state keeps, at most. Count.
-pub(crate) const ONCE_MAX: usize = 1 << 17;
+pub const ONCE_MAX: usize = 1 << 17;
 /// How far a client's deadline may lie ahead of log time. Milliseconds.
 const AHEAD_MS_MAX: u64 = 2 * DEADLINE_MS_MAX as u64;
 
@@ -97,6 +98,7 @@ impl IdempotencyKeys {
         while let Some(&((until_ms, id), known)) = self.known.get_min()
             && until_ms <= log_time_ms
         {
+            work::spend(2);
             self.known.remove(&(until_ms, id));
             self.tally -= tally(IdempotencyKey { id, until_ms }, known);
         }
@@ -147,6 +149,20 @@ mod tests {
         done.age(500);
         assert_eq!(done.judge(once, known.digest, 500), Err(Refusal::DeadlinePassed { log_time_ms: 500 }));
         assert_eq!((done.len(), done.tally()), (0, Tally::default()));
+    }
+
+    #[test]
+    fn at_the_limit_only_new_transactions_are_rejected() {
+        let once = |number: usize| IdempotencyKey { id: (number as u128).to_be_bytes(), until_ms: 500 };
+        let outcome = Outcome { at: Revision(7), unmet: None, writes: true, number: 0 };
+        let mut done = IdempotencyKeys::default();
+        for number in 0..ONCE_MAX {
+            assert!(done.expects(once(number), 0));
+            done.absorb(once(number), Known { digest: [2; 16], outcome, end: Offset(3) });
+        }
+        let full = Refusal::TooMany { of: Limited::IdempotencyKeys, limit: ONCE_MAX as u64 };
+        assert_eq!(done.judge(once(ONCE_MAX), [2; 16], 0), Err(full));
+        assert!(matches!(done.judge(once(0), [2; 16], 0), Ok(TransactionVerdict::Done { .. })));
     }
 
     #[test]

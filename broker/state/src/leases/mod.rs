@@ -1,4 +1,4 @@
 //! What ends with log time: sessions and leases, and the idempotency keys of writers without a session.
 
-pub(crate) mod idempotency;
+pub mod idempotency;
 pub mod sessions;

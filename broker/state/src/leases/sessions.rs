@@ -26,6 +26,7 @@ use sequor_client::protocol::{Instance, OpenSession, ProducerId, Purpose, Refusa
 use serde::{Deserialize, Serialize};
 
 use crate::tally::{Tally, halves};
+use crate::work;
 
 /// One session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -113,7 +114,8 @@ impl Sessions {
     }
 
     /// Whether a session may be ended at this log time.
-    pub(crate) fn is_due(&self, id: ProducerId, log_time_ms: u64) -> bool {
+    #[must_use]
+    pub fn is_due(&self, id: ProducerId, log_time_ms: u64) -> bool {
         self.by_id.get(&id).is_some_and(|session| session.deadline_ms <= log_time_ms)
     }
 
@@ -152,6 +154,7 @@ impl Sessions {
     }
 
     pub(crate) fn absorb_renewal(&mut self, id: ProducerId, log_time_ms: u64) {
+        work::spend(4);
         let Some(session) = self.by_id.get_mut(&id) else { return };
         self.by_deadline.remove(&(session.deadline_ms, id));
         self.tally -= session.tally(id);

@@ -38,7 +38,7 @@ impl EndSession {
 impl Machine {
     /// The operation that ends a session in this state.
     pub fn end_of(&self, session: ProducerId, revoked: bool) -> EndSession {
-        let keys = self.kv.attached_to(session);
+        let keys = self.kv.attached_to(session, &[]);
         let deleted = keys.map(|key| Written::Delete { keys: Keys::One(key), count: 1 }).collect();
         EndSession { session, revoked, at: self.kv.revision(), deleted }
     }

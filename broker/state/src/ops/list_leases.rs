@@ -1,6 +1,6 @@
 //! `ListLeases` asks for a page of the sessions that are alive, each with a page of its keys.
 
-use bytes::Bytes;
+use sequor_client::protocol::encoding::size_of;
 use sequor_client::protocol::{Lease, Leases, ListLeases, Refusal};
 
 use super::{Ask, View};
@@ -9,16 +9,14 @@ use crate::page::page;
 impl Ask for ListLeases {
     fn answer(&self, view: View<'_>) -> Result<Leases, Refusal> {
         let leases = view.state.sessions.from(self.from).map(|(id, session)| {
-            // The keys of one lease have a limit, so to skip those of earlier pages takes no time.
-            let keys = view.state.kv.attached_to(id).skip_while(|key| *key < self.keys_from);
+            let keys = view.state.kv.attached_to(id, &self.keys_from);
             // Who wants no keys does not learn the first one either.
             let keys = keys.take_while(|_| self.keys > 0);
-            let (keys, next) = page(keys, self.keys, Bytes::len);
+            let (keys, next) = page(keys, self.keys, size_of);
             let (ttl_ms, left_ms) = (session.ttl_ms, session.left_ms(view.log_time_ms));
             Lease { session: id, ttl_ms, left_ms, purpose: session.purpose, keys, next }
         });
-        let (leases, next) =
-            page(leases, self.limit, |lease| lease.keys.iter().chain(&lease.next).map(Bytes::len).sum());
+        let (leases, next) = page(leases, self.limit, size_of);
         Ok(Leases { leases, next: next.map(|next| next.session) })
     }
 }

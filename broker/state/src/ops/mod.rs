@@ -57,7 +57,8 @@ use serde::{Serialize, Serializer};
 use super::effect::{EFFECT_HEADER_BYTES, EntryError, put_effect, take_effect};
 use super::machine::Machine;
 use crate::keys::kv::Written;
-use crate::keys::transaction::{Transaction, Values};
+use crate::keys::kv::version::Values;
+use crate::keys::transaction::Transaction;
 
 pub use crate::append::producers::Granted;
 pub use crate::keys::commit::{Commit, Outcome};

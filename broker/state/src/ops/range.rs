@@ -1,10 +1,10 @@
 //! `Range` asks for the versions of some keys, or for all versions of one.
 
 use bytes::Bytes;
-use sequor_client::protocol::{KeyValue, Keys, Query, Range, Ranged, Refusal, Revision, Selection};
+use sequor_client::protocol::{Keys, Query, Range, Ranged, Refusal, Revision, Selection};
 
 use super::{Ask, View};
-use crate::keys::transaction::Reader;
+use crate::keys::reader::Reader;
 
 /// Versions of one key in an answer. Count.
 const VERSIONS_MAX: usize = 16 << 10;
@@ -31,14 +31,7 @@ fn history(key: &Bytes, query: &Query, view: View<'_>) -> Result<Selection, Refu
         let item = match version {
             _ if is_full => None,
             Some(version) => reader.show(key, &version.into(), query.values)?,
-            None => Some(KeyValue {
-                key: key.clone(),
-                value: None,
-                created: revision,
-                modified: revision,
-                version: 0,
-                lease: None,
-            }),
+            None => reader.show_deletion(key, revision),
         };
         let Some(item) = item else {
             selection.rest = Some(Keys::One(key.clone()));

@@ -14,7 +14,8 @@ pub struct BrokerHealth {
     pub room: Option<Room>,
     /// The certificates that it uses.
     pub certificates: Vec<Certificate>,
-    /// How much of each limit of the cluster's state is used up, as far as this broker knows.
+    /// How much of each limit of the cluster's state is used up, as far as this broker knows. Of the clients with a
+    /// quota for keys, it has the [fullest ones](crate::protocol::limits::STATUS_QUOTAS_MAX). The metrics have all.
     pub usage: Vec<Usage>,
     /// What needs the oldest file of the broker's log.
     pub log_kept_by: LogKeeper,
@@ -22,6 +23,19 @@ pub struct BrokerHealth {
     pub clock: Clock,
     /// Who is connected, and who is turned away.
     pub callers: Callers,
+    /// The panics that the broker has contained since its start. Each one is a bug in sequor.
+    pub panics: Vec<OperationPanics>,
+    /// Why the last checkpoint failed. None if it succeeded. Without checkpoints, the broker cannot free its log.
+    pub checkpoint_error: Option<String>,
+}
+
+/// How often one kind of operation has panicked. Each such operation has failed without any effect.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OperationPanics {
+    /// The name of a request, such as `Transact`, or of the leader's own operation, such as `LeaseExpiry`.
+    pub operation: String,
+    /// Number of panics.
+    pub count: u64,
 }
 
 /// What a broker needs for each segment of its log, and may run out of.

@@ -52,7 +52,7 @@ pub use get_end::{End, GetEnd, Moment};
 pub use get_status::{Counters, GetStatus, Report, Role, StateHash, Status};
 pub use health::{
     BrokerHealth, Callers, Certificate, Certified, ClientsTurnedAway, Clock, LogKeeper, Obstacle,
-    PeerTurnedAway, Readiness, Resource, Room,
+    OperationPanics, PeerTurnedAway, Readiness, Resource, Room,
 };
 pub use keep_alive::{Alive, KeepAlive};
 pub use list_groups::{Groups, Lag, ListGroups};

@@ -9,11 +9,14 @@
 //! | log time | not fall |
 //! | a batch | have the checksum and the digest of its producer, and records that fill it |
 //! | the offset of a batch | be the end of the one before |
+//! | an entry after the newest checkpoint | follow from the state before it |
 //!
 //! Behind a gap in the indexes the offsets begin anew: what is missing there is a finding of the log itself.
 
+use sequor_broker::core::Start;
 use sequor_client::protocol::{Refusal, batch::Batch};
 use sequor_state::effect::{Done, ENVELOPE_BYTES, Effect, Effects, EntryError, Place, Write};
+use sequor_state::{machine::Machine, panics};
 use sequor_wal::{
     Damage, ENTRY_HEADER_BYTES, Entry, Findings, Index, Inspection, Item, Term, Walk, WalkedBlock,
     WalkedEntry,
@@ -48,16 +51,19 @@ pub(super) struct Audit<'a> {
     log_time_ms: u64,
     /// The offset that the next batch must have. None after a gap.
     end: Option<u64>,
+    /// The state, and the index of the last entry that it includes. None after an entry that it cannot apply.
+    state: Option<(Machine, Index)>,
 }
 
 /// What is wrong with the data of an entry: where in it, what was expected, what was found.
 type Fault = (usize, String, String);
 
 impl<'a> Audit<'a> {
-    /// Begins with the first entry.
-    pub(super) fn new(inspection: &'a Inspection, findings: &'a mut Findings) -> Self {
+    /// Begins with the first entry. Applies the entries after `start` to its state.
+    pub(super) fn new(inspection: &'a Inspection, start: Option<&Start>, findings: &'a mut Findings) -> Self {
         let (counts, walk) = (Counts::default(), inspection.walk(0));
-        Self { walk, counts, findings, log_time_ms: 0, end: Some(0) }
+        let state = start.map(|start| (start.state().clone(), start.index()));
+        Self { walk, counts, findings, log_time_ms: 0, end: Some(0), state }
     }
 
     /// Judges the next entry that is not hidden and hands it out. None at the end.
@@ -96,12 +102,38 @@ impl<'a> Audit<'a> {
         self.counts.last = Some(entry.index);
         self.counts.term = Some(entry.term);
         // The no-op of a new leader is raft's business.
-        if entry.data.is_empty() {
-            return;
+        let faults = if entry.data.is_empty() { Vec::new() } else { self.judge(entry) };
+        if !faults.is_empty() {
+            self.state.take_if(|(_, applied)| *applied < entry.index);
         }
-        for (at, expected, found) in self.judge(entry) {
+        for (at, expected, found) in faults.into_iter().chain(self.apply(entry)) {
             let offset = walked.offset + (ENTRY_HEADER_BYTES + at) as u64;
             self.findings.push(Damage { file: walked.file.to_string(), offset, expected, found });
+        }
+    }
+
+    /// Applies an entry to the state, if it is the next one.
+    fn apply(&mut self, entry: &Entry) -> Option<Fault> {
+        let (mut state, _) = self.state.take_if(|(_, applied)| *applied + 1 == entry.index)?;
+        let applied = panics::catch(|| {
+            let Ok(effects) = Effects::open(entry.data.clone()) else { return Ok(()) };
+            if !state.begin(entry.index, effects.envelope.log_time_ms) {
+                return Err("a log time before that of the checkpoint".to_owned());
+            }
+            effects.flatten().try_for_each(|effect| {
+                let differs =
+                    |_| format!("the operation {}, which this state decides differently", effect.name());
+                state.apply(&effect).map(drop).map_err(differs)
+            })
+        });
+        match applied.unwrap_or_else(|panic| Err(panic.to_string())) {
+            Ok(()) => {
+                self.state = Some((state, entry.index));
+                None
+            }
+            Err(found) => {
+                Some((0, format!("entry {} to follow from the state before it", entry.index), found))
+            }
         }
     }
 

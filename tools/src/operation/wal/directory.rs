@@ -1,12 +1,12 @@
 //! One data directory: opened to be looked at, locked as long as it is, its small files judged.
 //!
-//! `sequor-wal` judges what it owns: identity, vote, segments, and that each checkpoint is whole. What the first state
+//! `sequor-wal` judges what it owns: identity, vote, segments, and that each checkpoint is whole. What the checkpoints
 //! and the pins mean is a broker's business, and is judged here by what a broker makes of it.
 
 use std::path::{Path, PathBuf};
 
+use sequor_broker::core::Start;
 use sequor_broker::io::{PINS, PinError, read_pins};
-use sequor_state::cluster::genesis::Genesis;
 use sequor_wal::{
     Checkpoint, Damage, Findings, Inspection,
     disk::{mmap::OpenDirError, read_only::ReadOnlyDisk},
@@ -32,6 +32,8 @@ pub(super) struct Directory {
     pub(super) inspection: Inspection,
     /// What is wrong with it, the entries' content not counted.
     pub(super) findings: Findings,
+    /// The state from which a broker would start: that of the newest checkpoint that it can load.
+    pub(super) start: Option<Start>,
     _disk: ReadOnlyDisk,
 }
 
@@ -70,9 +72,9 @@ impl Locked {
             Exit::Error.because(format!("cannot look at {}", visible_path(&path))).caused_by(&error)
         })?;
         let mut findings = inspection.findings().clone();
-        look_at_genesis(&disk, &mut findings);
+        let start = load_checkpoints(&disk, &mut findings);
         look_at_pins(&disk, &mut findings);
-        Ok(Directory { path, inspection, findings, _disk: disk })
+        Ok(Directory { path, inspection, findings, start, _disk: disk })
     }
 }
 
@@ -83,18 +85,24 @@ impl Directory {
     }
 }
 
-/// The first state must be one. That its file is whole was judged before.
-fn look_at_genesis(disk: &ReadOnlyDisk, findings: &mut Findings) {
-    let Ok(Some(checkpoint)) = Checkpoint::load(disk, 0) else { return };
-    let sections = checkpoint.sections.iter().map(|section| (section.id, section.content()));
-    if let Err(error) = Genesis::decode(sections) {
-        findings.push(Damage {
-            file: format!("checkpoint-{:020}", 0),
-            offset: 0,
-            expected: "the first state of a cluster".into(),
-            found: error.to_string(),
-        });
+/// Loads the state of each checkpoint, as a broker does at its start. Returns the newest one. The inspection has already
+/// reported the files that are not whole.
+fn load_checkpoints(disk: &ReadOnlyDisk, findings: &mut Findings) -> Option<Start> {
+    let mut newest = None;
+    for index in Checkpoint::list(disk).unwrap_or_default() {
+        let Ok(Some(checkpoint)) = Checkpoint::load(disk, index) else { continue };
+        match Start::read(&checkpoint) {
+            Ok(start) => _ = newest.get_or_insert(start),
+            Err(error) => findings.push(Damage {
+                file: format!("checkpoint-{index:020}"),
+                offset: 0,
+                expected: if index == 0 { "the first state of a cluster" } else { "a state that loads" }
+                    .into(),
+                found: error.to_string(),
+            }),
+        }
     }
+    newest
 }
 
 fn look_at_pins(disk: &ReadOnlyDisk, findings: &mut Findings) {

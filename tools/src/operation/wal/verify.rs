@@ -26,13 +26,14 @@ use crate::{
 #[command(after_help = "\
 The command checks every block and every entry of the log: checksums, chain, indexes and terms. It checks that a \
 broker can read every entry, the checksum and digest of every batch, all copies of the vote, and the identity, \
-checkpoints and pins.
+checkpoints and pins. It loads the state of each checkpoint, and applies the log after the newest one, as a start does.
 
 Stop the brokers of these directories first. They cannot start while the command runs. It changes and syncs nothing. \
 It counts all findings, and lists the first 100 of each directory.
 
 With several directories, it also checks that their committed entries are equal, byte for byte. It compares an entry \
-if at least two directories know it to be committed. It holds one segment of each directory in memory.
+if at least two directories know it to be committed. It holds the state and one segment of each directory in \
+memory.
 
 A crash can tear the end of a log. That is no damage, because the torn part was never confirmed. The column \
 `unproven tail` shows it. The column also shows the entries of a last block that no later block proves: damage there \
@@ -69,10 +70,10 @@ pub(super) fn run(args: &VerifyArgs) -> Result<(), Failure> {
 fn verify(directories: Vec<Directory>) -> (Vec<Verified>, Option<Comparison>) {
     let mut findings: Vec<_> = directories.iter().map(|directory| directory.findings.clone()).collect();
     let inspections: Vec<_> = directories.iter().map(|directory| &directory.inspection).collect();
-    let mut audits: Vec<_> = inspections
+    let mut audits: Vec<_> = directories
         .iter()
         .zip(&mut findings)
-        .map(|(inspection, findings)| Audit::new(inspection, findings))
+        .map(|(directory, findings)| Audit::new(&directory.inspection, directory.start.as_ref(), findings))
         .collect();
     let comparing = (directories.len() > 1).then(|| match strangers(&directories) {
         Some(strangers) => Err(strangers),

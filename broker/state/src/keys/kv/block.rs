@@ -15,7 +15,7 @@ use std::cmp::Ordering;
 use std::ops::Range;
 use std::sync::Arc;
 
-use crate::simulated_steps;
+use crate::work;
 
 /// Size of a block's header. Bytes.
 pub(super) const HEADER_BYTES: usize = 4;
@@ -85,7 +85,7 @@ impl<'a> Block<'a> {
         usize::from(u16::from_le_bytes([self.0[at], self.0[at + 1]]))
     }
 
-    fn prefix(self) -> &'a [u8] {
+    pub(super) fn prefix(self) -> &'a [u8] {
         &self.0[HEADER_BYTES..HEADER_BYTES + self.u16(2)]
     }
 
@@ -144,29 +144,41 @@ impl<'a> Block<'a> {
     /// A copy of this block with this content for the key. `Ok(at)` replaces the entry at `at`, `Err(at)` inserts one
     /// there.
     ///
-    /// The result is the same as that of [`pack`], with less work. `None` if the new block would need another prefix.
+    /// The result has the same entries as that of [`pack`], with less work. `None` if the new block would need another
+    /// prefix.
     pub(super) fn with(self, place: Result<usize, usize>, key: &[u8], content: &[u8]) -> Option<Arc<[u8]>> {
         let suffix = key.strip_prefix(self.prefix()).filter(|_| self.len() > 1)?;
-        let (at, replaced) = place.map_or_else(|at| (at, 0), |at| (at, 1));
+        let mut entry = Vec::with_capacity(OVERHEAD_BYTES + suffix.len() + content.len());
+        put_entry(&mut entry, suffix.len(), |out| out.extend_from_slice(suffix), content);
+        Some(self.splice(place.map_or_else(|at| at..at, |at| at..at + 1), Some(&entry)))
+    }
+
+    /// A copy of this block without the entry at `at`. The block must have another entry.
+    pub(super) fn without(self, at: usize) -> Arc<[u8]> {
+        self.splice(at..at + 1, None)
+    }
+
+    /// A copy of this block in which an encoded entry, or nothing, replaces the entries at these positions.
+    fn splice(self, replaced: Range<usize>, entry: Option<&[u8]>) -> Arc<[u8]> {
+        work::spend_on(self.bytes() / 4);
         let ends = HEADER_BYTES + self.u16(2);
         let entries = &self.0[ends + 2 * self.len()..];
         let end = |count: usize| count.checked_sub(1).map_or(0, |last| self.u16(ends + 2 * last));
-        let (begin, rest) = (end(at), end(at + replaced));
-        let mut entry = Vec::with_capacity(OVERHEAD_BYTES + suffix.len() + content.len());
-        put_entry(&mut entry, suffix.len(), |out| out.extend_from_slice(suffix), content);
-        let count = self.len() + 1 - replaced;
-        let mut out = Vec::with_capacity(self.bytes() + 2 + entry.len());
+        let (begin, rest, new) = (end(replaced.start), end(replaced.end), entry.unwrap_or_default());
+        let count = self.len() + usize::from(entry.is_some()) - replaced.len();
+        let mut out = Vec::with_capacity(self.bytes() + 2 + new.len());
         out.extend_from_slice(&u16_of(count).to_le_bytes());
-        out.extend_from_slice(&self.0[2..ends + 2 * at]);
-        out.extend_from_slice(&u16_of(begin + entry.len()).to_le_bytes());
-        for later in at + replaced..self.len() {
-            let end = end(later + 1) - rest + begin + entry.len();
-            out.extend_from_slice(&u16_of(end).to_le_bytes());
+        out.extend_from_slice(&self.0[2..ends + 2 * replaced.start]);
+        if entry.is_some() {
+            out.extend_from_slice(&u16_of(begin + new.len()).to_le_bytes());
         }
-        for part in [&entries[..begin], &entry, &entries[rest..]] {
+        for later in replaced.end..self.len() {
+            out.extend_from_slice(&u16_of(end(later + 1) - rest + begin + new.len()).to_le_bytes());
+        }
+        for part in [&entries[..begin], new, &entries[rest..]] {
             out.extend_from_slice(part);
         }
-        Some(out.into())
+        out.into()
     }
 }
 
@@ -191,9 +203,10 @@ pub(super) fn common(entries: &[Entry<'_>]) -> usize {
 
 /// Makes a block of these entries. They must ascend by key, and there must be at least one.
 pub(super) fn pack(entries: &[Entry<'_>]) -> Arc<[u8]> {
-    simulated_steps::spend(entries.len() as u64 / 8);
     let (first, common) = (&entries[0], common(entries));
-    let mut out = Vec::with_capacity(most_bytes(entries));
+    let bytes = HEADER_BYTES + common + entries_bytes(entries, common);
+    work::spend((entries.len() / 8 + bytes / work::BYTES_PER_STEP) as u64);
+    let mut out = Vec::with_capacity(bytes);
     out.extend_from_slice(&u16_of(entries.len()).to_le_bytes());
     out.extend_from_slice(&u16_of(common).to_le_bytes());
     out.extend(first.bytes().take(common));
@@ -209,14 +222,13 @@ pub(super) fn pack(entries: &[Entry<'_>]) -> Arc<[u8]> {
     out.into()
 }
 
-/// Upper bound for the size of a block with these entries. Bytes.
-pub(super) fn most_bytes(entries: &[Entry<'_>]) -> usize {
-    let each = entries.iter().map(|entry| OVERHEAD_BYTES + entry.key_bytes() + entry.content.len());
-    HEADER_BYTES + each.sum::<usize>()
+/// The exact size of these entries in a block with a prefix of `common` bytes.
+pub(super) fn entries_bytes(entries: &[Entry<'_>], common: usize) -> usize {
+    entries.iter().map(|entry| entry.bytes_without(common)).sum()
 }
 
 fn u16_of(length: usize) -> u16 {
-    u16::try_from(length).expect("keys and their contents are bounded, and a block is split in time")
+    u16::try_from(length).expect("`Packed` measures the entries of a block before it packs them")
 }
 
 #[cfg(test)]
@@ -247,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn a_block_with_another_entry_is_as_if_packed() {
+    fn a_block_with_one_entry_more_or_less_is_as_if_packed() {
         let long = [&b"pods/"[..], &[b'x'; 300]].concat();
         let keys: [&[u8]; 5] = [b"pods/a", b"pods/ab", b"pods/b", b"pods/c", &long];
         let entries: Vec<_> = keys.iter().map(|key| Entry::new(key, b"content")).collect();
@@ -257,6 +269,7 @@ mod tests {
             others.remove(at);
             let without = pack(&others);
             assert_eq!(Block::new(&without).with(Err(at), key, b"content").unwrap(), all);
+            assert_eq!(Block::new(&all).without(at), without);
             let mut changed = entries.clone();
             changed[at].content = b"other";
             assert_eq!(Block::new(&all).with(Ok(at), key, b"other").unwrap(), pack(&changed));

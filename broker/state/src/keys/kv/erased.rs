@@ -5,13 +5,12 @@
 //! entry of the log then moves a slice of them to `past`. Readers find the same versions and deletions, whichever of
 //! the two holds them.
 
+use bytes::Bytes;
 use sequor_client::protocol::Revision;
 
 use super::packed::Packed;
 use crate::tally::Tally;
 
-/// If a deletion takes more keys than this, they go to `past` in slices. Count.
-pub(super) const KEYS_AT_ONCE_MAX: usize = 1024;
 /// Keys that each entry of the log moves to `past`. If several deletions wait, it moves more, up to the maximum.
 /// Count.
 const SLICE: usize = 256;
@@ -24,9 +23,23 @@ pub(super) struct Erased {
     pub(super) at: Revision,
     /// The keys that `past` does not hold yet, with their last versions.
     pub(super) keys: Packed,
+    /// The first and the last key of the deletion.
+    bounds: [Bytes; 2],
 }
 
 impl Erased {
+    pub(super) fn new(at: Revision, keys: Packed) -> Self {
+        let ends = [keys.range(&[], None).next(), keys.range(&[], None).next_back()];
+        let bounds = ends.map(|entry| entry.map(|entry| entry.key().into()).unwrap_or_default());
+        Self { at, keys, bounds }
+    }
+
+    /// The encoded last version of a key. Each write of a new key asks all deletions, so this compares the bounds first.
+    pub(super) fn get(&self, key: &[u8]) -> Option<&[u8]> {
+        let [first, last] = &self.bounds;
+        (&first[..]..=&last[..]).contains(&key).then(|| self.keys.get(key))?
+    }
+
     /// Takes out the next keys that go to `past`, while so many other deletions wait.
     pub(super) fn take_slice(&mut self, others: usize) -> Packed {
         let slice = (SLICE * (others + 1)).min(SLICE_MAX);

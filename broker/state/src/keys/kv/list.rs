@@ -8,7 +8,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use imbl::Vector;
 
-use crate::simulated_steps;
+use crate::work;
 
 /// Items in a block. Count.
 const BLOCK_ITEMS: u64 = 64;
@@ -68,7 +68,7 @@ impl List {
         if !(self.first..self.next).contains(&number) {
             return None;
         }
-        simulated_steps::spend(1);
+        work::spend(1);
         let (block, at) = place(number);
         items(&self.blocks[block - place(self.first).0]).nth(at)
     }
@@ -76,7 +76,7 @@ impl List {
     /// All items with their numbers.
     pub(super) fn iter(&self) -> impl Iterator<Item = (u64, &[u8])> {
         let items = self.blocks.iter().flat_map(|block| items(block)).skip(place(self.first).1);
-        (self.first..).zip(items.inspect(|_| simulated_steps::spend(1)))
+        (self.first..).zip(items.inspect(|_| work::spend(1)))
     }
 
     /// Forgets the items before this number.

@@ -31,11 +31,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use imbl::{OrdMap, Vector};
+use sequor_client::protocol::limits::BULK_DELETION_KEYS;
 use sequor_client::protocol::{Keys, ProducerId, RULES, Refusal, Revision};
 use sequor_wal::Index;
 use serde::{Deserialize, Serialize};
 
-use self::erased::{Erased, KEYS_AT_ONCE_MAX};
+use self::erased::Erased;
 use self::list::List;
 use self::merged::{Merged, Source};
 use self::packed::Packed;
@@ -84,7 +85,7 @@ impl Written {
         match self {
             Self::Put { .. } => 1,
             Self::Delete { count, .. } => {
-                usize::try_from(*count).ok().filter(|count| *count <= KEYS_AT_ONCE_MAX).unwrap_or(1)
+                usize::try_from(*count).ok().filter(|count| *count <= BULK_DELETION_KEYS).unwrap_or(1)
             }
         }
     }
@@ -127,6 +128,15 @@ pub struct Kv {
     /// What the keys take that clients with a limit may write.
     sizes: Sizes,
     tally: Tally,
+}
+
+/// The intervals that a transaction deletes.
+#[derive(Debug, Default)]
+pub(crate) struct DeletedIntervals<'a> {
+    /// The union of the intervals with few keys. So a key in several of them is copied only once.
+    pub(crate) key_by_key: KeyRanges,
+    /// The first key and the end of each interval that is deleted as a whole: see `erased.rs`.
+    pub(crate) bulk: Vec<(&'a [u8], Option<&'a [u8]>)>,
 }
 
 /// The newest that the view has of a key.
@@ -220,7 +230,7 @@ impl Kv {
     fn newest(&self, key: &[u8]) -> Option<Newest<'_>> {
         let live = || self.live.get(key).map(|live| Newest::Live(Version::decode(live)));
         let erased = || {
-            let at_and_last = self.erased.iter().find_map(|erased| Some((erased.at, erased.keys.get(key)?)));
+            let at_and_last = self.erased.iter().find_map(|erased| Some((erased.at, erased.get(key)?)));
             at_and_last.map(|(at, last)| Newest::Erased(Version::decode(last), at))
         };
         live().or_else(erased).or_else(|| self.past.trail(key).map(Newest::Deleted))
@@ -284,7 +294,7 @@ impl Kv {
         let live = self.live.range(from, until);
         let live = live.map(|entry| (entry.key(), Newest::Live(Version::decode(entry.content))));
         let deleted = self.past.deleted(from, until).map(|(key, trail)| (key, Newest::Deleted(trail)));
-        let erased = self.erased.iter().map(|Erased { at, keys }| {
+        let erased = self.erased.iter().map(|Erased { at, keys, .. }| {
             let last = |content| Newest::Erased(Version::decode(content), *at);
             directed(keys.range(from, until).map(move |entry| (entry.key(), last(entry.content))), descending)
         });
@@ -353,8 +363,9 @@ impl Kv {
         self.revision = self.revision.plus(1);
         let mut begin = 0;
         let most = if sequor_wal::bugs::is_planted("half-transaction") { 1 } else { usize::MAX };
-        let (mut changes, mut many) = (Vec::with_capacity(written.len()), Vec::new());
-        for written in written.iter().take(most) {
+        let written = &written[..written.len().min(most)];
+        let mut changes = Vec::with_capacity(written.len());
+        for written in written {
             match written {
                 Written::Put { key, bytes, created, version, lease } => {
                     let end = begin + *bytes as usize;
@@ -372,23 +383,42 @@ impl Kv {
                     begin = end;
                 }
                 Written::Delete { keys: Keys::One(key), .. } => changes.push((key.clone(), None)),
-                Written::Delete { keys: Keys::Between { from, until }, .. } => {
-                    let until = until.as_deref();
-                    match self.live.count(from, until) > KEYS_AT_ONCE_MAX {
-                        true => many.push((from, until)),
-                        false => {
-                            let keys = self.live.range(from, until).map(|entry| Bytes::from(entry.key()));
-                            changes.extend(keys.map(|key| (key, None)));
-                        }
-                    }
-                }
+                Written::Delete { keys: Keys::Between { .. }, .. } => {}
             }
         }
+        let DeletedIntervals { key_by_key, bulk } = self.deleted_intervals(written);
+        changes.extend(self.keys_within(&key_by_key).map(|key| (key.into(), None)));
         self.change(changes);
-        many.into_iter().for_each(|(from, until)| self.erase(from, until));
+        bulk.into_iter().for_each(|(from, until)| self.erase(from, until));
         if written.iter().any(Written::changes_rules) {
             self.read_rules();
         }
+    }
+
+    /// How [`Self::absorb`] deletes the intervals among these writes.
+    pub(crate) fn deleted_intervals<'a>(&self, written: &'a [Written]) -> DeletedIntervals<'a> {
+        let mut intervals = DeletedIntervals::default();
+        for written in written {
+            let Written::Delete { keys: Keys::Between { from, until }, .. } = written else { continue };
+            match self.live.has_more_than(BULK_DELETION_KEYS, from, until.as_deref()) {
+                true => intervals.bulk.push((from, until.as_deref())),
+                false => intervals.key_by_key.add(from, until.as_ref()),
+            }
+        }
+        intervals
+    }
+
+    /// The current keys in these ranges, ascending.
+    pub(crate) fn keys_within(&self, ranges: &KeyRanges) -> impl Iterator<Item = Vec<u8>> {
+        let entries =
+            ranges.iter().flat_map(|(from, until)| self.live.range(from, until.map(|until| &until[..])));
+        entries.map(|entry| entry.key())
+    }
+
+    /// Number of bulk deletions whose keys still have to move to the history. Each entry of the log moves some keys.
+    #[must_use]
+    pub fn pending_bulk_deletions(&self) -> usize {
+        self.erased.len()
     }
 
     fn read_rules(&mut self) {
@@ -447,7 +477,7 @@ impl Kv {
         let keys = self.live.take(from, until);
         if keys.len() > 0 {
             self.sizes.subtract_all(&keys);
-            let erased = Erased { at: self.revision, keys };
+            let erased = Erased::new(self.revision, keys);
             self.tally += erased.tally();
             self.erased.push_back(erased);
         }
@@ -474,7 +504,7 @@ impl Kv {
     /// The trail of a key that is erased, and exists again from now on. Its last version moves to `past`.
     fn revive_erased(&mut self, key: &[u8]) -> Option<Trail> {
         let found = self.erased.iter().enumerate();
-        let mut found = found.filter_map(|(at, erased)| Some((at, erased.keys.get(key)?.to_vec())));
+        let mut found = found.filter_map(|(at, erased)| Some((at, erased.get(key)?.to_vec())));
         let (at, version) = found.next()?;
         drop(found);
         let (mut erased, version) = (self.erased.remove(at), Version::decode(&version));
@@ -550,9 +580,13 @@ impl Kv {
         self.attached.remove(&attachment(lease, key));
     }
 
-    /// The keys that the end of a session deletes, in their order.
-    pub(crate) fn attached_to(&self, session: ProducerId) -> impl Iterator<Item = Bytes> {
-        let (begin, end) = (attachment(session, &[]), attachment(session.plus(1), &[]));
+    /// The keys that the end of a session deletes, in their order, from the key `from` on.
+    pub(crate) fn attached_to(
+        &self,
+        session: ProducerId,
+        from: &[u8],
+    ) -> impl Iterator<Item = Bytes> + use<'_> {
+        let (begin, end) = (attachment(session, from), attachment(session.plus(1), &[]));
         let all = self.attached.range(&begin, Some(&end));
         let all = all.map(|entry| Bytes::from(entry.key()).slice(size_of::<u64>()..));
         all.filter(move |key| {
@@ -560,12 +594,10 @@ impl Kv {
         })
     }
 
-    /// How much the end of a session will write for its keys. Bytes.
-    pub(crate) fn load(&self, session: ProducerId) -> usize {
-        match self.erased.is_empty() {
-            true => self.loads.get(&session).copied().unwrap_or_default(),
-            false => self.attached_to(session).map(|key| load_of(&key)).sum(),
-        }
+    /// The most that the end of a session will write for its keys, in bytes. It includes the keys of pending bulk
+    /// deletions.
+    pub(crate) fn load_max(&self, session: ProducerId) -> usize {
+        self.loads.get(&session).copied().unwrap_or_default()
     }
 
     /// Compacts the view up to a revision, which must exist.
@@ -646,8 +678,8 @@ impl Kv {
         (image, all)
     }
 
-    /// The same view, with a hash and sizes that are computed again from all items.
-    pub(crate) fn counted_again(&self) -> Self {
+    /// The same view, with a hash and sizes that are computed again from its keys.
+    fn counted_again(&self) -> Self {
         let mut tally = Tally::default();
         for entry in self.live.range(&[], None) {
             tally += Version::decode(entry.content).tally(&entry.key());
@@ -660,7 +692,7 @@ impl Kv {
         }
         let sizes =
             Sizes::of(self.access.limited_keys().map(|(_, keys, _)| keys), &self.live, &Sizes::default());
-        Self { tally, sizes, past: self.past.counted_again(), ..self.clone() }
+        Self { tally, sizes, ..self.clone() }
     }
 
     /// Reads the view from a checkpoint. `None` if the blocks have other lengths.
@@ -673,10 +705,8 @@ impl Kv {
         let live = Packed::from_blocks(take(live)?);
         let past = List::from_blocks(take(past)?, past_numbers);
         let past = Past::of_parts(past, Packed::from_blocks(take(deleted)?));
-        let erased = erased.into_iter().map(|(at, keys)| {
-            let keys = Packed::from_blocks(take(keys)?);
-            Some(Erased { at, keys })
-        });
+        let erased =
+            erased.into_iter().map(|(at, keys)| Some(Erased::new(at, Packed::from_blocks(take(keys)?))));
         let erased = erased.collect::<Option<_>>()?;
         if !blocks.is_empty() {
             return None;

@@ -3,8 +3,11 @@
 //!
 //! A persistent map with one node for each key takes 110 to 150 bytes for each key, however short the key is. Here
 //! the persistent map holds blocks (`block.rs`), and a block holds about sixty keys. This takes 25 to 30 bytes for
-//! each key, in addition to the content. A clone is still O(1). A write makes one new block, of at most
+//! each key, in addition to the content. A clone is still O(1). A write makes one new block, of about
 //! [`BLOCK_BYTES_MAX`].
+//!
+//! A block stores the common prefix of its keys only once. One key without that prefix can make it hundreds of times
+//! larger. So this file measures entries with the prefix that they will have, before it packs them.
 
 use std::ops::Bound;
 use std::sync::Arc;
@@ -13,15 +16,17 @@ use bytes::Bytes;
 use imbl::OrdMap;
 use smallvec::SmallVec;
 
-use crate::simulated_steps;
+use crate::work;
 
-use super::block::{Block, Entry, HEADER_BYTES, common, most_bytes, pack};
+use super::block::{Block, Entry, HEADER_BYTES, common, entries_bytes, pack};
 
-/// Maximum size of a block, unless it holds a single entry that is larger. With the counters of its `Arc`, a full block
-/// is as large as a size class of usual allocators. Bytes.
+/// Maximum size of a block, unless it holds a single larger entry or has a long prefix: see [`capacity`]. With the
+/// counters of its `Arc`, a full block is as large as a size class of usual allocators. Bytes.
 const BLOCK_BYTES_MAX: usize = 2032;
 /// A block below this size is merged with a neighbour, if the merged block still has room to grow. Bytes.
 const BLOCK_BYTES_MIN: usize = BLOCK_BYTES_MAX / 4;
+/// Number of blocks whose keys take one step to count.
+const BLOCKS_COUNTED_PER_STEP: usize = 16;
 
 /// Separates a block from the one before it: the first bytes of its keys, as many as are needed. A short separator
 /// needs no allocation of its own, so it is cheap to copy with its node of the map.
@@ -34,6 +39,7 @@ type Separator = SmallVec<[u8; 64]>;
 /// 2. A key lies in the block with the last separator that is not above the key.
 /// 3. No block is empty.
 /// 4. `len` is the number of keys.
+/// 5. The entries of a new block with several keys do not exceed its [`capacity`].
 #[derive(Clone, Debug, Default)]
 pub(super) struct Packed {
     blocks: OrdMap<Separator, Arc<[u8]>>,
@@ -48,7 +54,7 @@ impl Packed {
 
     /// The content of a key.
     pub(super) fn get(&self, key: &[u8]) -> Option<&[u8]> {
-        simulated_steps::spend(1);
+        work::spend_on(key.len());
         let (_, block) = self.blocks.get_prev(key)?;
         let block = Block::new(block);
         block.find(key).ok().map(|at| block.entry(at).content)
@@ -56,7 +62,7 @@ impl Packed {
 
     /// Sets the content of a key, whether the key exists or not.
     pub(super) fn insert(&mut self, key: &[u8], content: &[u8]) {
-        simulated_steps::spend(1);
+        work::spend_on(key.len());
         let Some((separator, bytes)) = self.blocks.get_prev_mut(key) else {
             self.blocks.insert(Separator::new(), pack(&[Entry::new(key, content)]));
             self.len = 1;
@@ -74,8 +80,9 @@ impl Packed {
         }
         let block = Block::new(bytes);
         self.len += usize::from(at.is_err());
-        let fits = most_bytes_in(block, key, content) <= BLOCK_BYTES_MAX;
-        if let Some(block) = fits.then(|| block.with(at, key, content)).flatten() {
+        if let Some(block) = is_within_capacity(block).then(|| block.with(at, key, content)).flatten()
+            && is_within_capacity(Block::new(&block))
+        {
             *bytes = block;
             return;
         }
@@ -85,28 +92,36 @@ impl Packed {
             Ok(at) => entries[at].content = content,
             Err(at) => entries.insert(at, Entry::new(key, content)),
         }
-        if entries.len() == 1 || fits {
+        if entries.len() == 1 || fit(&entries, 0) {
             self.blocks.insert(separator, pack(&entries));
             return;
         }
-        // Keys often arrive in ascending order. So an entry at the end starts a new block, and the old block stays
-        // full.
-        let is_last = at == Err(entries.len() - 1);
-        let middle = if is_last { entries.len() - 1 } else { half(&entries) };
+        // Keys often arrive in order, and a key with another prefix is always the first or the last one. So such an
+        // entry starts a new block, and the old block stays full.
+        let middle = match at {
+            Err(0) => 1,
+            Err(at) if at == entries.len() - 1 => at,
+            _ => entries.len() / 2,
+        };
         let (lower, upper) = entries.split_at(middle);
-        self.blocks.insert(between(&lower[middle - 1].key(), &upper[0].key()), pack(upper));
-        self.blocks.insert(separator, pack(lower));
+        self.put_blocks(between(&lower[middle - 1].key(), &upper[0].key()), upper);
+        self.put_blocks(separator, lower);
     }
 
     /// Removes a key. False if the key was not there.
     pub(super) fn remove(&mut self, key: &[u8]) -> bool {
-        let Some((separator, bytes)) = self.blocks.get_prev(key) else { return false };
-        let (separator, bytes) = (separator.clone(), Arc::clone(bytes));
-        let block = Block::new(&bytes);
+        work::spend_on(key.len());
+        let Some((separator, bytes)) = self.blocks.get_prev_mut(key) else { return false };
+        let block = Block::new(bytes);
         let Ok(at) = block.find(key) else { return false };
-        let mut entries: Vec<_> = block.entries().collect();
-        entries.remove(at);
         self.len -= 1;
+        if block.len() > 1 && block.bytes() - block.prefix().len() >= BLOCK_BYTES_MIN {
+            *bytes = block.without(at);
+            return true;
+        }
+        let (separator, bytes) = (separator.clone(), Arc::clone(bytes));
+        let mut entries: Vec<_> = Block::new(&bytes).entries().collect();
+        entries.remove(at);
         self.store(separator, &entries);
         true
     }
@@ -152,15 +167,20 @@ impl Packed {
         self.store(separator, &entries);
     }
 
-    /// Stores entries in the place of a block. Makes several blocks of them, if there are too many for one.
+    /// Stores entries in the place of a block. Merges them with a neighbour if there are few.
     fn store(&mut self, separator: Separator, entries: &[Entry<'_>]) {
-        if entries.is_empty() || most_bytes(entries) < BLOCK_BYTES_MIN {
-            return self.join(separator, entries);
+        match entries_bytes(entries, common(entries)) {
+            bytes @ ..BLOCK_BYTES_MIN => self.join(separator, entries, bytes),
+            _ => self.put_blocks(separator, entries),
         }
+    }
+
+    /// Packs entries, at least one, into as many blocks as they need.
+    fn put_blocks(&mut self, separator: Separator, entries: &[Entry<'_>]) {
+        // A part of the entries has at least this prefix, so it is not larger than measured here.
         let common = common(entries);
-        let all: usize = entries.iter().map(|entry| entry.bytes_without(common)).sum();
-        let room = BLOCK_BYTES_MAX - BLOCK_BYTES_MIN.min(HEADER_BYTES + common);
-        let each = all.div_ceil(all.div_ceil(room));
+        let all = entries_bytes(entries, common);
+        let each = all.div_ceil(all.div_ceil(capacity(common)));
         let (mut rest, mut separator) = (entries, separator);
         while !rest.is_empty() {
             let mut bytes = 0;
@@ -211,13 +231,21 @@ impl Packed {
     pub(super) fn count(&self, from: &[u8], until: Option<&[u8]>) -> usize {
         let blocks = self.span(from, until).map(|(_, block)| Block::new(block));
         let (mut count, mut last) = (0, None);
-        for block in blocks {
+        for (number, block) in blocks.enumerate() {
+            work::spend((number % BLOCKS_COUNTED_PER_STEP == 0).into());
             count += match last.replace(block) {
                 None => block.len() - block.between(from, None).0,
                 Some(_) => block.len(),
             };
         }
         count - last.map_or(0, |last| last.len() - last.between(&[], until).1)
+    }
+
+    /// Whether there are more than `keys` keys from `from` up to, but not including, `until`. The work does not grow
+    /// with the size of the interval.
+    pub(super) fn has_more_than(&self, keys: usize, from: &[u8], until: Option<&[u8]>) -> bool {
+        // Only the first and the last block can be without such a key.
+        self.span(from, until).nth(keys + 2).is_some() || self.count(from, until) > keys
     }
 
     /// The blocks that can hold keys from `from` up to, but not including, `until`.
@@ -233,26 +261,43 @@ impl Packed {
         blocks.into_iter().flatten()
     }
 
-    /// Stores a block that has become small. Merges it with a neighbour, if both fit into one block.
-    fn join(&mut self, separator: Separator, entries: &[Entry<'_>]) {
+    /// Stores a block that has become small: its entries have this many bytes. Merges it with a neighbour, if the
+    /// merged block still has room to grow.
+    fn join(&mut self, separator: Separator, entries: &[Entry<'_>], bytes: usize) {
         let owned = |(separator, block): (&Separator, &Arc<[u8]>)| (separator.clone(), Arc::clone(block));
         let after = (Bound::Excluded(&separator[..]), Bound::Unbounded);
         let after = self.blocks.range::<_, [u8]>(after).next().map(owned);
         let before = (Bound::Unbounded, Bound::Excluded(&separator[..]));
         let before = self.blocks.range::<_, [u8]>(before).next_back().map(owned);
-        let fits = |block: &Arc<[u8]>| {
-            entries.is_empty() || block.len() + most_bytes(entries) <= BLOCK_BYTES_MAX - BLOCK_BYTES_MIN
+        if entries.is_empty() {
+            self.blocks.remove(&separator[..]);
+            // The first separator stays empty.
+            if let Some((upper, block)) = after.filter(|_| separator.is_empty()) {
+                self.blocks.remove(&upper[..]);
+                self.blocks.insert(separator, block);
+            }
+            return;
+        }
+        let merged = |neighbour: &[u8], is_after: bool| {
+            let neighbour = Block::new(neighbour);
+            // This saves the measuring in most cases.
+            if neighbour.bytes() - neighbour.prefix().len() + bytes > BLOCK_BYTES_MAX - BLOCK_BYTES_MIN {
+                return None;
+            }
+            let all: Vec<_> = match is_after {
+                true => entries.iter().copied().chain(neighbour.entries()).collect(),
+                false => neighbour.entries().chain(entries.iter().copied()).collect(),
+            };
+            fit(&all, BLOCK_BYTES_MIN).then(|| pack(&all))
         };
-        if let Some((upper, block)) = after.filter(|(_, block)| fits(block)) {
-            let all: Vec<_> = entries.iter().copied().chain(Block::new(&block).entries()).collect();
+        if let Some((upper, block)) = after.and_then(|(upper, block)| Some((upper, merged(&block, true)?))) {
             self.blocks.remove(&upper[..]);
-            self.blocks.insert(separator, pack(&all));
-        } else if let Some((lower, block)) = before.filter(|(_, block)| fits(block)) {
-            let all: Vec<_> = Block::new(&block).entries().chain(entries.iter().copied()).collect();
+            self.blocks.insert(separator, block);
+        } else if let Some((lower, block)) =
+            before.and_then(|(lower, block)| Some((lower, merged(&block, false)?)))
+        {
             self.blocks.remove(&separator[..]);
-            self.blocks.insert(lower, pack(&all));
-        } else if entries.is_empty() {
-            self.blocks.remove(&separator[..]);
+            self.blocks.insert(lower, block);
         } else {
             self.blocks.insert(separator, pack(entries));
         }
@@ -269,7 +314,7 @@ impl Packed {
         blocks.flat_map(move |(_, block)| {
             let block = Block::new(block);
             let (begin, end) = block.between(&from, until.as_deref());
-            (begin..end).map(move |at| block.entry(at)).inspect(|_| simulated_steps::spend(1))
+            (begin..end).map(move |at| block.entry(at)).inspect(|entry| work::spend_on(entry.key_bytes()))
         })
     }
 
@@ -294,20 +339,22 @@ impl Packed {
     }
 }
 
-/// Upper bound for the size of a block after one more entry. Bytes.
-fn most_bytes_in(block: Block<'_>, key: &[u8], content: &[u8]) -> usize {
-    block.bytes() + most_bytes(&[Entry::new(key, content)])
+/// The bytes that a block with a prefix of `common` bytes has for its entries. A long prefix counts only in part, so
+/// that such keys share blocks, too.
+fn capacity(common: usize) -> usize {
+    BLOCK_BYTES_MAX - BLOCK_BYTES_MIN.min(HEADER_BYTES + common)
 }
 
-/// Where to split the entries so that both parts are about equally large. Neither part is empty.
-fn half(entries: &[Entry<'_>]) -> usize {
-    let all = most_bytes(entries);
-    let mut before = 0;
-    let middle = entries.iter().position(|entry| {
-        before += most_bytes(std::slice::from_ref(entry));
-        before * 2 > all
-    });
-    middle.unwrap_or_default().clamp(1, entries.len() - 1)
+/// Whether these entries fit one block, with `spare` bytes left.
+fn fit(entries: &[Entry<'_>], spare: usize) -> bool {
+    let common = common(entries);
+    entries_bytes(entries, common) + spare <= capacity(common)
+}
+
+/// False for a block with a single large entry, and for an oversized block from the checkpoint of an earlier build.
+fn is_within_capacity(block: Block<'_>) -> bool {
+    let common = block.prefix().len();
+    block.bytes() - HEADER_BYTES - common <= capacity(common)
 }
 
 /// The shortest separator that is above `lower`, and not above `upper`.
@@ -334,7 +381,8 @@ mod tests {
         let few = prop::collection::vec(prop::sample::select(vec![0u8, b'a', b'b', 255]), 0..5);
         let many = (0..2000u32).prop_map(|n| format!("registry/pods/ns-{}/name-{n}", n % 7).into_bytes());
         let long = (0..9u8, 200..1000usize).prop_map(|(byte, length)| vec![byte; length]);
-        prop_oneof![1 => few, 9 => many, 1 => long]
+        let alike = (0..2u8, 0..400u16).prop_map(|(byte, n)| [&[byte; 4094][..], &n.to_be_bytes()].concat());
+        prop_oneof![1 => few, 9 => many, 1 => long, 4 => alike]
     }
 
     proptest! {
@@ -369,6 +417,8 @@ mod tests {
                 at_once.change(&changes);
             }
             for packed in [packed, again, at_once] {
+                let mut blocks = packed.blocks.values().map(|block| Block::new(block));
+                prop_assert!(blocks.all(|block| block.len() == 1 || is_within_capacity(block)));
                 for (from, until) in &bounds {
                     let found = all(packed.range(from, until.as_deref()));
                     let mut backwards = all(packed.range(from, until.as_deref()).rev());
@@ -380,6 +430,7 @@ mod tests {
                     prop_assert_eq!(&backwards, &expected);
                     prop_assert_eq!(packed.get(from), model.get(from).map(|content| &content[..]));
                     prop_assert_eq!(packed.count(from, until.as_deref()), expected.len());
+                    prop_assert_eq!(packed.has_more_than(3, from, until.as_deref()), expected.len() > 3);
                     let mut rest = packed.clone();
                     let taken = rest.take(from, until.as_deref());
                     prop_assert_eq!((taken.len(), rest.len()), (expected.len(), model.len() - expected.len()));
@@ -392,6 +443,33 @@ mod tests {
                 }
             }
         }
+    }
+
+    fn long_key(number: u16) -> Vec<u8> {
+        [&[b'x'; 500][..], &number.to_be_bytes()].concat()
+    }
+
+    #[test]
+    fn a_key_without_the_long_prefix_of_a_block_is_inserted_and_removed() {
+        for other in [&b"a"[..], b"y"] {
+            let mut packed = Packed::default();
+            (0..150).for_each(|number| packed.insert(&long_key(number), &[]));
+            packed.insert(other, &[]);
+            packed.insert(&[other, b"2"].concat(), &[]);
+            assert!(packed.remove(other), "the rest of its block is too large to merge");
+            assert_eq!((packed.range(&[], None).count(), packed.blocks().count()), (151, 2));
+        }
+    }
+
+    #[test]
+    fn an_oversized_block_of_an_earlier_build_is_split_by_the_next_write() {
+        let keys: Vec<_> = (0..129).map(long_key).chain([b"y".to_vec()]).collect();
+        let block = pack(&keys.iter().map(|key| Entry::new(key, &[])).collect::<Vec<_>>());
+        assert!(block.len() + 500 > u16::MAX.into());
+        let mut packed = Packed::from_blocks([Bytes::from_owner(block)]);
+        packed.insert(&long_key(200), &[]);
+        assert_eq!(packed.range(&[], None).count(), 131);
+        assert!(packed.blocks().all(|block| is_within_capacity(Block::new(&block))));
     }
 
     #[test]

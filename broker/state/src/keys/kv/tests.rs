@@ -49,6 +49,7 @@ fn check(kv: &Kv, model: &Model) {
     let Tally(tally) = kv.tally;
     let again = kv.counted_again();
     assert_eq!(tally, again.tally.0, "the hash is that of the items");
+    assert_eq!(kv.past.tally(), kv.past.counted_again().tally());
     assert_eq!(kv.sizes, again.sizes, "the sizes are those of the keys");
     let (from, until) = (key(700), key(3100));
     let some = Keys::between(from.clone(), until.clone());
@@ -191,7 +192,7 @@ fn a_key_that_was_deleted_among_many_has_its_history() {
     };
     put(&mut kv);
     kv.absorb(&[Written::Delete { keys: Keys::prefix("key/"), count: 2000 }], &[], 2, 0);
-    assert_eq!((kv.load(ProducerId(7)), kv.attached_to(ProducerId(7)).count()), (0, 0));
+    assert_eq!(kv.attached_to(ProducerId(7), &[]).count(), 0);
     put(&mut kv);
     let load = 2000 * load_of(&key(0));
     for entries in [0, 3, 9] {
@@ -207,7 +208,7 @@ fn a_key_that_was_deleted_among_many_has_its_history() {
             (history(None, 2), history(Some(Revision(3)), 9)),
             (vec![(4, true), (3, false)], vec![(2, true)])
         );
-        assert_eq!((kv.load(ProducerId(7)), kv.attached_to(ProducerId(7)).count()), (load, 2000));
+        assert_eq!((kv.load_max(ProducerId(7)), kv.attached_to(ProducerId(7), &[]).count()), (load, 2000));
     }
     assert!(kv.erased.is_empty(), "twelve entries have moved all of them");
 }

@@ -3,7 +3,10 @@
 //! The value itself stays in the log, and the version holds only its place. Short values are the exception: a version
 //! holds them itself. Examples are a counter, or the holder of a lock.
 
-use sequor_client::protocol::{ProducerId, Revision};
+use std::fmt::Debug;
+
+use bytes::Bytes;
+use sequor_client::protocol::{ProducerId, Refusal, Revision};
 use sequor_wal::Index;
 use serde::{Deserialize, Serialize};
 
@@ -82,6 +85,32 @@ pub struct Place {
     /// CRC-32 of the value. A broker reads the value without the rest of the entry, so the entry's checksum cannot
     /// protect it.
     pub crc: u32,
+}
+
+/// Values that lie in the log.
+pub trait Values: Debug {
+    /// The value at this place.
+    ///
+    /// # Errors
+    /// [`Refusal::LogUnreadable`]: the broker must stop.
+    fn value(&self, place: Place) -> Result<Bytes, Refusal>;
+
+    /// Receives the steps that a request has been charged: see `keys/budget.rs`.
+    fn looked_at(&self, _steps: usize) {}
+}
+
+/// None of them.
+impl Values for () {
+    fn value(&self, _: Place) -> Result<Bytes, Refusal> {
+        Err(Refusal::Unavailable)
+    }
+}
+
+/// The data of all entries of a log, for a caller that has them in memory. The first item is empty.
+impl Values for Vec<Bytes> {
+    fn value(&self, Place { index, at, bytes, .. }: Place) -> Result<Bytes, Refusal> {
+        Ok(self[index as usize].slice(at as usize..(at + bytes) as usize))
+    }
 }
 
 impl<'a> Value<'a> {
