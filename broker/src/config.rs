@@ -71,6 +71,8 @@ const ELECTION_MS_MAX: u64 = 60_000;
 const HEARTBEATS_PER_ELECTION_MIN: u64 = 3;
 /// Highest allowed `connections_max`. Count.
 const CONNECTIONS_MAX: u32 = 100_000;
+/// The default of `connections_max`.
+const CONNECTIONS_DEFAULT: u32 = 1000;
 /// Highest allowed `checkpoint_entries`. Count.
 const CHECKPOINT_ENTRIES_MAX: u64 = 1 << 40;
 
@@ -284,7 +286,7 @@ impl Config {
             election_ms: layer.election_ms.unwrap_or(150),
             segment_bytes: layer.segment_bytes.unwrap_or(SEGMENT_BYTES),
             mtu: layer.mtu.unwrap_or(6500),
-            connections_max: layer.connections_max.unwrap_or(1000),
+            connections_max: layer.connections_max.unwrap_or(CONNECTIONS_DEFAULT),
             checkpoint_entries: layer.checkpoint_entries.unwrap_or(100_000),
             keep_bytes: layer.keep_bytes,
             keep_hours: layer.keep_hours,

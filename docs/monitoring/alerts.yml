@@ -35,6 +35,21 @@ groups:
           summary: The broker {{ $labels.instance }} has no room for its log.
           description: As leader it refuses writes. Make room on its disk, or raise the limit of open files. It goes on by itself.
 
+      - alert: SequorOperationPanicked
+        expr: sequor_operation_panics_total > 0
+        labels: { severity: critical }
+        annotations:
+          summary: An operation has panicked in the broker {{ $labels.instance }}.
+          description: This is a bug in sequor. The operation has changed nothing. `sequor check` and the log name it.
+
+      - alert: SequorCheckpointFails
+        expr: sequor_checkpoint_failing == 1
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: The broker {{ $labels.instance }} cannot write a checkpoint.
+          description: It cannot free its log meanwhile. `sequor check` gives the reason.
+
       - alert: SequorDiskNearlyFull
         expr: sequor_disk_free_bytes / sequor_disk_size_bytes < 0.1
         for: 10m

@@ -19,6 +19,7 @@ mod interruption;
 mod job;
 mod kills;
 mod kv;
+mod limits;
 mod locks;
 mod made;
 mod main_job;

@@ -357,7 +357,7 @@ fn a_monitor_is_told_why_a_broker_is_turned_away() {
 fn panics_in_a_request_and_in_a_lease_expiry_stop_no_broker_and_make_check_critical() {
     let mut cluster = Cluster::make("127.0.0.1");
     cluster.inject_bug("operation-panics");
-    let cluster = launch_watched(cluster);
+    let mut cluster = launch_watched(cluster);
     let (exit, _, said) = cluster.feed(&["kv", "put", "panic/put", "v"], b"");
     assert!(exit == 1 && said.contains("internal error"), "{exit}: {said}");
     cluster.ok(&["kv", "put", "panic/delete", "v", "--ttl", "1s"]);
@@ -376,4 +376,10 @@ fn panics_in_a_request_and_in_a_lease_expiry_stop_no_broker_and_make_check_criti
         ((0..3).map(count).sum::<f64>() >= 2.0).then_some(())
     });
     assert!(cluster.logs().contains(r#""operation":"LeaseExpiry""#), "{}", cluster.logs());
+
+    // `check` says that a restart resets the count. A build without the bug ends the lease.
+    cluster.inject_bug("none");
+    cluster.restart_all([0, 1, 2]);
+    wait_for("the lease to end", || (code(&cluster.run(&["kv", "get", "panic/delete"])) == 3).then_some(()));
+    assert!(!printed(&cluster.run(&["check"])).contains("panic"));
 }

@@ -59,6 +59,9 @@ pub struct Member {
     pub certificate: [u8; 32],
 }
 
+/// The default of [`Settings::producers_max`].
+const PRODUCERS_MAX: u64 = 1_000_000;
+
 /// Settings that must be equal on every broker of the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Settings {
@@ -71,7 +74,7 @@ pub struct Settings {
 
 impl Default for Settings {
     fn default() -> Self {
-        Self { level: LEVEL, producers_max: 1_000_000 }
+        Self { level: LEVEL, producers_max: PRODUCERS_MAX }
     }
 }
 
