@@ -444,5 +444,5 @@ fn network(config: &Config) -> Result<Network, ConnectError> {
         return Ok(Network::Carried(Arc::clone(carrier)));
     }
     let credentials = Credentials::load(&config.tls)?;
-    Ok(Network::Quic(Box::new(Endpoints::new(credentials, config.mtu))))
+    Ok(Network::Quic(Box::new(Endpoints::new(credentials, config.mtu, config.dev_dir.clone()))))
 }

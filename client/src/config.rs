@@ -25,7 +25,7 @@ use serde::Deserialize;
 use thiserror::Error;
 
 use crate::{
-    network::{address::Address, transport::MTU},
+    network::{address::Address, dev_dir, transport::MTU},
     protocol::{
         BrokerId, ClusterId, Member,
         limits::{BATCH_BYTES_MAX, BATCH_RECORDS_MAX, IN_FLIGHT_BATCHES_MAX, MEMBERS_MAX},
@@ -61,6 +61,9 @@ pub struct Config {
     /// For whom the client asks, if not for itself: its rules count then. The client's own certificate needs the rule
     /// `impersonate` for that name.
     pub impersonates: Option<String>,
+    /// The directory of the cluster, if `sequor dev` runs it. The client rejects brokers that run from a copy of that
+    /// directory: see [`LinkError::OtherCopy`](crate::LinkError::OtherCopy). [`Config::load`] sets it.
+    pub dev_dir: Option<PathBuf>,
     /// Carries the frames to the brokers instead of QUIC. The client then ignores its certificates.
     #[cfg(feature = "carrier")]
     #[doc(hidden)]
@@ -179,7 +182,7 @@ impl Config {
         let path = path.as_ref();
         let text = fs::read_to_string(path)
             .map_err(|source| ConfigError::Read { path: path.to_path_buf(), source })?;
-        Self::parse(path, &text)
+        Ok(Self { dev_dir: dev_dir::of_context(path), ..Self::parse(path, &text)? })
     }
 
     /// Parses the text of a context file. `path` is the location of the file.
@@ -219,6 +222,7 @@ impl Config {
             batch_bytes: BATCH_BYTES_MAX,
             mtu: MTU,
             impersonates: None,
+            dev_dir: None,
             #[cfg(feature = "carrier")]
             carrier: None,
         }

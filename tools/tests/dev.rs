@@ -137,6 +137,61 @@ fn what_was_appended_beside_it_is_there_the_next_time() {
     assert_eq!(again.end(interrupt()), Some(0));
 }
 
+/// Runs `cp -r project other`.
+fn copy(project: &Path, other: &Path) {
+    assert!(Command::new("cp").arg("-r").args([project, other]).status().unwrap().success());
+}
+
+/// Checks that a write in `here` is rejected because another copy runs. Returns the error message.
+fn rejected_as_a_copy(here: &Path) -> String {
+    let output = sequor().current_dir(here).args(["kv", "put", "k", "v"]).output().unwrap();
+    let message = String::from_utf8(output.stderr).unwrap();
+    assert!(!output.status.success() && message.contains("runs from another copy of"), "{message}");
+    message
+}
+
+#[test]
+fn a_copied_project_folder_never_writes_to_the_cluster_of_the_other_copy() {
+    let place = tempfile::tempdir().unwrap();
+    let [project, other] = ["project", "other"].map(|name| place.path().join(name));
+    fs::create_dir(&project).unwrap();
+    let original = Dev::start(&project, &["--brokers", "1", "--listen", &free_ports().to_string()]);
+    append(&project, "a\n");
+    copy(&project, &other);
+
+    let message = rejected_as_a_copy(&other);
+    assert!(message.contains("`sequor dev --stop` in the other folder, then `sequor dev`"), "{message}");
+    beside(&project, &["dev", "--stop"], "");
+    drop(original);
+    let copied = Dev::start(&other, &[]);
+    append(&other, "a\nb\n");
+
+    // Now the original is the folder that must not reach the running cluster.
+    let (message, dir) = (rejected_as_a_copy(&project), project.join("sequor-dev").canonicalize().unwrap());
+    assert!(message.contains(&format!("delete {}, then", dir.display())), "{message}");
+    assert!(message.contains("`sequor dev --listen "), "{message}");
+    fs::remove_dir_all(dir).unwrap();
+    let empty = Dev::start(&project, &["--brokers", "1", "--listen", &free_ports().to_string()]);
+    append(&project, "c\n");
+    assert_eq!((&*tail(&project), &*tail(&other)), ("c\n", "a\nb\n"));
+    drop((copied, empty));
+}
+
+#[test]
+fn a_moved_or_symlinked_project_folder_keeps_its_cluster() {
+    let place = tempfile::tempdir().unwrap();
+    let [project, moved, linked] = ["project", "moved", "linked"].map(|name| place.path().join(name));
+    [&project, &linked].into_iter().try_for_each(fs::create_dir).unwrap();
+    let _running = Dev::start(&project, &["--brokers", "1", "--listen", &free_ports().to_string()]);
+    fs::rename(&project, &moved).unwrap();
+    append(&moved, "a\n");
+    std::os::unix::fs::symlink(moved.join("sequor-dev"), linked.join("sequor-dev")).unwrap();
+    assert_eq!(tail(&linked), "a\n");
+    // A copy at the original path is still a copy.
+    copy(&moved, &project);
+    rejected_as_a_copy(&project);
+}
+
 #[test]
 fn what_was_acknowledged_survives_its_death() {
     let place = tempfile::tempdir().unwrap();

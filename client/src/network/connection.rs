@@ -16,6 +16,7 @@ use std::{
     future::pending,
     io,
     net::{Ipv4Addr, Ipv6Addr, SocketAddr},
+    path::PathBuf,
     sync::{Arc, Mutex, PoisonError},
 };
 
@@ -34,6 +35,7 @@ use crate::{
     network::{
         address::{self, Address, Resolver},
         credentials::{Credentials, LOOKED_EVERY, Set},
+        dev_dir,
         tls::server_name,
         transport::{self, Profile},
         trouble::LinkError,
@@ -151,15 +153,16 @@ impl Network {
 pub(crate) struct Endpoints {
     credentials: Arc<Credentials>,
     mtu: u16,
+    dev_dir: Option<PathBuf>,
     resolver: Resolver,
     v4: Mutex<Option<Endpoint>>,
     v6: Mutex<Option<Endpoint>>,
 }
 
 impl Endpoints {
-    pub(crate) fn new(credentials: Credentials, mtu: u16) -> Self {
+    pub(crate) fn new(credentials: Credentials, mtu: u16, dev_dir: Option<PathBuf>) -> Self {
         let (resolver, v4, v6) = Default::default();
-        Self { credentials: Arc::new(credentials), mtu, resolver, v4, v6 }
+        Self { credentials: Arc::new(credentials), mtu, dev_dir, resolver, v4, v6 }
     }
 
     fn endpoint(&self, address: SocketAddr) -> io::Result<Endpoint> {
@@ -222,6 +225,9 @@ impl Dial {
     async fn serve(self, endpoints: &Endpoints) -> Result<Infallible, LinkError> {
         let set = endpoints.credentials.read().await;
         let (connection, control, answers, hello) = self.greet(endpoints, &set).await?;
+        if let Some(dir) = &endpoints.dev_dir {
+            dev_dir::check(dir, self.broker, &self.address)?;
+        }
         let since = UnixTime::now();
         let (mut requests, recv) = connection.open_bi().await?;
         requests.write_chunk(Bytes::from_static(&[StreamKind::Requests as u8])).await?;

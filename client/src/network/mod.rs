@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `driver.rs`, `command.rs` | the task behind a client, and what handles say to it |
 //! | `address.rs`, `transport.rs`, `connection.rs` | one connection of QUIC |
-//! | `crypto.rs`, `credentials.rs`, `tls.rs` | who is at each end |
+//! | `crypto.rs`, `credentials.rs`, `tls.rs`, `dev_dir.rs` | who is at each end |
 //! | `close.rs`, `flaw.rs`, `trouble.rs` | why there is no connection |
 //! | `carrier.rs` | another way than QUIC, into a cluster in virtual time |
 
@@ -17,6 +17,7 @@ pub(crate) mod command;
 pub(crate) mod connection;
 pub(crate) mod credentials;
 pub mod crypto;
+pub(crate) mod dev_dir;
 pub(crate) mod driver;
 pub mod flaw;
 pub(crate) mod tls;

@@ -7,6 +7,7 @@
 //! |---|---|---|---|
 //! | this client | the broker's authority is unknown | another cluster answers there | no |
 //! | this client | the name is another's | another broker answers there | no |
+//! | this client | the broker's data directory is unlocked | another copy of a `dev` cluster answers there | no |
 //! | either | a certificate that is not valid yet | a clock is wrong, and may be set soon | yes |
 //! | either | no protocol in common | it is no broker, or speaks a newer version | no |
 //! | the broker | the client's certificate | it has expired, or another flaw ([`Flaw`]) | no |
@@ -93,6 +94,19 @@ pub enum LinkError {
         cluster: ClusterId,
         /// What is wrong with its certificate.
         source: ConnectionError,
+    },
+    /// The directory of this `sequor dev` cluster was copied, and the broker runs from the other copy.
+    #[error(
+        "the cluster at {address} runs from another copy of {0}: was the project folder copied? To use the data of \
+         this copy, run `sequor dev --stop` in the other folder, then `sequor dev` in this one. To run both at once, \
+         delete {0}, then create an empty cluster on free ports: `sequor dev --listen 127.0.0.1:7500`",
+        .dir.display()
+    )]
+    OtherCopy {
+        /// The address of the broker.
+        address: String,
+        /// The directory of the context file.
+        dir: PathBuf,
     },
     /// Another broker of the cluster answers there.
     #[error("it is not broker {broker} that answers at {address}: are two addresses exchanged?")]
@@ -256,6 +270,7 @@ impl LinkError {
             | Self::Certificate { flaw: Some(Flaw::NotYetValid), .. } => Outlook::Open,
             Self::Address(_)
             | Self::OtherCluster { .. }
+            | Self::OtherCopy { .. }
             | Self::OtherBroker { .. }
             | Self::OtherProtocol { .. }
             | Self::BrokerCertificate { .. }

@@ -2,6 +2,8 @@
 //!
 //! Each `dev` that is ready holds a lock on `dev.json` in its directory, and what a script is told stands there. So
 //! whoever gets the lock knows that it has ended. In the background it writes what it says to `dev.log` beside that.
+//!
+//! The file stays afterwards. Clients recognize the directory by it: see `client/src/network/dev_dir.rs`.
 
 use std::{
     env,
