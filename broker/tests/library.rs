@@ -85,6 +85,24 @@ fn a_tail_that_has_failed_is_over_and_its_client_goes_on() {
 }
 
 #[test]
+fn a_watch_or_tail_beyond_the_limit_is_rejected_and_the_others_continue() {
+    simulate(1, 1, |cluster| async move {
+        let client = Client::connect(&Config { subscriptions: 2, ..cluster.client_config() }).await.unwrap();
+        let watch = async || client.kv().watch(Watch::new(Keys::all())).await;
+        let (watcher, mut tail) = (watch().await.unwrap(), client.tail(Offset(0)).await.unwrap());
+        for error in
+            [watch().await.unwrap_err().to_string(), client.tail(Offset(0)).await.unwrap_err().to_string()]
+        {
+            assert!(error.contains("limit of 2 open watches and tails"), "{error}");
+        }
+        append(&open(&client).await, "a").await;
+        assert_eq!(tail.next().await.unwrap().text(), Some("a"));
+        drop(watcher);
+        watch().await.unwrap();
+    });
+}
+
+#[test]
 fn an_outage_is_counted_once_and_what_finds_no_room_comes_back() {
     simulate(1, 1, |cluster| async move {
         let config = Config { in_flight_bytes: 1 << 20, deadline: 30 * SECOND, ..cluster.client_config() };

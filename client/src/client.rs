@@ -10,7 +10,7 @@ use std::{
 };
 
 use tokio::{
-    sync::{mpsc, oneshot, watch},
+    sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch},
     task::JoinHandle,
     time::{Instant, timeout},
 };
@@ -18,7 +18,7 @@ use tokio::{
 use crate::{
     config::Config,
     core::Whom,
-    error::{CallError, ConnectError},
+    error::{CallError, ConnectError, TooManySubscriptions},
     health::Health,
     locks::keeper::Keeper,
     network::{
@@ -73,6 +73,8 @@ struct Shared {
     commands: mpsc::Sender<Command>,
     released: mpsc::UnboundedSender<Released>,
     health: watch::Receiver<Health>,
+    /// One permit per open watch or tail.
+    subscriptions: Arc<Semaphore>,
     /// Dropped leases that the cluster has not heard of yet. Count.
     farewells: watch::Sender<usize>,
     keeper: Keeper,
@@ -99,7 +101,9 @@ impl Client {
         let (farewells, _) = watch::channel(0);
         driver::start(&config, network, command_queue, released_queue, healthy);
         let (keeper, newest_token) = Default::default();
-        let shared = Shared { config, commands, released, health, farewells, keeper, newest_token };
+        let subscriptions = Arc::new(Semaphore::new(config.subscriptions));
+        let shared =
+            Shared { config, commands, released, health, subscriptions, farewells, keeper, newest_token };
         let client = Self { shared: Arc::new(shared) };
         client.wait_for_a_broker().await?;
         Ok(client)
@@ -387,6 +391,12 @@ impl Client {
         let (reply, answer) = oneshot::channel();
         self.send(command(reply)).await?;
         answer.await.ok()
+    }
+
+    /// Reserves a stream for a watch or tail. Beyond the broker's stream limit, QUIC would wait without an error.
+    pub(crate) fn reserve_subscription(&self) -> Result<OwnedSemaphorePermit, TooManySubscriptions> {
+        let permit = Arc::clone(&self.shared.subscriptions).try_acquire_owned();
+        permit.map_err(|_| TooManySubscriptions { limit: self.shared.config.subscriptions })
     }
 
     /// Starts a task with a handle of this client.

@@ -28,7 +28,7 @@ use crate::{
     network::{address::Address, dev_dir, transport::MTU},
     protocol::{
         BrokerId, ClusterId, Member,
-        limits::{BATCH_BYTES_MAX, BATCH_RECORDS_MAX, IN_FLIGHT_BATCHES_MAX, MEMBERS_MAX},
+        limits::{BATCH_BYTES_MAX, BATCH_RECORDS_MAX, IN_FLIGHT_BATCHES_MAX, MEMBERS_MAX, SUBSCRIPTIONS_MAX},
     },
 };
 
@@ -56,6 +56,8 @@ pub struct Config {
     /// Maximum size of a batch that [`Producer::send`](crate::Producer::send) builds. Default and limit:
     /// [`BATCH_BYTES_MAX`].
     pub batch_bytes: usize,
+    /// Maximum number of watches and tails that are open at once. Default and limit: [`SUBSCRIPTIONS_MAX`].
+    pub subscriptions: usize,
     /// Largest UDP payload to try. Bytes.
     pub mtu: u16,
     /// For whom the client asks, if not for itself: its rules count then. The client's own certificate needs the rule
@@ -220,6 +222,7 @@ impl Config {
             in_flight_bytes: 16 << 20,
             batch_records: BATCH_RECORDS_MAX,
             batch_bytes: BATCH_BYTES_MAX,
+            subscriptions: SUBSCRIPTIONS_MAX,
             mtu: MTU,
             impersonates: None,
             dev_dir: None,
@@ -271,6 +274,7 @@ impl Config {
     pub(crate) fn within_limits(mut self) -> Self {
         self.in_flight_batches = self.in_flight_batches.clamp(1, IN_FLIGHT_BATCHES_MAX);
         self.in_flight_bytes = self.in_flight_bytes.clamp(BATCH_BYTES_MAX, 1 << 30);
+        self.subscriptions = self.subscriptions.min(SUBSCRIPTIONS_MAX);
         self
     }
 }

@@ -161,6 +161,9 @@ pub enum CallError {
         "nothing was written: other clients changed the same keys first, again and again until the deadline"
     )]
     Contended,
+    /// The client cannot open another watch.
+    #[error(transparent)]
+    TooManySubscriptions(#[from] TooManySubscriptions),
     /// The cluster has no such broker.
     #[error("the cluster has no broker {broker}")]
     NoSuchBroker {
@@ -192,12 +195,26 @@ pub(crate) fn is_outage(last: Option<&Refusal>) -> bool {
     !matches!(limit.parse(), Ok(Rule::Limit(Quota::Leases, _)))
 }
 
+/// The client already has as many watches and tails open as [`Config::subscriptions`](crate::Config::subscriptions)
+/// allows. The open ones continue. Each lock that the client holds or waits for uses one watch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
+#[error(
+    "this client has reached its limit of {limit} open watches and tails: close some, or use a second client"
+)]
+pub struct TooManySubscriptions {
+    /// Maximum number of open watches and tails.
+    pub limit: usize,
+}
+
 /// Why a tail ended.
 #[derive(Clone, Debug, Error)]
 pub enum TailError {
     /// A broker refused the request for good, or no broker can deliver the next records.
     #[error("the subscription cannot go on")]
     Failed(#[from] SubscriptionFailure),
+    /// The client cannot open another tail.
+    #[error(transparent)]
+    TooManySubscriptions(#[from] TooManySubscriptions),
     /// The client was closed.
     #[error("the client was closed")]
     Closed,

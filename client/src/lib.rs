@@ -72,7 +72,7 @@ mod stream;
 pub use self::{
     client::Client,
     config::{Config, ConfigError, ContextBroker, ContextFile, TlsFiles},
-    error::{AppendError, CallError, ConnectError, OpenError, TailError},
+    error::{AppendError, CallError, ConnectError, OpenError, TailError, TooManySubscriptions},
     groups::{
         consumer::{Consumer, Joining},
         error::ConsumerError,

@@ -56,9 +56,11 @@ impl CallError {
     #[must_use]
     pub fn outcome(&self) -> Outcome {
         match self {
-            Self::Refused(_) | Self::Unanswered { .. } | Self::Contended | Self::NoSuchBroker { .. } => {
-                Outcome::NotDone
-            }
+            Self::Refused(_)
+            | Self::Unanswered { .. }
+            | Self::Contended
+            | Self::TooManySubscriptions(_)
+            | Self::NoSuchBroker { .. } => Outcome::NotDone,
             Self::Unknown { .. } | Self::Closed => Outcome::Unknown,
         }
     }

@@ -130,7 +130,7 @@ impl Verdict for CallError {
         match self {
             Self::Refused(refusal) => refused(refusal),
             Self::Unanswered { .. } | Self::Unknown { .. } | Self::Contended => Exit::Unreachable,
-            Self::NoSuchBroker { .. } | Self::Closed => Exit::Error,
+            Self::NoSuchBroker { .. } | Self::TooManySubscriptions(_) | Self::Closed => Exit::Error,
         }
     }
 }
@@ -151,6 +151,7 @@ impl Verdict for TailError {
         match self {
             Self::Failed(SubscriptionFailure::Refused(refusal)) => refused(refusal),
             Self::Failed(SubscriptionFailure::Unreadable { .. } | SubscriptionFailure::Misplaced { .. })
+            | Self::TooManySubscriptions(_)
             | Self::Closed => Exit::Error,
         }
     }

@@ -91,7 +91,7 @@ pub(super) async fn serve(broker: &Rc<Broker>, connection: Connection) {
     while let Ok((send, recv)) = connection.accept_bi().await {
         let held = Rc::clone(&open);
         if Rc::strong_count(&open) > allowed as usize / 2 && allowed < CLIENT_STREAMS_MAX {
-            allowed *= 2;
+            allowed = (2 * allowed).min(CLIENT_STREAMS_MAX);
             connection.set_max_concurrent_bi_streams(allowed.into());
         }
         let (broker_too, connection) = (Rc::clone(broker), connection.clone());

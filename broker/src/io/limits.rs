@@ -124,8 +124,9 @@ pub(super) const SERVING_PER_PASS_MAX: Duration = Duration::from_millis(2);
 /// Most bytes of waiting messages for a peer, per lane. Further messages are dropped, and Raft sends them
 /// again.
 pub(super) const PEER_QUEUE_BYTES_MAX: usize = 64 << 20;
-/// Most streams that a client may have open: one for each subscription, and it may watch thousands of things. Count.
-pub(super) const CLIENT_STREAMS_MAX: u32 = 16 << 10;
+/// Maximum number of QUIC streams of one client: one per subscription, plus a quarter. The extra quarter covers the
+/// control and request streams, and closed streams: quinn returns their credit only once an eighth of the limit is due.
+pub(super) const CLIENT_STREAMS_MAX: u32 = sequor_client::protocol::limits::SUBSCRIPTIONS_MAX as u32 / 4 * 5;
 /// Most streams that a peer may have open: one for the hello and one per lane. Count.
 pub(super) const PEER_STREAMS_MAX: u32 = 4;
 /// Most unread bytes from a peer, over all its streams.

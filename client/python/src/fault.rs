@@ -164,7 +164,7 @@ impl From<TailError> for Fault {
     fn from(error: TailError) -> Self {
         match error {
             TailError::Closed => Self::closed(),
-            TailError::Failed(_) => Self::of(Kind::Error, &error),
+            TailError::Failed(_) | TailError::TooManySubscriptions(_) => Self::of(Kind::Error, &error),
         }
     }
 }

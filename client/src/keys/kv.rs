@@ -129,6 +129,7 @@ impl From<TailError> for KvError {
     fn from(error: TailError) -> Self {
         match error {
             TailError::Failed(SubscriptionFailure::Refused(refusal)) => CallError::Refused(refusal).into(),
+            TailError::TooManySubscriptions(limit) => CallError::from(limit).into(),
             _ => CallError::Closed.into(),
         }
     }
@@ -479,7 +480,8 @@ impl Kv {
     ///
     /// # Errors
     ///
-    /// [`KvError::Read`]. The watcher reports later refusals of the brokers.
+    /// [`KvError::Read`], with [`CallError::TooManySubscriptions`] if the client is at its limit of open watches and
+    /// tails. The watcher reports later refusals of the brokers.
     pub async fn watch(&self, mut watch: Watch) -> Result<Watcher, KvError> {
         // If the cluster cannot be reached, the caller learns it here.
         let (newest, _) = self.revision().await?;

@@ -30,6 +30,8 @@ pub enum Watched {
 pub struct Watcher {
     key: SubscriptionKey,
     client: Client,
+    /// Counts towards the client's limit of subscriptions.
+    _stream: OwnedSemaphorePermit,
     told: mpsc::UnboundedReceiver<Result<Told, TailError>>,
     waiting: VecDeque<Watched>,
     /// The permit of the delivery that `waiting` comes from.
@@ -38,11 +40,12 @@ pub struct Watcher {
 
 impl Watcher {
     pub(crate) async fn begin(client: Client, watch: Watch) -> Result<Self, CallError> {
+        let stream = client.reserve_subscription()?;
         let places = Arc::new(Semaphore::new(DELIVERIES_MAX));
         let (changes, told) = mpsc::unbounded_channel();
         let command = |reply| Command::Watch { watch, places, follower: Follower::Keys(changes), reply };
         let key = client.command(command).await.ok_or(CallError::Closed)?;
-        Ok(Self { key, client, told, waiting: VecDeque::new(), place: None })
+        Ok(Self { key, client, _stream: stream, told, waiting: VecDeque::new(), place: None })
     }
 
     /// The next item. Waits without a limit; cancel safe.

@@ -81,6 +81,8 @@ pub const STATUS_QUOTAS_MAX: usize = 64;
 pub const TOKENS_MAX: usize = 64;
 /// Longest time a request may ask a broker to work on it. Milliseconds.
 pub const DEADLINE_MS_MAX: u32 = 600_000;
+/// Maximum number of watches and tails that one client has open. Each is a QUIC stream.
+pub const SUBSCRIPTIONS_MAX: usize = 16_384;
 /// Members that a hello may list. Count.
 pub const MEMBERS_MAX: usize = 64;
 /// Length of a member's address. Bytes.

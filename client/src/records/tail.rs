@@ -96,6 +96,8 @@ impl TailBatch {
 pub struct Tail {
     key: SubscriptionKey,
     client: Client,
+    /// Counts towards the client's limit of subscriptions.
+    _stream: OwnedSemaphorePermit,
     deliveries: mpsc::UnboundedReceiver<Result<Delivered, TailError>>,
     batches: VecDeque<Placed>,
     /// The permit of the delivery that `batches` comes from.
@@ -117,7 +119,8 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// [`TailError::Closed`]. The tail reports refusals of the brokers later.
+    /// [`TailError::TooManySubscriptions`] if the client is at its limit of open watches and tails, and
+    /// [`TailError::Closed`] if it was closed. The tail reports refusals of the brokers later.
     pub async fn tail(&self, from: Offset) -> Result<Tail, TailError> {
         self.tail_filtered(from, Filter::default()).await
     }
@@ -128,6 +131,7 @@ impl Client {
     ///
     /// As [`Client::tail`].
     pub async fn tail_filtered(&self, from: Offset, filter: Filter) -> Result<Tail, TailError> {
+        let stream = self.reserve_subscription()?;
         let places = Arc::new(Semaphore::new(DELIVERIES_MAX));
         let (sender, deliveries) = mpsc::unbounded_channel();
         let (follower, sent) = (Follower::Log(sender), filter.clone());
@@ -136,6 +140,7 @@ impl Client {
         Ok(Tail {
             key,
             client: self.clone(),
+            _stream: stream,
             deliveries,
             batches: VecDeque::new(),
             place: None,
