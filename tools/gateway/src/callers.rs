@@ -46,7 +46,8 @@ impl Callers {
                 Refusal::later(format!("nothing was done: the cluster cannot be reached: {}", causes(&error)))
             })?;
             let caller = (Arc::clone(name), self.own.clone());
-            Ok(Streams::new(client, self.own.shared.history, Some(caller)))
+            let own = &self.own.shared;
+            Ok(Streams::new(client, own.history, own.watches.max, Some(caller)))
         };
         known.get_or_try_init(connect).await.cloned()
     }

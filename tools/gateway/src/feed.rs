@@ -6,32 +6,41 @@ use sequor_client::{
     Watch, Watched,
     protocol::{Offset, Revision},
 };
-use tokio::sync::watch;
+use tokio::sync::{OwnedSemaphorePermit, watch};
 
 use crate::{
     chunk::Chunk,
     keys::Place,
     log,
     news::News,
-    refusal::causes,
+    refusal::{Refusal, causes},
     streams::{Found, Streams},
 };
 
 impl Streams {
     /// The news of a stream, for somebody who has read all up to a position, at a revision.
-    pub(crate) fn follow(&self, found: &Found, position: u64, revision: Revision) -> watch::Receiver<News> {
+    ///
+    /// # Errors
+    /// 503 if the stream has no live reader yet, and the user is at the limit of watches.
+    pub(crate) fn follow(
+        &self,
+        found: &Found,
+        position: u64,
+        revision: Revision,
+    ) -> Result<watch::Receiver<News>, Refusal> {
         let mut feeds = self.shared.feeds.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(feed) = feeds.get(&found.place).and_then(Weak::upgrade)
             && !feed.borrow().is_over
         {
-            return feed.subscribe();
+            return Ok(feed.subscribe());
         }
+        let permit = self.shared.watches.acquire().map_err(|error| Refusal::later(error.to_string()))?;
         feeds.retain(|_, feed| feed.strong_count() > 0);
         let (feed, reader) = watch::channel(News::new(position));
         let feed = Arc::new(feed);
         feeds.insert(found.place.clone(), Arc::downgrade(&feed));
-        tokio::spawn(feed_readers(self.clone(), found.clone(), (position, revision), feed));
-        reader
+        tokio::spawn(feed_readers(self.clone(), found.clone(), (position, revision), feed, permit));
+        Ok(reader)
     }
 }
 
@@ -41,6 +50,7 @@ async fn feed_readers(
     found: Found,
     since: (u64, Revision),
     feed: Arc<watch::Sender<News>>,
+    permit: OwnedSemaphorePermit,
 ) {
     let told = async {
         match found.place.is_log() {
@@ -55,6 +65,8 @@ async fn feed_readers(
     if let Err(why) = ended {
         tracing::debug!("readers of {} ask the brokers again: {why}", found.place.name);
     }
+    // The readers need it for their next feed.
+    drop(permit);
     feed.send_modify(|news| news.is_over = true);
 }
 

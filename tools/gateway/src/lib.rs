@@ -5,6 +5,7 @@
 //! | file | noun |
 //! |---|---|
 //! | `server.rs`, `door.rs`, `callers.rs` | sockets and their limits; who may come in, and in whose name the gateway asks |
+//! | `watch_limit.rs` | how many watches, waiters and live streams a user may have |
 //! | `site.rs`, `routes.rs` | which part answers a request; requests and answers of the protocol |
 //! | `name.rs`, `offset.rs`, `cursor.rs`, `json.rs`, `answer.rs`, `refusal.rs` | what is in them |
 //! | `keys.rs`, `about.rs`, `chunk.rs`, `parts.rs`, `producer.rs` | how a stream lies in the cluster |
@@ -56,6 +57,7 @@ mod sse;
 mod streams;
 mod subscriptions;
 mod transaction;
+mod watch_limit;
 mod writer;
 
 use std::{net::SocketAddr, path::PathBuf, process::ExitCode, sync::Arc, time::Duration};
@@ -83,7 +85,8 @@ use sequor_cli::{
 };
 
 use crate::{
-    callers::Callers, door::Door, page::Pages, routes::Gateway, site::Site, streams::Streams, writer::Writers,
+    callers::Callers, door::Door, page::Pages, routes::Gateway, site::Site, streams::Streams,
+    watch_limit::WATCHES_MAX, writer::Writers,
 };
 
 /// How long an append waits for a leader, before its sender hears that nobody knows. The official clients wait 30 s.
@@ -135,6 +138,12 @@ struct Cli {
     /// How long a long-poll waits for the next message.
     #[arg(long, value_name = "TIME", default_value = "20s", value_parser = duration)]
     long_poll: Duration,
+
+    /// Maximum number of watches per user, at most 15000. Lock and election waiters, observers and streams with live
+    /// readers count, too. Requests beyond it are rejected.
+    #[arg(long, value_name = "N", default_value_t = WATCHES_MAX)]
+    #[arg(value_parser = clap::value_parser!(u16).range(1..=i64::from(WATCHES_MAX)))]
+    max_watches: u16,
 
     /// The directory of the `sequor dev` that starts this gateway. The page has its buttons then.
     #[arg(long, value_name = "DIR", hide = true, conflicts_with = "bearer_tokens")]
@@ -210,7 +219,8 @@ async fn run(cli: Cli) -> Result<(), Failure> {
         _ = stop.next() => return Ok(()),
         connected = connect(&config) => connected?,
     };
-    let (streams, writers) = (Streams::new(client.clone(), history, None), Writers::default());
+    let (streams, writers) =
+        (Streams::new(client.clone(), history, cli.max_watches, None), Writers::default());
     let serves_others = open.is_some() || cli.bearer_tokens.is_some();
     tokio::spawn(subscriptions::drive(streams.clone(), writers.clone(), serves_others));
     tokio::spawn(expiry::clean(streams.clone()));

@@ -85,6 +85,7 @@ impl Streams {
             refused
                 .unwrap_or_else(|| Refusal::new(503, format!("the log cannot be read: {}", causes(&error))))
         };
+        let _permit = self.shared.log_reads.acquire().await;
         let (mut tail, mut bytes) = (self.shared.client.tail(LogOffset(next)).await.map_err(failed)?, 0);
         while bytes < PAGE_BYTES
             && let Some(batch) = tail.next_batch_before(end).await.map_err(failed)?

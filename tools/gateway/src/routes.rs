@@ -389,7 +389,7 @@ impl Gateway {
             if page.is_closed {
                 return Ok(nothing(true));
             }
-            let mut news = self.streams.follow(found, position, page.revision);
+            let mut news = self.streams.follow(found, position, page.revision)?;
             loop {
                 let next = news.borrow_and_update().after(position);
                 match next {

@@ -107,7 +107,7 @@ impl Reader {
         self.position = page.next;
         self.is_over = page.is_closed;
         if page.is_up_to_date && !page.is_closed {
-            self.news = Some(self.streams.follow(&self.found, self.position, page.revision));
+            self.news = Some(self.streams.follow(&self.found, self.position, page.revision)?);
         }
         if page.parts.is_empty() && self.is_told && !page.is_closed {
             // Nothing is new, and that was said before.

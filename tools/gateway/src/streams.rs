@@ -15,8 +15,16 @@ use serde::de::DeserializeOwned;
 use tokio::sync::{Semaphore, watch};
 
 use crate::{
-    about::About, chunk::Chunk, group::Group, keys, keys::Place, name::Name, news::News, refusal::Refusal,
+    about::About,
+    chunk::Chunk,
+    group::Group,
+    keys,
+    keys::Place,
+    name::Name,
+    news::News,
+    refusal::Refusal,
     transaction,
+    watch_limit::{LOG_READS_MAX, WatchLimit},
 };
 
 /// The part of its time to live that a stream may live longer, so that not each read has to renew it.
@@ -42,6 +50,9 @@ pub(crate) struct Shared {
     pub(crate) group: Group,
     /// The streams that readers wait for. Each feed ends with its last reader.
     pub(crate) feeds: Mutex<HashMap<Place, Weak<watch::Sender<News>>>>,
+    pub(crate) watches: WatchLimit,
+    /// One permit per read of the log that is in progress.
+    pub(crate) log_reads: Semaphore,
     /// When this gateway has last renewed the lease of a stream.
     renewals: Mutex<HashMap<ProducerId, Instant>>,
     /// Distinguishes the history of the cluster from others. A restored cluster has another one.
@@ -71,10 +82,17 @@ impl Found {
 
 impl Streams {
     /// The streams of a cluster with this history.
-    pub(crate) fn new(client: Client, history: u64, caller: Option<(Arc<str>, Self)>) -> Self {
+    pub(crate) fn new(
+        client: Client,
+        history: u64,
+        max_watches: u16,
+        caller: Option<(Arc<str>, Self)>,
+    ) -> Self {
         let (kv, feeds, renewals) = (client.kv(), Mutex::default(), Mutex::default());
         let (group, room) = (Group::start(kv.clone()), room(caller.is_some()));
-        Self { shared: Arc::new(Shared { client, kv, group, feeds, renewals, history, room, caller }) }
+        let (watches, log_reads) = (WatchLimit::new(max_watches), Semaphore::new(LOG_READS_MAX));
+        let shared = Shared { client, kv, group, feeds, watches, log_reads, renewals, history, room, caller };
+        Self { shared: Arc::new(shared) }
     }
 
     pub(crate) fn kv(&self) -> &Kv {

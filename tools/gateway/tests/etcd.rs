@@ -17,7 +17,7 @@ use tokio::time::timeout;
 
 use crate::{
     access::guarded,
-    gateway::{Gateway, Http},
+    gateway::{Gateway, Http, numbered, until},
 };
 
 /// A client of the JSON form.
@@ -274,6 +274,52 @@ async fn locks_and_watches_outlive_a_leader_and_a_gateway() {
     }
     assert_eq!(queue.next().await["error"]["message"], "etcdserver: no leader");
     assert_eq!(other.http.send(Request::get(format!("{}/health", other.url)), "").await.status, 503);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn at_the_limit_of_watches_only_requests_that_need_another_one_are_rejected() {
+    let cluster = Cluster::start(1).await.unwrap();
+    let gateway = Gateway::start_with(&cluster, &["--max-watches", "2"]);
+    let (etcd, http) = (Etcd::at(&gateway), Http::new());
+    let url = |path: &str| format!("{}/v1/{path}", gateway.url);
+    let live = |name: &str, kind: &str| Request::get(url(&format!("stream/{name}?offset=now&live={kind}")));
+    http.create(&url("stream/followed")).await;
+    http.create(&url("stream/other")).await;
+    let mut watch = etcd.watch(below("l", json!({}))).await;
+    assert_eq!(watch.next().await["created"], true);
+    let first_reader = http.open(live("followed", "sse"), "").await.unwrap();
+
+    // A free lock needs no watch, and all readers of a stream share one.
+    let lock = json!({ "name": bytes("l") });
+    etcd.ask("lock/lock", lock.clone()).await.unwrap();
+    let mut second_reader = http.open(live("followed", "sse"), "").await.unwrap().into_body();
+    let rejected = etcd.watch(below("l", json!({}))).await.next().await;
+    assert_eq!(rejected["canceled"], true);
+    let mut errors = vec![
+        rejected["cancel_reason"].to_string(),
+        etcd.stream("election/observe", &lock.to_string()).await.next().await["error"].to_string(),
+        etcd.ask("lock/lock", lock.clone()).await.unwrap_err(),
+        etcd.ask("election/campaign", lock).await.unwrap_err(),
+    ];
+    for kind in ["sse", "long-poll"] {
+        let rejected = http.send(live("other", kind), "").await;
+        assert_eq!(rejected.status, 503);
+        errors.push(rejected.body);
+    }
+    assert!(errors.iter().all(|error| error.contains("limit of 2 watches")), "{errors:#?}");
+    let queue = watch.events(5).await;
+    assert_eq!(queue.iter().filter(|event| event.ends_with("DELETE")).count(), 2, "rejected waiters leave");
+
+    for path in ["stream/followed", "log"] {
+        assert_eq!(http.send(numbered(&url(path), "p", 0, 0), "\"news\"").await.status, 200);
+        assert_eq!(http.read(&url(path)).await, ["news"]);
+    }
+    until(&mut second_reader, "news").await;
+    drop((first_reader, second_reader));
+    // The gateway frees the permit when it notices that the readers have left.
+    let accepted =
+        async { while etcd.watch(below("l", json!({}))).await.next().await["canceled"] == true {} };
+    timeout(Duration::from_secs(60), accepted).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -3,7 +3,7 @@
 use sequor_client::{CallError, KvError, TailError, protocol::Refusal};
 use tonic::{Code, Status};
 
-use crate::refusal::causes;
+use crate::{refusal::causes, watch_limit::TooManyWatches};
 
 pub(super) type Result<T> = std::result::Result<T, Status>;
 
@@ -68,6 +68,12 @@ pub(super) fn told(failure: impl Into<KvError>) -> Status {
     // etcd's text has no room for the limit, or for the rule that is missing.
     tracing::warn!("a client of etcd is refused: {refusal}");
     status
+}
+
+impl From<TooManyWatches> for Status {
+    fn from(error: TooManyWatches) -> Self {
+        Self::resource_exhausted(format!("sequor: {error}"))
+    }
 }
 
 /// For `?`.

@@ -46,6 +46,7 @@ use self::{
 use crate::{
     door::{Door, Guest},
     routes::Gateway,
+    watch_limit::WatchLimit,
 };
 
 /// The version of etcd whose API this is. Clients parse it as three numbers.
@@ -136,7 +137,8 @@ impl Call {
         }
         let needs_leader =
             ["hasleader", "grpc-metadata-hasleader"].iter().any(|name| request.headers().contains_key(*name));
-        let own = Asker { kv: gateway.streams.kv().clone(), member: Arc::clone(member), needs_leader };
+        let (kv, watches) = (gateway.streams.kv().clone(), gateway.streams.shared.watches.clone());
+        let own = Asker { kv, watches, member: Arc::clone(member), needs_leader };
         let Asked::Method(form, name) = self.0 else {
             return Box::pin(cluster::page(own, request.uri())).await;
         };
@@ -169,7 +171,7 @@ async fn asker(own: Asker, door: &Door, gateway: &Gateway, headers: &HeaderMap) 
     let caller = door.owner(token.strip_prefix("Bearer ").unwrap_or(token));
     let caller = caller.ok_or_else(|| error(Code::Unauthenticated, "invalid auth token"))?;
     let streams = Box::pin(gateway.callers.streams(&caller)).await.map_err(|_| no_leader())?;
-    Ok(Asker { kv: streams.kv().clone(), ..own })
+    Ok(Asker { kv: streams.kv().clone(), watches: streams.shared.watches.clone(), ..own })
 }
 
 /// A user is a name of the gateway's file, and its password is that name's token. So each gateway knows each token.
@@ -187,6 +189,7 @@ async fn authenticate(own: Asker, door: Door, asked: AuthenticateRequest) -> Res
 #[derive(Clone, Debug)]
 struct Asker {
     kv: Kv,
+    watches: WatchLimit,
     member: Arc<Member>,
     /// Whether it wants to hear at once that there is no leader.
     needs_leader: bool,

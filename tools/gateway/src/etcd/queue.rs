@@ -11,6 +11,7 @@ use sequor_client::{
     Compare, Keys, Relation, Step, Transaction, Watch, Watched, Watcher,
     protocol::{self, Revision},
 };
+use tokio::sync::OwnedSemaphorePermit;
 use tonic::{Code, Status};
 
 use super::{
@@ -99,6 +100,7 @@ async fn wait(
     let joined = tokio::spawn(join(asker.clone(), request, is_candidate)).await;
     let mut place = joined.map_err(|error| Status::internal(error.to_string()))?.map_err(unknown)?;
     let LeaderKey { name, key, rev, .. } = &place.leader;
+    let mut permit = None;
     loop {
         // This key itself, and the one before it.
         let last =
@@ -111,6 +113,10 @@ async fn wait(
             place.is_waiting = false;
             return Ok((header, place.leader.clone()));
         };
+        // Only a waiter needs a watch. It keeps the permit, and so its place, when the queue moves.
+        if permit.is_none() {
+            permit = Some(asker.watches.acquire()?);
+        }
         let next = Revision(header.unwrap_or_default().revision.cast_unsigned() + 1);
         let mut watcher = asker.kv.watch(Watch::new(Keys::One(before.key)).since(next)).await.told()?;
         loop {
@@ -178,10 +184,12 @@ pub(super) async fn leader(asker: Asker, request: QueueRequest) -> Result<Leader
 /// Each leader, and each of its values.
 pub(super) fn observe(asker: Asker, request: QueueRequest) -> Messages<LeaderResponse> {
     let observed = async move {
+        let _permit = asker.watches.acquire()?;
         let RangeRequest { key, range_end, .. } = queue(&request.name, ASCEND);
         let watcher =
             asker.kv.watch(Watch::new(range::keys(&key, &range_end)).with_snapshot()).await.told()?;
-        let observer = Observer { asker, watcher, queue: BTreeMap::new(), changing: None, told: Revision(0) };
+        let observer =
+            Observer { asker, watcher, _permit, queue: BTreeMap::new(), changing: None, told: Revision(0) };
         let next = async |mut observer: Observer| Ok(Some((observer.next().await?, observer)));
         Ok::<_, Status>(stream::try_unfold(observer, next))
     };
@@ -191,6 +199,7 @@ pub(super) fn observe(asker: Asker, request: QueueRequest) -> Messages<LeaderRes
 struct Observer {
     asker: Asker,
     watcher: Watcher,
+    _permit: OwnedSemaphorePermit,
     queue: BTreeMap<Bytes, protocol::KeyValue>,
     /// The revision of the last change. None during a snapshot.
     changing: Option<Revision>,

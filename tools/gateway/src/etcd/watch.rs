@@ -21,14 +21,14 @@ use sequor_client::{
     protocol::{Changed, Refusal, Revision},
 };
 use tokio::{
-    sync::mpsc,
+    sync::{OwnedSemaphorePermit, mpsc},
     time::{Instant, interval_at, sleep_until},
 };
 use tonic::{Code, Status};
 
 use super::{
     Asker,
-    errors::{Result, Told as _, compacted, error},
+    errors::{Result, Told as _, compacted},
     messages::{Event, WatchCreateRequest, WatchRequest, WatchResponse},
     range::{self, keys},
     wire::Messages,
@@ -78,6 +78,7 @@ struct Known {
     is_quiet: bool,
     /// Ends its [`Source`].
     abort: AbortHandle,
+    _permit: OwnedSemaphorePermit,
 }
 
 /// Where the events of a watch come from.
@@ -229,19 +230,23 @@ impl Watches {
             return Err(Status::unknown("mvcc: watcher range is empty"));
         }
         if self.known.len() == WATCHES_MAX {
-            return Err(error(Code::ResourceExhausted, "too many requests"));
+            return Err(Status::resource_exhausted(format!(
+                "sequor: this stream has reached its limit of {WATCHES_MAX} watches. Cancel some, or open another one"
+            )));
         }
         if request.watch_id != 0
             && (request.watch_id == NO_WATCH || self.known.contains_key(&request.watch_id))
         {
             return Err(Status::unknown("mvcc: duplicate watch ID provided on the WatchStream"));
         }
+        let _permit = self.asker.watches.acquire()?;
         // It also shows whether the client may read these keys.
         let first = Query::new(keys(&request.key, &request.range_end)).keys_only().limit(1);
         let newest = self.asker.kv.range(first).await.told()?.revision;
         let until = range::revision(request.start_revision).map_or(newest, |from| Revision(from.0 - 1));
         let id = if request.watch_id == 0 { self.free_id() } else { request.watch_id };
-        self.known.insert(id, Known { request, until, is_quiet: true, abort: AbortHandle::new_pair().0 });
+        let abort = AbortHandle::new_pair().0;
+        self.known.insert(id, Known { request, until, is_quiet: true, abort, _permit });
         self.begin(id).await.inspect_err(|_| _ = self.forget(id))?;
         Ok(WatchResponse { created: true, ..self.about(id, newest) })
     }
@@ -348,6 +353,8 @@ impl Watches {
         };
         let behind = self.known.iter().filter(|(_, known)| known.until < due).map(|(id, _)| *id);
         let behind: Vec<_> = behind.take(HURRIED_MAX + 1).collect();
+        // An old watcher keeps its subscription until the stream polls it again.
+        let Some(_overlap) = self.asker.watches.spare(behind.len()) else { return Ok(()) };
         // A new watcher cannot pass what is compacted.
         let oldest = range::oldest(&self.asker).await?;
         for id in behind.iter().filter(|_| behind.len() <= HURRIED_MAX) {
