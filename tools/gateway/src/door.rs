@@ -71,7 +71,7 @@ struct Token {
 pub(crate) struct Guest(Arc<AtomicBool>);
 
 impl Guest {
-    /// A request was let in.
+    /// The client has authenticated, or does not need to. Its connection may stay open.
     pub(crate) fn welcome(&self) {
         self.0.store(true, Ordering::Relaxed);
     }

@@ -1,13 +1,16 @@
 //! The sockets: connections, TLS, and their limits.
 
-use std::{convert::Infallible, io, net::SocketAddr, path::Path, pin::pin, sync::Arc, time::Duration};
+use std::{
+    convert::Infallible, future::pending, io, net::SocketAddr, path::Path, pin::pin, sync::Arc,
+    time::Duration,
+};
 
 use axum::{body::Body, http::Request};
 use futures_util::future::select_all;
 use hyper::{body::Incoming, service::service_fn};
 use hyper_util::{
     rt::{TokioExecutor, TokioIo, TokioTimer},
-    server::{conn::auto, graceful::GracefulShutdown},
+    server::conn::auto,
 };
 use rustix::process::{Resource, getrlimit};
 use rustls::{
@@ -17,7 +20,7 @@ use rustls::{
 use tokio::{
     io::{AsyncRead, AsyncWrite, AsyncWriteExt as _},
     net::{TcpListener, TcpStream},
-    sync::Semaphore,
+    sync::{Semaphore, watch},
     time::{sleep, timeout},
 };
 use tokio_rustls::TlsAcceptor;
@@ -34,8 +37,10 @@ const OTHER_FILES: usize = 2 * TURNED_AWAY_MAX;
 const TURNED_AWAY_TIME: Duration = Duration::from_secs(2);
 /// Longest time for a handshake, and for the answer to a ping.
 const HANDSHAKE_TIME: Duration = Duration::from_secs(15);
-/// How long somebody may stay who was not let in.
+/// Time that a client has to authenticate, if the gateway requires tokens. Then its connection is shut down gracefully.
 const STRANGER_TIME: Duration = Duration::from_secs(10);
+/// Time that the requests of such a client have to complete. It is longer than the default timeout for the brokers.
+const DRAIN_TIME: Duration = Duration::from_secs(30);
 /// How long a connection may be without a request. It is longer than official clients keep one that they do not use:
 /// else one of them would now and then send a message into a connection that ends, and hear of an error.
 const IDLE_TIME: Duration = Duration::from_secs(300);
@@ -62,7 +67,7 @@ pub(crate) async fn serve(
     let files = getrlimit(Resource::Nofile).current.and_then(|most| usize::try_from(most).ok());
     let most = files.map_or(CONNECTIONS_MAX, |files| files.saturating_sub(OTHER_FILES).min(CONNECTIONS_MAX));
     let (places, turned_away) = (Arc::new(Semaphore::new(most)), Arc::new(Semaphore::new(TURNED_AWAY_MAX)));
-    let goodbye = GracefulShutdown::new();
+    let shutdown = watch::Sender::new(());
     let (server, site) = (server(), Arc::new(site));
     let mut stop = pin!(stop);
     loop {
@@ -84,13 +89,8 @@ pub(crate) async fn serve(
         };
         // Answers are small, and somebody waits for each of them.
         let _slower = socket.set_nodelay(true);
-        let (server, tls, watcher) = (server.clone(), tls.clone(), goodbye.watcher());
-        let (site, guest) = (Arc::clone(&site), Guest::default());
-        let asker = guest.clone();
-        let service = service_fn(move |request: Request<Incoming>| {
-            let (site, guest) = (Arc::clone(&site), asker.clone());
-            async move { Ok::<_, Infallible>(site.answer(&guest, request.map(Body::new)).await) }
-        });
+        let (server, tls, stopping) = (server.clone(), tls.clone(), shutdown.subscribe());
+        let site = Arc::clone(&site);
         tokio::spawn(async move {
             let socket: Box<dyn Socket> = match tls {
                 None => Box::new(socket),
@@ -99,17 +99,50 @@ pub(crate) async fn serve(
                     _ => return,
                 },
             };
-            let connection = server.serve_connection(TokioIo::new(socket), service);
-            let mut connection = pin!(watcher.watch(connection.into_owned()));
-            // Whoever breaks a connection off knows it.
-            if timeout(STRANGER_TIME, &mut connection).await.is_err() && guest.is_welcome() {
-                let _broken = connection.await;
-            }
+            serve_connection(server, socket, site, stopping).await;
             drop(place);
         });
     }
     drop(listeners);
-    let _cut = timeout(FAREWELL, goodbye.shutdown()).await;
+    shutdown.send_replace(());
+    let _cut = timeout(FAREWELL, shutdown.closed()).await;
+}
+
+/// Serves a connection until it ends. Shuts it down gracefully when the gateway stops, or when its client has not
+/// authenticated in time: HTTP/2 clients receive GOAWAY, and requests in flight complete.
+async fn serve_connection(
+    server: auto::Builder<TokioExecutor>,
+    socket: Box<dyn Socket>,
+    site: Arc<Site>,
+    mut stopping: watch::Receiver<()>,
+) {
+    let guest = site.guest();
+    let asker = guest.clone();
+    let service = service_fn(move |request: Request<Incoming>| {
+        let (site, guest) = (Arc::clone(&site), asker.clone());
+        async move { Ok::<_, Infallible>(site.answer(&guest, request.map(Body::new)).await) }
+    });
+    let mut connection = pin!(server.serve_connection(TokioIo::new(socket), service));
+    // The errors of a connection are not logged: its client sees them.
+    tokio::select! {
+        biased;
+        _ = &mut connection => return,
+        _ = stopping.changed() => {}
+        () = unauthenticated_after(&guest, STRANGER_TIME) => {}
+    }
+    connection.as_mut().graceful_shutdown();
+    tokio::select! {
+        _ = connection => {}
+        () = unauthenticated_after(&guest, DRAIN_TIME) => {}
+    }
+}
+
+/// Completes after `time`, unless the client has authenticated by then.
+async fn unauthenticated_after(guest: &Guest, time: Duration) {
+    sleep(time).await;
+    if guest.is_welcome() {
+        pending::<()>().await;
+    }
 }
 
 /// A connection, with or without TLS.

@@ -40,6 +40,15 @@ impl Site {
         Self { door, gateway, member, subscriptions, pages }
     }
 
+    /// The client of a new connection. Without tokens, it does not need to authenticate.
+    pub(crate) fn guest(&self) -> Guest {
+        let guest = Guest::default();
+        if !self.door.has_tokens() {
+            guest.welcome();
+        }
+        guest
+    }
+
     pub(crate) async fn answer(&self, guest: &Guest, request: Request) -> Response {
         if let Some(call) = etcd::Call::of(&request) {
             return call.answer(&self.door, &self.gateway, &self.member, guest, request).await;

@@ -147,8 +147,8 @@ impl Call {
             _ if request.method() != Method::POST => form.refuse(Status::unimplemented("Method Not Allowed")),
             "Health/Check" => Box::pin(form.unary(request, |Empty {}| cluster::check(own))).await,
             "Auth/Authenticate" => {
-                let door = door.clone();
-                Box::pin(form.unary(request, |asked| authenticate(own, door, asked))).await
+                let (door, guest) = (door.clone(), guest.clone());
+                Box::pin(form.unary(request, |asked| authenticate(own, door, guest, asked))).await
             }
             name => match asker(own, door, gateway, request.headers()).await {
                 Ok(asker) => {
@@ -175,13 +175,19 @@ async fn asker(own: Asker, door: &Door, gateway: &Gateway, headers: &HeaderMap) 
 }
 
 /// A user is a name of the gateway's file, and its password is that name's token. So each gateway knows each token.
-async fn authenticate(own: Asker, door: Door, asked: AuthenticateRequest) -> Result<AuthenticateResponse> {
+async fn authenticate(
+    own: Asker,
+    door: Door,
+    guest: Guest,
+    asked: AuthenticateRequest,
+) -> Result<AuthenticateResponse> {
     if !door.has_tokens() {
         return Err(error(Code::FailedPrecondition, "authentication is not enabled"));
     }
     if door.owner(&asked.password).is_none_or(|owner| *owner.0 != asked.name) {
         return Err(invalid("authentication failed, invalid user ID or password"));
     }
+    guest.welcome();
     Ok(AuthenticateResponse { header: own.header_now().await?, token: asked.password })
 }
 

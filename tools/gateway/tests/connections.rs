@@ -1,0 +1,53 @@
+//! When the gateway closes a connection, and what happens to the requests on it.
+
+use std::time::Duration;
+
+use axum::{body::Body, http::Request};
+use futures_util::stream;
+use hyper::client::conn::http2::{self, SendRequest};
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use sequor_broker::testing::Cluster;
+use tokio::{io::AsyncReadExt as _, net::TcpStream, sync::oneshot, time::timeout};
+
+use crate::{access::guarded, gateway::Gateway};
+
+const TIMEOUT: Duration = Duration::from_secs(60);
+const LOGIN: &str = r#"{"name": "shop", "password": "0123456789abcdef0123"}"#;
+
+async fn connect(gateway: &Gateway) -> TcpStream {
+    TcpStream::connect(gateway.url.strip_prefix("http://").unwrap()).await.unwrap()
+}
+
+async fn connect_http2(gateway: &Gateway) -> SendRequest<Body> {
+    let socket = TokioIo::new(connect(gateway).await);
+    let (requests, connection) = http2::handshake(TokioExecutor::new(), socket).await.unwrap();
+    tokio::spawn(connection);
+    requests
+}
+
+fn post(path: &str, body: impl Into<Body>) -> Request<Body> {
+    Request::post(format!("http://localhost/v3/{path}")).body(body.into()).unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_authentication_timeout_fails_no_request_and_applies_only_to_clients_that_must_authenticate() {
+    let cluster = Cluster::start(1).await.unwrap();
+    let (with_tokens, ..) = guarded(&cluster, "shop 0123456789abcdef0123\n", &[]).await;
+    let without_tokens = Gateway::start(&cluster);
+    let mut idle = connect_http2(&without_tokens).await;
+    let mut logged_in = connect_http2(&with_tokens).await;
+    assert_eq!(logged_in.send_request(post("auth/authenticate", LOGIN)).await.unwrap().status(), 200);
+    let mut slow = connect_http2(&with_tokens).await;
+    let (finish, finished) = oneshot::channel();
+    let body = stream::once(async { finished.await.map(|()| LOGIN) });
+    let in_flight = slow.send_request(post("auth/authenticate", Body::from_stream(body)));
+
+    // This connection is the newest, so the timeouts of the others have expired when the gateway closes it.
+    let mut silent = connect(&with_tokens).await;
+    timeout(TIMEOUT, silent.read_to_end(&mut Vec::new())).await.unwrap().unwrap();
+
+    finish.send(()).unwrap();
+    assert_eq!(in_flight.await.unwrap().status(), 200);
+    assert_eq!(logged_in.send_request(post("auth/authenticate", LOGIN)).await.unwrap().status(), 200);
+    assert_eq!(idle.send_request(post("kv/put", r#"{"key": "YQ=="}"#)).await.unwrap().status(), 200);
+}
