@@ -25,7 +25,7 @@ use tokio::{
 };
 use tokio_rustls::TlsAcceptor;
 
-use crate::{door::Guest, site::Site};
+use crate::{door::Guest, site::Site, watch_limit::WATCHES_MAX};
 
 /// Connections at one time, if the system allows so many open files. Count.
 const CONNECTIONS_MAX: usize = 20_000;
@@ -46,8 +46,9 @@ const DRAIN_TIME: Duration = Duration::from_secs(30);
 const IDLE_TIME: Duration = Duration::from_secs(300);
 /// What is read of a request before its headers are whole. Bytes.
 const HEADER_BYTES_MAX: usize = 64 << 10;
-/// Requests at one time on one connection of HTTP/2. Some clients of etcd have one for each watch. Count.
-const STREAMS_MAX: u32 = 10_000;
+/// Maximum number of concurrent requests on one HTTP/2 connection. Clients queue further ones. Each lock waiter is a
+/// request, and with some etcd clients each watch. So it is above their limit, or they could block the unlock request.
+const STREAMS_MAX: u32 = WATCHES_MAX as u32 + 5000;
 /// How long requests may go on when the gateway stops.
 const FAREWELL: Duration = Duration::from_secs(5);
 /// Pause after the system has refused a connection, as when too many files are open.
@@ -158,7 +159,9 @@ fn server() -> auto::Builder<TokioExecutor> {
         .timer(TokioTimer::new())
         .keep_alive_interval(HANDSHAKE_TIME)
         .max_header_list_size(max_header)
-        .max_concurrent_streams(STREAMS_MAX);
+        .max_concurrent_streams(STREAMS_MAX)
+        // By default, h2 closes the connection if the client cancels more than 20 requests that are not accepted yet.
+        .max_pending_accept_reset_streams(STREAMS_MAX as usize);
     server
 }
 

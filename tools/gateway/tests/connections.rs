@@ -7,7 +7,12 @@ use futures_util::stream;
 use hyper::client::conn::http2::{self, SendRequest};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use sequor_broker::testing::Cluster;
-use tokio::{io::AsyncReadExt as _, net::TcpStream, sync::oneshot, time::timeout};
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::TcpStream,
+    sync::oneshot,
+    time::timeout,
+};
 
 use crate::{access::guarded, gateway::Gateway};
 
@@ -50,4 +55,40 @@ async fn the_authentication_timeout_fails_no_request_and_applies_only_to_clients
     assert_eq!(in_flight.await.unwrap().status(), 200);
     assert_eq!(logged_in.send_request(post("auth/authenticate", LOGIN)).await.unwrap().status(), 200);
     assert_eq!(idle.send_request(post("kv/put", r#"{"key": "YQ=="}"#)).await.unwrap().status(), 200);
+}
+
+/// Frame types of HTTP/2.
+const HEADERS: u8 = 1;
+const RST_STREAM: u8 = 3;
+const SETTINGS: u8 = 4;
+const GOAWAY: u8 = 7;
+
+fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
+    [&(payload.len() as u32).to_be_bytes()[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
+}
+
+/// gRPC clients do this when the deadlines of many requests expire together. Raw frames put all of it into one write.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn cancelling_many_requests_at_once_leaves_the_connection_open() {
+    let cluster = Cluster::start(1).await.unwrap();
+    let gateway = Gateway::start(&cluster);
+    // `GET http://localhost/`, with END_STREAM and END_HEADERS.
+    let get = |stream| frame(HEADERS, 5, stream, b"\x82\x86\x84\x01\x09localhost");
+    let cancel = |stream| frame(RST_STREAM, 0, stream, &8_u32.to_be_bytes());
+    let mut frames = vec![b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec(), frame(SETTINGS, 0, 0, &[])];
+    let last = 201;
+    frames.extend((1..last).step_by(2).flat_map(|stream| [get(stream), cancel(stream)]));
+    frames.push(get(last));
+    let mut socket = connect(&gateway).await;
+    socket.write_all(&frames.concat()).await.unwrap();
+    loop {
+        let [length @ .., kind] = timeout(TIMEOUT, socket.read_u32()).await.unwrap().unwrap().to_be_bytes();
+        let (_flags, stream) = (socket.read_u8().await.unwrap(), socket.read_u32().await.unwrap());
+        let mut payload = vec![0; u32::from_be_bytes([0, length[0], length[1], length[2]]) as usize];
+        socket.read_exact(&mut payload).await.unwrap();
+        assert_ne!(kind, GOAWAY, "{}", payload.escape_ascii());
+        if (kind, stream) == (HEADERS, last) {
+            break;
+        }
+    }
 }
