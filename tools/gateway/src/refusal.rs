@@ -8,7 +8,7 @@ use axum::{
 };
 use sequor_cli::exit;
 use sequor_client::{
-    AppendError, CallError, KvError, OpenError,
+    AppendError, CallError, KvError, OpenError, Outcome,
     core::{Failure, OpenFailure},
     protocol::{KeyValue, Refusal as Refused},
 };
@@ -142,7 +142,7 @@ impl Refusal {
             Some(refused @ Refused::Retired) => Self::new(410, format!("nothing was stored: {refused}")),
             Some(refused @ Refused::NoRoom { .. }) => Self::new(413, refused.to_string()),
             Some(Refused::TooLarge { .. }) => Self::new(413, format!("this is too large: {}", causes(error))),
-            _ if error.outcome().is_unknown() => Self::later(
+            _ if error.outcome() != Outcome::NotDone => Self::later(
                 "it is not known whether this was stored: the cluster has not answered in time. Send it again with \
                  the same Producer-Seq, and it is stored once",
             ),

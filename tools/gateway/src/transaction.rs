@@ -1,12 +1,12 @@
 //! A transaction is sent again until its outcome is known, or the brokers refuse it for good.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use sequor_client::{
-    Kv, KvError, Transaction,
+    Kv, KvError, Outcome, Transaction,
     protocol::{Refusal as Refused, Transacted},
 };
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use crate::refusal::{Refusal, causes, refused};
 
@@ -22,13 +22,19 @@ const PAUSE: Duration = Duration::from_millis(20);
 /// If nothing was written, or if that is not known.
 pub(crate) async fn carry_out(kv: &Kv, transaction: Transaction) -> Result<Transacted, Refusal> {
     let begun = Instant::now();
+    // The error of an attempt that may be committed. A later attempt that fails does not change that.
+    let mut in_doubt = None;
     loop {
-        match kv.transact(transaction.clone()).await {
+        let error = match kv.transact(transaction.clone()).await {
             Ok(done) => return Ok(done),
-            Err(error) if is_final(&error) || begun.elapsed() >= PATIENCE => {
-                return Err(Refusal::unwritten(error));
-            }
-            Err(error) => tracing::debug!("a transaction is sent again: {}", causes(&error)),
+            Err(error) => error,
+        };
+        if is_final(&error) || begun.elapsed() >= PATIENCE {
+            return Err(Refusal::unwritten(in_doubt.unwrap_or(error)));
+        }
+        tracing::debug!("a transaction is sent again: {}", causes(&error));
+        if error.outcome() != Outcome::NotDone {
+            in_doubt = Some(error);
         }
         sleep(PAUSE).await;
     }
@@ -51,4 +57,27 @@ fn is_final(error: &KvError) -> bool {
                 | Refused::Administrator { .. }
         )
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use sequor_broker::testing::simulate;
+    use sequor_client::{Client, Config, Step};
+
+    use super::*;
+
+    #[test]
+    fn a_failed_retry_does_not_hide_that_an_earlier_attempt_may_be_committed() {
+        simulate(1, 1, |cluster| async move {
+            let config = Config { deadline: PATIENCE / 4, ..cluster.client_config() };
+            let kv = Client::connect(&config).await.unwrap().kv();
+            assert_eq!(kv.get("k").await.unwrap(), None);
+            let leader = cluster.leader().await.unwrap();
+            cluster.drop_replies(leader, true).unwrap();
+            let error = carry_out(&kv, Transaction::new().then(Step::put("k", "v"))).await.unwrap_err();
+            cluster.drop_replies(leader, false).unwrap();
+            assert!(cluster.client().await.unwrap().kv().get("k").await.unwrap().is_some());
+            assert!(format!("{error:?}").contains("it is not known whether this was stored"), "{error:?}");
+        });
+    }
 }

@@ -323,6 +323,29 @@ async fn at_the_limit_of_watches_only_requests_that_need_another_one_are_rejecte
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_write_that_fails_with_no_leader_is_never_committed() {
+    let (cluster, _gateway, etcd, client) = start(1).await;
+    cluster.kill(BrokerId(1)).await.unwrap();
+    // The first write usually arrives before the gateway notices the outage, and the second one always afterwards.
+    let mut rejected = Vec::new();
+    for key in ["first", "second"] {
+        let request = etcd.request("kv/put").header("grpc-metadata-hasleader", "true");
+        let error = etcd.http.send(request, &json!({ "key": bytes(key) }).to_string()).await.body;
+        if !error.contains("request timed out") {
+            assert!(error.contains("etcdserver: no leader"), "{error}");
+            rejected.push(key);
+        }
+    }
+    assert!(rejected.contains(&"second"));
+    cluster.restart(BrokerId(1)).await.unwrap();
+    // The writes of a gateway keep their order.
+    etcd.put("last", "").await;
+    for key in rejected {
+        assert_eq!(client.kv().get(key).await.unwrap(), None);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_rules_of_a_user_count_for_each_key_also_for_those_of_a_lease() {
     const SHOP: &str = "0123456789abcdef0123";
     const OPS: &str = "fedcba9876543210fedc";

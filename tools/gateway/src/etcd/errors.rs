@@ -32,6 +32,11 @@ pub(super) fn timed_out() -> Status {
     error(Code::Unavailable, "request timed out")
 }
 
+/// The leader was lost while a write was in flight. The write may be committed.
+pub(super) fn leader_lost() -> Status {
+    error(Code::Unavailable, "request timed out, possibly due to previous leader failure")
+}
+
 /// What sequor does in another way.
 pub(super) fn instead(advice: &str) -> Status {
     Status::unimplemented(format!("this is a gateway of sequor: {advice}"))

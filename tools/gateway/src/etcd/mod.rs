@@ -39,7 +39,7 @@ use tonic::{Code, Status};
 
 pub(crate) use self::cluster::Member;
 use self::{
-    errors::{Result, Told as _, error, instead, invalid, no_leader},
+    errors::{Result, Told as _, error, instead, invalid, leader_lost, no_leader},
     messages::{AuthStatusResponse, AuthenticateRequest, AuthenticateResponse, Empty, Header},
     wire::{Form, Message, Messages},
 };
@@ -245,21 +245,21 @@ impl Exchange {
         let advice = match name {
             "KV/Range" => return self.unary(range::range).await,
             "KV/RangeStream" => return self.answers(range::stream).await,
-            "KV/Put" => return self.unary(txn::put).await,
-            "KV/DeleteRange" => return self.unary(txn::delete).await,
-            "KV/Txn" => return self.unary(txn::txn).await,
-            "KV/Compact" => return self.unary(range::compact).await,
+            "KV/Put" => return self.write(txn::put).await,
+            "KV/DeleteRange" => return self.write(txn::delete).await,
+            "KV/Txn" => return self.write(txn::txn).await,
+            "KV/Compact" => return self.write(range::compact).await,
             "Watch/Watch" => return self.stream(watch::serve).await,
-            "Lease/LeaseGrant" => return self.unary(lease::grant).await,
-            "Lease/LeaseRevoke" => return self.unary(lease::revoke).await,
+            "Lease/LeaseGrant" => return self.write(lease::grant).await,
+            "Lease/LeaseRevoke" => return self.write(lease::revoke).await,
             "Lease/LeaseKeepAlive" => return self.stream(lease::keep_alive).await,
             "Lease/LeaseTimeToLive" => return self.unary(lease::time_to_live).await,
             "Lease/LeaseLeases" => return self.unary(lease::list).await,
             "Lock/Lock" => return self.unary(queue::lock).await,
-            "Lock/Unlock" => return self.unary(queue::unlock).await,
+            "Lock/Unlock" => return self.write(queue::unlock).await,
             "Election/Campaign" => return self.unary(queue::campaign).await,
-            "Election/Proclaim" => return self.unary(queue::proclaim).await,
-            "Election/Resign" => return self.unary(queue::resign).await,
+            "Election/Proclaim" => return self.write(queue::proclaim).await,
+            "Election/Resign" => return self.write(queue::resign).await,
             "Election/Leader" => return self.unary(queue::leader).await,
             "Election/Observe" => return self.answers(queue::observe).await,
             "Cluster/MemberList" => return self.unary(cluster::members).await,
@@ -304,6 +304,29 @@ impl Exchange {
                 biased;
                 answer = handle(asker, asked) => answer,
                 status = leaderless => Err(status),
+            }
+        }))
+    }
+
+    /// As [`Exchange::unary`], for a write. "No leader" means that nothing was written, but a write that the client
+    /// library has accepted cannot be withdrawn. So the write starts only once there is a leader.
+    fn write<Q: Message, A: Message, F: Future<Output = Result<A>> + Send + 'static>(
+        self,
+        handle: impl FnOnce(Asker, Q) -> F + Send + 'static,
+    ) -> impl Future<Output = Response> {
+        let Self { asker, form, request } = self;
+        Box::pin(form.unary(request, |asked| async {
+            if asker.needs_leader && asker.client().health().borrow().leader.is_none() {
+                tokio::select! {
+                    header = asker.header_now() => header?,
+                    status = asker.leaderless() => return Err(status),
+                };
+            }
+            let leaderless = asker.leaderless();
+            tokio::select! {
+                biased;
+                answer = handle(asker, asked) => answer,
+                _ = leaderless => Err(leader_lost()),
             }
         }))
     }
