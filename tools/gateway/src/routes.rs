@@ -38,7 +38,7 @@ use crate::{
     reading::Page,
     refusal::Refusal,
     sse::Reader,
-    streams::{Found, Streams},
+    streams::{BODIES_KIB_MAX, BODIES_KIB_OF_NAME, Found, Streams},
     writer::Writers,
 };
 
@@ -168,7 +168,13 @@ impl Gateway {
             Ok::<_, AcquireError>([own, Arc::clone(&self.room).acquire_many_owned(kib).await?])
         };
         let room = timeout(ROOM_TIME, room).await.ok().and_then(Result::ok);
-        room.ok_or_else(|| Refusal::later("this gateway has too many messages in memory"))
+        room.ok_or_else(|| {
+            let (all, of_name) = (BODIES_KIB_MAX >> 10, BODIES_KIB_OF_NAME >> 10);
+            Refusal::later(format!(
+                "this gateway has too many messages in memory: its limit is {all} MiB, and {of_name} MiB per user. \
+                 Send fewer requests at once"
+            ))
+        })
     }
 
     async fn create(&self, name: &Name, request: Request) -> Result<Response, Refusal> {

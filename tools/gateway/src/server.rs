@@ -54,10 +54,6 @@ const FAREWELL: Duration = Duration::from_secs(5);
 /// Pause after the system has refused a connection, as when too many files are open.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// What is told to those for whom there is no room.
-const FULL: &str = "HTTP/1.1 503 Service Unavailable\r\nretry-after: 1\r\nconnection: close\r\ncontent-length: 42\r\n\r\n\
-                    this gateway has too many connections now\n";
-
 /// Serves until `stop` is ready. Requests that are under way get some seconds.
 pub(crate) async fn serve(
     listeners: Vec<TcpListener>,
@@ -85,7 +81,7 @@ pub(crate) async fn serve(
             }
         };
         let Ok(place) = Arc::clone(&places).try_acquire_owned() else {
-            turn_away(socket, &turned_away);
+            turn_away(socket, most, &turned_away);
             continue;
         };
         // Answers are small, and somebody waits for each of them.
@@ -167,9 +163,16 @@ fn server() -> auto::Builder<TokioExecutor> {
 
 /// Says that there is no room, and closes the connection when the other side has. A request that arrives at a closed
 /// socket would take the answer away from its sender.
-fn turn_away(mut socket: TcpStream, places: &Arc<Semaphore>) {
+fn turn_away(mut socket: TcpStream, limit: usize, places: &Arc<Semaphore>) {
+    let text = format!(
+        "this gateway has too many connections: its limit is {limit}. Retry, or use another gateway\n"
+    );
+    let response = format!(
+        "HTTP/1.1 503 Service Unavailable\r\nretry-after: 1\r\nconnection: close\r\ncontent-length: {}\r\n\r\n{text}",
+        text.len()
+    );
     // There is always room for it in a new socket.
-    let _gone = socket.try_write(FULL.as_bytes());
+    let _gone = socket.try_write(response.as_bytes());
     let Ok(place) = Arc::clone(places).try_acquire_owned() else { return };
     let leave = async move {
         let _place = place;

@@ -32,9 +32,9 @@ const SLACK: u32 = 10;
 /// Leases whose last renewal is remembered. Count.
 const RENEWALS_MAX: usize = 10_000;
 /// Bodies that are in memory at one time. Others wait for room. KiB.
-const BODIES_KIB_MAX: usize = 512 << 10;
+pub(crate) const BODIES_KIB_MAX: usize = 512 << 10;
 /// What one name takes of that room. So who sends slowly, and may write nothing, holds up no other name. KiB.
-const BODIES_KIB_OF_NAME: usize = BODIES_KIB_MAX / 4;
+pub(crate) const BODIES_KIB_OF_NAME: usize = BODIES_KIB_MAX / 4;
 
 /// All streams of a cluster. Cheap to clone.
 #[derive(Clone, Debug)]

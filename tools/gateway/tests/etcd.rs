@@ -141,6 +141,7 @@ async fn keys_and_guards_are_those_of_the_cluster_and_its_own_keys_stay_hidden()
             json!({ "key": "YQ==", "value": bytes(&"x".repeat(1 << 20)) }),
             "etcdserver: request is too large",
         ),
+        ("kv/put", json!({ "key": bytes(&"x".repeat(4097)) }), "key is 4097, the limit is 4096"),
         ("kv/txn", json!({ "failure": [{ "request_txn": {} }] }), "etcdserver: not capable"),
         ("kv/range", json!({ "key": "YQ==", "sort_target": 9 }), "etcdserver: invalid sort option"),
         ("kv/range", json!({ "key": 7 }), "another type"),
@@ -181,6 +182,18 @@ async fn answers_that_are_larger_than_those_of_the_brokers_are_whole() {
         (number(&page["count"]), page["more"].as_bool(), keys(&page["kvs"]).len()),
         (9000, Some(true), 2)
     );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_transaction_with_an_oversized_response_reports_the_limit_and_that_it_was_committed() {
+    let (_cluster, _gateway, etcd, client) = start(1).await;
+    client.kv().put("large", vec![0; 950_000]).await.unwrap();
+    let mut ops = vec![json!({ "request_range": { "key": bytes("large") } }); 300];
+    ops.push(json!({ "request_put": { "key": bytes("mark") } }));
+    let error = etcd.ask("kv/txn", json!({ "success": ops })).await.map(drop).unwrap_err();
+    let revision = client.kv().get("mark").await.unwrap().unwrap().modified;
+    assert!(error.contains(&format!("committed at revision {revision},")), "{error}");
+    assert!(error.contains("limit of 268435456 bytes"), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -111,7 +111,7 @@ async fn a_flooded_gateway_says_no_and_others_serve_on() {
         // Not everybody has the time to read why it is cut off.
         while !answer(address, "GET / HTTP/1.1\r\nhost: localhost\r\n\r\n")
             .await
-            .contains("too many connections")
+            .contains("too many connections: its limit is 3840")
         {}
     };
     timeout(PATIENCE, full).await.expect("it says that it is full");

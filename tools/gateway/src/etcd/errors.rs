@@ -1,6 +1,9 @@
 //! etcd's errors. Its clients know them by code and text, so both have to be exact.
 
-use sequor_client::{CallError, KvError, TailError, protocol::Refusal};
+use sequor_client::{
+    CallError, KvError, TailError,
+    protocol::{Field, Refusal},
+};
 use tonic::{Code, Status};
 
 use crate::{refusal::causes, watch_limit::TooManyWatches};
@@ -57,16 +60,21 @@ pub(super) fn told(failure: impl Into<KvError>) -> Status {
         Refusal::NoSuchLease { .. } => return no_lease(),
         Refusal::LeaseExists { .. } => return error(Code::FailedPrecondition, "lease already exists"),
         Refusal::KeyTwice { .. } => return invalid("duplicate key given in txn request"),
-        Refusal::TooLarge { .. } | Refusal::AnswerTooLarge { .. } => invalid("request is too large"),
+        Refusal::TooLarge { what: Field::Transaction | Field::Batch | Field::Body, .. } => {
+            invalid("request is too large")
+        }
+        // etcd does not have these limits, so no client depends on their text.
+        Refusal::TooLarge { .. } | Refusal::AnswerTooLarge { .. } => {
+            Status::invalid_argument(format!("sequor: {refusal}"))
+        }
+        Refusal::TooMany { .. } => Status::resource_exhausted(format!("sequor: {refusal}")),
         Refusal::NotAllowed { .. } | Refusal::Administrator { .. } => {
             error(Code::PermissionDenied, "permission denied")
         }
         Refusal::NoRoom { .. } | Refusal::Full { .. } => {
             error(Code::ResourceExhausted, "mvcc: database space exceeded")
         }
-        Refusal::TooMany { .. } | Refusal::AtLimit { .. } => {
-            error(Code::ResourceExhausted, "too many requests")
-        }
+        Refusal::AtLimit { .. } => error(Code::ResourceExhausted, "too many requests"),
         // etcd has nothing like it.
         _ => return Status::failed_precondition(format!("sequor: {refusal}")),
     };

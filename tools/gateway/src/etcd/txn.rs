@@ -4,6 +4,7 @@
 //! revision. For them the gateway first finds out which branch would be taken, and reads what that needs. Then it writes
 //! on the condition that nothing of this has changed.
 
+use prost::Message as _;
 use sequor_client::{
     CallError, Contention, Keys, Query, Relation, Step, Transaction,
     protocol::{self, IdempotencyKey, ProducerId, Revision, StepResult, Transacted, Unmet},
@@ -20,6 +21,29 @@ use super::{
     },
     range::{self, named_keys},
 };
+
+/// Size of a transaction's response at which the gateway reads nothing more for it. Without a limit, one small request
+/// could read a large value thousands of times. Bytes.
+const RESPONSE_BYTES_MAX: usize = 256 << 20;
+
+/// Fails if the response so far has more than [`RESPONSE_BYTES_MAX`] bytes. `written` is the revision of the
+/// transaction, if it has changed something.
+fn check_response(bytes: usize, written: Option<Revision>) -> Result<()> {
+    if bytes <= RESPONSE_BYTES_MAX {
+        return Ok(());
+    }
+    let text =
+        format!("its response exceeds the limit of {RESPONSE_BYTES_MAX} bytes. Read less per transaction");
+    Err(match written {
+        // Clients take `ResourceExhausted` for a request that had no effect.
+        Some(at) => {
+            Status::unknown(format!("sequor: the transaction was committed at revision {at}, but {text}"))
+        }
+        None => {
+            Status::resource_exhausted(format!("sequor: the transaction has written nothing, and {text}"))
+        }
+    })
+}
 
 /// An operation of a transaction, and its step.
 #[derive(Clone, Debug)]
@@ -206,7 +230,7 @@ async fn prepared(
                 (otherwise.to_vec(), vec![protocol::Compare::Version(keys.clone(), Relation::Equal, 0)])
             }
         };
-        let mut states = found.results.into_iter();
+        let (mut states, mut bytes) = (found.results.into_iter(), 0);
         for op in &mut ops {
             // etcd tells the error of the first operation that has one.
             if let Op::Put(PutRequest { lease: id, .. }) = op
@@ -216,7 +240,10 @@ async fn prepared(
             }
             match op {
                 Op::Range(request, Query { at: Some(_), .. }) => {
-                    *op = Op::Read(range::range(asker.clone(), request.clone()).await?);
+                    check_response(bytes, None)?;
+                    let read = range::range(asker.clone(), request.clone()).await?;
+                    bytes += read.encoded_len();
+                    *op = Op::Read(read);
                 }
                 Op::Put(put) if put.ignore_value || put.ignore_lease => {
                     let Some(StepResult::Got(mut state)) = states.next() else { return Err(timed_out()) };
@@ -254,7 +281,9 @@ async fn answer(
     let (after, before) =
         (done.revision, Revision(done.revision.0 - u64::from(done.results.iter().any(is_write))));
     let (mut results, mut responses, mut revision) = (done.results.into_iter(), Vec::new(), before);
+    let mut bytes = 0;
     for (at, op) in ops.iter().enumerate() {
+        check_response(bytes, (after > before).then_some(after))?;
         let result = if matches!(op, Op::Read(_)) { None } else { results.next() };
         revision = if result.as_ref().is_some_and(is_write) { after } else { revision };
         let header = Some(Header { revision: revision.0.cast_signed(), ..Header::default() });
@@ -287,6 +316,7 @@ async fn answer(
             // It was done by an earlier attempt, and the brokers have forgotten what that has read.
             _ => return Err(timed_out()),
         }
+        bytes += response.encoded_len();
         responses.push(response);
     }
     Ok(TxnResponse { header: asker.header(after), succeeded, responses })
