@@ -124,6 +124,24 @@ async fn a_stranger_keeps_no_connection() {
     cluster.stop().await.unwrap();
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_subscription_that_is_too_large_to_wake_a_worker_is_rejected() {
+    let cluster = Cluster::start(1).await.unwrap();
+    let (gateway, http) = (Gateway::start(&cluster), Http::new());
+    let url = format!("{}/v1/stream/__ds/subscriptions/long", gateway.url);
+    let body = |numbers: std::ops::Range<usize>| {
+        let streams: Vec<_> = numbers.map(|number| format!("{number:01000}")).collect();
+        serde_json::json!({ "type": "pull-wake", "wake_stream": "wakes", "streams": streams }).to_string()
+    };
+    // 320 names fit until a wake lists them once more.
+    let at_once = http.send(put(&url), &body(0..320)).await;
+    assert_eq!(http.send(put(&url), &body(0..300)).await.status, 201);
+    let added = http.send(Request::post(format!("{url}/streams")), &body(300..320)).await;
+    for rejected in [at_once, added] {
+        assert!(rejected.status == 409 && rejected.body.contains("the limit is 966656"), "{rejected:?}");
+    }
+}
+
 /// A refusal that waiting cannot change is told at once, and with a status that no client repeats.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_gateway_without_the_rules_that_it_needs_says_so() {

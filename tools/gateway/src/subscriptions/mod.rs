@@ -21,7 +21,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use jiff::Timestamp;
-use sequor_client::{Keys, Query, Swap, protocol::Revision};
+use sequor_client::{
+    Keys, Query, Swap,
+    protocol::{Revision, limits::KV_BYTES_MAX},
+};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -36,6 +39,9 @@ pub(crate) use self::{driver::drive, routes::routes};
 
 /// Streams that one subscription follows. Count.
 const STREAMS_MAX: usize = 4096;
+/// Maximum stored size of a subscription with a wake. The rest of a transaction is for its key, the worker's name and
+/// counters. Bytes.
+const STORED_BYTES_MAX: usize = KV_BYTES_MAX - (16 << 10);
 /// Streams that are looked at at the same time. Count.
 const READS: usize = 64;
 
@@ -155,11 +161,32 @@ impl Subscription {
         Ok(())
     }
 
+    /// Checks that the subscription can still be stored at its largest: with an acknowledged offset for each stream,
+    /// and a wake, which lists all streams again. Otherwise it would be accepted, and never wake a worker.
+    fn check_size(&self) -> Result<(), Refusal> {
+        let (mut largest, offset) = (self.clone(), Offset { position: 0, line: 0 }.to_string());
+        largest.cursors.values_mut().for_each(|cursor| cursor.acked = Some(offset.clone()));
+        largest.wake(&[]).tails = self.cursors.keys().map(|name| (name.clone(), offset.clone())).collect();
+        let bytes = serde_json::to_vec(&largest).expect("it has string keys").len();
+        if bytes > STORED_BYTES_MAX {
+            let text = format!(
+                "the subscription would take {bytes} bytes, and the limit is {STORED_BYTES_MAX}: follow fewer streams, \
+                 or give them shorter names"
+            );
+            return Err(Refusal::coded(409, "INVALID_REQUEST", text));
+        }
+        Ok(())
+    }
+
     /// Ends a wake whose lease is over, and begins one if something is new. `name` is a stream that has news. Whether
     /// that one is followed from now on.
     fn look(&mut self, name: Option<&str>, followed: &[Followed], now_ms: i64) -> Result<bool, Refusal> {
         if let Some(name) = name.filter(|name| self.wanted.has(name)) {
+            let is_added = !self.cursors.contains_key(name);
             self.follow(name, None, false)?;
+            if is_added {
+                self.check_size()?;
+            }
         }
         self.wake.take_if(|wake| wake.until_ms.is_some_and(|until| until <= now_ms));
         let is_new = name.is_some_and(|name| followed.iter().all(|one| one.path != name));

@@ -173,6 +173,7 @@ async fn create(gateway: Gateway, Path(id): Path<String>, request: Request) -> R
                 new.follow(&name, Some(streams.tail(&name).await?.to_string()), false)?;
             }
         }
+        new.check_size()?;
         let value = serde_json::to_vec(&new).expect("it has string keys");
         let created = streams.kv().create(key(&id), value).await.map_err(Refusal::unwritten)?;
         if matches!(created, Swap::Done { .. }) {
@@ -205,7 +206,8 @@ async fn add_streams(
         ends.push((name, end));
     }
     let changed = gateway.streams.change(&id, |subscription, _| {
-        ends.iter().try_for_each(|(name, end)| subscription.follow(name, Some(end.clone()), true))
+        ends.iter().try_for_each(|(name, end)| subscription.follow(name, Some(end.clone()), true))?;
+        subscription.check_size()
     });
     changed.await.map(|_| StatusCode::NO_CONTENT)
 }
