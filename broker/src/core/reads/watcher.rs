@@ -305,6 +305,12 @@ impl Watcher {
         round: u64,
     ) -> Result<Option<Changes>, Halt> {
         let (kv, last) = (applied.machine().kv(), applied.state.index());
+        // Each holder of a lock watches its key. Thousands of them must not each search the log for nothing.
+        if let Keys::One(key) = &self.keys
+            && kv.modified(key).is_some_and(|modified| modified < self.next)
+        {
+            self.go_to(kv.revision().plus(1), last + 1);
+        }
         let mut changes = Changes::default();
         let mut reader = Reader::of_page(kv, kv.revision(), values).with_room(bytes_max);
         let mut index = self.next_entry(applied).unwrap_or(last + 1);

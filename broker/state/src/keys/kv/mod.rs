@@ -227,6 +227,12 @@ impl Kv {
         self.had(self.newest(key)?, at).map(|(version, _)| version)
     }
 
+    /// The revision that last wrote a key. `None` if the key does not exist.
+    #[must_use]
+    pub fn modified(&self, key: &[u8]) -> Option<Revision> {
+        self.get(key, self.revision).map(|version| version.modified)
+    }
+
     fn newest(&self, key: &[u8]) -> Option<Newest<'_>> {
         let live = || self.live.get(key).map(|live| Newest::Live(Version::decode(live)));
         let erased = || {
