@@ -30,8 +30,8 @@ use crate::{
     },
     protocol::{
         self, BrokerId, End, Epoch, GetEnd, GetStatus, ListProducers, Member, Moment, Offset, Op, ProducerId,
-        Producers, Reads, Report, Request, Resolve, Resolved, Response, Retire, Retired, Sequence, Token,
-        Trim,
+        Producers, Reads, Report, Request, Resolve, Resolved, Response, Retire, Retired, Scope, Sequence,
+        Token, Trim,
     },
 };
 
@@ -156,12 +156,13 @@ impl Client {
         self.ask(op, Whom::Leader, self.shared.config.deadline).await
     }
 
-    /// Like [`Client::call`], for a program that has these fencing tokens. Those of the locks that this client holds
-    /// itself go with every request.
+    /// Like [`Client::call`], for a program that has these fencing tokens. The client adds the tokens of its own locks
+    /// that the request needs.
     ///
     /// # Errors
     ///
-    /// As [`Client::call`].
+    /// As [`Client::call`], with [`TooLarge`](protocol::Refusal::TooLarge) if there are more than
+    /// [`TOKENS_MAX`](protocol::limits::TOKENS_MAX) tokens in total.
     pub async fn call_with_tokens<O: Op>(&self, op: O, tokens: Vec<Token>) -> Result<O::Answer, CallError> {
         let answer = self.answer(op.into(), Whom::Leader, tokens, self.shared.config.deadline).await?;
         Ok(own_answer::<O>(answer))
@@ -417,14 +418,23 @@ impl Client {
         self.shared.farewells.send_modify(|count| if is_over { *count -= 1 } else { *count += 1 });
     }
 
-    /// Sends a token with all writes of this client from now on. The holder of the lock must have passed the token on.
+    /// Sends a fencing token with all writes of this client from now on. Use it for a token that the holder of a lock
+    /// has passed on to this process. The tokens of this client's own locks need no such call.
     ///
     /// # Errors
     ///
-    /// [`CallError::Closed`].
+    /// [`CallError::Closed`] if the client is closed. [`TooLarge`](protocol::Refusal::TooLarge) if it carries
+    /// [`UNSCOPED_TOKENS_MAX`](protocol::limits::UNSCOPED_TOKENS_MAX) such tokens already, which stay in use. For more,
+    /// use [`Client::call_with_tokens`] or another client.
     pub async fn carry(&self, token: Token) -> Result<(), CallError> {
+        self.carry_in(token, Vec::new()).await
+    }
+
+    /// Sends a fencing token with the writes to these scopes from now on. With no scopes, as [`Client::carry`].
+    pub(crate) async fn carry_in(&self, token: Token, scopes: Vec<Scope>) -> Result<(), CallError> {
         self.shared.newest_token.fetch_max(token.0, Ordering::Relaxed);
-        self.command(|reply| Command::Carry { token, reply }).await.ok_or(CallError::Closed)
+        let carried = self.command(|reply| Command::Carry { token, scopes, reply }).await;
+        carried.ok_or(CallError::Closed)?.map_err(CallError::Refused)
     }
 
     /// The highest token that this client has carried.

@@ -2,10 +2,12 @@
 
 use std::time::Duration;
 
-use sequor_client::core::{Call, Config, Event, Failure, Session, Time, Transaction, Transmit};
+use sequor_client::core::{
+    CALLS_IN_FLIGHT_MAX, Call, Config, Event, Failure, Session, Time, Transaction, Transmit,
+};
 use sequor_client::protocol::{
-    BrokerId, IdempotencyKey, Member, Offset, Refusal, Request, RequestId, Response, Sequence, Step, Token,
-    Trim,
+    BrokerId, IdempotencyKey, KeepAlive, Member, Offset, ProducerId, Refusal, Request, RequestId, Response,
+    Scope, Sequence, Step, Token, Trim,
 };
 
 use crate::greeting::{CLUSTER, hello};
@@ -152,14 +154,37 @@ fn a_write_from_an_earlier_lock_is_not_sent_with_the_token_of_the_next() {
             _ => None,
         })
     };
-    played.session.carry(Token(5));
+    played.session.carry(Token(5), vec![Scope::Prefix("k".into())]).unwrap();
     write(&mut played);
     assert_eq!(tokens(&mut played), [Token(5)]);
     played.session.put_down(Token(5));
-    played.session.carry(Token(9));
+    played.session.carry(Token(9), vec![Scope::Prefix("k".into())]).unwrap();
     played.session.handle_disconnected(played.now, BROKER);
     played.connect();
     assert_eq!(tokens(&mut played), [], "it is sent again");
     write(&mut played);
     assert_eq!(tokens(&mut played), [Token(9)]);
+}
+
+#[test]
+fn calls_above_the_in_flight_limit_wait_in_order_and_do_not_delay_a_lease_renewal() {
+    let mut played = Played::connected();
+    let calls: Vec<_> = (0..CALLS_IN_FLIGHT_MAX + 2).map(|_| played.trim()).collect();
+    let first = played.request();
+    (1..CALLS_IN_FLIGHT_MAX).for_each(|_| _ = played.request());
+    assert_eq!(played.session.poll_transmit(), None);
+
+    played.session.call(played.now, KeepAlive { sessions: vec![ProducerId(1)] }, Time::NEVER);
+    let renewal = played.session.poll_transmit();
+    assert!(matches!(renewal, Some(Transmit::Request { request: Request::KeepAlive(_), .. })), "{renewal:?}");
+
+    played.session.handle_response(played.now, BROKER, first, Response::Refused(Refusal::UnknownProducer));
+    played.request();
+    assert_eq!(played.session.poll_transmit(), None, "one response makes room for one request");
+
+    played.session.handle_timeout(played.now.after(Duration::from_secs(30)));
+    let last = std::iter::from_fn(|| played.session.poll_event()).last();
+    let unsent =
+        Event::CallFailed { call: calls[calls.len() - 1], why: Failure::DeadlinePassed { last: None } };
+    assert_eq!(last, Some(unsent), "a call that was never sent has certainly not happened");
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use sequor_client::core::{
     AppendRefused, Config, Event, Failure, Fate, Numbers, ProducerKey, ProducerOptions, Session, Time,
-    Transmit,
+    Transmit, WRITES_IN_FLIGHT_MAX,
 };
 use sequor_client::protocol::{
     Appended, BrokerId, Epoch, Feature, Member, Offset, Producer, ProducerId, Producers, Refusal, Request,
@@ -422,11 +422,33 @@ fn a_batch_that_waits_behind_others_is_not_sent_with_a_later_token() {
     (0..=in_flight).for_each(|_| _ = played.append(&["a"], PATIENCE).unwrap());
     let sent: Vec<_> = (0..in_flight).map(|_| played.batch().0).collect();
     assert_eq!(played.session.poll_transmit(), None, "as many are in flight as may be");
-    played.session.carry(Token(5));
+    played.session.carry(Token(5), Vec::new()).unwrap();
     played.answer(sent[0], written(10, 1, false));
     let Some(Transmit::Request { request: Request::Append(_), context, .. }) = played.session.poll_transmit()
     else {
         panic!("there is room for the last one");
     };
     assert_eq!(context.tokens, []);
+}
+
+#[test]
+fn producers_share_the_limit_of_writes_in_flight_and_take_turns() {
+    let mut played = Played::open(Numbers::Own, None);
+    let window = WRITES_IN_FLIGHT_MAX / 2;
+    let options = ProducerOptions { in_flight_batches: window, ..ProducerOptions::default() };
+    let keys = [1, 2, 3].map(|producer| {
+        let key = played.session.open_session(played.now, PATIENCE, options, Time::NEVER);
+        let (id, _) = played.request();
+        played.answer(id, Response::SessionOpened(Producer { id: ProducerId(producer), ..state([0; 16]) }));
+        key
+    });
+    for key in keys {
+        played.key = key;
+        (0..=window).for_each(|_| _ = played.append(&["a"], PATIENCE).unwrap());
+    }
+    let sent: Vec<_> = (0..WRITES_IN_FLIGHT_MAX).map(|_| played.batch().0).collect();
+    assert_eq!(played.session.poll_transmit(), None);
+    played.answer(sent[0], written(10, 1, false));
+    assert_eq!(played.batch().1.producer(), ProducerId(3), "it has not had a turn yet");
+    assert_eq!(played.session.poll_transmit(), None);
 }

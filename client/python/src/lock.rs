@@ -90,8 +90,8 @@ impl Lock {
 
 #[pymethods]
 impl Lock {
-    /// Puts a key, or deletes it, if the lock is held. The token would not be enough: the client sends those of all its
-    /// locks, and another thread may have this one by now.
+    /// Puts a key, or deletes it, if the lock is held. The token would not be enough: the client sends the newest one
+    /// for the key, and another thread may have the lock by now.
     fn write(&self, key: Data, value: Option<Data>) -> PyResult<Call> {
         let step = match value {
             Some(value) => Step::put(key.0, value.0),

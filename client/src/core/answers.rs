@@ -7,10 +7,10 @@
 
 use super::{
     Event, ProducerKey, SubscriptionFailure, SubscriptionKey, Time, Transmit,
-    asked::Asker,
-    keeping::Keeping,
+    owners::{Owned, Owner},
     producer::{News, Producer},
-    session::{Owned, Owner, Session},
+    schedule::Lane,
+    session::Session,
 };
 use crate::protocol::{
     self, Changes, Class, Delivery, Offset, Refusal, RequestId, Response, Revision, SeenUpTo, Sequence,
@@ -25,7 +25,10 @@ impl Session {
         }
         match owned.owner {
             Owner::Batch(key, first) => self.batch_answered(now, (key, first), id, response),
-            Owner::Call(call) => self.call_answered(now, call, id, response),
+            Owner::Call(call) => {
+                self.call_answered(now, call, id, response);
+                self.reschedule(now, call.0);
+            }
             Owner::Subscription(key) => self.subscription_answered(now, key, owned, id, response),
         }
     }
@@ -38,7 +41,7 @@ impl Session {
         response: Response,
     ) {
         if response.is_final() {
-            self.owners.remove(&id);
+            self.owners.remove(id);
         }
         let mut news = News::default();
         if let Some(producer) = self.producers.get_mut(&key) {
@@ -46,6 +49,7 @@ impl Session {
             producer.answered(now, first, id, response, |pauses| routing.pause(pauses), &mut news);
         }
         self.publish(news);
+        self.reschedule(now, key.0);
     }
 
     /// What an answer says about where to send, and about how far the log is.
@@ -94,12 +98,10 @@ impl Session {
     pub(super) fn opened(&mut self, now: Time, key: ProducerKey, state: protocol::Producer) {
         let Some(opening) = self.openings.remove(&key) else { return };
         if let Some(ttl) = opening.ttl() {
-            let kept = Keeping::new(state.id, ttl);
-            let (request, attempts) = kept.next(now);
-            self.kept.insert(key, kept);
-            self.ask(Asker::Keeping(key), request, attempts);
+            self.kept.insert(now, key, state.id, ttl);
         }
         self.producers.insert(key, Producer::new(key, &state, opening.style));
+        self.schedule.insert(key.0, Lane::Producers, Time::NEVER);
         self.events.push_back(Event::Opened { producer: key, state });
     }
 
@@ -159,18 +161,20 @@ impl Session {
     }
 
     fn end_subscription(&mut self, subscription: SubscriptionKey, id: RequestId, why: SubscriptionFailure) {
-        self.owners.remove(&id);
+        self.owners.remove(id);
         self.consumers.remove(&subscription);
+        self.schedule.remove(subscription.0);
         self.events.push_back(Event::SubscriptionEnded { subscription, why });
     }
 
     pub(super) fn subscription_closed(&mut self, now: Time, subscription: SubscriptionKey, id: RequestId) {
-        self.owners.remove(&id);
+        self.owners.remove(id);
         if let Some(consumer) = self.consumers.get_mut(&subscription)
             && consumer.closed(id)
         {
             let pause = self.routing.pause_of_many(consumer.attempts.pauses());
             consumer.attempts.pause(now, pause);
+            self.reschedule(now, subscription.0);
         }
     }
 }

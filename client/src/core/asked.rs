@@ -19,8 +19,8 @@ pub(super) enum Asker {
     Caller,
     /// A producer that is being opened.
     Opening(ProducerKey),
-    /// A producer whose session is kept alive.
-    Keeping(ProducerKey),
+    /// Sessions that are kept alive, with their longest time to live.
+    Keeping(Duration),
     /// A producer that gives numbers up.
     Sealing(ProducerKey),
 }
@@ -28,14 +28,14 @@ pub(super) enum Asker {
 impl Asker {
     pub(super) fn producer(self) -> Option<ProducerKey> {
         match self {
-            Self::Caller => None,
-            Self::Opening(key) | Self::Keeping(key) | Self::Sealing(key) => Some(key),
+            Self::Caller | Self::Keeping(_) => None,
+            Self::Opening(key) | Self::Sealing(key) => Some(key),
         }
     }
 }
 
 /// Whom to ask.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Whom {
     /// Whoever leads.
     Leader,
@@ -71,6 +71,8 @@ pub(super) struct Asked {
     pub(super) request: Request,
     /// Sent with it besides those of the session.
     pub(super) tokens: Vec<Token>,
+    /// The request gets no fencing token that the session has added after this key.
+    pub(super) tokens_as_of: u64,
     pub(super) attempts: Attempts,
 }
 

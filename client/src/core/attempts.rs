@@ -58,11 +58,6 @@ impl Attempts {
         Self { not_before: self.not_before, pauses: self.pauses, last: self.last.take(), ..fresh }
     }
 
-    /// The same, to begin at this moment.
-    pub(super) fn not_before(self, begin: Time) -> Self {
-        Self { not_before: begin, ..self }
-    }
-
     pub(super) fn deadline(&self) -> Time {
         self.deadline
     }

@@ -5,71 +5,96 @@
 //! patience. Only batches, which have an order, and subscriptions, which have a stream, go ways of their own.
 
 use super::{
-    Call, Event, Failure, ProducerKey, Time,
+    Call, Event, Failure, ProducerKey, Time, Transmit,
     asked::{Asked, Asker, Outcome, Whom},
     attempts::Attempts,
     opening::Next,
+    owners::Owner,
     producer::News,
     routing::Route,
-    session::{Owner, Session},
+    schedule::Lane,
+    session::Session,
 };
-use crate::protocol::{Field, Refusal, Request, RequestId, Response, Transact};
+use crate::protocol::{Field, Refusal, Request, RequestId, Response, Scope, Transact};
 
 impl Session {
     /// Sends a request until it is answered.
-    pub(super) fn ask(&mut self, asker: Asker, request: Request, attempts: Attempts) -> Call {
+    pub(super) fn ask(&mut self, asker: Asker, whom: Whom, request: Request, attempts: Attempts) -> Call {
         let call = Call(self.next_key());
-        let asked = Asked { asker, whom: Whom::Leader, request, tokens: Vec::new(), attempts };
+        let is_renewal = matches!(request, Request::KeepAlive(_));
+        let lane = if is_renewal { Lane::Renewals } else { Lane::Calls(whom) };
+        self.schedule.insert(call.0, lane, attempts.deadline());
+        self.calls_of_producers.extend(asker.producer().map(|producer| (producer, call)));
+        let asked = Asked { asker, whom, request, tokens: Vec::new(), tokens_as_of: call.0, attempts };
         self.calls.insert(call, asked.into());
         call
     }
 
-    /// Sends what is due. What is not asked of the leader has routes of its own, without turns.
-    pub(super) fn flush_calls(&mut self, now: Time, route: Option<Route>) {
-        let is_due = |asked: &Asked| match (asked.whom, route) {
-            (Whom::Leader, Some(route)) => asked.attempts.is_due(now, route.turn),
-            (Whom::Broker(_) | Whom::Any { .. }, None) => asked.attempts.is_due(now, 0),
-            _ => false,
-        };
-        let due: Vec<_> =
-            self.calls.iter().filter(|(_, asked)| is_due(asked)).map(|(call, _)| *call).collect();
-        for call in due {
-            let asked = &self.calls[&call];
-            let route = match asked.whom {
-                Whom::Leader => route,
-                Whom::Broker(broker) => {
-                    let is_up = self.routing.link(now, broker, &mut self.transmits);
-                    is_up.then_some(Route { broker, turn: 0 })
-                }
-                Whom::Any { .. } => {
-                    let connected = self.routing.anybody(asked.attempts.unanswered());
-                    connected.map(|broker| Route { broker, turn: 0 })
-                }
-            };
-            let Some(route) = route else { continue };
-            let request = asked.request.clone();
-            let mut context = self.context(now, call.0, self.until(now, asked));
-            context.reads = asked.whom.reads();
-            context.tokens.extend_from_slice(&asked.tokens);
-            let id = self.send(now, route, Owner::Call(call), request, context);
-            let give_up_at = self.give_up_at(now);
-            if let Some(asked) = self.calls.get_mut(&call) {
-                asked.attempts.sent(id, route, give_up_at);
-            }
+    /// Starts the renewals of sessions that are due.
+    pub(super) fn begin_renewals(&mut self, now: Time) {
+        while self.kept.next_due() <= now {
+            let (request, ttl) = self.kept.begin(now, Call(self.last_key + 1));
+            self.ask(Asker::Keeping(ttl), Whom::Leader, request.into(), Attempts::new(Time::NEVER));
         }
     }
 
-    /// Until when an answer is of use.
-    fn until(&self, now: Time, asked: &Asked) -> Time {
-        match asked.asker {
-            Asker::Keeping(key) => self.kept.get(&key).map_or(now, |kept| now.after(kept.ttl)),
-            _ => asked.attempts.deadline(),
+    /// Sends the calls of a lane that are due, the oldest first, until one has to wait for a connection or for
+    /// capacity. What is not asked of the leader has routes of its own, without turns.
+    pub(super) fn flush_calls(&mut self, now: Time, lane: Lane, to_leader: Option<Route>) {
+        while let Some(call) = self.schedule.first_ready(lane, 0).map(Call) {
+            let asked = &self.calls[&call];
+            if asked.attempts.is_due(now, to_leader.map_or(0, |route| route.turn)) {
+                let route = match asked.whom {
+                    Whom::Leader => to_leader,
+                    Whom::Broker(broker) => {
+                        let is_up = self.routing.link(now, broker, &mut self.transmits);
+                        is_up.then_some(Route { broker, turn: 0 })
+                    }
+                    Whom::Any { .. } => {
+                        let connected = self.routing.anybody(asked.attempts.unanswered());
+                        connected.map(|broker| Route { broker, turn: 0 })
+                    }
+                };
+                let Some(route) = route.filter(|route| !self.owners.is_full(route.broker, lane)) else {
+                    return;
+                };
+                self.send_call(now, route, lane, call);
+            }
+            self.schedule.set_timer(call.0, self.calls[&call].attempts.wake(now));
+            self.schedule.set_ready(call.0, lane, false);
+        }
+    }
+
+    fn send_call(&mut self, now: Time, route: Route, lane: Lane, call: Call) {
+        let asked = &self.calls[&call];
+        // Until when an answer is of use.
+        let until =
+            if let Asker::Keeping(ttl) = asked.asker { now.after(ttl) } else { asked.attempts.deadline() };
+        let producer = asked.asker.producer().and_then(|key| self.producers.get(&key)?.scope.as_ref());
+        let (request, mut context) = (asked.request.clone(), self.context(now, until));
+        context.reads = asked.whom.reads();
+        context.tokens = self.tokens.needed(&request, producer, asked.tokens_as_of);
+        context.tokens.extend_from_slice(&asked.tokens);
+        let (id, give_up_at) = (self.own(now, route, lane, Owner::Call(call)), self.give_up_at(now));
+        self.transmits.push_back(Transmit::Request { broker: route.broker, id, context, request });
+        if let Some(asked) = self.calls.get_mut(&call) {
+            asked.attempts.sent(id, route, give_up_at);
         }
     }
 
     pub(super) fn call_answered(&mut self, now: Time, call: Call, id: RequestId, response: Response) {
-        self.owners.remove(&id);
+        self.owners.remove(id);
         let Some(asked) = self.calls.get_mut(&call) else { return };
+        // A call such as `Retire` has only the id of its producer. The client learns the name from the rejection, and
+        // retries if it had the fencing token for that name all along.
+        if let Response::Refused(Refusal::Guarded { scope, token, is_held: true }) = &response
+            && matches!(scope, Scope::Producer(_))
+            && self.tokens.of_scope(scope, asked.tokens_as_of) == Some(*token)
+            && !asked.tokens.contains(token)
+        {
+            asked.tokens.push(*token);
+            return asked.attempts.close(id);
+        }
         let routing = &mut self.routing;
         let late = match (&response, &asked.request) {
             (Response::Refused(Refusal::DeadlinePassed { log_time_ms }), _) => Some(*log_time_ms),
@@ -114,35 +139,40 @@ impl Session {
         }
     }
 
-    /// Ends the requests whose deadline has passed.
-    pub(super) fn expire_calls(&mut self, now: Time) {
-        let is_over = |asked: &Asked| asked.attempts.deadline() <= now;
-        let over: Vec<_> =
-            self.calls.iter().filter(|(_, asked)| is_over(asked)).map(|(call, _)| *call).collect();
-        over.into_iter().for_each(|call| self.end_call(now, call, Outcome::Overdue));
+    /// Ends a call if its deadline has passed.
+    pub(super) fn expire_call(&mut self, now: Time, call: Call) {
+        if self.calls.get(&call).is_some_and(|asked| asked.attempts.deadline() <= now) {
+            self.end_call(now, call, Outcome::Overdue);
+        }
+    }
+
+    /// Removes a call without an event. Late responses to it are ignored.
+    pub(super) fn remove_call(&mut self, call: Call) -> Option<Box<Asked>> {
+        let asked = self.calls.remove(&call)?;
+        self.schedule.remove(call.0);
+        if let Some(producer) = asked.asker.producer() {
+            self.calls_of_producers.remove(&(producer, call));
+        }
+        self.forget(asked.attempts.ids());
+        Some(asked)
     }
 
     fn end_call(&mut self, now: Time, call: Call, outcome: Outcome) {
-        let Some(mut asked) = self.calls.remove(&call) else { return };
-        self.forget(asked.attempts.ids().collect::<Vec<_>>());
+        let Some(mut asked) = self.remove_call(call) else { return };
         match asked.asker {
             Asker::Caller => self.events.push_back(told(call, &asked, outcome)),
             Asker::Opening(key) => self.go_on_opening(now, key, &mut asked.attempts, outcome),
-            Asker::Keeping(key) => {
-                if let (Outcome::Answered(Response::Alive(alive)), Some(kept)) =
-                    (outcome, self.kept.get(&key))
-                    && alive.ttls_ms != [0]
-                {
-                    let (request, attempts) = kept.next(now);
-                    self.ask(asked.asker, request, attempts);
-                }
-            }
+            Asker::Keeping(_) => match outcome {
+                Outcome::Answered(Response::Alive(alive)) => self.kept.end(now, call, &alive.ttls_ms),
+                _ => self.kept.end(now, call, &[]),
+            },
             Asker::Sealing(key) => {
                 let mut news = News::default();
                 if let Some(producer) = self.producers.get_mut(&key) {
                     producer.seal_ended(outcome, &mut news);
                 }
                 self.publish(news);
+                self.reschedule(now, key.0);
             }
         }
     }
@@ -156,7 +186,8 @@ impl Session {
                     let pause = self.routing.pause(attempts.pauses());
                     attempts.pause(now, pause);
                 }
-                self.ask(Asker::Opening(key), request, attempts);
+                let call = self.ask(Asker::Opening(key), Whom::Leader, request, attempts);
+                self.reschedule(now, call.0);
             }
             Next::Opened(state) => self.opened(now, key, state),
             Next::Failed(why) => {
@@ -168,13 +199,9 @@ impl Session {
 
     /// Nobody wants answers for this producer any more.
     pub(super) fn forget_calls_of(&mut self, producer: ProducerKey) {
-        let is_its = |asked: &mut Asked| asked.asker.producer() == Some(producer);
-        let ids = self
-            .calls
-            .extract_if(.., |_, asked| is_its(asked))
-            .flat_map(|(_, asked)| asked.attempts.ids().collect::<Vec<_>>());
-        let ids: Vec<_> = ids.collect();
-        self.forget(ids);
+        let own = self.calls_of_producers.range((producer, Call(0))..=(producer, Call(u64::MAX)));
+        let calls: Vec<_> = own.map(|(_, call)| *call).chain(self.kept.remove(producer)).collect();
+        calls.into_iter().for_each(|call| _ = self.remove_call(call));
     }
 }
 

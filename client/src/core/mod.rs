@@ -14,6 +14,9 @@
 //! |---|---|
 //! | `session.rs` | one client: composes the rest, gives every attempt its id |
 //! | `dispatch.rs` | what may be sent now |
+//! | `schedule.rs` | which calls, producers and subscriptions need attention, and when |
+//! | `owners.rs` | the attempts in flight, and the limits on their number |
+//! | `tokens.rs` | which fencing tokens a request needs |
 //! | `answers.rs` | what each answer means |
 //! | `event.rs` | what comes out |
 //! | `routing.rs` | which broker to talk to, and when to try another |
@@ -21,7 +24,7 @@
 //! | `attempts.rs` | the attempts of one request, and what is known of their outcomes |
 //! | `opening.rs` | how a producer's name is taken |
 //! | `producer.rs` | numbers, the window of batches in flight, what became of each |
-//! | `keeping.rs` | keeping a session alive |
+//! | `keeping.rs` | keeping sessions alive |
 //! | `in_flight.rs` | a batch on its way, and how it is cut |
 //! | `sealing.rs` | giving numbers up, so that "failed" is certain |
 //! | `consumer.rs` | a position in the log: neither gap nor repeat |
@@ -41,11 +44,14 @@ mod event;
 mod in_flight;
 mod keeping;
 mod opening;
+mod owners;
 mod producer;
 mod routing;
+mod schedule;
 mod sealing;
 mod session;
 mod time;
+mod tokens;
 mod transaction;
 mod watching;
 
@@ -54,6 +60,7 @@ pub use event::{
     AppendRefused, Call, Event, Failure, Fate, Numbers, OpenFailure, Placed, ProducerKey, ProducerOptions,
     SubscriptionFailure, SubscriptionKey, Transmit,
 };
+pub use owners::{CALLS_IN_FLIGHT_MAX, WRITES_IN_FLIGHT_MAX};
 pub use session::{Config, Session};
 pub use time::Time;
 pub use transaction::Transaction;

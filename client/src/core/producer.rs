@@ -37,7 +37,7 @@ use super::{
 };
 use crate::protocol::{
     Acks, Append, Appended, BrokerId, Class, Epoch, Producer as Opened, ProducerId, Refusal, Request,
-    RequestId, Response, Sequence, Transact, batch::BatchBuilder, limits::IN_FLIGHT_BATCHES_MAX,
+    RequestId, Response, Scope, Sequence, Transact, batch::BatchBuilder, limits::IN_FLIGHT_BATCHES_MAX,
 };
 
 /// The part of a batch's time that is kept to seal it: one of so many, and at most that long.
@@ -63,6 +63,8 @@ pub(super) struct Producer {
     pub(super) key: ProducerKey,
     pub(super) id: ProducerId,
     pub(super) epoch: Epoch,
+    /// The scope of its name. A session has none.
+    pub(super) scope: Option<Scope>,
     next: Sequence,
     pub(super) window: VecDeque<InFlight>,
     in_flight_max: usize,
@@ -89,6 +91,7 @@ impl Producer {
             key,
             id: opened.id,
             epoch: opened.epoch,
+            scope: (!opened.name.is_empty()).then(|| Scope::Producer(opened.name.clone())),
             next: style.from.unwrap_or(opened.next),
             window: VecDeque::new(),
             in_flight_max: style.in_flight_batches.clamp(1, IN_FLIGHT_BATCHES_MAX),

@@ -4,7 +4,7 @@
 //! until `next_timeout`. All methods take the present time, which never falls from one call to the next.
 
 use std::{
-    collections::{BTreeMap, VecDeque},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     time::Duration,
 };
 
@@ -19,12 +19,15 @@ use super::{
     consumer::Consumer,
     keeping::Keeping,
     opening::Opening,
+    owners::{Owner, Owners},
     producer::{News, Producer},
     routing::{Backoff, Routing},
+    schedule::{Lane, Schedule},
+    tokens::Tokens,
 };
 use crate::protocol::{
     BrokerId, ClusterId, Feature, Field, Filter, IdempotencyKey, Instance, Lineage, Member, Offset, Refusal,
-    Request, RequestId, Response, SeenUpTo, Sequence, ServerHello, Token, VERSION, Watch,
+    Request, RequestId, Response, Scope, SeenUpTo, Sequence, ServerHello, Token, VERSION, Watch,
     batch::BatchBuilder, limits::DEADLINE_MS_MAX,
 };
 
@@ -66,28 +69,11 @@ impl Config {
     }
 }
 
-/// Whose attempt a request is.
-#[derive(Clone, Copy, Debug)]
-pub(super) enum Owner {
-    Call(Call),
-    Batch(ProducerKey, Sequence),
-    Subscription(SubscriptionKey),
-}
-
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Owned {
-    pub(super) owner: Owner,
-    pub(super) broker: BrokerId,
-    /// 0 for what was not sent to the target of the routing.
-    pub(super) turn: u64,
-    pub(super) sent_at: Time,
-}
-
 /// One client of one cluster.
 ///
 /// Invariants: an id in `owners` is an attempt whose answer matters to its owner; every command that returns a key is
 /// followed by exactly one final event for it, unless the caller gives the key up first. A batch that had to be cut has
-/// one for each part.
+/// one for each part. `schedule` has an item for each entry of `calls`, `producers` and `consumers`.
 #[derive(Debug)]
 pub struct Session {
     pub(super) config: Config,
@@ -97,18 +83,21 @@ pub struct Session {
     pub(super) seen: Option<SeenUpTo>,
     /// Log time when a broker last told it, and when that was. Milliseconds.
     pub(super) log_time_ms: (u64, Time),
-    /// Of the locks that are held, ascending.
-    /// Each with the newest key when it came. What was handed over before does not get it: somebody else may have
-    /// worked under another token in between.
-    pub(super) tokens: BTreeMap<Token, u64>,
+    pub(super) tokens: Tokens,
     pub(super) openings: BTreeMap<ProducerKey, Opening>,
     pub(super) producers: BTreeMap<ProducerKey, Producer>,
-    /// Those whose sessions are kept alive.
-    pub(super) kept: BTreeMap<ProducerKey, Keeping>,
+    pub(super) kept: Keeping,
     /// Boxed, because each removal moves its neighbours.
     pub(super) calls: BTreeMap<Call, Box<Asked>>,
+    /// The calls that open a producer or seal its numbers.
+    pub(super) calls_of_producers: BTreeSet<(ProducerKey, Call)>,
     pub(super) consumers: BTreeMap<SubscriptionKey, Consumer>,
-    pub(super) owners: BTreeMap<RequestId, Owned>,
+    pub(super) owners: Owners,
+    pub(super) schedule: Schedule,
+    /// The turn of the last flush, and whether it was confirmed.
+    pub(super) flushed_on: (u64, bool),
+    /// The producers from this key on are the first to send when there is capacity again.
+    pub(super) next_producer: u64,
     pub(super) last_id: u64,
     pub(super) last_key: u64,
     pub(super) wake: Time,
@@ -138,13 +127,17 @@ impl Session {
             lineage: None,
             seen: None,
             log_time_ms: (0, now),
-            tokens: BTreeMap::new(),
+            tokens: Tokens::default(),
             openings: BTreeMap::new(),
             producers: BTreeMap::new(),
-            kept: BTreeMap::new(),
+            kept: Keeping::default(),
             calls: BTreeMap::new(),
+            calls_of_producers: BTreeSet::new(),
             consumers: BTreeMap::new(),
-            owners: BTreeMap::new(),
+            owners: Owners::default(),
+            schedule: Schedule::default(),
+            flushed_on: (0, false),
+            next_producer: 0,
             last_id: 0,
             last_key: 0,
             wake: now,
@@ -190,7 +183,7 @@ impl Session {
     }
 
     fn begin_opening(&mut self, now: Time, key: ProducerKey, opening: Opening, deadline: Time) {
-        self.ask(Asker::Opening(key), opening.request(), Attempts::new(deadline));
+        self.ask(Asker::Opening(key), Whom::Leader, opening.request(), Attempts::new(deadline));
         self.openings.insert(key, opening);
         self.touch(now);
     }
@@ -213,6 +206,7 @@ impl Session {
         }
         let open = self.producers.get_mut(&producer).ok_or(AppendRefused::NotOpen)?;
         let first = open.append(now, self.last_key, batch, deadline)?;
+        self.reschedule(now, producer.0);
         self.touch(now);
         Ok(first)
     }
@@ -230,10 +224,10 @@ impl Session {
         transaction: Transaction,
         deadline: Time,
     ) -> Result<Sequence, AppendRefused> {
+        let as_of = self.tokens_as_of(&transaction);
         let open = self.producers.get_mut(&producer).ok_or(AppendRefused::NotOpen)?;
-        let is_newer = |token: &Token| transaction.newest_token.is_some_and(|newest| *token > newest);
-        let newer = self.tokens.iter().filter(|(token, _)| is_newer(token)).map(|(_, came)| came - 1);
-        let first = open.transact(now, newer.min().unwrap_or(self.last_key), transaction, deadline)?;
+        let first = open.transact(now, as_of, transaction, deadline)?;
+        self.reschedule(now, producer.0);
         self.touch(now);
         Ok(first)
     }
@@ -241,8 +235,16 @@ impl Session {
     /// Carries out a transaction without a producer: once, through all retries. It must not append records. Needs one
     /// connection before. Ends as [`Session::call`].
     pub fn transact_once(&mut self, now: Time, transaction: Transaction, deadline: Time) -> Call {
-        let once = self.idempotency_key(now, deadline);
-        self.call(now, transaction.once(once), deadline)
+        let (once, as_of) = (self.idempotency_key(now, deadline), self.tokens_as_of(&transaction));
+        let call = self.call(now, transaction.once(once), deadline);
+        self.calls.entry(call).and_modify(|asked| asked.tokens_as_of = as_of);
+        call
+    }
+
+    /// The last key whose fencing tokens a transaction may get. It may have waited before it reached the session.
+    fn tokens_as_of(&self, transaction: &Transaction) -> u64 {
+        let before = transaction.newest_token.and_then(|newest| self.tokens.key_before_any_above(newest));
+        before.unwrap_or(self.last_key)
     }
 
     /// A new key, with which a transaction can be repeated until its deadline.
@@ -257,7 +259,7 @@ impl Session {
     /// Gives a producer up, with whatever is in flight: no further event speaks of it.
     pub fn close_producer(&mut self, producer: ProducerKey) {
         self.openings.remove(&producer);
-        self.kept.remove(&producer);
+        self.schedule.remove(producer.0);
         self.forget_calls_of(producer);
         let open = self.producers.remove(&producer);
         self.forget(open.into_iter().flat_map(|open| open.ids()));
@@ -266,19 +268,19 @@ impl Session {
     /// Asks something of the cluster, or has it do something. Ends with [`Event::Answered`], [`Event::CallFailed`]
     /// or, if it may change something, [`Event::CallUnknown`].
     pub fn call(&mut self, now: Time, request: impl Into<Request>, deadline: Time) -> Call {
-        self.touch(now);
-        self.ask(Asker::Caller, request.into(), Attempts::new(deadline))
+        self.ask_of(now, Whom::Leader, request, deadline)
     }
 
     /// Asks somebody else than the leader, if it is a question: what changes something is for the leader alone. Ends as
     /// [`Session::call`].
     pub fn ask_of(&mut self, now: Time, whom: Whom, request: impl Into<Request>, deadline: Time) -> Call {
-        let call = self.call(now, request, deadline);
+        self.touch(now);
+        let request = request.into();
+        let to = if request.changes() { Whom::Leader } else { whom };
+        let call = self.ask(Asker::Caller, to, request, Attempts::new(deadline));
         if let Some(broker) = whom.broker().filter(|broker| !self.routing.knows(*broker)) {
-            self.calls.remove(&call);
+            self.remove_call(call);
             self.events.push_back(Event::CallFailed { call, why: Failure::NoSuchBroker { broker } });
-        } else if let Some(asked) = self.calls.get_mut(&call).filter(|asked| !asked.request.changes()) {
-            asked.whom = whom;
         }
         call
     }
@@ -290,20 +292,26 @@ impl Session {
         }
     }
 
-    /// Sends a token with every request that is handed over from now on.
-    pub fn carry(&mut self, token: Token) {
+    /// Sends a fencing token with each write to one of these scopes that is handed over from now on. With no scopes,
+    /// sends it with each write that a guard can cover. Does nothing if the session has the token already.
+    ///
+    /// # Errors
+    ///
+    /// [`Refusal::TooLarge`] if `scopes` is empty and the session has
+    /// [`UNSCOPED_TOKENS_MAX`](crate::protocol::limits::UNSCOPED_TOKENS_MAX) such tokens already.
+    pub fn carry(&mut self, token: Token, scopes: Vec<Scope>) -> Result<(), Refusal> {
         let key = self.next_key();
-        self.tokens.entry(token).or_insert(key);
+        self.tokens.insert(token, scopes, key)
     }
 
-    /// The tokens that are sent with every new request, ascending.
-    pub fn tokens(&self) -> impl Iterator<Item = Token> {
-        self.tokens.keys().copied()
+    /// The fencing tokens that may belong to a scope: those for this scope, and those without scopes.
+    pub fn tokens(&self, scope: &Scope) -> impl Iterator<Item = Token> {
+        self.tokens.candidates(scope)
     }
 
     /// Stops sending a token.
     pub fn put_down(&mut self, token: Token) {
-        self.tokens.remove(&token);
+        self.tokens.remove(token);
     }
 
     /// Follows the log from an offset on, for as long as it is not given up: [`Event::Records`], and at last perhaps
@@ -314,26 +322,29 @@ impl Session {
 
     /// As [`Session::subscribe`], but batches are left out that have no record which the filter takes.
     pub fn select(&mut self, now: Time, from: Offset, filter: Filter) -> SubscriptionKey {
-        let key = SubscriptionKey(self.next_key());
-        self.consumers.insert(key, Consumer::filtered(from, filter));
-        self.touch(now);
-        key
+        self.follow(now, Consumer::filtered(from, filter))
     }
 
     /// Follows keys for as long as it is not given up: [`Event::Changes`], and at last perhaps
     /// [`Event::SubscriptionEnded`].
     pub fn watch(&mut self, now: Time, watch: Watch) -> SubscriptionKey {
+        self.follow(now, Consumer::of_keys(watch))
+    }
+
+    fn follow(&mut self, now: Time, consumer: Consumer) -> SubscriptionKey {
         let key = SubscriptionKey(self.next_key());
-        self.consumers.insert(key, Consumer::of_keys(watch));
+        self.consumers.insert(key, consumer);
+        self.schedule.insert(key.0, Lane::Subscriptions, Time::NEVER);
         self.touch(now);
         key
     }
 
     /// Gives a subscription up: no further event speaks of it.
     pub fn unsubscribe(&mut self, subscription: SubscriptionKey) {
+        self.schedule.remove(subscription.0);
         let stream = self.consumers.remove(&subscription).and_then(|consumer| consumer.stream());
         if let Some((id, broker)) = stream {
-            self.owners.remove(&id);
+            self.owners.remove(id);
             self.transmits.push_back(Transmit::Unsubscribe { broker, id });
         }
     }
@@ -383,7 +394,10 @@ impl Session {
 
     /// Nothing that was sent to this broker will be answered any more.
     fn lose(&mut self, now: Time, broker: BrokerId) {
-        self.owners.retain(|_, owned| owned.broker != broker);
+        // A broker that is down fails each attempt to connect. That must not cost a visit to every item.
+        if !self.owners.remove_broker(broker) {
+            return;
+        }
         let mut news = News::default();
         self.producers.values_mut().for_each(|producer| producer.disconnected(broker, &mut news));
         self.calls.values_mut().for_each(|asked| asked.attempts.disconnected(broker));
@@ -394,6 +408,7 @@ impl Session {
             }
         }
         self.publish(news);
+        self.reschedule_all(now);
     }
 
     /// An answer, or a frame of a subscription: both carry the id of what was asked. Or what a broker says unasked.
@@ -421,7 +436,7 @@ impl Session {
     }
 
     fn take_answer(&mut self, now: Time, broker: BrokerId, id: RequestId, response: Response) {
-        let Some(owned) = self.owners.get(&id).copied().filter(|owned| owned.broker == broker) else {
+        let Some(owned) = self.owners.get(id).filter(|owned| owned.broker == broker) else {
             return;
         };
         self.answered(now, id, owned, response);
@@ -430,7 +445,7 @@ impl Session {
 
     /// The stream of a subscription ended without a word.
     pub fn handle_stream_closed(&mut self, now: Time, broker: BrokerId, id: RequestId) {
-        let Some(owned) = self.owners.get(&id).copied().filter(|owned| owned.broker == broker) else {
+        let Some(owned) = self.owners.get(id).filter(|owned| owned.broker == broker) else {
             return;
         };
         if let Owner::Subscription(key) = owned.owner {
@@ -446,13 +461,19 @@ impl Session {
         }
         let mut news = News::default();
         let mut slow = Vec::new();
-        for producer in self.producers.values_mut() {
-            slow.extend(producer.overdue(now, &mut news));
+        let expired = self.schedule.expired(now);
+        for &key in &expired {
+            if let Some(producer) = self.producers.get_mut(&ProducerKey(key)) {
+                slow.extend(producer.overdue(now, &mut news));
+            }
+            slow.extend(self.calls.get_mut(&Call(key)).and_then(|asked| asked.attempts.give_up(now)));
         }
-        slow.extend(self.calls.values_mut().filter_map(|asked| asked.attempts.give_up(now)));
         self.publish(news);
         slow.into_iter().for_each(|turn| self.routing.too_slow(now, turn));
-        self.expire_calls(now);
+        for key in expired {
+            self.expire_call(now, Call(key));
+            self.reschedule(now, key);
+        }
         self.touch(now);
     }
 
@@ -491,7 +512,7 @@ impl Session {
     /// Which subscription a stream belongs to.
     #[must_use]
     pub fn subscription(&self, id: RequestId) -> Option<SubscriptionKey> {
-        match self.owners.get(&id)?.owner {
+        match self.owners.get(id)?.owner {
             Owner::Subscription(key) => Some(key),
             Owner::Call(_) | Owner::Batch(..) => None,
         }
@@ -515,7 +536,7 @@ impl Session {
     }
 
     pub(super) fn forget(&mut self, ids: impl IntoIterator<Item = RequestId>) {
-        ids.into_iter().for_each(|id| _ = self.owners.remove(&id));
+        ids.into_iter().for_each(|id| self.owners.remove(id));
     }
 
     /// Something has happened. What follows is looked for once, when everything that happened was handed in.

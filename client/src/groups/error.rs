@@ -9,12 +9,11 @@ use crate::{
     error::{AppendError, CallError, OpenError, TailError},
     keys::kv::KvError,
     locks::lock::LockError,
-    protocol::{Filter, Lag, Offset, Refusal, batch::PushError, limits::TOKENS_MAX},
+    protocol::{Filter, Lag, Offset, Refusal, batch::PushError},
 };
 
-/// Most partitions of a group. One member may have to hold all of them, each with a token of its own. Count.
+/// Maximum number of partitions of a group.
 pub(crate) const PARTITIONS_MAX: u32 = 60;
-const _: () = assert!((PARTITIONS_MAX as usize) < TOKENS_MAX);
 
 /// Why a consumer has no next record, or could not move its position.
 #[derive(Clone, Debug, Error)]

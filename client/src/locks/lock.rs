@@ -188,8 +188,11 @@ impl Locking {
     }
 
     /// Guards a scope: the brokers refuse every write there without the token. This client sends the token with its
-    /// writes. Give the token to other clients with [`Client::carry`]. After the lease has ended, nobody can write to
-    /// the scope until the next holder takes the lock.
+    /// writes to the scope. Give the token to other clients with [`Client::carry`]. After the lease has ended, nobody
+    /// can write to the scope until the next holder takes the lock.
+    ///
+    /// One transaction can write to the scopes of at most [`TOKENS_MAX`](crate::protocol::limits::TOKENS_MAX) locks. A
+    /// transaction that needs more tokens fails with [`Refusal::TooLarge`].
     pub fn guard(mut self, scope: Scope) -> Self {
         self.scopes.push(scope);
         self
@@ -355,16 +358,18 @@ impl Locking {
 
     async fn taken(self, kv: Kv, lease: Lease, grant: Grant) -> Result<Lock, LockError> {
         let Grant { key, token, end, open } = grant;
-        self.client.carry(token).await?;
+        if !self.scopes.is_empty() {
+            self.client.carry_in(token, self.scopes).await?;
+        }
         let steps = reserved("step", &self.name);
         let left_open = open.items.iter();
         let left_open = left_open.map(|item| String::from_utf8_lossy(&item.key[steps.len()..]).into_owned());
         let left_open = left_open.collect();
         let (losses, lost) = watch::channel(false);
-        let (watching, own) = (kv.clone(), Watch::new(Keys::One(key.clone())).since(Revision(token.0 + 1)));
+        let own = Watch::new(Keys::One(key.clone())).since(Revision(token.0 + 1));
         // The lease tells the holder, too, if this watch cannot be had.
-        let watching = self.client.spawn(|_| async move {
-            if let Ok(watcher) = watching.watch(own).await
+        let watching = self.client.spawn(|client| async move {
+            if let Ok(watcher) = Watcher::begin(client.clone(), own).await
                 && is_deleted(watcher).await
             {
                 losses.send_replace(true);

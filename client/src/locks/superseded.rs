@@ -59,8 +59,8 @@ impl Client {
         let notes = self.kv().all(Query::new(Keys::prefix(PREFIX))).await?;
         let mut all = Vec::new();
         for (token, Attempt { scope, needed, at_ms }) in notes.selection.items.iter().filter_map(read) {
-            // A client with several locks sends all of their tokens. The write belongs to this lock if the missing
-            // token does, too.
+            // A client also notes the tokens whose scopes it does not know. The write belongs to this lock if the
+            // missing token does, too.
             if self.granted(lock, needed).await?.is_some()
                 && let Some(claimant) = self.granted(lock, token).await?
             {
@@ -89,7 +89,9 @@ impl Client {
     }
 
     async fn note(&self, attempt: &Attempt) -> Result<(), KvError> {
-        let tokens = self.command(Command::Carried).await.ok_or(CallError::Closed)?;
+        let scope = attempt.scope.clone();
+        let tokens =
+            self.command(|reply| Command::Carried { scope, reply }).await.ok_or(CallError::Closed)?;
         for token in tokens.into_iter().filter(|token| *token <= attempt.needed) {
             let key: Bytes = [PREFIX, format!("{:016x}", token.0).as_bytes()].concat().into();
             if self.kv().get(key.clone()).await?.is_some() {

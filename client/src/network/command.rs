@@ -10,7 +10,9 @@ use tokio::{
 use crate::{
     core::{Placed, ProducerKey, ProducerOptions, SubscriptionKey, Transaction, Whom},
     error::{AppendError, CallError, OpenError, TailError},
-    protocol::{self, Changes, Filter, Member, Offset, ProducerId, Request, Response, Token, Watch},
+    protocol::{
+        self, Changes, Filter, Member, Offset, ProducerId, Refusal, Request, Response, Scope, Token, Watch,
+    },
     records::{
         callers::Caller,
         pipeline::{Content, Limits},
@@ -112,13 +114,17 @@ pub(crate) enum Command {
         follower: Follower,
         reply: Reply<SubscriptionKey>,
     },
-    /// Sends a token with everything from now on.
+    /// Sends a fencing token with later writes to these scopes. With no scopes, sends it with all later writes.
     Carry {
         token: Token,
-        reply: Reply<()>,
+        scopes: Vec<Scope>,
+        reply: Reply<Result<(), Refusal>>,
     },
-    /// Asks which tokens are sent.
-    Carried(Reply<Vec<Token>>),
+    /// Asks which fencing tokens may belong to a scope.
+    Carried {
+        scope: Scope,
+        reply: Reply<Vec<Token>>,
+    },
     Brokers(Reply<Vec<Member>>),
     Close(Reply<()>),
 }

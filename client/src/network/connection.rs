@@ -32,6 +32,7 @@ use tokio::{
 #[cfg(feature = "carrier")]
 use crate::network::carrier::{Arrival, Carrier, Reading, Wire};
 use crate::{
+    core::{CALLS_IN_FLIGHT_MAX, WRITES_IN_FLIGHT_MAX},
     network::{
         address::{self, Address, Resolver},
         credentials::{Credentials, LOOKED_EVERY, Set},
@@ -50,8 +51,9 @@ use crate::{
 const CHUNK_BYTES: usize = 1 << 20;
 /// Frames that are put together into one write. Count.
 const FRAMES_PER_WRITE: usize = 256;
-/// Frames that may wait for a stream: the largest window twice, and some. Count.
-pub(crate) const FRAMES_MAX: usize = 16_384;
+/// Maximum number of frames that wait for a stream. It is above what the session keeps in flight, so it is reached only
+/// if the broker has stopped reading. The client then closes the connection.
+pub(crate) const FRAMES_MAX: usize = WRITES_IN_FLIGHT_MAX + 8 * CALLS_IN_FLIGHT_MAX;
 
 /// What happens to a connection.
 #[derive(Debug)]

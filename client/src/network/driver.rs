@@ -10,7 +10,7 @@
 //! wants, then sleeps until the next thing comes or the session's alarm.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     pin::{Pin, pin},
     sync::Arc,
     time::Duration,
@@ -120,6 +120,7 @@ pub(crate) fn start(
         health,
         opening: BTreeMap::new(),
         pipelines: BTreeMap::new(),
+        active: BTreeSet::new(),
         calls: BTreeMap::new(),
         tails: BTreeMap::new(),
         closing: None,
@@ -145,6 +146,8 @@ struct Driver {
     health: watch::Sender<Health>,
     opening: BTreeMap<ProducerKey, (Limits, Reply<Opened>)>,
     pipelines: BTreeMap<ProducerKey, Pipeline>,
+    /// The pipelines that have changed since the last round, or gather records. A round skips all others.
+    active: BTreeSet<ProducerKey>,
     calls: BTreeMap<Call, Reply<Result<Response, CallError>>>,
     tails: BTreeMap<SubscriptionKey, Tailing>,
     closing: Option<Reply<()>>,
@@ -231,11 +234,13 @@ impl Driver {
                 let deadline = self.time(deadline);
                 if let Some(pipeline) = self.pipelines.get_mut(&producer) {
                     pipeline.take(&mut self.session, now, content, deadline, caller);
+                    self.active.insert(producer);
                 }
             }
             Command::Flush { producer, reply } => {
                 if let Some(pipeline) = self.pipelines.get_mut(&producer) {
                     pipeline.flush(&mut self.session, now, reply);
+                    self.active.insert(producer);
                 }
             }
             Command::Lost { producer, reply } => {
@@ -261,15 +266,12 @@ impl Driver {
                 let key = self.session.watch(now, watch);
                 self.tail(key, Tailing { places, follower }, reply);
             }
-            Command::Carry { token, reply } => {
+            Command::Carry { token, scopes, reply } => {
                 // It is for what comes after it.
-                for pipeline in self.pipelines.values_mut() {
-                    pipeline.send_gathered(&mut self.session, now);
-                }
-                self.session.carry(token);
-                let _gone = reply.send(());
+                self.for_each_active(|pipeline, session| pipeline.send_gathered(session, now));
+                let _gone = reply.send(self.session.carry(token, scopes));
             }
-            Command::Carried(reply) => _ = reply.send(self.session.tokens().collect()),
+            Command::Carried { scope, reply } => _ = reply.send(self.session.tokens(&scope).collect()),
             Command::Brokers(reply) => _ = reply.send(self.session.brokers().collect()),
             Command::Close(reply) => self.closing = Some(reply),
         }
@@ -288,6 +290,7 @@ impl Driver {
                 let now = self.now();
                 if let Some(pipeline) = self.pipelines.get_mut(key) {
                     pipeline.release(&mut self.session, now);
+                    self.active.insert(*key);
                 }
             }
             Released::Tail(key) => {
@@ -358,9 +361,7 @@ impl Driver {
         loop {
             self.announce(&mut None);
             let now = self.now();
-            for pipeline in self.pipelines.values_mut() {
-                pipeline.pump(&mut self.session, now);
-            }
+            self.for_each_active(|pipeline, session| pipeline.pump(session, now));
             let mut done = true;
             while let Some(transmit) = self.session.poll_transmit() {
                 self.carry_out(transmit);
@@ -376,8 +377,20 @@ impl Driver {
             health.stats = self.stats;
             health.led_by(leader)
         });
-        for (key, _) in self.pipelines.extract_if(.., |_, pipeline| pipeline.is_over()) {
-            self.session.close_producer(key);
+        self.active.retain(|key| {
+            if self.pipelines.get(key).is_some_and(Pipeline::is_over) {
+                self.pipelines.remove(key);
+                self.session.close_producer(*key);
+            }
+            self.pipelines.get(key).is_some_and(Pipeline::is_gathering)
+        });
+    }
+
+    fn for_each_active(&mut self, mut visit: impl FnMut(&mut Pipeline, &mut Session)) {
+        for key in &self.active {
+            if let Some(pipeline) = self.pipelines.get_mut(key) {
+                visit(pipeline, &mut self.session);
+            }
         }
     }
 
@@ -502,6 +515,7 @@ impl Driver {
                 }
                 if let Some(pipeline) = self.pipelines.get_mut(&producer) {
                     pipeline.callers.concluded(first, count, fate, trouble);
+                    self.active.insert(producer);
                 }
             }
             Event::Records { subscription, batches, names, next, end } => {
@@ -539,6 +553,7 @@ impl Driver {
             pipeline.release(&mut self.session, now);
         }
         self.pipelines.insert(producer, pipeline);
+        self.active.insert(producer);
     }
 
     fn not_opened(&mut self, producer: ProducerKey, why: OpenFailure) {

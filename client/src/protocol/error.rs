@@ -600,6 +600,8 @@ pub enum Field {
     Audit,
     /// The bulk deletions of one transaction.
     BulkDeletions,
+    /// The fencing tokens that a client carries without knowing their scopes. Only the client library reports this.
+    UnscopedTokens,
 }
 
 impl std::fmt::Display for Field {
@@ -613,7 +615,8 @@ impl std::fmt::Display for Field {
             Self::Key => "key",
             Self::Headers => "record headers",
             Self::Name => "producer name",
-            Self::Tokens => "token list",
+            Self::Tokens => "the number of fencing tokens in the request (write to fewer guarded scopes)",
+            Self::UnscopedTokens => "the number of fencing tokens passed to this client (pass fewer)",
             Self::Deadline => "deadline",
             Self::Digest => "content digest",
             Self::Transaction => "transaction",

@@ -78,7 +78,9 @@ pub const LIST_NAMES_BYTES_MAX: usize = 32 << 10;
 /// Clients whose quota for keys a status shows: those that are closest to their limit. Count.
 pub const STATUS_QUOTAS_MAX: usize = 64;
 /// Fencing tokens that one request may carry. Count.
-pub const TOKENS_MAX: usize = 64;
+pub const TOKENS_MAX: usize = 256;
+/// Maximum number of fencing tokens that one client may carry without knowing their scopes. Each write has all of them.
+pub const UNSCOPED_TOKENS_MAX: usize = 64;
 /// Longest time a request may ask a broker to work on it. Milliseconds.
 pub const DEADLINE_MS_MAX: u32 = 600_000;
 /// Maximum number of watches and tails that one client has open. Each is a QUIC stream.
@@ -88,7 +90,7 @@ pub const MEMBERS_MAX: usize = 64;
 /// Length of a member's address. Bytes.
 pub const ADDRESS_BYTES_MAX: usize = 300;
 
-pub(super) fn within(what: Field, found: usize, limit: usize) -> Result<(), Refusal> {
+pub(crate) fn within(what: Field, found: usize, limit: usize) -> Result<(), Refusal> {
     if found > limit {
         return Err(Refusal::TooLarge { what, found: found as u64, limit: limit as u64 });
     }

@@ -164,6 +164,11 @@ impl Pipeline {
         }
     }
 
+    /// Whether it has records that the session does not have yet.
+    pub(crate) fn is_gathering(&self) -> bool {
+        !self.gathering.is_empty()
+    }
+
     /// Whether it may be forgotten.
     pub(crate) fn is_over(&self) -> bool {
         self.released && self.callers.len() == 0

@@ -12,18 +12,18 @@ use sequor_client::core::{
     Call, Event as News, Fate, ProducerKey, ProducerOptions, SubscriptionKey, Transaction, Whom,
 };
 use sequor_client::protocol::{
-    Changed, Changes, Keys, Offset, ProducerId, Query, Range, Ranged, Response, Retain, Revision, Sequence,
-    StepResult, Token, Transacted, Trim, Watch,
+    Changed, Changes, Keys, Offset, ProducerId, Query, Range, Ranged, Response, Retain, Revision, Scope,
+    Sequence, StepResult, Token, Transacted, Trim, Watch,
 };
 
 use super::super::chance::{chance, within};
 use super::super::content;
 use super::super::judge::Violation;
 use super::super::recorder::Recorder;
-use super::plan::{Hold, Plan};
+use super::plan::{GUARDED, Hold, Plan};
 use super::{Client, DEADLINE_US, NEVER, REOPEN_US, TTL_US};
 use crate::core::time::Time;
-use crate::history::{Asked, Event, KEYS_PREFIX, KeysEvent, Place, pair, session_name};
+use crate::history::{Asked, Event, HELD, KEYS_PREFIX, KeysEvent, Place, pair, session_name};
 
 /// Pause between two questions. The client asks several in a row, and then nothing for a while. Microseconds.
 const PAUSE_US: (u64, u64) = (0, 20_000);
@@ -375,7 +375,8 @@ impl Client {
         let (done, revision) = (transacted.unmet.is_none(), transacted.revision.0);
         for result in &transacted.results {
             if let StepResult::Guarded { token } = result {
-                self.session.carry(*token);
+                let scope = Scope::Prefix(if asked.is_lock() { HELD } else { GUARDED }.into());
+                self.session.carry(*token, vec![scope]).expect("only tokens without scopes are limited");
                 self.keeper.tokens.push(*token);
             }
         }

@@ -27,7 +27,7 @@ const REVOKES_PER_MILLE: u64 = 150;
 /// How far a counter moves.
 const ADVANCE: (u64, u64) = (1, 100);
 /// A key that is sometimes guarded.
-const GUARDED: &str = "k/5";
+pub(super) const GUARDED: &str = "k/5";
 
 /// The plan of a transaction. See the file's header.
 #[derive(Debug)]
