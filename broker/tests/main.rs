@@ -27,6 +27,7 @@ mod library;
 mod limits;
 mod lost_end;
 mod machine;
+mod many_locks;
 mod members;
 mod moments;
 mod numbers;

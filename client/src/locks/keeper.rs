@@ -13,7 +13,7 @@ use std::{
 };
 
 use tokio::{
-    sync::{Notify, watch},
+    sync::{Notify, Semaphore, watch},
     time::{Instant, sleep_until, timeout},
 };
 
@@ -30,14 +30,30 @@ const SHARE: u32 = 3;
 /// Who is due within this part of that time goes along with who is due now.
 const ALONG: u32 = 4;
 
+/// Maximum number of held locks that watch their key: a quarter of a client's subscriptions stays free for other uses.
+/// A further lock gets its watch when one is free. Until then, only its lease reports a loss.
+const LOCK_WATCHES_MAX: usize = 12_288;
+
 /// Since when a lease has surely lived for less than its time; none if it is over.
 pub(crate) type Renewals = watch::Sender<Option<Stopwatch>>;
 
 /// The leases of a client.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct Keeper {
     state: Mutex<State>,
     changed: Notify,
+    /// A held lock has a permit while it watches its key.
+    pub(super) lock_watches: Semaphore,
+}
+
+impl Default for Keeper {
+    fn default() -> Self {
+        Self {
+            state: Mutex::default(),
+            changed: Notify::new(),
+            lock_watches: Semaphore::new(LOCK_WATCHES_MAX),
+        }
+    }
 }
 
 #[derive(Debug, Default)]
@@ -130,7 +146,9 @@ impl Keeper {
                 () = self.changed.notified() => {}
                 () = sleep_until(next) => {
                     let due = self.take_due();
-                    client.spawn(|client| async move { client.keeper().renew(&client, due).await });
+                    if !due.is_empty() {
+                        client.spawn(|client| async move { client.keeper().renew(&client, due).await });
+                    }
                 }
             }
         }
@@ -145,7 +163,7 @@ impl Keeper {
                 client.farewell(true);
             });
         }
-        state.next = state.leases.values().map(|kept| kept.due).min();
+        state.next = state.next.filter(|_| !state.leases.is_empty());
         state.next
     }
 
@@ -154,16 +172,21 @@ impl Keeper {
         let (mut state, now) = (self.state(), Instant::now());
         let is_due = |kept: &Kept| kept.due <= now + kept.ttl / SHARE / ALONG;
         let due = state.leases.iter_mut().filter(|(_, kept)| is_due(kept)).take(RENEWALS_MAX);
-        due.map(|(id, kept)| {
+        let due = due.map(|(id, kept)| {
             kept.due = now + kept.ttl / SHARE;
             (*id, kept.ttl)
-        })
-        .collect()
+        });
+        let due = due.collect();
+        // Only here does the task visit all leases. If none is left, `next` ends the task.
+        state.next = state.leases.values().map(|kept| kept.due).min().or(state.next);
+        due
     }
 
     /// Renews these leases now. Each comes with its time to live.
     pub(crate) async fn renew(&self, client: &Client, due: Vec<(ProducerId, Duration)>) {
-        let patience = due.iter().map(|(_, ttl)| *ttl).fold(client.config().deadline, Duration::min);
+        // A response that is too late for a short lease still counts for the longer ones.
+        let longest = due.iter().map(|(_, ttl)| *ttl).max().unwrap_or_default();
+        let patience = longest.min(client.config().deadline);
         let sessions: Vec<_> = due.into_iter().map(|(id, _)| id).collect();
         let asked = Stopwatch::start(client.config());
         let ttls_ms = match client.ask(KeepAlive { sessions: sessions.clone() }, Whom::Leader, patience).await

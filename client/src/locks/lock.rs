@@ -369,6 +369,7 @@ impl Locking {
         let own = Watch::new(Keys::One(key.clone())).since(Revision(token.0 + 1));
         // The lease tells the holder, too, if this watch cannot be had.
         let watching = self.client.spawn(|client| async move {
+            let _permit = client.keeper().lock_watches.acquire().await;
             if let Ok(watcher) = Watcher::begin(client.clone(), own).await
                 && is_deleted(watcher).await
             {

@@ -1,0 +1,178 @@
+//! One client with many locks. A limit fails the request that exceeds it, and nothing else.
+//!
+//! The tests run in virtual time, so that they do not depend on the speed of the machine.
+
+use std::{convert::Infallible, time::Duration};
+
+use futures_util::future::try_join_all;
+use sequor_broker::testing::{Weather, simulate};
+use sequor_client::{
+    CallError, Client, Keys, Lock, Query, Record, Step, Transaction, Watch, Watched,
+    protocol::{
+        Field, Refusal, Scope, Token,
+        limits::{TOKENS_MAX, UNSCOPED_TOKENS_MAX},
+    },
+};
+use tokio::{
+    sync::Barrier,
+    time::{sleep, timeout},
+};
+
+const HOUR: Duration = Duration::from_secs(3600);
+
+/// Takes `count` locks concurrently. Lock `n` guards the keys `n/*`.
+async fn guarded_locks(client: &Client, count: usize) -> Vec<Lock> {
+    let lock = |n| client.lock(format!("{n}")).ttl(HOUR).guard(Scope::Prefix(format!("{n}/").into()));
+    try_join_all((0..count).map(|n| lock(n).acquire())).await.unwrap()
+}
+
+fn is_too_large(refusal: Option<&Refusal>, field: Field) -> bool {
+    matches!(refusal, Some(Refusal::TooLarge { what, .. }) if *what == field)
+}
+
+#[test]
+fn one_client_holds_10_000_locks_and_runs_1_000_once_calls_concurrently() {
+    const TTL: Duration = Duration::from_secs(2);
+    simulate(1, 1, async |cluster| {
+        let client = cluster.client().await.unwrap();
+        let locks = (0..10_000).map(|n| client.lock(format!("user/{n}")).ttl(TTL).acquire());
+        let locks = try_join_all(locks).await.unwrap();
+        let lost: Vec<_> = locks.iter().map(|lock| tokio::spawn(lock.lost())).collect();
+
+        let all_running = &Barrier::new(1000);
+        let work = async |_| {
+            all_running.wait().await;
+            sleep(3 * TTL).await;
+            Ok::<_, Infallible>("done")
+        };
+        try_join_all((0..1000).map(|n| client.once(format!("order/{n}")).ttl(TTL).run(work))).await.unwrap();
+
+        assert_eq!(lost.iter().filter(|lost| lost.is_finished()).count(), 0);
+        assert_eq!(client.held_locks("user/").await.unwrap().len(), locks.len());
+    });
+}
+
+#[test]
+fn many_sessions_are_renewed_together_also_after_a_leader_change() {
+    simulate(1, 3, async |cluster| {
+        let client = cluster.client().await.unwrap();
+        let producers = (0..200).map(|_| client.session(Duration::from_secs(6)).open());
+        let producers = try_join_all(producers).await.unwrap();
+        let before = client.stats().requests;
+        cluster.kill_leader().await.unwrap();
+        sleep(Duration::from_secs(20)).await;
+        let requests = client.stats().requests - before;
+        assert!(requests < 50, "{requests} requests for ten renewals of each session");
+        try_join_all(producers.iter().map(|producer| producer.append(Record::new("alive")))).await.unwrap();
+    });
+}
+
+#[test]
+fn a_lease_that_is_too_short_for_the_network_does_not_end_the_other_leases() {
+    simulate(1, 1, async |cluster| {
+        let client = cluster.client().await.unwrap();
+        let short = client.lease(Duration::from_millis(500)).await.unwrap();
+        let long = client.lease(Duration::from_secs(30)).await.unwrap();
+        let one_way = Duration::from_millis(400);
+        cluster.set_weather(&Weather::default().delay(one_way..=one_way));
+        short.lost().await;
+        timeout(Duration::from_secs(120), long.lost()).await.expect_err("the long lease is renewed in time");
+    });
+}
+
+#[test]
+fn a_transaction_that_needs_too_many_fencing_tokens_fails_alone() {
+    simulate(1, 1, async |cluster| {
+        let client = cluster.client().await.unwrap();
+        let (locks, kv) = (guarded_locks(&client, TOKENS_MAX + 1).await, client.kv());
+        let put_in = |scopes| {
+            let puts = (0..scopes).map(|n| Step::put(format!("{n}/key"), "value"));
+            kv.transact(puts.fold(Transaction::new(), Transaction::then))
+        };
+        // The first write of a `Kv` has no session, and later ones have one.
+        for _ in 0..2 {
+            let (above, at) = tokio::join!(put_in(TOKENS_MAX + 1), put_in(TOKENS_MAX));
+            let above = above.unwrap_err();
+            assert!(is_too_large(above.refusal(), Field::Tokens), "{above:?}");
+            at.unwrap();
+        }
+        assert_eq!(kv.delete(Keys::between("10/", "12/")).await.unwrap(), 22);
+        assert!(locks.iter().all(|lock| !lock.tenure().left().is_zero()));
+    });
+}
+
+#[test]
+fn a_deposed_holder_of_many_locks_is_rejected_in_that_scope_only() {
+    simulate(1, 1, async |cluster| {
+        let (client, other) = (cluster.client().await.unwrap(), cluster.client().await.unwrap());
+        let (locks, kv) = (guarded_locks(&client, 100).await, client.kv());
+        other.revoke(locks[7].lease().id()).await.unwrap();
+        let scope = Scope::Prefix("7/".into());
+        let next = other.lock("7").guard(scope.clone()).acquire().await.unwrap();
+
+        let rejected = kv.put("7/key", "stale").await.unwrap_err();
+        assert_eq!(rejected.refusal(), Some(&Refusal::Guarded { scope, token: next.token(), is_held: true }));
+        kv.put("70/key", "fresh").await.unwrap();
+        let notes = kv.all(Query::new(Keys::prefix("\0late\0"))).await.unwrap();
+        assert_eq!(notes.selection.items.len(), 1, "the other fencing tokens are not noted as superseded");
+    });
+}
+
+#[test]
+fn only_the_holder_retires_a_guarded_producer_by_its_id() {
+    simulate(1, 1, async |cluster| {
+        let (client, other) = (cluster.client().await.unwrap(), cluster.client().await.unwrap());
+        let lock = |n| client.lock(format!("{n}")).guard(Scope::Producer(format!("p{n}"))).acquire();
+        let _locks = try_join_all((0..=TOKENS_MAX).map(lock)).await.unwrap();
+        let producer = client.producer("p7").open().await.unwrap();
+        producer.append(Record::new("x")).await.unwrap();
+        let (id, epoch) = (producer.opened().id, producer.epoch());
+        let rejected = other.retire(id, epoch).await.unwrap_err();
+        assert!(matches!(rejected, CallError::Refused(Refusal::Guarded { .. })), "{rejected:?}");
+        client.retire(id, epoch).await.unwrap();
+    });
+}
+
+#[test]
+fn one_passed_on_fencing_token_too_many_is_rejected_and_the_others_stay_in_use() {
+    simulate(1, 1, async |cluster| {
+        let (client, holder) = (cluster.client().await.unwrap(), cluster.client().await.unwrap());
+        let locks = guarded_locks(&holder, UNSCOPED_TOKENS_MAX).await;
+        try_join_all(locks.iter().map(|lock| client.carry(lock.token()))).await.unwrap();
+        let Err(CallError::Refused(rejected)) = client.carry(Token(u64::MAX)).await else {
+            panic!("accepted")
+        };
+        assert!(is_too_large(Some(&rejected), Field::UnscopedTokens), "{rejected:?}");
+        let _own = client.lock("own").guard(Scope::Prefix("own/".into())).acquire().await.unwrap();
+        let both = Transaction::new().then(Step::put("own/key", "")).then(Step::put("7/key", ""));
+        client.kv().transact(both).await.unwrap();
+    });
+}
+
+#[test]
+fn the_first_write_of_a_handle_gets_no_fencing_token_that_came_later() {
+    simulate(1, 1, async |cluster| {
+        let (client, holder) = (cluster.client().await.unwrap(), cluster.client().await.unwrap());
+        let (locks, kv) = (guarded_locks(&holder, 1).await, client.kv());
+        let (early, carried) = tokio::join!(biased; kv.put("0/key", "early"), client.carry(locks[0].token()));
+        carried.unwrap();
+        assert!(matches!(early.unwrap_err().refusal(), Some(Refusal::Guarded { .. })));
+        kv.put("0/key", "late").await.unwrap();
+    });
+}
+
+/// A watch that searches the log reports its progress after every few MiB.
+#[test]
+fn a_watch_of_an_unchanged_key_catches_up_without_searching_the_log() {
+    simulate(1, 1, async |cluster| {
+        let kv = cluster.client().await.unwrap().kv();
+        let written = kv.put("key", "value").await.unwrap();
+        for _ in 0..10 {
+            kv.put("other", vec![0; 512 << 10]).await.unwrap();
+        }
+        let (newest, _) = kv.revision().await.unwrap();
+        let watch = |from| kv.watch(Watch::new(Keys::one("key")).since(from));
+        assert_eq!(watch(written.plus(1)).await.unwrap().next().await.unwrap(), Watched::Until(newest));
+        assert!(matches!(watch(written).await.unwrap().next().await.unwrap(), Watched::Changed(_)));
+    });
+}
