@@ -8,7 +8,8 @@ from dataclasses import dataclass, field
 from typing import Any, Generic, TypeVar
 
 from . import _native
-from ._link import Linked, wait
+from ._link import Linked
+from ._wait import wait
 from .errors import Closed, Conflict, Error, LockLost, Superseded
 from .values import Data, Item, Logged, Record, Row
 

@@ -3,47 +3,22 @@
 import atexit
 import logging
 import os
-import select
 import socket
 import sys
 import threading
-import time
 import weakref
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 from . import _native
+from ._wait import wait
 from .errors import Closed, Error, LockHeld, LockLost
 
 _logger = logging.getLogger("pysequor")
 
 _links: set["Link"] = set()
 """Those that may have something to write, or a failure to tell. After a fork, also those of the parent."""
-
-
-_bells: dict[int, list[_native.Bell]] = {}
-"""For each process, those that nobody waits for now."""
-
-
-def wait(call: _native.Call, timeout: float | None = None) -> bool:
-    """Waits for the outcome of a call, for `timeout` at most. Returns whether it is there."""
-    if call.is_done():
-        return True
-    idle = _bells.setdefault(os.getpid(), [])
-    try:
-        bell = idle.pop()
-    except IndexError:
-        bell = _native.Bell()
-    end, poll = None if timeout is None else time.monotonic() + timeout, select.poll()
-    poll.register(bell.fileno(), select.POLLIN)
-    call.ring(bell, 0)
-    # A call that was given up may ring it, too.
-    while not call.is_done() and (end is None or time.monotonic() < end):
-        poll.poll(None if end is None else 1000 * max(0, min(end - time.monotonic(), 3600)))
-        bell.take()
-    idle.append(bell)
-    return call.is_done()
 
 
 class Link:

@@ -8,8 +8,9 @@ from typing import Any, TypeVar
 
 from . import _handles, _native
 from ._handles import BATCH, Batch, Task
-from ._link import Linked, explained, own_name, wait
+from ._link import Linked, explained, own_name
 from ._once import KEEP, Done, Once, Work
+from ._wait import wait
 from .errors import Closed, LockHeld, Unknown
 from .values import Appended, Data, Item, Logged, Record, Row
 
