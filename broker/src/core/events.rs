@@ -44,7 +44,7 @@ impl Core {
     /// The next answer to a client. Questions are answered only on streams that have room for an answer, and only until
     /// this pass has worked enough.
     pub fn poll_reply_with(&mut self, room: impl Fn(StreamId) -> bool) -> Option<Reply> {
-        while self.replies.is_empty() && self.halt.is_none() && !self.is_tired() {
+        while self.replies.is_empty() && self.halt.is_none() && !self.budget_exhausted() {
             let asked = self.reads.next_question(&room)?;
             self.does(asked.1.name());
             self.answer(asked);

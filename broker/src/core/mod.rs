@@ -243,11 +243,11 @@ impl Core {
     /// again.
     #[must_use]
     pub fn wants_pass(&self) -> bool {
-        self.halt.is_none() && (self.replica.has_work() || self.is_tired())
+        self.halt.is_none() && (self.replica.has_work() || self.budget_exhausted())
     }
 
     /// True if this pass has worked enough: the cluster waits for this broker's heartbeats.
-    fn is_tired(&self) -> bool {
+    fn budget_exhausted(&self) -> bool {
         self.effort.get() >= EFFORT_PER_PASS_MAX
     }
 
@@ -273,7 +273,7 @@ impl Core {
         if self.halt.is_none() {
             self.admit(now, has_room);
             // What a leader has just decided leaves in any case. Everything else can wait for the next pass.
-            if self.leads() || !self.is_tired() {
+            if self.leads() || !self.budget_exhausted() {
                 self.advance(now);
             }
         }
@@ -367,7 +367,7 @@ impl Core {
                 return self.halt(halt);
             }
             self.settle(now);
-            if self.is_tired() {
+            if self.budget_exhausted() {
                 break;
             }
         }

@@ -8,6 +8,7 @@ use sequor_client::network::close::Close;
 use sequor_client::protocol::{
     Feature, KeepAlive, Refusal, Request, Response, StreamKind, frame::RawFrame, ops::Known as _,
 };
+use sequor_state::work::Meter;
 use tokio::time::timeout;
 
 use super::{
@@ -17,6 +18,10 @@ use super::{
     limits::{CONTROL_IN_FLIGHT_REQUESTS_MAX, LAST_ANSWERS_TIMEOUT, STREAM_IN_FLIGHT_REQUESTS_MAX},
 };
 use crate::core::{Caller, ClientId, StreamId};
+
+/// A stream lets other tasks run after this many steps of decoding. One chunk of a stream can hold hundreds of
+/// compressed batches, each of which takes a millisecond to decompress and to check.
+const STEPS_BETWEEN_YIELDS: u64 = 1 << 14;
 
 /// Serves a control or a request stream until either side ends it.
 pub(super) async fn serve(
@@ -84,10 +89,17 @@ struct Reader<'a> {
 impl Reader<'_> {
     /// Reads requests until the client ends its side of the stream.
     async fn read(&self, frames: &mut Frames) -> Result<(), StreamError> {
+        let mut steps = 0;
         loop {
             self.exchange.room().await;
             let Some(frame) = frames.next().await? else { return Ok(()) };
+            let meter = Meter::start();
             self.take(frame)?;
+            steps += meter.steps();
+            if steps >= STEPS_BETWEEN_YIELDS {
+                steps = 0;
+                tokio::task::yield_now().await;
+            }
         }
     }
 

@@ -64,6 +64,7 @@ pub(crate) fn take_effect<T: DeserializeOwned>(body: &Bytes) -> Result<(T, Bytes
 pub(crate) fn readable(batch: Bytes) -> Result<Batch, Refusal> {
     let batch = Batch::parse(batch)?;
     let readable = batch.unpacked()?;
+    crate::work::spend_on(readable.bytes().len());
     readable.check_records()?;
     readable.verify_digest()?;
     Ok(batch)

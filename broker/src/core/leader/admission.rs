@@ -118,7 +118,10 @@ impl Core {
             }
         }
         self.queue.resume_those(has_room);
-        while self.queue.next_entry_bytes().is_some() && self.replica.may_propose() && !self.is_tired() {
+        while self.queue.next_entry_bytes().is_some()
+            && self.replica.may_propose()
+            && !self.budget_exhausted()
+        {
             let Some(mut draft) = self.begin_draft(now) else { return };
             self.fill(now, &mut draft, has_room);
             self.submit(draft);
@@ -165,7 +168,7 @@ impl Core {
     /// Decides as many queued requests as the size and the work budget of one entry allow.
     fn fill(&mut self, now: Time, draft: &mut Draft, has_room: &dyn Fn(StreamId) -> bool) {
         let bytes_max = self.entry_bytes_max();
-        while let Some(bytes) = self.queue.next_entry_bytes().filter(|_| !self.is_tired()) {
+        while let Some(bytes) = self.queue.next_entry_bytes().filter(|_| !self.budget_exhausted()) {
             let is_for_members = self.queue.next_changes_members();
             let is_full = is_for_members || draft.bytes + bytes > bytes_max;
             if is_full && !draft.effects.is_empty() {

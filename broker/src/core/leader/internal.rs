@@ -101,7 +101,7 @@ impl Core {
                     draft.do_it(&operation);
                 }
             });
-            if is_full || self.is_tired() {
+            if is_full || self.budget_exhausted() {
                 break;
             }
         }

@@ -9,9 +9,12 @@
 //! ```
 
 use std::collections::BTreeMap;
+use std::ops::Bound;
 
 use bytes::Bytes;
 use sequor_client::protocol::{Keys, RequestId};
+use sequor_state::keys::key_ranges::KeyRanges;
+use sequor_state::work;
 
 use crate::core::StreamId;
 
@@ -63,36 +66,35 @@ impl Interest {
         }
     }
 
-    /// Those whom a change of these keys concerns.
-    pub(super) fn concerned(&self, changed: &Keys) -> Vec<Key> {
-        let concerns = |(_, keys): &(&Key, &Keys)| changed.common(keys).is_some();
-        let ranges = self.ranges.iter();
-        let who = |(who, _): (&Key, &Keys)| *who;
-        match changed {
-            Keys::One(key) => ranges.chain(self.at_beginnings_of(key)).filter(concerns).map(who).collect(),
-            Keys::Between { .. } => {
-                ranges.chain(self.beginnings.values().flatten()).filter(concerns).map(who).collect()
-            }
+    /// The watchers of any of these keys. The cost is linear in the ranges plus the watchers, not their product.
+    pub(super) fn concerned(&self, changed: &KeyRanges) -> Vec<Key> {
+        let mut places = BTreeMap::new();
+        for (from, until) in changed.iter() {
+            let until = until.map_or(Bound::Unbounded, Bound::Excluded);
+            places.extend(self.at_beginnings_of(from));
+            places.extend(self.beginnings.range::<Bytes, _>((Bound::Excluded(from), until)));
         }
+        let candidates = self.ranges.iter().chain(places.into_values().flatten());
+        let candidates = candidates.inspect(|_| work::spend(1));
+        candidates.filter(|(_, keys)| changed.overlaps(keys)).map(|(who, _)| *who).collect()
     }
 
     /// The watchers at a key and at all its beginnings.
-    fn at_beginnings_of(&self, key: &Bytes) -> impl Iterator<Item = (&Key, &Keys)> {
+    fn at_beginnings_of(&self, key: &Bytes) -> impl Iterator<Item = (&Bytes, &BTreeMap<Key, Keys>)> {
         let mut rest = Some(key.clone());
-        let places = std::iter::from_fn(move || {
+        std::iter::from_fn(move || {
             while let Some(longest) = rest.take() {
                 let (beginning, place) = self.beginnings.range(..=longest.clone()).next_back()?;
                 let common = longest.iter().zip(beginning).take_while(|(a, b)| a == b).count();
                 if common == beginning.len() {
                     rest = common.checked_sub(1).map(|shorter| longest.slice(..shorter));
-                    return Some(place);
+                    return Some((beginning, place));
                 }
                 // What is longer than the common part would come behind the place that was found.
                 rest = Some(longest.slice(..common));
             }
             None
-        });
-        places.flatten()
+        })
     }
 }
 
@@ -129,22 +131,17 @@ mod tests {
         all.iter().enumerate().for_each(|(at, keys)| interest.add(key(at), keys.clone()));
         let keys = ["a", "a/", "a/1", "a/10", "a/100", "a/2", "b", "c", "\0"].map(Keys::one);
         let far = [Keys::one(vec![255, 255, 0]), Keys::one(vec![255])];
-        for changed in keys.iter().chain(&far) {
-            let Keys::One(one) = changed else { continue };
-            let concerned = (0..all.len()).filter(|at| all[*at].contains(one)).map(key);
-            let mut found = interest.concerned(changed);
+        let intervals = [prefix("a/1"), between("a/1", "a/2"), Keys::all(), prefix("b"), between("x", "y")];
+        let changes: Vec<_> = keys.iter().chain(&far).chain(&intervals).collect();
+        for both in changes.iter().flat_map(|first| changes.iter().map(move |second| [first, second])) {
+            let mut changed = KeyRanges::default();
+            both.iter().for_each(|keys| changed.add_keys(keys));
+            let concerned =
+                (0..all.len()).filter(|at| both.iter().any(|keys| keys.common(&all[*at]).is_some()));
+            let mut found = interest.concerned(&changed);
             found.sort();
-            assert_eq!(found, concerned.collect::<Vec<_>>(), "{changed:?}");
+            assert_eq!(found, concerned.map(key).collect::<Vec<_>>(), "{both:?}");
         }
-        for changed in [prefix("a/1"), between("a/1", "a/2"), Keys::all(), prefix("b"), between("x", "y")] {
-            let found = interest.concerned(&changed);
-            for (at, keys) in all.iter().enumerate() {
-                let Keys::One(one) = keys else { continue };
-                assert_eq!(found.contains(&key(at)), changed.contains(one), "{changed:?} {keys:?}");
-            }
-        }
-        assert!(interest.concerned(&prefix("a/1")).contains(&key(4)), "a/ holds a/1…");
-        assert!(!interest.concerned(&prefix("a/1")).contains(&key(6)), "a/2 does not");
         all.iter().enumerate().for_each(|(at, keys)| interest.remove(key(at), keys));
         assert!(interest.is_empty());
     }

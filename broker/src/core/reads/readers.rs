@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use sequor_client::protocol::{Keys, Offset, RequestId};
 use sequor_state::cluster::access::Need;
+use sequor_state::keys::key_ranges::KeyRanges;
 use sequor_state::keys::kv::Written;
 use sequor_state::ops::KeysChange;
 use sequor_wal::{Fetch, Index, Wait};
@@ -167,18 +168,18 @@ impl Readers {
         if self.interest.is_empty() {
             return;
         }
-        let revision = change.at.plus(1);
+        let mut changed = KeyRanges::default();
         for written in change.written {
-            let concerned = match written {
-                Written::Put { key, .. } => self.interest.concerned(&Keys::One(key.clone())),
-                Written::Delete { keys, .. } => self.interest.concerned(keys),
-            };
-            for key in concerned {
-                if let Some(Reader { source: Source::Keys(watcher), .. }) = self.all.get_mut(&key)
-                    && watcher.go_to(revision, index)
-                {
-                    self.wake(key);
-                }
+            match written {
+                Written::Put { key, .. } => changed.add_keys(&Keys::One(key.clone())),
+                Written::Delete { keys, .. } => changed.add_keys(keys),
+            }
+        }
+        for key in self.interest.concerned(&changed) {
+            if let Some(Reader { source: Source::Keys(watcher), .. }) = self.all.get_mut(&key)
+                && watcher.go_to(change.at.plus(1), index)
+            {
+                self.wake(key);
             }
         }
     }

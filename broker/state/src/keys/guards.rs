@@ -8,6 +8,7 @@
 //! scope again or removes the guard. While the lease is alive, only a client that carries the token can guard the
 //! scope for another lease.
 
+use std::collections::BTreeSet;
 use std::ops::Bound;
 
 use bytes::Bytes;
@@ -19,10 +20,12 @@ use sequor_client::protocol::{
 use serde::{Deserialize, Serialize};
 
 use super::commit::Commit;
+use super::key_ranges::KeyRanges;
 use super::kv::Written;
 use crate::leases::sessions::Sessions;
 use crate::page::page;
 use crate::tally::Tally;
+use crate::work;
 
 /// The holder of a guarded scope.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -46,17 +49,21 @@ impl Guards {
     /// # Errors
     /// [`Refusal::GuardOverlaps`], or [`Refusal::TooMany`].
     pub(crate) fn judge(&self, scopes: &[&Scope]) -> Result<(), Refusal> {
-        let mut count = self.by_scope.len();
-        for (number, &scope) in scopes.iter().enumerate() {
-            let is_new = !self.by_scope.contains_key(scope);
-            let mut others =
-                self.by_scope.keys().take_while(|_| is_new).chain(scopes[..number].iter().copied());
-            if let Some(by) = others.find(|other| other.overlaps(scope)) {
+        // The existing scopes, with the new ones that were checked.
+        let (mut all, mut seen) = (self.by_scope.clone(), BTreeSet::new());
+        for &scope in scopes {
+            work::spend_on(scope.name_bytes());
+            let is_new = !all.contains_key(scope);
+            let is_repeated = !seen.insert(scope);
+            let by = if is_new { overlapping(&all, scope) } else { is_repeated.then_some(scope) };
+            if let Some(by) = by {
                 return Err(Refusal::GuardOverlaps { scope: scope.clone(), by: by.clone() });
             }
-            count += usize::from(is_new);
-            if is_new && count > GUARDS_MAX {
+            if is_new && all.len() >= GUARDS_MAX {
                 return Err(Refusal::TooMany { of: Limited::Guards, limit: GUARDS_MAX as u64 });
+            }
+            if is_new {
+                all.insert(scope.clone(), Holder { token: Token(0), lease: ProducerId(0) });
             }
         }
         Ok(())
@@ -89,13 +96,18 @@ impl Guards {
 
     /// The guards that cover any key of these intervals.
     fn of_intervals(&self, intervals: &[Keys]) -> Vec<&Scope> {
-        let reaches = |scope: &Scope, keys: &Keys| match (scope, keys) {
-            (Scope::Prefix(prefix), Keys::Between { from, .. }) => {
-                keys.contains(prefix) || from.starts_with(prefix)
-            }
-            (scope, _) => *scope == Scope::Log,
-        };
-        self.by_scope.keys().filter(|scope| intervals.iter().any(|keys| reaches(scope, keys))).collect()
+        let mut deleted = KeyRanges::default();
+        intervals.iter().for_each(|keys| deleted.add_keys(keys));
+        let mut guards: Vec<_> = self.of_everything().into_iter().collect();
+        for (from, until) in deleted.iter() {
+            let later = self.by_scope.range((Bound::Excluded(Scope::Prefix(from.clone())), Bound::Unbounded));
+            let inside = later.map(|(scope, _)| scope).take_while(
+                |scope| matches!(scope, Scope::Prefix(prefix) if until.is_none_or(|until| prefix < until)),
+            );
+            guards.extend(self.of_key(from).into_iter().chain(inside));
+        }
+        work::spend(guards.len() as u64);
+        guards
     }
 
     pub(super) fn of_producer(&self, name: &str) -> Option<&Scope> {
@@ -170,6 +182,13 @@ impl Guards {
             .for_each(|(scope, Holder { token, lease })| guards.absorb(&scope, Some(lease), token));
         guards
     }
+}
+
+/// The scope of `all` that overlaps `scope`. The scopes of `all` do not overlap each other, so only the neighbours of
+/// `scope` are candidates. If `all` has the whole log, that is its only scope.
+fn overlapping<'a>(all: &'a OrdMap<Scope, Holder>, scope: &Scope) -> Option<&'a Scope> {
+    let neighbours = all.get_prev(scope).into_iter().chain(all.get_next(scope));
+    neighbours.map(|(other, _)| other).find(|other| other.overlaps(scope))
 }
 
 /// The token for the guards of a transaction: the revision that the transaction creates.

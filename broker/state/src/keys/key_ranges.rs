@@ -38,7 +38,7 @@ impl KeyRanges {
     }
 
     /// Each with its first key, and the one before which it ends. They ascend.
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (&Bytes, Option<&Bytes>)> {
+    pub fn iter(&self) -> impl Iterator<Item = (&Bytes, Option<&Bytes>)> {
         self.0.iter().map(|(from, until)| (from, until.as_ref()))
     }
 
@@ -51,6 +51,16 @@ impl KeyRanges {
     pub fn contains(&self, key: &[u8]) -> bool {
         let last = self.0.range::<[u8], _>((Bound::Unbounded, Bound::Included(key))).next_back();
         last.is_some_and(|(_, until)| until.as_ref().is_none_or(|until| key < until))
+    }
+
+    /// Whether any of these keys lies in one of them.
+    pub fn overlaps(&self, keys: &Keys) -> bool {
+        match keys {
+            Keys::One(key) => self.contains(key),
+            Keys::Between { from, until } => {
+                self.within(from, until.as_ref()).any(|(begin, end)| end.is_none_or(|end| begin < end))
+            }
+        }
     }
 
     /// Whether all of these keys lie in one of them.

@@ -2,6 +2,8 @@
 //!
 //! Only the leader checks tokens, when it admits a request. The log holds only what the leader has admitted.
 
+use std::collections::BTreeSet;
+
 use sequor_client::protocol::{ProducerId, Refusal, Scope, Token};
 
 use super::guards::Holder;
@@ -33,10 +35,11 @@ impl Machine {
                 return Err(Refusal::Guarded { scope: scope.clone(), token, is_held: true });
             }
         }
+        let granted: BTreeSet<_> = granted.into_iter().map(|(scope, _)| scope).collect();
         for scope in effects.iter().flat_map(|effect| self.guards_on(effect)) {
             let Holder { token, lease } = self.guards.holder(scope).expect("it is guarded");
             let is_held = self.sessions.lives(lease);
-            let is_granted = granted.iter().any(|(granted, _)| granted == scope);
+            let is_granted = granted.contains(scope);
             let is_forgotten = sequor_wal::bugs::is_planted("guard-lost-with-lease") && !is_held;
             let may_write = is_granted || is_held && tokens.contains(&token) || is_forgotten;
             if !may_write {

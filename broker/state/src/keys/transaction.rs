@@ -52,6 +52,7 @@ impl Transaction {
         let steps = asked.then.steps.len().max(asked.otherwise.steps.len());
         let content = (&asked.when, &asked.then, &asked.otherwise);
         let bytes = sequor_client::protocol::encoding::size_of(&content);
+        crate::work::spend((asked.when.len() + steps + bytes / crate::work::BYTES_PER_STEP) as u64);
         let taken_over = asked.then.steps.iter().chain(&asked.otherwise.steps).map(|step| match step {
             Step::Add { .. } => COUNTER_BYTES_MAX + LEASE_BYTES_MAX,
             Step::Put { keeps_lease: true, .. } => LEASE_BYTES_MAX,

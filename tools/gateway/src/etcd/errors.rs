@@ -75,6 +75,7 @@ pub(super) fn told(failure: impl Into<KvError>) -> Status {
             error(Code::ResourceExhausted, "mvcc: database space exceeded")
         }
         Refusal::AtLimit { .. } => error(Code::ResourceExhausted, "too many requests"),
+        Refusal::Internal { .. } => Status::internal(format!("sequor: {refusal}")),
         // etcd has nothing like it.
         _ => return Status::failed_precondition(format!("sequor: {refusal}")),
     };
