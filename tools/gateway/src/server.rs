@@ -48,7 +48,8 @@ const IDLE_TIME: Duration = Duration::from_secs(300);
 const HEADER_BYTES_MAX: usize = 64 << 10;
 /// Maximum number of concurrent requests on one HTTP/2 connection. Clients queue further ones. Each lock waiter is a
 /// request, and with some etcd clients each watch. So it is above their limit, or they could block the unlock request.
-const STREAMS_MAX: u32 = WATCHES_MAX as u32 + 5000;
+const STREAMS_MAX: u32 = 20_000;
+const _: () = assert!(STREAMS_MAX > WATCHES_MAX as u32);
 /// How long requests may go on when the gateway stops.
 const FAREWELL: Duration = Duration::from_secs(5);
 /// Pause after the system has refused a connection, as when too many files are open.
