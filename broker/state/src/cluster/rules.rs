@@ -114,7 +114,10 @@ impl Access {
                 }
                 Some((client, rule)) => {
                     let grants = access.grants.entry(client.to_owned()).or_default();
-                    rule.grants().into_iter().inspect(|_| work::spend(4)).for_each(|grant| grants.add(grant));
+                    for grant in rule.grants() {
+                        work::spend(4);
+                        grants.add(grant);
+                    }
                 }
                 None => {}
             }

@@ -116,9 +116,9 @@ impl<'a> Reader<'a> {
     /// Charges for finding a key at the reader's revision.
     fn charge_read(&self, key: &[u8]) {
         if self.at == self.kv.revision() {
-            self.budget.charge_read(key.len())
+            self.budget.charge_read(key.len());
         } else {
-            self.charge_old_read(key)
+            self.charge_old_read(key);
         }
     }
 
