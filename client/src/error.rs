@@ -137,7 +137,7 @@ pub enum AppendError {
 #[derive(Clone, Debug, Error)]
 pub enum CallError {
     /// A broker refused it.
-    #[error("the broker refused to answer")]
+    #[error("the request was rejected")]
     Refused(#[source] Refusal),
     /// The deadline passed.
     #[error("no answer within the deadline{}", said(.last.as_ref()))]

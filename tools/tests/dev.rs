@@ -168,7 +168,7 @@ fn a_copied_project_folder_never_writes_to_the_cluster_of_the_other_copy() {
 
     // Now the original is the folder that must not reach the running cluster.
     let (message, dir) = (rejected_as_a_copy(&project), project.join("sequor-dev").canonicalize().unwrap());
-    assert!(message.contains(&format!("delete {}, then", dir.display())), "{message}");
+    assert!(message.contains(&format!("delete {}, which loses the data", dir.display())), "{message}");
     assert!(message.contains("`sequor dev --listen "), "{message}");
     fs::remove_dir_all(dir).unwrap();
     let empty = Dev::start(&project, &["--brokers", "1", "--listen", &free_ports().to_string()]);

@@ -99,7 +99,8 @@ pub enum LinkError {
     #[error(
         "the cluster at {address} runs from another copy of {0}: was the project folder copied? To use the data of \
          this copy, run `sequor dev --stop` in the other folder, then `sequor dev` in this one. To run both at once, \
-         delete {0}, then create an empty cluster on free ports: `sequor dev --listen 127.0.0.1:7500`",
+         create an empty cluster on free ports here: delete {0}, which loses the data of this copy, and run \
+         `sequor dev --listen 127.0.0.1:7500`",
         .dir.display()
     )]
     OtherCopy {

@@ -133,7 +133,7 @@ pub enum Refusal {
         end: Offset,
     },
     /// Something is larger than its limit.
-    #[error("{what} is {found}, the limit is {limit}")]
+    #[error("{what} is {found}{}, the limit is {limit}{}", .what.unit(), .what.advice())]
     TooLarge {
         /// What it is.
         what: Field,
@@ -604,6 +604,35 @@ pub enum Field {
     UnscopedTokens,
 }
 
+impl Field {
+    /// What follows its size in [`Refusal::TooLarge`]. Nothing for a count, or if the field has several limits.
+    fn unit(self) -> &'static str {
+        match self {
+            Self::Body
+            | Self::Hello
+            | Self::Batch
+            | Self::Key
+            | Self::Name
+            | Self::Transaction
+            | Self::LeaseKeys
+            | Self::StepResult => " bytes",
+            Self::Deadline | Self::History => " ms",
+            Self::Looks => " steps or more",
+            _ => "",
+        }
+    }
+
+    /// What to do about [`Refusal::TooLarge`].
+    fn advice(self) -> &'static str {
+        match self {
+            Self::Tokens => ": write to fewer guarded scopes",
+            Self::Looks => ": read, compare or delete less at a time",
+            Self::BulkDeletions => ": split the transaction",
+            _ => "",
+        }
+    }
+}
+
 impl std::fmt::Display for Field {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
@@ -615,24 +644,22 @@ impl std::fmt::Display for Field {
             Self::Key => "key",
             Self::Headers => "record headers",
             Self::Name => "producer name",
-            Self::Tokens => "the number of fencing tokens in the request (write to fewer guarded scopes)",
-            Self::UnscopedTokens => "the number of fencing tokens passed to this client (pass fewer)",
+            Self::Tokens => "the number of fencing tokens in the request",
+            Self::UnscopedTokens => "the number of fencing tokens passed to this client",
             Self::Deadline => "deadline",
             Self::Digest => "content digest",
             Self::Transaction => "transaction",
             Self::Revision => "revision",
             Self::Scope => "scope: keys that begin with the byte 0 cannot be guarded",
             Self::Guard => "transaction: to guard something, it has to put a key",
-            Self::LeaseKeys => "what the keys of one lease take together",
+            Self::LeaseKeys => "the size of the keys of one lease",
             Self::Sessions => "list of sessions",
             Self::Member => "id or address of a member",
             Self::StepResult => "the result of a step",
             Self::Audit => "transaction: only the brokers write to the audit",
-            Self::Looks => "the work of the transaction, in steps (read, compare or delete less at a time),",
-            Self::BulkDeletions => {
-                "the number of deleted intervals with more than 1024 keys (split the transaction)"
-            }
-            Self::History => "the time for which old versions are kept, in milliseconds,",
+            Self::Looks => "the work of the transaction",
+            Self::BulkDeletions => "the number of deleted intervals with more than 1024 keys",
+            Self::History => "the time for which old versions are kept",
         })
     }
 }

@@ -141,7 +141,7 @@ async fn keys_and_guards_are_those_of_the_cluster_and_its_own_keys_stay_hidden()
             json!({ "key": "YQ==", "value": bytes(&"x".repeat(1 << 20)) }),
             "etcdserver: request is too large",
         ),
-        ("kv/put", json!({ "key": bytes(&"x".repeat(4097)) }), "key is 4097, the limit is 4096"),
+        ("kv/put", json!({ "key": bytes(&"x".repeat(4097)) }), "key is 4097 bytes, the limit is 4096"),
         ("kv/txn", json!({ "failure": [{ "request_txn": {} }] }), "etcdserver: not capable"),
         ("kv/range", json!({ "key": "YQ==", "sort_target": 9 }), "etcdserver: invalid sort option"),
         ("kv/range", json!({ "key": 7 }), "another type"),
