@@ -9,6 +9,7 @@ use sequor_client::{
     CallError, Contention, Keys, Query, Relation, Step, Transaction,
     protocol::{self, IdempotencyKey, ProducerId, Revision, StepResult, Transacted, Unmet},
 };
+use sequor_state::keys::key_ranges::KeyRanges;
 use tonic::{Code, Status};
 
 use super::{
@@ -21,6 +22,7 @@ use super::{
     },
     range::{self, named_keys},
 };
+use crate::refusal::causes;
 
 /// Size of a transaction's response at which the gateway reads nothing more for it. Without a limit, one small request
 /// could read a large value thousands of times. Bytes.
@@ -35,14 +37,17 @@ fn check_response(bytes: usize, written: Option<Revision>) -> Result<()> {
     let text =
         format!("its response exceeds the limit of {RESPONSE_BYTES_MAX} bytes. Read less per transaction");
     Err(match written {
-        // Clients take `ResourceExhausted` for a request that had no effect.
-        Some(at) => {
-            Status::unknown(format!("sequor: the transaction was committed at revision {at}, but {text}"))
-        }
+        Some(at) => committed_but(at, &text),
         None => {
             Status::resource_exhausted(format!("sequor: the transaction has written nothing, and {text}"))
         }
     })
+}
+
+/// The error for a committed transaction whose response is incomplete. Clients take most other codes for a request that
+/// had no effect.
+fn committed_but(at: Revision, problem: &str) -> Status {
+    Status::unknown(format!("sequor: the transaction was committed at revision {at}, but {problem}"))
 }
 
 /// An operation of a transaction, and its step.
@@ -116,12 +121,25 @@ impl Op {
     fn is_a_step(&self) -> bool {
         self.needs().is_none() && !matches!(self, Self::Range(_, Query { at: Some(_), .. }))
     }
+}
 
-    fn writes(&self, key: &[u8]) -> bool {
-        match self {
-            Self::Put(put) => put.key == key,
-            Self::Delete(keys, _) => keys.contains(key),
-            Self::Range(..) | Self::Read(_) => false,
+/// The keys that the earlier operations of a transaction have written.
+#[derive(Debug, Default)]
+struct Written {
+    put: KeyRanges,
+    put_or_deleted: KeyRanges,
+}
+
+impl Written {
+    fn add(&mut self, op: &Op) {
+        match op {
+            Op::Put(put) => {
+                let key = Keys::One(put.key.clone());
+                self.put.add_keys(&key);
+                self.put_or_deleted.add_keys(&key);
+            }
+            Op::Delete(keys, _) => self.put_or_deleted.add_keys(keys),
+            Op::Range(..) | Op::Read(_) => {}
         }
     }
 }
@@ -281,13 +299,16 @@ async fn answer(
     let (after, before) =
         (done.revision, Revision(done.revision.0 - u64::from(done.results.iter().any(is_write))));
     let (mut results, mut responses, mut revision) = (done.results.into_iter(), Vec::new(), before);
-    let mut bytes = 0;
+    let (mut bytes, mut written) = (0, Written::default());
     for (at, op) in ops.iter().enumerate() {
+        if at > 0 {
+            written.add(&ops[at - 1]);
+        }
         check_response(bytes, (after > before).then_some(after))?;
         let result = if matches!(op, Op::Read(_)) { None } else { results.next() };
         revision = if result.as_ref().is_some_and(is_write) { after } else { revision };
         let header = Some(Header { revision: revision.0.cast_signed(), ..Header::default() });
-        let seen = |query| Box::pin(seen_after(asker, &ops[..at], query, (before, after)));
+        let seen = |query| Box::pin(seen_after(asker, &written, query, (before, after)));
         let mut response = ResponseOp::default();
         match (op, result) {
             (Op::Read(read), _) => response.response_range = Some(RangeResponse { header, ..read.clone() }),
@@ -297,6 +318,12 @@ async fn answer(
                 let (items, count) =
                     if is_whole { (got.items, got.count) } else { (seen(query.clone()).await?, None) };
                 let count = count.unwrap_or(items.len() as u64);
+                response.response_range = Some(RangeResponse { header, ..request.answer(items, count) });
+            }
+            // An earlier attempt has committed it, and the brokers have not repeated its reads.
+            (Op::Range(request, query), Some(StepResult::Forgotten)) => {
+                let items = seen(query.clone()).await?;
+                let count = items.len() as u64;
                 response.response_range = Some(RangeResponse { header, ..request.answer(items, count) });
             }
             (Op::Put(put), Some(StepResult::Put { mut previous })) => {
@@ -313,8 +340,7 @@ async fn answer(
                     (count.cast_signed(), previous.into_iter().map(KeyValue::from).collect());
                 response.response_delete_range = Some(DeleteRangeResponse { header, deleted, prev_kvs });
             }
-            // It was done by an earlier attempt, and the brokers have forgotten what that has read.
-            _ => return Err(timed_out()),
+            _ => return Err(committed_but(after, "the brokers no longer have the results of its writes")),
         }
         bytes += response.encoded_len();
         responses.push(response);
@@ -326,17 +352,21 @@ async fn answer(
 /// once at most: so each key was as before the transaction, or as after it.
 async fn seen_after(
     asker: &Asker,
-    earlier: &[Op],
+    earlier: &Written,
     query: Query,
     (before, after): (Revision, Revision),
 ) -> Result<Vec<protocol::KeyValue>> {
     let mut seen = Vec::new();
-    let has_put = earlier.iter().any(|op| matches!(op, Op::Put(put) if query.keys.contains(&put.key)));
+    let has_put = earlier.put.overlaps(&query.keys);
     for (at, wants_written) in [(before, false), (after, true)].into_iter().take(1 + usize::from(has_put)) {
         let all = asker.kv.all(Query { at: Some(at), limit: 0, count: false, ..query.clone() }).await;
         // The transaction is done: no error may say that it is not.
-        let all = all.map_err(|_| timed_out())?.selection.items.into_iter();
-        seen.extend(all.filter(|item| earlier.iter().any(|op| op.writes(&item.key)) == wants_written));
+        let all = all.map_err(|error| match after > before {
+            true => committed_but(after, &format!("its results cannot be read: {}", causes(&error))),
+            false => timed_out(),
+        })?;
+        let all = all.selection.items.into_iter();
+        seen.extend(all.filter(|item| earlier.put_or_deleted.contains(&item.key) == wants_written));
     }
     seen.sort_by(
         |one, other| if query.descending { other.key.cmp(&one.key) } else { one.key.cmp(&other.key) },
