@@ -13,7 +13,7 @@ use bytes::{Bytes, BytesMut};
 use sequor_broker::core::Start;
 use sequor_client::protocol::{BrokerId, ChangeMember, Epoch, MemberChange, Offset, batch::Batch};
 use sequor_state::effect::{Done, Effect, Place, Write};
-use sequor_wal::{Checkpoint, Haste, Kind, disk::mmap::MmapDisk};
+use sequor_wal::{Checkpoint, Haste, Kind};
 use serde_json::Value;
 
 use crate::cluster::{
@@ -560,15 +560,15 @@ fn the_small_files_of_a_broker_are_looked_at() {
 #[test]
 fn a_whole_checkpoint_whose_state_does_not_load_is_a_finding() {
     let made = Made::new(1);
-    some_log(&made, 1);
-    let data = made.data(1);
-    let disk = MmapDisk::open(&data).unwrap();
-    let genesis = Start::read(&Checkpoint::load(&disk, 0).unwrap().unwrap()).unwrap();
+    let writing = made.write(1);
+    let genesis = Start::read(&Checkpoint::load(&writing.disk, 0).unwrap().unwrap()).unwrap();
     let mut checkpoint = Checkpoint { index: 1, ..genesis.checkpoint() };
     checkpoint.sections.retain(|section| section.id != 7);
-    checkpoint.save(&disk, &Haste::at_once()).unwrap();
-    drop(disk);
-    assert_eq!(places(&verified(&[&data], 1)), [(format!("checkpoint-{:020}", 1), 0)]);
+    checkpoint.save(&writing.disk, &Haste::at_once()).unwrap();
+    writing.save();
+    let printed = verified(&[&made.data(1)], 1);
+    let damage = printed["directories"][0]["damage"].as_array().unwrap();
+    assert!(damage.iter().any(|finding| finding["expected"] == "a state that loads"), "{printed}");
 }
 
 #[test]
@@ -577,7 +577,7 @@ fn an_entry_that_does_not_follow_from_the_state_is_a_finding() {
     let mut writing = made.write(1);
     writing.append(&["of a producer that was never opened"]);
     writing.witness();
-    drop(writing);
+    writing.save();
     let printed = verified(&[&made.data(1)], 1);
     assert!(
         printed["directories"][0]["damage"][0]["found"].as_str().unwrap().contains("Append"),

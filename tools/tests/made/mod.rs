@@ -37,7 +37,7 @@ pub(crate) struct Made {
 /// A log that is being written, in memory until it is saved.
 pub(crate) struct Writing {
     directory: PathBuf,
-    disk: MemoryDisk,
+    pub(crate) disk: MemoryDisk,
     pub(crate) log: Log,
     pub(crate) term: u64,
     end: u64,
