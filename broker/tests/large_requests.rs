@@ -10,7 +10,7 @@ use sequor_client::protocol::limits::{
 };
 use sequor_client::protocol::{
     Class, Compare, Field, GetStatus, Keys, Limited, ProducerId, Query, Quota, Range, Ranged, Refusal,
-    Relation, RequestId, Response, Retain, Revision, Revoke, Rule, Step, frame,
+    Relation, RequestId, Response, Retain, Revision, Revoke, Rule, Step, Watch, frame,
 };
 use sequor_state::keys::kv::load_of;
 use sequor_state::work::Meter;
@@ -225,4 +225,14 @@ fn a_bulk_deletion_waits_while_too_many_are_pending() {
         "the leader has finished them by itself"
     );
     assert!(matches!(trio.transact(nested(7, 2)), Response::Transacted(_)));
+}
+
+#[test]
+fn a_replay_from_revision_zero_may_begin_with_a_part_of_a_revision() {
+    let mut trio = Trio::with_leader();
+    trio.commit((0..3).map(|number| Step::put(key(number, 8), vec![0; 200_000])));
+    trio.call(Watch { replays: true, ..Watch::new(Keys::all()).since(Revision(0)) }.into());
+    let delivery = trio.core(1).poll_delivery(1000).unwrap().response;
+    let Response::Changes(changes) = delivery else { panic!("{delivery:?}") };
+    assert_eq!((changes.begins, changes.items.len(), changes.until), (false, 1, None));
 }

@@ -335,7 +335,7 @@ impl Watcher {
             index += 1;
         }
         self.at = Some(index);
-        let until = Revision(self.next.0 - 1);
+        let until = Revision(self.next.0.saturating_sub(1));
         // A watcher that has received only a part of a revision has the state of no revision.
         changes.until = (self.told == Told::default()).then_some(until);
         let has_looked_enough = looked_at >= LOOK_BYTES_MAX || reader.is_spent();
