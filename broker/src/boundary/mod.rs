@@ -17,5 +17,7 @@ mod key_set;
 mod source;
 mod transactions;
 
-pub(crate) use generator::{Generator, Input};
+pub(crate) use generator::Generator;
+#[cfg(feature = "sim")]
+pub(crate) use generator::Input;
 pub(crate) use source::Source;
