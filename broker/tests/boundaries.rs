@@ -1,4 +1,4 @@
-//! A property test of requests at the documented limits. It shares its generator and its invariants with the fuzz target
+//! A property test of requests at the documented limits. It shares its generator and invariants with the fuzz target
 //! `broker_limits`: see `broker/src/fuzz/limits`. `PROPTEST_CASES` sets the number of cases.
 
 use proptest::prelude::*;

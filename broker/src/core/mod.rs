@@ -39,7 +39,7 @@
 //!
 //! After some faults a broker must not go on: this state cannot reproduce an entry, the disk returns other bytes than
 //! were written, or the log has lost entries that the broker had acknowledged. The core then *halts*. It answers
-//! nobody any more, and [`Core::halted`] says why. A panic in one operation, before its commit, does not stop the broker
+//! nobody any more, and [`Core::halted`] says why. A panic in an operation before its commit does not stop the broker
 //! (`panics.rs`).
 
 pub mod applied;

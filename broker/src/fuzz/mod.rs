@@ -13,7 +13,7 @@
 //! | `broker_peer_stream` | `io/fuzz.rs` | a peer's stream: its hello, its lanes |
 //! | `broker_core` | `core.rs` | what a broker makes of messages that no peer should send |
 //! | `broker_effects` | `effects.rs` | the data of an entry, and what the state makes of it |
-//! | `broker_limits` | `limits/` | valid requests at the documented limits, with checkpoints, trims, backups and restarts |
+//! | `broker_limits` | `limits/` | valid requests at the limits, with checkpoints, trims, backups and restarts |
 //! | `broker_sections` | `sections.rs`, `io/fuzz.rs` | the genesis; the pins of the peers |
 //! | `broker_config` | here | the configuration file |
 

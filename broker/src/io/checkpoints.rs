@@ -6,7 +6,7 @@
 //! checkpoint also holds a table of the old segments of the log, so that a start need not read them either.
 //!
 //! ```text
-//!   driver: the state after entry N, frozen ──► keeper: sections ─► checkpoint-N, synced ─► read back ─► older ones removed
+//!   driver: the state after entry N, frozen ──► keeper: sections ─► checkpoint-N, synced ─► read back ─► pruned
 //! ```
 //!
 //! To freeze the state costs a few pointers. The keeper, a thread of its own, writes it.

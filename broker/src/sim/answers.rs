@@ -185,7 +185,7 @@ fn fold(
 fn is_of_the_state(response: &Response) -> bool {
     match response {
         Response::Status(_) | Response::LeaderChanged(_) | Response::MembersChanged(_) => false,
-        // These also depend on the broker's clock: they say how long a lease still lives, and how long a group has waited.
+        // These also depend on the broker's clock: they have a lease's remaining TTL, and a group's waiting time.
         Response::Leases(_) | Response::Groups(_) => false,
         Response::Refused(
             Refusal::Internal { .. }

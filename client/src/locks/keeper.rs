@@ -186,10 +186,10 @@ impl Keeper {
     pub(crate) async fn renew(&self, client: &Client, due: Vec<(ProducerId, Duration)>) {
         // A response that is too late for a short lease still counts for the longer ones.
         let longest = due.iter().map(|(_, ttl)| *ttl).max().unwrap_or_default();
-        let patience = longest.min(client.config().deadline);
+        let timeout = longest.min(client.config().deadline);
         let sessions: Vec<_> = due.into_iter().map(|(id, _)| id).collect();
         let asked = Stopwatch::start(client.config());
-        let ttls_ms = match client.ask(KeepAlive { sessions: sessions.clone() }, Whom::Leader, patience).await
+        let ttls_ms = match client.ask(KeepAlive { sessions: sessions.clone() }, Whom::Leader, timeout).await
         {
             Ok(alive) => alive.ttls_ms,
             Err(CallError::Closed) => vec![0; sessions.len()],

@@ -5,8 +5,8 @@
 //! draft becomes the new head state only if raft takes the entry, at the index and term that the leader expected.
 //! Otherwise the leader drops the draft, and nothing has changed. Drafts are cheap: a copy of the state is O(1).
 //!
-//! If an operation panics, the leader rebuilds the draft without it (`Core::contain`). The request fails with an internal
-//! error, and the other requests of the draft stay as they were decided.
+//! If an operation panics, the leader rebuilds the draft without it (`Core::contain`). The request fails with an
+//! internal error, and the other requests of the draft stay as they were decided.
 //!
 //! A leader that steps down drops its head state (`notice_leadership` in `replies.rs`). A new one decides nothing until
 //! it has applied an entry of its own term, and so all earlier ones (`Replica::may_decide`).

@@ -78,8 +78,8 @@ impl Core {
         None
     }
 
-    /// Whether the leader takes the next step of a change now. It ends a joint configuration, and then removes the voters
-    /// that have left. A leader that is leaving hands leadership over instead.
+    /// Whether the leader takes the next step of a change now. It ends a joint configuration, and then removes the
+    /// voters that have left. A leader that is leaving hands leadership over instead.
     pub(super) fn is_ready_to_settle_members(&mut self, now: Time) -> bool {
         let Some(head) = self.head() else { return false };
         let members = Arc::clone(self.state.machine().members());

@@ -52,8 +52,8 @@ impl Machine {
     /// Checks that no effect relies on a lease that has expired, but that the leader has failed to end.
     ///
     /// # Errors
-    /// Returns [`Refusal::Guarded`] for a write that the lease fences, and [`Refusal::NoSuchLease`] for a key or a guard
-    /// that would be attached to it.
+    /// Returns [`Refusal::Guarded`] for a write that the lease fences, and [`Refusal::NoSuchLease`] for a key or a
+    /// guard that would be attached to it.
     pub fn check_not_expired(
         &self,
         effects: &[Effect],

@@ -85,8 +85,8 @@ impl Directory {
     }
 }
 
-/// Loads the state of each checkpoint, as a broker does at its start. Returns the newest one. The inspection has already
-/// reported the files that are not whole.
+/// Loads the state of each checkpoint, as a broker does at its start. Returns the newest one. The inspection has
+/// already reported the files that are not whole.
 fn load_checkpoints(disk: &ReadOnlyDisk, findings: &mut Findings) -> Option<Start> {
     let mut newest = None;
     for index in Checkpoint::list(disk).unwrap_or_default() {

@@ -34,7 +34,7 @@ impl Erased {
         Self { at, keys, bounds }
     }
 
-    /// The encoded last version of a key. Each write of a new key asks all deletions, so this compares the bounds first.
+    /// The encoded last version of a key. Each write of a new key asks all deletions, so this checks the bounds first.
     pub(super) fn get(&self, key: &[u8]) -> Option<&[u8]> {
         let [first, last] = &self.bounds;
         (&first[..]..=&last[..]).contains(&key).then(|| self.keys.get(key))?
