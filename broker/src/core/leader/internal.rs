@@ -9,7 +9,6 @@ use sequor_state::ops::{Carry, Operation, RaiseLevel, SettleMembers};
 use sequor_state::panics;
 
 use super::backoff::InternalOperation;
-use super::draft::Draft;
 use super::head::{Head, Leader};
 use crate::core::applied::state::Applied;
 use crate::core::panics::PanicReport;
@@ -51,30 +50,17 @@ impl Core {
         let Some(mut draft) = self.may_attempt(now, what).then(|| self.begin_draft(now)).flatten() else {
             return false;
         };
-        let is_drafted = self.attempt(now, what, &mut draft, |_, draft| {
+        let written = self.contain(&mut draft, |core, draft| {
             operations.iter().for_each(|operation| draft.do_it(operation));
-        });
-        self.submit(draft);
-        is_drafted
-    }
-
-    /// Adds an operation to the draft. Returns false, and schedules a retry, if it panics.
-    fn attempt(
-        &mut self,
-        now: Time,
-        what: InternalOperation,
-        draft: &mut Draft,
-        write: impl FnOnce(&Self, &mut Draft),
-    ) -> bool {
-        let written = self.contain(draft, |core, draft| {
-            write(core, draft);
             core.trigger_injected_panic(what.name());
         });
         let is_written = written.is_ok();
         self.note_attempt(now, what, written);
+        self.submit(draft);
         is_written
     }
 
+    /// Schedules a retry of an operation that has panicked, or ends its backoff.
     fn note_attempt(&mut self, now: Time, what: InternalOperation, result: Result<(), panics::Panic>) {
         let Some(Leader { backoffs, .. }) = &mut self.leading else { return };
         match result {
@@ -90,18 +76,26 @@ impl Core {
     fn propose_expiries(&mut self, now: Time) {
         let due = self.sessions_due(now);
         let Some(mut draft) = (!due.is_empty()).then(|| self.begin_draft(now)).flatten() else { return };
-        let (bytes_max, mut is_full) = (self.entry_bytes_max(), false);
+        let bytes_max = self.entry_bytes_max();
         for session in due {
-            self.attempt(now, InternalOperation::LeaseExpiry(session), &mut draft, |core, draft| {
+            let what = InternalOperation::LeaseExpiry(session);
+            let fits = self.contain(&mut draft, |core, draft| {
                 let end = draft.machine.end_of(session, false);
                 core.works((1 + end.deleted.len()) * EFFORT_PER_WRITE);
                 let operation = Operation::EndSession(end);
-                is_full = !draft.effects.is_empty() && draft.bytes + operation.bytes_max() > bytes_max;
-                if !is_full {
+                let fits = draft.effects.is_empty() || draft.bytes + operation.bytes_max() <= bytes_max;
+                if fits {
                     draft.do_it(&operation);
+                    core.trigger_injected_panic(what.name());
                 }
+                fits
             });
-            if is_full || self.budget_exhausted() {
+            // An expiry that waits for the next entry has not succeeded: its backoff stays.
+            if matches!(fits, Ok(false)) {
+                break;
+            }
+            self.note_attempt(now, what, fits.map(drop));
+            if self.budget_exhausted() {
                 break;
             }
         }
