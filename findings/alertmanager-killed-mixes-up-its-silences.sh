@@ -14,6 +14,11 @@ work=$(mktemp -d)
 trap 'set +e; kill -KILL $(jobs -p) 2> /dev/null; wait 2> /dev/null; rm -rf "$work"' EXIT
 command -v prometheus-alertmanager > /dev/null ||
   { apt-get -qq update; apt-get -qq -y install prometheus-alertmanager > /dev/null; }
+require_version() {  # 'VERSION|...' COMMAND...
+  [[ $("${@:2}" 2>&1) =~ (^|[^0-9.])(${1//./\\.})([^0-9]|$) ]] ||
+    { echo "This script states version $1, but '${*:2}' prints: $("${@:2}" 2>&1)" >&2; exit 1; }
+}
+require_version 0.25.0 prometheus-alertmanager --version
 prometheus-alertmanager --version 2>&1 | sed -n "s, (.*,,p"
 cd "$work"
 

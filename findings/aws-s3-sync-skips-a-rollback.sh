@@ -14,7 +14,7 @@ work=$(mktemp -d)
 trap 'set +e; kill $(jobs -p) 2> /dev/null; wait; rm -rf "$work"' EXIT
 cd "$work"
 python3 -m venv server
-server/bin/pip -q install --disable-pip-version-check 'moto[s3]==5.2.7' flask flask-cors
+server/bin/pip -q install --disable-pip-version-check 'moto[s3]==5.2.7' flask==3.1.3 flask-cors==6.0.5
 python3 -m venv client
 client/bin/pip -q install --disable-pip-version-check awscli==1.46.3
 

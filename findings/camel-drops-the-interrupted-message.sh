@@ -26,7 +26,7 @@ cat > pom.xml << 'XML'
   </dependencies>
 </project>
 XML
-mvn -B -q dependency:copy-dependencies -DoutputDirectory=lib
+mvn -B -q org.apache.maven.plugins:maven-dependency-plugin:2.8:copy-dependencies -DoutputDirectory=lib
 
 # Each order is a file with its number as the name. It takes two seconds to ship it.
 cat > Shop.java << 'JAVA'

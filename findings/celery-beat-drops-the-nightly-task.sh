@@ -13,6 +13,11 @@ set -euo pipefail
 work=$(mktemp -d)
 trap 'set +e; kill $(jobs -p) 2> /dev/null; wait 2> /dev/null; rm -rf "$work"' EXIT
 command -v redis-server > /dev/null || { apt-get -qq update; apt-get -qq -y install redis-server > /dev/null; }
+require_version() {  # 'VERSION|...' COMMAND...
+  [[ $("${@:2}" 2>&1) =~ (^|[^0-9.])(${1//./\\.})([^0-9]|$) ]] ||
+    { echo "This script states version $1, but '${*:2}' prints: $("${@:2}" 2>&1)" >&2; exit 1; }
+}
+require_version 7.0.15 redis-server --version
 cd "$work"
 python3 -m venv venv
 venv/bin/pip -q --disable-pip-version-check install 'celery[redis]==5.7.0'

@@ -16,6 +16,11 @@ work=$(mktemp -d)
 trap 'set +e; kill $(jobs -p) 2> /dev/null; wait 2> /dev/null; rm -rf "$work"' EXIT
 rabbitmq=/usr/lib/rabbitmq/bin
 [ -x $rabbitmq/rabbitmq-server ] || { apt-get -qq update; apt-get -qq -y install rabbitmq-server > /dev/null; }
+require_version() {  # 'VERSION|...' COMMAND...
+  [[ $("${@:2}" 2>&1) =~ (^|[^0-9.])(${1//./\\.})([^0-9]|$) ]] ||
+    { echo "This script states version $1, but '${*:2}' prints: $("${@:2}" 2>&1)" >&2; exit 1; }
+}
+require_version 3.10.8 dpkg-query --show rabbitmq-server
 cd "$work"
 python3 -m venv venv
 venv/bin/pip -q --disable-pip-version-check install celery==5.7.0 amqp==5.4.2

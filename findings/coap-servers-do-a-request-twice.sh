@@ -14,6 +14,11 @@ set -euo pipefail
 if ! command -v coap-client-notls > /dev/null || ! command -v gcc > /dev/null || [ ! -e /usr/include/coap3/coap.h ]; then
   apt-get -qq update; apt-get -qq -y install libcoap3-bin libcoap3-dev gcc libc6-dev > /dev/null
 fi
+require_version() {  # 'VERSION|...' COMMAND...
+  [[ $("${@:2}" 2>&1) =~ (^|[^0-9.])(${1//./\\.})([^0-9]|$) ]] ||
+    { echo "This script states version $1, but '${*:2}' prints: $("${@:2}" 2>&1)" >&2; exit 1; }
+}
+require_version 4.3.1 dpkg-query --show libcoap3-dev
 work=$(mktemp -d)
 trap 'set +e; kill $(jobs -p) 2> /dev/null; wait; rm -rf "$work"' EXIT
 cd "$work"

@@ -16,11 +16,16 @@ set -euo pipefail
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 command -v puppet > /dev/null || { apt-get -qq update; apt-get -qq -y install puppet-agent > /dev/null; }
+require_version() {  # 'VERSION|...' COMMAND...
+  [[ $("${@:2}" 2>&1) =~ (^|[^0-9.])(${1//./\\.})([^0-9]|$) ]] ||
+    { echo "This script states version $1, but '${*:2}' prints: $("${@:2}" 2>&1)" >&2; exit 1; }
+}
+require_version 7.23.0 dpkg-query --show puppet-agent
 cd "$work"
 python3 -m venv python
 # Salt needs only some of its packages here. All of them take minutes to install.
 python/bin/pip -q install --disable-pip-version-check ansible-core==2.19.15 \
-  distro looseversion msgpack psutil requests tornado
+  distro==1.9.0 looseversion==1.3.0 msgpack==1.2.4 psutil==7.2.2 requests==2.34.2 tornado==6.6.2
 python/bin/pip -q install --disable-pip-version-check --no-deps salt==3008.4
 export HOME=$work PATH=$work/python/bin:$PATH ANSIBLE_PYTHON_INTERPRETER=$work/python/bin/python
 

@@ -11,6 +11,12 @@
 set -euo pipefail
 
 command -v rsync > /dev/null || { apt-get -qq update; apt-get -qq -y install rsync > /dev/null; }
+require_version() {  # 'VERSION|...' COMMAND...
+  [[ $("${@:2}" 2>&1) =~ (^|[^0-9.])(${1//./\\.})([^0-9]|$) ]] ||
+    { echo "This script states version $1, but '${*:2}' prints: $("${@:2}" 2>&1)" >&2; exit 1; }
+}
+require_version 9.1 cp --version
+require_version 3.5.0 rsync --version
 # The target is mounted for this script alone, so nothing needs to be unmounted.
 if [ -z "${mounts_are_its_own:-}" ]; then mounts_are_its_own=yes exec unshare --map-root-user --mount bash "$0"; fi
 

@@ -2,7 +2,7 @@
 # Django, TypeORM, Drizzle, MikroORM: two replicas start together, and a data migration is applied twice
 #
 # Seen with  Django 5.2.20, TypeORM 1.1.4, drizzle-orm 0.45.4, MikroORM 6.6.17, on PostgreSQL 15.18. Needs python3-venv,
-#            Node 20 with npm, and Debian's package postgresql, which it installs if it is missing (as root).
+#            Node 20 with npm, and Debian's package postgresql-15, which it installs if it is missing (as root).
 # Expected   Each replica of a service migrates when it starts. The tool has a table of what is applied and runs each
 #            migration in a transaction, so one replica applies it, and the other waits, or fails and is started again.
 # Seen       "balance = balance + 10" adds 20, and both replicas report success. Both read the table before either has
@@ -15,8 +15,14 @@ set -euo pipefail
 
 work=$(mktemp -d)
 trap 'set +e; kill -INT "${server:-}" 2> /dev/null; wait; rm -rf "$work"' EXIT
-ls /usr/lib/postgresql/*/bin/initdb > /dev/null 2>&1 || { apt-get -qq update; apt-get -qq -y install postgresql > /dev/null; }
+ls /usr/lib/postgresql/*/bin/initdb > /dev/null 2>&1 ||
+  { apt-get -qq update; apt-get -qq -y install postgresql{,-client}-15='15.18-*' > /dev/null; }
 bin=$(ls -d /usr/lib/postgresql/*/bin | sort -V | tail -n 1)
+require_version() {  # 'VERSION|...' COMMAND...
+  [[ $("${@:2}" 2>&1) =~ (^|[^0-9.])(${1//./\\.})([^0-9]|$) ]] ||
+    { echo "This script states version $1, but '${*:2}' prints: $("${@:2}" 2>&1)" >&2; exit 1; }
+}
+require_version 15.18 "$bin/postgres" --version
 
 # PostgreSQL refuses to run as root. It listens in the temporary folder alone, so it needs no port.
 as=()

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Debezium: one engine deletes the position of another, which begins again after a restart
 #
-# Seen with  Debezium 3.3.1, PostgreSQL 15.18. Needs Java 17 and Maven (mvn). Installs Debian's package postgresql if it is missing
+# Seen with  Debezium 3.3.1, PostgreSQL 15.18. Needs Java 17 and Maven (mvn). Installs Debian's package postgresql-15 if it is missing
 #            (as root).
 # Expected   JdbcOffsetBackingStore keeps the position of each engine in a database, by default in the table
 #            debezium_offset_storage. After a restart, each engine goes on where it was.
@@ -14,8 +14,14 @@ set -euo pipefail
 
 work=$(mktemp -d) postgres=
 trap 'set +e; kill $(jobs -p) 2> /dev/null; kill -INT "$postgres"; wait; rm -rf "$work"' EXIT
-ls /usr/lib/postgresql/*/bin/initdb > /dev/null 2>&1 || { apt-get -qq update; apt-get -qq -y install postgresql > /dev/null; }
+ls /usr/lib/postgresql/*/bin/initdb > /dev/null 2>&1 ||
+  { apt-get -qq update; apt-get -qq -y install postgresql{,-client}-15='15.18-*' > /dev/null; }
 bin=$(ls -d /usr/lib/postgresql/*/bin | sort -V | tail -n 1)
+require_version() {  # 'VERSION|...' COMMAND...
+  [[ $("${@:2}" 2>&1) =~ (^|[^0-9.])(${1//./\\.})([^0-9]|$) ]] ||
+    { echo "This script states version $1, but '${*:2}' prints: $("${@:2}" 2>&1)" >&2; exit 1; }
+}
+require_version 15.18 "$bin/postgres" --version
 cd "$work"
 cat > pom.xml << 'XML'
 <project>
@@ -28,7 +34,7 @@ cat > pom.xml << 'XML'
   </dependencies>
 </project>
 XML
-mvn -B -q dependency:copy-dependencies -DoutputDirectory=lib
+mvn -B -q org.apache.maven.plugins:maven-dependency-plugin:2.8:copy-dependencies -DoutputDirectory=lib
 
 # PostgreSQL refuses to run as root. Debezium needs a port.
 as=()

@@ -14,6 +14,15 @@ set -euo pipefail
 if ! command -v php > /dev/null || ! perl -MLWP::Simple -e 1 2> /dev/null; then
   apt-get -qq update; apt-get -qq -y install php-cli libwww-perl > /dev/null
 fi
+require_version() {  # 'VERSION|...' COMMAND...
+  [[ $("${@:2}" 2>&1) =~ (^|[^0-9.])(${1//./\\.})([^0-9]|$) ]] ||
+    { echo "This script states version $1, but '${*:2}' prints: $("${@:2}" 2>&1)" >&2; exit 1; }
+}
+require_version 'openjdk 17' java --version
+require_version 20.20.2 node --version
+require_version 6.68 dpkg-query --show libwww-perl
+require_version 8.2.37 php --version
+require_version 3.11.2 /usr/bin/python3 --version
 work=$(mktemp -d)
 trap 'set +e; kill $(jobs -p) 2> /dev/null; wait; rm -rf "$work"' EXIT
 cd "$work"
@@ -72,7 +81,7 @@ download() {
   download Node node download.js "$url"
   download Perl perl -MLWP::Simple -e "exit(is_success(getstore('$url', 'copy.csv')) ? 0 : 1)"
   download PHP php -r "exit(copy('$url', 'copy.csv') ? 0 : 1);"
-  download Python python3 download.py "$url"
+  download Python /usr/bin/python3 download.py "$url"
   download curl curl --silent --output copy.csv "$url"
 } | tee seen
 if [ "$(grep -c 'success, 4500 of 9000' seen)" != 5 ] || ! grep -q 'curl: an error' seen; then

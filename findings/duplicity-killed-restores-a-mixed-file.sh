@@ -15,6 +15,11 @@ set -euo pipefail
 work=$(mktemp -d)
 trap 'set +e; kill -KILL -- "-${backup:-}" 2> /dev/null; wait 2> /dev/null; rm -rf "$work"' EXIT
 command -v duplicity > /dev/null || { apt-get -qq update; apt-get -qq -y install duplicity > /dev/null; }
+require_version() {  # 'VERSION|...' COMMAND...
+  [[ $("${@:2}" 2>&1) =~ (^|[^0-9.])(${1//./\\.})([^0-9]|$) ]] ||
+    { echo "This script states version $1, but '${*:2}' prints: $("${@:2}" 2>&1)" >&2; exit 1; }
+}
+require_version '0.8.22|3.2.1' duplicity --version
 cd "$work"
 export TMPDIR=$work
 mkdir home

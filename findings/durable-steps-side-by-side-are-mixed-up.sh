@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Absurd, DBOS: a workflow that was killed takes the result of one order's step for that of another order
 #
-# Seen with  absurd-sdk 0.5.1, DBOS 3.4.0 (Python), PostgreSQL 15.18. Needs python3-venv. Installs Debian's package postgresql
+# Seen with  absurd-sdk 0.5.1, DBOS 3.4.0 (Python), PostgreSQL 15.18. Needs python3-venv. Installs Debian's package postgresql-15
 #            if it is missing (as root).
 # Expected   A workflow handles two orders side by side. Each order is charged, and then shipped. These libraries remember
 #            which steps are done. So after a crash, the workflow does only what is left.
@@ -15,8 +15,14 @@ set -euo pipefail
 
 work=$(mktemp -d)
 trap 'set +e; kill -INT $(jobs -p) 2> /dev/null; wait; rm -rf "$work"' EXIT
-ls /usr/lib/postgresql/*/bin/initdb > /dev/null 2>&1 || { apt-get -qq update; apt-get -qq -y install postgresql > /dev/null; }
+ls /usr/lib/postgresql/*/bin/initdb > /dev/null 2>&1 ||
+  { apt-get -qq update; apt-get -qq -y install postgresql{,-client}-15='15.18-*' > /dev/null; }
 bin=$(ls -d /usr/lib/postgresql/*/bin | sort -V | tail -n 1)
+require_version() {  # 'VERSION|...' COMMAND...
+  [[ $("${@:2}" 2>&1) =~ (^|[^0-9.])(${1//./\\.})([^0-9]|$) ]] ||
+    { echo "This script states version $1, but '${*:2}' prints: $("${@:2}" 2>&1)" >&2; exit 1; }
+}
+require_version 15.18 "$bin/postgres" --version
 cd "$work"
 python3 -m venv python
 python/bin/pip -q install --disable-pip-version-check absurd-sdk==0.5.1 absurdctl==0.5.1 dbos==3.4.0

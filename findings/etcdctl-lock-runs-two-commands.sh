@@ -15,6 +15,12 @@ set -euo pipefail
 if ! command -v etcd > /dev/null || ! command -v etcdctl > /dev/null; then
   apt-get -qq update; apt-get -qq -y install etcd-server etcd-client > /dev/null
 fi
+require_version() {  # 'VERSION|...' COMMAND...
+  [[ $("${@:2}" 2>&1) =~ (^|[^0-9.])(${1//./\\.})([^0-9]|$) ]] ||
+    { echo "This script states version $1, but '${*:2}' prints: $("${@:2}" 2>&1)" >&2; exit 1; }
+}
+require_version 3.4.23 etcd --version
+require_version '3.4.23|3.7.3' etcdctl version
 work=$(mktemp -d)
 trap 'set +e; kill $(jobs -p) 2> /dev/null; wait; rm -rf "$work"' EXIT
 cd "$work"

@@ -19,6 +19,15 @@ trap 'set +e; kill $(jobs -p) 2> /dev/null; wait; umount disk; rm -rf "$work"' E
 PATH=$PATH:/usr/sbin
 for program in sqlite3 mariadbd redis-server mlr; do command -v $program; done > /dev/null ||
   { apt-get -qq update; apt-get -qq -y install sqlite3 mariadb-server redis miller > /dev/null; }
+require_version() {  # 'VERSION|...' COMMAND...
+  [[ $("${@:2}" 2>&1) =~ (^|[^0-9.])(${1//./\\.})([^0-9]|$) ]] ||
+    { echo "This script states version $1, but '${*:2}' prints: $("${@:2}" 2>&1)" >&2; exit 1; }
+}
+require_version '3.40.1|3.53.4' sqlite3 --version
+require_version 10.11.19 mariadb --version
+require_version 7.0.15 redis-cli --version
+require_version 6.6.0 mlr --version
+require_version 20.20.2 node --version
 cd "$work"
 mkdir disk
 mount -t tmpfs -o size=256k tmpfs disk

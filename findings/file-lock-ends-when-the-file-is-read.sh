@@ -8,6 +8,11 @@
 # Matters    Both programs sell the last piece. Nobody gets an error: the first one even releases the lock that it has not got.
 # Do         Lock another file, which nobody reads or writes, as this script does the second time.
 set -euo pipefail
+require_version() {  # 'VERSION|...' COMMAND...
+  [[ $("${@:2}" 2>&1) =~ (^|[^0-9.])(${1//./\\.})([^0-9]|$) ]] ||
+    { echo "This script states version $1, but '${*:2}' prints: $("${@:2}" 2>&1)" >&2; exit 1; }
+}
+require_version 'openjdk 17' java --version
 
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT

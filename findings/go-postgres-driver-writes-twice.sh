@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # lib/pq, Go's driver for PostgreSQL: one UPDATE is done twice if the connection ends before the answer
 #
-# Seen with  lib/pq 1.12.3, Go 1.26.8, PostgreSQL 15.18. Needs Go. Installs Debian's package postgresql if it is missing (as
+# Seen with  lib/pq 1.12.3, Go 1.26.8, PostgreSQL 15.18. Needs Go. Installs Debian's package postgresql-15 if it is missing (as
 #            root).
 # Expected   db.Exec reports an error, and the program decides whether to try again.
 # Seen       The driver tells Go's package database/sql that the connection was bad. For database/sql that means that nothing
@@ -15,8 +15,14 @@ set -euo pipefail
 
 work=$(mktemp -d)
 trap 'set +e; kill -INT $(jobs -p) 2> /dev/null; wait; rm -rf "$work"' EXIT
-ls /usr/lib/postgresql/*/bin/initdb > /dev/null 2>&1 || { apt-get -qq update; apt-get -qq -y install postgresql > /dev/null; }
+ls /usr/lib/postgresql/*/bin/initdb > /dev/null 2>&1 ||
+  { apt-get -qq update; apt-get -qq -y install postgresql{,-client}-15='15.18-*' > /dev/null; }
 bin=$(ls -d /usr/lib/postgresql/*/bin | sort -V | tail -n 1)
+require_version() {  # 'VERSION|...' COMMAND...
+  [[ $("${@:2}" 2>&1) =~ (^|[^0-9.])(${1//./\\.})([^0-9]|$) ]] ||
+    { echo "This script states version $1, but '${*:2}' prints: $("${@:2}" 2>&1)" >&2; exit 1; }
+}
+require_version 15.18 "$bin/postgres" --version
 cd "$work"
 
 # PostgreSQL refuses to run as root. It listens in the temporary folder alone, so it needs no port.

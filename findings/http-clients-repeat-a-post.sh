@@ -13,6 +13,13 @@
 # Do         Send an id with each request, and let the receiver refuse the ones it knows. Also wget --tries=1, OkHttp's
 #            retryOnConnectionFailure(false), and -Dsun.net.http.retryPost=false: with these the POST was sent once.
 set -euo pipefail
+require_version() {  # 'VERSION|...' COMMAND...
+  [[ $("${@:2}" 2>&1) =~ (^|[^0-9.])(${1//./\\.})([^0-9]|$) ]] ||
+    { echo "This script states version $1, but '${*:2}' prints: $("${@:2}" 2>&1)" >&2; exit 1; }
+}
+require_version 1.21.3 wget --version
+require_version 7.88.1 curl --version
+require_version 'openjdk 17' java --version
 
 work=$(mktemp -d)
 trap 'set +e; kill "${server:-}" 2> /dev/null; wait; rm -rf "$work"' EXIT
@@ -61,7 +68,7 @@ cat > pom.xml << 'XML'
   </dependencies>
 </project>
 XML
-mvn -B -q dependency:copy-dependencies -DoutputDirectory=lib
+mvn -B -q org.apache.maven.plugins:maven-dependency-plugin:2.8:copy-dependencies -DoutputDirectory=lib
 cat > Pay.java << 'JAVA'
 import java.io.IOException;
 import java.net.*;

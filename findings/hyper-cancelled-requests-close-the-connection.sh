@@ -25,7 +25,7 @@ edition = "2024"
 h2 = "=0.4.21"
 hyper = { version = "=1.13.1", features = ["http2", "server"] }
 hyper-util = { version = "=0.1.22", features = ["tokio"] }
-tokio = { version = "1", features = ["io-util", "macros", "rt"] }
+tokio = { version = "=1.54.2", features = ["io-util", "macros", "rt"] }
 END
 cat > src/main.rs << 'END'
 //! Cancels some requests before the server reads them. Prints the outcome of the next request.

@@ -8,6 +8,11 @@
 # Matters    Where errors are rare, the first one after some weeks is never sent, and this is often the one that matters.
 # Do         Use --since with the time of the last run.
 set -euo pipefail
+require_version() {  # 'VERSION|...' COMMAND...
+  [[ $("${@:2}" 2>&1) =~ (^|[^0-9.])(${1//./\\.})([^0-9]|$) ]] ||
+    { echo "This script states version $1, but '${*:2}' prints: $("${@:2}" 2>&1)" >&2; exit 1; }
+}
+require_version 252 journalctl --version
 
 # A second journald runs here, for this script alone, with its own /run. It leaves the messages of the kernel alone.
 if [ -z "${mounts_are_its_own:-}" ]; then mounts_are_its_own=yes exec unshare --mount bash "$0"; fi

@@ -22,7 +22,7 @@ cat > pom.xml << 'XML'
   </dependencies>
 </project>
 XML
-mvn -B -q dependency:copy-dependencies -DoutputDirectory=kafka
+mvn -B -q org.apache.maven.plugins:maven-dependency-plugin:2.8:copy-dependencies -DoutputDirectory=kafka
 npm install --silent kafkajs@2.2.4
 python3 -m venv python
 python/bin/pip -q install --disable-pip-version-check confluent-kafka==2.12.2

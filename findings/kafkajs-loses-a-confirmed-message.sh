@@ -25,7 +25,7 @@ cat > pom.xml << 'XML'
   </dependencies>
 </project>
 XML
-mvn -B -q dependency:copy-dependencies -DoutputDirectory=kafka
+mvn -B -q org.apache.maven.plugins:maven-dependency-plugin:2.8:copy-dependencies -DoutputDirectory=kafka
 npm install --silent kafkajs@2.2.4
 
 # The producer is told the address of a relay, which can lose an answer.

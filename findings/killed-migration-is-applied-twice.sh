@@ -2,7 +2,7 @@
 # Migration tools: killed at the wrong moment, they apply a data migration to PostgreSQL twice
 #
 # Seen with  Liquibase 4.33.0, Sqitch 1.3.1, knex 3.3.0, Postgrator 8.0.0 (its command line 9.1.1), PostgreSQL 15.18. Needs
-#            Java 17, Maven (mvn) and Node with npm. Installs Debian's packages postgresql and sqitch if they are missing (as
+#            Java 17, Maven (mvn) and Node with npm. Installs Debian's packages postgresql-15 and sqitch if they are missing (as
 #            root).
 # Expected   PostgreSQL can change tables in a transaction. So a migration and the note that it is done are there together, or
 #            neither is. Whenever the tool is killed, the next run goes on properly.
@@ -19,9 +19,15 @@ set -euo pipefail
 work=$(mktemp -d)
 trap 'set +e; kill -INT $(jobs -p) 2> /dev/null; wait; rm -rf "$work"' EXIT
 if ! ls /usr/lib/postgresql/*/bin/initdb > /dev/null 2>&1 || ! command -v sqitch > /dev/null; then
-  apt-get -qq update; apt-get -qq -y install postgresql sqitch libdbd-pg-perl > /dev/null
+  apt-get -qq update; apt-get -qq -y install postgresql{,-client}-15='15.18-*' sqitch libdbd-pg-perl > /dev/null
 fi
 bin=$(ls -d /usr/lib/postgresql/*/bin | sort -V | tail -n 1)
+require_version() {  # 'VERSION|...' COMMAND...
+  [[ $("${@:2}" 2>&1) =~ (^|[^0-9.])(${1//./\\.})([^0-9]|$) ]] ||
+    { echo "This script states version $1, but '${*:2}' prints: $("${@:2}" 2>&1)" >&2; exit 1; }
+}
+require_version 1.3.1 dpkg-query --show sqitch
+require_version 15.18 "$bin/postgres" --version
 cd "$work"
 
 # PostgreSQL refuses to run as root. It listens in the temporary folder alone, so it needs no port.
@@ -40,7 +46,7 @@ cat > pom.xml << 'XML'
   </dependencies>
 </project>
 XML
-mvn -B -q dependency:copy-dependencies -DoutputDirectory=lib
+mvn -B -q org.apache.maven.plugins:maven-dependency-plugin:2.8:copy-dependencies -DoutputDirectory=lib
 npm install --silent knex@3.3.0 pg@8.23.1 postgrator@8.0.0 postgrator-cli@9.1.1
 
 # The same migration for each tool. knex has a second one, which cannot be in a transaction.

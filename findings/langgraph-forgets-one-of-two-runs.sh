@@ -2,7 +2,7 @@
 # LangGraph: of two runs of one thread at the same time, one is forgotten
 #
 # Seen with  langgraph 1.3.5, langgraph-checkpoint-postgres 3.2.0, PostgreSQL 15.18. Needs python3-venv. Installs Debian's
-#            package postgresql if it is missing (as root).
+#            package postgresql-15 if it is missing (as root).
 # Expected   An agent keeps its state in PostgreSQL. If two messages of one user come at once, in two processes, the second run
 #            waits, goes on with the result of the first, or fails.
 # Seen       Both run and succeed, and each saves its own state. The one that is saved last is the state from then on. It lacks what
@@ -14,11 +14,18 @@ set -euo pipefail
 
 work=$(mktemp -d)
 trap 'set +e; kill -INT $(jobs -p) 2> /dev/null; wait; rm -rf "$work"' EXIT
-ls /usr/lib/postgresql/*/bin/initdb > /dev/null 2>&1 || { apt-get -qq update; apt-get -qq -y install postgresql > /dev/null; }
+ls /usr/lib/postgresql/*/bin/initdb > /dev/null 2>&1 ||
+  { apt-get -qq update; apt-get -qq -y install postgresql{,-client}-15='15.18-*' > /dev/null; }
 bin=$(ls -d /usr/lib/postgresql/*/bin | sort -V | tail -n 1)
+require_version() {  # 'VERSION|...' COMMAND...
+  [[ $("${@:2}" 2>&1) =~ (^|[^0-9.])(${1//./\\.})([^0-9]|$) ]] ||
+    { echo "This script states version $1, but '${*:2}' prints: $("${@:2}" 2>&1)" >&2; exit 1; }
+}
+require_version 15.18 "$bin/postgres" --version
 cd "$work"
 python3 -m venv python
-python/bin/pip -q install --disable-pip-version-check langgraph==1.3.5 langgraph-checkpoint-postgres==3.2.0 'psycopg[binary]'
+python/bin/pip -q install --disable-pip-version-check langgraph==1.3.5 langgraph-checkpoint-postgres==3.2.0 \
+  'psycopg[binary]==3.3.10'
 
 # PostgreSQL refuses to run as root. It listens in the temporary folder alone, so it needs no port.
 as=()

@@ -10,6 +10,11 @@
 # Matters    Whoever stops a nightly job by the number of the process that he has started, and starts it again, has two.
 # Do         Send the signal to the whole process group, or use flock without -o.
 set -euo pipefail
+require_version() {  # 'VERSION|...' COMMAND...
+  [[ $("${@:2}" 2>&1) =~ (^|[^0-9.])(${1//./\\.})([^0-9]|$) ]] ||
+    { echo "This script states version $1, but '${*:2}' prints: $("${@:2}" 2>&1)" >&2; exit 1; }
+}
+require_version 2.38.1 flock --version
 
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT

@@ -14,6 +14,12 @@ work=$(mktemp -d)
 trap 'set +e; kill -9 -- "-${run:-}" 2> /dev/null; rm -rf "$work"' EXIT
 PATH=$PATH:/usr/sbin
 command -v logrotate > /dev/null || { apt-get -qq update; apt-get -qq -y install logrotate > /dev/null; }
+require_version() {  # 'VERSION|...' COMMAND...
+  [[ $("${@:2}" 2>&1) =~ (^|[^0-9.])(${1//./\\.})([^0-9]|$) ]] ||
+    { echo "This script states version $1, but '${*:2}' prints: $("${@:2}" 2>&1)" >&2; exit 1; }
+}
+require_version 3.21.0 logrotate --version
+require_version 1.12 gzip --version
 logrotate --version 2>&1 | sed -n 1p
 cd "$work"
 cat > rotate.conf << CONF

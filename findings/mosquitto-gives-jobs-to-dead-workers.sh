@@ -15,6 +15,12 @@ PATH=$PATH:/usr/sbin
 if ! command -v mosquitto > /dev/null || ! command -v mosquitto_sub > /dev/null; then
   apt-get -qq update; apt-get -qq -y install mosquitto mosquitto-clients > /dev/null
 fi
+require_version() {  # 'VERSION|...' COMMAND...
+  [[ $("${@:2}" 2>&1) =~ (^|[^0-9.])(${1//./\\.})([^0-9]|$) ]] ||
+    { echo "This script states version $1, but '${*:2}' prints: $("${@:2}" 2>&1)" >&2; exit 1; }
+}
+require_version 2.0.11 dpkg-query --show mosquitto
+require_version 2.0.11 dpkg-query --show mosquitto-clients
 work=$(mktemp -d)
 trap 'set +e; kill $(jobs -p) 2> /dev/null; wait; rm -rf "$work"' EXIT
 cd "$work"

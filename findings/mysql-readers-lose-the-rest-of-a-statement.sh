@@ -18,6 +18,11 @@ work=$(mktemp -d)
 trap 'set +e; kill $(jobs -p) 2> /dev/null; wait; rm -rf "$work"' EXIT
 PATH=$PATH:/usr/sbin
 command -v mariadbd > /dev/null || { apt-get -qq update; apt-get -qq -y install mariadb-server > /dev/null; }
+require_version() {  # 'VERSION|...' COMMAND...
+  [[ $("${@:2}" 2>&1) =~ (^|[^0-9.])(${1//./\\.})([^0-9]|$) ]] ||
+    { echo "This script states version $1, but '${*:2}' prints: $("${@:2}" 2>&1)" >&2; exit 1; }
+}
+require_version 10.11.19 mariadbd --version
 cd "$work"
 python3 -m venv python
 python/bin/pip -q install --disable-pip-version-check mysql-replication==1.0.17
@@ -30,7 +35,7 @@ cat > pom.xml << 'XML'
   </dependency></dependencies>
 </project>
 XML
-mvn -B -q dependency:copy-dependencies -DoutputDirectory=lib
+mvn -B -q org.apache.maven.plugins:maven-dependency-plugin:2.8:copy-dependencies -DoutputDirectory=lib
 
 # MariaDB refuses to run as root. The readers need a port.
 user=$(id -un)

@@ -15,6 +15,11 @@ set -euo pipefail
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 command -v parallel > /dev/null || { apt-get -qq update; apt-get -qq -y install parallel > /dev/null; }
+require_version() {  # 'VERSION|...' COMMAND...
+  [[ $("${@:2}" 2>&1) =~ (^|[^0-9.])(${1//./\\.})([^0-9]|$) ]] ||
+    { echo "This script states version $1, but '${*:2}' prints: $("${@:2}" 2>&1)" >&2; exit 1; }
+}
+require_version 20221122 dpkg-query --show parallel
 cd "$work"
 send_new_invoices() { parallel --will-cite --joblog log --resume 'echo {} >> sent' ::: invoice-*; }
 

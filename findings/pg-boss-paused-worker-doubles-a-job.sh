@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # pg-boss: a worker that was paused puts its old job back into the queue while its successor works on it
 #
-# Seen with  pg-boss 10.4.2, PostgreSQL 15.18. Needs Node with npm, and Debian's package postgresql, which it installs if
+# Seen with  pg-boss 10.4.2, PostgreSQL 15.18. Needs Node with npm, and Debian's package postgresql-15, which it installs if
 #            it is missing (as root).
 # Expected   A worker's process stops for longer than the job may take (a machine that sleeps or swaps). The job is given to
 #            another worker, so it is begun twice. When the first wakes up it has lost the job, and can do nothing to it.
@@ -15,8 +15,14 @@ set -euo pipefail
 
 work=$(mktemp -d)
 trap 'set +e; kill -CONT "${first:-}" 2> /dev/null; kill $(jobs -p) 2> /dev/null; wait; rm -rf "$work"' EXIT
-ls /usr/lib/postgresql/*/bin/initdb > /dev/null 2>&1 || { apt-get -qq update; apt-get -qq -y install postgresql > /dev/null; }
+ls /usr/lib/postgresql/*/bin/initdb > /dev/null 2>&1 ||
+  { apt-get -qq update; apt-get -qq -y install postgresql{,-client}-15='15.18-*' > /dev/null; }
 bin=$(ls -d /usr/lib/postgresql/*/bin | sort -V | tail -n 1)
+require_version() {  # 'VERSION|...' COMMAND...
+  [[ $("${@:2}" 2>&1) =~ (^|[^0-9.])(${1//./\\.})([^0-9]|$) ]] ||
+    { echo "This script states version $1, but '${*:2}' prints: $("${@:2}" 2>&1)" >&2; exit 1; }
+}
+require_version 15.18 "$bin/postgres" --version
 cd "$work"
 npm install --silent pg-boss@10.4.2
 

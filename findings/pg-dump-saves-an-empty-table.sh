@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
 # pg_dump: if a table is being refilled or changed when the backup begins, the backup has none of its rows
 #
-# Seen with  PostgreSQL 15.18, 18.6. Installs Debian's package postgresql if it is missing (as root).
+# Seen with  PostgreSQL 15.18, 18.6. Installs Debian's package postgresql-15 if it is missing (as root).
 # Expected   A job refills a table each night: BEGIN; TRUNCATE prices; INSERT ...; COMMIT. A backup that begins then
-#            has the old prices or the new ones. The manual says that pg_dump "makes consistent backups even if the
-#            database is being used concurrently".
+#            has the old prices or the new ones. People run pg_dump beside other transactions, because it reads
+#            from one snapshot.
 # Seen       The table is empty in the backup, and pg_dump reports success. It fixes first which transactions it sees,
 #            and then waits for the table. When the job ends, the old rows are gone, and the new ones are too new to be
 #            seen. A migration with ALTER TABLE ... TYPE bigint does the same.
@@ -17,8 +17,13 @@ set -euo pipefail
 work=$(mktemp -d)
 trap 'set +e; kill $(jobs -p) 2> /dev/null; wait; rm -rf "$work"' EXIT
 ls /usr/lib/postgresql/*/bin/initdb > /dev/null 2>&1 ||
-  { apt-get -qq update; apt-get -qq -y install postgresql > /dev/null; }
+  { apt-get -qq update; apt-get -qq -y install postgresql{,-client}-15='15.18-*' > /dev/null; }
 bin=$(ls -d /usr/lib/postgresql/*/bin | sort -V | tail -n 1)
+require_version() {  # 'VERSION|...' COMMAND...
+  [[ $("${@:2}" 2>&1) =~ (^|[^0-9.])(${1//./\\.})([^0-9]|$) ]] ||
+    { echo "This script states version $1, but '${*:2}' prints: $("${@:2}" 2>&1)" >&2; exit 1; }
+}
+require_version '15.18|18.6' "$bin/postgres" --version
 cd "$work"
 
 # PostgreSQL refuses to run as root. It listens in the temporary folder alone, so it needs no port.

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # pg_recvlogical: if the program at the other end of the pipe dies, the changes that it had not read are lost
 #
-# Seen with  PostgreSQL 15.18. Installs Debian's package postgresql if it is missing (as root).
+# Seen with  PostgreSQL 15.18. Installs Debian's package postgresql-15 if it is missing (as root).
 # Expected   "pg_recvlogical -f - | PROGRAM" gives each new order to a program. A replication slot keeps the changes until they
 #            are processed, so a program that was killed and started again gets those that are left.
 # Seen       pg_recvlogical writes changes into the pipe, which holds 64 kB, and confirms them to the server every ten seconds,
@@ -13,8 +13,14 @@ set -euo pipefail
 
 work=$(mktemp -d)
 trap 'set +e; kill -INT $(jobs -p) 2> /dev/null; wait; rm -rf "$work"' EXIT
-ls /usr/lib/postgresql/*/bin/initdb > /dev/null 2>&1 || { apt-get -qq update; apt-get -qq -y install postgresql > /dev/null; }
+ls /usr/lib/postgresql/*/bin/initdb > /dev/null 2>&1 ||
+  { apt-get -qq update; apt-get -qq -y install postgresql{,-client}-15='15.18-*' > /dev/null; }
 bin=$(ls -d /usr/lib/postgresql/*/bin | sort -V | tail -n 1)
+require_version() {  # 'VERSION|...' COMMAND...
+  [[ $("${@:2}" 2>&1) =~ (^|[^0-9.])(${1//./\\.})([^0-9]|$) ]] ||
+    { echo "This script states version $1, but '${*:2}' prints: $("${@:2}" 2>&1)" >&2; exit 1; }
+}
+require_version 15.18 "$bin/postgres" --version
 cd "$work"
 
 # PostgreSQL refuses to run as root. It listens in the temporary folder alone, so it needs no port.

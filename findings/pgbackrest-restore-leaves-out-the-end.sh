@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # pgBackRest: if the backups are out of reach for a moment during a restore, the newest data is left out
 #
-# Seen with  pgBackRest 2.45, PostgreSQL 15.18. Installs Debian's packages pgbackrest and postgresql if they are missing (as
+# Seen with  pgBackRest 2.45, PostgreSQL 15.18. Installs Debian's packages pgbackrest and postgresql-15 if they are missing (as
 #            root).
 # Expected   After "pgbackrest restore", PostgreSQL fetches the changes since the backup one file after the other. If the
 #            backups are out of reach, it tries again, or stops with an error.
@@ -14,8 +14,14 @@ set -euo pipefail
 
 bin=/usr/lib/postgresql/15/bin
 if ! command -v pgbackrest > /dev/null || [ ! -x "$bin/postgres" ]; then
-  apt-get -qq update; apt-get -qq -y install pgbackrest postgresql > /dev/null
+  apt-get -qq update; apt-get -qq -y install pgbackrest postgresql{,-client}-15='15.18-*' > /dev/null
 fi
+require_version() {  # 'VERSION|...' COMMAND...
+  [[ $("${@:2}" 2>&1) =~ (^|[^0-9.])(${1//./\\.})([^0-9]|$) ]] ||
+    { echo "This script states version $1, but '${*:2}' prints: $("${@:2}" 2>&1)" >&2; exit 1; }
+}
+require_version 2.45 dpkg-query --show pgbackrest
+require_version 15.18 "$bin/postgres" --version
 work=$(mktemp -d)
 trap 'set +e; kill -INT "${server:-}" 2> /dev/null; wait; rm -rf "$work"' EXIT
 # PostgreSQL refuses to run as root. It listens in the temporary folder alone, so it needs no port.

@@ -2,7 +2,7 @@
 # PostgreSQL's libraries: a transaction ends with success, and nothing is written
 #
 # Seen with  psycopg 3.3.10, asyncpg 0.32.0, SQLAlchemy 2.1.10, pg 8.23.1 (node-postgres), knex 3.3.0, TypeORM 1.1.4, Sequelize
-#            6.37.8, PostgreSQL 15.18. Needs Node with npm, and python3-venv. Installs Debian's package postgresql if it is
+#            6.37.8, PostgreSQL 15.18. Needs Node with npm, and python3-venv. Installs Debian's package postgresql-15 if it is
 #            missing (as root).
 # Expected   A transaction stores an order, and then the customer. The customer is there already, so the program catches this
 #            one error. The transaction is committed without an error, so the order is stored.
@@ -15,8 +15,14 @@ set -euo pipefail
 
 work=$(mktemp -d)
 trap 'set +e; kill -INT $(jobs -p) 2> /dev/null; wait; rm -rf "$work"' EXIT
-ls /usr/lib/postgresql/*/bin/initdb > /dev/null 2>&1 || { apt-get -qq update; apt-get -qq -y install postgresql > /dev/null; }
+ls /usr/lib/postgresql/*/bin/initdb > /dev/null 2>&1 ||
+  { apt-get -qq update; apt-get -qq -y install postgresql{,-client}-15='15.18-*' > /dev/null; }
 bin=$(ls -d /usr/lib/postgresql/*/bin | sort -V | tail -n 1)
+require_version() {  # 'VERSION|...' COMMAND...
+  [[ $("${@:2}" 2>&1) =~ (^|[^0-9.])(${1//./\\.})([^0-9]|$) ]] ||
+    { echo "This script states version $1, but '${*:2}' prints: $("${@:2}" 2>&1)" >&2; exit 1; }
+}
+require_version 15.18 "$bin/postgres" --version
 cd "$work"
 python3 -m venv python
 python/bin/pip -q install --disable-pip-version-check 'psycopg[binary]==3.3.10' asyncpg==0.32.0 sqlalchemy==2.1.10

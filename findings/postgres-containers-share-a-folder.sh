@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # PostgreSQL: two containers open one data folder, and the orders of a minute are lost
 #
-# Seen with  PostgreSQL 15.18, 18.6. Needs root. Installs Debian's package postgresql if it is missing.
+# Seen with  PostgreSQL 15.18, 18.6. Needs root. Installs Debian's package postgresql-15 if it is missing.
 # Expected   PostgreSQL locks its data folder. If a new container starts before the old one has ended, it refuses to
 #            open the folder.
 # Seen       The lock is a file with the number of the process, and in each container this number is 1. The new server
@@ -17,8 +17,13 @@ set -euo pipefail
 work=$(mktemp -d)
 trap 'set +e; exec 2> /dev/null; pkill -KILL -f "unix_socket_directories=$work"; wait; rm -rf "$work"' EXIT
 ls /usr/lib/postgresql/*/bin/initdb > /dev/null 2>&1 ||
-  { apt-get -qq update; apt-get -qq -y install postgresql > /dev/null; }
+  { apt-get -qq update; apt-get -qq -y install postgresql{,-client}-15='15.18-*' > /dev/null; }
 bin=$(ls -d /usr/lib/postgresql/*/bin | sort -V | tail -n 1)
+require_version() {  # 'VERSION|...' COMMAND...
+  [[ $("${@:2}" 2>&1) =~ (^|[^0-9.])(${1//./\\.})([^0-9]|$) ]] ||
+    { echo "This script states version $1, but '${*:2}' prints: $("${@:2}" 2>&1)" >&2; exit 1; }
+}
+require_version '15.18|18.6' "$bin/postgres" --version
 cd "$work"
 mkdir old new
 chown postgres . old new

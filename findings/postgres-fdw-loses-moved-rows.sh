@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
 # postgres_fdw: if a transaction that moves rows from another server fails, the rows are on neither server
 #
-# Seen with  PostgreSQL 15.18, 18.6. Installs Debian's package postgresql if it is missing (as root).
+# Seen with  PostgreSQL 15.18, 18.6. Installs Debian's package postgresql-15 if it is missing (as root).
 # Expected   The office fetches orders from the shop's database: WITH moved AS (DELETE FROM shop_orders RETURNING *)
-#            INSERT INTO orders SELECT * FROM moved. If that fails, the orders are still in the shop. The manual says:
-#            "The remote transaction is committed or aborted when the local transaction commits or aborts."
+#            INSERT INTO orders SELECT * FROM moved. If that fails, the orders are still in the shop. It is one statement in
+#            one transaction, so people expect both servers to reach the same outcome.
 # Seen       The remote transaction is committed a moment before the local one. If the local one then fails, because it
 #            conflicts with another one or because the server crashes, the orders are deleted in the shop, and not
 #            stored in the office.
@@ -17,8 +17,13 @@ set -euo pipefail
 work=$(mktemp -d)
 trap 'set +e; kill $(jobs -p) 2> /dev/null; wait; rm -rf "$work"' EXIT
 ls /usr/lib/postgresql/*/bin/initdb > /dev/null 2>&1 ||
-  { apt-get -qq update; apt-get -qq -y install postgresql > /dev/null; }
+  { apt-get -qq update; apt-get -qq -y install postgresql{,-client}-15='15.18-*' > /dev/null; }
 bin=$(ls -d /usr/lib/postgresql/*/bin | sort -V | tail -n 1)
+require_version() {  # 'VERSION|...' COMMAND...
+  [[ $("${@:2}" 2>&1) =~ (^|[^0-9.])(${1//./\\.})([^0-9]|$) ]] ||
+    { echo "This script states version $1, but '${*:2}' prints: $("${@:2}" 2>&1)" >&2; exit 1; }
+}
+require_version '15.18|18.6' "$bin/postgres" --version
 cd "$work"
 mkdir shop office
 

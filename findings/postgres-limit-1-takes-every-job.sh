@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # PostgreSQL: a worker that asks for one job gets all of them
 #
-# Seen with  PostgreSQL 15.18 and 18.4. Needs Debian's package postgresql, and installs it if it is missing (as root).
+# Seen with  PostgreSQL 15.18 and 18.4. Needs Debian's package postgresql-15, and installs it if it is missing (as root).
 # Expected   UPDATE ... WHERE id IN (SELECT id ... LIMIT 1 FOR UPDATE SKIP LOCKED) RETURNING ... takes one job.
 # Seen       It takes all eleven, if the table held one row when its statistics were made: a queue that is mostly idle.
 #            The plan is then a nested loop that runs the subquery again for every row of the table. Each run finds the
@@ -13,8 +13,14 @@ set -euo pipefail
 
 work=$(mktemp -d)
 trap 'set +e; kill -INT "${server:-}" 2> /dev/null; wait; rm -rf "$work"' EXIT
-ls /usr/lib/postgresql/*/bin/initdb > /dev/null 2>&1 || { apt-get -qq update; apt-get -qq -y install postgresql > /dev/null; }
+ls /usr/lib/postgresql/*/bin/initdb > /dev/null 2>&1 ||
+  { apt-get -qq update; apt-get -qq -y install postgresql{,-client}-15='15.18-*' > /dev/null; }
 bin=$(ls -d /usr/lib/postgresql/*/bin | sort -V | tail -n 1)
+require_version() {  # 'VERSION|...' COMMAND...
+  [[ $("${@:2}" 2>&1) =~ (^|[^0-9.])(${1//./\\.})([^0-9]|$) ]] ||
+    { echo "This script states version $1, but '${*:2}' prints: $("${@:2}" 2>&1)" >&2; exit 1; }
+}
+require_version '15.18|18.4' "$bin/postgres" --version
 
 # PostgreSQL refuses to run as root. It listens in the temporary folder alone, so it needs no port.
 as=()

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # PostgreSQL: after a crash a sequence gives out the same numbers again
 #
-# Seen with  PostgreSQL 15.18. Needs Debian's package postgresql, and installs it if it is missing (as root).
+# Seen with  PostgreSQL 15.18. Needs Debian's package postgresql-15, and installs it if it is missing (as root).
 # Expected   A sequence has holes, but never gives a number twice: nextval is not undone with its transaction.
 # Seen       A transaction takes the numbers 1 to 3 and is still open a second later, when the server crashes. The next
 #            nextval gives 1. What nextval has done reaches the disk with the next commit on that server, its own or another's.
@@ -12,8 +12,14 @@ set -euo pipefail
 
 work=$(mktemp -d)
 trap 'set +e; kill -INT "${server:-}" 2> /dev/null; wait; rm -rf "$work"' EXIT
-ls /usr/lib/postgresql/*/bin/initdb > /dev/null 2>&1 || { apt-get -qq update; apt-get -qq -y install postgresql > /dev/null; }
+ls /usr/lib/postgresql/*/bin/initdb > /dev/null 2>&1 ||
+  { apt-get -qq update; apt-get -qq -y install postgresql{,-client}-15='15.18-*' > /dev/null; }
 bin=$(ls -d /usr/lib/postgresql/*/bin | sort -V | tail -n 1)
+require_version() {  # 'VERSION|...' COMMAND...
+  [[ $("${@:2}" 2>&1) =~ (^|[^0-9.])(${1//./\\.})([^0-9]|$) ]] ||
+    { echo "This script states version $1, but '${*:2}' prints: $("${@:2}" 2>&1)" >&2; exit 1; }
+}
+require_version 15.18 "$bin/postgres" --version
 
 # PostgreSQL refuses to run as root. It listens in the temporary folder alone, so it needs no port.
 as=()

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # PostgreSQL: changes read from a replication slot are lost with a ROLLBACK, and come again after a COMMIT and a crash
 #
-# Seen with  PostgreSQL 15.18. Installs Debian's package postgresql if it is missing (as root).
+# Seen with  PostgreSQL 15.18. Installs Debian's package postgresql-15 if it is missing (as root).
 # Expected   A relay copies changes with INSERT INTO ... SELECT ... FROM pg_logical_slot_get_changes(...). The slot and the
 #            copy are in one server and one transaction, so each change is copied once: both move, or neither.
 # Seen       The slot moves at once, and belongs to no transaction. After a ROLLBACK it has moved all the same, and nobody gets
@@ -14,8 +14,14 @@ set -euo pipefail
 
 work=$(mktemp -d)
 trap 'set +e; kill -INT $(jobs -p) 2> /dev/null; wait; rm -rf "$work"' EXIT
-ls /usr/lib/postgresql/*/bin/initdb > /dev/null 2>&1 || { apt-get -qq update; apt-get -qq -y install postgresql > /dev/null; }
+ls /usr/lib/postgresql/*/bin/initdb > /dev/null 2>&1 ||
+  { apt-get -qq update; apt-get -qq -y install postgresql{,-client}-15='15.18-*' > /dev/null; }
 bin=$(ls -d /usr/lib/postgresql/*/bin | sort -V | tail -n 1)
+require_version() {  # 'VERSION|...' COMMAND...
+  [[ $("${@:2}" 2>&1) =~ (^|[^0-9.])(${1//./\\.})([^0-9]|$) ]] ||
+    { echo "This script states version $1, but '${*:2}' prints: $("${@:2}" 2>&1)" >&2; exit 1; }
+}
+require_version 15.18 "$bin/postgres" --version
 cd "$work"
 
 # PostgreSQL refuses to run as root. It listens in the temporary folder alone, so it needs no port.

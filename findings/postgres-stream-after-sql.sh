@@ -11,8 +11,13 @@
 # Do         Use a second connection for SQL.
 set -euo pipefail
 
-work=$(mktemp -d)
 postgres=${POSTGRES:-$(ls -d /usr/lib/postgresql/*/bin | tail -n 1)}
+require_version() {  # 'VERSION|...' COMMAND...
+  [[ $("${@:2}" 2>&1) =~ (^|[^0-9.])(${1//./\\.})([^0-9]|$) ]] ||
+    { echo "This script states version $1, but '${*:2}' prints: $("${@:2}" 2>&1)" >&2; exit 1; }
+}
+require_version '15.18|18.6' "$postgres/postgres" --version
+work=$(mktemp -d)
 as=()
 [ "$(id -u)" != 0 ] || { as=(setpriv --reuid=nobody --regid=nogroup --clear-groups); chown nobody "$work"; }
 trap '"${as[@]}" "$postgres/pg_ctl" -D data -m immediate -s stop; rm -rf "$work"' EXIT

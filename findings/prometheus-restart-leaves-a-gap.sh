@@ -14,6 +14,11 @@ set -euo pipefail
 work=$(mktemp -d)
 trap 'set +e; kill -KILL $(jobs -p) 2> /dev/null; wait 2> /dev/null; rm -rf "$work"' EXIT
 command -v prometheus > /dev/null || { apt-get -qq update; apt-get -qq -y install prometheus > /dev/null; }
+require_version() {  # 'VERSION|...' COMMAND...
+  [[ $("${@:2}" 2>&1) =~ (^|[^0-9.])(${1//./\\.})([^0-9]|$) ]] ||
+    { echo "This script states version $1, but '${*:2}' prints: $("${@:2}" 2>&1)" >&2; exit 1; }
+}
+require_version 2.42.0 prometheus --version
 prometheus --version 2>&1 | sed -n "s, (.*,,p"
 cd "$work"
 free_port() { python3 -c 'import socket; print(socket.create_server(("127.0.0.1", 0)).getsockname()[1])'; }

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # psql --single-transaction: if the dump that it reads breaks off, it commits the first part and reports success
 #
-# Seen with  PostgreSQL 15.18; 18.6 does the same. Installs Debian's package postgresql if it is missing (as root).
+# Seen with  PostgreSQL 15.18; 18.6 does the same. Installs Debian's package postgresql-15 if it is missing (as root).
 # Expected   "pg_dump old | psql --single-transaction new" copies a database. The manual says that the copy is then either
 #            complete or undone.
 # Seen       pg_dump loses its connection in the midst of a table, and ends with an error. psql takes the end of its input for
@@ -14,8 +14,14 @@ set -euo pipefail
 
 work=$(mktemp -d)
 trap 'set +e; kill -INT $(jobs -p) 2> /dev/null; wait; rm -rf "$work"' EXIT
-ls /usr/lib/postgresql/*/bin/initdb > /dev/null 2>&1 || { apt-get -qq update; apt-get -qq -y install postgresql > /dev/null; }
+ls /usr/lib/postgresql/*/bin/initdb > /dev/null 2>&1 ||
+  { apt-get -qq update; apt-get -qq -y install postgresql{,-client}-15='15.18-*' > /dev/null; }
 bin=$(ls -d /usr/lib/postgresql/*/bin | sort -V | tail -n 1)
+require_version() {  # 'VERSION|...' COMMAND...
+  [[ $("${@:2}" 2>&1) =~ (^|[^0-9.])(${1//./\\.})([^0-9]|$) ]] ||
+    { echo "This script states version $1, but '${*:2}' prints: $("${@:2}" 2>&1)" >&2; exit 1; }
+}
+require_version '15.18|18.6' "$bin/postgres" --version
 cd "$work"
 
 # PostgreSQL refuses to run as root. It listens in the temporary folder alone, so it needs no port.

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # psql: "\copy ... from program" reports that the program has failed, and keeps the rows that it has got
 #
-# Seen with  PostgreSQL 15.18, 18.6. Installs Debian's package postgresql if it is missing (as root).
+# Seen with  PostgreSQL 15.18, 18.6. Installs Debian's package postgresql-15 if it is missing (as root).
 # Expected   If the program fails half way, the table stays as it was, as with COPY ... FROM PROGRAM on the server. So
 #            the script that loads the orders of the day tries again after an error.
 # Seen       psql looks at the program's exit code only when the server has committed what came. It ends with code 1,
@@ -15,8 +15,13 @@ set -euo pipefail
 work=$(mktemp -d)
 trap 'set +e; kill $(jobs -p) 2> /dev/null; wait; rm -rf "$work"' EXIT
 ls /usr/lib/postgresql/*/bin/initdb > /dev/null 2>&1 ||
-  { apt-get -qq update; apt-get -qq -y install postgresql > /dev/null; }
+  { apt-get -qq update; apt-get -qq -y install postgresql{,-client}-15='15.18-*' > /dev/null; }
 bin=$(ls -d /usr/lib/postgresql/*/bin | sort -V | tail -n 1)
+require_version() {  # 'VERSION|...' COMMAND...
+  [[ $("${@:2}" 2>&1) =~ (^|[^0-9.])(${1//./\\.})([^0-9]|$) ]] ||
+    { echo "This script states version $1, but '${*:2}' prints: $("${@:2}" 2>&1)" >&2; exit 1; }
+}
+require_version '15.18|18.6' "$bin/postgres" --version
 cd "$work"
 
 # PostgreSQL refuses to run as root. It listens in the temporary folder alone, so it needs no port.

@@ -17,6 +17,12 @@ PATH=$PATH:/usr/sbin
 if ! command -v mariadbd > /dev/null || ! command -v pt-archiver > /dev/null; then
   apt-get -qq update; apt-get -qq -y install mariadb-server percona-toolkit > /dev/null
 fi
+require_version() {  # 'VERSION|...' COMMAND...
+  [[ $("${@:2}" 2>&1) =~ (^|[^0-9.])(${1//./\\.})([^0-9]|$) ]] ||
+    { echo "This script states version $1, but '${*:2}' prints: $("${@:2}" 2>&1)" >&2; exit 1; }
+}
+require_version 3.2.1 dpkg-query --show percona-toolkit
+require_version 10.11.19 mariadbd --version
 cd "$work"
 # MariaDB refuses to run as root. pt-archiver needs a port.
 user=$(id -un)

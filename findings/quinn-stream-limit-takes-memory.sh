@@ -23,8 +23,8 @@ edition = "2024"
 quinn = { version = "=0.11.12", default-features = false, features = ["runtime-tokio", "rustls-ring"] }
 quinn-proto = "=0.11.19"
 rcgen = { version = "=0.14.12", default-features = false, features = ["crypto", "ring"] }
-rustls = { version = "0.23", default-features = false, features = ["ring", "std"] }
-tokio = { version = "1", features = ["rt", "macros"] }
+rustls = { version = "=0.23.49", default-features = false, features = ["ring", "std"] }
+tokio = { version = "=1.54.2", features = ["rt", "macros"] }
 END
 cat > src/main.rs << 'END'
 //! Opens 100 connections to itself, and says how much memory each of them takes. kB.

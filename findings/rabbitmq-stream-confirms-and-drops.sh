@@ -15,6 +15,11 @@ set -euo pipefail
 work=$(mktemp -d)
 trap 'set +e; kill $(jobs -p) 2> /dev/null; wait; rm -rf "$work"' EXIT
 [ -x /usr/lib/rabbitmq/bin/rabbitmq-server ] || { apt-get -qq update; apt-get -qq -y install rabbitmq-server > /dev/null; }
+require_version() {  # 'VERSION|...' COMMAND...
+  [[ $("${@:2}" 2>&1) =~ (^|[^0-9.])(${1//./\\.})([^0-9]|$) ]] ||
+    { echo "This script states version $1, but '${*:2}' prints: $("${@:2}" 2>&1)" >&2; exit 1; }
+}
+require_version 3.10.8 dpkg-query --show rabbitmq-server
 python3 -m venv "$work/python"
 "$work/python/bin/pip" -q install rstream==1.1.1
 

@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
 # rclone bisync: what somebody changes on the other side during the run is overwritten or deleted
 #
-# Seen with  rclone 1.60.1, 1.73.3. Needs micromamba, which installs rclone. Installs Debian's package unison if it is
-#            missing (as root).
+# Seen with  rclone 1.60.1, 1.73.3, and Unison 2.52.1 for comparison. Needs micromamba, which installs rclone. Installs
+#            Debian's package unison if it is missing (as root).
 # Expected   A laptop and an office share a folder by "rclone bisync". If both change a file, bisync keeps both
-#            versions. The manual warns of changes during a run, but also says that since version 1.66 it should "no
-#            longer be necessary to sync only at quiet times".
+#            versions. The manual mentions the risk of edits during a run, but presents it as largely solved from
+#            version 1.66 on.
 # Seen       bisync looks at both sides, and then begins to copy. When it comes to a file, it does not look again. So it
 #            replaces what the office has written in the meantime, and deletes a file that the office has just changed.
 #            It ends with code 0, and no copy is left.
@@ -18,6 +18,11 @@ set -euo pipefail
 work=$(mktemp -d)
 trap 'set +e; kill $(jobs -p) 2> /dev/null; wait; rm -rf "$work"' EXIT
 command -v unison > /dev/null || { apt-get -qq update; apt-get -qq -y install unison > /dev/null; }
+require_version() {  # 'VERSION|...' COMMAND...
+  [[ $("${@:2}" 2>&1) =~ (^|[^0-9.])(${1//./\\.})([^0-9]|$) ]] ||
+    { echo "This script states version $1, but '${*:2}' prints: $("${@:2}" 2>&1)" >&2; exit 1; }
+}
+require_version 2.52.1 unison -version
 cd "$work"
 export HOME=$work
 micromamba create -y -q -r "$work/conda" -n rclone -c conda-forge rclone=1.73.3 > conda.log 2>&1 ||

@@ -17,6 +17,11 @@ set -euo pipefail
 work=$(mktemp -d)
 trap 'set +e; kill -KILL $(jobs -p) 2> /dev/null; wait 2> /dev/null; rm -rf "$work"' EXIT
 command -v restic > /dev/null || { apt-get -qq update; apt-get -qq -y install restic > /dev/null; }
+require_version() {  # 'VERSION|...' COMMAND...
+  [[ $("${@:2}" 2>&1) =~ (^|[^0-9.])(${1//./\\.})([^0-9]|$) ]] ||
+    { echo "This script states version $1, but '${*:2}' prints: $("${@:2}" 2>&1)" >&2; exit 1; }
+}
+require_version '0.14.0|0.18.1' restic version
 cd "$work"
 restic version
 export HOME=$work RESTIC_REPOSITORY=$work/repository RESTIC_PASSWORD=secret

@@ -15,6 +15,11 @@ work=$(mktemp -d)
 trap 'set +e; kill $(jobs -p) 2> /dev/null; wait; rm -rf "$work"' EXIT
 PATH=$PATH:/usr/sbin
 command -v rsyslogd > /dev/null || { apt-get -qq update; apt-get -qq -y install rsyslog > /dev/null; }
+require_version() {  # 'VERSION|...' COMMAND...
+  [[ $("${@:2}" 2>&1) =~ (^|[^0-9.])(${1//./\\.})([^0-9]|$) ]] ||
+    { echo "This script states version $1, but '${*:2}' prints: $("${@:2}" 2>&1)" >&2; exit 1; }
+}
+require_version 8.2302.0 dpkg-query --show rsyslog
 rsyslogd -v | sed -n '1s, (.*,,p'
 cd "$work"
 

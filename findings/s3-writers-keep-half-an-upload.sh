@@ -17,7 +17,7 @@ trap 'set +e; kill $(jobs -p) 2> /dev/null; wait; rm -rf "$work"' EXIT
 cd "$work"
 python3 -m venv python
 python/bin/pip -q install --disable-pip-version-check s3fs==2026.9.0 aiobotocore==3.10.0 botocore==1.43.117 boto3==1.43.117 \
-  pyarrow==26.0.1 cloudpathlib==0.26.0 smart_open==10.0.5 'moto[s3]==5.2.7' flask flask-cors
+  pyarrow==26.0.1 cloudpathlib==0.26.0 smart_open==10.0.5 'moto[s3]==5.2.7' flask==3.1.3 flask-cors==6.0.5
 
 port=$(python3 -c 'import socket; print(socket.create_server(("127.0.0.1", 0)).getsockname()[1])')
 export AWS_ACCESS_KEY_ID=none AWS_SECRET_ACCESS_KEY=none AWS_DEFAULT_REGION=us-east-1 AWS_ENDPOINT_URL="http://127.0.0.1:$port"

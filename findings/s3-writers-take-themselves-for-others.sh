@@ -19,7 +19,8 @@ work=$(mktemp -d)
 trap 'set +e; kill $(jobs -p) 2> /dev/null; wait; rm -rf "$work"' EXIT
 cd "$work"
 python3 -m venv python
-python/bin/pip -q install --disable-pip-version-check 'moto[s3]==5.2.7' flask flask-cors boto3==1.45.6 deltalake==1.7.0 pyarrow
+python/bin/pip -q install --disable-pip-version-check 'moto[s3]==5.2.7' flask==3.1.3 flask-cors==6.0.5 \
+  boto3==1.45.6 deltalake==1.7.0 pyarrow==26.0.1
 
 cat > finding.py << 'PYTHON'
 import socket, sys, threading

@@ -22,7 +22,7 @@ cat > pom.xml << 'XML'
   </dependencies>
 </project>
 XML
-mvn -B -q dependency:copy-dependencies -DoutputDirectory=lib
+mvn -B -q org.apache.maven.plugins:maven-dependency-plugin:2.8:copy-dependencies -DoutputDirectory=lib
 
 cat > Finding.java << 'JAVA'
 import javax.sql.DataSource;

@@ -27,7 +27,7 @@ cat > pom.xml << 'XML'
   </dependencies>
 </project>
 XML
-mvn -B -q dependency:copy-dependencies -DoutputDirectory=lib
+mvn -B -q org.apache.maven.plugins:maven-dependency-plugin:2.8:copy-dependencies -DoutputDirectory=lib
 
 cat > application.properties << 'PROPERTIES'
 spring.datasource.url=jdbc:h2:mem:shop;DB_CLOSE_DELAY=-1

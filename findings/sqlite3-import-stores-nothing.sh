@@ -13,6 +13,11 @@ set -euo pipefail
 work=$(mktemp -d)
 trap 'set +e; kill $(jobs -p) 2> /dev/null; wait; rm -rf "$work"' EXIT
 command -v sqlite3 > /dev/null || { apt-get -qq update; apt-get -qq -y install sqlite3 > /dev/null; }
+require_version() {  # 'VERSION|...' COMMAND...
+  [[ $("${@:2}" 2>&1) =~ (^|[^0-9.])(${1//./\\.})([^0-9]|$) ]] ||
+    { echo "This script states version $1, but '${*:2}' prints: $("${@:2}" 2>&1)" >&2; exit 1; }
+}
+require_version '3.40.1|3.53.4' sqlite3 --version
 cd "$work"
 sqlite3 --version | cut -d' ' -f 1,2
 seq --format='%.0f,a parcel' 1000 > orders.csv

@@ -10,6 +10,11 @@
 #            changes are close together, so that tests rarely show it.
 # Do         Use DirectoryNotEmpty=, and let the service move away or delete each file that it has handled.
 set -euo pipefail
+require_version() {  # 'VERSION|...' COMMAND...
+  [[ $("${@:2}" 2>&1) =~ (^|[^0-9.])(${1//./\\.})([^0-9]|$) ]] ||
+    { echo "This script states version $1, but '${*:2}' prints: $("${@:2}" 2>&1)" >&2; exit 1; }
+}
+require_version 252 /lib/systemd/systemd --version
 
 # systemd runs a second time here, for this script alone, with its own /run and its own cgroup.
 if [ -z "${mounts_are_its_own:-}" ]; then mounts_are_its_own=yes exec unshare --mount bash "$0"; fi

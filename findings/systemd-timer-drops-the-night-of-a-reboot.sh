@@ -10,6 +10,11 @@
 #            done. anacron notes the day when the job has ended, so that changing from anacron to a timer brings this about.
 # Do         Let the job itself note that it is done, and start it at each boot, too. It has to end at once if nothing is open.
 set -euo pipefail
+require_version() {  # 'VERSION|...' COMMAND...
+  [[ $("${@:2}" 2>&1) =~ (^|[^0-9.])(${1//./\\.})([^0-9]|$) ]] ||
+    { echo "This script states version $1, but '${*:2}' prints: $("${@:2}" 2>&1)" >&2; exit 1; }
+}
+require_version 252 /lib/systemd/systemd --version
 
 # systemd runs a second time here, for this script alone, with its own /run and its own cgroup.
 if [ -z "${mounts_are_its_own:-}" ]; then mounts_are_its_own=yes exec unshare --mount bash "$0"; fi

@@ -17,6 +17,13 @@ trap 'set +e; kill $(cat "$work/nginx.pid") $(jobs -p) 2> /dev/null; wait; rm -r
 PATH=$PATH:/usr/sbin
 command -v nginx > /dev/null && command -v logrotate > /dev/null ||
   { apt-get -qq update; apt-get -qq -y install nginx-light logrotate > /dev/null; }
+require_version() {  # 'VERSION|...' COMMAND...
+  [[ $("${@:2}" 2>&1) =~ (^|[^0-9.])(${1//./\\.})([^0-9]|$) ]] ||
+    { echo "This script states version $1, but '${*:2}' prints: $("${@:2}" 2>&1)" >&2; exit 1; }
+}
+require_version 9.1 tail --version
+require_version 3.21.0 logrotate --version
+require_version 1.22.1 nginx -v
 cd "$work"
 chmod 755 .  # nginx opens its log as another user
 tail --version | sed -n 1p

@@ -14,6 +14,14 @@ set -euo pipefail
 if ! command -v xz > /dev/null || ! command -v zstd > /dev/null; then
   apt-get -qq update; apt-get -qq -y install xz-utils zstd > /dev/null
 fi
+require_version() {  # 'VERSION|...' COMMAND...
+  [[ $("${@:2}" 2>&1) =~ (^|[^0-9.])(${1//./\\.})([^0-9]|$) ]] ||
+    { echo "This script states version $1, but '${*:2}' prints: $("${@:2}" 2>&1)" >&2; exit 1; }
+}
+require_version 1.34 tar --version
+require_version 1.12 gzip --version
+require_version 5.4.1 xz --version
+require_version 1.5.4 zstd --version
 # The small disk is mounted for this script alone, so nothing needs to be unmounted.
 if [ -z "${mounts_are_its_own:-}" ]; then mounts_are_its_own=yes exec unshare --map-root-user --mount bash "$0"; fi
 

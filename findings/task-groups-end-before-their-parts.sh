@@ -19,6 +19,11 @@ set -euo pipefail
 work=$(mktemp -d)
 trap 'set +e; kill $(jobs -p) 2> /dev/null; wait; rm -rf "$work"' EXIT
 command -v redis-server > /dev/null || { apt-get -qq update; apt-get -qq -y install redis-server > /dev/null; }
+require_version() {  # 'VERSION|...' COMMAND...
+  [[ $("${@:2}" 2>&1) =~ (^|[^0-9.])(${1//./\\.})([^0-9]|$) ]] ||
+    { echo "This script states version $1, but '${*:2}' prints: $("${@:2}" 2>&1)" >&2; exit 1; }
+}
+require_version 7.0.15 redis-server --version
 cd "$work"
 python3 -m venv python
 python/bin/pip -q install --disable-pip-version-check 'celery[redis]==5.6.3' dramatiq==2.2.1 redis==8.2.1
