@@ -3,7 +3,7 @@
 //! The standard input of a child is a pipe from this process. The child ends when the pipe closes, so no process is
 //! left behind, however this one ends. A child reports that it is ready with one line on its standard output.
 
-use sequor_cli::exit::{Exit, Failure, cannot};
+use sequor_cli_common::exit::{Exit, Failure, cannot};
 use std::{
     ffi::{OsStr, OsString},
     io::{self, BufRead, BufReader},

@@ -5,10 +5,7 @@ use std::{collections::BTreeSet, path::PathBuf, time::Instant};
 use sequor_client::{Client, Config};
 use tokio::task::JoinSet;
 
-use sequor_cli::{
-    exit::{Exit, Failure},
-    terminal::{output, words::grouped},
-};
+use sequor_cli_common::{exit::{Exit, Failure}, terminal::{output, words::grouped}};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct IdsArgs {

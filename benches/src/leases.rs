@@ -14,7 +14,7 @@ use tokio::{
     time::sleep,
 };
 
-use sequor_cli::exit::Failure;
+use sequor_cli_common::exit::Failure;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct LeasesArgs {

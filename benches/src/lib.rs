@@ -40,12 +40,8 @@ use std::process::ExitCode;
 use clap::{Parser, Subcommand};
 use tracing_subscriber::filter::LevelFilter;
 
-use sequor_cli::{
-    block_on,
-    command_line::{cli, global::Global},
-    exit::Failure,
-    operation::serve::{self, ServeArgs},
-};
+use sequor_cli_common::{program::block_on, parse, global::Global, exit::Failure};
+use sequor_cli::operation::serve::{self, ServeArgs};
 
 /// Attack sequor, measure it, and compare it with its peers.
 #[derive(Debug, Parser)]
@@ -80,7 +76,8 @@ enum Command {
 
 /// Runs the command line. `main.rs` calls only this.
 pub fn main() -> ExitCode {
-    let cli: Cli = match cli::read() {
+    sequor_cli::prepare_for_brokers();
+    let cli: Cli = match parse::read() {
         Ok(cli) => cli,
         Err(exit) => return exit,
     };
@@ -89,7 +86,7 @@ pub fn main() -> ExitCode {
         _ => LevelFilter::WARN,
     };
     let global = cli.global.clone();
-    sequor_cli::program("sequor-lab", &global, Some(usual), || run(cli))
+    sequor_cli_common::program::program("sequor-lab", &global, Some(usual), || run(cli))
 }
 
 fn run(cli: Cli) -> Result<(), Failure> {

@@ -5,11 +5,8 @@ use std::{net::UdpSocket, time::Duration};
 
 use quinn::ConnectionError;
 use sequor_broker::testing::Cluster;
-use sequor_client::{
-    Client, Config, ConnectError, LinkError, TlsFiles,
-    network::transport::MTU,
-    protocol::{BrokerId, Member, Offset},
-};
+use sequor_client::{Client, Config, ConnectError, LinkError, TlsFiles, protocol::{BrokerId, Member, Offset}};
+use sequor_transport::transport::MTU;
 use tokio::{task::yield_now, time::timeout};
 
 use crate::{

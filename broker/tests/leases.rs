@@ -293,18 +293,12 @@ fn only_the_holder_writes_what_is_guarded() {
 }
 
 #[test]
-fn the_next_holder_learns_what_was_left_open() {
+fn transaction_of_a_lost_lock_is_not_applied() {
     run(1, |_cluster, client| async move {
         let first = client.lock("l").acquire().await.unwrap();
-        first.begin("copy").await.unwrap();
-        first.begin("delete").await.unwrap();
-        first.done("copy").await.unwrap();
         let stale = first.transaction().then(Step::put("a", "b"));
         client.revoke(first.lease().id()).await.unwrap();
         assert!(client.kv().transact(stale).await.unwrap().unmet.is_some(), "it does not hold any more");
-        assert!(matches!(first.begin("more").await, Err(LockError::Lost)));
-        let next = client.lock("l").acquire().await.unwrap();
-        assert_eq!(next.left_open(), ["delete"]);
     });
 }
 

@@ -26,7 +26,7 @@ fn a_lock_is_free_at_once_after_a_release_or_the_end_of_its_client() {
         first.close().await;
         timeout(Duration::ZERO, held.lost()).await.expect("its tasks hear of it");
         take(&second, "b").await.unwrap();
-        next.begin("it is still held").await.unwrap();
+        assert!(next.kv().transact(next.transaction()).await.unwrap().unmet.is_none(), "the lock is still held");
     });
 }
 

@@ -13,13 +13,8 @@ use rustls::{
     pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject},
 };
 use sequor_broker::{io::tls::server_name, testing::Cluster};
-use sequor_client::{
-    network::transport::{self, Profile},
-    protocol::{
-        ALPN_CLIENT, BrokerId, ClientHello, Context, RequestId, Response, ServerHello, StreamKind, VERSION,
-        frame::{Decoder, Frame, RawFrame, encode_client_hello, encode_request},
-    },
-};
+use sequor_transport::transport::{self, Profile};
+use sequor_client::protocol::{ALPN_CLIENT, BrokerId, ClientHello, Context, RequestId, Response, ServerHello, StreamKind, VERSION, frame::{Decoder, Frame, RawFrame, encode_client_hello, encode_request}};
 use tokio::time::timeout;
 
 /// Longest wait for any answer.
@@ -79,7 +74,7 @@ pub(crate) fn dial(
 pub(crate) fn client_config(cluster: &Cluster, alpn: &[u8], shown: Shown<'_>) -> ClientConfig {
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_file(cluster.dir().path().join("ca-peers.pem")).unwrap()).unwrap();
-    let builder = rustls::ClientConfig::builder_with_provider(sequor_client::network::crypto::provider())
+    let builder = rustls::ClientConfig::builder_with_provider(sequor_transport::crypto::provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
         .unwrap()
         .with_root_certificates(roots);

@@ -1,34 +1,18 @@
 //! The configuration of a client: its cluster, its certificate and its limits.
-//!
-//! `sequor certs init` writes the context file:
-//!
-//! ```toml
-//! cluster = "5f0c…"                 # 32 hexadecimal digits
-//!
-//! [[brokers]]
-//! id = 1
-//! address = "127.0.0.1:7400"        # host:port, as it is reached from here: it may be that of a relay or a tunnel
-//!
-//! [tls]                             # paths are relative to this file
-//! ca = "ca-peers.pem"               # who signs the brokers' certificates
-//! cert = "client.pem"
-//! key = "client.key"
-//! ```
 
 use std::{
-    fs, io,
     path::{Path, PathBuf},
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use serde::Deserialize;
-use thiserror::Error;
+pub use sequor_transport::context_file::{ConfigError, ContextBroker, ContextFile, TlsFiles};
+use sequor_transport::{context_file::Context, transport::MTU};
 
 use crate::{
-    network::{address::Address, dev_dir, transport::MTU},
+    network::dev_dir,
     protocol::{
-        BrokerId, ClusterId, Member,
-        limits::{BATCH_BYTES_MAX, BATCH_RECORDS_MAX, IN_FLIGHT_BATCHES_MAX, MEMBERS_MAX, SUBSCRIPTIONS_MAX},
+        ClusterId, Member,
+        limits::{BATCH_BYTES_MAX, BATCH_RECORDS_MAX, IN_FLIGHT_BATCHES_MAX, SUBSCRIPTIONS_MAX},
     },
 };
 
@@ -72,108 +56,6 @@ pub struct Config {
     pub carrier: Option<std::sync::Arc<dyn crate::network::carrier::Carrier>>,
 }
 
-/// Paths of certificates and key, in PEM format.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct TlsFiles {
-    /// Certificate of the authority that signs the brokers' certificates.
-    pub ca: PathBuf,
-    /// The client's certificate.
-    pub cert: PathBuf,
-    /// Its private key.
-    pub key: PathBuf,
-}
-
-/// The content of a context file.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct ContextFile {
-    /// The cluster's id, as 32 hexadecimal digits.
-    pub cluster: String,
-    /// All brokers of the cluster, or some of them.
-    pub brokers: Vec<ContextBroker>,
-    /// Certificates and key.
-    pub tls: TlsFiles,
-}
-
-/// One broker in a context file.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct ContextBroker {
-    /// The broker's id.
-    pub id: u64,
-    /// Its address: `host:port`.
-    pub address: Address,
-}
-
-/// Why a context file cannot be used.
-#[derive(Debug, Error)]
-pub enum ConfigError {
-    /// There is none.
-    #[error("{}", not_found(*.is_named, .tried))]
-    NotFound {
-        /// Whether somebody has named the file.
-        is_named: bool,
-        /// Where it was looked for.
-        tried: Vec<PathBuf>,
-    },
-    /// The one in the working directory belongs to another user.
-    #[error("{0} belongs to another user. If you trust that user: --context {0}", .path.display())]
-    Foreign {
-        /// The file.
-        path: PathBuf,
-    },
-    /// It cannot be read.
-    #[error("cannot read the context file {}", .path.display())]
-    Read {
-        /// The file.
-        path: PathBuf,
-        /// What the system says.
-        source: io::Error,
-    },
-    /// It is not what a context file looks like.
-    #[error("{} is not a context file", .path.display())]
-    Parse {
-        /// The file.
-        path: PathBuf,
-        /// Line and reason.
-        source: Box<toml::de::Error>,
-    },
-    /// The cluster id is not 32 hexadecimal digits.
-    #[error("{}: cluster = {found:?} is not 32 hexadecimal digits", .path.display())]
-    Cluster {
-        /// The file.
-        path: PathBuf,
-        /// What it says.
-        found: String,
-    },
-    /// It names no broker, or too many, or one of them twice.
-    #[error("{}: {found} [[brokers]] with {different} different ids; there must be 1 to {MEMBERS_MAX}, each once",
-            .path.display())]
-    Brokers {
-        /// The file.
-        path: PathBuf,
-        /// How many it names.
-        found: usize,
-        /// How many different ones.
-        different: usize,
-    },
-}
-
-fn not_found(is_named: bool, tried: &[PathBuf]) -> String {
-    if let (true, [named]) = (is_named, tried) {
-        return format!(
-            "there is no context file {}: `--context` or SEQUOR_CONTEXT names it",
-            named.display()
-        );
-    }
-    let tried: String = tried.iter().map(|path| format!(", {} (not there)", path.display())).collect();
-    format!(
-        "no cluster was found. `sequor dev` runs one right here; --context FILE names another. Looked in \
-         SEQUOR_CONTEXT (not set, or empty){tried}"
-    )
-}
-
 impl Config {
     /// Reads a context file. The limits get their default values.
     ///
@@ -182,31 +64,15 @@ impl Config {
     /// [`ConfigError`]. Each names the file.
     pub fn load(path: impl AsRef<Path>) -> Result<Self, ConfigError> {
         let path = path.as_ref();
-        let text = fs::read_to_string(path)
-            .map_err(|source| ConfigError::Read { path: path.to_path_buf(), source })?;
-        Ok(Self { dev_dir: dev_dir::of_context(path), ..Self::parse(path, &text)? })
+        let Context { cluster, brokers, tls } = Context::load(path)?;
+        Ok(Self { dev_dir: dev_dir::of_context(path), ..Self::new(cluster, brokers, tls) })
     }
 
     /// Parses the text of a context file. `path` is the location of the file.
+    #[cfg(any(test, feature = "fuzzing"))]
     pub(crate) fn parse(path: &Path, text: &str) -> Result<Self, ConfigError> {
-        let own = || path.to_path_buf();
-        let file: ContextFile = toml::from_str(text)
-            .map_err(|source| ConfigError::Parse { path: own(), source: Box::new(source) })?;
-        let cluster = cluster_id(&file.cluster)
-            .ok_or_else(|| ConfigError::Cluster { path: own(), found: file.cluster.clone() })?;
-        let found = file.brokers.len();
-        let mut ids: Vec<u64> = file.brokers.iter().map(|broker| broker.id).collect();
-        ids.sort_unstable();
-        ids.dedup();
-        if !(1..=MEMBERS_MAX).contains(&found) || ids.len() != found {
-            return Err(ConfigError::Brokers { path: own(), found, different: ids.len() });
-        }
-        let member =
-            |broker: ContextBroker| Member { id: BrokerId(broker.id), address: broker.address.to_string() };
-        let folder = path.parent().unwrap_or(Path::new(""));
-        let TlsFiles { ca, cert, key } = file.tls;
-        let tls = TlsFiles { ca: folder.join(ca), cert: folder.join(cert), key: folder.join(key) };
-        Ok(Self::new(cluster, file.brokers.into_iter().map(member).collect(), tls))
+        let Context { cluster, brokers, tls } = Context::parse(path, text)?;
+        Ok(Self::new(cluster, brokers, tls))
     }
 
     /// A configuration with default limits.
@@ -277,17 +143,6 @@ impl Config {
         self.subscriptions = self.subscriptions.min(SUBSCRIPTIONS_MAX);
         self
     }
-}
-
-fn cluster_id(hex: &str) -> Option<ClusterId> {
-    let digits: Option<Vec<u8>> =
-        hex.chars().map(|digit| digit.to_digit(16).map(|value| value as u8)).collect();
-    let bytes: Vec<u8> =
-        digits?.chunks(2).map(|pair| pair.iter().fold(0, |byte, digit| byte << 4 | digit)).collect();
-    if hex.len() != 32 {
-        return None;
-    }
-    bytes.try_into().ok().map(ClusterId)
 }
 
 #[cfg(test)]

@@ -28,8 +28,10 @@
 #[cfg(feature = "driver")]
 pub mod backup;
 mod bugs;
+#[doc(hidden)]
 pub mod core;
 #[cfg(feature = "fuzzing")]
+#[doc(hidden)]
 pub mod fuzz;
 #[cfg(feature = "driver")]
 mod groups;
@@ -38,9 +40,10 @@ mod keys;
 #[cfg(feature = "driver")]
 mod locks;
 #[cfg(feature = "driver")]
+#[doc(hidden)]
 pub mod network;
-pub mod protocol;
 #[cfg(feature = "driver")]
+#[doc(hidden)]
 pub mod recipe;
 #[cfg(feature = "driver")]
 mod records;
@@ -69,44 +72,9 @@ mod stats;
 mod stream;
 
 #[cfg(feature = "driver")]
-pub use self::{
-    client::Client,
-    config::{Config, ConfigError, ContextBroker, ContextFile, TlsFiles},
-    error::{AppendError, CallError, ConnectError, OpenError, TailError, TooManySubscriptions},
-    groups::{
-        consumer::{Consumer, Joining},
-        error::ConsumerError,
-        partitions::Partitions,
-        set_aside::SetAside,
-    },
-    health::Health,
-    ids::{Ids, IdsError, Reserved, Supply, Tally},
-    keys::{
-        contention::Contention,
-        kv::{Kv, KvError, Swap},
-        watch::{Watched, Watcher},
-    },
-    locks::{
-        lease::{Lease, Tenure},
-        lock::{Claimant, Lock, LockError, Locking},
-        lock_watcher::{LockChange, LockChangeKind, LockWatcher},
-        observer::Observer,
-        reboot_lock::{Down, Machine, RebootLock, RebootLockError},
-        superseded::Superseded,
-        token_guard::{Admission, TokenGuard, TokenGuardError},
-    },
-    network::{address::Address, tls::TlsError, trouble::LinkError},
-    outcome::Outcome,
-    records::{
-        once::{AppendOnceError, AppendedOnce},
-        producer::{Acknowledgement, OpenProducer, Producer},
-        receipt::{Lost, Receipt},
-        tail::{Tail, TailBatch, TailRecord},
-    },
-    stats::Stats,
-};
+pub use self::{client::Client, config::{Config, ConfigError, ContextBroker, ContextFile, TlsFiles}, error::{AppendError, CallError, ConnectError, OpenError, TailError, TooManySubscriptions}, groups::{consumer::{Consumer, Joining}, error::ConsumerError, partitions::Partitions, set_aside::SetAside}, health::Health, ids::{Ids, IdsError, Reserved, Supply, Tally}, keys::{contention::Contention, kv::{Kv, KvError, Swap}, watch::{Watched, Watcher}}, locks::{lease::{Lease, Tenure}, lock::{Claimant, Lock, LockError, Locking}, lock_watcher::{LockChange, LockChangeKind, LockWatcher}, observer::Observer, reboot_lock::{Down, Machine, RebootLock, RebootLockError}, superseded::Superseded, token_guard::{Admission, TokenGuard, TokenGuardError}}, network::{tls::TlsError, trouble::LinkError}, outcome::Outcome, records::{once::{AppendOnceError, AppendedOnce}, producer::{Acknowledgement, OpenProducer, Producer}, receipt::{Lost, Receipt}, tail::{Tail, TailBatch, TailRecord}}, stats::Stats};
+#[cfg(feature = "driver")]
+pub use sequor_transport::address::Address;
 pub use core::Transaction;
-pub use protocol::{
-    Compare, Group, KeyValue, Keys, Lag, Query, Relation, Step, Watch,
-    batch::{Header, Record, RecordRef},
-};
+pub use sequor_protocol as protocol;
+pub use self::protocol::{Compare, Group, KeyValue, Keys, Lag, Query, Relation, Step, Watch, batch::{Header, Record, RecordRef}};

@@ -17,12 +17,8 @@ use tokio::{
 
 use sequor_broker::setup::ClusterDir;
 
-use crate::{
-    command_line::{companion::Companion, global::Global},
-    exit::{Failure, cannot},
-    supervisor::bound,
-    terminal::{logging, output},
-};
+use crate::{command_line::companion::Companion, supervisor::bound};
+use sequor_cli_common::{global::Global, exit::{Failure, cannot}, terminal::{logging, output}};
 
 /// The program.
 pub(crate) const GATEWAY: Companion = Companion {

@@ -4,18 +4,9 @@ use std::{ops::Range, time::Duration};
 
 use serde::Serialize;
 
-use sequor_client::{IdsError, Reserved, Tally, protocol::ProducerId};
+use sequor_client::{Reserved, Tally, protocol::ProducerId};
 
-use crate::{
-    command_line::global::{Global, lifetime, number},
-    exit::{Exit, Failure, Verdict},
-    remote,
-    terminal::{
-        output::Output,
-        waiting::{self, Told},
-        words::grouped,
-    },
-};
+use sequor_cli_common::{global::{Global, lifetime, number}, exit::Failure, remote, terminal::{output::Output, waiting::{self, Told}, words::grouped}};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -81,18 +72,6 @@ fn reserved(text: &str) -> Result<Reserved, String> {
         Some(Reserved { range, claim: ProducerId(number(claim).ok()?) })
     };
     read().ok_or_else(|| "it has to be what --dense has printed, such as 42..43/4711".to_owned())
-}
-
-impl Verdict for IdsError {
-    fn exit(&self) -> Exit {
-        match self {
-            Self::Gone => Exit::Precondition,
-            Self::GivenTwice { .. } => Exit::Error,
-            Self::Range => Exit::Usage,
-            Self::Call(error) => error.exit(),
-            Self::Kv(error) => error.exit(),
-        }
-    }
 }
 
 /// A range, as JSON.

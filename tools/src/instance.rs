@@ -2,19 +2,10 @@
 
 use std::{ffi::OsString, time::Duration};
 
-use sequor_jobs::{Migrator, MigratorError};
+use sequor_jobs::Migrator;
 
-use crate::{
-    command_line::global::{Global, lifetime},
-    exit::{Exit, Failure, Verdict},
-    interruption::Interruptions,
-    remote,
-    supervisor::{self, Command},
-    terminal::{
-        output,
-        waiting::{self, Told},
-    },
-};
+use sequor_cli_common::{global::{Global, lifetime}, exit::{Exit, Failure}, interruption::Interruptions, remote, terminal::{output, waiting::{self, Told}}};
+use crate::supervisor::{self, Command};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -41,20 +32,6 @@ pub(crate) struct InstanceArgs {
     /// The program. Without it: prints the versions that run.
     #[arg(last = true, requires = "version")]
     command: Vec<OsString>,
-}
-
-impl Verdict for MigratorError {
-    fn exit(&self) -> Exit {
-        match self {
-            Self::Name | Self::TooLong { .. } => Exit::Usage,
-            Self::Changed { .. } | Self::OldVersion { .. } | Self::TooOld { .. } | Self::Republished => {
-                Exit::Precondition
-            }
-            Self::Lock(error) => error.exit(),
-            Self::Call(error) => error.exit(),
-            Self::Kv(error) => error.exit(),
-        }
-    }
 }
 
 pub(crate) async fn run(args: InstanceArgs, global: &Global) -> Result<(), Failure> {

@@ -27,62 +27,46 @@
 //! The public modules are for the programs beside this one, and for `sequor-lab` in `benches`, which attacks and
 //! measures sequor.
 
+pub mod broker_errors;
 pub mod command_line;
 mod consumer;
-mod context;
 mod cron;
 mod databases;
-mod descriptors;
-pub mod exit;
 mod gateway;
 mod ids;
 mod instance;
-pub mod interruption;
 mod job;
 mod kv;
 pub mod local;
 mod locks;
 pub mod operation;
-pub mod overview;
 pub mod records;
-pub mod remote;
 mod rotate;
 mod supervisor;
-pub mod terminal;
 mod top;
 
-use std::{
-    pin::{Pin, pin},
-    process::ExitCode,
-};
+use std::process::ExitCode;
 
 use clap::CommandFactory as _;
-use sequor_broker::io::signals::before_exit;
-use signal_hook::low_level::emulate_default_handler;
-use tokio::{runtime, signal::unix::SignalKind};
-use tracing_subscriber::filter::LevelFilter;
+use sequor_broker::io::{CONNECTION_LOG_TARGETS, STATE_LOG_TARGETS, process::signals::before_exit};
+use sequor_cli_common::terminal::logging::SpecialTargets;
+use sequor_cli_common::program::{block_on, flush_before_exit, program};
 
 use command_line::{
     cli::{self, Cli, Command},
     completions,
-    global::Global,
     man,
 };
-use exit::{Exit, Failure, cannot};
+use sequor_cli_common::exit::{Exit, Failure};
 use local::{bench, dev, quickstart};
 use locks::{guard, lease, lock, reboot_lock};
 use operation::{access, backup, certs, check, member, restore, serve, status, wal};
 use records::{append, producer, tail, trim};
-use terminal::{logging, outlet, stderr};
-
-/// The memory of all programs that use this library, also of `sequor-migrate` and `sequor-gateway`. A write needs many
-/// small pieces: with the allocators of glibc and musl, brokers need 20 to 30 % more processor time.
-#[global_allocator]
-static MEMORY: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// Does what the command line asks for. All that the program does.
 pub fn main() -> ExitCode {
-    let cli: Cli = match cli::read() {
+    prepare_for_brokers();
+    let cli = match cli::read() {
         Ok(cli) => cli,
         // A monitor would take the code of wrong usage for a cluster that is down.
         Err(exit) if exit == Exit::Usage.into() && cli::is_asked_for("check") => {
@@ -93,41 +77,10 @@ pub fn main() -> ExitCode {
     program("sequor", &cli.global.clone(), cli.usual_level(), || run(cli))
 }
 
-/// Runs a command of the program of this name. Logs as asked, or from the usual level on; not at all without one. Tells
-/// on stderr what went wrong, and gives the code to end with.
-pub fn program(
-    name: &str,
-    global: &Global,
-    usual: Option<LevelFilter>,
-    command: impl FnOnce() -> Result<(), Failure>,
-) -> ExitCode {
-    stderr::take_panics();
-    before_exit(|| {
-        outlet::hurry();
-        logging::tell_the_rest();
-        last_words();
-    });
-    let outcome = usual.map_or(Ok(()), |usual| logging::start(global, usual)).and_then(|()| {
-        descriptors::raise_limit();
-        command()
-    });
-    logging::tell_the_rest();
-    let code = match outcome.and_then(|()| outlet::finish_stdout()) {
-        Ok(()) => Exit::Ok.into(),
-        Err(failure) => failure.report(name),
-    };
-    last_words();
-    if code == Exit::Interrupted.into() {
-        // A shell ends its script at Ctrl-C only if the command has died of it.
-        let _still_here = emulate_default_handler(SignalKind::interrupt().as_raw_value());
-    }
-    code
-}
-
-/// Waits for the readers of what is still queued. The exit code is decided.
-fn last_words() {
-    let _decided = outlet::finish_stdout();
-    outlet::finish_stderr();
+/// Prepares the log of a process that may run brokers. Call it before [`program`].
+pub fn prepare_for_brokers() {
+    before_exit(flush_before_exit);
+    SpecialTargets { never_deduplicated: STATE_LOG_TARGETS, deduplicated_at_info: CONNECTION_LOG_TARGETS }.install();
 }
 
 fn run(cli: Cli) -> Result<(), Failure> {
@@ -171,22 +124,4 @@ fn run(cli: Cli) -> Result<(), Failure> {
         Command::Bench(args) => block_on(bench::run(args, &global)),
         Command::Quickstart(args) => block_on(quickstart::run(args, &global)),
     }
-}
-
-/// Runs a command that talks to brokers, on one thread.
-///
-/// # Errors
-/// What the command says, or if the system gives no event loop.
-pub fn block_on(command: impl Future<Output = Result<(), Failure>>) -> Result<(), Failure> {
-    block_on_pinned(pin!(command))
-}
-
-/// One runtime for all commands: with the type of each one, it would be compiled more than twenty times.
-fn block_on_pinned(command: Pin<&mut dyn Future<Output = Result<(), Failure>>>) -> Result<(), Failure> {
-    let runtime = runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.map_err(cannot("start the runtime"))?;
-    let outcome = runtime.block_on(command);
-    // A thread may still wait for a line from a terminal: it need not come.
-    runtime.shutdown_background();
-    outcome
 }

@@ -11,11 +11,8 @@ use rustls::{
     RootCertStore,
     pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject as _},
 };
-use sequor_client::{
-    Config,
-    network::transport,
-    protocol::{ALPN_CLIENT, ALPN_PEER},
-};
+use sequor_client::{Config, protocol::{ALPN_CLIENT, ALPN_PEER}};
+use sequor_transport::transport;
 
 use crate::cluster::{
     Cluster, DEADLINE,
@@ -82,7 +79,7 @@ fn refused_caller(cluster: &Cluster, alpn: &[u8], shown: Option<&Path>) -> Strin
     for authority in CertificateDer::pem_file_iter(&config.tls.ca).unwrap() {
         roots.add(authority.unwrap()).unwrap();
     }
-    let tls = rustls::ClientConfig::builder_with_provider(sequor_client::network::crypto::provider())
+    let tls = rustls::ClientConfig::builder_with_provider(sequor_transport::crypto::provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
         .unwrap()
         .with_root_certificates(roots);

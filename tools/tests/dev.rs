@@ -9,7 +9,7 @@ use std::{
 };
 
 use rustix::process::Signal;
-use sequor_cli::local::ports::free_addresses;
+use sequor_cli_common::ports::free_addresses;
 use serde_json::Value;
 
 use crate::cluster::{interrupt, send, sequor, wait_for};

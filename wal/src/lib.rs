@@ -42,72 +42,47 @@
 //! It never retries a write or a sync that failed: the caller must stop. It removes segments only when the caller
 //! has the state after them and says so ([`Log::drop_segments_before`]). [`open_after`] opens such a log again.
 
-mod block;
 #[doc(hidden)]
+mod integrity;
+mod format;
 pub mod bugs;
-mod cache;
-mod checkpoint;
-mod copies;
 pub mod disk;
-mod end;
-mod entry;
 mod error;
-mod extent;
-mod extract;
-mod fold;
 #[cfg(feature = "fuzzing")]
 pub mod fuzz;
-mod generations;
-mod haste;
-mod held;
-mod identity;
-mod inspection;
-pub mod installation;
 mod log;
 mod recovery;
-mod removal;
-mod repair;
-mod scrub;
-pub mod sections;
-mod segment;
 mod settings;
-mod spares;
-mod survey;
-mod table;
-mod tail;
-mod terms;
-mod ticket;
-mod truncated;
-mod vote;
-mod walk;
 
 use std::fmt;
 
-pub use block::Reason;
-pub use cache::{Cached, Stale};
-pub use checkpoint::{Checkpoint, CheckpointError};
-pub use copies::{Sought, copies, seek};
+pub use format::sections;
+pub use recovery::installation;
+pub use self::format::block::Reason;
+pub use log::cache::{Cached, Stale};
+pub use self::format::checkpoint::{Checkpoint, CheckpointError};
+pub use self::integrity::copies::{Sought, copies, seek};
 pub use disk::{Disk, Region, Resource};
-pub use end::{has_log, lose_end};
-pub use entry::{ENTRY_HEADER_BYTES, Entry, Index, Kind, Position, Term, chain, chain_start};
+pub use recovery::end::{has_log, lose_end};
+pub use self::format::entry::{ENTRY_HEADER_BYTES, Entry, Index, Kind, Position, Term, chain, chain_start};
 pub use error::{OpenError, ReadError, SyncError};
-pub use extent::{Fetch, Wait};
-pub use extract::{Extract, ExtractError, read_extract};
-pub use haste::Haste;
-pub use identity::{Identity, IdentityError};
-pub use inspection::{FINDINGS_MAX, Findings, InspectError, Inspection, inspect};
+pub use log::extent::{Fetch, Wait};
+pub use self::format::extract::{Extract, ExtractError, read_extract};
+pub use log::haste::Haste;
+pub use self::format::identity::{Identity, IdentityError};
+pub use self::integrity::inspection::{FINDINGS_MAX, Findings, InspectError, Inspection, inspect};
 pub use log::{Counters, Log};
 pub use recovery::{Opened, open, open_after, open_with};
-pub use removal::Removal;
-pub use repair::{Gap, Repair, RepairError, Source};
-pub use scrub::Scrub;
-pub use sections::Section;
+pub use log::removal::Removal;
+pub use self::integrity::repair::{Gap, Repair, RepairError, Source};
+pub use self::integrity::scrub::Scrub;
+pub use self::format::sections::Section;
 pub use settings::Settings;
-pub use table::Table;
-pub use ticket::{Done, Prepared, Spare, SpareOrder, Ticket};
-pub use truncated::TruncatedLog;
-pub use vote::{Vote, VoteState, raise_term};
-pub use walk::{Item, Walk, WalkedBlock, WalkedEntry, WalkedFault};
+pub use self::format::table::Table;
+pub use log::ticket::{Done, Prepared, Spare, SpareOrder, Ticket};
+pub use recovery::truncated::TruncatedLog;
+pub use self::format::vote::{Vote, VoteState, raise_term};
+pub use self::integrity::walk::{Item, Walk, WalkedBlock, WalkedEntry, WalkedFault};
 
 /// Bytes that differ from what was once made durable, or that no broker could have written: where they are,
 /// and what is wrong with them.

@@ -1,8 +1,8 @@
 //! The sizes of a log, and the rules that they must follow.
 
 use crate::ENTRY_HEADER_BYTES;
-use crate::block::HEADER_BYTES as BLOCK_HEADER_BYTES;
-use crate::segment;
+use crate::format::block::HEADER_BYTES as BLOCK_HEADER_BYTES;
+use crate::format::segment;
 
 /// Sizes of a log. They may change from one start to the next, because every segment stores its own sizes.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -1,7 +1,7 @@
 //! What to do with the figures, one sentence for each round trip; and which of them are doubtful, and why.
 
 use super::{form::time, load::GRACE, outcome::Outcome};
-use sequor_cli::terminal::words::{count, grouped};
+use sequor_cli_common::terminal::words::{count, grouped};
 
 /// A batch is large enough when it gives this share of what the best gives. Of a hundred.
 const ENOUGH_SHARE: f64 = 90.0;

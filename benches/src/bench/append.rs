@@ -28,13 +28,8 @@ use super::{
     target::{Target, place},
     trial::{Trial, WARM_UP},
 };
-use sequor_cli::{
-    command_line::global::Global,
-    exit::{Context as _, Exit, Failure},
-    interruption::Interruptions,
-    local::{load::batch, place::Place},
-    terminal::{output, visible::visible_path},
-};
+use sequor_cli_common::{global::Global, exit::{Context as _, Exit, Failure}, interruption::Interruptions, terminal::{output, visible::visible_path}};
+use sequor_cli::local::{load::batch, place::Place};
 
 /// When a log holds more bytes of values than this, the next load gets a new cluster. Bytes.
 const LOG_BYTES_MAX: u64 = 1 << 30;

@@ -32,22 +32,8 @@ use tokio::{
 
 use sequor_client::{AppendError, Client, Config, Producer, Record, protocol::batch::BatchBuilder};
 
-use sequor_cli::{
-    command_line::global::{Global, Shape},
-    exit::{Exit, Failure},
-    interruption::Interruptions,
-    local::{
-        cluster::{ANSWER_TIMEOUT, Cluster, LOOK, PATIENCE, connect, wait_for_leader},
-        load,
-        place::Place,
-    },
-    operation::status,
-    terminal::{
-        output,
-        table::{Table, Tone},
-        words::count,
-    },
-};
+use sequor_cli_common::{global::{Global, Shape}, exit::{Exit, Failure}, interruption::Interruptions, cluster_status, terminal::{output, table::{Table, Tone}, words::count}};
+use sequor_cli::local::{cluster::{ANSWER_TIMEOUT, Cluster, LOOK, PATIENCE, connect, wait_for_leader}, load, place::Place};
 
 /// Significant digits of the histogram.
 const DIGITS: u8 = 3;
@@ -127,7 +113,7 @@ async fn measure(args: FailoverArgs, global: &Global) -> Result<(), Failure> {
     let FailoverArgs { batch, size, .. } = args;
     let batch = load::batch(batch, size)?;
     let place = Place::new(args.keep.clone(), "sequor-bench-")?;
-    let addresses = sequor_cli::local::ports::free_addresses(args.brokers as usize)?;
+    let addresses = sequor_cli_common::ports::free_addresses(args.brokers as usize)?;
     let mut cluster = Cluster::make(place.path(), &addresses)?;
     for id in cluster.ids() {
         cluster.set(id, "segment_bytes", SEGMENT_BYTES.to_string());
@@ -188,8 +174,8 @@ impl Bench {
         let (start, mut wanted) = (Instant::now(), None);
         loop {
             self.cluster.check()?;
-            let rows = status::ask(&self.watching, &self.config.brokers, ANSWER_TIMEOUT).await;
-            if let Ok(leader) = status::leader(&rows) {
+            let rows = cluster_status::ask(&self.watching, &self.config.brokers, ANSWER_TIMEOUT).await;
+            if let Ok(leader) = cluster_status::leader(&rows) {
                 let commit = rows.iter().find(|row| row.id == leader).and_then(|row| row.commit);
                 let wanted = *wanted.get_or_insert(commit);
                 if rows.iter().all(|row| row.leader == Some(leader) && row.applied >= wanted) {

@@ -9,10 +9,7 @@ use super::{
     machine::Machine,
     outcome::Outcome,
 };
-use sequor_cli::terminal::{
-    table::{Table, Tone},
-    words::grouped,
-};
+use sequor_cli_common::terminal::{table::{Table, Tone}, words::grouped};
 
 /// How the measurement was done.
 #[derive(Clone, Debug, Serialize)]

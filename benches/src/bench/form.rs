@@ -1,6 +1,6 @@
 //! The form in which results are printed, and times and numbers for people.
 
-use sequor_cli::terminal::words::grouped;
+use sequor_cli_common::terminal::words::grouped;
 
 /// How to print results.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]

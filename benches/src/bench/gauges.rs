@@ -18,10 +18,7 @@ use serde::Serialize;
 
 use sequor_client::{Client, Config, protocol::Counters};
 
-use sequor_cli::{
-    exit::{Failure, cannot},
-    operation::status,
-};
+use sequor_cli_common::{exit::{Failure, cannot}, cluster_status};
 
 /// Longest wait for one broker's counters, beside the round trip. It is under load.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -108,7 +105,7 @@ impl Sample {
         // First what changes while the brokers are asked.
         let processes = processes.map(Processes::read).transpose()?;
         let cpu = clock_gettime(ClockId::ThreadCPUTime);
-        let rows = status::ask(client, &config.brokers, ANSWER_TIMEOUT + rtt * 2).await;
+        let rows = cluster_status::ask(client, &config.brokers, ANSWER_TIMEOUT + rtt * 2).await;
         let counters = rows.iter().try_fold(Counters::default(), |sum, row| Some(add(sum, row.counters?)));
         let client_cpu_us = cpu.tv_sec.unsigned_abs() * SECOND_US + cpu.tv_nsec.unsigned_abs() / 1000;
         Ok(Self { counters, processes, client_cpu_us })

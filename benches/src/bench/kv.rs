@@ -33,17 +33,7 @@ use super::{
     report,
     target::{OneCluster, Target, place},
 };
-use sequor_cli::{
-    command_line::global::Global,
-    exit::Failure,
-    interruption::Interruptions,
-    terminal::{
-        output,
-        table::{Table, Tone},
-        visible::visible_path,
-        words::grouped,
-    },
-};
+use sequor_cli_common::{global::Global, exit::Failure, interruption::Interruptions, terminal::{output, table::{Table, Tone}, visible::visible_path, words::grouped}};
 
 /// Time before the window.
 const WARM_UP: Duration = Duration::from_millis(500);

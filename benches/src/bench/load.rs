@@ -23,10 +23,8 @@ use super::{
     lists::{Point, Pressure},
     pace::{Pace, Timer},
 };
-use sequor_cli::{
-    exit::Failure,
-    local::load::{self, Answered, SESSION_TTL},
-};
+use sequor_cli_common::exit::Failure;
+use sequor_cli::local::load::{self, Answered, SESSION_TTL};
 
 /// How long an open loop goes on after its window to send what was meant to leave in it. Longer than an election.
 pub(super) const GRACE: Duration = Duration::from_secs(5);

@@ -47,7 +47,7 @@ mod trial;
 
 use clap::Subcommand;
 
-use sequor_cli::{command_line::global::Global, exit::Failure};
+use sequor_cli_common::{global::Global, exit::Failure};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct BenchArgs {

@@ -13,7 +13,7 @@ use super::{
     target::Target,
     trial::Trial,
 };
-use sequor_cli::terminal::words::grouped;
+use sequor_cli_common::terminal::words::grouped;
 
 /// One measurement.
 #[derive(Clone, Debug, PartialEq, Serialize)]

@@ -28,17 +28,8 @@ use super::{
     target::{OneCluster, Target, place},
     trial::Trial,
 };
-use sequor_cli::{
-    command_line::global::Global,
-    exit::Failure,
-    interruption::Interruptions,
-    local::load::Answered,
-    terminal::{
-        output,
-        table::{Table, Tone},
-        words::{count, grouped},
-    },
-};
+use sequor_cli_common::{global::Global, exit::Failure, interruption::Interruptions, terminal::{output, table::{Table, Tone}, words::{count, grouped}}};
+use sequor_cli::local::load::Answered;
 
 /// Length of a window.
 const WINDOW: Duration = Duration::from_millis(100);

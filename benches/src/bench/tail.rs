@@ -28,18 +28,8 @@ use super::{
     progress::Progress,
     target::{OneCluster, Target, place},
 };
-use sequor_cli::{
-    command_line::global::Global,
-    exit::{Exit, Failure, cannot},
-    interruption::Interruptions,
-    local::load::{self, SESSION_TTL},
-    remote,
-    terminal::{
-        output,
-        table::{Table, Tone},
-        words::{count, grouped},
-    },
-};
+use sequor_cli_common::{global::Global, exit::{Exit, Failure, cannot}, interruption::Interruptions, remote, terminal::{output, table::{Table, Tone}, words::{count, grouped}}};
+use sequor_cli::local::load::{self, SESSION_TTL};
 
 /// Requests in flight while the log is filled.
 const FILL_IN_FLIGHT: usize = 16;

@@ -19,16 +19,8 @@ use super::{
     progress::Progress,
 };
 use crate::relay::{Conditions, Relay};
-use sequor_cli::{
-    command_line::global::Global,
-    exit::{Exit, Failure, cannot},
-    local::{
-        cluster::{Cluster, LOOK, connect, wait_for_leader},
-        place::Place,
-        ports::free_addresses,
-    },
-    remote,
-};
+use sequor_cli_common::{global::Global, exit::{Exit, Failure, cannot}, ports::free_addresses, remote};
+use sequor_cli::local::{cluster::{Cluster, LOOK, connect, wait_for_leader}, place::Place};
 
 /// Name of a cluster's directory.
 const CLUSTER: &str = "cluster";

@@ -10,7 +10,7 @@ use super::{
     progress::Progress,
     target::Target,
 };
-use sequor_cli::exit::Failure;
+use sequor_cli_common::exit::Failure;
 
 /// Time before the window: for connections to find their speed, for files to be written to.
 pub(super) const WARM_UP: Duration = Duration::from_millis(500);

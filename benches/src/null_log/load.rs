@@ -1,6 +1,6 @@
 //! The client: so many requests in flight, each as many bytes as its records have, for a while.
 
-use sequor_cli::exit::{Exit, Failure, cannot};
+use sequor_cli_common::exit::{Exit, Failure, cannot};
 use std::{
     collections::VecDeque,
     time::{Duration, Instant},

@@ -7,7 +7,7 @@
 //! ```
 //!
 //! Four processes, as with sequor: a client, a leader, two followers. The same QUIC
-//! (`sequor_client::network::transport`), the same segments (`sequor_wal::disk`): zero-filled ahead by a thread of its
+//! (`sequor_transport::transport`), the same segments (`sequor_wal::disk`): zero-filled ahead by a thread of its
 //! own, two spares, blocks on 512-byte boundaries that never span segments, a roll to the next one, one sync in flight.
 //! The same relay, if there is a delay.
 //!
@@ -38,10 +38,7 @@ use clap::Subcommand;
 
 use self::run::RunArgs;
 use crate::child::end_with_stdin;
-use sequor_cli::{
-    exit::{Failure, cannot},
-    interruption::Interruptions,
-};
+use sequor_cli_common::{exit::{Failure, cannot}, interruption::Interruptions};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\

@@ -4,7 +4,7 @@ use std::{error::Error, net::SocketAddr};
 
 use bytes::Bytes;
 use quinn::{Endpoint, ReadError, ReadExactError, RecvStream, SendStream};
-use sequor_client::network::transport::Profile;
+use sequor_transport::transport::Profile;
 use tokio::sync::watch;
 
 use super::{

@@ -1,6 +1,6 @@
 //! All four processes, point by point.
 
-use sequor_cli::exit::{Failure, cannot};
+use sequor_cli_common::exit::{Failure, cannot};
 use std::{
     ffi::OsString,
     fs,
@@ -17,8 +17,8 @@ use crate::{
     point::Point,
 };
 use clap::ValueEnum;
-use sequor_cli::local::ports::free_addresses;
-use sequor_client::network::transport::Profile;
+use sequor_cli_common::ports::free_addresses;
+use sequor_transport::transport::Profile;
 use sequor_wal::Settings;
 
 use super::{

@@ -7,7 +7,7 @@
 //! Or there is one segment that is written over and over: the limit of a log that had all its space from the beginning,
 //! and never needs a fresh page of memory.
 
-use sequor_cli::exit::{Failure, cannot};
+use sequor_cli_common::exit::{Failure, cannot};
 use std::{
     io,
     path::Path,

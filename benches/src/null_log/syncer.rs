@@ -1,6 +1,6 @@
 //! The thread that writes: whatever has gathered becomes one block and one sync, the next begins when that returned.
 
-use sequor_cli::exit::{Failure, cannot};
+use sequor_cli_common::exit::{Failure, cannot};
 use std::{io, sync::mpsc, thread};
 
 use bytes::Bytes;

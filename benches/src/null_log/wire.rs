@@ -1,11 +1,11 @@
 //! QUIC as sequor sets it up, with one certificate for everybody.
 
-use sequor_cli::exit::{Failure, cannot};
+use sequor_cli_common::exit::{Failure, cannot};
 use std::{fs, io, net::SocketAddr, path::Path, sync::Arc};
 
 use quinn::{ClientConfig, Endpoint, ServerConfig, TokioRuntime};
 use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer};
-use sequor_client::network::transport::{self, MTU, Profile};
+use sequor_transport::transport::{self, MTU, Profile};
 
 /// The name in the certificate.
 const NAME: &str = "null-log";

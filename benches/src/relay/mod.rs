@@ -45,7 +45,7 @@ use self::{
     post::{Front, Post, Shared},
     socket::ANYWHERE,
 };
-use sequor_cli::exit::{Failure, cannot};
+use sequor_cli_common::exit::{Failure, cannot};
 
 fn cannot_listen(address: SocketAddr) -> impl FnOnce(io::Error) -> Failure {
     move |error| cannot(format_args!("listen on {address} as a relay"))(error)

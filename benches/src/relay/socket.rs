@@ -11,7 +11,7 @@ use std::{
 };
 
 use quinn::udp::{RecvMeta, Transmit, UdpSocketState};
-use sequor_client::network::transport;
+use sequor_transport::transport;
 
 /// Any free port of the loopback interface.
 pub(super) const ANYWHERE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);

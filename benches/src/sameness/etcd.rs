@@ -2,7 +2,7 @@
 //! is 0 or empty is left out.
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use sequor_cli::exit::{Exit, Failure, cannot};
+use sequor_cli_common::exit::{Exit, Failure, cannot};
 use sequor_client::{
     Compare, Keys, Query, Relation, Step,
     protocol::{KeyValue, Revision, Selection, StepResult},

@@ -23,10 +23,7 @@ use self::{
     draw::{Answer, Draw, Operation},
     etcd::Etcd,
 };
-use sequor_cli::{
-    exit::{Exit, Failure},
-    terminal::output,
-};
+use sequor_cli_common::{exit::{Exit, Failure}, terminal::output};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct SamenessArgs {

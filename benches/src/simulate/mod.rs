@@ -28,12 +28,7 @@ use self::{
     crew::Ended,
     report::{Broken, Report},
 };
-use sequor_cli::{
-    command_line::global::{Shape, number},
-    exit::{Exit, Failure},
-    interruption::{Interruption, Interruptions},
-    terminal::output,
-};
+use sequor_cli_common::{global::{Shape, number}, exit::{Exit, Failure}, interruption::{Interruption, Interruptions}, terminal::output};
 
 /// A run of at least this many seeds must reach every expected state.
 const SEEDS_THAT_REACH_ALL: u64 = 300;

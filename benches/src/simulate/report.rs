@@ -5,10 +5,7 @@ use std::{collections::BTreeMap, panic, time::Duration};
 use sequor_broker::sim::{self, Profile, Summary, Violation};
 use serde::Serialize;
 
-use sequor_cli::terminal::{
-    table::{Table, Tone},
-    words::{count, grouped},
-};
+use sequor_cli_common::terminal::{table::{Table, Tone}, words::{count, grouped}};
 
 /// See the file's header.
 #[derive(Debug)]

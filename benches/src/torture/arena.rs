@@ -15,11 +15,8 @@ use sequor_client::{Client, Config, protocol::BrokerId};
 
 use super::{disks::Disks, footprint::Footprint, writer::Desk};
 use crate::relay::Relay;
-use sequor_cli::{
-    exit::{Exit, Failure},
-    local::cluster::{Cluster, LOOK, wait_for_leader},
-    operation::status::{self, Row},
-};
+use sequor_cli_common::{exit::{Exit, Failure}, cluster_status::{self, Row}};
+use sequor_cli::local::cluster::{Cluster, LOOK, wait_for_leader};
 
 /// Longest wait for one broker to say how it is.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(150);
@@ -176,13 +173,13 @@ impl Arena {
     }
 
     async fn look(&self) -> Vec<Row> {
-        status::ask(&self.client, &self.config.brokers, ANSWER_TIMEOUT).await
+        cluster_status::ask(&self.client, &self.config.brokers, ANSWER_TIMEOUT).await
     }
 }
 
 /// The leader, if every broker answers and follows it.
 fn well(rows: &[Row]) -> Option<&Row> {
-    let leader = status::leader(rows).ok()?;
+    let leader = cluster_status::leader(rows).ok()?;
     let leader = rows.iter().find(|row| row.id == leader)?;
     rows.iter().all(|row| row.leader == Some(leader.id) && row.term == leader.term).then_some(leader)
 }

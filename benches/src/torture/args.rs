@@ -8,7 +8,7 @@ use super::{
     faults::{Chosen, Fault},
     goal::Goal,
 };
-use sequor_cli::command_line::global::Shape;
+use sequor_cli_common::global::Shape;
 
 /// Time, if nothing else is asked for.
 const SECONDS: u64 = 60;

@@ -35,15 +35,8 @@ use super::{
     writer::{Desk, Load, Writer},
 };
 use crate::relay::Relay;
-use sequor_cli::{
-    command_line::global::Global,
-    exit::Failure,
-    local::{
-        cluster::{Cluster, connect},
-        place::Place,
-        ports::free_addresses,
-    },
-};
+use sequor_cli_common::{global::Global, exit::Failure, ports::free_addresses};
+use sequor_cli::local::{cluster::{Cluster, connect}, place::Place};
 
 /// Name of the cluster in the directory of a run.
 const CLUSTER: &str = "cluster";

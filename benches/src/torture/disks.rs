@@ -27,10 +27,8 @@ use tokio::process::Command;
 
 use sequor_client::protocol::BrokerId;
 
-use sequor_cli::{
-    exit::{Exit, Failure, cannot},
-    local::cluster::Cluster,
-};
+use sequor_cli_common::exit::{Exit, Failure, cannot};
+use sequor_cli::local::cluster::Cluster;
 
 /// Size of an image: what is not used takes no room. Bytes.
 const IMAGE_BYTES: u64 = 8 << 30;

@@ -13,10 +13,7 @@ use serde::Serialize;
 
 use sequor_client::protocol::BrokerId;
 
-use sequor_cli::{
-    exit::{Exit, Failure},
-    terminal::words::{count, grouped},
-};
+use sequor_cli_common::{exit::{Exit, Failure}, terminal::words::{count, grouped}};
 
 /// Most open files beside those of its data directory, of which each segment of the log is one for as long as the
 /// broker runs. Measured: 13, whatever happens and however many clients there are, as they all share one socket. One

@@ -19,10 +19,7 @@ use serde::{Deserialize, Serialize};
 
 use sequor_broker::history::{Checker, Event, Verdict};
 
-use sequor_cli::{
-    exit::{Exit, Failure, cannot},
-    terminal::visible::visible_path,
-};
+use sequor_cli_common::{exit::{Exit, Failure, cannot}, terminal::visible::visible_path};
 
 /// What is collected before it is written. Bytes.
 const BUFFER_BYTES: usize = 1 << 20;

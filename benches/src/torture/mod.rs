@@ -56,13 +56,8 @@ use self::{
     progress::complain,
     report::Report,
 };
-use sequor_cli::{
-    command_line::global::{Global, Shape},
-    exit::{Exit, Failure},
-    interruption::Interruptions,
-    local::place::Place,
-    terminal::{output, visible::visible_path},
-};
+use sequor_cli_common::{global::{Global, Shape}, exit::{Exit, Failure}, interruption::Interruptions, terminal::{output, visible::visible_path}};
+use sequor_cli::local::place::Place;
 
 /// Name of the history in the directory of a run.
 const HISTORY: &str = "history.ndjson";

@@ -19,10 +19,8 @@ use sequor_client::protocol::BrokerId;
 
 use super::{arena::Arena, disks::Disks, faults::Fault};
 use crate::relay::{Conditions, End};
-use sequor_cli::{
-    exit::{Exit, Failure, cannot},
-    local::cluster::LOOK,
-};
+use sequor_cli_common::exit::{Exit, Failure, cannot};
+use sequor_cli::local::cluster::LOOK;
 
 /// How long things last. Milliseconds.
 const QUIET_MS: std::ops::Range<u64> = 100..1_500;

@@ -5,7 +5,7 @@ use std::io::{self, IsTerminal as _, Write as _};
 use indicatif::{ProgressBar, ProgressStyle};
 
 use super::goal::{Goal, Reached};
-use sequor_cli::terminal::words::count;
+use sequor_cli_common::terminal::words::count;
 
 /// See the file's header.
 #[derive(Debug)]

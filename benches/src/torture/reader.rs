@@ -22,7 +22,7 @@ use sequor_client::{
 };
 
 use super::{survey, writer::Desk};
-use sequor_cli::exit::{Exit, Failure};
+use sequor_cli_common::exit::{Exit, Failure};
 
 /// Pause before a reader tries again.
 const PAUSE: Duration = Duration::from_millis(50);

@@ -8,10 +8,7 @@ use sequor_broker::history::{Seen, Verdict};
 
 use super::footprint::Footprint;
 use crate::relay::Traffic;
-use sequor_cli::{
-    exit::{Exit, Failure},
-    terminal::words::{count, grouped, time},
-};
+use sequor_cli_common::{exit::{Exit, Failure}, terminal::words::{count, grouped, time}};
 
 /// Width of the left column. Characters.
 const TOPIC_WIDTH: usize = 16;

@@ -17,10 +17,8 @@ use sequor_client::{
 use sequor_wal::{Checkpoint, Damage, Index, Item, disk::read_only::ReadOnlyDisk, inspect};
 
 use super::history::Recorder;
-use sequor_cli::{
-    exit::{Exit, Failure, cannot},
-    terminal::visible::visible_path,
-};
+use sequor_cli::broker_errors::to_failure;
+use sequor_cli_common::{exit::{Exit, Failure, cannot}, terminal::visible::visible_path};
 use sequor_state::{cluster::genesis::Genesis, effect::Effects, machine::Machine};
 
 /// Records what the log in a data directory holds, up to the last index of which the broker knew that it is committed.
@@ -34,7 +32,7 @@ pub(super) fn survey(
     committed: Index,
 ) -> Result<(), Failure> {
     let own = visible_path(path);
-    let disk = ReadOnlyDisk::open(path)?;
+    let disk = ReadOnlyDisk::open(path).map_err(to_failure)?;
     let inspection = inspect(&disk).map_err(cannot(format_args!("look at {own}")))?;
     let damaged = |Damage { file, offset, expected, found }: Damage| {
         let what = format!("{file} at {offset}: expected {expected}, found {found}");

@@ -11,10 +11,8 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-use sequor_cli::{
-    exit::{Exit, Failure},
-    local::cluster::LOOK,
-};
+use sequor_cli_common::exit::{Exit, Failure};
+use sequor_cli::local::cluster::LOOK;
 
 /// Who is waited for.
 #[derive(Debug)]

@@ -36,7 +36,7 @@ use sequor_client::{
 };
 
 use super::{allowance::Allowance, content, history::Recorder};
-use sequor_cli::exit::{Exit, Failure};
+use sequor_cli_common::exit::{Exit, Failure};
 
 /// Pause before a name is opened again. Milliseconds.
 const REOPEN_MS: std::ops::Range<u64> = 1..200;

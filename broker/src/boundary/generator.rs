@@ -2,14 +2,8 @@
 
 use bytes::Bytes;
 use sequor_client::core::Transaction;
-use sequor_client::protocol::limits::{
-    KV_BYTES_MAX, LIST_MAX, NAME_BYTES_MAX, RENEWALS_MAX, SESSION_TTL_MS_MIN,
-};
-use sequor_client::protocol::{
-    Annotate, Epoch, GetStatus, IdempotencyKey, Instance, KeepAlive, Keys, ListGroups, ListGuards,
-    ListLeases, ListProducers, NOTE_BYTES_MAX, Open, OpenSession, POSITIONS, ProducerId, Purpose, Range,
-    Request, Response, Revision, Revoke, Step,
-};
+use sequor_protocol::limits::{KV_BYTES_MAX, LIST_MAX, NAME_BYTES_MAX, RENEWALS_MAX, SESSION_TTL_MS_MIN};
+use sequor_protocol::{Annotate, Epoch, GetStatus, IdempotencyKey, Instance, KeepAlive, Keys, ListGroups, ListGuards, ListLeases, ListProducers, NOTE_BYTES_MAX, Open, OpenSession, POSITIONS, ProducerId, Purpose, Range, Request, Response, Revision, Revoke, Step};
 
 use super::key_set::KeySet;
 use super::source::Source;

@@ -1,8 +1,8 @@
 //! Sets of numbered keys of one length.
 
 use bytes::Bytes;
-use sequor_client::protocol::Keys;
-use sequor_client::protocol::limits::KV_KEY_BYTES_MAX;
+use sequor_protocol::Keys;
+use sequor_protocol::limits::KV_KEY_BYTES_MAX;
 
 use super::source::Source;
 

@@ -2,14 +2,9 @@
 
 use bytes::Bytes;
 use sequor_client::core::Transaction;
-use sequor_client::protocol::encoding::size_of;
-use sequor_client::protocol::limits::{
-    CLIENT_NAME_BYTES_MAX, GUARDS_MAX, KEY_BYTES_MAX, KV_BYTES_MAX, LEASE_KEYS_BYTES_MAX, NAME_BYTES_MAX,
-};
-use sequor_client::protocol::{
-    Compare, Filter, Group, IdempotencyKey, Keys, POSITIONS, ProducerId, Query, Quota, RULES, Refusal,
-    Relation, Rule, Scope, Step,
-};
+use sequor_protocol::encoding::size_of;
+use sequor_protocol::limits::{CLIENT_NAME_BYTES_MAX, GUARDS_MAX, KEY_BYTES_MAX, KV_BYTES_MAX, LEASE_KEYS_BYTES_MAX, NAME_BYTES_MAX};
+use sequor_protocol::{Compare, Filter, Group, IdempotencyKey, Keys, POSITIONS, ProducerId, Query, Quota, RULES, Refusal, Relation, Rule, Scope, Step};
 use sequor_state::keys::kv::load_of;
 use sequor_state::ops::Operation;
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use sequor_client::protocol::RequestId;
+use sequor_protocol::RequestId;
 use sequor_state::cluster::access::Asker;
 
 /// One stream of one client. The driver numbers the streams.

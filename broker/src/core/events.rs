@@ -1,6 +1,6 @@
 //! What the driver of a core hands in (`handle_*`), and what it takes out (`poll_*`).
 
-use sequor_client::protocol::{BrokerId, Delivery, LeaderChanged, Refusal, RequestId, Resource, Response};
+use sequor_protocol::{BrokerId, Delivery, LeaderChanged, Refusal, RequestId, Resource, Response};
 use sequor_state::panics;
 use sequor_state::work::Meter;
 use sequor_wal::{Damage, Done, Prepared, SpareOrder, Ticket};

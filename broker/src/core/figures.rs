@@ -1,6 +1,6 @@
 //! What a broker counts and measures, for its status.
 
-use sequor_client::protocol::{Callers, Certificate, Room, Timed};
+use sequor_protocol::{Callers, Certificate, Room, Timed};
 
 /// What passed the socket of a broker since it started. Counts.
 ///

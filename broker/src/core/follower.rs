@@ -10,7 +10,7 @@
 //! serves these reads, too. When the leader changes, the follower refuses the reads that wait, and their clients ask
 //! again.
 
-use sequor_client::protocol::{Context, Reads, Refusal, Response};
+use sequor_protocol::{Context, Reads, Refusal, Response};
 
 use super::Core;
 use super::leader::queue::Task;

@@ -1,6 +1,6 @@
 //! Why a broker must stop serving. `docs/operations.md` says what an operator does about each fault.
 
-use sequor_client::protocol::BrokerId;
+use sequor_protocol::BrokerId;
 use sequor_state::effect::EntryError;
 use sequor_state::machine::Mismatch;
 use sequor_wal::{Index, ReadError};

@@ -15,7 +15,7 @@
 
 use std::collections::BTreeMap;
 
-use sequor_client::protocol::{Quota, Refusal};
+use sequor_protocol::{Quota, Refusal};
 use sequor_state::cluster::access::{Access, Asker};
 use sequor_state::cluster::quotas::{AGAIN_MS, at_limit};
 

@@ -63,7 +63,7 @@ use std::collections::VecDeque;
 use std::fmt::Debug;
 use std::sync::Arc;
 
-use sequor_client::protocol::{BrokerId, Counters, LeaderChanged, Offset, Refusal, Response};
+use sequor_protocol::{BrokerId, Counters, LeaderChanged, Offset, Refusal, Response};
 use sequor_state::cluster::access::Asker;
 use sequor_state::cluster::members::Members;
 use sequor_state::keys::kv::Kv;
@@ -100,7 +100,7 @@ pub use self::replica::resource;
 pub use self::settings::{Keep, Settings, Timing};
 #[cfg(feature = "sim")]
 pub(crate) use self::{leader::queue::Task, panics::INJECTED, reads::Question};
-pub use sequor_client::protocol::Readiness;
+pub use sequor_protocol::Readiness;
 pub use sequor_state::checkpoint::StateError;
 
 /// After so much work a pass ends, and the driver can hand in events again. An entry ends there, too, so this also
@@ -253,7 +253,7 @@ impl Core {
 
     /// Works on everything that the driver has handed in. A pass ends after a limited effort, so that the driver can
     /// hand in events again after a few milliseconds. Only a single request may take longer. `wall_ms` is the wall
-    /// clock of this machine, in milliseconds since 1970: see [`Clock`](sequor_client::protocol::Clock).
+    /// clock of this machine, in milliseconds since 1970: see [`Clock`](sequor_protocol::Clock).
     pub fn pass(&mut self, now: Time, wall_ms: u64) {
         self.pass_with(now, wall_ms, &|_| true);
     }

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use sequor_client::protocol::{OperationPanics, ProducerId, Refusal};
+use sequor_protocol::{OperationPanics, ProducerId, Refusal};
 use sequor_state::panics::Panic;
 
 /// Most reports that wait for the driver. Further panics are only counted.

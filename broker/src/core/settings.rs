@@ -1,6 +1,6 @@
 //! What a driver sets when it makes a core.
 
-use sequor_client::protocol::{BrokerId, ClusterId, Incarnation, Lineage};
+use sequor_protocol::{BrokerId, ClusterId, Incarnation, Lineage};
 
 /// The settings of a core. They never change while it runs.
 #[derive(Clone, Debug)]

@@ -3,11 +3,8 @@
 use std::cmp::Reverse;
 use std::sync::Arc;
 
-use sequor_client::protocol::limits::{CLIENT_NAME_BYTES_MAX, STATUS_QUOTAS_MAX};
-use sequor_client::protocol::{
-    self as wire, Activity, BrokerHealth, Clock, Counters, Member, Offset, OperationPanics, ServerHello,
-    Status, Usage,
-};
+use sequor_protocol::limits::{CLIENT_NAME_BYTES_MAX, STATUS_QUOTAS_MAX};
+use sequor_protocol::{self as wire, Activity, BrokerHealth, Clock, Counters, Member, Offset, OperationPanics, ServerHello, Status, Usage};
 use sequor_state::machine::Machine;
 
 use super::figures::{Requests, Surroundings, Traffic};

@@ -14,10 +14,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use raft::eraftpb::{Message, MessageType};
-use sequor_client::protocol::{
-    Acks, Append, BrokerId, ClusterId, Context, Epoch, GetEnd, GetStatus, Incarnation, Instance, Lineage,
-    ListProducers, Open, ProducerId, Request, RequestId, Sequence, batch::BatchBuilder,
-};
+use sequor_protocol::{Acks, Append, BrokerId, ClusterId, Context, Epoch, GetEnd, GetStatus, Incarnation, Instance, Lineage, ListProducers, Open, ProducerId, Request, RequestId, Sequence, batch::BatchBuilder};
 use sequor_state::cluster::genesis::{Genesis, Member, Settings as Shared};
 use sequor_wal::{Entry, Identity, Opened, Ticket, disk::memory::MemoryDisk};
 

@@ -1,7 +1,7 @@
 //! A message of a peer as bytes.
 
 use bytes::Bytes;
-use sequor_client::protocol::limits::ENTRY_BYTES_MAX;
+use sequor_protocol::limits::ENTRY_BYTES_MAX;
 
 use crate::core::PeerMessage;
 

@@ -4,9 +4,7 @@
 use std::collections::BTreeMap;
 
 use sequor_client::Transaction;
-use sequor_client::protocol::{
-    Compare, KeyValue, Keys, ProducerId, Query, Ranged, Relation, Step, StepResult, Transacted,
-};
+use sequor_protocol::{Compare, KeyValue, Keys, ProducerId, Query, Ranged, Relation, Step, StepResult, Transacted};
 
 use super::{Asked, KeysEvent, Pair};
 

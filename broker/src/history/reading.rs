@@ -4,8 +4,8 @@ use std::array;
 use std::collections::HashMap;
 use std::iter::Flatten;
 
-use sequor_client::protocol::batch::Batch;
-use sequor_client::protocol::{Keys, Offset, ProducerId};
+use sequor_protocol::batch::Batch;
+use sequor_protocol::{Keys, Offset, ProducerId};
 use sequor_state::effect::{Done, Effect, From, Granted, KeysChange, Place, Write};
 use sequor_state::keys::kv::Written;
 

@@ -17,30 +17,15 @@ use std::{
 
 use quinn::{Connecting, ConnectionError, Endpoint, Incoming, ServerConfig};
 use rustls::pki_types::CertificateDer;
-use sequor_client::Address;
-use sequor_client::network::close::Close;
-use sequor_client::network::transport::{self, Profile};
-use sequor_client::protocol::{
-    BrokerId, Callers, Context, Incarnation, Obstacle, Refusal, Request, Response, ServerHello, StreamKind,
-};
+use sequor_transport::address::Address;
+use sequor_transport::close::Close;
+use sequor_transport::transport::{self, Profile};
+use sequor_protocol::{BrokerId, Callers, Context, Incarnation, Obstacle, Refusal, Request, Response, ServerHello, StreamKind};
 use sequor_wal::Disk;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::timeout;
 
-use super::{
-    bar,
-    causes::with_causes,
-    certificate::{common_name, expires},
-    counted_socket::CountedSocket,
-    credentials::{Changes, Credentials},
-    door::Door,
-    exchange::{Budget, Exchange},
-    limits::{ADMINISTRATORS_MORE, FAREWELL_TIMEOUT, TOTAL_IN_FLIGHT_BYTES_MAX},
-    passes::Passes,
-    peer_hello::Greeter,
-    pins::{PinError, Pins},
-    spread::Spread,
-};
+use super::{storage::bar, causes::with_causes, tls::{certificate::{common_name, expires}, credentials::{Changes, Credentials}}, net::{counted_socket::CountedSocket, door::Door}, clients::exchange::{Budget, Exchange}, limits::{ADMINISTRATORS_MORE, FAREWELL_TIMEOUT, TOTAL_IN_FLIGHT_BYTES_MAX}, monitor::{passes::Passes, spread::Spread}, peers::{peer_hello::Greeter, pins::{PinError, Pins}}};
 use crate::core::{
     Caller, ClientId, Core, Observer, PeerHello, PeerMessage, Reply, Standing, StreamId, time::Time,
 };

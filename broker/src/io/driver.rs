@@ -28,29 +28,16 @@ use std::{
 };
 
 use bytes::Bytes;
-use sequor_client::network::close::Close;
-use sequor_client::protocol::{BrokerId, Clock, Offset, Response, Status};
+use sequor_transport::close::Close;
+use sequor_protocol::{BrokerId, Clock, Offset, Response, Status};
 use sequor_wal::{Done, Prepared, ReadError, SpareOrder, Ticket};
 use tokio::{task::yield_now, time::sleep_until};
 
-use super::{
-    ServeError,
-    broker::Broker,
-    causes::with_causes,
-    checkpoints::{Checkpoints, Schedule},
-    commits::Commits,
-    host::Host,
-    limits::{
-        DELIVERED_PER_PASS_BYTES_MAX, DELIVERY_BYTES, DELIVERY_SLICE, ELECTIONS_PER_HAND_OVER,
-        LAST_SYNC_TIMEOUT, SERVING_PER_PASS_MAX, STALL_TOLD_AFTER,
-    },
-    monitor::{Monitor, board::Seen},
-    peers::Peers,
-    scrubs::Scrubs,
-    spread::Spread,
-    worker::Worker,
-};
+use super::{ServeError, broker::Broker, causes::with_causes, storage::{checkpoints::{Checkpoints, Schedule}, scrubs::Scrubs}, monitor::{commits::Commits, Monitor, board::Seen, spread::Spread}, host::Host, limits::{DELIVERED_PER_PASS_BYTES_MAX, DELIVERY_BYTES, DELIVERY_SLICE, ELECTIONS_PER_HAND_OVER, LAST_SYNC_TIMEOUT, SERVING_PER_PASS_MAX, STALL_TOLD_AFTER}, peers::Peers, worker::Worker};
 use crate::core::{CopyJob, Core, Halt, PanicReport, Reading, Reply, Surroundings};
+
+/// The `tracing` target of this module's log lines.
+pub(super) const LOG_TARGET: &str = module_path!();
 
 /// The phase of a broker between serving and stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -2,7 +2,8 @@
 
 use std::{io, net::SocketAddr, path::PathBuf};
 
-use sequor_client::{Address, protocol::BrokerId};
+use sequor_transport::address::Address;
+use sequor_protocol::BrokerId;
 use sequor_wal::{
     CheckpointError, Damage, IdentityError, Index, OpenError, SyncError, disk::mmap::OpenDirError,
     sections::FileError,

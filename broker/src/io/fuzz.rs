@@ -9,13 +9,10 @@ use std::{
 
 use bytes::Bytes;
 use quinn::ReadError;
-use sequor_client::protocol::{BrokerId, Incarnation};
+use sequor_protocol::{BrokerId, Incarnation};
 use sequor_wal::{Disk, sections::File};
 
-use super::{
-    peer_stream::{Messages, Source, framed},
-    pins::Pins,
-};
+use super::peers::{peer_stream::{Messages, Source, framed}, pins::Pins};
 use crate::core::{PEER_HELLO_BYTES_MAX, PEER_MESSAGE_BYTES_MAX, PeerHello, PeerMessage};
 
 pub(super) struct Pieces(pub(super) VecDeque<Bytes>);
@@ -72,7 +69,7 @@ async fn read(stream: &[u8], step: usize, limit: usize) -> Carried {
         }
         Ok(())
     };
-    let end: Result<(), super::peer_stream::PeerStreamError> = end.await;
+    let end: Result<(), super::peers::peer_stream::PeerStreamError> = end.await;
     (messages, end.map_err(|error| error.to_string()))
 }
 

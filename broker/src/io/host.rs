@@ -14,17 +14,14 @@ use std::{
 };
 
 use quinn::AsyncUdpSocket;
-use sequor_client::{Address, network::transport, protocol::Status};
+use sequor_transport::{address::Address, transport};
+use sequor_protocol::Status;
 use tokio::{
     runtime::{self, Runtime},
     sync::Notify,
 };
 
-use super::{
-    ServeError,
-    service::{Line, Service},
-    socket::QuietSocket,
-};
+use super::{ServeError, process::service::{Line, Service}, net::socket::QuietSocket};
 use crate::core::Readiness;
 
 /// Number of tasks that run between two checks of the sockets. It is small, so that the broker soon sees the

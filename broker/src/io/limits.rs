@@ -1,7 +1,7 @@
 //! All limits of the driver layer: how long it waits, and how much it holds.
 //!
 //! A wait without a limit here ends with its connection, which QUIC's idle timeout ends. The limits for a
-//! single message are in [`sequor_client::protocol::limits`].
+//! single message are in [`sequor_protocol::limits`].
 
 use std::time::Duration;
 
@@ -126,7 +126,7 @@ pub(super) const SERVING_PER_PASS_MAX: Duration = Duration::from_millis(2);
 pub(super) const PEER_QUEUE_BYTES_MAX: usize = 64 << 20;
 /// Maximum number of QUIC streams of one client: one per subscription, plus a quarter. The extra quarter covers the
 /// control and request streams, and closed streams: quinn returns their credit only once an eighth of the limit is due.
-pub(super) const CLIENT_STREAMS_MAX: u32 = sequor_client::protocol::limits::SUBSCRIPTIONS_MAX as u32 / 4 * 5;
+pub(super) const CLIENT_STREAMS_MAX: u32 = sequor_protocol::limits::SUBSCRIPTIONS_MAX as u32 / 4 * 5;
 /// Most streams that a peer may have open: one for the hello and one per lane. Count.
 pub(super) const PEER_STREAMS_MAX: u32 = 4;
 /// Most unread bytes from a peer, over all its streams.

@@ -42,48 +42,21 @@
 //! | `monitor.rs`, `monitor/`, `spread.rs`, `certificate.rs` | what monitors are told: metrics, readiness, room, certificates |
 //! | `limits.rs` | every limit, with its unit |
 
-pub mod agreed_time;
-mod bar;
+pub mod process;
+mod storage;
+mod net;
+mod clients;
 mod broker;
 mod causes;
-pub mod certificate;
-mod checkpoints;
-mod client_connection;
-mod client_stream;
-mod commits;
-mod counted_socket;
-mod credentials;
-mod door;
 mod driver;
 mod error;
-mod exchange;
 #[cfg(feature = "fuzzing")]
 pub(crate) mod fuzz;
-mod growth;
 pub(crate) mod host;
 mod limits;
-mod listener;
 mod monitor;
 mod opening;
-mod passes;
-mod peer_hello;
-mod peer_inbox;
-mod peer_link;
-mod peer_stream;
 mod peers;
-mod pins;
-mod reach;
-mod recovering;
-mod repair;
-mod repair_requests;
-mod requests;
-mod reset;
-mod scrubs;
-mod service;
-pub mod signals;
-mod socket;
-mod spread;
-mod subscription;
 pub mod tls;
 mod worker;
 
@@ -96,28 +69,19 @@ use std::{
     time::Instant,
 };
 
-pub use sequor_client::network::close::Close;
+pub use sequor_transport::close::Close;
 use sequor_wal::disk::mmap::OpenDirError;
 use tokio::{task::LocalSet, time::sleep};
 
-use self::{
-    driver::Driver,
-    host::{Host, Process, new_runtime},
-    monitor::Monitor,
-    peers::Peers,
-    repair::Fault,
-    signals::Signals,
-};
-pub use self::{
-    error::{DataError, ServeError},
-    monitor::{
-        http::{Answer, serve as serve_http},
-        metrics::Families,
-    },
-    pins::{PINS, PinError, read_pins},
-    tls::TlsError,
-};
+use self::{driver::Driver, host::{Host, Process, new_runtime}, monitor::Monitor, peers::Peers, storage::repair::Fault, process::signals::Signals};
+pub use self::{error::{DataError, ServeError}, monitor::{http::{Answer, serve as serve_http}, metrics::Families}, peers::pins::{PINS, PinError, read_pins}, tls::TlsError};
 use crate::config::Config;
+
+/// The `tracing` targets that warn only when a state changes. A log filter must not drop their repeated warnings.
+pub const STATE_LOG_TARGETS: &[&str] =
+    &[module_path!(), driver::LOG_TARGET, peers::peer_link::LOG_TARGET, self::storage::repair::LOG_TARGET, self::storage::scrubs::LOG_TARGET];
+/// The `tracing` targets that log each rejected connection at the level `info`. A log filter should rate-limit them.
+pub const CONNECTION_LOG_TARGETS: &[&str] = &[self::net::listener::LOG_TARGET];
 
 /// Runs a broker in this thread, as the only task of this process. Signals end the broker (`signals.rs`), and
 /// it reports to the service manager (`service.rs`).
@@ -130,7 +94,7 @@ use crate::config::Config;
 pub fn run(config: &Config) -> Result<(), ServeError> {
     let signals = Signals::take().map_err(|source| ServeError::System { what: "signal handlers", source })?;
     let host = Rc::new(Process::new(signals.serves, signals.hangups));
-    growth::tell(config);
+    self::storage::growth::tell(config);
     let stop = Box::pin(async {
         if signals.stop.await.is_err() {
             // Nobody is left who could tell the broker to stop.
@@ -184,7 +148,7 @@ pub(crate) async fn run_on(
         let mended = LocalSet::new();
         let mended = mended.run_until(async {
             tokio::select! {
-                mended = repair::repair(config, &*host, monitor, &fault) => Some(mended),
+                mended = self::storage::repair::repair(config, &*host, monitor, &fault) => Some(mended),
                 () = stop.as_mut() => None,
             }
         });
@@ -215,7 +179,7 @@ impl ServeError {
 
     /// Whether the same start may succeed a moment later. Who copies new certificates is not done at once.
     fn may_pass(&self, config: &Config) -> bool {
-        self.is_in_use() || matches!(self, Self::Tls(_)) && credentials::are_changing(&config.tls)
+        self.is_in_use() || matches!(self, Self::Tls(_)) && tls::credentials::are_changing(&config.tls)
     }
 }
 
@@ -235,10 +199,10 @@ async fn serve(
     let driver =
         Driver::new(Rc::clone(&broker), Rc::clone(&peers), host, checkpoints, monitor, config.scrub_every());
     let driver = driver.map_err(|source| ServeError::System { what: "threads", source })?;
-    broker.spawn(listener::listen(Rc::clone(&broker), peers));
-    broker.spawn(credentials::follow(broker.network().credentials.clone(), renewal));
+    broker.spawn(self::net::listener::listen(Rc::clone(&broker), peers));
+    broker.spawn(tls::credentials::follow(broker.network().credentials.clone(), renewal));
     if let Some(known_at) = broker.known_at() {
-        broker.spawn(reach::warn_if_elsewhere(broker.network().listens_on, known_at));
+        broker.spawn(peers::reach::warn_if_elsewhere(broker.network().listens_on, known_at));
     }
     tracing::info!(address = %broker.network().listens_on, data = %config.data.display(), "serving");
     let ended = driver.run(stop).await;

@@ -12,27 +12,15 @@
 use std::{rc::Rc, sync::Arc, time::Instant};
 
 use quinn::{AsyncUdpSocket, Endpoint, EndpointConfig, ServerConfig, TokioRuntime};
-use sequor_client::{
-    network::{crypto, transport},
-    protocol::{BrokerId, ClusterId, Incarnation, Lineage},
-};
+use sequor_transport::{crypto, transport};
+use sequor_protocol::{BrokerId, ClusterId, Incarnation, Lineage};
 use sequor_wal::{
     Damage, Disk, Identity, Index, OpenError, Opened, Repair, VoteState, disk::mmap::MmapDisk, has_log,
     installation, lose_end,
 };
 use tokio::sync::watch;
 
-use super::{
-    DataError, ServeError, bar,
-    broker::{Broker, Network},
-    checkpoints::{self, Newest, Schedule},
-    counted_socket::CountedSocket,
-    credentials::{Credentials, Source},
-    host::Host,
-    limits::{INCOMING_BYTES_MAX, INCOMING_MAX, READING_TOLD_EVERY},
-    pins::Pins,
-    reset,
-};
+use super::{DataError, ServeError, storage::{bar, checkpoints::{self, Newest, Schedule}}, broker::{Broker, Network}, net::{counted_socket::CountedSocket, reset}, tls::credentials::{Credentials, Source}, host::Host, limits::{INCOMING_BYTES_MAX, INCOMING_MAX, READING_TOLD_EVERY}, peers::pins::Pins};
 use crate::{
     config::Config,
     core::{Core, Halt, Keep, Settings, Start, Timing, time::Time},

@@ -81,7 +81,7 @@ impl<O: Order> Worker<O> {
                 if let Err(error) = &report {
                     complain(O::WORKER, error);
                     if ends == DiskFailure::Process {
-                        super::signals::exit(1);
+                        super::process::signals::exit(1);
                     }
                     failed = true;
                 }

@@ -9,7 +9,7 @@ use std::{
     net::{IpAddr, Ipv4Addr, SocketAddr},
 };
 
-use sequor_client::{Address, network::address};
+use sequor_transport::address::{self, Address};
 use thiserror::Error;
 
 /// Why the given addresses cannot be used.

@@ -21,8 +21,8 @@ use rcgen::{
     ExtendedKeyUsagePurpose, IsCa, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256,
 };
 #[cfg(test)]
-use sequor_client::protocol::ADMINISTRATOR;
-use sequor_client::protocol::{BrokerId, ClusterId};
+use sequor_protocol::ADMINISTRATOR;
+use sequor_protocol::{BrokerId, ClusterId};
 
 use crate::io::tls::{Fingerprint, cluster_name, server_name};
 

@@ -13,7 +13,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use sequor_client::protocol::{ADMINISTRATOR, BrokerId};
+use sequor_protocol::{ADMINISTRATOR, BrokerId};
 
 use super::{
     CLIENT, ClusterDir, Readers, SetupError,
@@ -267,7 +267,7 @@ mod tests {
             let name = format!("killed-{done}");
             steps[..done].iter().for_each(|kind| fs::write(path(&format!("{name}.{kind}")), "").unwrap());
             let context = made.add_client(&name, Validity::default()).unwrap();
-            let files = sequor_client::Config::load(&context).unwrap().tls;
+            let files = super::super::Context::load(&context).unwrap().tls;
             assert!(CertificateDer::from_pem_file(files.cert).is_ok());
             assert!(rcgen::KeyPair::from_pem(&fs::read_to_string(files.key).unwrap()).is_ok());
             assert!(!path(&format!("{name}.toml.new")).exists());

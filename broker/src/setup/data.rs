@@ -14,7 +14,7 @@ use std::{
     path::Path,
 };
 
-use sequor_client::protocol::ClusterId;
+use sequor_protocol::ClusterId;
 use sequor_state::cluster::genesis::Genesis;
 use sequor_wal::{
     Disk as _, Haste, Identity,
@@ -111,7 +111,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         ClusterDir::create(
             &dir.path().join("made"),
-            &["127.0.0.1:7400".parse::<sequor_client::Address>().unwrap()],
+            &["127.0.0.1:7400".parse::<sequor_transport::address::Address>().unwrap()],
         )
         .unwrap();
         let (first, data) = (dir.path().join("made/broker-1"), dir.path().join("data"));

@@ -2,7 +2,7 @@
 
 use std::{io, path::PathBuf};
 
-use sequor_client::ConfigError;
+use sequor_transport::context_file::ConfigError;
 use sequor_state::cluster::genesis::GenesisError;
 use sequor_wal::{CheckpointError, IdentityError, disk::mmap::OpenDirError};
 use thiserror::Error;

@@ -46,11 +46,9 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use sequor_client::{
-    Address, Config,
-    network::crypto,
-    protocol::{ADMINISTRATOR, BrokerId, ClusterId, Lineage},
-};
+use sequor_transport::{address::Address, crypto};
+use sequor_transport::context_file::Context;
+use sequor_protocol::{ADMINISTRATOR, BrokerId, ClusterId, Lineage};
 use sequor_state::cluster::genesis::{Genesis, GenesisError, Member, Settings};
 use sequor_wal::Identity;
 
@@ -156,9 +154,9 @@ impl ClusterDir {
                 Err(SetupError::NoCluster { dir: path.to_path_buf() })
             };
         }
-        let config = Config::load(&context)
+        let config = Context::load(&context)
             .map_err(|source| SetupError::Context { dir: path.to_path_buf(), source })?;
-        let address = |member: &sequor_client::protocol::Member| {
+        let address = |member: &sequor_protocol::Member| {
             (member.id, member.address.parse().expect("a context file has sound addresses"))
         };
         let mut brokers: Vec<_> = config.brokers.iter().map(address).collect();

@@ -18,10 +18,8 @@ use std::{
 };
 
 use rustls::pki_types::{CertificateDer, pem::PemObject};
-use sequor_client::{
-    Address,
-    protocol::{self, BrokerId},
-};
+use sequor_transport::address::Address;
+use sequor_protocol::{self as protocol, BrokerId};
 use sequor_state::cluster::genesis::Genesis;
 use sequor_wal::Identity;
 

@@ -14,7 +14,7 @@ use std::{
 };
 
 use bytes::{Bytes, BytesMut};
-use sequor_client::backup::{About, FileError, Part, Reader};
+use sequor_protocol::backup::{About, FileError, Part, Reader};
 use sequor_wal::{
     Checkpoint, CheckpointError, Damage, Entry, ExtractError, Identity, IdentityError, InspectError,
     Inspection, Item, Position, SyncError,

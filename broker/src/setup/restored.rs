@@ -14,10 +14,8 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use sequor_client::{
-    Address,
-    protocol::{ClusterId, Offset, Revision},
-};
+use sequor_transport::address::Address;
+use sequor_protocol::{ClusterId, Offset, Revision};
 use sequor_state::{
     cluster::genesis::{Genesis, GenesisError},
     effect::EntryError,

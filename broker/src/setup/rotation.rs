@@ -240,7 +240,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let made = cluster(&dir);
         let path = made.of(KIND, "pem");
-        let company = Authority::new(sequor_client::protocol::ClusterId([9; 16]), KIND).unwrap();
+        let company = Authority::new(sequor_protocol::ClusterId([9; 16]), KIND).unwrap();
         fs::write(&path, fs::read_to_string(&path).unwrap() + &company.certificate_pem()).unwrap();
         for round in [Round::Trust, Round::Renew, Round::Finish] {
             made.rotate(KIND, round, Validity::default()).unwrap();

@@ -182,7 +182,7 @@ fn is_part(name: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use sequor_client::Address;
+    use sequor_transport::address::Address;
 
     use super::*;
     use crate::setup::ClusterDir;

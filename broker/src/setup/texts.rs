@@ -2,10 +2,8 @@
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 
-use sequor_client::{
-    Address,
-    protocol::{BrokerId, ClusterId},
-};
+use sequor_transport::address::Address;
+use sequor_protocol::{BrokerId, ClusterId};
 
 /// The name of the file that tells a client how to reach the cluster.
 pub(super) const CONTEXT: &str = "context.toml";

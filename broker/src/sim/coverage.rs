@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use sequor_client::core::{Event as News, Failure, Fate};
-use sequor_client::protocol::{Refusal, Resolved, Response};
+use sequor_protocol::{Refusal, Resolved, Response};
 use sequor_state::ops::Effect;
 
 use super::faults::Profile;

@@ -11,15 +11,15 @@
 
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::{Rng, SeedableRng};
-use sequor_client::protocol::frame::Frame;
-use sequor_client::protocol::{ClusterId, Member, Offset, RequestId, Status};
+use sequor_protocol::frame::Frame;
+use sequor_protocol::{ClusterId, Member, Offset, RequestId, Status};
 
-use super::clock::Clock;
-use super::cluster::slot;
-pub(crate) use super::connection::Port;
-use super::connection::{End, ToBroker};
-use super::judge::Violation;
-use super::machine::{Build, CLUSTER, Death, Machine};
+use super::brokers::clock::Clock;
+use super::brokers::cluster::slot;
+pub(crate) use super::network::connection::Port;
+use super::network::connection::{End, ToBroker};
+use super::checks::judge::Violation;
+use super::brokers::machine::{Build, CLUSTER, Death, Machine};
 use super::network::Node;
 pub(crate) use super::network::Weather;
 use super::world::{Event, World, genesis};

@@ -36,37 +36,21 @@
 //! A failed run prints its seed. The same seed gives the same run, event by event; [`Summary::trace`] proves
 //! it.
 
-mod answers;
-mod behind;
+mod checks;
+mod brokers;
 mod chance;
 mod client;
-mod clock;
-mod cluster;
-mod connection;
-mod content;
 mod coverage;
-mod crowd;
 #[cfg(feature = "virtual")]
 pub(crate) mod embedded;
 mod faults;
-mod files;
-mod judge;
-mod lifetimes;
-mod loss;
-mod lost;
-mod machine;
 mod network;
 mod operator;
-mod questions;
 #[cfg(feature = "virtual")]
 mod quiet;
-mod recall;
-mod recorder;
-mod roll;
-mod rot;
 mod world;
 
 pub use coverage::Reached;
 pub use faults::{Profile, Script};
-pub use judge::Violation;
+pub use self::checks::judge::Violation;
 pub use world::{Summary, replay, run, script, shrink};

@@ -6,13 +6,11 @@
 //! taken it in, and may start a removed one again: nobody can keep an operator from that.
 
 use rand_chacha::ChaCha8Rng;
-use sequor_client::protocol::{
-    BrokerId, ChangeMember, Class, Context, MemberChange, Request, RequestId, Response, Seat,
-};
+use sequor_protocol::{BrokerId, ChangeMember, Class, Context, MemberChange, Request, RequestId, Response, Seat};
 use sequor_state::cluster::members::Members;
 
 use super::chance::{chance, pick, within};
-use super::judge::Violation;
+use super::checks::judge::Violation;
 use super::world::{Event, World, genesis};
 use crate::core::time::Time;
 use crate::core::{Caller, Core, Reply, StreamId};
@@ -88,7 +86,7 @@ impl World {
         let awake: Vec<u64> =
             self.brokers().filter(|broker| self.is_awake_there(*broker, |_| true)).collect();
         let leader = self.brokers().filter(leads).max_by_key(|broker| {
-            self.machines[super::cluster::slot(*broker)].core.as_ref().map(|core| core.status().term)
+            self.machines[super::brokers::cluster::slot(*broker)].core.as_ref().map(|core| core.status().term)
         });
         if awake.is_empty() {
             return Ok(());

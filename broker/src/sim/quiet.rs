@@ -10,7 +10,7 @@
 //! Everything that depends on time still works: the time in the log follows the clocks, and a skip ends when
 //! the leader has something to write for a session.
 
-use super::machine::Machine;
+use super::brokers::machine::Machine;
 use super::world::{Event, World};
 use crate::core::Core;
 use crate::core::time::Time;

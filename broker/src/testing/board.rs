@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use sequor_client::protocol::{BrokerId, Resource, Role, Status};
+use sequor_protocol::{BrokerId, Resource, Role, Status};
 use tokio::sync::watch;
 
 use crate::{core::Readiness, io::ServeError};
@@ -147,7 +147,7 @@ pub(super) fn leader(
 
 #[cfg(test)]
 mod tests {
-    use sequor_client::protocol::{Counters, Offset};
+    use sequor_protocol::{Counters, Offset};
 
     use super::*;
 

@@ -7,7 +7,9 @@ use std::{
 };
 
 use rustix::fs::statvfs;
-use sequor_client::{Address, network::transport, protocol::BrokerId};
+use sequor_client::Address;
+use sequor_transport::transport;
+use sequor_protocol::BrokerId;
 use tempfile::TempDir;
 
 use super::{cluster::Cluster, error::ClusterError};

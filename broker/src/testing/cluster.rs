@@ -7,7 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use sequor_client::protocol::{BrokerId, Status};
+use sequor_protocol::{BrokerId, Status};
 use tempfile::TempDir;
 use tokio::time::timeout;
 

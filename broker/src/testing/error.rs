@@ -2,10 +2,8 @@
 
 use std::{io, path::PathBuf, sync::Arc, time::Duration};
 
-use sequor_client::{
-    Address, ConfigError as ContextError,
-    protocol::{BrokerId, Resource},
-};
+use sequor_client::{Address, ConfigError as ContextError};
+use sequor_protocol::{BrokerId, Resource};
 use thiserror::Error;
 
 use crate::{

@@ -14,7 +14,8 @@ use std::{
     sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard},
 };
 
-use sequor_client::{Address, protocol::BrokerId};
+use sequor_client::Address;
+use sequor_protocol::BrokerId;
 
 /// The network of one cluster.
 #[derive(Debug)]

@@ -24,11 +24,9 @@ use std::{
 };
 
 use quinn::{AsyncUdpSocket, Runtime as _, TokioRuntime};
-use sequor_client::{
-    Address,
-    network::transport,
-    protocol::{BrokerId, Status},
-};
+use sequor_client::Address;
+use sequor_transport::transport;
+use sequor_protocol::{BrokerId, Status};
 use tokio::sync::{mpsc, oneshot};
 
 use super::{

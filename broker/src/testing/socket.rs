@@ -15,7 +15,7 @@ use quinn::{
     AsyncUdpSocket, UdpPoller,
     udp::{RecvMeta, Transmit},
 };
-use sequor_client::protocol::BrokerId;
+use sequor_protocol::BrokerId;
 
 use super::network::Network;
 

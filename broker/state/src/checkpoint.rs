@@ -21,7 +21,7 @@
 //! section. A broker reads each checkpoint back before it relies on it.
 
 use bytes::Bytes;
-use sequor_client::protocol::{Offset, Token};
+use sequor_protocol::{Offset, Token};
 use sequor_wal::Section;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;

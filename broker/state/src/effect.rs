@@ -13,13 +13,13 @@
 //!
 //! The integers in this drawing are little-endian. The operation and the stamp are encoded with postcard, as on the
 //! wire; `ops/` defines both. Only a batch has a form of its own, drawn in
-//! [`placed`](sequor_client::protocol::placed): readers receive a batch exactly as it lies in the entry.
+//! [`placed`](sequor_protocol::placed): readers receive a batch exactly as it lies in the entry.
 //!
 //! An entry without data is a no-op. A new leader writes one to commit the entries of its predecessors.
 
 use bytes::{BufMut, Bytes, BytesMut};
-use sequor_client::protocol::encoding::put;
-use sequor_client::protocol::{Refusal, batch::Batch};
+use sequor_protocol::encoding::put;
+use sequor_protocol::{Refusal, batch::Batch};
 use serde::{Serialize, de::DeserializeOwned};
 use thiserror::Error;
 

@@ -11,12 +11,9 @@
 
 use std::sync::Arc;
 
-use sequor_client::protocol::batch::Batch;
-use sequor_client::protocol::limits::GUARDS_MAX;
-use sequor_client::protocol::{
-    Appended, CAPTURED, Captured, Keys, Lag, Limited, Offset, OpenSession, ProducerId, Purpose, Refusal,
-    Resolved, Response, Revision, Sequence, Span, Token, Usage,
-};
+use sequor_protocol::batch::Batch;
+use sequor_protocol::limits::GUARDS_MAX;
+use sequor_protocol::{Appended, CAPTURED, Captured, Keys, Lag, Limited, Offset, OpenSession, ProducerId, Purpose, Refusal, Resolved, Response, Revision, Sequence, Span, Token, Usage};
 use sequor_wal::Index;
 use thiserror::Error;
 

@@ -1,6 +1,6 @@
 //! Pages of lists. An answer fits its frame, however long the list is.
 
-use sequor_client::protocol::limits::{LIST_MAX, LIST_NAMES_BYTES_MAX};
+use sequor_protocol::limits::{LIST_MAX, LIST_NAMES_BYTES_MAX};
 
 /// The first items of a list: at most `limit`, and no more than a page can hold, but at least one. Returns them, and
 /// the item with which the next page begins. `bytes_of` is the size of the names or keys in an item.

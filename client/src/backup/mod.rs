@@ -4,17 +4,13 @@
 //! piece and only when asked: one that follows, if there is one. It sends everything that was acknowledged before the
 //! backup began.
 
-mod file;
-
 use std::collections::VecDeque;
 
 use bytes::Bytes;
 use thiserror::Error;
 
-use self::file::Writer;
-#[cfg(feature = "fuzzing")]
-pub(crate) use self::file::write_parts;
-pub use self::file::{About, FileError, Part, Reader};
+use sequor_protocol::backup::Writer;
+pub use sequor_protocol::backup::{About, FileError, Part, Reader};
 use crate::{
     client::Client,
     error::CallError,

@@ -3,8 +3,7 @@
 use bytes::Bytes;
 
 use crate::{
-    backup::{About, Part, Reader, write_parts},
-    protocol::{ClusterId, End, Lineage, Offset, Revision},
+    protocol::{backup::{About, Part, Reader, write_parts}, ClusterId, End, Lineage, Offset, Revision},
 };
 
 const HEADER_BYTES: usize = 8;

@@ -25,6 +25,7 @@ use bytes::Bytes;
 use futures_util::FutureExt as _;
 use tokio::{sync::watch, task::JoinHandle};
 
+use crate::groups::group::GroupExt as _;
 use crate::{
     client::Client,
     core::{Failure, Transaction},

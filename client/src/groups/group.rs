@@ -28,21 +28,44 @@ use crate::{
     records::tail::TailRecord,
 };
 
-impl Group {
+/// How the client stores a [`Group`] in keys, and the transaction parts that update it.
+pub(crate) trait GroupExt: Sized {
     /// Who took a group that he cannot read for a new one would process everything again.
-    pub(crate) fn of(item: &KeyValue) -> Result<Self, KvError> {
+    fn of(item: &KeyValue) -> Result<Self, KvError>;
+
+    fn value(&self) -> Bytes;
+
+    /// The same group, put at a position at this time.
+    fn placed(&self, position: Offset, moved_ms: i64) -> Self;
+
+    /// Holds if the cluster has the group as it is here.
+    fn unmoved(&self) -> Compare;
+
+    /// Holds if nobody has deleted the group.
+    fn exists(&self) -> Compare;
+
+    fn state_key(&self) -> Bytes;
+
+    /// One of the partitions into which this group is divided.
+    fn partition(&self, number: u32, of: NonZeroU32) -> Self;
+
+    /// The steps that delete all that the cluster keeps of it.
+    fn deleting(&self) -> impl Iterator<Item = Step>;
+}
+
+impl GroupExt for Group {
+    fn of(item: &KeyValue) -> Result<Self, KvError> {
         let group = postcard::from_bytes::<Self>(item.value.as_deref().unwrap_or_default()).ok();
         group
             .filter(|group| group.key() == item.key)
             .ok_or_else(|| KvError::Unreadable { key: item.key.clone() })
     }
 
-    pub(crate) fn value(&self) -> Bytes {
+    fn value(&self) -> Bytes {
         postcard::to_stdvec(self).expect("a group has a postcard form").into()
     }
 
-    /// The same group, put at a position at this time.
-    pub(crate) fn placed(&self, position: Offset, moved_ms: i64) -> Self {
+    fn placed(&self, position: Offset, moved_ms: i64) -> Self {
         Self {
             position,
             is_placed: true,
@@ -55,28 +78,24 @@ impl Group {
         }
     }
 
-    /// Holds if the cluster has the group as it is here.
-    pub(crate) fn unmoved(&self) -> Compare {
+    fn unmoved(&self) -> Compare {
         Compare::Value(Keys::One(self.key()), Relation::Equal, self.value())
     }
 
-    /// Holds if nobody has deleted the group.
-    pub(crate) fn exists(&self) -> Compare {
+    fn exists(&self) -> Compare {
         Compare::Version(Keys::One(self.key()), Relation::Greater, 0)
     }
 
-    pub(crate) fn state_key(&self) -> Bytes {
+    fn state_key(&self) -> Bytes {
         reserved("state", &self.name)
     }
 
-    /// One of the partitions into which this group is divided.
-    pub(crate) fn partition(&self, number: u32, of: NonZeroU32) -> Self {
+    fn partition(&self, number: u32, of: NonZeroU32) -> Self {
         let filter = Filter { partition: Some(Partition { number, of }), ..self.filter.clone() };
         Self { name: format!("{}/{number}", self.name), filter, partitions: None, ..self.clone() }
     }
 
-    /// The steps that delete all that the cluster keeps of it.
-    pub(crate) fn deleting(&self) -> impl Iterator<Item = Step> {
+    fn deleting(&self) -> impl Iterator<Item = Step> {
         Recipe::Group.kinds().iter().map(|kind| Step::delete(Keys::prefix(reserved(kind, &self.name))))
     }
 }

@@ -12,6 +12,7 @@ use std::{ops::Range, time::Duration};
 
 use tokio::time::{Instant, timeout};
 
+use crate::groups::group::GroupExt as _;
 use crate::{
     client::Client,
     core::Transaction,

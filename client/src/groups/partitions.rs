@@ -17,6 +17,7 @@ use tokio::{
     time::{Instant, sleep},
 };
 
+use crate::groups::group::GroupExt as _;
 use crate::{
     core::Transaction,
     error::TailError,

@@ -6,7 +6,6 @@
 //!
 //! ```text
 //!   \0lock\0NAME\0SLOTS LEASE -> Claim   a key of the queue; it ends with the lease
-//!   \0step\0NAME\0STEP        ->         a step that was begun and not done
 //! ```
 //!
 //! While a client waits, its key has a short lease of its own, the *place*. So a waiter that dies holds nobody up for long,
@@ -36,7 +35,7 @@ use crate::{
     locks::lease::{Lease, Tenure},
     protocol::{
         Compare, KeyValue, Keys, Offset, ProducerId, Purpose, Query, Refusal, Relation, Revision, Scope,
-        Selection, Step, StepResult, Token, Transacted, Unmet, Watch, limits::NAME_BYTES_MAX,
+        Step, StepResult, Token, Transacted, Unmet, Watch, limits::NAME_BYTES_MAX,
     },
     recipe::{is_name, reserved},
 };
@@ -279,11 +278,7 @@ impl Locking {
 
     /// One attempt: gets the lock, and makes sure that this process has not slept through its time since.
     async fn take(&self, kv: &Kv, leases: &mut Leases, place_ttl: Duration) -> Result<Grant, LockError> {
-        let mut grant = self.wait_for_turn(kv, leases, place_ttl).await?;
-        if grant.open.rest.is_some() {
-            let steps = Query::new(Keys::prefix(reserved("step", &self.name))).keys_only();
-            grant.open = kv.all(steps).await?.selection;
-        }
+        let grant = self.wait_for_turn(kv, leases, place_ttl).await?;
         if leases.hold.is_fresh().await { Ok(grant) } else { Err(LockError::Lost) }
     }
 
@@ -301,7 +296,7 @@ impl Locking {
         let (slots_at, queue) = (queue.len(), Keys::prefix(queue));
         let claim =
             |is_held, lease: &Lease| Claim { is_held, value: self.value.clone() }.step(&key, lease.id());
-        let grant = |done: Transacted| Grant::of(key.clone(), done);
+        let grant = |done: Transacted| Grant::of(key.clone(), &done);
         let nobody = Compare::Version(queue.clone(), Relation::Equal, 0);
         let asked = kv.transact(self.granting(nobody, hold, claim(true, hold))).await?;
         if asked.unmet.is_none() {
@@ -348,23 +343,18 @@ impl Locking {
         }
     }
 
-    /// A transaction that takes the lock if a condition holds, and reads which steps are left open.
+    /// A transaction that takes the lock if `condition` holds.
     fn granting(&self, condition: Compare, lease: &Lease, claim: Step) -> Transaction {
-        let steps = Query::new(Keys::prefix(reserved("step", &self.name))).keys_only();
         let lease = lease.id();
         let guards = self.scopes.iter().map(|scope| Step::Guard { scope: scope.clone(), lease });
-        guards.fold(Transaction::new().when(condition).then(Step::get(steps)).then(claim), Transaction::then)
+        guards.fold(Transaction::new().when(condition).then(claim), Transaction::then)
     }
 
     async fn taken(self, kv: Kv, lease: Lease, grant: Grant) -> Result<Lock, LockError> {
-        let Grant { key, token, end, open } = grant;
+        let Grant { key, token, end } = grant;
         if !self.scopes.is_empty() {
             self.client.carry_in(token, self.scopes).await?;
         }
-        let steps = reserved("step", &self.name);
-        let left_open = open.items.iter();
-        let left_open = left_open.map(|item| String::from_utf8_lossy(&item.key[steps.len()..]).into_owned());
-        let left_open = left_open.collect();
         let (losses, lost) = watch::channel(false);
         let own = Watch::new(Keys::One(key.clone())).since(Revision(token.0 + 1));
         // The lease tells the holder, too, if this watch cannot be had.
@@ -382,12 +372,10 @@ impl Locking {
             watching,
             kv,
             client: self.client,
-            name: self.name,
             lease,
             key,
             token,
             end,
-            left_open,
         })
     }
 }
@@ -428,18 +416,11 @@ struct Grant {
     key: Bytes,
     token: Token,
     end: Offset,
-    /// The keys of the steps that are left open.
-    open: Selection,
 }
 
 impl Grant {
-    fn of(key: Bytes, done: Transacted) -> Self {
-        let open = match done.results.into_iter().next() {
-            Some(StepResult::Got(open)) => open,
-            // Not told: the holder asks for them.
-            _ => Selection { rest: Some(Keys::all()), ..Selection::default() },
-        };
-        Self { key, token: Token(done.revision.0), end: done.end, open }
+    fn of(key: Bytes, done: &Transacted) -> Self {
+        Self { key, token: Token(done.revision.0), end: done.end }
     }
 }
 
@@ -547,12 +528,10 @@ impl Turn<'_> {
 pub struct Lock {
     client: Client,
     kv: Kv,
-    name: String,
     lease: Lease,
     key: Bytes,
     token: Token,
     end: Offset,
-    left_open: Vec<String>,
     /// True if the lock's key was deleted. Somebody revoked the lease, or deleted the key.
     lost: watch::Receiver<bool>,
     watching: AbortHandle,
@@ -570,12 +549,6 @@ impl Lock {
     #[must_use]
     pub fn end(&self) -> Offset {
         self.end
-    }
-
-    /// The steps that earlier holders have begun and not finished: see [`Lock::begin`].
-    #[must_use]
-    pub fn left_open(&self) -> &[String] {
-        &self.left_open
     }
 
     /// The key-value view for writes to the lock's scope. Clones share a session.
@@ -608,34 +581,6 @@ impl Lock {
     pub fn transaction(&self) -> Transaction {
         let held = Compare::Modified(Keys::One(self.key.clone()), Relation::Equal, Revision(self.token.0));
         Transaction::new().when(held)
-    }
-
-    /// Records that a step has begun. If it is not finished when the next holder comes, that holder finds it in
-    /// [`Lock::left_open`].
-    ///
-    /// # Errors
-    ///
-    /// [`LockError::Lost`] if the lock is lost; the step is then not recorded.
-    pub async fn begin(&self, step: &str) -> Result<(), LockError> {
-        self.note(Step::put(self.step(step), "")).await
-    }
-
-    /// Records that a step is finished.
-    ///
-    /// # Errors
-    ///
-    /// As of [`Lock::begin`].
-    pub async fn done(&self, step: &str) -> Result<(), LockError> {
-        self.note(Step::delete(Keys::One(self.step(step)))).await
-    }
-
-    fn step(&self, step: &str) -> Bytes {
-        [&reserved("step", &self.name)[..], step.as_bytes()].concat().into()
-    }
-
-    async fn note(&self, step: Step) -> Result<(), LockError> {
-        let noted = self.kv.transact(self.transaction().then(step)).await?;
-        if noted.unmet.is_none() { Ok(()) } else { Err(LockError::Lost) }
     }
 
     /// Releases the lock for the next holder. From then on it counts as lost. To repeat that is harmless.

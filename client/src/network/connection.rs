@@ -31,21 +31,8 @@ use tokio::{
 
 #[cfg(feature = "carrier")]
 use crate::network::carrier::{Arrival, Carrier, Reading, Wire};
-use crate::{
-    core::{CALLS_IN_FLIGHT_MAX, WRITES_IN_FLIGHT_MAX},
-    network::{
-        address::{self, Address, Resolver},
-        credentials::{Credentials, LOOKED_EVERY, Set},
-        dev_dir,
-        tls::server_name,
-        transport::{self, Profile},
-        trouble::LinkError,
-    },
-    protocol::{
-        BrokerId, ClientHello, RequestId, Response, ServerHello, StreamKind,
-        frame::{self, Decoder, Frame, RawFrame, encode_client_hello},
-    },
-};
+use crate::{core::{CALLS_IN_FLIGHT_MAX, WRITES_IN_FLIGHT_MAX}, network::{credentials::{Credentials, LOOKED_EVERY, Set}, dev_dir, tls::server_name, trouble::LinkError}, protocol::{BrokerId, ClientHello, RequestId, Response, ServerHello, StreamKind, frame::{self, Decoder, Frame, RawFrame, encode_client_hello}}};
+use sequor_transport::{address::{self, Address, Resolver}, transport::{self, Profile}};
 
 /// How much is taken from a stream at once. Bytes.
 const CHUNK_BYTES: usize = 1 << 20;

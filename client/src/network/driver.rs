@@ -22,28 +22,8 @@ use tokio::{
     time::{Instant, Sleep, sleep_until, timeout},
 };
 
-use crate::{
-    config::Config,
-    core::{self, Call, Event, Failure, OpenFailure, ProducerKey, Session, SubscriptionKey, Time, Transmit},
-    error::{CallError, OpenError},
-    health::Health,
-    locks::stopwatch::Stopwatch,
-    network::{
-        command::{Command, Delivered, Follower, Identity, Opened, Released, Reply, Told},
-        connection::{ConnectionEvent, Dial, FRAMES_MAX, Follow, Lines, Network},
-        transport::IDLE_TIMEOUT,
-        trouble::LinkError,
-    },
-    protocol::{
-        self, BrokerId, ClientHello, Context, Request, RequestId, Response, StreamKind, VERSION,
-        frame::encode_request,
-    },
-    records::{
-        pipeline::{Limits, Pipeline},
-        receipt::Receipt,
-    },
-    stats::Stats,
-};
+use crate::{config::Config, core::{self, Call, Event, Failure, OpenFailure, ProducerKey, Session, SubscriptionKey, Time, Transmit}, error::{CallError, OpenError}, health::Health, locks::stopwatch::Stopwatch, network::{command::{Command, Delivered, Follower, Identity, Opened, Released, Reply, Told}, connection::{ConnectionEvent, Dial, FRAMES_MAX, Follow, Lines, Network}, trouble::LinkError}, protocol::{self, BrokerId, ClientHello, Context, Request, RequestId, Response, StreamKind, VERSION, frame::encode_request}, records::{pipeline::{Limits, Pipeline}, receipt::Receipt}, stats::Stats};
+use sequor_transport::transport::IDLE_TIMEOUT;
 
 /// ConnectionEvent that wait for the driver. At the limit connections are not read. Count.
 const NEWS_MAX: usize = 4096;

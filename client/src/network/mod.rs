@@ -8,18 +8,13 @@
 //! | `close.rs`, `flaw.rs`, `trouble.rs` | why there is no connection |
 //! | `carrier.rs` | another way than QUIC, into a cluster in virtual time |
 
-pub mod address;
 #[cfg(feature = "carrier")]
 #[doc(hidden)]
 pub mod carrier;
-pub mod close;
 pub(crate) mod command;
 pub(crate) mod connection;
 pub(crate) mod credentials;
-pub mod crypto;
 pub(crate) mod dev_dir;
 pub(crate) mod driver;
-pub mod flaw;
 pub(crate) mod tls;
-pub mod transport;
 pub(crate) mod trouble;

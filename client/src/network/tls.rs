@@ -18,11 +18,8 @@ use rustls::{
 };
 use thiserror::Error;
 
-use crate::{
-    config::TlsFiles,
-    network::crypto,
-    protocol::{ALPN_CLIENT, BrokerId},
-};
+use crate::{config::TlsFiles, protocol::{ALPN_CLIENT, BrokerId}};
+use sequor_transport::crypto;
 
 /// Why a client cannot begin to speak TLS.
 #[derive(Debug, Error)]

@@ -25,10 +25,8 @@ use std::{
 use quinn::{ConnectionError, ReadError, WriteError};
 use thiserror::Error;
 
-use crate::{
-    network::{address::NotAnAddress, close::Close, flaw::Flaw},
-    protocol::{BrokerId, ClusterId, Refusal, frame::FrameError},
-};
+use sequor_transport::{address::NotAnAddress, close::Close, flaw::Flaw};
+use crate::protocol::{BrokerId, ClusterId, Refusal, frame::FrameError};
 
 /// Alerts of TLS, as RFC 8446 numbers them.
 mod alert {

@@ -21,44 +21,11 @@
 //!
 //! A gateway keeps nothing. There can be any number of them, and any of them can die at any moment.
 
-mod about;
-mod answer;
-mod append;
-mod author;
-mod callers;
-mod chunk;
-mod creation;
-mod cursor;
-mod door;
-mod duty;
 mod etcd;
-mod expiry;
-mod feed;
-mod group;
-mod json;
-mod keys;
-mod known;
 mod log;
-mod name;
-mod news;
-mod offset;
 mod page;
-mod parts;
-mod producer;
-mod reading;
-mod refusal;
-mod removal;
-mod restored;
-mod rights;
-mod routes;
 mod server;
-mod site;
-mod sse;
 mod streams;
-mod subscriptions;
-mod transaction;
-mod watch_limit;
-mod writer;
 
 use std::{net::SocketAddr, path::PathBuf, process::ExitCode, sync::Arc, time::Duration};
 
@@ -72,22 +39,11 @@ use tokio::runtime;
 use tracing_subscriber::filter::LevelFilter;
 use xxhash_rust::xxh3::xxh3_64;
 
-use sequor_cli::{
-    command_line::{
-        cli,
-        global::{Global, duration},
-        setting::unless_empty,
-    },
-    exit::{Context as _, Exit, Failure, cannot},
-    interruption::Interruptions,
-    remote,
-    terminal::output,
-};
+use sequor_cli_common::{parse, global::{Global, duration}, setting::unless_empty, exit::{Context as _, Exit, Failure, cannot}, interruption::Interruptions, remote, terminal::output};
 
-use crate::{
-    callers::Callers, door::Door, page::Pages, routes::Gateway, site::Site, streams::Streams,
-    watch_limit::WATCHES_MAX, writer::Writers,
-};
+use server::{callers::Callers, door::Door, site::Site, watch_limit::WATCHES_MAX};
+use crate::{page::Pages, streams::Streams};
+use streams::{routes::Gateway, write::writer::Writers};
 
 /// How long an append waits for a leader, before its sender hears that nobody knows. The official clients wait 30 s.
 const PATIENCE: Duration = Duration::from_secs(20);
@@ -168,12 +124,12 @@ fn host(address: SocketAddr) -> String {
 
 /// Does what the command line asks for. All that the program does.
 pub fn main() -> ExitCode {
-    let cli: Cli = match cli::read() {
+    let cli: Cli = match parse::read() {
         Ok(cli) => cli,
         Err(exit) => return exit,
     };
     let global = cli.global.clone();
-    sequor_cli::program("sequor gateway", &global, Some(LevelFilter::WARN), || {
+    sequor_cli_common::program::program("sequor gateway", &global, Some(LevelFilter::WARN), || {
         let runtime = runtime::Builder::new_multi_thread().enable_all().build();
         let runtime = runtime.map_err(cannot("start the runtime"))?;
         let done = runtime.block_on(run(cli));
@@ -222,8 +178,8 @@ async fn run(cli: Cli) -> Result<(), Failure> {
     let (streams, writers) =
         (Streams::new(client.clone(), history, cli.max_watches, None), Writers::default());
     let serves_others = open.is_some() || cli.bearer_tokens.is_some();
-    tokio::spawn(subscriptions::drive(streams.clone(), writers.clone(), serves_others));
-    tokio::spawn(expiry::clean(streams.clone()));
+    tokio::spawn(streams::subscriptions::drive(streams.clone(), writers.clone(), serves_others));
+    tokio::spawn(streams::lifecycle::expiry::clean(streams.clone()));
     let (long_poll, is_secure, room) = (cli.long_poll, tls.is_some(), streams::room(false));
     let callers = Arc::new(Callers::new(config, streams.clone()));
     let url = cli.advertise.unwrap_or_else(|| format!("{scheme}://{}", host(last)));
@@ -243,7 +199,7 @@ async fn connect(config: &Config) -> Result<(Client, u64), Failure> {
     let client = Client::connect(config).await?;
     // Any broker knows it, and tells everybody.
     let Lineage(history) = client.read(ListMembers, Reads::Stale).await?.genesis.lineage;
-    Ok((client, xxh3_64(&history) % offset::END))
+    Ok((client, xxh3_64(&history) % streams::offset::END))
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@ use std::{
 };
 
 use rustix::process::{Pid, Signal, kill_process};
-use sequor_cli::local::ports::free_addresses;
+use sequor_cli_common::ports::free_addresses;
 
 /// Runs `sequor dev` in a folder, with a gateway at this address.
 pub(crate) fn dev(here: &Path, gateway: SocketAddr, args: &[&str]) -> Output {

@@ -7,7 +7,7 @@ use std::{
     process::{Child, Command, Output, Stdio},
 };
 
-use sequor_cli::local::ports::free_addresses;
+use sequor_cli_common::ports::free_addresses;
 use serde_json::Value;
 
 /// It is killed when it is dropped.

@@ -6,7 +6,7 @@ use axum::http::{Request, request::Builder};
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use sequor_broker::testing::Cluster;
-use sequor_cli::local::ports::free_addresses;
+use sequor_cli_common::ports::free_addresses;
 use sequor_client::{Client, Record};
 use serde_json::Value;
 use tokio::time::timeout;

@@ -15,7 +15,7 @@ use std::{
 
 use axum::http::Request;
 use sequor_broker::testing::Cluster;
-use sequor_cli::local::ports::free_addresses;
+use sequor_cli_common::ports::free_addresses;
 use tokio::{net::TcpStream, task::JoinHandle, time::sleep};
 
 use crate::{

@@ -146,7 +146,7 @@ async fn live(cluster: SimulatedCluster) {
         sleep(HOUR).await;
         laptop.thaw();
         assert_eq!(lock.lease().left(), Duration::ZERO, "week {week}");
-        lock.begin("late").await.expect_err("the lock is lost");
+        assert!(lock.kv().transact(lock.transaction()).await.unwrap().unmet.is_some(), "the lock is lost");
         member.commit([Record::new("late")]).await.expect_err("the group is lost");
         drop((lock, member));
         count(&on_laptop).await;

@@ -6,22 +6,10 @@ use clap::ValueHint;
 use sequor_client::Client;
 use sequor_jobs::{Migration, Migrator, Script};
 
-use sequor_cli::{
-    command_line::global::Global,
-    exit::{Exit, Failure},
-    remote,
-    terminal::output,
-};
+use sequor_cli_common::{global::Global, exit::{Exit, Failure}, remote, terminal::output};
 
-use crate::{
-    known,
-    options::{Where, Which, script_name},
-    publish::{Difference, of_folder},
-    scripts::{self, Wishes},
-    target_database::History,
-    turn::{connected, lead},
-    up::place_of,
-};
+use crate::{known, options::{Where, Which, script_name}, publish::{Difference, of_folder}, scripts::{self, Wishes}, target_database::History, turn::lead, up::place_of};
+use sequor_cli_common::remote::connected;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\

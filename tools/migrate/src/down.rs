@@ -6,22 +6,10 @@ use std::time::Duration;
 use sequor_client::Client;
 use sequor_jobs::{Identity, Migration, MigrationEvent, Migrator};
 
-use sequor_cli::{
-    command_line::global::lifetime,
-    exit::{Context as _, Exit, Failure},
-    remote,
-    terminal::output,
-};
+use sequor_cli_common::{global::lifetime, exit::{Context as _, Exit, Failure}, remote, terminal::output};
 
-use crate::{
-    database::Address,
-    known,
-    options::{Where, Which, script_name},
-    scripts::Wishes,
-    telling::say,
-    turn::{lead, patiently},
-    up::{place_of, unpublished},
-};
+use crate::{database::Address, known, options::{Where, Which, script_name}, scripts::Wishes, turn::lead, up::{place_of, unpublished}};
+use sequor_cli_common::{program::print_progress, slow::patiently};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -123,7 +111,7 @@ async fn tell_if_needed(migrator: &Migrator, migration: &Migration) -> Result<()
     let Some(least) = Wishes::of(&migration.script.up).least else { return Ok(()) };
     let others = migrator.begun_in(migration).await?;
     if !others.is_empty() {
-        say(&format!(
+        print_progress(&format!(
             "versions below {least} still cannot start: {} is done in {}. Take it back there, too. Or, if that \
              database is gone, say so under the same --name: `sequor migrate forget {}`",
             migration.script.name,

@@ -7,16 +7,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use sequor_jobs::{Identity, Migration, Migrator, MigratorError, Run};
 
-use sequor_cli::exit::{Exit, Failure};
+use sequor_cli_common::exit::{Exit, Failure};
 
-use crate::{
-    database::Address,
-    options::Where,
-    scripts::Wishes,
-    target_database::{State, Target},
-    telling::say,
-    turn::patiently,
-};
+use crate::{database::Address, options::Where, scripts::Wishes, target_database::{State, Target}};
+use sequor_cli_common::{program::print_progress, slow::patiently};
 
 /// What a database has said of itself.
 #[derive(Debug)]
@@ -106,7 +100,7 @@ impl Where {
         if known.iter().all(|(known, _)| known.id != identity.id) {
             let same = known.iter().filter(|(known, _)| known.address == identity.address);
             if let Some((before, _)) = same.max_by_key(|(_, token)| *token) {
-                say(&format!(
+                print_progress(&format!(
                     "{} is another database than the one that had this address before. The log keeps what was done \
                      there. If that one is gone, say so under the same --name: `sequor migrate forget {}`",
                     identity.address,

@@ -11,13 +11,11 @@
 //! | `turn.rs` | how a command waits until it is the runner, and says what takes long |
 //! | `options.rs`, `telling.rs` | what commands are told, and what they tell |
 //! | `publish.rs`, `up.rs`, `down.rs`, `adopt.rs`, `status.rs` | the commands |
-//! | `capture/` | `sequor capture`, the other program that needs a driver |
 //!
 //! Order and scripts are in the log (`sequor_jobs::Migrator`), and so is the lock: a pooler cannot break it, and a
 //! runner that dies leaves nothing to be cleaned up. What was done is in the database, in the transaction that did it.
 
 mod adopt;
-pub mod capture;
 mod database;
 mod down;
 mod known;
@@ -36,13 +34,9 @@ use std::process::ExitCode;
 use clap::{Parser, Subcommand};
 use tracing_subscriber::filter::LevelFilter;
 
-use sequor_cli::{
-    block_on,
-    command_line::{cli, global::Global},
-    exit::Failure,
-};
+use sequor_cli_common::{program::block_on, parse, global::Global, exit::Failure};
 
-use crate::turn::connected;
+use sequor_cli_common::remote::connected;
 
 const EXAMPLES: &str = "\
 Publish the scripts when they are merged, and run them when you deploy, from as many machines at once as you like. One runner \
@@ -88,11 +82,11 @@ enum Command {
 
 /// Does what the command line asks for. All that the program does.
 pub fn main() -> ExitCode {
-    let Cli { global, command } = match cli::read() {
+    let Cli { global, command } = match parse::read() {
         Ok(cli) => cli,
         Err(exit) => return exit,
     };
-    sequor_cli::program("sequor migrate", &global, Some(LevelFilter::WARN), || {
+    sequor_cli_common::program::program("sequor migrate", &global, Some(LevelFilter::WARN), || {
         block_on(run(command, &global))
     })
 }

@@ -3,7 +3,7 @@
 use std::{convert::Infallible, ffi::OsStr, time::Duration};
 
 use clap::{builder::TypedValueParser, error::ErrorKind};
-use sequor_cli::command_line::{global::lifetime, setting::unless_empty};
+use sequor_cli_common::{global::lifetime, setting::unless_empty};
 
 use crate::{
     database::{Address, DatabaseError},

@@ -13,19 +13,10 @@ use clap::ValueHint;
 use sequor_client::KvError;
 use sequor_jobs::{Identity, Migration, Migrator, MigratorError, Run, Script};
 
-use sequor_cli::{
-    command_line::global::Global,
-    exit::{Exit, Failure, Verdict},
-    terminal::output,
-};
+use sequor_cli_common::{global::Global, exit::{Exit, Failure, Verdict}, terminal::output};
 
-use crate::{
-    known,
-    options::Which,
-    scripts,
-    telling::say,
-    turn::{connected, lead},
-};
+use crate::{known, options::Which, scripts, turn::lead};
+use sequor_cli_common::{program::print_progress, remote::connected};
 
 /// How long others wait if this command dies while it is the runner.
 const TTL: Duration = Duration::from_secs(10);
@@ -164,7 +155,7 @@ impl<'a> Difference<'a> {
         // They go first: whoever is killed here leaves no script under two names.
         if let Some(run) = run.filter(|_| !self.gone.is_empty()) {
             for name in run.withdraw(&self.gone).await.map_err(told)? {
-                say(&format!(
+                print_progress(&format!(
                     "{name} is withdrawn and will not run: it is done nowhere, and this folder has no file for it. If \
                      it is missing by mistake, publish a folder that has it"
                 ));
@@ -176,7 +167,7 @@ impl<'a> Difference<'a> {
         let scripts: Vec<_> = self.changed.iter().chain(&self.new).copied().cloned().collect();
         let added = migrator.publish(&scripts).await.map_err(told)?;
         for Script { name, .. } in &self.changed {
-            say(&format!("{name} has changed: the text of this folder replaces the one that was published"));
+            print_progress(&format!("{name} has changed: the text of this folder replaces the one that was published"));
         }
         Ok(added)
     }

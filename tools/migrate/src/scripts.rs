@@ -15,7 +15,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use sequor_cli::exit::{Exit, Failure};
+use sequor_cli_common::exit::{Exit, Failure};
 use sequor_jobs::Script;
 use unicode_normalization::UnicodeNormalization as _;
 

@@ -1,16 +1,6 @@
 //! `sequor migrate status` and `why`: what is done where, and how it came to that.
 
-use sequor_cli::{
-    command_line::global::{Global, Shape},
-    exit::Failure,
-    remote,
-    terminal::{
-        output::Output,
-        table::{Table, Tone},
-        visible::visible,
-        words::moment,
-    },
-};
+use sequor_cli_common::{global::{Global, Shape}, exit::Failure, remote, terminal::{output::Output, table::{Table, Tone}, visible::visible, words::moment}};
 use sequor_jobs::Migrator;
 use serde::Serialize;
 

@@ -1,18 +1,8 @@
 //! What people are told while a command works.
 
-use std::sync::OnceLock;
-
-use sequor_cli::terminal::{output, visible::visible};
+use sequor_cli_common::terminal::visible::visible;
 use sequor_client::steps::Noted;
 use sequor_jobs::MigrationEvent;
-
-/// Who speaks, if that is not `sequor migrate`.
-pub(crate) static PROGRAM: OnceLock<&str> = OnceLock::new();
-
-/// A line for people who wait.
-pub(crate) fn say(text: &str) {
-    output::say(PROGRAM.get().unwrap_or(&"sequor migrate"), text);
-}
 
 /// An event, as people read it.
 pub(crate) fn line(noted: &Noted<MigrationEvent>) -> String {

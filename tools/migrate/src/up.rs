@@ -14,24 +14,10 @@ use sequor_client::{Client, LockError};
 use sequor_jobs::{Identity, Migration, MigrationEvent, Migrator, MigratorError, Run, Script};
 use tokio::time::sleep;
 
-use sequor_cli::{
-    command_line::global::Global,
-    exit::{Context as _, Exit, Failure},
-    interruption::Interruptions,
-    terminal::output,
-};
+use sequor_cli_common::{global::Global, exit::{Context as _, Exit, Failure}, interruption::Interruptions, terminal::output};
 
-use crate::{
-    database::{Address, DatabaseError},
-    known::Seen,
-    options::{Where, Which, script_name},
-    publish::{Difference, LogError, has_other_way_back, of_folder},
-    scripts,
-    scripts::Wishes,
-    target_database::{History, Target, TargetError},
-    telling::say,
-    turn::{LOOK, connected, is_outage, lead, patiently},
-};
+use crate::{database::{Address, DatabaseError}, known::Seen, options::{Where, Which, script_name}, publish::{Difference, LogError, has_other_way_back, of_folder}, scripts::{self, Wishes}, target_database::{History, Target, TargetError}, turn::{LOOK, is_outage, lead}};
+use sequor_cli_common::{program::print_progress, remote::connected, slow::patiently};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -165,7 +151,7 @@ impl<'a> Up<'a> {
         let before = self.migrator.migrations().await?;
         let differs = |script: &&Script| script.down.is_some() && has_other_way_back(&before, script);
         for Script { name, .. } in self.folder.unwrap_or_default().iter().filter(differs) {
-            say(&format!(
+            print_progress(&format!(
                 "the down script of {name} in this folder is not the published one, which stays. If it is newer, \
                  `sequor migrate publish` replaces that"
             ));
@@ -181,7 +167,7 @@ impl<'a> Up<'a> {
                     is_done = true;
                 }
                 Turn::Lost => {
-                    say("has lost its turn while no script ran, and waits for the next one");
+                    print_progress("has lost its turn while no script ran, and waits for the next one");
                     self.open = None;
                 }
             }
@@ -342,7 +328,7 @@ impl<'a> Up<'a> {
             let Some(&(version, _)) = versions.first() else { return Ok(()) };
             let old: usize = versions.iter().map(|(_, count)| count).sum();
             if told_of.replace((version, old)) != Some((version, old)) {
-                say(&format!(
+                print_progress(&format!(
                     "{script} waits until no version below {least} runs: there are {old}, the oldest is {version}"
                 ));
             }
@@ -374,7 +360,7 @@ impl<'a> Up<'a> {
         let connecting = patiently(&database.address, self.connect(run, address, seen));
         let mut target = connecting.await.context(|| place.clone())?;
         if let Some(count) = target.steps(&migration.script) {
-            say(&format!("{script} is done in {count} steps: MariaDB keeps each, also if a later one fails"));
+            print_progress(&format!("{script} is done in {count} steps: MariaDB keeps each, also if a later one fails"));
         }
         let begun = Instant::now();
         let applied = tokio::select! {

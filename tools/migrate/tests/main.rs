@@ -4,33 +4,15 @@
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
-mod capture;
+#[path = "../../tests/cluster/wait.rs"]
+mod cluster;
 #[path = "../../tests/databases.rs"]
 mod databases;
 mod identity;
 mod mariadb;
-mod tls;
+#[path = "../../tests/postgres_tls.rs"]
+mod postgres_tls;
 mod waits;
-
-/// What `databases.rs` asks of the tests around it.
-mod cluster {
-    use std::{
-        thread::sleep,
-        time::{Duration, Instant},
-    };
-
-    /// Waits until `condition` gives something.
-    pub(crate) fn wait_for<T>(what: &str, mut condition: impl FnMut() -> Option<T>) -> T {
-        let start = Instant::now();
-        loop {
-            if let Some(found) = condition() {
-                return found;
-            }
-            assert!(start.elapsed() < Duration::from_secs(60), "waited in vain for: {what}");
-            sleep(Duration::from_millis(20));
-        }
-    }
-}
 
 use std::{
     fs,
@@ -856,5 +838,16 @@ fn what_an_old_version_needs_goes_when_the_last_one_has_ended() {
     });
     assert!(refused.contains("version 41 is too old"), "{refused}");
     place.runtime.block_on(older.stop()).unwrap();
+    place.end();
+}
+
+#[test]
+fn server_certificate_is_verified_as_the_url_demands() {
+    let place = Place::new(&[FIRST]);
+    postgres_tls::assert_tls_modes_are_enforced(|url, _| {
+        let mut up = place.up(&place.names()[0]);
+        up.env("PGPASSWORD", "secret").args(["--name", "tls", "--ignore-history", "--database", url]);
+        up.output().unwrap()
+    });
     place.end();
 }

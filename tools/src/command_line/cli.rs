@@ -8,46 +8,17 @@
 //! 3. the context file or the broker's configuration file
 //! 4. the default that the help shows
 
-use std::{
-    env,
-    io::{self, Write as _},
-    process::ExitCode,
-};
+use std::{env, process::ExitCode};
 
 use clap::{
     CommandFactory as _, Parser, Subcommand,
     error::{ContextKind, ContextValue, ErrorKind},
 };
+use sequor_cli_common::parse;
 use tracing_subscriber::filter::LevelFilter;
 
-use crate::{
-    command_line::{companion::CompanionArgs, completions::CompletionsArgs, global::Global, man::ManArgs},
-    consumer::ConsumerArgs,
-    cron::CronArgs,
-    databases,
-    exit::Exit,
-    gateway,
-    ids::IdsArgs,
-    instance::InstanceArgs,
-    job::{JobArgs, once::OnceArgs},
-    kv::KvArgs,
-    local::{bench::BenchArgs, dev::DevArgs, quickstart::QuickstartArgs},
-    locks::{
-        guard::GuardArgs,
-        lease::LeaseArgs,
-        lock::{ElectArgs, LockArgs},
-        reboot_lock::RebootLockArgs,
-    },
-    operation::{
-        access::AccessArgs, backup::BackupArgs, certs::CertsArgs, check::CheckArgs, member::MemberArgs,
-        restore::RestoreArgs, serve::ServeArgs, status::StatusArgs, wal::WalArgs,
-    },
-    records::{append::AppendArgs, producer::ProducerArgs, tail::TailArgs, trim::TrimArgs},
-    rotate::RotateArgs,
-    supervisor::WatchdogArgs,
-    terminal::{outlet, stderr},
-    top::TopArgs,
-};
+use crate::{command_line::{companion::CompanionArgs, completions::CompletionsArgs, man::ManArgs}, consumer::ConsumerArgs, cron::CronArgs, databases, gateway, ids::IdsArgs, instance::InstanceArgs, job::{JobArgs, once::OnceArgs}, kv::KvArgs, local::{bench::BenchArgs, dev::DevArgs, quickstart::QuickstartArgs}, locks::{guard::GuardArgs, lease::LeaseArgs, lock::{ElectArgs, LockArgs}, reboot_lock::RebootLockArgs}, operation::{access::AccessArgs, backup::BackupArgs, certs::CertsArgs, check::CheckArgs, member::MemberArgs, restore::RestoreArgs, serve::ServeArgs, status::StatusArgs, wal::WalArgs}, records::{append::AppendArgs, producer::ProducerArgs, tail::TailArgs, trim::TrimArgs}, rotate::RotateArgs, supervisor::WatchdogArgs, top::TopArgs};
+use sequor_cli_common::global::Global;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -93,31 +64,13 @@ impl Cli {
 }
 
 /// The commands as the help of `sequor` shows them. Those that no group names come last.
-const GROUPS: [(&str, &[&str]); 5] = [
-    ("Try it", &["quickstart", "dev"]),
-    (
-        "Work, once",
-        &[
-            "once",
-            "cron",
-            "run",
-            "lock",
-            "reboot-lock",
-            "elect",
-            "migrate",
-            "capture",
-            "rotate",
-            "instance",
-            "consumer",
-            "ids",
-        ],
-    ),
-    ("Data", &["append", "tail", "kv", "gateway", "producer", "trim", "lease", "guard"]),
-    (
-        "Run a cluster",
-        &["certs", "access", "serve", "member", "status", "top", "check", "backup", "restore", "wal"],
-    ),
-    ("More", &[]),
+const GROUPS: [(&str, &[&str]); 6] = [
+    ("Getting started", &["quickstart", "dev"]),
+    ("Log", &["append", "tail", "producer", "consumer", "kv", "trim", "capture", "gateway"]),
+    ("Coordination", &["ids", "lock", "elect", "lease", "guard", "reboot-lock"]),
+    ("Jobs", &["once", "run", "cron", "migrate", "instance", "rotate"]),
+    ("Operations", &["certs", "access", "serve", "member", "status", "top", "check", "backup", "restore", "wal"]),
+    ("Other", &[]),
 ];
 
 /// The help of `sequor` itself, which has many commands: clap can only list them all in one piece.
@@ -125,10 +78,6 @@ fn grouped(command: clap::Command) -> clap::Command {
     let is_named = |name: &str| GROUPS.iter().any(|(_, names)| names.contains(&name));
     let (all, mut text) = (command.clone(), String::new());
     let shown = || all.get_subcommands().filter(|command| !command.is_hide_set());
-    // A program beside it has few, and some of them are called like these.
-    if command.get_name() != "sequor" {
-        return command;
-    }
     for (heading, names) in GROUPS {
         let line = |command: &clap::Command| {
             format!(
@@ -160,53 +109,19 @@ sequor dev          a cluster to develop against, in this directory
 sequor --help       all commands
 ";
 
-/// Reads the command line and the environment.
-///
-/// # Errors
-/// The exit code, after this function has printed the help, the version or the usage error.
-pub fn read<C: Parser>() -> Result<C, ExitCode> {
-    let read = |mut command: clap::Command| {
-        let mut matches = command.try_get_matches_from_mut(env::args_os())?;
-        C::from_arg_matches_mut(&mut matches).map_err(|error| error.format(&mut command))
-    };
-    let read = match read(C::command()) {
-        // The groups cost a tenth of a short command's time. So only those pay who see them.
-        Err(said) if is_help(&said) => read(grouped(C::command())),
-        read => read,
-    };
-    read.map_err(|said| say(&said))
+/// Parses the command line of `sequor`, with grouped help and hints for usage errors.
+pub(crate) fn read() -> Result<Cli, ExitCode> {
+    parse::read_with(grouped, usage)
 }
 
-fn is_help(said: &clap::Error) -> bool {
-    matches!(said.kind(), ErrorKind::DisplayHelp | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand)
-}
-
-/// Prints the help or the version to stdout, or a usage error to stderr. Returns the exit code.
-fn say(said: &clap::Error) -> ExitCode {
-    let code = match said.use_stderr() {
-        true => {
-            stderr::write(usage(said));
-            Exit::Usage.into()
-        }
-        false => match said.print().and_then(|()| io::stdout().flush()) {
-            Ok(()) => Exit::Ok.into(),
-            Err(error) => outlet::failed(error).report("sequor"),
-        },
-    };
-    outlet::finish_stderr();
-    code
-}
-
-/// What a user is told who has typed something wrong, or nothing.
-fn usage(said: &clap::Error) -> String {
-    if said.kind() == ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand && env::args_os().len() == 1 {
+/// The text for a usage error, or for `sequor` without arguments.
+fn usage(error: &clap::Error) -> String {
+    if error.kind() == ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand && env::args_os().len() == 1 {
         return FIRST_STEPS.to_owned();
     }
-    let has_colours = stderr::is_screen() && env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
-    let text = if has_colours { said.render().ansi().to_string() } else { said.render().to_string() };
-    match said.get(ContextKind::InvalidSubcommand) {
-        Some(ContextValue::String(name)) => text + &elsewhere(name),
-        _ => text,
+    match error.get(ContextKind::InvalidSubcommand) {
+        Some(ContextValue::String(name)) => parse::render(error) + &elsewhere(name),
+        _ => parse::render(error),
     }
 }
 

@@ -3,12 +3,7 @@
 
 use std::{env, ffi::OsString, os::unix::process::CommandExt as _, path::PathBuf, process::Command};
 
-use crate::{
-    command_line::global::Global,
-    context,
-    exit::{Context as _, Failure},
-    terminal::logging,
-};
+use sequor_cli_common::{global::Global, context, exit::{Context as _, Failure}, terminal::logging};
 
 /// A program beside this one.
 #[derive(Clone, Copy, Debug)]

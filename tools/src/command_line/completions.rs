@@ -5,7 +5,7 @@
 use clap::{Command, ValueEnum};
 use clap_complete::aot;
 
-use crate::{exit::Failure, terminal::output};
+use sequor_cli_common::{exit::Failure, terminal::output};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\

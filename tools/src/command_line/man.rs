@@ -14,10 +14,7 @@ use clap_mangen::{
     roff::{Roff, roman},
 };
 
-use crate::{
-    exit::{Context as _, Failure},
-    terminal::{output, shell, visible::visible_path, words::plain_count},
-};
+use sequor_cli_common::{exit::{Context as _, Failure}, terminal::{output, shell, visible::visible_path, words::plain_count}};
 
 /// Manual section 1: commands that users run.
 const SECTION: &str = "1";

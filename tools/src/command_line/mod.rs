@@ -3,8 +3,6 @@
 pub mod cli;
 pub(crate) mod companion;
 pub(crate) mod completions;
-pub mod global;
 pub(crate) mod man;
 pub(crate) mod moment;
 pub(crate) mod scope;
-pub mod setting;

@@ -5,7 +5,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 use sequor_client::{CallError, Client, protocol::Offset};
 
-use crate::command_line::global::duration;
+use sequor_cli_common::global::duration;
 
 /// A moment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

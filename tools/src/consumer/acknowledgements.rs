@@ -15,7 +15,8 @@ use tokio::{
 use sequor_client::{Record, protocol::Offset};
 
 use super::fault::Fault;
-use crate::records::{content::Given, pieces::wall_clock_ms};
+use sequor_cli_common::content::Given;
+use crate::records::pieces::wall_clock_ms;
 
 /// Maximum number of lines that are committed together. Count.
 const LINES_MAX: usize = 1000;

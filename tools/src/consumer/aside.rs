@@ -5,18 +5,7 @@ use serde::Serialize;
 use sequor_client::{Client, Group, SetAside, protocol::Offset};
 
 use super::lag::known;
-use crate::{
-    command_line::global::{Shape, number},
-    exit::{Exit, Failure},
-    records::tail::Printed,
-    terminal::{
-        output::Output,
-        table::{Table, Tone},
-        visible::visible,
-        waiting::say,
-        words::{count, moment},
-    },
-};
+use sequor_cli_common::{global::{Shape, number}, exit::{Exit, Failure}, content::Printed, terminal::{output::Output, table::{Table, Tone}, visible::visible, waiting::say, words::{count, moment}}};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\

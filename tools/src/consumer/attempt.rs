@@ -17,11 +17,8 @@ use super::{
     fault::Fault,
     way::{Mode, Way, stopped},
 };
-use crate::{
-    exit::{Exit, Failure, cannot},
-    records::tail::Printed,
-    supervisor::{self, Command, End, LAST_WORDS, Place, Stop, Supervisor},
-};
+use sequor_cli_common::{exit::{Exit, Failure, cannot}, content::Printed};
+use crate::supervisor::{self, Command, End, LAST_WORDS, Place, Stop, Supervisor};
 
 /// Maximum size of records that wait for a command that does not read. Bytes.
 const UNWRITTEN_BYTES_MAX: usize = 1 << 20;

@@ -7,10 +7,8 @@ use thiserror::Error;
 
 use sequor_client::{ConsumerError, protocol::Offset};
 
-use crate::{
-    supervisor::by_signal,
-    terminal::{shell, visible::visible},
-};
+use crate::supervisor::by_signal;
+use sequor_cli_common::terminal::{shell, visible::visible};
 
 /// See the file's header.
 #[derive(Debug, Error)]

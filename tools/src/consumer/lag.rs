@@ -8,16 +8,7 @@ use tokio::time::timeout;
 
 use sequor_client::{Client, ConsumerError, Group, Lag, TailRecord, protocol::Offset};
 
-use crate::{
-    command_line::global::Shape,
-    exit::{Exit, Failure},
-    terminal::{
-        output::{self, Output},
-        table::{Table, Tone},
-        visible::visible,
-        words::{self, plain_count as count},
-    },
-};
+use sequor_cli_common::{global::Shape, exit::{Exit, Failure}, terminal::{output::{self, Output}, table::{Table, Tone}, visible::visible, words::{self, plain_count as count}}};
 
 /// How long to read the log for what the brokers do not know.
 const LOOK: Duration = Duration::from_secs(3);

@@ -16,17 +16,7 @@ use super::{
     sharing::share,
     way::{Way, stopped},
 };
-use crate::{
-    command_line::global::Global,
-    exit::{Exit, Failure},
-    interruption::Interruptions,
-    terminal::{
-        shell,
-        visible::visible,
-        waiting::say,
-        words::{count, plain_count},
-    },
-};
+use sequor_cli_common::{global::Global, exit::{Exit, Failure}, interruption::Interruptions, terminal::{shell, visible::visible, waiting::say, words::{count, plain_count}}};
 
 /// Pause before a member joins its group again.
 const PAUSE: Duration = Duration::from_secs(1);

@@ -20,7 +20,7 @@ use std::{ffi::OsString, num::NonZeroU32, sync::atomic::AtomicU64, time::Duratio
 use serde::de::IgnoredAny;
 
 use sequor_client::{
-    Client, ConsumerError, LockError,
+    Client, LockError,
     protocol::{Filter, Offset},
 };
 
@@ -32,21 +32,8 @@ use self::{
     way::{Mode, Prefetch, Way},
 };
 
-use crate::{
-    command_line::{
-        global::{Global, Shape, duration, lifetime, number},
-        moment::{Moment, moment},
-    },
-    exit::{Exit, Failure, Verdict},
-    interruption::Interruptions,
-    records::producer::not_forgotten,
-    remote,
-    terminal::{
-        shell,
-        visible::visible,
-        waiting::{self, Told, say},
-    },
-};
+use sequor_cli_common::{global::{Global, Shape, duration, lifetime, number}, exit::{Exit, Failure}, interruption::Interruptions, remote, terminal::{shell, visible::visible, waiting::{self, Told, say}}};
+use crate::{command_line::moment::{Moment, moment}, records::producer::not_forgotten};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -249,24 +236,6 @@ fn json(text: &str) -> Result<String, String> {
     checked.map_err(|error| format!("it has to be JSON, such as 1 or {{\"next\":1}}: {error}"))?;
     // Line feeds can only stand between its parts.
     Ok(text.replace(['\n', '\r'], " "))
-}
-
-impl Verdict for ConsumerError {
-    fn exit(&self) -> Exit {
-        match self {
-            Self::Superseded | Self::Changed | Self::OtherFilter(_) | Self::Divided(_) | Self::Taken(_) => {
-                Exit::Precondition
-            }
-            Self::TooMany => Exit::Usage,
-            Self::Lock(error) => error.exit(),
-            Self::Open(error) => error.exit(),
-            Self::Kv(error) => error.exit(),
-            Self::Call(error) => error.exit(),
-            Self::Tail(error) => error.exit(),
-            Self::Write(error) => error.exit(),
-            Self::TooLarge { .. } | Self::Record(_) | Self::Trimmed { .. } => Exit::Error,
-        }
-    }
 }
 
 pub(crate) async fn run(args: ConsumerArgs, global: &Global) -> Result<(), Failure> {

@@ -18,18 +18,8 @@ use super::{
     attempt::{Blame, Ended, Portion, attempt},
     way::Way,
 };
-use crate::{
-    command_line::global::Global,
-    exit::{Exit, Failure, causes},
-    interruption::Interruptions,
-    supervisor::{PASS_ON, Stop, Supervisor, lost},
-    terminal::{
-        shell,
-        visible::visible,
-        waiting::say,
-        words::{count, time},
-    },
-};
+use sequor_cli_common::{global::Global, exit::{Exit, Failure, causes}, interruption::Interruptions, terminal::{shell, visible::visible, waiting::say, words::{count, time}}};
+use crate::supervisor::{PASS_ON, Stop, Supervisor, lost};
 
 /// How long a member waits for the cluster to note that its command has failed.
 const REPORTED_WITHIN: Duration = Duration::from_secs(5);

@@ -10,11 +10,7 @@ use super::{
     processing::process,
     way::{Way, stopped},
 };
-use crate::{
-    command_line::global::Global,
-    exit::{Exit, Failure, Verdict as _},
-    interruption::Interruptions,
-};
+use sequor_cli_common::{global::Global, exit::{Exit, Failure, Verdict as _}, interruption::Interruptions};
 
 /// Processes the partitions that this member gets. If the command fails in one of them, the others end in peace.
 pub(super) async fn share(

@@ -4,10 +4,7 @@ use std::{sync::atomic::AtomicU64, time::Duration};
 
 use sequor_client::{ConsumerError, protocol::Offset};
 
-use crate::{
-    exit::{Exit, Failure},
-    terminal::shell,
-};
+use sequor_cli_common::{exit::{Exit, Failure}, terminal::shell};
 
 /// How a member processes records.
 #[derive(Debug)]

@@ -3,7 +3,7 @@
 
 use std::{fs, path::Path};
 
-use crate::exit::{Exit, Failure};
+use sequor_cli_common::exit::{Exit, Failure};
 
 /// See the file's header.
 #[derive(Debug)]

@@ -9,16 +9,9 @@ use tokio::time::sleep;
 
 use sequor_jobs::{Due, Outcome, Past, Schedules};
 
-use super::outcome::Ended;
-use crate::{
-    exit::{Exit, Failure},
-    supervisor::{Command, End, Place, Printed, Supervisor, lost},
-    terminal::{
-        output,
-        visible::visible,
-        words::{moment, time},
-    },
-};
+use sequor_cli_common::schedules::outcome::Ended;
+use sequor_cli_common::{exit::{Exit, Failure}, terminal::{output, visible::visible, words::{moment, time}}};
+use crate::supervisor::{Command, End, Place, Printed, Supervisor, lost};
 
 /// Pause after an error.
 pub(super) const PAUSE: Duration = Duration::from_secs(1);

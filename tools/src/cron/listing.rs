@@ -1,20 +1,11 @@
 //! `cron list` and `cron history`: how schedules do, and what became of their due times.
 
 use sequor_client::Client;
-use sequor_jobs::{Due, Pause, Refused, Schedule, Schedules};
+use sequor_jobs::{Pause, Schedule, Schedules};
 use serde::Serialize;
 
-use super::outcome::{Ended, no_room};
-use crate::{
-    command_line::global::Shape,
-    exit::Failure,
-    terminal::{
-        output::Output,
-        table::{Table, Tone},
-        visible::visible,
-        words::moment,
-    },
-};
+use sequor_cli_common::schedules::{outcome::Ended, pending::{Open, Waiting}};
+use sequor_cli_common::{global::Shape, exit::Failure, terminal::{output::Output, table::{Table, Tone}, visible::visible, words::moment}};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -61,68 +52,6 @@ struct Shown<'a> {
     /// How many commands have failed since.
     failures: usize,
 }
-
-/// A due time without an outcome, as JSON.
-#[derive(Debug, Serialize)]
-pub(crate) struct Open {
-    pub(crate) due_ms: i64,
-    pub(crate) state: String,
-}
-
-/// What is known of due times that have no outcome yet.
-pub(crate) struct Waiting {
-    open: Vec<Due>,
-    refusals: Vec<Refused>,
-    /// Whether some worker runs: one of them decides what is due.
-    pub(crate) is_served: bool,
-}
-
-impl Waiting {
-    pub(crate) async fn look(client: &Client) -> Result<Self, Failure> {
-        let schedules = Schedules::new(client);
-        let (open, refusals) = (schedules.open().await?, schedules.refusals().await?);
-        Ok(Self { open, refusals, is_served: is_served(client).await? })
-    }
-
-    /// The due times of a schedule that have no outcome yet, the oldest first, and why.
-    pub(crate) fn of(&self, name: &str) -> Vec<Open> {
-        let open = self.open.iter().filter(|due| due.name == name);
-        open.map(|due| Open { due_ms: due.due_ms, state: self.state(due) }).collect()
-    }
-
-    /// How the oldest of them stands, or why none will run.
-    pub(crate) fn now(&self, name: &str) -> Option<String> {
-        let first = self.of(name).into_iter().next().map(|first| first.state);
-        first.or_else(|| (!self.is_served).then(|| NOBODY.to_owned()))
-    }
-
-    fn state(&self, due: &Due) -> String {
-        let of_due = self.refusals.iter().filter(|it| it.name == due.name && it.due_ms == due.due_ms);
-        let workers = |is_full| -> Vec<_> {
-            of_due.clone().filter(|it| it.is_full == is_full).map(|it| it.worker.clone()).collect()
-        };
-        let (full, refused) = (workers(true), workers(false));
-        match &due.worker {
-            Some(worker) => format!("runs on {worker}"),
-            None if !self.is_served => NOBODY.to_owned(),
-            None if !full.is_empty() => format!("waits: {}", no_room(&full)),
-            None if refused.is_empty() => {
-                let is_earlier = |other: &Due| other.name == due.name && other.due_ms < due.due_ms;
-                let waits_for = if self.open.iter().any(is_earlier) { "the one before" } else { "a worker" };
-                format!("waits for {waits_for}")
-            }
-            None => format!("waits: the command is not allowed on {}", refused.join("; ")),
-        }
-    }
-}
-
-/// Whether some worker runs.
-pub(super) async fn is_served(client: &Client) -> Result<bool, Failure> {
-    Ok(!client.holders("cron").await?.is_empty())
-}
-
-/// Why nothing happens at all.
-const NOBODY: &str = "waits: no `sequor cron run` runs";
 
 pub(super) async fn list(args: &ListArgs, client: &Client) -> Result<(), Failure> {
     let head = ["schedule", "when", "time zone", "last", "next", "now", "command"];

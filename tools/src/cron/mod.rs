@@ -12,7 +12,6 @@ mod allowed;
 mod job;
 pub(crate) mod listing;
 mod metrics;
-pub(crate) mod outcome;
 mod worker;
 
 use std::time::Duration;
@@ -21,22 +20,12 @@ use clap::{Subcommand, ValueEnum};
 
 use sequor_client::{Client, protocol::ClusterId};
 use sequor_jobs::{
-    Calendar, CalendarError, CatchUp, Due, Interrupted, Overlap, Pause, Schedule, ScheduleError, Schedules,
+    Calendar, CatchUp, Due, Interrupted, Overlap, Pause, Schedule, Schedules,
 };
 use tokio::time::{Instant, sleep};
 
-use crate::{
-    command_line::global::{Global, duration},
-    exit::{Exit, Failure, Verdict},
-    remote,
-    supervisor::ENDS_WITHIN,
-    terminal::{
-        output,
-        visible::visible,
-        waiting::{self, Told},
-        words::{count, moment, time},
-    },
-};
+use sequor_cli_common::{global::{Global, duration}, exit::{Exit, Failure}, remote, terminal::{output, visible::visible, waiting::{self, Told}, words::{count, moment, time}}};
+use crate::supervisor::ENDS_WITHIN;
 
 /// How long a command that is to end is waited for: it has [`ENDS_WITHIN`] itself.
 const CANCELLED_WITHIN: Duration = ENDS_WITHIN.saturating_mul(2);
@@ -181,24 +170,6 @@ struct ForgetArgs {
     keep: u32,
 }
 
-impl Verdict for CalendarError {
-    fn exit(&self) -> Exit {
-        Exit::Usage
-    }
-}
-
-impl Verdict for ScheduleError {
-    fn exit(&self) -> Exit {
-        match self {
-            Self::Name | Self::Calendar(_) | Self::TooLong => Exit::Usage,
-            Self::NoSuch(_) | Self::Exists(_) | Self::Runs { .. } => Exit::Precondition,
-            Self::Undecided(_) => Exit::Unreachable,
-            Self::Lock(error) => error.exit(),
-            Self::Kv(error) => error.exit(),
-        }
-    }
-}
-
 pub(crate) async fn run(args: CronArgs, global: &Global) -> Result<(), Failure> {
     if let CronCommand::Run(args) = &args.command {
         args.check()?;
@@ -276,7 +247,7 @@ async fn add(args: AddArgs, client: &Client) -> Result<(), Failure> {
     if args.replace {
         say_what_waits(&schedules, &args.name).await?;
     }
-    if !listing::is_served(client).await? {
+    if !sequor_cli_common::schedules::pending::is_served(client).await? {
         waiting::say(
             "no worker runs, so nothing will happen. Start one on each machine that may run commands: `sequor cron run \
              --allow FILE`, with the commands in the file, or `sequor cron run --allow-any`",

@@ -25,14 +25,8 @@ use super::{
     job::{Job, PAUSE, insist, pause_after, say},
     metrics,
 };
-use crate::{
-    command_line::global::{Global, duration, lifetime},
-    exit::{Context as _, Exit, Failure},
-    interruption::Interruptions,
-    remote,
-    supervisor::{OnSignal, Place, Rules, Stop, Supervisor},
-    terminal::{outlet, words::clock_differs},
-};
+use sequor_cli_common::{global::{Global, duration, lifetime}, exit::{Context as _, Exit, Failure}, interruption::Interruptions, remote, terminal::{outlet, words::clock_differs}};
+use crate::supervisor::{OnSignal, Place, Rules, Stop, Supervisor};
 
 /// Longest pause between two looks at the clock: it may be set meanwhile.
 const LOOK_MAX: Duration = Duration::from_secs(5);

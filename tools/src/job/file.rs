@@ -4,10 +4,7 @@ use std::{fs, path::Path, time::Duration};
 
 use serde::Deserialize;
 
-use crate::{
-    command_line::global::duration,
-    exit::{Exit, Failure},
-};
+use sequor_cli_common::{global::duration, exit::{Exit, Failure}};
 
 /// What to do with a step whose runner was gone before its end was written.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]

@@ -22,17 +22,7 @@ use sequor_client::{
     steps::{JobRun, Noted, ONCE, RunState, StepEvent, Steps, forget_runs, runs},
 };
 
-use crate::{
-    command_line::global::{Global, Shape},
-    exit::{Exit, Failure},
-    remote,
-    terminal::{
-        output::Output,
-        table::{Table, Tone},
-        visible::visible,
-        words::{count, moment},
-    },
-};
+use sequor_cli_common::{global::{Global, Shape}, exit::{Exit, Failure}, remote, terminal::{output::Output, table::{Table, Tone}, visible::visible, words::{count, moment}}};
 
 /// How much of a result `why` shows to people. Characters.
 const RESULT_SHOWN_MAX: usize = 200;

@@ -16,21 +16,8 @@ use sequor_client::{
 };
 
 use super::result::Kept;
-use crate::{
-    command_line::global::{Global, Shape, duration, lifetime},
-    exit::{Context as _, Exit, Failure, Verdict},
-    interruption::Interruptions,
-    remote,
-    supervisor::{Command, End, PASS_ON, Place, Stop, Supervisor, by_signal, lost},
-    terminal::{
-        outlet::{self, Stream},
-        output::{self, Output},
-        table::{Table, Tone},
-        visible::visible,
-        waiting::{self, SILENCE, Told},
-        words::{count, moment, time},
-    },
-};
+use sequor_cli_common::{global::{Global, Shape, duration, lifetime}, exit::{Context as _, Exit, Failure}, interruption::Interruptions, remote, terminal::{outlet::{self, Stream}, output::{self, Output}, table::{Table, Tone}, visible::visible, waiting::{self, SILENCE, Told}, words::{count, moment, time}}};
+use crate::supervisor::{Command, End, PASS_ON, Place, Stop, Supervisor, by_signal, lost};
 
 /// How much of the output is kept for later calls. Bytes.
 const OUTPUT_BYTES_MAX: usize = 1 << 20;
@@ -145,17 +132,6 @@ enum Interrupted {
 enum Settlement {
     Done,
     Again,
-}
-
-impl Verdict for OnceError {
-    fn exit(&self) -> Exit {
-        match self {
-            Self::Name => Exit::Usage,
-            Self::Other(_) | Self::BrokenOff(_) => Exit::Precondition,
-            Self::Failed(never) => match *never {},
-            Self::Lock(error) => error.exit(),
-        }
-    }
 }
 
 fn say(text: &str) {

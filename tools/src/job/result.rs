@@ -3,10 +3,8 @@
 use rustix::io::{ioctl_fionread, read};
 use tokio::{io::AsyncReadExt as _, process::ChildStdout};
 
-use crate::{
-    exit::Failure,
-    supervisor::{End, Place},
-};
+use sequor_cli_common::exit::Failure;
+use crate::supervisor::{End, Place};
 
 /// See the file's header.
 pub(super) struct Kept {

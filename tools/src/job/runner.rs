@@ -23,19 +23,8 @@ use super::{
     file::{Job, Kind, Step, variable},
     result::Kept,
 };
-use crate::{
-    command_line::global::{Global, lifetime, plain_name},
-    exit::{Context as _, Exit, Failure},
-    interruption::Interruptions,
-    remote,
-    supervisor::{self, Command, END_AT_ONCE, End, Place, Stop, Supervisor, by_signal, last_line},
-    terminal::{
-        output,
-        visible::visible,
-        waiting::{self, Told},
-        words::time,
-    },
-};
+use sequor_cli_common::{global::{Global, lifetime, plain_name}, exit::{Context as _, Exit, Failure}, interruption::Interruptions, remote, terminal::{output, visible::visible, waiting::{self, Told}, words::time}};
+use crate::supervisor::{self, Command, END_AT_ONCE, End, Place, Stop, Supervisor, by_signal, last_line};
 
 /// The id of a run whose command says none.
 const FIRST: &str = "1";

@@ -13,7 +13,7 @@ use sequor_client::{
 };
 
 use super::script;
-use crate::command_line::global::{Shape, duration, lease_lifetime, number};
+use sequor_cli_common::global::{Shape, duration, lease_lifetime, number};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\

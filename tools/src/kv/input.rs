@@ -11,10 +11,7 @@ use std::{
 use bytes::Bytes;
 use sequor_client::protocol::limits::KV_BYTES_MAX;
 
-use crate::{
-    exit::{Context as _, Exit, Failure},
-    terminal::visible::visible_path,
-};
+use sequor_cli_common::{exit::{Context as _, Exit, Failure}, terminal::visible::visible_path};
 
 /// Longest text of a transaction, with its remarks: far more than any transaction needs. Bytes.
 pub(super) const SCRIPT_BYTES_MAX: usize = 16 << 20;

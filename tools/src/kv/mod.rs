@@ -29,18 +29,8 @@ use self::args::{Format, KvCommand, Life, Lines, When};
 use self::input::{SCRIPT_BYTES_MAX, bytes, input, name_of, value};
 use self::script::Script;
 use self::shown::{Event, Item, Outcome, line_of, line_of_change, short, told};
-use crate::{
-    command_line::global::{Global, Shape},
-    exit::{Context as _, Exit, Failure},
-    records::pieces::{is_pipe, wall_clock_ms},
-    remote,
-    terminal::{
-        output::{Output, Reader},
-        table::{Table, Tone},
-        visible::visible,
-        waiting::{self, Told, say},
-    },
-};
+use sequor_cli_common::{global::{Global, Shape}, exit::{Context as _, Exit, Failure}, remote, terminal::{output::{Output, Reader}, table::{Table, Tone}, visible::visible, waiting::{self, Told, say}}};
+use crate::records::pieces::{is_pipe, wall_clock_ms};
 
 /// The keys that were chosen by a key or a prefix, else all.
 fn chosen(key: Option<OsString>, prefix: Option<OsString>) -> Keys {

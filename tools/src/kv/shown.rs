@@ -17,7 +17,7 @@ use sequor_client::{
     protocol::{Changed, Revision, StepResult, Transacted},
 };
 
-use crate::{records::content::Content, terminal::visible::visible};
+use sequor_cli_common::{content::Content, terminal::visible::visible};
 
 /// A key and what it has, as JSON.
 #[derive(Debug, Serialize)]

@@ -12,18 +12,8 @@ use sequor_client::{
     protocol::limits::{BATCH_RECORDS_MAX, IN_FLIGHT_BATCHES_MAX},
 };
 
-use crate::{
-    command_line::global::{Global, Shape},
-    exit::Failure,
-    interruption::Interruptions,
-    local::{
-        cluster::{Cluster, connect, wait_for_leader},
-        load::{self, Load, Row},
-        place::Place,
-    },
-    remote,
-    terminal::{output, words::count},
-};
+use sequor_cli_common::{global::{Global, Shape}, exit::Failure, interruption::Interruptions, remote, terminal::{output, words::count}};
+use crate::local::{cluster::{Cluster, connect, wait_for_leader}, load::{self, Load, Row}, place::Place};
 
 /// Brokers of the measured cluster.
 const BROKERS: usize = 3;
@@ -150,7 +140,7 @@ impl Sweep {
 /// A progress bar on a terminal; elsewhere nothing.
 pub(crate) fn bar(template: &str) -> ProgressBar {
     let style = ProgressStyle::with_template(template).expect("the template is sound");
-    crate::terminal::stderr::bar(Some(0)).with_style(style)
+    sequor_cli_common::terminal::stderr::bar(Some(0)).with_style(style)
 }
 
 fn seconds(text: &str) -> Result<Duration, String> {

@@ -24,11 +24,8 @@ use tokio::time::sleep;
 use sequor_broker::{config::variable, setup::ClusterDir};
 use sequor_client::{Client, Config, protocol::BrokerId};
 
-use crate::{
-    exit::{Context as _, Exit, Failure, cannot},
-    local::ports::free_addresses,
-    operation::status::{self, Row},
-};
+use crate::broker_errors::to_failure;
+use sequor_cli_common::{exit::{Context as _, Exit, Failure, cannot}, ports::free_addresses, cluster_status::{self, Row}};
 
 /// Lines of a broker's log that are shown when it ended by itself. Count.
 const LOG_LINES_SHOWN: usize = 5;
@@ -70,7 +67,7 @@ impl Cluster {
     /// # Errors
     /// If `dir` is not empty.
     pub fn make(dir: &Path, addresses: &[SocketAddr]) -> Result<Self, Failure> {
-        Self::of(ClusterDir::create(dir, addresses).context(cannot_make)?)
+        Self::of(ClusterDir::create(dir, addresses).map_err(to_failure).context(cannot_make)?)
     }
 
     /// Takes the existing cluster in `dir`, of which no broker may run, and starts none of them.
@@ -78,7 +75,7 @@ impl Cluster {
     /// # Errors
     /// If there is none.
     pub fn open(dir: &Path) -> Result<Self, Failure> {
-        Self::of(ClusterDir::open(dir)?)
+        Self::of(ClusterDir::open(dir).map_err(to_failure)?)
     }
 
     fn of(made: ClusterDir) -> Result<Self, Failure> {
@@ -328,8 +325,8 @@ pub async fn wait_for_leader(
     let start = Instant::now();
     loop {
         cluster.check()?;
-        let rows: Vec<Row> = status::ask(client, &config.brokers, ANSWER_TIMEOUT).await;
-        match status::leader(&rows) {
+        let rows: Vec<Row> = cluster_status::ask(client, &config.brokers, ANSWER_TIMEOUT).await;
+        match cluster_status::leader(&rows) {
             Ok(leader) => return Ok(BrokerId(leader)),
             Err(error) if start.elapsed() > PATIENCE => {
                 let text = || format!("the brokers elected no leader within {} s", PATIENCE.as_secs());

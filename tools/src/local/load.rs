@@ -22,13 +22,7 @@ use sequor_client::{
     protocol::{batch::BatchBuilder, limits::BATCH_BYTES_MAX},
 };
 
-use crate::{
-    exit::{Exit, Failure},
-    terminal::{
-        table::{Table, Tone},
-        words::{count, grouped},
-    },
-};
+use sequor_cli_common::{exit::{Exit, Failure}, terminal::{table::{Table, Tone}, words::{count, grouped}}};
 
 /// How long a load's session lives when nobody keeps it alive: longer than any election.
 pub const SESSION_TTL: Duration = Duration::from_secs(30);

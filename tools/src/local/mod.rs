@@ -5,5 +5,4 @@ pub mod cluster;
 pub mod dev;
 pub mod load;
 pub mod place;
-pub mod ports;
 pub(crate) mod quickstart;

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use tempfile::TempDir;
 
-use crate::exit::{Failure, cannot};
+use sequor_cli_common::exit::{Failure, cannot};
 
 /// See the file's header.
 #[derive(Debug)]

@@ -7,20 +7,8 @@ use sequor_client::{
     protocol::{Guard, Scope},
 };
 
-use crate::{
-    command_line::{
-        global::{Global, Shape},
-        scope::{scope, scope_word},
-    },
-    exit::{Exit, Failure},
-    remote,
-    terminal::{
-        output::Output,
-        table::{Table, Tone},
-        visible::visible,
-        waiting::{self, Told},
-    },
-};
+use sequor_cli_common::{global::{Global, Shape}, exit::{Exit, Failure}, remote, terminal::{output::Output, table::{Table, Tone}, visible::visible, waiting::{self, Told}}};
+use crate::command_line::scope::{scope, scope_word};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\

@@ -11,19 +11,7 @@ use sequor_client::{
     protocol::{KeepAlive, Lease, ListLeases, ProducerId, Purpose, Refusal},
 };
 
-use crate::{
-    command_line::global::{Global, Shape, lease_lifetime, number},
-    exit::{Exit, Failure},
-    interruption::Interruptions,
-    remote,
-    terminal::{
-        output::{self, Output},
-        table::{Table, Tone},
-        visible::visible,
-        waiting::{self, Told},
-        words::plain_count,
-    },
-};
+use sequor_cli_common::{global::{Global, Shape, lease_lifetime, number}, exit::{Exit, Failure}, interruption::Interruptions, remote, terminal::{output::{self, Output}, table::{Table, Tone}, visible::visible, waiting::{self, Told}, words::plain_count}};
 
 /// Leases in one answer, as many as there can be.
 const PAGE: u32 = u32::MAX;

@@ -16,22 +16,8 @@ use sequor_client::{
     protocol::{Recipe, Scope},
 };
 
-use crate::{
-    command_line::{
-        global::{Global, Shape, duration, lifetime},
-        scope::{scope, scope_word},
-    },
-    exit::{Exit, Failure, Verdict},
-    interruption::Interruptions,
-    remote,
-    supervisor::{self, Command},
-    terminal::{
-        output::{self, Output, Reader},
-        table::{Table, Tone},
-        visible::visible,
-        waiting::{self, SILENCE, Told, say},
-    },
-};
+use sequor_cli_common::{global::{Global, Shape, duration, lifetime}, exit::{Exit, Failure}, interruption::Interruptions, remote, terminal::{output::{self, Output, Reader}, table::{Table, Tone}, visible::visible, waiting::{self, SILENCE, Told, say}}};
+use crate::{command_line::scope::{scope, scope_word}, supervisor::{self, Command}};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -151,18 +137,6 @@ impl Claim {
     fn locking(&self, client: &Client, name: &str, value: String) -> Locking {
         let locking = client.lock(name).ttl(self.ttl).value(value);
         self.guard.iter().cloned().fold(locking, Locking::guard)
-    }
-}
-
-impl Verdict for LockError {
-    fn exit(&self) -> Exit {
-        match self {
-            Self::Held { .. } | Self::Lost | Self::TooLate => Exit::Precondition,
-            Self::Name | Self::Slots { .. } => Exit::Usage,
-            Self::Call(error) => error.exit(),
-            Self::Kv(error) => error.exit(),
-            Self::Watch(error) => error.exit(),
-        }
     }
 }
 

@@ -5,21 +5,9 @@ use std::{convert::Infallible, fs, future::pending, time::Duration};
 use serde::Serialize;
 use tokio::time::sleep;
 
-use sequor_client::{Machine, RebootLock, RebootLockError};
+use sequor_client::{Machine, RebootLock};
 
-use crate::{
-    command_line::global::{Global, Shape, duration, plain_name},
-    exit::{Exit, Failure, Verdict},
-    interruption::Interruptions,
-    remote,
-    terminal::{
-        output::{self, Output},
-        table::{Table, Tone},
-        visible::visible,
-        waiting::{self, SILENCE, Told, say},
-        words::moment,
-    },
-};
+use sequor_cli_common::{global::{Global, Shape, duration, plain_name}, exit::{Exit, Failure}, interruption::Interruptions, remote, terminal::{output::{self, Output}, table::{Table, Tone}, visible::visible, waiting::{self, SILENCE, Told, say}, words::moment}};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -125,18 +113,6 @@ impl Own {
             ));
         }
         Ok(Machine { name: self.machine.clone().unwrap_or_else(host), id: id.to_owned() })
-    }
-}
-
-impl Verdict for RebootLockError {
-    fn exit(&self) -> Exit {
-        match self {
-            Self::Full { .. } | Self::Namesake { .. } => Exit::Precondition,
-            Self::Lock(error) => error.exit(),
-            Self::Call(error) => error.exit(),
-            Self::Kv(error) => error.exit(),
-            Self::Watch(error) => error.exit(),
-        }
     }
 }
 

@@ -22,19 +22,8 @@ use sequor_client::{
     backup::{About, Backup, BackupError},
 };
 
-use crate::{
-    command_line::global::{Global, Shape},
-    exit::{Exit, Failure, Verdict},
-    local::bench::bar,
-    remote,
-    terminal::{
-        output::{self, Output},
-        shell,
-        visible::visible_path,
-        waiting::{self, Told},
-        words::{count, grouped, moment},
-    },
-};
+use sequor_cli_common::{global::{Global, Shape}, exit::{Exit, Failure}, remote, terminal::{output::{self, Output}, shell, visible::visible_path, waiting::{self, Told}, words::{count, grouped, moment}}};
+use crate::local::bench::bar;
 
 /// How often a backup begins anew because the cluster has trimmed its log meanwhile. Count.
 const ATTEMPTS: u32 = 3;
@@ -62,15 +51,6 @@ pub(crate) struct BackupArgs {
     /// How to print what the backup holds.
     #[arg(short, long, default_value = "table")]
     output: Shape,
-}
-
-impl Verdict for BackupError {
-    fn exit(&self) -> Exit {
-        match self {
-            Self::Call(error) => error.exit(),
-            Self::Outrun => Exit::Error,
-        }
-    }
 }
 
 /// What a backup holds, as JSON.

@@ -11,20 +11,9 @@ use sequor_client::{
     protocol::{BrokerId, ChangeMember, Class, ListMembers, Member, MemberChange, Members, Seat, Seated},
 };
 
-use crate::{
-    command_line::global::{Global, Shape, number},
-    context,
-    exit::{Exit, Failure},
-    operation::{certs::Places, restore, status::ANSWER_TIMEOUT},
-    remote,
-    terminal::{
-        output::{self, Output},
-        shell,
-        table::{Table, Tone},
-        visible::visible_path,
-        waiting::{self, Told},
-    },
-};
+use crate::broker_errors::to_failure;
+use sequor_cli_common::{global::{Global, Shape, number}, context, exit::{Exit, Failure}, cluster_status::ANSWER_TIMEOUT, remote, terminal::{output::{self, Output}, shell, table::{Table, Tone}, visible::visible_path, waiting::{self, Told}}};
+use crate::operation::{certs::Places, restore};
 
 /// Time between two looks at a change that is not finished.
 const LOOK_AGAIN: Duration = Duration::from_millis(50);
@@ -229,7 +218,7 @@ async fn relist(client: &Client, global: &Global) -> Result<(), Failure> {
     if cluster.context() == context {
         let members = client.call(ListMembers).await?.members;
         let address = |member: &Seated| member.address.parse().expect("the cluster has sound addresses");
-        cluster.list(&members.iter().map(|member| (member.id, address(member))).collect::<Vec<_>>())?;
+        cluster.list(&members.iter().map(|member| (member.id, address(member))).collect::<Vec<_>>()).map_err(to_failure)?;
     }
     Ok(())
 }
@@ -307,7 +296,7 @@ async fn add(
     replaces: Option<u64>,
     global: &Global,
 ) -> Result<(), Failure> {
-    let cluster = ClusterDir::open(dir)?;
+    let cluster = ClusterDir::open(dir).map_err(to_failure)?;
     // The keys in that directory are those of its cluster, whatever the environment says.
     let global = Global { context: Some(cluster.context()), ..global.clone() };
     let client = remote::connect(&global).await?;
@@ -334,7 +323,7 @@ async fn add(
                 && member.replaces.map(|id| id.0) == replaces
         });
         let id = known.map_or(BrokerId(listed.newest.0 + 1), |known| known.id);
-        let newcomer = cluster.add_broker(id, &address, &listed.genesis)?;
+        let newcomer = cluster.add_broker(id, &address, &listed.genesis).map_err(to_failure)?;
         let change = MemberChange::Add {
             address: address.to_string(),
             certificate: newcomer.certificate(),

@@ -12,11 +12,8 @@ use sequor_broker::{
 };
 use sequor_wal::disk::mmap::OpenDirError;
 
-use crate::{
-    command_line::setting::unless_empty,
-    exit::{Exit, Failure},
-    terminal::{outlet, visible::visible_path},
-};
+use crate::broker_errors::to_failure;
+use sequor_cli_common::{setting::unless_empty, exit::{Exit, Failure}, terminal::{outlet, visible::visible_path}};
 
 /// Run one broker.
 #[derive(Debug, clap::Args)]
@@ -62,11 +59,11 @@ pub fn run(args: ServeArgs) -> Result<(), Failure> {
     let config = Config::load(&args.config, environment, flags)
         .map_err(|error| Exit::Usage.because("cannot start the broker").caused_by(&error))?;
     if let Some(first) = &args.first_data
-        && begin_data(first, &config.data)?
+        && begin_data(first, &config.data).map_err(to_failure)?
     {
         tracing::info!("begins with a copy of {}", visible_path(first));
     }
-    check_finished(&config.data)?;
+    check_finished(&config.data).map_err(to_failure)?;
     if args.die_with_stdin {
         thread::spawn(die_with_stdin);
     }
@@ -99,5 +96,5 @@ pub fn assignment(text: &str) -> Result<(String, String), String> {
 /// warning.
 fn die_with_stdin() {
     let _over = std::io::copy(&mut std::io::stdin(), &mut std::io::sink());
-    io::signals::exit(Exit::Error as i32);
+    io::process::signals::exit(Exit::Error as i32);
 }

@@ -17,12 +17,8 @@ use sequor_client::{
     protocol::{Epoch, ProducerId, Refusal, Sequence},
 };
 
-use crate::{
-    exit::Failure,
-    interruption::Interruption,
-    records::pieces::Skipped,
-    terminal::{output::Output, shell, stderr, visible::visible, words::plain_count},
-};
+use sequor_cli_common::{exit::Failure, interruption::Interruption, terminal::{output::Output, shell, stderr, visible::visible, words::plain_count}};
+use crate::records::pieces::Skipped;
 
 /// How long it may take to settle how much of an input is written, when not all of it is.
 const SETTLING_TIME_MAX: Duration = Duration::from_secs(5);

@@ -18,7 +18,7 @@ use bytes::{Bytes, BytesMut};
 
 use sequor_client::Record;
 
-use crate::exit::{Exit, Failure};
+use sequor_cli_common::exit::{Exit, Failure};
 
 /// Bytes of a length before a record.
 pub(crate) const LENGTH_BYTES: usize = 4;

@@ -10,7 +10,6 @@
 
 pub(crate) mod append;
 pub(crate) mod confirmation;
-pub(crate) mod content;
 pub(crate) mod form;
 pub(crate) mod input_check;
 pub(crate) mod past;

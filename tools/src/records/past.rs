@@ -10,7 +10,7 @@ use sequor_client::{
     protocol::{Offset, ProducerId},
 };
 
-use crate::{exit::Failure, remote};
+use sequor_cli_common::{exit::Failure, remote};
 
 /// Reads a producer's records one after the other.
 #[derive(Debug)]

@@ -33,10 +33,7 @@ use sequor_client::protocol::{
 };
 
 use super::form::{Form, LENGTH_BYTES, marked_unended};
-use crate::{
-    exit::{Context as _, Exit, Failure},
-    terminal::words::plain_count,
-};
+use sequor_cli_common::{exit::{Context as _, Exit, Failure}, terminal::words::plain_count};
 
 /// Room in a batch for what surrounds its only record: the batch's header, the record's lengths and its mark. Bytes.
 const ENVELOPE_BYTES: usize = HEADER_BYTES + 64;

@@ -7,18 +7,7 @@ use sequor_client::{
     protocol::{self, Annotate, Refusal, Resolved, Sequence, StepResult},
 };
 
-use crate::{
-    command_line::global::{Global, Shape, number},
-    exit::{Exit, Failure},
-    remote,
-    terminal::{
-        output::{self, Output},
-        table::{Table, Tone},
-        visible::visible,
-        waiting::{self, Told},
-        words::plain_count,
-    },
-};
+use sequor_cli_common::{global::{Global, Shape, number}, exit::{Exit, Failure}, remote, terminal::{output::{self, Output}, table::{Table, Tone}, visible::visible, waiting::{self, Told}, words::plain_count}};
 
 /// Producers in one request.
 const PAGE: u32 = 512;

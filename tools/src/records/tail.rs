@@ -32,31 +32,16 @@
 use std::{collections::VecDeque, pin::pin, time::Duration};
 
 use clap::ValueEnum;
-use serde::Serialize;
 use tokio::time::timeout;
 
+use sequor_cli_common::content::Printed;
 use sequor_client::{
     Client, TailRecord,
     protocol::{End, Filter, Offset, ProducerId, Sequence},
 };
 
-use crate::{
-    command_line::{
-        global::{Global, number},
-        moment::{Moment, moment},
-    },
-    exit::{Exit, Failure},
-    records::{
-        content::Content,
-        form::{Form, Writer},
-        producer::known,
-    },
-    remote,
-    terminal::{
-        output::{Output, Reader},
-        waiting::{self, Told},
-    },
-};
+use sequor_cli_common::{global::{Global, number}, exit::{Exit, Failure}, remote, terminal::{output::{Output, Reader}, waiting::{self, Told}}};
+use crate::{command_line::moment::{Moment, moment}, records::{form::{Form, Writer}, producer::known}};
 
 /// How many records are printed if nothing else is said.
 const NEWEST: u64 = 10;
@@ -397,31 +382,6 @@ fn overtaken(filter: &Filter, from: Offset, first: Offset) -> Failure {
          behind them",
         first.0 - 1
     ))
-}
-
-/// One line of `-o json`.
-#[derive(Debug, Serialize)]
-pub struct Printed<'a> {
-    offset: u64,
-    producer: &'a str,
-    sequence: u64,
-    timestamp: i64,
-    #[serde(flatten)]
-    content: Content<'a>,
-}
-
-impl<'a> Printed<'a> {
-    /// That of a record.
-    #[must_use]
-    pub fn new(record: &'a TailRecord) -> Self {
-        Self {
-            offset: record.offset.0,
-            producer: &record.producer,
-            sequence: record.sequence.0,
-            timestamp: record.record.timestamp,
-            content: Content::new(&record.record),
-        }
-    }
 }
 
 #[cfg(test)]

@@ -15,21 +15,8 @@ use sequor_client::{
 };
 use tokio::time::sleep;
 
-use crate::{
-    command_line::global::{Global, number},
-    consumer::{Unprocessed, all_lags},
-    exit::{Exit, Failure},
-    operation::{
-        check,
-        status::{self, ANSWER_TIMEOUT, Row},
-    },
-    remote,
-    terminal::{
-        output::Output,
-        visible::visible,
-        waiting::{self, SILENCE, Told, say},
-    },
-};
+use sequor_cli_common::{global::{Global, number}, exit::{Exit, Failure}, cluster_status::{self, ANSWER_TIMEOUT, Row}, remote, terminal::{output::Output, visible::visible, waiting::{self, SILENCE, Told, say}}};
+use crate::{consumer::{Unprocessed, all_lags}, operation::check};
 
 /// Time between two looks at the brokers.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
@@ -181,7 +168,7 @@ impl Seen {
 
 /// Asks all brokers. Who does not answer is missing.
 async fn look(client: &Client) -> Result<BTreeMap<u64, Seen>, Failure> {
-    let brokers = status::Members::of(client, ANSWER_TIMEOUT).await?;
+    let brokers = cluster_status::Members::of(client, ANSWER_TIMEOUT).await?;
     let (rows, healths) = tokio::join!(
         brokers.ask(client, ANSWER_TIMEOUT),
         check::ask(client, &brokers.brokers, ANSWER_TIMEOUT)

@@ -19,7 +19,7 @@ use super::{
     files::{Log, Rotated},
     period::period_of,
 };
-use crate::exit::Failure;
+use sequor_cli_common::exit::Failure;
 
 /// The step that runs the command.
 pub(super) const COMMAND: &str = "command";

@@ -38,18 +38,8 @@ use self::{
     packing::Packing,
     period::{Period, period_of},
 };
-use crate::{
-    command_line::global::{Global, duration, lifetime},
-    exit::{Context as _, Exit, Failure},
-    interruption::Interruptions,
-    remote,
-    supervisor::{Command, END_AT_ONCE, Supervisor},
-    terminal::{
-        output,
-        visible::visible,
-        waiting::{self, Told},
-    },
-};
+use sequor_cli_common::{global::{Global, duration, lifetime}, exit::{Context as _, Exit, Failure}, interruption::Interruptions, remote, terminal::{output, visible::visible, waiting::{self, Told}}};
+use crate::supervisor::{Command, END_AT_ONCE, Supervisor};
 
 /// The step that is done when all others are.
 const WHOLE: &str = "rotation";

@@ -12,7 +12,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use crate::terminal::visible::visible_path;
+use sequor_cli_common::terminal::visible::visible_path;
 
 /// How much of a first line the system reads. Bytes.
 const FIRST_LINE_MAX: u64 = 256;

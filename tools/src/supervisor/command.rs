@@ -27,7 +27,7 @@ use super::{
     link::{Brief, Link, News},
     watchdog::{SURVIVE, cannot_start, own_program, pid},
 };
-use crate::{exit::Failure, terminal::output};
+use sequor_cli_common::{exit::Failure, terminal::output};
 
 /// Pause between two rounds of killing.
 const PAUSE: Duration = Duration::from_millis(2);

@@ -57,16 +57,7 @@ pub(crate) use self::{
     printed::{LAST_WORDS, Printed, last_line},
     watchdog::{WatchdogArgs, become_command, bound, lost, watch},
 };
-use crate::{
-    command_line::global::Global,
-    context,
-    exit::{Failure, cannot},
-    interruption::{Interruptions, Listener},
-    terminal::{
-        output,
-        words::{plain_count, time},
-    },
-};
+use sequor_cli_common::{global::Global, context, exit::{Failure, cannot}, interruption::{Interruptions, Listener}, terminal::{output, words::{plain_count, time}}};
 
 /// Longest wait for the cluster to learn that a lease is given back.
 const FAREWELL: Duration = Duration::from_secs(5);

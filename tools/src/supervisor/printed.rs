@@ -13,7 +13,7 @@ use tokio::{
 };
 
 use super::Outputs;
-use crate::terminal::outlet::Stream;
+use sequor_cli_common::terminal::outlet::Stream;
 
 /// How long the last words of a command are waited for that has ended.
 pub(crate) const LAST_WORDS: Duration = Duration::from_millis(200);

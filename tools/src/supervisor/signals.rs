@@ -4,7 +4,7 @@ use rustix::process::Signal as Raw;
 
 use sequor_supervisor::Signal;
 
-use crate::{exit::Failure, interruption::Interruption};
+use sequor_cli_common::{exit::Failure, interruption::Interruption};
 
 /// Signals that mean nothing to this program, and perhaps something to its command.
 pub(super) const OTHERS: &[Raw] = &[Raw::QUIT, Raw::USR1, Raw::USR2];

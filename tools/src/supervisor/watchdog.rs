@@ -37,11 +37,7 @@ use super::{
     link::{Link, News},
     signals,
 };
-use crate::{
-    exit::{Exit, Failure},
-    interruption::{Interruptions, Listener},
-    terminal::output,
-};
+use sequor_cli_common::{exit::{Exit, Failure}, interruption::{Interruptions, Listener}, terminal::output};
 
 /// What is said of processes that were killed, and have not ended.
 pub(super) const SURVIVE: &str = "cannot end what another user has started, or what hangs in the system";

@@ -21,14 +21,7 @@ use self::{
     terminal::{Input, Key, Terminal},
     view::View,
 };
-use crate::{
-    command_line::global::{Global, Shape},
-    exit::{Failure, cannot},
-    interruption::Interruptions,
-    overview::{Lookout, Overview},
-    remote,
-    terminal::output,
-};
+use sequor_cli_common::{global::{Global, Shape}, exit::{Failure, cannot}, interruption::Interruptions, overview::{Lookout, Overview}, remote, terminal::output};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\

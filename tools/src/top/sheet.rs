@@ -4,14 +4,7 @@ use std::{cmp::Reverse, ops::Range};
 
 use sequor_client::protocol::Role;
 
-use crate::{
-    operation::status::role,
-    overview::{Broker, Figures, Group, List, Lock, Overview, Party, Schedule},
-    terminal::{
-        table::{Table, Tone},
-        words::{count, grouped, moment, size, span},
-    },
-};
+use sequor_cli_common::{cluster_status::role, overview::{Broker, Figures, Group, List, Lock, Overview, Party, Schedule}, terminal::{table::{Table, Tone}, words::{count, grouped, moment, size, span}}};
 
 /// Longest name in a table. A closer look has all of it. Characters.
 const NAME_CHARACTERS_MAX: usize = 28;

@@ -17,14 +17,7 @@ use rustix::{
 use signal_hook::low_level::emulate_default_handler;
 use tokio::io::{AsyncReadExt as _, Stdin};
 
-use crate::{
-    exit::{Failure, cannot},
-    interruption::Listener,
-    terminal::{
-        output::{self, Output},
-        table::wants_colour,
-    },
-};
+use sequor_cli_common::{exit::{Failure, cannot}, interruption::Listener, terminal::{output::{self, Output}, table::wants_colour}};
 
 /// Goes to the second screen, hides the cursor, and lets no line run over.
 const ENTER: &str = "\x1b[?1049h\x1b[?25l\x1b[?7l";

@@ -15,13 +15,7 @@ use super::{
     sheet::{Order, Row, Sheet, headline},
     terminal::Key,
 };
-use crate::{
-    overview::{Mood, Overview},
-    terminal::{
-        table::Tone,
-        words::{grouped, moment},
-    },
-};
+use sequor_cli_common::{overview::{Mood, Overview}, terminal::{table::Tone, words::{grouped, moment}}};
 
 /// Rounds of which a closer look shows the course. Count.
 const ROUNDS_MAX: usize = 300;
@@ -213,7 +207,7 @@ fn shares(rows: [usize; 4], room: usize) -> [usize; 4] {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::overview::{Group, Lists};
+    use sequor_cli_common::overview::{Group, Lists};
 
     fn overview(at_ms: i64, lags: &[u64]) -> Overview {
         let group = |(at, lag): (usize, &u64)| Group {

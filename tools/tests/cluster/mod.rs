@@ -16,7 +16,8 @@ use std::{
 };
 
 use rustix::process::{Pid, Signal, kill_process};
-use sequor_cli::local::{cluster::Cluster as Brokers, ports::free_addresses};
+use sequor_cli::local::cluster::Cluster as Brokers;
+use sequor_cli_common::ports::free_addresses;
 use sequor_client::protocol::BrokerId;
 use serde_json::Value;
 use tempfile::TempDir;

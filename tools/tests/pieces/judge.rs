@@ -3,10 +3,10 @@
 use clap::Parser as _;
 use tokio::io::BufReader;
 
+use sequor_cli_common::exit::Failure;
 use sequor_client::protocol::batch::{BatchBuilder, Record};
 
 use crate::{
-    exit::Failure,
     form::{Form, Writer},
     pieces::Pieces,
 };

@@ -6,17 +6,10 @@
 
 mod judge;
 
-#[path = "../../src/exit.rs"]
-mod exit;
 #[path = "../../src/records/form.rs"]
 mod form;
 #[path = "../../src/records/pieces.rs"]
 mod pieces;
-#[path = "../../src/terminal/words.rs"]
-mod words;
-mod terminal {
-    pub(crate) use crate::words;
-}
 
 use std::{fs, path::Path};
 

@@ -2,9 +2,9 @@
 
 use bytes::Bytes;
 
-use crate::block::{self, Block, HEADER_BYTES, Salt};
-use crate::entry::{self, ENTRY_HEADER_BYTES};
-use crate::segment::{self, Found, Piece};
+use crate::format::block::{self, Block, HEADER_BYTES, Salt};
+use crate::format::entry::{self, ENTRY_HEADER_BYTES};
+use crate::format::segment::{self, Found, Piece};
 use crate::{Entry, Position};
 
 use super::{INCARNATION, seal};

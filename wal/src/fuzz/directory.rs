@@ -17,10 +17,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::disk::memory::MemoryDisk;
-use crate::{
-    Disk, Entry, Findings, Identity, Index, Inspection, Item, Kind, Log, OpenError, Position, Vote,
-    VoteState, inspect, open, segment,
-};
+use crate::{Disk, Entry, Findings, Identity, Index, Inspection, Item, Kind, Log, OpenError, Position, Vote, VoteState, inspect, open, format::segment};
 
 use super::{identity, seal, small};
 

@@ -3,8 +3,8 @@
 use bytes::Bytes;
 
 use crate::disk::memory::MemoryDisk;
-use crate::sections::File;
-use crate::vote::{self, Record, VoteFile};
+use crate::format::sections::File;
+use crate::format::vote::{self, Record, VoteFile};
 use crate::{Checkpoint, Disk, Haste, Identity, Vote};
 
 use super::{INCARNATION, seal};

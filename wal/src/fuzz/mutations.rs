@@ -24,10 +24,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::disk::memory::MemoryDisk;
-use crate::{
-    Checkpoint, Disk, Entry, Haste, Identity, Index, Item, Kind, Log, Section, Term, Vote, inspect, open,
-    segment,
-};
+use crate::{Checkpoint, Disk, Entry, Haste, Identity, Index, Item, Kind, Log, Section, Term, Vote, inspect, open, format::segment};
 
 use super::directory::{Shown, all, images, settle, start};
 use super::{identity, small};

@@ -1,8 +1,8 @@
 //! Sealing: corrects the lengths and checksums in a fuzz input, so that the decoder does not stop at them.
 
-use crate::block::{self, Salt};
-use crate::entry::{self, ENTRY_HEADER_BYTES, u32_at};
-use crate::segment;
+use crate::format::block::{self, Salt};
+use crate::format::entry::{self, ENTRY_HEADER_BYTES, u32_at};
+use crate::format::segment;
 
 use super::{CLUSTER, INCARNATION};
 

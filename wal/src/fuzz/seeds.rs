@@ -15,7 +15,7 @@ use bytes::Bytes;
 pub fn seeds() -> Vec<(&'static str, &'static str, Vec<u8>)> {
     let disk = written();
     let files = images(&disk);
-    let segment = |id: u64| &files[&crate::segment::file_name(id)];
+    let segment = |id: u64| &files[&crate::format::segment::file_name(id)];
     let vote = &files["vote"];
     let votes: Vec<u8> = (0..4).flat_map(|page| &vote[page * 4096..][..48]).copied().collect();
     let genesis = "checkpoint-00000000000000000000";

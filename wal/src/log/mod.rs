@@ -15,6 +15,15 @@
 //! were never written just leave the tail. The suffix is hidden only once the new block is durable. After a
 //! crash before that, the old entries are visible again, as on a broker that never heard of the new ones.
 
+pub(crate) mod cache;
+pub(crate) mod extent;
+pub(crate) mod generations;
+pub(crate) mod tail;
+pub(crate) mod terms;
+pub(crate) mod ticket;
+pub(crate) mod spares;
+pub(crate) mod haste;
+pub(crate) mod removal;
 mod writing;
 
 use std::ops::Range;
@@ -22,16 +31,16 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::cache::Cached;
-use crate::extent::{BlockPlace, Extents, Wait};
-use crate::fold::Fold;
-use crate::generations::Generations;
-use crate::segment::Active;
-use crate::spares::Spares;
-use crate::table::Table;
-use crate::tail::Tail;
-use crate::terms::Terms;
-use crate::vote::Votes;
+use cache::Cached;
+use extent::{BlockPlace, Extents, Wait};
+use crate::recovery::fold::Fold;
+use generations::Generations;
+use crate::format::segment::Active;
+use spares::Spares;
+use crate::format::table::Table;
+use tail::Tail;
+use terms::Terms;
+use crate::format::vote::Votes;
 use crate::{
     Disk, Entry, Extract, Fetch, Index, Position, Prepared, ReadError, Removal, Resource, Scrub, Settings,
     SpareOrder, SyncError, Term, Vote,

@@ -5,10 +5,10 @@
 use std::sync::Arc;
 
 use super::{InFlight, Log, Outstanding};
-use crate::block::{self, HEADER_BYTES as BLOCK_HEADER_BYTES, Reason, Salt};
-use crate::extent::BlockPlace;
-use crate::segment::Active;
-use crate::ticket::BlockWrite;
+use crate::format::block::{self, HEADER_BYTES as BLOCK_HEADER_BYTES, Reason, Salt};
+use crate::log::extent::BlockPlace;
+use crate::format::segment::Active;
+use crate::log::ticket::BlockWrite;
 use crate::{Done, Spare, Ticket};
 
 impl Log {

@@ -1,6 +1,6 @@
 //! The disk: how long it takes to sync a little, and how fast it takes much.
 
-use sequor_cli::exit::{Failure, cannot};
+use sequor_cli_common::exit::{Failure, cannot};
 use std::{
     fs::File,
     io::{self, Write as _},

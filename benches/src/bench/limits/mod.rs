@@ -27,7 +27,7 @@ use super::{
     form::{short, time},
     outcome::Outcome,
 };
-use sequor_cli::exit::Failure;
+use sequor_cli_common::exit::Failure;
 
 /// Microseconds in a second.
 const SECOND_US: f64 = 1e6;

@@ -1,7 +1,7 @@
 //! QUIC over loopback, set up as sequor sets it up: two threads with a runtime each, and nothing between them but a
 //! socket.
 
-use sequor_cli::exit::{Exit, Failure};
+use sequor_cli_common::exit::{Exit, Failure};
 use std::{
     io,
     net::{Ipv4Addr, SocketAddr},
@@ -22,10 +22,7 @@ use rustls::{
 };
 use tokio::runtime::{self, Runtime};
 
-use sequor_client::network::{
-    crypto,
-    transport::{self, MTU, Profile},
-};
+use sequor_transport::{crypto, transport::{self, MTU, Profile}};
 
 use super::super::meter::{histogram, micros};
 

@@ -23,10 +23,7 @@ use super::{
     form::{short, time},
     outcome::{self, Outcome},
 };
-use sequor_cli::{
-    exit::{Failure, cannot},
-    terminal::words::grouped,
-};
+use sequor_cli_common::{exit::{Failure, cannot}, terminal::words::grouped};
 
 /// Name of the page in its directory.
 const NAME: &str = "index.html";

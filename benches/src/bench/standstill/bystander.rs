@@ -24,7 +24,7 @@ use super::{
     super::meter::{histogram, micros},
     work::apart,
 };
-use sequor_cli::exit::Failure;
+use sequor_cli_common::exit::Failure;
 
 /// One writer in this time would have come to a standstill. Microseconds.
 const EVERY_US: u64 = 10_000;

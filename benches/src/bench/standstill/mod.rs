@@ -30,15 +30,7 @@ use self::{
     work::Stage,
 };
 use super::{form::time, gauges::Processes, meter::micros, progress::Progress, target::place};
-use sequor_cli::{
-    exit::Failure,
-    interruption::Interruptions,
-    terminal::{
-        output,
-        table::{Table, Tone},
-        words::grouped,
-    },
-};
+use sequor_cli_common::{exit::Failure, interruption::Interruptions, terminal::{output, table::{Table, Tone}, words::grouped}};
 
 /// Pause between two looks at the memory of the leader.
 const LOOK: Duration = Duration::from_millis(20);

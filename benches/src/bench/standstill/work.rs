@@ -28,15 +28,8 @@ use super::{
     super::kv::fill,
     args::{Case, MB, StandstillArgs},
 };
-use sequor_cli::{
-    exit::Failure,
-    local::{
-        cluster::{Cluster, LOOK, connect, wait_for_leader},
-        load::{SESSION_TTL, batch},
-        ports::free_addresses,
-    },
-    operation::status,
-};
+use sequor_cli_common::{exit::Failure, ports::free_addresses, cluster_status};
+use sequor_cli::local::{cluster::{Cluster, LOOK, connect, wait_for_leader}, load::{SESSION_TTL, batch}};
 
 /// Puts in a transaction. Count.
 const PUTS: u64 = 10_000;
@@ -117,7 +110,7 @@ impl Stage {
     pub(super) async fn term(&mut self) -> u64 {
         // Without a leader, the term still says something.
         let _nobody = wait_for_leader(&mut self.cluster, &self.client, &self.config).await;
-        let rows = status::ask(&self.client, &self.config.brokers, TERM_TIMEOUT).await;
+        let rows = cluster_status::ask(&self.client, &self.config.brokers, TERM_TIMEOUT).await;
         rows.iter().filter_map(|row| row.term).max().unwrap_or(0)
     }
 }
@@ -132,7 +125,7 @@ where
 {
     let (tell, told) = oneshot::channel();
     thread::spawn(move || {
-        let worked = sequor_cli::block_on(async { timeout(limit, work()).await.unwrap_or(Ok(())) });
+        let worked = sequor_cli_common::program::block_on(async { timeout(limit, work()).await.unwrap_or(Ok(())) });
         let _nobody = tell.send(worked);
     });
     told.await.expect("the thread does not panic")

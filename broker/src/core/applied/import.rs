@@ -5,11 +5,8 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use sequor_client::protocol::limits::{
-    ENTRY_BYTES_MAX, KV_BYTES_MAX, KV_KEY_BYTES_MAX, LEASE_KEYS_BYTES_MAX, LEASE_TTL_MS_MAX, LEASES_MAX,
-    SESSION_TTL_MS_MIN,
-};
-use sequor_client::protocol::{ClusterId, Instance, KeyValue, OpenSession, ProducerId, Purpose, Revision};
+use sequor_protocol::limits::{ENTRY_BYTES_MAX, KV_BYTES_MAX, KV_KEY_BYTES_MAX, LEASE_KEYS_BYTES_MAX, LEASE_TTL_MS_MAX, LEASES_MAX, SESSION_TTL_MS_MIN};
+use sequor_protocol::{ClusterId, Instance, KeyValue, OpenSession, ProducerId, Purpose, Revision};
 use sequor_state::cluster::genesis::Genesis;
 use sequor_state::effect::{self, Begun, Effect, Effects, Envelope};
 use sequor_state::keys::kv::{Written, load_of};

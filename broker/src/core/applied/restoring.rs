@@ -8,7 +8,7 @@
 //! But it never applies those entries again: its state begins after them. So its log must not begin with entry 1. Else
 //! a new broker would apply all of it to the genesis, and get the state of the old cluster.
 
-use sequor_client::protocol::Offset;
+use sequor_protocol::Offset;
 use sequor_state::cluster::genesis::{GenesisError, Member};
 use sequor_state::effect::{self, Effect, Effects, EntryError, LEVEL};
 use sequor_wal::{Entry, Log, Position, Table};

@@ -22,7 +22,7 @@
 use std::collections::VecDeque;
 
 use bytes::{Bytes, BytesMut};
-use sequor_client::protocol::{LogKeeper, Offset, Trim};
+use sequor_protocol::{LogKeeper, Offset, Trim};
 use sequor_state::effect::{LOG_TIME_AT, u64_at};
 use sequor_state::keys::kv::version::{Value, Values as _};
 use sequor_state::machine::Machine;

@@ -12,7 +12,7 @@
 //! The log adds its table of old segments, which a start need not read. `newest` in `io/checkpoints.rs` loads a
 //! checkpoint from the disk.
 
-use sequor_client::protocol::{ClusterId, Revision};
+use sequor_protocol::{ClusterId, Revision};
 use sequor_state::checkpoint::StateError;
 use sequor_state::cluster::genesis::{Genesis, GenesisError, read, section};
 use sequor_state::machine::Machine;
@@ -214,7 +214,7 @@ impl Start {
 
 #[cfg(test)]
 mod tests {
-    use sequor_client::protocol::{BrokerId, IdempotencyKey, Revision};
+    use sequor_protocol::{BrokerId, IdempotencyKey, Revision};
     use sequor_state::cluster::genesis::Member;
     use sequor_state::ops::{Commit, Done, Effect};
     use sequor_wal::disk::memory::MemoryDisk;

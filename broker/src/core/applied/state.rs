@@ -6,7 +6,7 @@
 use std::cell::Cell;
 
 use bytes::Bytes;
-use sequor_client::protocol::{Revision, StateHash};
+use sequor_protocol::{Revision, StateHash};
 use sequor_state::effect::{Effect, Effects, EntryError, Envelope};
 use sequor_state::keys::kv::Kv;
 use sequor_state::machine::Machine;

@@ -7,7 +7,7 @@
 use std::cell::{Cell, RefCell};
 
 use bytes::Bytes;
-use sequor_client::protocol::{Offset, Refusal};
+use sequor_protocol::{Offset, Refusal};
 use sequor_state::keys::kv::version::{Place, Values};
 use sequor_wal::{Fetch, Index, ReadError, Wait};
 

@@ -13,10 +13,8 @@
 
 use std::collections::VecDeque;
 
-use sequor_client::protocol::limits::ENTRY_BYTES_MAX;
-use sequor_client::protocol::{
-    Acks, Context, Feature, Limited, MemberChange, ProducerId, Refusal, Report, Request, Response, Token,
-};
+use sequor_protocol::limits::ENTRY_BYTES_MAX;
+use sequor_protocol::{Acks, Context, Feature, Limited, MemberChange, ProducerId, Refusal, Report, Request, Response, Token};
 use sequor_state::cluster::access::{Asker, meant_by};
 use sequor_state::effect::{self, Envelope};
 use sequor_state::machine::Machine;

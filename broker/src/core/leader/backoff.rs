@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use sequor_client::protocol::ProducerId;
+use sequor_protocol::ProducerId;
 use sequor_state::machine::Machine;
 
 use crate::core::time::Time;

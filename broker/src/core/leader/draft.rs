@@ -1,8 +1,8 @@
 //! A draft: the decisions that go into the next entry, and a copy of the head state with their effects.
 
 use bytes::Bytes;
-use sequor_client::protocol::limits::ENTRY_BYTES_MAX;
-use sequor_client::protocol::{Keys, Response};
+use sequor_protocol::limits::ENTRY_BYTES_MAX;
+use sequor_protocol::{Keys, Response};
 use sequor_state::effect::ENVELOPE_BYTES;
 use sequor_state::keys::kv::Written;
 use sequor_state::machine::Machine;

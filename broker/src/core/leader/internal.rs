@@ -3,7 +3,7 @@
 //!
 //! If such an operation panics, the leader retries it with backoff (`backoff.rs`), and goes on with all others.
 
-use sequor_client::protocol::ProducerId;
+use sequor_protocol::ProducerId;
 use sequor_state::machine::Machine;
 use sequor_state::ops::{Carry, Operation, RaiseLevel, SettleMembers};
 use sequor_state::panics;

@@ -16,7 +16,7 @@
 
 use std::sync::Arc;
 
-use sequor_client::protocol::{BrokerId, ChangeMember, MemberChange, Members as Listed, Objection, Refusal};
+use sequor_protocol::{BrokerId, ChangeMember, MemberChange, Members as Listed, Objection, Refusal};
 use sequor_state::cluster::members::Members;
 use sequor_state::machine::Machine;
 use sequor_wal::Index;

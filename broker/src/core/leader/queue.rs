@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use sequor_client::protocol::{ProducerId, Reads, Refusal, Request, Token};
+use sequor_protocol::{ProducerId, Reads, Refusal, Request, Token};
 use sequor_state::ops::Operation;
 
 use crate::core::clients::{Caller, StreamId};

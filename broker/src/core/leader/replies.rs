@@ -3,7 +3,7 @@
 //! `waiting.rs` knows what each answer waits for. This file notices what has happened, and sends the answers that it
 //! releases.
 
-use sequor_client::protocol::{self as wire, Response};
+use sequor_protocol::{self as wire, Response};
 
 use super::head::Leader;
 use super::waiting::Answer;

@@ -15,7 +15,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use sequor_client::protocol::{BrokerId, Refusal, Response};
+use sequor_protocol::{BrokerId, Refusal, Response};
 use sequor_wal::{Index, Term};
 
 use crate::core::Caller;

@@ -58,7 +58,7 @@ impl Asked {
 
 #[cfg(test)]
 mod tests {
-    use sequor_client::protocol::{GetEnd, RequestId};
+    use sequor_protocol::{GetEnd, RequestId};
 
     use super::*;
 

@@ -15,7 +15,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use sequor_client::protocol::ProducerId;
+use sequor_protocol::ProducerId;
 use sequor_wal::Fetch;
 
 use super::interest::Key;

@@ -13,8 +13,8 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use sequor_client::protocol::limits::ENTRY_BYTES_MAX;
-use sequor_client::protocol::{CopyPiece, Lineage, LogPiece, Piece, Response, StatePiece};
+use sequor_protocol::limits::ENTRY_BYTES_MAX;
+use sequor_protocol::{CopyPiece, Lineage, LogPiece, Piece, Response, StatePiece};
 use sequor_wal::{Disk, Extract, Index, ReadError};
 
 use super::asked::Asked;

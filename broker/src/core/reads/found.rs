@@ -1,6 +1,6 @@
 //! What comes of one attempt to read, and how often somebody has tried.
 
-use sequor_client::protocol::Response;
+use sequor_protocol::Response;
 use sequor_wal::{Fetch, Wait};
 
 /// How often the core sets a request or a reader aside before it waits for the disk itself. Count.

@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use bytes::Bytes;
-use sequor_client::protocol::{Keys, RequestId};
+use sequor_protocol::{Keys, RequestId};
 use sequor_state::keys::key_ranges::KeyRanges;
 use sequor_state::work;
 

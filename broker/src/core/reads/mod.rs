@@ -25,7 +25,7 @@ mod subscription;
 mod time_search;
 mod watcher;
 
-use sequor_client::protocol::{GetEnd, Lineage, Moment, Request, RequestId, Response, Subscribe};
+use sequor_protocol::{GetEnd, Lineage, Moment, Request, RequestId, Response, Subscribe};
 use sequor_state::ops::{self, KeysChange, View};
 use sequor_state::panics::catch;
 use sequor_wal::{Fetch, Wait};

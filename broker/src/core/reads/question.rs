@@ -1,7 +1,7 @@
 //! Questions: a client asks, and the broker answers from what it has applied, as soon as `waiting.rs` allows it.
 
-use sequor_client::protocol::batch::Batch;
-use sequor_client::protocol::{GetEnd, Moment, Request};
+use sequor_protocol::batch::Batch;
+use sequor_protocol::{GetEnd, Moment, Request};
 use sequor_state::cluster::access::{Need, needs_to_answer};
 
 use super::time_search::Search;

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use sequor_client::protocol::{Keys, Offset, RequestId};
+use sequor_protocol::{Keys, Offset, RequestId};
 use sequor_state::cluster::access::Need;
 use sequor_state::keys::key_ranges::KeyRanges;
 use sequor_state::keys::kv::Written;

@@ -8,8 +8,8 @@
 //! The answer waits until this broker has applied everything that was proposed before. So it compares only committed
 //! records.
 
-use sequor_client::protocol::batch::Batch;
-use sequor_client::protocol::{Offset, Refusal, Response, Span};
+use sequor_protocol::batch::Batch;
+use sequor_protocol::{Offset, Refusal, Response, Span};
 use sequor_state::append::producers::AppendVerdict;
 use sequor_state::effect::{Effect, EntryError};
 use sequor_wal::Index;

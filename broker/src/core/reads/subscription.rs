@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use sequor_client::protocol::{Delivery, Filter, Offset, ProducerId, Refusal, Response};
+use sequor_protocol::{Delivery, Filter, Offset, ProducerId, Refusal, Response};
 use sequor_state::effect::{Done, Effect, Effects, Write};
 use sequor_wal::Index;
 

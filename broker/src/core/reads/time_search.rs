@@ -17,7 +17,7 @@
 
 use std::ops::Range;
 
-use sequor_client::protocol::{End, Lineage, Offset, Refusal, Response, Revision};
+use sequor_protocol::{End, Lineage, Offset, Refusal, Response, Revision};
 use sequor_state::effect::{Effect, Effects, WALL_TIME_AT, u64_at};
 use sequor_wal::{Index, ReadError, Wait};
 

@@ -13,7 +13,7 @@
 //! also ask for changes that are compacted: see [`Watch::replays`].
 
 use bytes::Bytes;
-use sequor_client::protocol::{Changed, Changes, KeyValue, Keys, Query, Response, Revision, Watch};
+use sequor_protocol::{Changed, Changes, KeyValue, Keys, Query, Response, Revision, Watch};
 use sequor_state::keys::key_ranges::KeyRanges;
 use sequor_state::keys::kv::{Kv, Written};
 use sequor_state::keys::reader::Reader;

@@ -12,7 +12,7 @@
 //! reads that need a leader may have to wait, if another broker fails.
 
 use raft::eraftpb::{Message, MessageType};
-use sequor_client::protocol::BrokerId;
+use sequor_protocol::BrokerId;
 
 use super::Replica;
 use crate::core::Halt;

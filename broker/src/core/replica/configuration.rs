@@ -1,7 +1,7 @@
 //! The members of the state, as raft's configuration. The state's `members.rs` has the table of the seats.
 
 use raft::eraftpb::{ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2, ConfState};
-use sequor_client::protocol::{BrokerId, Seat};
+use sequor_protocol::{BrokerId, Seat};
 use sequor_state::cluster::members::Members;
 
 /// The configuration for raft.
@@ -79,7 +79,7 @@ pub(super) fn is_same_conf(one: &ConfState, other: &ConfState) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use sequor_client::protocol::{ChangeMember, MemberChange};
+    use sequor_protocol::{ChangeMember, MemberChange};
     use sequor_state::cluster::genesis::{Genesis, Member, Settings};
 
     use super::*;

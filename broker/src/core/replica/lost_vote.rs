@@ -58,7 +58,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use sequor_client::protocol::BrokerId;
+use sequor_protocol::BrokerId;
 use sequor_state::cluster::genesis::Member;
 use sequor_state::cluster::members::Members;
 use sequor_wal::{Index, Position, Term, Vote};

@@ -8,7 +8,7 @@
 //!   adds entries to its own.
 
 use raft::eraftpb::{Message, MessageType};
-use sequor_client::protocol::BrokerId;
+use sequor_protocol::BrokerId;
 use sequor_wal::ReadError;
 
 use super::{Replica, stall};

@@ -30,7 +30,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use raft::eraftpb::ConfState;
-use sequor_client::protocol::{BrokerId, Clock, LeaderChanged, Readiness, Role};
+use sequor_protocol::{BrokerId, Clock, LeaderChanged, Readiness, Role};
 use sequor_state::{cluster::members::Members, machine::Machine};
 use sequor_wal::{Done, Fetch, Index, Log, ReadError, Term, Ticket, Wait};
 

@@ -34,8 +34,8 @@
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use raft::eraftpb::{Entry as RaftEntry, EntryType, Message, MessageType};
-use sequor_client::protocol::limits::ENTRY_BYTES_MAX;
-use sequor_client::protocol::{BrokerId, ClusterId, Incarnation, Lineage};
+use sequor_protocol::limits::ENTRY_BYTES_MAX;
+use sequor_protocol::{BrokerId, ClusterId, Incarnation, Lineage};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 

@@ -23,7 +23,7 @@
 //! may have refused its keep-alives.
 
 use raft::eraftpb::Message;
-use sequor_client::protocol::{BrokerId, Refusal, Resource};
+use sequor_protocol::{BrokerId, Refusal, Resource};
 use sequor_state::cluster::members::Members;
 use sequor_state::machine::{Operation, Verdict};
 use sequor_wal::{Prepared, SpareOrder};

@@ -36,7 +36,7 @@
 //! lasted. In that time, clients can keep their sessions alive again.
 
 use raft::eraftpb::{Message, MessageType};
-use sequor_client::protocol::{BrokerId, ProducerId};
+use sequor_protocol::{BrokerId, ProducerId};
 use sequor_state::cluster::members::Members;
 use sequor_state::machine::Machine;
 use sequor_wal::Index;

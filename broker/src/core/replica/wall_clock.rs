@@ -14,7 +14,7 @@
 
 use std::collections::BTreeMap;
 
-use sequor_client::protocol::{BrokerId, Clock};
+use sequor_protocol::{BrokerId, Clock};
 
 use crate::core::time::Time;
 

@@ -3,10 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use sequor_client::protocol::limits::TRANSACTION_STEPS_MAX;
-use sequor_client::protocol::{
-    BrokerId, Class, ClusterId, Context, Incarnation, Lineage, Request, RequestId, Response, Token, frame,
-};
+use sequor_protocol::limits::TRANSACTION_STEPS_MAX;
+use sequor_protocol::{BrokerId, Class, ClusterId, Context, Incarnation, Lineage, Request, RequestId, Response, Token, frame};
 use sequor_state::cluster::genesis::{Genesis, Member, Settings as Shared};
 use sequor_state::effect::{Effects, LEVEL};
 use sequor_state::machine::Machine;

@@ -13,15 +13,9 @@ mod broker;
 mod model;
 
 use bytes::Bytes;
-use sequor_client::protocol::batch::{BatchBuilder, Record};
-use sequor_client::protocol::limits::{
-    BATCH_BYTES_MAX, BATCH_RECORDS_MAX, HEADER_NAME_BYTES_MAX, HEADERS_MAX, KEY_BYTES_MAX, LIST_MAX,
-    TOKENS_MAX,
-};
-use sequor_client::protocol::{
-    Acks, Append, IdempotencyKey, Keys, Producer, Query, Range, Request, Response, Retain, Sequence,
-    StepResult, Subscribe, Trim, Watch,
-};
+use sequor_protocol::batch::{BatchBuilder, Record};
+use sequor_protocol::limits::{BATCH_BYTES_MAX, BATCH_RECORDS_MAX, HEADER_NAME_BYTES_MAX, HEADERS_MAX, KEY_BYTES_MAX, LIST_MAX, TOKENS_MAX};
+use sequor_protocol::{Acks, Append, IdempotencyKey, Keys, Producer, Query, Range, Request, Response, Retain, Sequence, StepResult, Subscribe, Trim, Watch};
 
 use self::broker::Broker;
 use self::model::Model;

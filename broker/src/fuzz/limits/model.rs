@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use sequor_client::protocol::{Keys, ProducerId, Request, Response, Step};
+use sequor_protocol::{Keys, ProducerId, Request, Response, Step};
 
 /// The keys that users can list, each with its lease.
 #[derive(Debug, Default)]

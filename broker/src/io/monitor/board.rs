@@ -5,16 +5,11 @@ use std::{
     time::{Instant, SystemTime},
 };
 
-use sequor_client::protocol::{
-    BrokerId, Callers, Certificate, Clock, ClusterId, Obstacle, Offset, OperationPanics, Room, Status,
-};
+use sequor_protocol::{BrokerId, Callers, Certificate, Clock, ClusterId, Obstacle, Offset, OperationPanics, Room, Status};
 use sequor_state::machine::Machine;
 use tokio::sync::watch;
 
-use crate::{
-    core::Readiness,
-    io::{limits::LOOP_SEEN_WITHIN, service, spread::Spread},
-};
+use crate::{core::Readiness, io::{limits::LOOP_SEEN_WITHIN, process::service, monitor::spread::Spread}};
 
 /// What the driver says of its broker.
 #[derive(Clone, Debug)]

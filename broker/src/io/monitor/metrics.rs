@@ -3,17 +3,23 @@
 //! Their names are a promise: dashboards and alerts use them. `docs/monitoring.md` explains them, and a test compares.
 //! They hold the names of clients and of consumer groups, but no key and no record.
 
-use std::{fs, time::UNIX_EPOCH};
+use std::{fmt, fs, time::UNIX_EPOCH};
 
+use prometheus_client::{
+    collector::Collector,
+    encoding::{DescriptorEncoder, NoLabelSet, prometheus_text},
+    metrics::MetricType,
+    registry::Registry,
+};
 use rustix::{
     param::page_size,
     process::{Resource, getrlimit},
     time::{ClockId, clock_gettime},
 };
-use sequor_client::protocol::{Captured, Certified, Keys, Lag, Limited, Obstacle, POSITIONS, Role, Usage};
+use sequor_protocol::{Captured, Certified, Keys, Lag, Limited, Obstacle, POSITIONS, Role, Usage};
 
 use super::board::{Board, Seen};
-use crate::{core::Readiness, io::spread::Spread};
+use crate::{core::Readiness, io::monitor::spread::Spread};
 
 /// The type of the text, as HTTP names it.
 pub(super) const CONTENT_TYPE: &str = "text/plain; version=0.0.4";
@@ -58,16 +64,60 @@ pub(super) fn text(board: &Board) -> String {
 /// sequor_peer_connected{peer="3"} 0
 /// ```
 #[derive(Debug, Default)]
-pub struct Families(String);
+pub struct Families(Vec<Family>);
 
-/// A value: the part of the metric that it is, or nothing; its labels; itself.
-type Sample = (&'static str, Vec<(&'static str, String)>, f64);
+/// One metric, with a value for each set of labels.
+#[derive(Debug)]
+struct Family {
+    name: &'static str,
+    help: &'static str,
+    kind: MetricType,
+    samples: Vec<Sample>,
+}
+
+type Sample = (Vec<(&'static str, String)>, Value);
+
+#[derive(Debug)]
+enum Value {
+    Integer(u64),
+    Float(f64),
+    Histogram(Spread),
+}
+
+impl Collector for Families {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        for Family { name, help, kind, samples } in &self.0 {
+            // The encoder appends this suffix to the name of each counter.
+            let mut family = encoder.encode_descriptor(name.trim_end_matches("_total"), help, None, *kind)?;
+            for (labels, value) in samples {
+                let mut sample = family.encode_family(labels)?;
+                match (kind, value) {
+                    (MetricType::Counter, Value::Integer(value)) => {
+                        sample.encode_counter::<NoLabelSet, _, u64>(value, None)?;
+                    }
+                    (MetricType::Counter, Value::Float(value)) => {
+                        sample.encode_counter::<NoLabelSet, _, u64>(value, None)?;
+                    }
+                    (_, Value::Integer(value)) => sample.encode_gauge(value)?,
+                    (_, Value::Float(value)) => sample.encode_gauge(value)?,
+                    (_, Value::Histogram(times)) => {
+                        sample.encode_histogram::<NoLabelSet>(times.sum_s, times.count, &times.buckets(), None)?;
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+}
 
 impl Families {
-    /// All of them.
+    /// Encodes all metrics in the Prometheus text format 0.0.4.
     #[must_use]
     pub fn text(self) -> String {
-        self.0
+        let (mut registry, mut text) = (Registry::default(), String::new());
+        registry.register_collector(Box::new(self));
+        prometheus_text::encode(&mut text, &registry).expect("writing to a string cannot fail");
+        text
     }
 
     fn raft(&mut self, seen: &Seen) {
@@ -263,10 +313,10 @@ impl Families {
                 Obstacle::Limit => "limit",
                 Obstacle::Certificate => "certificate",
             };
-            ("", vec![("reason", by.to_owned())], times as f64)
+            (vec![("reason", by.to_owned())], Value::Integer(times))
         });
         let help = "Tries of clients to connect that this broker has refused.";
-        self.put("sequor_clients_turned_away_total", help, "counter", tries);
+        self.put("sequor_clients_turned_away_total", help, MetricType::Counter, tries);
         let refused = seen.peers.iter().map(|(peer, _)| {
             let is_refused = seen.callers.peers_turned_away.iter().any(|refused| refused.peer == *peer);
             ([("peer", peer.to_string())], u64::from(is_refused))
@@ -311,16 +361,16 @@ impl Families {
         self.put(
             "process_start_time_seconds",
             "When the broker started, in seconds since 1970.",
-            "gauge",
-            [("", vec![], began)],
+            MetricType::Gauge,
+            [(vec![], Value::Float(began))],
         );
         let used = clock_gettime(ClockId::ProcessCPUTime);
         let used = used.tv_sec as f64 + used.tv_nsec as f64 / 1e9;
         self.put(
             "process_cpu_seconds_total",
             "Processor time that the process has used.",
-            "counter",
-            [("", vec![], used)],
+            MetricType::Counter,
+            [(vec![], Value::Float(used))],
         );
         let pages = fs::read_to_string("/proc/self/statm").ok();
         if let Some(pages) = pages.and_then(|text| text.split(' ').nth(1)?.parse::<u64>().ok()) {
@@ -355,13 +405,13 @@ impl Families {
         help: &'static str,
         values: impl IntoIterator<Item = ([(&'static str, String); N], u64)>,
     ) {
-        let sample = |(labels, value): ([_; N], _)| ("", labels.into(), value as f64);
-        self.put(name, help, "gauge", values.into_iter().map(sample));
+        let sample = |(labels, value): ([_; N], _)| (labels.into(), Value::Integer(value));
+        self.put(name, help, MetricType::Gauge, values.into_iter().map(sample));
     }
 
     /// A number that only grows, and begins anew with the process.
     fn count(&mut self, name: &'static str, help: &'static str, value: u64) {
-        self.put(name, help, "counter", [("", vec![], value as f64)]);
+        self.put(name, help, MetricType::Counter, [(vec![], Value::Integer(value))]);
     }
 
     /// How long something took, for each label.
@@ -371,47 +421,25 @@ impl Families {
         help: &'static str,
         spreads: [(Option<(&'static str, &'static str)>, &Spread); N],
     ) {
-        let samples = spreads.into_iter().flat_map(|(of, spread)| {
-            let labels: Vec<_> = of.into_iter().map(|(name, value)| (name, value.to_owned())).collect();
-            let all = ("+Inf".to_owned(), spread.count);
-            let buckets = spread.up_to().map(|(bound, count)| (bound.to_string(), count)).chain([all]);
-            let bucket = |(bound, count)| {
-                let labels = labels.iter().cloned().chain([("le", bound)]).collect();
-                ("_bucket", labels, count as f64)
-            };
-            let mut samples: Vec<Sample> = buckets.map(bucket).collect();
-            samples.push(("_sum", labels.clone(), spread.sum_s));
-            samples.push(("_count", labels, spread.count as f64));
-            samples
+        let samples = spreads.map(|(label, times)| {
+            (label.into_iter().map(|(name, value)| (name, value.to_owned())).collect(), Value::Histogram(*times))
         });
-        self.put(name, help, "histogram", samples);
+        self.put(name, help, MetricType::Histogram, samples);
     }
 
     fn put(
         &mut self,
         name: &'static str,
         help: &'static str,
-        kind: &str,
+        kind: MetricType,
         samples: impl IntoIterator<Item = Sample>,
     ) {
-        let mut samples = samples.into_iter().peekable();
-        // A broker without peers, for example.
-        if samples.peek().is_none() {
-            return;
-        }
-        self.0 += &format!("# HELP {name} {help}\n# TYPE {name} {kind}\n");
-        for (part, labels, value) in samples {
-            let labels: Vec<_> =
-                labels.iter().map(|(label, value)| format!("{label}=\"{}\"", escaped(value))).collect();
-            let labels = if labels.is_empty() { String::new() } else { format!("{{{}}}", labels.join(",")) };
-            self.0 += &format!("{name}{part}{labels} {value}\n");
+        let samples: Vec<_> = samples.into_iter().collect();
+        // A metric without samples is left out: that of the peers in a cluster of one broker, for example.
+        if !samples.is_empty() {
+            self.0.push(Family { name, help, kind, samples });
         }
     }
-}
-
-/// The value of a label, which may be a name that a user has chosen.
-fn escaped(value: &str) -> String {
-    value.replace('\\', r"\\").replace('\n', r"\n").replace('"', r#"\""#)
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@ use rustls::{
     ClientConnection, ServerConnection,
     pki_types::{PrivatePkcs8KeyDer, ServerName},
 };
-use sequor_client::protocol::ClusterId;
+use sequor_protocol::ClusterId;
 
 use super::*;
 use crate::setup::authority::{Authority, Certified};

@@ -11,15 +11,12 @@ use rand_chacha::ChaCha8Rng;
 use sequor_client::core::{
     Call, Event as News, Fate, ProducerKey, ProducerOptions, SubscriptionKey, Transaction, Whom,
 };
-use sequor_client::protocol::{
-    Changed, Changes, Keys, Offset, ProducerId, Query, Range, Ranged, Response, Retain, Revision, Scope,
-    Sequence, StepResult, Token, Transacted, Trim, Watch,
-};
+use sequor_protocol::{Changed, Changes, Keys, Offset, ProducerId, Query, Range, Ranged, Response, Retain, Revision, Scope, Sequence, StepResult, Token, Transacted, Trim, Watch};
 
 use super::super::chance::{chance, within};
-use super::super::content;
-use super::super::judge::Violation;
-use super::super::recorder::Recorder;
+use super::content;
+use crate::sim::checks::judge::Violation;
+use super::recorder::Recorder;
 use super::plan::{GUARDED, Hold, Plan};
 use super::{Client, DEADLINE_US, NEVER, REOPEN_US, TTL_US};
 use crate::core::time::Time;

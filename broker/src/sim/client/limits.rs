@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use rand_chacha::rand_core::Rng;
 use sequor_client::core::{Call, Event as News};
-use sequor_client::protocol::{Context, IdempotencyKey, RequestId, frame};
+use sequor_protocol::{Context, IdempotencyKey, RequestId, frame};
 
 use super::super::chance::within;
 use super::{Client, DEADLINE_US, NEVER};

@@ -5,7 +5,7 @@
 //! (`answers.rs`).
 
 use sequor_client::core::Whom;
-use sequor_client::protocol::{Keys, Query, Range, Revision, Step};
+use sequor_protocol::{Keys, Query, Range, Revision, Step};
 
 use super::super::chance::{chance, within};
 use super::{Client, DEADLINE_US};

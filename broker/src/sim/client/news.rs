@@ -3,11 +3,11 @@
 use sequor_client::core::{
     Event as News, Failure, Fate, OpenFailure, Placed, ProducerKey, SubscriptionFailure,
 };
-use sequor_client::protocol::{Appended, Refusal, Response, Sequence};
+use sequor_protocol::{Appended, Refusal, Response, Sequence};
 
-use super::super::content;
-use super::super::judge::Violation;
-use super::super::recorder::{Recorder, places};
+use super::content;
+use crate::sim::checks::judge::Violation;
+use super::recorder::{Recorder, places};
 use super::{BUSY_US, Client, Writer};
 use crate::core::time::Time;
 use crate::history::{Event, session_name};

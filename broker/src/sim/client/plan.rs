@@ -9,7 +9,7 @@
 use std::time::Duration;
 
 use sequor_client::core::{ProducerKey, ProducerOptions};
-use sequor_client::protocol::{ProducerId, Revoke, Scope, Step};
+use sequor_protocol::{ProducerId, Revoke, Scope, Step};
 
 use super::super::chance::{chance, within};
 use super::{Client, DEADLINE_US, TTL_US};

@@ -3,10 +3,8 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use sequor_client::{
-    Client, Config, ConnectError,
-    protocol::{BrokerId, Status},
-};
+use sequor_client::{Client, Config, ConnectError};
+use sequor_protocol::{BrokerId, Status};
 use tokio::time::timeout;
 
 use super::{process::SimulatedProcess, stage::Stage, weather::Weather};

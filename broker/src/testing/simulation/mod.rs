@@ -114,7 +114,7 @@ mod wire;
 
 use std::{sync::Arc, time::Duration};
 
-use sequor_client::protocol::limits::MEMBERS_MAX;
+use sequor_protocol::limits::MEMBERS_MAX;
 
 use self::stage::{Curtain, Stage};
 pub use self::{cluster::SimulatedCluster, process::SimulatedProcess, weather::Weather};

@@ -8,14 +8,9 @@ use std::{
 };
 
 use quinn::{ConnectionClose, ConnectionError, TransportErrorCode};
-use sequor_client::{
-    LinkError,
-    network::{
-        carrier::{Arrival, Arrivals, Carrier, Wire},
-        flaw::Flaw,
-    },
-    protocol::{BrokerId, RequestId, Response, ServerHello, frame::Frame},
-};
+use sequor_client::{LinkError, network::carrier::{Arrival, Arrivals, Carrier, Wire}};
+use sequor_transport::flaw::Flaw;
+use sequor_protocol::{BrokerId, RequestId, Response, ServerHello, frame::Frame};
 
 use super::{condition::Condition, stage::Stage};
 use crate::sim::embedded::{Embedded, Port};

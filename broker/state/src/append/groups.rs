@@ -18,11 +18,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use imbl::{OrdMap, OrdSet};
-use sequor_client::protocol::batch::Batch;
-use sequor_client::protocol::{
-    COUNTED, Counted, Filter, Group, Keys, Lag, Offset, Op as _, POSITIONS, Refusal, Revision, Sieve,
-    Subscribe,
-};
+use sequor_protocol::batch::Batch;
+use sequor_protocol::{COUNTED, Counted, Filter, Group, Keys, Lag, Offset, Op as _, POSITIONS, Refusal, Revision, Sieve, Subscribe};
 use serde::{Deserialize, Serialize};
 
 use crate::keys::commit::Commit;

@@ -26,13 +26,9 @@
 use std::sync::Arc;
 
 use imbl::OrdMap;
-use sequor_client::protocol::batch::Batch;
-use sequor_client::protocol::limits::{
-    IN_FLIGHT_BATCHES_MAX, SEAL_REACH_MAX, SEALS_MAX, SHOWN_BATCHES_MAX, SHOWN_SEALS_MAX,
-};
-use sequor_client::protocol::{
-    self as wire, Epoch, Instance, Offset, ProducerId, Refusal, Remembered, Resolved, Sequence, Span,
-};
+use sequor_protocol::batch::Batch;
+use sequor_protocol::limits::{IN_FLIGHT_BATCHES_MAX, SEAL_REACH_MAX, SEALS_MAX, SHOWN_BATCHES_MAX, SHOWN_SEALS_MAX};
+use sequor_protocol::{self as wire, Epoch, Instance, Offset, ProducerId, Refusal, Remembered, Resolved, Sequence, Span};
 use serde::{Deserialize, Serialize};
 
 use super::window::{Slot, Window};

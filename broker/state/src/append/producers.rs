@@ -18,11 +18,9 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use imbl::OrdMap;
-use sequor_client::protocol::batch::Batch;
-use sequor_client::protocol::encoding::size_of;
-use sequor_client::protocol::{
-    self as wire, Epoch, Instance, Offset, ProducerId, Refusal, Retired, Sequence,
-};
+use sequor_protocol::batch::Batch;
+use sequor_protocol::encoding::size_of;
+use sequor_protocol::{self as wire, Epoch, Instance, Offset, ProducerId, Refusal, Retired, Sequence};
 use serde::{Deserialize, Serialize};
 
 use super::producer::{Image, Producer};

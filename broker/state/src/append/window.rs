@@ -11,7 +11,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use sequor_client::protocol::{Epoch, Offset, Sequence};
+use sequor_protocol::{Epoch, Offset, Sequence};
 use serde::{Deserialize, Serialize};
 
 use crate::keys::commit::Outcome;

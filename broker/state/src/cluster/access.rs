@@ -16,10 +16,7 @@
 //!
 //! A session belongs to the certificate that has opened it. Its instance begins with a digest of the name there.
 
-use sequor_client::protocol::{
-    Branch, Compare, Grant, Instance, Keys, OpenSession, ProducerId, Purpose, Recipe, Refusal, Request, Rule,
-    Scope, Step, Transact,
-};
+use sequor_protocol::{Branch, Compare, Grant, Instance, Keys, OpenSession, ProducerId, Purpose, Recipe, Refusal, Request, Rule, Scope, Step, Transact};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::rules::Grants;

@@ -9,7 +9,7 @@
 //!
 //! What the leader does by itself, such as a trim by age, is in no note.
 
-use sequor_client::protocol::{AUDIT, AUDITED_MAX, Audited, ChangeMember, Keys, MemberChange, RULES, Step};
+use sequor_protocol::{AUDIT, AUDITED_MAX, Audited, ChangeMember, Keys, MemberChange, RULES, Step};
 
 use super::access::{Asker, is_of};
 use crate::keys::kv::Written;

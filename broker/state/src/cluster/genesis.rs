@@ -18,10 +18,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use sequor_client::protocol::{
-    BrokerId, ClusterId, array,
-    limits::{ADDRESS_BYTES_MAX, MEMBERS_MAX},
-};
+use sequor_protocol::{BrokerId, ClusterId, array, limits::{ADDRESS_BYTES_MAX, MEMBERS_MAX}};
 use sequor_wal::{Checkpoint, Position, Section};
 
 use crate::effect::LEVEL;

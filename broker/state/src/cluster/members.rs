@@ -21,8 +21,8 @@
 //! The ids of members rise, and none is used twice. So `newest` is enough to tell a broker that was removed from one
 //! that this broker has not heard of yet.
 
-use sequor_client::protocol::limits::MEMBERS_MAX;
-use sequor_client::protocol::{BrokerId, ChangeMember, MemberChange, Objection, Refusal, Seat};
+use sequor_protocol::limits::MEMBERS_MAX;
+use sequor_protocol::{BrokerId, ChangeMember, MemberChange, Objection, Refusal, Seat};
 use serde::{Deserialize, Serialize};
 
 use super::genesis::{Genesis, Member};

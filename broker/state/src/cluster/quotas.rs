@@ -1,7 +1,7 @@
 //! The state limits the leases of a client, and the size of its keys. So these limits are the same on all brokers.
 //! Each broker counts requests and connections by itself.
 
-use sequor_client::protocol::{Quota, Refusal, Rule};
+use sequor_protocol::{Quota, Refusal, Rule};
 
 use super::access::{Asker, digest_of};
 use crate::machine::Machine;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use sequor_client::protocol::{ADMINISTRATOR, Grant, Keys, Quota, RULES, Rule};
+use sequor_protocol::{ADMINISTRATOR, Grant, Keys, Quota, RULES, Rule};
 
 use crate::keys::key_ranges::KeyRanges;
 use crate::work;

@@ -8,8 +8,8 @@
 
 use std::cell::Cell;
 
-use sequor_client::protocol::limits::TRANSACTION_STEPS_MAX;
-use sequor_client::protocol::{Field, Refusal};
+use sequor_protocol::limits::TRANSACTION_STEPS_MAX;
+use sequor_protocol::{Field, Refusal};
 
 use super::kv::version::Values;
 use crate::work::BYTES_PER_STEP;

@@ -7,7 +7,7 @@
 //! need not know of transactions.
 
 use bytes::Bytes;
-use sequor_client::protocol::{Epoch, IdempotencyKey, ProducerId, Revision, Scope, Sequence};
+use sequor_protocol::{Epoch, IdempotencyKey, ProducerId, Revision, Scope, Sequence};
 use serde::{Deserialize, Serialize};
 
 use super::kv::Written;

@@ -13,10 +13,8 @@ use std::ops::Bound;
 
 use bytes::Bytes;
 use imbl::OrdMap;
-use sequor_client::protocol::limits::GUARDS_MAX;
-use sequor_client::protocol::{
-    self as wire, Guard, Keys, Limited, ProducerId, Refusal, Revision, Scope, Token,
-};
+use sequor_protocol::limits::GUARDS_MAX;
+use sequor_protocol::{self as wire, Guard, Keys, Limited, ProducerId, Refusal, Revision, Scope, Token};
 use serde::{Deserialize, Serialize};
 
 use super::commit::Commit;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use bytes::Bytes;
-use sequor_client::protocol::Keys;
+use sequor_protocol::Keys;
 
 /// See the file's header. Each begins with its first key, and ends before another one; `None` is the end of all keys.
 #[derive(Debug, Default)]

@@ -7,15 +7,9 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use bytes::Bytes;
-use sequor_client::protocol::encoding::size_of;
-use sequor_client::protocol::limits::{
-    BULK_DELETIONS_MAX, KV_BYTES_MAX, LEASE_KEYS_BYTES_MAX, TRANSACTION_RESULTS_BYTES_MAX,
-    TRANSACTION_STEPS_MAX,
-};
-use sequor_client::protocol::{
-    Changed, Compare, Field, KeyValue, Keys, Limited, Offset, ProducerId, Query, Refusal, Relation, Revision,
-    Scope, Selection, Step, StepResult, Unmet,
-};
+use sequor_protocol::encoding::size_of;
+use sequor_protocol::limits::{BULK_DELETIONS_MAX, KV_BYTES_MAX, LEASE_KEYS_BYTES_MAX, TRANSACTION_RESULTS_BYTES_MAX, TRANSACTION_STEPS_MAX};
+use sequor_protocol::{Changed, Compare, Field, KeyValue, Keys, Limited, Offset, ProducerId, Query, Refusal, Relation, Revision, Scope, Selection, Step, StepResult, Unmet};
 
 use super::budget::{Budget, PAGE_STEPS_MAX};
 use super::commit::Commit;

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use sequor_client::protocol::{ProducerId, Refusal, Scope, Token};
+use sequor_protocol::{ProducerId, Refusal, Scope, Token};
 
 use super::guards::Holder;
 use super::kv::Written;

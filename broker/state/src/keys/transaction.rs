@@ -2,12 +2,9 @@
 //! its client may write.
 
 use bytes::Bytes;
-use sequor_client::protocol::batch::Batch;
-use sequor_client::protocol::limits::KV_BYTES_MAX;
-use sequor_client::protocol::{
-    Branch, Epoch, Field, IdempotencyKey, Offset, ProducerId, Refusal, Response, Sequence, Step, StepResult,
-    Transact, Transacted, Unmet,
-};
+use sequor_protocol::batch::Batch;
+use sequor_protocol::limits::KV_BYTES_MAX;
+use sequor_protocol::{Branch, Epoch, Field, IdempotencyKey, Offset, ProducerId, Refusal, Response, Sequence, Step, StepResult, Transact, Transacted, Unmet};
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::commit::{Commit, Outcome};
@@ -51,7 +48,7 @@ impl Transaction {
         }
         let steps = asked.then.steps.len().max(asked.otherwise.steps.len());
         let content = (&asked.when, &asked.then, &asked.otherwise);
-        let bytes = sequor_client::protocol::encoding::size_of(&content);
+        let bytes = sequor_protocol::encoding::size_of(&content);
         crate::work::spend((asked.when.len() + steps + bytes / crate::work::BYTES_PER_STEP) as u64);
         let taken_over = asked.then.steps.iter().chain(&asked.otherwise.steps).map(|step| match step {
             Step::Add { .. } => COUNTER_BYTES_MAX + LEASE_BYTES_MAX,

@@ -9,8 +9,8 @@
 //! ```
 
 use imbl::OrdMap;
-use sequor_client::protocol::limits::DEADLINE_MS_MAX;
-use sequor_client::protocol::{Field, IdempotencyKey, Limited, Offset, Refusal, Sequence};
+use sequor_protocol::limits::DEADLINE_MS_MAX;
+use sequor_protocol::{Field, IdempotencyKey, Limited, Offset, Refusal, Sequence};
 use serde::{Deserialize, Serialize};
 
 use crate::append::producers::TransactionVerdict;
@@ -129,7 +129,7 @@ impl IdempotencyKeys {
 
 #[cfg(test)]
 mod tests {
-    use sequor_client::protocol::Revision;
+    use sequor_protocol::Revision;
 
     use super::*;
 

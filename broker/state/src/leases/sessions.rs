@@ -22,7 +22,7 @@
 //! Sessions have different purposes, and a limit for each: what one client forgets takes no room from the others.
 
 use imbl::{OrdMap, OrdSet};
-use sequor_client::protocol::{Instance, OpenSession, ProducerId, Purpose, Refusal};
+use sequor_protocol::{Instance, OpenSession, ProducerId, Purpose, Refusal};
 use serde::{Deserialize, Serialize};
 
 use crate::tally::{Tally, halves};

@@ -1,6 +1,6 @@
 //! `Annotate` keeps a note with a producer's name.
 
-use sequor_client::protocol::{Annotate, Refusal, Response};
+use sequor_protocol::{Annotate, Refusal, Response};
 
 use super::{Change, Decision};
 use crate::machine::Machine;

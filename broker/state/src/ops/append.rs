@@ -1,9 +1,9 @@
 //! `Append` writes a batch. The log holds the batch in the form in which readers receive it
-//! ([`placed`](sequor_client::protocol::placed)).
+//! ([`placed`](sequor_protocol::placed)).
 
 use bytes::{Bytes, BytesMut};
-use sequor_client::protocol::batch::Batch;
-use sequor_client::protocol::{Append, Epoch, Offset, Placed, Refusal, Response, Sequence, Span, placed};
+use sequor_protocol::batch::Batch;
+use sequor_protocol::{Append, Epoch, Offset, Placed, Refusal, Response, Sequence, Span, placed};
 use serde::{Serialize, Serializer, ser::SerializeStruct as _};
 
 use super::{Change, Decision, Done};

@@ -6,7 +6,7 @@
 //! One without keys only makes an entry. Each broker can write one more checkpoint then.
 
 use bytes::Bytes;
-use sequor_client::protocol::{Refusal, Response, Revision};
+use sequor_protocol::{Refusal, Response, Revision};
 use serde::{Deserialize, Serialize};
 
 use super::{Change, Decision};

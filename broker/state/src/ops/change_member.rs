@@ -1,7 +1,7 @@
 //! `ChangeMember` changes the part of one broker in the cluster. `members.rs` says which changes there are, and
 //! `membership.rs` when the leader allows one.
 
-use sequor_client::protocol::{ChangeMember, Refusal, Response};
+use sequor_protocol::{ChangeMember, Refusal, Response};
 
 use super::{Change, Decision};
 use crate::machine::Machine;

@@ -1,7 +1,7 @@
 //! Every broker checks and applies a `Commit`: what a transaction did (`keys/commit.rs`).
 
 use bytes::Bytes;
-use sequor_client::protocol::{Epoch, ProducerId, Refusal, Response};
+use sequor_protocol::{Epoch, ProducerId, Refusal, Response};
 
 use super::{Change, Decision};
 use crate::keys::{commit::Commit, kv::Written};

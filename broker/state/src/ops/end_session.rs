@@ -4,7 +4,7 @@
 //! The same entry deletes the keys that clients put with the session. It lists them, so that the broker can tell
 //! watchers of the deletions from the log alone.
 
-use sequor_client::protocol::{Keys, ProducerId, Refusal, Response, Revision, Revoke};
+use sequor_protocol::{Keys, ProducerId, Refusal, Response, Revision, Revoke};
 use serde::{Deserialize, Serialize};
 
 use super::{Change, Decision, Operation, Verdict};

@@ -1,6 +1,6 @@
 //! `GetEnd` asks where the log ends.
 
-use sequor_client::protocol::{End, GetEnd, Lineage, Moment, Refusal};
+use sequor_protocol::{End, GetEnd, Lineage, Moment, Refusal};
 
 use super::{Ask, View};
 use crate::machine::Machine;

@@ -1,6 +1,6 @@
 //! `KeepAlive` keeps sessions alive: their time to live starts again at the entry's log time.
 
-use sequor_client::protocol::{Alive, KeepAlive, ProducerId, Refusal, Response};
+use sequor_protocol::{Alive, KeepAlive, ProducerId, Refusal, Response};
 
 use super::{Change, Decision};
 use crate::machine::Machine;

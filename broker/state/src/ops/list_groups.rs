@@ -1,7 +1,7 @@
 //! `ListGroups` asks how far consumer groups are behind.
 
-use sequor_client::protocol::encoding::size_of;
-use sequor_client::protocol::{Groups, ListGroups, Refusal};
+use sequor_protocol::encoding::size_of;
+use sequor_protocol::{Groups, ListGroups, Refusal};
 
 use super::{Ask, View};
 use crate::page::page;

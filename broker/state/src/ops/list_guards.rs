@@ -1,6 +1,6 @@
 //! `ListGuards` asks for a page of the guards.
 
-use sequor_client::protocol::{Guards, ListGuards, Refusal};
+use sequor_protocol::{Guards, ListGuards, Refusal};
 
 use super::{Ask, View};
 

@@ -1,7 +1,7 @@
 //! `ListLeases` asks for a page of the sessions that are alive, each with a page of its keys.
 
-use sequor_client::protocol::encoding::size_of;
-use sequor_client::protocol::{Lease, Leases, ListLeases, Refusal};
+use sequor_protocol::encoding::size_of;
+use sequor_protocol::{Lease, Leases, ListLeases, Refusal};
 
 use super::{Ask, View};
 use crate::page::page;

@@ -1,6 +1,6 @@
 //! `ListMembers` asks who belongs to the cluster. The leader adds what it knows of each member's log (`membership.rs`).
 
-use sequor_client::protocol::{Genesis, ListMembers, Members, Refusal, Seated};
+use sequor_protocol::{Genesis, ListMembers, Members, Refusal, Seated};
 
 use super::{Ask, View};
 

@@ -1,6 +1,6 @@
 //! `ListProducers` asks for a page of the table of producers.
 
-use sequor_client::protocol::{ListProducers, Producers, Refusal};
+use sequor_protocol::{ListProducers, Producers, Refusal};
 
 use super::{Ask, View};
 

@@ -41,15 +41,11 @@ mod watch;
 use std::fmt::Debug;
 
 use bytes::{Bytes, BytesMut};
-use sequor_client::protocol::batch::Batch;
-use sequor_client::protocol::encoding::size_of;
-use sequor_client::protocol::limits::LEASE_KEYS_BYTES_MAX;
-use sequor_client::protocol::ops::Known;
-use sequor_client::protocol::{
-    Annotate, ChangeMember, Epoch, Feature, GetEnd, KeepAlive, Lineage, ListGroups, ListGuards, ListLeases,
-    ListMembers, ListProducers, Op, Open, OpenSession, Range, Refusal, Request, Resolve, Resolved, Response,
-    Retain, Retire, Revision, Revoke, Subscribe, Trim, Watch, placed,
-};
+use sequor_protocol::batch::Batch;
+use sequor_protocol::encoding::size_of;
+use sequor_protocol::limits::LEASE_KEYS_BYTES_MAX;
+use sequor_protocol::ops::Known;
+use sequor_protocol::{Annotate, ChangeMember, Epoch, Feature, GetEnd, KeepAlive, Lineage, ListGroups, ListGuards, ListLeases, ListMembers, ListProducers, Op, Open, OpenSession, Range, Refusal, Request, Resolve, Resolved, Response, Retain, Retire, Revision, Revoke, Subscribe, Trim, Watch, placed};
 
 use serde::de::DeserializeOwned;
 use serde::{Serialize, Serializer};

@@ -1,6 +1,6 @@
 //! `Open` takes a producer's name.
 
-use sequor_client::protocol::{Epoch, Limited, Open, ProducerId, Refusal, Response, Token};
+use sequor_protocol::{Epoch, Limited, Open, ProducerId, Refusal, Response, Token};
 
 use super::{Change, Decision};
 use crate::append::producers::{Granted, OpenVerdict};

@@ -1,6 +1,6 @@
 //! `OpenSession` begins a session.
 
-use sequor_client::protocol::{OpenSession, ProducerId, Refusal, Response, Token};
+use sequor_protocol::{OpenSession, ProducerId, Refusal, Response, Token};
 use serde::{Deserialize, Serialize};
 
 use super::{Change, Decision};

@@ -1,7 +1,7 @@
 //! `RaiseLevel` raises the feature level of the cluster, once every broker knows a higher one than the cluster uses.
 //! No client sends it: the leader proposes it by itself.
 
-use sequor_client::protocol::{Refusal, Response};
+use sequor_protocol::{Refusal, Response};
 use serde::{Deserialize, Serialize};
 
 use super::{Change, Decision};

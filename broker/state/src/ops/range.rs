@@ -1,7 +1,7 @@
 //! `Range` asks for the versions of some keys, or for all versions of one.
 
 use bytes::Bytes;
-use sequor_client::protocol::{Keys, Query, Range, Ranged, Refusal, Revision, Selection};
+use sequor_protocol::{Keys, Query, Range, Ranged, Refusal, Revision, Selection};
 
 use super::{Ask, View};
 use crate::keys::reader::Reader;

@@ -1,7 +1,7 @@
 //! `Resolve` asks what became of one sequence number. It can also seal: then the producer gives up all open numbers
 //! up to that one.
 
-use sequor_client::protocol::{Epoch, Refusal, Resolve, Resolved, Response, Sequence};
+use sequor_protocol::{Epoch, Refusal, Resolve, Resolved, Response, Sequence};
 use serde::{Deserialize, Serialize};
 
 use super::{Ask, Change, Decision, View};

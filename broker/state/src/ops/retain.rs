@@ -1,6 +1,6 @@
 //! `Retain` sets or asks how far back clients can read old versions of keys.
 
-use sequor_client::protocol::{Refusal, Response, Retain, Retained};
+use sequor_protocol::{Refusal, Response, Retain, Retained};
 
 use super::{Ask, Change, Decision, View};
 use crate::machine::Machine;

@@ -5,7 +5,7 @@
 //!
 //! Readers find records by the name that their producer has now. So a name stays while a consumer group needs it.
 
-use sequor_client::protocol::{Epoch, Refusal, Response, Retire, Retired, Sequence};
+use sequor_protocol::{Epoch, Refusal, Response, Retire, Retired, Sequence};
 
 use super::{Change, Decision};
 use crate::machine::Machine;

@@ -1,7 +1,7 @@
 //! `SettleMembers` ends a joint configuration. From then on the new voters decide alone. If voters have left, a second
 //! one lets them go (`members.rs` says why). The leader proposes both; no client can send them.
 
-use sequor_client::protocol::{Refusal, Response};
+use sequor_protocol::{Refusal, Response};
 use serde::{Deserialize, Serialize};
 
 use super::{Change, Decision};

@@ -1,6 +1,6 @@
 //! `Subscribe` asks whether a subscription may begin at an offset.
 
-use sequor_client::protocol::{End, Refusal, Subscribe};
+use sequor_protocol::{End, Refusal, Subscribe};
 
 use super::{Ask, View};
 

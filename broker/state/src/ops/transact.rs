@@ -16,7 +16,7 @@
 //! The response is measured before anything is written. So a transaction whose response would not fit a frame is
 //! rejected, and a committed one always has a response.
 
-use sequor_client::protocol::{Offset, Refusal, Response, Scope, Step, Transacted, batch::Batch};
+use sequor_protocol::{Offset, Refusal, Response, Scope, Step, Transacted, batch::Batch};
 
 use super::{Done, Effect, Place, Verdict, Write};
 use crate::append::producers::TransactionVerdict;

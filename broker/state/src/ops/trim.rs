@@ -4,7 +4,7 @@
 //! Only the first offset changes here. The state still knows which numbers the producers of the records have used, so a
 //! repetition is still noticed. `retention.rs` gives back the disk space.
 
-use sequor_client::protocol::{Refusal, Response, Trim, Trimmed};
+use sequor_protocol::{Refusal, Response, Trim, Trimmed};
 
 use super::{Change, Decision};
 use crate::machine::Machine;

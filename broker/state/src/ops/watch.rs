@@ -1,6 +1,6 @@
 //! `Watch` asks to follow keys. It is always allowed.
 
-use sequor_client::protocol::{Refusal, Watch, Watching};
+use sequor_protocol::{Refusal, Watch, Watching};
 
 use super::{Ask, View};
 

@@ -34,7 +34,7 @@ use super::{
     },
     wire::of_json,
 };
-use crate::refusal::causes;
+use crate::server::refusal::causes;
 
 /// The lock.
 const GATEWAYS: &str = "streams/gateways";

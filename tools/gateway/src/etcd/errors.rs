@@ -6,7 +6,7 @@ use sequor_client::{
 };
 use tonic::{Code, Status};
 
-use crate::{refusal::causes, watch_limit::TooManyWatches};
+use crate::server::{refusal::causes, watch_limit::TooManyWatches};
 
 pub(super) type Result<T> = std::result::Result<T, Status>;
 

@@ -43,11 +43,7 @@ use self::{
     messages::{AuthStatusResponse, AuthenticateRequest, AuthenticateResponse, Empty, Header},
     wire::{Form, Message, Messages},
 };
-use crate::{
-    door::{Door, Guest},
-    routes::Gateway,
-    watch_limit::WatchLimit,
-};
+use crate::{server::{door::{Door, Guest}, watch_limit::WatchLimit}, streams::routes::Gateway};
 
 /// The version of etcd whose API this is. Clients parse it as three numbers.
 const VERSION: &str = "3.7.0";

@@ -22,7 +22,7 @@ use super::{
     },
     range::{self, named_keys},
 };
-use crate::refusal::causes;
+use crate::server::refusal::causes;
 
 /// Size of a transaction's response at which the gateway reads nothing more for it. Without a limit, one small request
 /// could read a large value thousands of times. Bytes.

@@ -10,7 +10,7 @@ use std::{
 use bytes::Bytes;
 use tokio::{sync::watch, time::sleep};
 
-use crate::refusal::Refusal;
+use crate::server::refusal::Refusal;
 
 /// Different things that pages want at one time. Count.
 const AUDIENCES_MAX: usize = 256;

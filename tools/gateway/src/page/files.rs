@@ -6,7 +6,7 @@ use axum::{
     response::{IntoResponse as _, Response},
 };
 
-use crate::{answer::Answer, refusal::Refusal};
+use crate::server::{answer::Answer, refusal::Refusal};
 
 /// The page runs its own files and nothing else, never takes a text for markup, and is in no frame of another page.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \

@@ -2,12 +2,12 @@
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use futures_util::{FutureExt as _, future::BoxFuture};
-use sequor_cli::{exit::Failure, overview::excerpt};
+use sequor_cli_common::{exit::Failure, overview::excerpt};
 use sequor_client::{Client, KeyValue, Keys, Query, Watch, Watched};
 use serde::Serialize;
 
 use super::subject::{Subject, value};
-use crate::refusal::Refusal;
+use crate::server::refusal::Refusal;
 
 /// Keys that a page shows, and as many values of one. Count.
 const SHOWN_MAX: u32 = 30;

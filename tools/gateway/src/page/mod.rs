@@ -34,7 +34,7 @@ use tokio::sync::{Notify, watch};
 
 pub(crate) use self::files::{file, is_file};
 use self::{audience::Audiences, keys::Listing, records::Newest, subject::follow};
-use crate::{answer::Answer, refusal::Refusal, routes::Gateway};
+use crate::{server::{answer::Answer, refusal::Refusal}, streams::routes::Gateway};
 
 /// Where a page listens.
 pub(crate) const LIVE: &str = "/page/live";

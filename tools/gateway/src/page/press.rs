@@ -9,14 +9,10 @@ use axum::{
     http::{HeaderMap, Method, StatusCode},
     response::Response,
 };
-use sequor_cli::local::dev::{self, Press};
+use sequor_cli_common::dev_control::{self, Press};
 
 use super::{Pages, audience::line};
-use crate::{
-    answer::Answer,
-    refusal::Refusal,
-    routes::{Gateway, origin},
-};
+use crate::{server::{answer::Answer, refusal::Refusal}, streams::routes::{Gateway, origin}};
 
 /// Longest request. Bytes.
 const PRESS_BYTES_MAX: usize = 8 << 10;
@@ -43,7 +39,7 @@ impl Pages {
         }
         let press: Press = serde_json::from_slice(&body)
             .map_err(|error| Refusal::malformed(format!("this is no button: {error}")))?;
-        let pressed = dev::press(dir, &press)
+        let pressed = dev_control::press(dir, &press)
             .await
             .map_err(|error| Refusal::new(503, format!("`sequor dev` does not answer: {error}")))?;
         self.pressed.notify_one();

@@ -6,7 +6,7 @@
 use std::collections::VecDeque;
 
 use futures_util::{FutureExt as _, future::BoxFuture};
-use sequor_cli::{exit::Failure, overview::excerpt};
+use sequor_cli_common::{exit::Failure, overview::excerpt};
 use sequor_client::{
     Client, TailBatch,
     protocol::{End, Filter, Offset},

@@ -3,10 +3,7 @@
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use sequor_cli::{
-    local::dev::{self, Panel, Press},
-    overview::{Lookout, Overview},
-};
+use sequor_cli_common::{dev_control::{self, Panel, Press}, overview::{Lookout, Overview}};
 use sequor_client::Client;
 use serde::Serialize;
 use tokio::{
@@ -39,7 +36,7 @@ pub(super) async fn follow(
     loop {
         // First this: else the page would show more records as confirmed than its brokers have.
         if let Some(dir) = &dev
-            && let Ok(Ok(looked)) = timeout(PATIENCE, dev::press(dir, &Press::Look)).await
+            && let Ok(Ok(looked)) = timeout(PATIENCE, dev_control::press(dir, &Press::Look)).await
         {
             panel = Some(looked.panel);
         }

@@ -5,11 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use sequor_cli::{
-    exit::{Exit, Failure},
-    overview::excerpt,
-    terminal::words::count,
-};
+use sequor_cli_common::{exit::{Exit, Failure}, overview::excerpt, terminal::words::count};
 use sequor_client::Client;
 use serde::Serialize;
 use serde_json::json;

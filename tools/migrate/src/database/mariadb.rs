@@ -9,10 +9,8 @@ use mysql_async::{Conn, Error, Opts, OptsBuilder, Row, UrlError, Value, prelude:
 use tokio::time::timeout;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{
-    statement::{Answer, DatabaseError, Mark},
-    url::{self, is_for_others},
-};
+use super::statement::{Answer, DatabaseError, Mark};
+use sequor_postgres::url::{self, is_for_others};
 
 /// Longest wait for a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);

@@ -7,20 +7,19 @@
 //! | `mariadb.rs` | MariaDB and MySQL |
 //! | `statement.rs`, `url.rs` | any of them: a statement and its answer; the options of an address |
 
-pub(crate) mod libpq;
 mod mariadb;
 mod postgres;
 mod sqlite;
 mod statement;
-mod url;
 
 use std::path::PathBuf;
 
-use crate::telling::say;
+use sequor_postgres::quoted;
+use sequor_postgres::url::{check_password, hidden, tell_left_out};
 
 pub(crate) use self::{
     mariadb::{Doing, Mariadb},
-    statement::{Answer, DatabaseError, Mark, quoted},
+    statement::{Answer, DatabaseError, Mark},
 };
 use self::{postgres::Postgres, sqlite::Sqlite};
 
@@ -37,14 +36,10 @@ impl std::str::FromStr for Address {
 
     fn from_str(text: &str) -> Result<Self, DatabaseError> {
         let wrong = |why: String| DatabaseError::Address { address: hidden(text), why };
-        // What seems to be an option would be told, and is a part of the password.
-        if text.split_once('?').is_some_and(|(_, options)| options.contains('@')) {
-            return Err(wrong("a ? stands before the @".to_owned()));
-        }
+        check_password(text).map_err(wrong)?;
         if text.starts_with("postgres://") || text.starts_with("postgresql://") {
-            let read = libpq::Options::read(text).map_err(wrong)?;
-            tell_left_out(&read.left_out);
-            return Ok(Self::Postgres { url: text.to_owned(), shown: read.shown().map_err(wrong)? });
+            let shown = sequor_postgres::libpq::check_url(text).map_err(wrong)?;
+            return Ok(Self::Postgres { url: text.to_owned(), shown });
         }
         if text.starts_with("mysql://") || text.starts_with("mariadb://") {
             let (url, left_out) = mariadb::own(text);
@@ -59,23 +54,6 @@ impl std::str::FromStr for Address {
             Some(file) => Ok(Self::Sqlite(file.into())),
             None => Err(wrong("there is no such kind".to_owned())),
         }
-    }
-}
-
-fn tell_left_out(options: &[String]) {
-    if !options.is_empty() {
-        say(&format!("leaves out what the address of the database says for others: {}", options.join(", ")));
-    }
-}
-
-/// An address without what may be a password. Where one with wrong signs ends, nobody can tell, so the rest is hidden,
-/// too.
-fn hidden(text: &str) -> String {
-    match (text.split_once("://"), text.rsplit_once('@')) {
-        (Some((kind, _)), Some((_, place))) => format!("{kind}://…@{place}"),
-        (Some((kind, rest)), None) if rest.contains(':') => format!("{kind}://…"),
-        (None, Some((_, place))) => format!("…@{place}"),
-        _ => text.to_owned(),
     }
 }
 

@@ -14,11 +14,10 @@ use tokio_postgres::{
 use tokio_postgres_rustls::MakeRustlsConnect;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{
-    libpq::Options,
-    statement::{Answer, DatabaseError, Mark, quoted},
-};
-use crate::{sql::TABLE, telling::say};
+use sequor_postgres::{libpq::Options, quoted};
+use super::statement::{Answer, DatabaseError, Mark};
+use crate::sql::TABLE;
+use sequor_cli_common::program::print_progress;
 
 /// Longest wait until a connection that was ended is gone.
 const END_TIMEOUT: Duration = Duration::from_secs(30);
@@ -122,7 +121,7 @@ impl Postgres {
         let (mut begun, mut told) = (Instant::now(), BTreeSet::new());
         let mut tell = |news: String| {
             if told.insert(news.clone()) {
-                say(&news);
+                print_progress(&news);
             }
         };
         loop {

@@ -2,7 +2,8 @@
 
 use std::error::Error;
 
-use sequor_cli::exit::{Exit, Verdict};
+use sequor_cli_common::exit::{Exit, Verdict};
+use sequor_postgres::url::ESCAPES;
 
 /// Whose statement it is.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -15,19 +16,13 @@ pub(crate) struct Mark {
     pub(crate) token: u64,
 }
 
-/// Text as a value in a statement.
-pub(crate) fn quoted(text: &str) -> String {
-    format!("'{}'", text.replace('\'', "''"))
-}
-
 /// Why a database did not do what it was asked.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum DatabaseError {
     /// It has no such address.
     #[error(
         "{address:?} is no address of a database ({why}): write postgres://USER:PASSWORD@HOST/NAME, \
-         mysql://USER:PASSWORD@HOST/NAME, or sqlite:FILE. In a password, a blank is written as %20, / as %2F, # as %23, ? as \
-         %3F and @ as %40"
+         mysql://USER:PASSWORD@HOST/NAME, or sqlite:FILE. {ESCAPES}"
     )]
     Address {
         /// The address, without a password.

@@ -12,13 +12,8 @@ use tokio::time::{Instant, sleep};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{LOCK_PAUSE, LOCK_SECONDS, LOCK_TIMEOUT, Target, TargetError, given_up, script::Way};
-use crate::{
-    database::{Database, DatabaseError, quoted},
-    sql::{
-        Part, Trace,
-        mariadb::{self, Kind, Object},
-    },
-};
+use crate::{database::{Database, DatabaseError}, sql::{Part, Trace, mariadb::{self, Kind, Object}}};
+use sequor_postgres::quoted;
 
 /// What is known of a statement that the runner before had begun.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -19,10 +19,8 @@ use sequor_jobs::Identity;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{Holder, Target};
-use crate::{
-    database::{Database, DatabaseError, quoted},
-    sql::TABLE,
-};
+use crate::{database::{Database, DatabaseError}, sql::TABLE};
+use sequor_postgres::quoted;
 
 impl Target {
     /// The identity that this database has with a seed.

@@ -16,10 +16,8 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use super::{Target, TargetError};
-use crate::{
-    database::{Database, DatabaseError, Doing},
-    telling::say,
-};
+use crate::database::{Database, DatabaseError, Doing};
+use sequor_cli_common::program::print_progress;
 
 /// Longest wait until a session that was ended is gone. What it has written has to be undone first.
 const END_TIMEOUT: Duration = Duration::from_secs(600);
@@ -67,7 +65,7 @@ impl Target {
                 return Err(DatabaseError::Refused(format!("it has waited in vain for {what}")).into());
             }
             if (is_due || begun.elapsed() > SILENCE) && told != what {
-                say(&format!("waits for {what}"));
+                print_progress(&format!("waits for {what}"));
                 told = what;
             }
             sleep(LOOK).await;

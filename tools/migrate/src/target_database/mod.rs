@@ -35,18 +35,11 @@ use sequor_jobs::{Identity, Run};
 use thiserror::Error;
 use tokio::time::{Instant, sleep};
 
-use sequor_cli::{
-    exit::{Exit, Verdict},
-    terminal::words::time,
-};
+use sequor_cli_common::{exit::{Exit, Verdict}, terminal::words::time};
 
 pub(crate) use self::histories::History;
-use crate::{
-    database::{Address, Database, DatabaseError, Mark},
-    sql::{SqlError, TABLE},
-    telling::say,
-    turn::patiently,
-};
+use crate::{database::{Address, Database, DatabaseError, Mark}, sql::{SqlError, TABLE}};
+use sequor_cli_common::{program::print_progress, slow::patiently};
 
 /// How long a statement waits for a lock before it is undone and tried again: all others queue behind it.
 const LOCK_SECONDS: u64 = 5;
@@ -242,7 +235,7 @@ impl Target {
                 return Err(TargetError::Twice(target.shown));
             }
             if run.earlier_clusters().iter().any(|earlier| earlier.to_string() == *cluster) {
-                say(&format!(
+                print_progress(&format!(
                     "takes {} over from the cluster {cluster}, from whose backup this one was restored. If that one \
                      still runs, it is refused there from now on",
                     target.shown
@@ -284,7 +277,7 @@ impl Target {
     /// Says once that something waits for a lock in the database.
     fn tell_locked(&self, text: &str, is_told: &mut bool) {
         if !std::mem::replace(is_told, true) {
-            say(&format!(
+            print_progress(&format!(
                 "{}: somebody holds a lock that it needs: {text}. It is tried again for up to {}",
                 self.shown,
                 time(LOCK_TIMEOUT)

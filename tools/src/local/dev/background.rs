@@ -24,10 +24,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use crate::{
-    exit::{Exit, Failure},
-    terminal::stderr,
-};
+use sequor_cli_common::{exit::{Exit, Failure}, terminal::stderr};
 
 /// Pause between two looks whether a process has ended.
 const LOOK: Duration = Duration::from_millis(20);

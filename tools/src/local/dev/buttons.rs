@@ -5,7 +5,8 @@
 
 use std::{cell::RefCell, collections::BTreeMap, time::Duration};
 
-use serde::{Deserialize, Serialize};
+use crate::broker_errors::to_failure;
+use sequor_cli_common::dev_control::{Halt, Panel, Press, Pressed};
 use tokio::{
     sync::{Mutex, OnceCell},
     time::timeout,
@@ -17,11 +18,8 @@ use sequor_client::{
     protocol::{BrokerId, Refusal, Scope},
 };
 
-use super::writer::{Tally, Writer};
-use crate::{
-    exit::{Exit, Failure},
-    terminal::visible::excerpt,
-};
+use super::writer::Writer;
+use sequor_cli_common::{exit::{Exit, Failure}, terminal::visible::excerpt};
 
 /// Longest wait of a button for the cluster.
 const PATIENCE: Duration = Duration::from_secs(10);
@@ -29,61 +27,6 @@ const PATIENCE: Duration = Duration::from_secs(10);
 const OUTAGE: Duration = Duration::from_secs(600);
 /// The lock for which two workers ask, and the key that it guards.
 const LOCK: (&str, &str) = ("demo", "page/guarded");
-
-/// A button, with what was typed beside it.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(tag = "press", rename_all = "lowercase")]
-#[expect(missing_docs, reason = "each variant explains its fields")]
-pub enum Press {
-    /// Changes nothing.
-    Look,
-    /// Ends this broker at once, as SIGKILL does.
-    Stop { broker: u64 },
-    /// Has this broker stand still, as SIGSTOP does.
-    Freeze { broker: u64 },
-    /// Starts this broker again, or lets it go on.
-    Start { broker: u64 },
-    /// Appends one record with this value.
-    Append { text: String },
-    /// Begins to append a few records each second, or ends that.
-    Write { on: bool },
-    /// Puts this key.
-    Put { key: String, value: String },
-    /// Has two clients ask for one lock at the same time, and then write to the key that it guards.
-    Contest,
-    /// Releases that lock.
-    Release,
-}
-
-/// What has come of a press.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Pressed {
-    /// A sentence for people: what was done, or why it was not.
-    pub said: Result<String, String>,
-    /// How things stand now.
-    pub panel: Panel,
-}
-
-/// What the buttons have done so far.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Panel {
-    /// The brokers that do not run.
-    pub halted: BTreeMap<u64, Halt>,
-    /// What became of the records. None before the first one.
-    pub writer: Option<Tally>,
-    /// What became of each worker of the contest, until the lock is released.
-    pub contest: Option<String>,
-}
-
-/// Why a broker does not run.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Halt {
-    /// It was ended.
-    Stopped,
-    /// It stands still.
-    Frozen,
-}
 
 /// See the file's header.
 #[derive(Debug)]
@@ -140,21 +83,21 @@ impl<'a> Buttons<'a> {
         let now = self.halted.borrow().get(&broker).copied();
         let said = match (now, wanted) {
             (_, Some(Halt::Stopped)) => {
-                self.cluster.kill(id).await?;
+                self.cluster.kill(id).await.map_err(to_failure)?;
                 format!("You have stopped broker {broker}, as a power cut would.")
             }
             (_, Some(Halt::Frozen)) => {
                 if now != wanted {
-                    self.cluster.pause(id).await?;
+                    self.cluster.pause(id).await.map_err(to_failure)?;
                 }
                 format!("You have frozen broker {broker}. It keeps its memory, and does nothing.")
             }
             (Some(Halt::Stopped), None) => {
-                self.cluster.restart(id).await?;
+                self.cluster.restart(id).await.map_err(to_failure)?;
                 format!("You have started broker {broker}. It goes on with the log on its disk.")
             }
             (_, None) => {
-                self.cluster.resume(id)?;
+                self.cluster.resume(id).map_err(to_failure)?;
                 format!("You have let broker {broker} go on.")
             }
         };

@@ -26,12 +26,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 use serde::Serialize;
 use tokio::time::timeout;
 
-use sequor_broker::{
-    config::{self, Layer},
-    io::{ServeError, signals},
-    setup::ClusterDir,
-    testing::{Cluster, ClusterError},
-};
+use sequor_broker::{config::{self, Layer}, io::{ServeError, process::signals}, setup::ClusterDir, testing::{Cluster, ClusterError}};
 use sequor_client::{
     Address,
     protocol::{BrokerId, Role, Status},
@@ -39,24 +34,9 @@ use sequor_client::{
 use sequor_wal::disk::mmap::OpenDirError;
 
 use self::{buttons::Buttons, socket::Socket};
-pub use self::{
-    buttons::{Halt, Panel, Press, Pressed},
-    socket::press,
-    writer::Tally,
-};
-use crate::{
-    command_line::{
-        global::{Global, Shape},
-        setting::unless_empty,
-    },
-    context,
-    exit::{Exit, Failure, Verdict, cannot},
-    gateway::Beside,
-    interruption::Interruptions,
-    local::cluster::PLACE_KEYS,
-    operation::serve,
-    terminal::{output, shell, stderr, visible::visible_path, words::plain_count},
-};
+use crate::broker_errors::to_failure;
+use sequor_cli_common::{global::{Global, Shape}, setting::unless_empty, context, exit::{Exit, Failure, Verdict, cannot}, interruption::Interruptions, terminal::{output, shell, stderr, visible::visible_path, words::plain_count}};
+use crate::{gateway::Beside, local::cluster::PLACE_KEYS, operation::serve};
 
 /// Where the first broker listens, if nothing else is said.
 pub(crate) const LISTEN: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 7400);
@@ -123,23 +103,6 @@ pub(crate) struct DevArgs {
     output: Shape,
 }
 
-impl Verdict for ClusterError {
-    fn exit(&self) -> Exit {
-        match self {
-            Self::Other { .. } => Exit::Precondition,
-            Self::Setup(error) => error.exit(),
-            Self::Addresses(error) => error.exit(),
-            Self::Deadline { .. } => Exit::Unreachable,
-            Self::Broker { source, .. }
-                if matches!(**source, ServeError::Directory(OpenDirError::InUse { .. })) =>
-            {
-                Exit::Precondition
-            }
-            _ => Exit::Error,
-        }
-    }
-}
-
 /// What to tell when the cluster in `dir` cannot run, or not go on.
 fn failed(dir: &Path, error: ClusterError) -> Failure {
     let dir = dir.display();
@@ -159,7 +122,7 @@ fn failed(dir: &Path, error: ClusterError) -> Failure {
         },
         _ => None,
     };
-    match (told, error.into()) {
+    match (told, to_failure(error)) {
         (Some(text), Failure::Told { exit, causes, .. }) => Failure::Told { exit, text, causes },
         (_, failure) => failure,
     }
@@ -220,7 +183,7 @@ pub(crate) async fn run(args: DevArgs, global: &Global) -> Result<(), Failure> {
 async fn detach(args: &DevArgs, global: &Global) -> Result<(), Failure> {
     let waiting = Waiting::begin("making and starting the brokers");
     let ready = background::start(&args.data).await?;
-    let dir = ClusterDir::find(&args.data)?.expect("a cluster runs in it");
+    let dir = ClusterDir::find(&args.data).map_err(to_failure)?.expect("a cluster runs in it");
     drop(waiting);
     let leader = BrokerId(ready["leader"].as_u64().unwrap_or_default());
     // In the foreground, the gateway says it itself.
@@ -238,7 +201,7 @@ async fn detach(args: &DevArgs, global: &Global) -> Result<(), Failure> {
 async fn start(args: &DevArgs, deadline: Duration) -> Result<(Cluster, BrokerId), Failure> {
     let _waiting = Waiting::begin("making and starting the brokers");
     let failed = |error| failed(&args.data, error);
-    let there = ClusterDir::find(&args.data)?;
+    let there = ClusterDir::find(&args.data).map_err(to_failure)?;
     let defaults = Layer { segment_bytes: Some(SEGMENT_BYTES), ..Layer::default() };
     let builder = Cluster::builder().data(&args.data).settings(settings(args)?).defaults(defaults);
     let mut builder = builder.deadline(deadline);

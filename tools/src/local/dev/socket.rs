@@ -6,27 +6,20 @@ use std::{
     convert::Infallible,
     fs::{self, File, Permissions},
     io,
-    os::{fd::AsRawFd as _, unix::fs::PermissionsExt as _},
+    os::unix::fs::PermissionsExt as _,
     path::{Path, PathBuf},
     time::Duration,
 };
 
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
-use serde::{Serialize, de::DeserializeOwned};
+use sequor_cli_common::dev_control::{ANSWERED_WITHIN, NAME, receive, send, short_path};
 use tokio::{
-    io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::{UnixListener, UnixStream},
     time::{sleep, timeout},
 };
 
-use super::buttons::{Buttons, Press, Pressed};
+use super::buttons::Buttons;
 
-/// Its name in the directory.
-const NAME: &str = "dev.sock";
-/// Longest message. Bytes.
-const MESSAGE_BYTES_MAX: u64 = 64 << 10;
-/// Longest time of a connection.
-const ANSWERED_WITHIN: Duration = Duration::from_secs(30);
 /// Connections at one time. Others wait. Count.
 const CONNECTIONS_MAX: usize = 64;
 /// Pause after the system has refused a connection.
@@ -37,11 +30,6 @@ const PAUSE: Duration = Duration::from_millis(100);
 pub(super) struct Socket {
     listener: UnixListener,
     path: PathBuf,
-}
-
-/// The path of a socket has at most 107 bytes. This one is short, however deep the open directory lies.
-fn short_path(dir: &File) -> String {
-    format!("/proc/self/fd/{}/{NAME}", dir.as_raw_fd())
 }
 
 impl Socket {
@@ -85,29 +73,4 @@ async fn answer(mut stream: UnixStream, buttons: &Buttons<'_>) -> io::Result<()>
     }
     let pressed = buttons.press(receive(&mut stream).await?).await;
     send(&mut stream, &pressed).await
-}
-
-/// Presses a button of the `dev` that runs the cluster in `dir`.
-///
-/// # Errors
-/// If no `dev` answers there within 30 s.
-pub async fn press(dir: &Path, press: &Press) -> io::Result<Pressed> {
-    let dir = File::open(dir)?;
-    let asking = async {
-        let mut stream = UnixStream::connect(short_path(&dir)).await?;
-        send(&mut stream, press).await?;
-        receive(&mut stream).await
-    };
-    timeout(ANSWERED_WITHIN, asking).await?
-}
-
-async fn send(stream: &mut UnixStream, message: &impl Serialize) -> io::Result<()> {
-    stream.write_all(&serde_json::to_vec(message)?).await?;
-    stream.shutdown().await
-}
-
-async fn receive<T: DeserializeOwned>(stream: &mut UnixStream) -> io::Result<T> {
-    let mut bytes = Vec::new();
-    stream.take(MESSAGE_BYTES_MAX).read_to_end(&mut bytes).await?;
-    Ok(serde_json::from_slice(&bytes)?)
 }

@@ -5,7 +5,7 @@
 
 use std::{convert::Infallible, time::Duration};
 
-use serde::{Deserialize, Serialize};
+use sequor_cli_common::dev_control::Tally;
 use tokio::{
     sync::{mpsc, watch},
     task::JoinSet,
@@ -17,10 +17,7 @@ use sequor_client::{
     protocol::{Filter, Sequence},
 };
 
-use crate::{
-    exit::{Exit, Failure},
-    terminal::visible::excerpt,
-};
+use sequor_cli_common::{exit::{Exit, Failure}, terminal::visible::excerpt};
 
 /// The name of its producer.
 const NAME: &str = "page";
@@ -30,25 +27,6 @@ const WAITING_MAX: usize = 64;
 const PAUSE: Duration = Duration::from_millis(250);
 /// It keeps writing for so long. A page that somebody has forgotten fills no disk.
 const KEEPS_WRITING: Duration = Duration::from_secs(30 * 60);
-
-/// What became of the records.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct Tally {
-    /// Whether it keeps writing by itself.
-    pub is_writing: bool,
-    /// Records that it was given, or has made. Count.
-    pub sent: u64,
-    /// Those that the cluster has confirmed. Count.
-    pub confirmed: u64,
-    /// Those that were read back, each directly after the one before it. Count.
-    pub found: u64,
-    /// Those that were read back twice, or after a gap. Count.
-    pub misplaced: u64,
-    /// The longest wait for a confirmation. Milliseconds.
-    pub longest_ms: u64,
-    /// Why it has ended.
-    pub trouble: Option<String>,
-}
 
 /// See the file's header. It ends when it is dropped.
 #[derive(Debug)]

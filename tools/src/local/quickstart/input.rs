@@ -5,11 +5,8 @@ use std::{fs::File, io::Read as _, path::Path};
 use sequor_client::Record;
 use tokio::io::BufReader;
 
-use crate::{
-    exit::{Context as _, Exit, Failure},
-    records::{form::Form, pieces::Pieces},
-    terminal::words::plain_count,
-};
+use sequor_cli_common::{exit::{Context as _, Exit, Failure}, terminal::words::plain_count};
+use crate::records::{form::Form, pieces::Pieces};
 
 /// Largest file: it is kept in memory, and compared with what comes back. Bytes.
 const INPUT_BYTES_MAX: u64 = 1 << 30;

@@ -26,17 +26,8 @@ use self::{
     report::Report,
     scenario::{LINES_MIN, Scenario},
 };
-use crate::{
-    command_line::global::Global,
-    exit::Failure,
-    interruption::Interruptions,
-    local::{
-        bench::{Sweep, bar},
-        cluster::{Cluster, wait_for_leader},
-        place::Place,
-    },
-    terminal::{output, visible::visible, words::count},
-};
+use sequor_cli_common::{global::Global, exit::Failure, interruption::Interruptions, terminal::{output, visible::visible, words::count}};
+use crate::local::{bench::{Sweep, bar}, cluster::{Cluster, wait_for_leader}, place::Place};
 
 /// Brokers in the cluster: the smallest number that survives the death of one.
 const BROKERS: usize = 3;

@@ -2,11 +2,8 @@
 
 use std::net::{SocketAddr, UdpSocket};
 
-use crate::{
-    context,
-    local::{dev::LISTEN, place::Place},
-    terminal::shell,
-};
+use sequor_cli_common::{context, terminal::shell};
+use crate::local::{dev::LISTEN, place::Place};
 
 /// Ports that a new cluster of `sequor dev` takes: one for each broker.
 const PORTS: u16 = 3;

@@ -1,9 +1,6 @@
 //! What a quickstart tells: each thing as it happens, in plain words, and at the end whether every check held.
 
-use crate::{
-    exit::{Exit, Failure},
-    terminal::{output, words::count},
-};
+use sequor_cli_common::{exit::{Exit, Failure}, terminal::{output, words::count}};
 
 /// Width of the left column. Characters.
 const TOPIC_WIDTH: usize = 16;

@@ -22,17 +22,8 @@ use sequor_client::{
 };
 
 use super::{input::Input, report::Report};
-use crate::{
-    exit::{Exit, Failure},
-    local::cluster::{ANSWER_TIMEOUT, Cluster, LOOK, PATIENCE, wait_for_leader},
-    operation::status,
-    records::{
-        form::{Form, Writer},
-        pieces::wall_clock_ms,
-    },
-    remote,
-    terminal::words::{count, time},
-};
+use sequor_cli_common::{exit::{Exit, Failure}, cluster_status, remote, terminal::words::{count, time}};
+use crate::{local::cluster::{ANSWER_TIMEOUT, Cluster, LOOK, PATIENCE, wait_for_leader}, records::{form::{Form, Writer}, pieces::wall_clock_ms}};
 
 /// The name under which the file is appended.
 const PRODUCER: &str = "quickstart/file";
@@ -259,8 +250,8 @@ impl Scenario<'_> {
         let caught_up = async {
             loop {
                 self.cluster.check()?;
-                let rows = status::ask(client, &self.config.brokers, ANSWER_TIMEOUT).await;
-                let leader = status::leader(&rows).ok().and_then(|id| rows.iter().find(|row| row.id == id));
+                let rows = cluster_status::ask(client, &self.config.brokers, ANSWER_TIMEOUT).await;
+                let leader = cluster_status::leader(&rows).ok().and_then(|id| rows.iter().find(|row| row.id == id));
                 let back = rows.iter().find(|row| row.id == dead.0);
                 if let (Some(leader), Some(back)) = (leader, back)
                     && back.end_offset >= leader.end_offset

@@ -8,10 +8,7 @@ use std::ffi::OsString;
 use clap::ArgMatches;
 use sequor_client::protocol::Rule;
 
-use crate::{
-    exit::{Exit, Failure},
-    terminal::visible::visible,
-};
+use sequor_cli_common::{exit::{Exit, Failure}, terminal::visible::visible};
 
 /// Each command with its rules. `{key}` stands for the argument of this name. The first rule counts whose argument is
 /// given.

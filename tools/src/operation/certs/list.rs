@@ -6,20 +6,11 @@ use std::{
 };
 
 use rustls::pki_types::{CertificateDer, pem::PemObject as _};
-use sequor_broker::{
-    io::{certificate::expires, tls::Fingerprint},
-    setup::ClusterDir,
-};
+use sequor_broker::{io::tls::{certificate::expires, Fingerprint}, setup::ClusterDir};
 
-use crate::{
-    exit::Failure,
-    operation::check::{DAY_S, EXPIRY_DAYS, now_s},
-    terminal::{
-        output, shell,
-        table::{Table, Tone},
-        words::plain_count,
-    },
-};
+use crate::broker_errors::to_failure;
+use sequor_cli_common::{exit::Failure, terminal::{output, shell, table::{Table, Tone}, words::plain_count}};
+use crate::operation::check::{DAY_S, EXPIRY_DAYS, now_s};
 
 /// What expires after so many days is as good as valid for ever: certificates without an end have one in the year 4096.
 const FOR_EVER_DAYS: u64 = 365 * 1000;
@@ -38,11 +29,11 @@ pub(super) struct ShowArgs {
 }
 
 pub(super) fn run(args: &ShowArgs) -> Result<(), Failure> {
-    let made = ClusterDir::open(&args.dir)?;
+    let made = ClusterDir::open(&args.dir).map_err(to_failure)?;
     let mut table = Table::new(["file", "expires", "certificate"]);
     let mut due = Vec::new();
     let authorities = ["ca-peers", "ca-clients"].map(str::to_owned);
-    for name in authorities.into_iter().chain(made.certified()?) {
+    for name in authorities.into_iter().chain(made.certified().map_err(to_failure)?) {
         let file = format!("{name}.pem");
         let Ok(found) = CertificateDer::pem_file_iter(made.path().join(&file)).and_then(Iterator::collect)
         else {

@@ -8,10 +8,8 @@ use clap::ValueEnum;
 use sequor_broker::setup::{ClusterDir, Kind, Round, SetupError};
 
 use super::validity::{DAYS_MAX, validity};
-use crate::{
-    exit::Failure,
-    terminal::{output, shell, visible::visible_path},
-};
+use crate::broker_errors::to_failure;
+use sequor_cli_common::{exit::Failure, terminal::{output, shell, visible::visible_path}};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -68,7 +66,7 @@ impl RoundName {
 }
 
 pub(super) fn run(args: &RotationArgs) -> Result<(), Failure> {
-    let made = ClusterDir::open(&args.dir)?;
+    let made = ClusterDir::open(&args.dir).map_err(to_failure)?;
     let kinds: &[Kind] = match args.only {
         None => &[Kind::Peers, Kind::Clients],
         Some(Whose::Brokers) => &[Kind::Peers],
@@ -82,11 +80,11 @@ pub(super) fn run(args: &RotationArgs) -> Result<(), Failure> {
         match made.rotate(*kind, round, validity(args.days)) {
             // One authority may be through already, if this command was interrupted.
             Err(error @ SetupError::NoChange { .. }) => idle.push(error),
-            rotated => _ = rotated?,
+            rotated => _ = rotated.map_err(to_failure)?,
         }
     }
     if idle.len() == kinds.len() {
-        return Err(idle.remove(0).into());
+        return Err(to_failure(idle.remove(0)));
     }
     let mut text = format!("{}\n\n{}", meaning(round), copies(&made, kinds, round)?);
     text += "\nBrokers and clients that run take the new files within 15 seconds. A broker then logs: new certificates are in \
@@ -105,7 +103,7 @@ pub(super) fn run(args: &RotationArgs) -> Result<(), Failure> {
 
 /// How far the change of each authority is.
 fn state(made: &ClusterDir, dir: &Path) -> Result<String, Failure> {
-    let (peers, clients) = (made.next_round(Kind::Peers)?, made.next_round(Kind::Clients)?);
+    let (peers, clients) = (made.next_round(Kind::Peers).map_err(to_failure)?, made.next_round(Kind::Clients).map_err(to_failure)?);
     let parts = match peers == clients {
         true => vec![(peers, "authorities of brokers and clients", None)],
         false => vec![
@@ -157,7 +155,7 @@ fn copies(made: &ClusterDir, kinds: &[Kind], round: Round) -> Result<String, Fai
     let mut text = format!("Copy from {}:\n", visible_path(made.path()));
     let (peers, clients) = (kinds.contains(&Kind::Peers), kinds.contains(&Kind::Clients));
     if round == Round::Renew {
-        for name in made.certified()? {
+        for name in made.certified().map_err(to_failure)? {
             let is_broker = name.starts_with("broker-");
             if if is_broker { peers } else { clients } {
                 let to = if is_broker { "to its machine" } else { "to whoever uses it" };

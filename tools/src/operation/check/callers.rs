@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use sequor_client::protocol::{BrokerHealth, Callers, ClientsTurnedAway, Obstacle};
 
 use super::finding::{Finding, Level, level_of_use};
-use crate::{operation::status::Row, terminal::words::plain_count};
+use sequor_cli_common::{cluster_status::Row, terminal::words::plain_count};
 
 /// What helps when a broker has no place for a client.
 pub(super) const ADVICE_NO_PLACE: &str =

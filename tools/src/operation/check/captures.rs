@@ -4,10 +4,7 @@ use sequor_client::Client;
 use sequor_jobs::{Capture, CaptureStanding};
 
 use super::finding::{Finding, Level};
-use crate::{
-    exit::Failure,
-    terminal::words::{bytes, moment},
-};
+use sequor_cli_common::{exit::Failure, terminal::words::{bytes, moment}};
 
 /// A capture that runs notes its lag far more often. Seconds.
 const SILENT_S: u64 = 60;

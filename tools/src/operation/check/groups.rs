@@ -5,11 +5,8 @@ use std::{collections::BTreeMap, time::Duration};
 use sequor_client::Client;
 
 use super::finding::{Finding, Level};
-use crate::{
-    consumer::{Standing, all_lags, standings, time},
-    exit::Failure,
-    terminal::{shell, visible::visible, words::plain_count},
-};
+use crate::consumer::{Standing, all_lags, standings, time};
+use sequor_cli_common::{exit::Failure, terminal::{shell, visible::visible, words::plain_count}};
 
 /// How long a member may have records and process none.
 const HANGS_AFTER: Duration = Duration::from_mins(5);

@@ -5,15 +5,8 @@ use sequor_client::steps::{JobRun, ONCE, runs};
 use sequor_jobs::{Outcome, Pause, Schedules, Standing};
 
 use super::finding::{Finding, Level};
-use crate::{
-    cron::{
-        listing::{Open, Waiting},
-        outcome::Ended,
-    },
-    exit::Failure,
-    job::{once::is_broken_off, standing},
-    terminal::words::{moment, plain_count},
-};
+use sequor_cli_common::{schedules::{pending::{Open, Waiting}, outcome::Ended}, exit::Failure, terminal::words::{moment, plain_count}};
+use crate::job::{once::is_broken_off, standing};
 
 /// What is wrong with the jobs of a cluster.
 pub(super) async fn look(client: &Client) -> Result<Vec<Finding>, Failure> {

@@ -8,22 +8,13 @@ use std::{
 };
 
 use sequor_broker::setup::{
-    BackupFile, ClusterDir, Remains, RemainsError, RestoreError, Restored, Survivor, SurvivorError,
+    BackupFile, ClusterDir, Remains, Restored, Survivor,
 };
 use sequor_client::protocol::Offset;
 
-use crate::{
-    command_line::global::number,
-    exit::{Context as _, Exit, Failure, Verdict},
-    operation::{
-        backup::progress,
-        certs::{Places, describe, tell_of_remains, validity::validity},
-    },
-    terminal::{
-        output,
-        words::{count, moment},
-    },
-};
+use crate::broker_errors::to_failure;
+use sequor_cli_common::{global::number, exit::{Context as _, Exit, Failure}, terminal::{output, words::{count, moment}}};
+use crate::operation::{backup::progress, certs::{Places, describe, tell_of_remains, validity::validity}};
 
 /// What is said of a directory from which the newest files are missing.
 const LOST_END: &str = "The newest files of this broker's log are missing, and so are the records in them. If another \
@@ -74,36 +65,12 @@ pub(crate) struct RestoreArgs {
     places: Places,
 }
 
-impl Verdict for RestoreError {
-    fn exit(&self) -> Exit {
-        match self {
-            Self::Setup(error) => error.exit(),
-            Self::Remains(error) => error.exit(),
-            Self::TooEarly { .. } => Exit::Precondition,
-            _ => Exit::Error,
-        }
-    }
-}
-
-impl Verdict for RemainsError {
-    fn exit(&self) -> Exit {
-        match self {
-            Self::Survivor { source, .. }
-                if matches!(**source, SurvivorError::InUse | SurvivorError::Pending) =>
-            {
-                Exit::Precondition
-            }
-            _ => Exit::Error,
-        }
-    }
-}
-
 pub(crate) fn run(args: &RestoreArgs) -> Result<(), Failure> {
     if args.etcd {
         return from_etcd(args);
     }
-    let backup = BackupFile::open(&args.file)?;
-    let (made, restored) = make(&args.dir, &args.places, backup.remains()?, args.until)?;
+    let backup = BackupFile::open(&args.file).map_err(to_failure)?;
+    let (made, restored) = make(&args.dir, &args.places, backup.remains().map_err(to_failure)?, args.until)?;
     let cut = match args.until {
         Some(until) if restored.is_cut => format!(
             "The records from offset {} to {} are left out, too: they were written in one request with the record at {until}.\n",
@@ -119,12 +86,12 @@ pub(crate) fn run(args: &RestoreArgs) -> Result<(), Failure> {
 }
 
 fn from_etcd(RestoreArgs { file, dir, places, .. }: &RestoreArgs) -> Result<(), Failure> {
-    let (addresses, nothing) = (places.addresses()?, || format!("nothing was made from {}", file.display()));
+    let (addresses, nothing) = (places.addresses().map_err(to_failure)?, || format!("nothing was made from {}", file.display()));
     let read = etcd::read(&fs::read(file).context(nothing)?.into());
     let etcd::Snapshot { import, users } = read.map_err(|why| Exit::Error.because(why)).context(nothing)?;
     tell_of_remains(dir);
     let made =
-        ClusterDir::import(dir, &addresses, validity(places.days), &import, shown()).context(nothing)?;
+        ClusterDir::import(dir, &addresses, validity(places.days), &import, shown()).map_err(to_failure).context(nothing)?;
     let (keys, leases) = (count(import.keys.len() as u64, "key"), count(import.leases.len() as u64, "lease"));
     let users = match users {
         0 => String::new(),
@@ -151,8 +118,8 @@ fn shown() -> impl FnMut(u64, u64) {
 
 /// Makes a new cluster from the data directory of one broker.
 pub(crate) fn recover(data: &Path, dir: &Path, places: &Places) -> Result<(), Failure> {
-    let survivor = Survivor::open(data)?;
-    let (made, restored) = make(dir, places, survivor.remains()?, None)?;
+    let survivor = Survivor::open(data).map_err(to_failure)?;
+    let (made, restored) = make(dir, places, survivor.remains().map_err(to_failure)?, None)?;
     let lost = if survivor.has_lost_end() { LOST_END } else { "" };
     output::print(&format!(
         "{}{lost}What only the lost brokers had is missing: the newest records, if this broker was down or behind when they \
@@ -168,9 +135,9 @@ fn make(
     remains: Remains<'_>,
     until: Option<u64>,
 ) -> Result<(ClusterDir, Restored), Failure> {
-    let addresses = places.addresses()?;
+    let addresses = places.addresses().map_err(to_failure)?;
     tell_of_remains(dir);
-    Ok(ClusterDir::restore(dir, &addresses, validity(places.days), remains, until.map(Offset), shown())?)
+    Ok(ClusterDir::restore(dir, &addresses, validity(places.days), remains, until.map(Offset), shown()).map_err(to_failure)?)
 }
 
 fn holds(restored: &Restored) -> String {

@@ -9,14 +9,12 @@ use sequor_broker::core::Start;
 use sequor_broker::io::{PINS, PinError, read_pins};
 use sequor_wal::{
     Checkpoint, Damage, Findings, Inspection,
-    disk::{mmap::OpenDirError, read_only::ReadOnlyDisk},
+    disk::read_only::ReadOnlyDisk,
     inspect,
 };
 
-use crate::{
-    exit::{Exit, Failure, Verdict},
-    terminal::visible::visible_path,
-};
+use crate::broker_errors::to_failure;
+use sequor_cli_common::{exit::{Exit, Failure}, terminal::visible::visible_path};
 
 /// A data directory that is locked and was not looked at yet.
 #[derive(Debug)]
@@ -37,16 +35,6 @@ pub(super) struct Directory {
     _disk: ReadOnlyDisk,
 }
 
-impl Verdict for OpenDirError {
-    fn exit(&self) -> Exit {
-        match self {
-            // As for `serve`: its lock is held, and nothing failed.
-            Self::InUse { .. } => Exit::Precondition,
-            _ => Exit::Error,
-        }
-    }
-}
-
 impl Locked {
     /// Locks a directory against brokers.
     ///
@@ -59,7 +47,7 @@ impl Locked {
                 visible_path(path)
             )));
         }
-        Ok(Self { path: path.to_path_buf(), disk: ReadOnlyDisk::open(path)? })
+        Ok(Self { path: path.to_path_buf(), disk: ReadOnlyDisk::open(path).map_err(to_failure)? })
     }
 
     /// Looks at everything in it.

@@ -21,11 +21,7 @@ use super::{
     directory::{Directory, Locked},
     line::Line,
 };
-use crate::{
-    command_line::global::number,
-    exit::{Exit, Failure},
-    terminal::{output::Output, visible::visible_path, words::plain_count},
-};
+use sequor_cli_common::{global::number, exit::{Exit, Failure}, terminal::{output::Output, visible::visible_path, words::plain_count}};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\

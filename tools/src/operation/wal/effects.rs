@@ -11,7 +11,7 @@ use serde_json::{Map, Value};
 
 use sequor_state::effect::{Done, Effect, Place, Write};
 
-use crate::records::content::Content;
+use sequor_cli_common::content::Content;
 
 /// One effect: its name, and what it says.
 #[derive(Debug)]

@@ -11,7 +11,7 @@ use sequor_state::effect::{Effects, EntryError, Envelope};
 use sequor_wal::{Item, Kind, Reason, WalkedBlock, WalkedEntry, WalkedFault};
 
 use super::{audit::why, effects::Told};
-use crate::terminal::visible::visible;
+use sequor_cli_common::terminal::visible::visible;
 
 /// One line of the output, or several of text.
 #[derive(Debug, Serialize)]

@@ -26,7 +26,7 @@ mod verify;
 
 use clap::Subcommand;
 
-use crate::exit::Failure;
+use sequor_cli_common::exit::Failure;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\

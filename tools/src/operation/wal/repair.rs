@@ -17,10 +17,8 @@ use sequor_wal::{
     inspect, lose_end,
 };
 
-use crate::{
-    exit::{Exit, Failure},
-    terminal::output::Output,
-};
+use crate::broker_errors::to_failure;
+use sequor_cli_common::{exit::{Exit, Failure}, terminal::output::Output};
 
 /// Entries are taken from a copy in pieces of about this size. Bytes.
 const PIECE_BYTES: usize = 16 << 20;
@@ -67,9 +65,9 @@ pub(super) async fn run(args: &RepairArgs) -> Result<(), Failure> {
 }
 
 fn repair(args: &RepairArgs, output: &mut Output) -> Result<(), Failure> {
-    let disk = MmapDisk::open(&args.directory)?;
+    let disk = MmapDisk::open(&args.directory).map_err(to_failure)?;
     let copies: Result<_, OpenDirError> = args.from.iter().map(ReadOnlyDisk::open).collect();
-    let (mut copies, identity) = (Copies(copies?), Identity::load(&disk));
+    let (mut copies, identity) = (Copies(copies.map_err(to_failure)?), Identity::load(&disk));
     let identity = identity
         .map_err(|error| Exit::Error.because("cannot tell whose data directory this is").caused_by(&error))?;
     let states = Checkpoint::list(&disk).unwrap_or_default().into_iter();

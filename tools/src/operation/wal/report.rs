@@ -11,10 +11,7 @@ use super::{
     comparison::{Common, Comparison, Held},
     directory::Directory,
 };
-use crate::terminal::{
-    table::{Table, Tone},
-    visible::{visible, visible_path},
-};
+use sequor_cli_common::terminal::{table::{Table, Tone}, visible::{visible, visible_path}};
 
 /// A directory, and all that was found out about it.
 #[derive(Debug)]

@@ -16,11 +16,7 @@ use super::{
     directory::{Directory, Locked},
     report::{self, Verified},
 };
-use crate::{
-    command_line::global::Shape,
-    exit::{Exit, Failure},
-    terminal::{output, visible::visible_path, words::plain_count},
-};
+use sequor_cli_common::{global::Shape, exit::{Exit, Failure}, terminal::{output, visible::visible_path, words::plain_count}};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\

@@ -7,11 +7,8 @@ use sequor_client::{
     protocol::{Offset, limits::KV_BYTES_MAX},
 };
 
-use crate::{
-    exit::{Context as _, Exit, Failure},
-    records::pieces::Pieces,
-    terminal::waiting::{self, Told},
-};
+use sequor_cli_common::{exit::{Context as _, Exit, Failure}, terminal::waiting::{self, Told}};
+use crate::records::pieces::Pieces;
 
 /// Appends all pieces, or none.
 ///

@@ -21,11 +21,8 @@ use xxhash_rust::xxh3::Xxh3Default;
 
 use sequor_client::{Record, protocol::Producer};
 
-use crate::{
-    exit::{Exit, Failure},
-    records::{form::is_marked_unended, past::Past, pieces::Pieces},
-    terminal::words::plain_count,
-};
+use sequor_cli_common::{exit::{Exit, Failure}, terminal::words::plain_count};
+use crate::records::{form::is_marked_unended, past::Past, pieces::Pieces};
 
 /// How many different records of a producer are kept in mind, in about 1 GB. Count.
 const RECORDS_MAX: usize = 25_000_000;

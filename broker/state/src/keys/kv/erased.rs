@@ -6,7 +6,7 @@
 //! the two holds them.
 
 use bytes::Bytes;
-use sequor_client::protocol::Revision;
+use sequor_protocol::Revision;
 
 use super::packed::Packed;
 use crate::tally::Tally;

@@ -31,8 +31,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use imbl::{OrdMap, Vector};
-use sequor_client::protocol::limits::BULK_DELETION_KEYS;
-use sequor_client::protocol::{Keys, ProducerId, RULES, Refusal, Revision};
+use sequor_protocol::limits::BULK_DELETION_KEYS;
+use sequor_protocol::{Keys, ProducerId, RULES, Refusal, Revision};
 use sequor_wal::Index;
 use serde::{Deserialize, Serialize};
 

@@ -11,7 +11,7 @@
 //! follows its trail. Each version also says where a much older one is. So even among a million versions, the one that
 //! somebody wants is about 50 steps away: see E. W. Myers, "An applicative random-access stack" (1983).
 
-use sequor_client::protocol::Revision;
+use sequor_protocol::Revision;
 use serde::{Deserialize, Serialize};
 
 use super::list::List;
@@ -239,7 +239,7 @@ fn tally_of_deleted(key: &[u8], trail: Trail) -> Tally {
 mod tests {
     use std::cell::Cell;
 
-    use sequor_client::protocol::Revision;
+    use sequor_protocol::Revision;
 
     use super::*;
     use crate::keys::kv::version::Value;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use proptest::prelude::*;
-use sequor_client::protocol::Rule;
+use sequor_protocol::Rule;
 
 use super::*;
 

@@ -6,7 +6,7 @@
 use std::fmt::Debug;
 
 use bytes::Bytes;
-use sequor_client::protocol::{ProducerId, Refusal, Revision};
+use sequor_protocol::{ProducerId, Refusal, Revision};
 use sequor_wal::Index;
 use serde::{Deserialize, Serialize};
 

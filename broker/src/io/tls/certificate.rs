@@ -1,0 +1,93 @@
+//! Reads the expiry and the common name of an X.509 certificate (RFC 5280). rustls verifies both, but exposes neither.
+
+use rustls::pki_types::CertificateDer;
+use sequor_protocol::{Certificate, Certified};
+use x509_cert::{
+    certificate::{CertificateInner, Raw, TbsCertificateInner},
+    der::{Decode as _, oid::db::rfc4519::COMMON_NAME},
+};
+
+use super::Material;
+
+/// Returns the last second in which a certificate is valid, in seconds since 1970, or `None` if it is malformed.
+#[must_use]
+pub fn expires(certificate: &CertificateDer<'_>) -> Option<u64> {
+    Some(parse(certificate)?.validity.not_after.to_unix_duration().as_secs())
+}
+
+/// Returns the common name of the subject, or `None` unless it has exactly one, encoded as UTF-8 or a subset of it.
+#[must_use]
+pub fn common_name(certificate: &CertificateDer<'_>) -> Option<String> {
+    let subject = parse(certificate)?.subject;
+    let attributes = subject.0.iter().flat_map(|part| part.0.iter());
+    let mut names = attributes.filter(|attribute| attribute.oid == COMMON_NAME);
+    let name = names.next().filter(|_| names.next().is_none())?;
+    String::from_utf8(name.value.value().to_vec()).ok()
+}
+
+/// The `Raw` profile accepts serial numbers of any length, as rustls does.
+fn parse(certificate: &CertificateDer<'_>) -> Option<TbsCertificateInner<Raw>> {
+    Some(CertificateInner::<Raw>::from_der(certificate).ok()?.tbs_certificate)
+}
+
+/// The ends of all that a broker has. Of its own certificate and the intermediates, the first end counts. A file of
+/// authorities can hold an old one beside its successor, so the last end counts there.
+pub(in crate::io) fn of(material: &Material) -> Vec<Certificate> {
+    let all = |of: &[CertificateDer<'_>]| of.iter().filter_map(expires).collect::<Vec<_>>();
+    let ends = [
+        (Certified::Broker, all(&material.chain).into_iter().min()),
+        (Certified::PeerAuthority, all(&material.ca_peers).into_iter().max()),
+        (Certified::ClientAuthority, all(&material.ca_clients).into_iter().max()),
+    ];
+    ends.into_iter().filter_map(|(of, expires)| Some(Certificate { of, expires: expires? })).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use rcgen::{CertificateParams, DistinguishedName, DnType, KeyPair, date_time_ymd};
+
+    use super::*;
+
+    #[test]
+    fn the_end_is_read_in_both_of_its_forms() {
+        // Until 2049 a certificate writes two digits of the year, and four from 2050 on.
+        for (year, seconds) in [(2027, 1_798_761_600), (2060, 2_840_140_800)] {
+            let mut params = CertificateParams::new(["broker-1.sequor".to_owned()]).unwrap();
+            params.not_after = date_time_ymd(year, 1, 1);
+            let made = params.self_signed(&KeyPair::generate().unwrap()).unwrap();
+            assert_eq!(expires(made.der()), Some(seconds), "{year}");
+        }
+    }
+
+    #[test]
+    fn a_certificate_names_one_client_or_none() {
+        for (names, expected) in [(&["billing"][..], Some("billing")), (&[], None), (&["a", "admin"], None)] {
+            let mut params = CertificateParams::new(["client.sequor".to_owned()]).unwrap();
+            params.distinguished_name = DistinguishedName::new();
+            params.distinguished_name.push(DnType::OrganizationName, "somebody");
+            // A second name of the same kind would replace the first one.
+            let kinds = [DnType::CommonName, DnType::CustomDnType(COMMON_NAME.arcs().map(u64::from).collect())];
+            for (kind, name) in kinds.into_iter().zip(names) {
+                params.distinguished_name.push(kind, *name);
+            }
+            let made = params.self_signed(&KeyPair::generate().unwrap()).unwrap();
+            assert_eq!(common_name(made.der()).as_deref(), expected, "{names:?}");
+        }
+    }
+
+    #[test]
+    fn serial_number_longer_than_rfc_5280_allows_is_accepted() {
+        let mut params = CertificateParams::new(["client.sequor".to_owned()]).unwrap();
+        params.serial_number = Some(vec![0x7f; 32].into());
+        params.distinguished_name.push(DnType::CommonName, "billing");
+        let certificate = params.self_signed(&KeyPair::generate().unwrap()).unwrap();
+        assert_eq!(common_name(certificate.der()).as_deref(), Some("billing"));
+    }
+
+    #[test]
+    fn what_is_no_certificate_has_no_end() {
+        for bytes in [&b""[..], b"\x30\x03\x02\x01\x01", b"\x30\x84\xff\xff\xff\xff", &[0x30; 64]] {
+            assert_eq!(expires(&CertificateDer::from(bytes)), None);
+        }
+    }
+}

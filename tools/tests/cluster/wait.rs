@@ -1,0 +1,18 @@
+//! Polling for a condition. The tests of the database tools include this file, too.
+
+use std::{
+    thread::sleep,
+    time::{Duration, Instant},
+};
+
+/// Waits until `condition` gives something.
+pub(crate) fn wait_for<T>(what: &str, mut condition: impl FnMut() -> Option<T>) -> T {
+    let start = Instant::now();
+    loop {
+        if let Some(found) = condition() {
+            return found;
+        }
+        assert!(start.elapsed() < Duration::from_secs(60), "waited in vain for: {what}");
+        sleep(Duration::from_millis(20));
+    }
+}
