@@ -1,32 +1,40 @@
-//! Micro-benchmarks: what each part of an append costs by itself.
+//! Micro-benchmarks for the individual stages of an append.
 //!
 //! ```text
-//!   cargo bench -p sequor-lab                     all of them, some minutes
-//!   cargo bench -p sequor-lab -- wal              those whose names contain `wal`
-//!   cargo bench -p sequor-lab -- --quick          a look
+//!   cargo bench -p sequor-lab                     run all (several minutes)
+//!   cargo bench -p sequor-lab -- wal              run those whose names contain `wal`
+//!   cargo bench -p sequor-lab -- --quick          a quick, less precise run
 //! ```
 //!
 //! | file | what is measured |
 //! |---|---|
-//! | `batch.rs` | making a batch, and checking it when it arrives |
-//! | `block.rs` | staging entries in the log, and making a block of them |
-//! | `admission.rs` | deciding an append and taking it into the head state |
-//! | `apply.rs` | folding a committed entry into the state |
-//! | `wal.rs` | a block on a real disk, by each of the ways that there are |
+//! | `record_batch.rs` | building a batch, and validating it on arrival |
+//! | `block_encoding.rs` | staging entries in the log, and encoding them into a block |
+//! | `leader_append_evaluation.rs` | evaluating an append and applying it to the leader's speculative state |
+//! | `apply_entry.rs` | applying a committed entry to the state machine |
+//! | `wal_write.rs` | writing and syncing a block on a real disk, with each write method |
+//! | `shared_workload.rs` | the workload that all of them share |
 
 #![allow(
     missing_docs,
     reason = "a program, not a library; `criterion_group!` makes functions without documentation"
 )]
 
-mod admission;
-mod apply;
-mod batch;
-mod block;
-mod load;
-mod wal;
+mod apply_entry;
+mod block_encoding;
+mod leader_append_evaluation;
+mod record_batch;
+mod shared_workload;
+mod wal_write;
 
 use criterion::{criterion_group, criterion_main};
 
-criterion_group!(benches, batch::bench, block::bench, admission::bench, apply::bench, wal::bench);
+criterion_group!(
+    benches,
+    record_batch::bench,
+    block_encoding::bench,
+    leader_append_evaluation::bench,
+    apply_entry::bench,
+    wal_write::bench
+);
 criterion_main!(benches);

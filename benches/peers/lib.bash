@@ -1,27 +1,27 @@
-# What the scripts of all peers share. Each is called in one of these ways:
+# Shared by all peer scripts. Each script supports these commands:
 #
-#   PEER install      installs it, or prints "skipped: cannot install ..." and exits with 69
-#   PEER version      prints the version that is installed; fails if none is
-#   PEER start DIR    starts three nodes with their data in DIR, prints one line of JSON, runs until its stdin closes, and
-#                     ends with the nodes
+#   PEER install      installs the system, or prints "skipped: cannot install ..." and exits with 69
+#   PEER version      prints the installed version; fails if the system is not installed
+#   PEER start DIR    starts three nodes with their data in DIR, prints one line of JSON, and stops the nodes when its
+#                     stdin closes
 #
-# `start` finds its ports in the environment, three of each, by blanks:
+# `start` reads its ports from the environment. Each variable has three ports, separated by spaces:
 #
-#   CLIENT         where the nodes listen for clients
-#   PEER, PEER2    where they listen for each other. Some need two
+#   CLIENT         the client ports of the nodes
+#   PEER, PEER2    the ports for traffic between nodes. Some systems need two per node
 set -euo pipefail
 
-# Where what no package manager of the system installs is put.
+# The install directory for software that does not come from the system's package manager.
 PEERS_HOME=${SEQUOR_PEERS:-${XDG_CACHE_HOME:-$HOME/.cache}/sequor-peers}
 pids=()
 
-# Ends with 69, which `compare` shows as a row that was skipped.
+# Exits with 69, which `compare` reports as a skipped system.
 skip() {
     echo "skipped: cannot install $*"
     exit 69
 }
 
-# Debian's packages by name. None of them may start a service: a second etcd on the usual ports is not wanted.
+# Installs Debian packages and disables their services, so that no second etcd runs on the default ports.
 apt_install() {
     local missing=() package
     for package in "$@"; do
@@ -34,14 +34,14 @@ apt_install() {
         || skip "${missing[*]}: apt-get install ${missing[*]} failed"
     if [ -d /run/systemd/system ]; then
         for package in "${missing[@]}"; do
-            # Debian names a service like its package, or like what it serves.
+            # Debian names a service after its package, with or without the suffix "-server".
             systemctl disable --now "$package" > /dev/null 2>&1 || true
             systemctl disable --now "${package%-server}" > /dev/null 2>&1 || true
         done
     fi
 }
 
-# So many ports side by side on which nobody answers, by blanks.
+# Prints $1 consecutive free TCP ports, separated by spaces.
 free_ports() {
     local first port
     while true; do
@@ -60,10 +60,10 @@ ports() {
     read -ra PEER2 <<< "${PEER2:-}"
 }
 
-end_nodes() {
+stop_nodes() {
     [ ${#pids[@]} -eq 0 ] && return
     kill "${pids[@]}" 2> /dev/null || true
-    # Nothing of theirs is needed any more: those that take their time are not waited for.
+    # The data is no longer needed, so nodes that are slow to exit get SIGKILL.
     for _ in $(seq 50); do
         kill -0 "${pids[@]}" 2> /dev/null || break
         sleep 0.1
@@ -72,7 +72,7 @@ end_nodes() {
     wait 2> /dev/null || true
 }
 
-# Starts one node: its log is DIR/node-N.log.
+# Starts one node, which logs to DIR/node-N.log.
 node() {
     local number=$1
     shift
@@ -80,17 +80,16 @@ node() {
     pids+=($!)
 }
 
-# Says that the nodes run, and waits until they are not needed any more.
+# Reports that the nodes are running, and waits until stdin closes.
 #   serve VERSION DURABILITY SETTINGS
-# DURABILITY begins with "fsync" if, and only if, what is acknowledged is on stable storage: the comparison shows it, and
-# gives those that do not sync another colour.
+# DURABILITY starts with "fsync" if and only if acknowledged writes are on stable storage. The comparison prints it.
 serve() {
     printf '{"version":"%s","durability":"%s","settings":"%s","processes":[%s]}\n' \
         "$1" "$2" "$3" "$(IFS=,; echo "${pids[*]}")"
     cat > /dev/null
 }
 
-# Goes to install, version or start of the script that sourced this.
+# Dispatches to `install`, `version` or `start` of the sourcing script.
 main() {
     case "${1:-}" in
         install) install ;;
@@ -99,7 +98,7 @@ main() {
             DIR=${2:?start needs a directory}
             mkdir -p "$DIR"
             ports
-            trap end_nodes EXIT
+            trap stop_nodes EXIT
             trap 'exit 0' TERM INT HUP
             start
             ;;

@@ -1,104 +1,106 @@
-//! `sequor-lab`: the program that attacks sequor, measures it, and compares it with its peers.
+//! `sequor-lab`: simulation, chaos tests and benchmarks for sequor, and comparisons with similar systems.
 //!
 //! | file | command |
 //! |---|---|
-//! | `simulate/` | `simulate`: clusters in virtual time, with faults drawn from seeds |
-//! | `torture/` | `torture`: real processes under load and under attack, and whether every promise was kept |
+//! | `simulate/` | `simulate`: deterministic simulation of clusters, with faults derived from seeds |
+//! | `torture/` | `torture`: a chaos test of real processes under load that checks every guarantee |
 //! | `bench/` | `bench`: throughput, latency, and the time to recover from a failure |
-//! | `null_log/` | `null-log`: the cost of three copies on three disks, without anything else |
-//! | `sameness/` | `sameness`: the same requests to etcd and to sequor |
-//! | `ids.rs` | `ids`: unique numbers, as fast as possible |
-//! | `leases.rs` | `leases`: many leases, kept alive from many clients |
+//! | `null_log/` | `null-log`: a baseline that only writes three copies to three disks |
+//! | `etcd_differential/` | `differential`: a differential test that sends the same requests to etcd and to sequor |
+//! | `id_allocation_load.rs` | `ids`: allocates unique IDs as fast as possible |
+//! | `lease_keep_alive_load.rs` | `leases`: keeps many leases alive from many clients |
 //!
-//! | file | what they share |
+//! | file | shared code |
 //! |---|---|
-//! | `relay/` | a network that delays, loses, duplicates, reorders and cuts |
-//! | `figure.rs`, `point.rs` | one measured point, as every program here prints it; batch and batches in flight |
-//! | `child.rs` | a process that ends with this one |
-//! | `cpu.rs`, `busy.rs` | CPU time of a process; the load of the machine |
+//! | `network_emulator/` | delays, drops, duplicates and reorders datagrams, and creates partitions |
+//! | `measurement.rs`, `sweep_point.rs` | the result format of all benchmarks; batch size and requests in flight |
+//! | `child_process.rs` | child processes that exit with this process |
+//! | `process_cpu_time.rs`, `load_average.rs` | CPU time of a process; the host's load average |
 //!
-//! The commands of users are in `tools`. This program takes exit codes, tables and broker processes from there. The
-//! driver of the peers is a workspace of its own, and includes `figure.rs`, `point.rs` and `cpu.rs` as files. `micro/`
-//! holds the micro-benchmarks.
+//! The user-facing commands are in `tools`, which also provides the broker processes that `sequor-lab` starts. Exit
+//! codes and table formatting come from `tools/cli-common`. The benchmark driver for other systems is a separate
+//! workspace that includes `measurement.rs`, `sweep_point.rs` and `process_cpu_time.rs` by path. `micro/` holds the
+//! micro-benchmarks.
 
 mod bench;
-mod busy;
-mod child;
-mod cpu;
-mod figure;
-mod ids;
-mod leases;
+mod child_process;
+mod etcd_differential;
+mod id_allocation_load;
+mod lease_keep_alive_load;
+mod load_average;
+mod measurement;
+mod network_emulator;
 mod null_log;
-mod point;
-mod relay;
-mod sameness;
+mod process_cpu_time;
 mod simulate;
+mod sweep_point;
 mod torture;
 
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
+use sequor_cli::admin::serve::{self, ServeArgs};
+use sequor_cli_common::{
+    arg_parsing, exit_codes::CliError, global_flags::GlobalArgs, process_lifecycle::block_on,
+};
 use tracing_subscriber::filter::LevelFilter;
 
-use sequor_cli_common::{program::block_on, parse, global::Global, exit::Failure};
-use sequor_cli::operation::serve::{self, ServeArgs};
-
-/// Attack sequor, measure it, and compare it with its peers.
+/// Test and benchmark sequor, and compare it with similar systems.
 #[derive(Debug, Parser)]
 #[command(name = "sequor-lab", version, max_term_width = 110)]
 struct Cli {
     #[command(flatten)]
-    global: Global,
+    global: GlobalArgs,
     #[command(subcommand)]
     command: Command,
 }
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Simulate whole clusters in virtual time, inject faults from seeds, and check every promise.
+    /// Run deterministic simulations of whole clusters with injected faults, and check every guarantee.
     Simulate(simulate::SimulateArgs),
-    /// Attack a cluster of real processes under load, and check that every promise was kept.
+    /// Run a chaos test on a cluster of real processes under load, and check every guarantee.
     Torture(torture::TortureArgs),
-    /// Benchmark a cluster: throughput, latency, cost and recovery.
+    /// Benchmark a cluster: throughput, latency, resource usage and recovery time.
     Bench(bench::BenchArgs),
-    /// Measure the lower bound for a replicated log: store bytes on three disks, acknowledge them, and do nothing else.
+    /// Measure the baseline for a replicated log: write bytes to three disks, acknowledge them, and do nothing else.
     NullLog(null_log::NullLogArgs),
-    /// Send the same requests to an etcd and a sequor cluster, and compare the answers.
-    Sameness(sameness::SamenessArgs),
-    /// Keep many leases alive. Print a line when all are granted, and at the end how many are left.
-    Leases(leases::LeasesArgs),
-    /// Take unique numbers as fast as possible.
-    Ids(ids::IdsArgs),
-    /// Run one broker, as `sequor serve` does. The other commands start their clusters with it.
+    /// Run a differential test: send the same requests to etcd and to sequor, and compare the responses.
+    Differential(etcd_differential::DifferentialArgs),
+    /// Keep many leases alive. Print a line when all are granted, and the number that are left at the end.
+    Leases(lease_keep_alive_load::LeasesArgs),
+    /// Allocate unique IDs as fast as possible.
+    Ids(id_allocation_load::IdsArgs),
+    /// Run one broker, as `sequor serve` does. The other commands use this to start their clusters.
     #[command(hide = true)]
     Serve(ServeArgs),
 }
 
-/// Runs the command line. `main.rs` calls only this.
+/// Parses the command line and runs the selected command. This is the entry point that `main.rs` calls.
 pub fn main() -> ExitCode {
     sequor_cli::prepare_for_brokers();
-    let cli: Cli = match parse::read() {
+    let cli: Cli = match arg_parsing::read() {
         Ok(cli) => cli,
         Err(exit) => return exit,
     };
-    let usual = match cli.command {
+    let default_level = match cli.command {
         Command::Serve(_) => LevelFilter::INFO,
         _ => LevelFilter::WARN,
     };
     let global = cli.global.clone();
-    sequor_cli_common::program::program("sequor-lab", &global, Some(usual), || run(cli))
+    sequor_cli_common::process_lifecycle::run_program("sequor-lab", &global, Some(default_level), || run(cli))
 }
 
-fn run(cli: Cli) -> Result<(), Failure> {
+fn run(cli: Cli) -> Result<(), CliError> {
     let global = cli.global;
     match cli.command {
         Command::Simulate(args) => block_on(simulate::run(args)),
         Command::Torture(args) => block_on(torture::run(args, &global)),
         Command::Bench(args) => block_on(bench::run(args, &global)),
         Command::NullLog(args) => block_on(null_log::run(args)),
-        Command::Sameness(args) => block_on(sameness::run(&args)),
-        Command::Leases(args) => block_on(leases::run(&args)),
-        Command::Ids(args) => block_on(ids::run(&args)),
+        Command::Differential(args) => block_on(etcd_differential::run(&args)),
+        Command::Leases(args) => block_on(lease_keep_alive_load::run(&args)),
+        Command::Ids(args) => block_on(id_allocation_load::run(&args)),
         Command::Serve(args) => serve::run(args),
     }
 }
@@ -110,7 +112,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_command_line_is_consistent() {
+    fn clap_definition_is_valid() {
         Cli::command().debug_assert();
     }
 }

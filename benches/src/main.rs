@@ -1,5 +1,5 @@
-//! The program `sequor-lab`. All of its code is in the library beside this file. Cargo can compile the library while it
-//! still compiles the broker, but a program must wait for everything that it is linked with.
+//! The `sequor-lab` binary. All of its code is in the library, because Cargo can compile a library in a pipeline with
+//! the broker, whereas a binary must wait for all its dependencies.
 
 use std::process::ExitCode;
 

@@ -1,9 +1,9 @@
-//! The tests of the laboratory. One program holds them all: to link one for each file takes minutes.
+//! Integration tests of `sequor-lab`. They share one binary, because linking one per file takes minutes.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod bench;
 mod null_log;
-mod program;
+mod process_helpers;
 mod simulate;
 mod torture;

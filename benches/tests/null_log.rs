@@ -1,4 +1,4 @@
-//! `null-log`: how it ends.
+//! Tests how `sequor-lab null-log` shuts down.
 
 use std::{
     fs, thread,
@@ -7,13 +7,13 @@ use std::{
 
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::program::lab;
+use crate::process_helpers::lab;
 
-/// Longest wait for what has to happen.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// Timeout for an expected event.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[test]
-fn the_null_log_removes_its_data_when_it_is_interrupted() {
+fn null_log_removes_its_data_on_sigterm() {
     let data = tempfile::tempdir().unwrap();
     let mut null = lab()
         .args([
@@ -31,12 +31,12 @@ fn the_null_log_removes_its_data_when_it_is_interrupted() {
         .spawn()
         .unwrap();
     let start = Instant::now();
-    // The leader's directory is the last one: then all of them run, or are about to.
-    while fs::read_dir(data.path()).unwrap().all(|place| !place.unwrap().path().join("node-0").exists()) {
-        assert!(start.elapsed() < PATIENCE, "it does not start");
+    // The leader's directory is created last, so once it exists all nodes are running or about to start.
+    while fs::read_dir(data.path()).unwrap().all(|entry| !entry.unwrap().path().join("node-0").exists()) {
+        assert!(start.elapsed() < TIMEOUT, "the null log did not start");
         thread::sleep(Duration::from_millis(10));
     }
     kill_process(Pid::from_child(&null), Signal::TERM).unwrap();
     assert_eq!(null.wait().unwrap().code(), Some(143));
-    assert_eq!(fs::read_dir(data.path()).unwrap().count(), 0, "data of a run is left");
+    assert_eq!(fs::read_dir(data.path()).unwrap().count(), 0, "the run left data behind");
 }

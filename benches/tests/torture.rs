@@ -1,5 +1,5 @@
-//! `sequor-lab torture` and `sequor-lab bench failover`, small: a few kills, a few thousand records; and the checker on
-//! a history that somebody has tampered with.
+//! Small runs of `sequor-lab torture` and `sequor-lab bench failover`, with a few kills and a few thousand records.
+//! Also runs the checker on tampered histories.
 
 use std::{
     fs,
@@ -9,9 +9,9 @@ use std::{
 
 use serde_json::{Value, json};
 
-use crate::program::lab;
+use crate::process_helpers::lab;
 
-/// A torture in a directory of its own.
+/// Returns a `torture` command with JSON output and a fixed seed.
 fn torture(args: &[&str]) -> Command {
     let mut command = lab();
     command.args(["torture", "-o", "json", "--seed", "7"]).args(args);
@@ -28,42 +28,47 @@ fn check(history: &Path) -> (Output, Value) {
     (output, report)
 }
 
-/// The lines of a history after something was done to each.
+/// Returns a history in which `tamper` has changed or removed lines.
 fn tampered(lines: &[Value], tamper: impl Fn(&Value) -> Option<Value>) -> String {
     lines.iter().filter_map(tamper).map(|line| line.to_string() + "\n").collect()
 }
 
 #[test]
-fn a_small_torture_holds_and_its_history_tells_what_was_tampered_with() {
+fn small_run_passes_and_checker_detects_a_tampered_history() {
     let dir = tempfile::tempdir().unwrap();
     let history = dir.path().join("history.ndjson");
     let faults = "leader,cluster,pause,one-way,network";
     let mut command = torture(&["--kills", "2", "--records", "4000", "--faults", faults, "--history"]);
     let output = command.arg(&history).env("TMPDIR", dir.path()).output().unwrap();
     assert!(output.status.success(), "{output:?}");
-    let told = report(&output);
-    assert_eq!((&told["holds"], &told["violations"]), (&json!(true), &json!(0)), "{told}");
-    assert!(told["faults"]["leader"].as_u64() >= Some(2), "{told}");
-    let seen = &told["history"];
-    assert!(
-        seen["records"].as_u64() >= Some(4000) && seen["held"].as_u64() >= seen["records"].as_u64(),
-        "{told}"
-    );
-    assert_eq!((&seen["logs"], &seen["incomparable"]), (&json!(3), &json!(0)), "{told}");
+    let json_report = report(&output);
     assert_eq!(
-        seen["read"].as_u64(),
-        seen["held"].as_u64().map(|held| held * 2),
-        "both readers read all: {told}"
+        (&json_report["holds"], &json_report["violations"]),
+        (&json!(true), &json!(0)),
+        "{json_report}"
+    );
+    assert!(json_report["faults"]["leader"].as_u64() >= Some(2), "{json_report}");
+    let stats = &json_report["history"];
+    assert!(
+        stats["records"].as_u64() >= Some(4000) && stats["log_records"].as_u64() >= stats["records"].as_u64(),
+        "{json_report}"
+    );
+    assert_eq!((&stats["logs"], &stats["incomparable"]), (&json!(3), &json!(0)), "{json_report}");
+    assert_eq!(
+        stats["read"].as_u64(),
+        stats["log_records"].as_u64().map(|held| held * 2),
+        "both readers read all: {json_report}"
     );
     if fs::read_to_string("/proc/self/status").is_ok_and(|status| status.contains("RssAnon:")) {
-        let held = ["open_files", "threads", "memory_bytes"].map(|what| told["footprint"][what].as_u64());
-        assert!(held.iter().all(|held| *held > Some(0)), "{told}");
+        let held =
+            ["open_files", "threads", "memory_bytes"].map(|what| json_report["footprint"][what].as_u64());
+        assert!(held.iter().all(|held| *held > Some(0)), "{json_report}");
     }
     assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1, "nothing else is left");
 
     let (checked, again) = check(&history);
     assert!(checked.status.success(), "{checked:?}");
-    assert_eq!(again["history"], told["history"], "offline it is the same");
+    assert_eq!(again["history"], json_report["history"], "checking the file gives the same statistics");
 
     let lines: Vec<Value> = fs::read_to_string(&history)
         .unwrap()
@@ -71,29 +76,30 @@ fn a_small_torture_holds_and_its_history_tells_what_was_tampered_with() {
         .map(|line| serde_json::from_str(line).unwrap())
         .collect();
     let written = lines.iter().find(|line| line["event"] == "written").unwrap();
-    let offset = &written["places"][0]["offset"];
-    let spoilt = dir.path().join("spoilt.ndjson");
-    let found = |text: String| {
-        fs::write(&spoilt, text).unwrap();
-        let (output, told) = check(&spoilt);
-        assert_eq!((output.status.code(), &told["holds"]), (Some(1), &json!(false)), "{told}");
-        told["listed"].to_string()
+    let offset = &written["ranges"][0]["offset"];
+    let tampered_path = dir.path().join("tampered.ndjson");
+    let violations_in = |text: String| {
+        fs::write(&tampered_path, text).unwrap();
+        let (output, json_report) = check(&tampered_path);
+        assert_eq!((output.status.code(), &json_report["holds"]), (Some(1), &json!(false)), "{json_report}");
+        json_report["violation_messages"].to_string()
     };
-    // It was on no disk.
-    let lost = found(tampered(&lines, |line| {
-        (line["event"] != "held" || line["offset"] != *offset).then(|| line.clone())
+    // Remove an acknowledged batch from all disks.
+    let lost = violations_in(tampered(&lines, |line| {
+        (line["event"] != "log_batch" || line["offset"] != *offset).then(|| line.clone())
     }));
     assert!(lost.contains("LOST: "), "{lost}");
-    // Its sender was told that it is not written.
-    let refused = found(tampered(&lines, |line| {
-        let refused = json!({ "at_us": line["at_us"], "event": "refused", "id": written["id"], "why": "no" });
-        Some(if line == written { refused } else { line.clone() })
+    // Report a written batch as rejected.
+    let rejected = violations_in(tampered(&lines, |line| {
+        let rejected =
+            json!({ "at_us": line["at_us"], "event": "rejected", "id": written["id"], "reason": "no" });
+        Some(if line == written { rejected } else { line.clone() })
     }));
-    assert!(refused.contains("REFUSED AND WRITTEN: "), "{refused}");
-    // One broker has another one.
-    let other = found(tampered(&lines, |line| {
+    assert!(rejected.contains("REJECTED BUT WRITTEN: "), "{rejected}");
+    // Give one broker different content for a batch.
+    let other = violations_in(tampered(&lines, |line| {
         let mut line = line.clone();
-        if line["event"] == "held" && line["broker"] == 2 && line["offset"] == *offset {
+        if line["event"] == "log_batch" && line["broker"] == 2 && line["offset"] == *offset {
             line["digest"] = json!("0000000000000001");
         }
         Some(line)
@@ -102,20 +108,20 @@ fn a_small_torture_holds_and_its_history_tells_what_was_tampered_with() {
 }
 
 #[test]
-fn what_cannot_be_done_here_is_skipped_and_said() {
+fn unavailable_fault_is_skipped_and_reported() {
     let dir = tempfile::tempdir().unwrap();
     let mut command = torture(&["--records", "200", "--faults", "sync,leader"]);
     let output = command.env("PATH", dir.path()).env("TMPDIR", dir.path()).output().unwrap();
     assert!(output.status.success(), "{output:?}");
-    let told = report(&output);
-    assert!(told["skipped"]["sync"].as_str().unwrap().contains("strace"), "{told}");
+    let json_report = report(&output);
+    assert!(json_report["skipped"]["sync"].as_str().unwrap().contains("strace"), "{json_report}");
     assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0, "nothing is left");
 }
 
-/// Each of them once at least: with this seed the first turn is not a quiet one.
+/// With this seed the first round has a fault, so each fault is injected at least once.
 #[test]
-fn what_needs_rights_over_the_machine_is_done_where_there_are_such_rights() {
-    // They wait most of the time: side by side they take a third of it.
+fn privileged_faults_run_where_permitted() {
+    // The runs mostly wait, so running them in parallel takes a third of the time.
     let runs = ["power", "full", "sync"].map(|fault| {
         let mut command = lab();
         command.args(["torture", "-o", "json", "--seed", "2", "--seconds", "1", "--faults", fault]);
@@ -124,61 +130,66 @@ fn what_needs_rights_over_the_machine_is_done_where_there_are_such_rights() {
     for (fault, run) in runs {
         let output = run.wait_with_output().unwrap();
         if output.status.code() == Some(2) {
-            let said = String::from_utf8_lossy(&output.stderr);
-            assert!(said.contains(fault) && said.contains("needs"), "{said}");
+            let stderr = String::from_utf8_lossy(&output.stderr);
+            assert!(stderr.contains(fault) && stderr.contains("needs"), "{stderr}");
             continue;
         }
         assert!(output.status.success(), "{output:?}");
-        let told = report(&output);
-        assert!(told["faults"][fault].as_u64() >= Some(1) && told["holds"] == true, "{told}");
+        let json_report = report(&output);
+        assert!(
+            json_report["faults"][fault].as_u64() >= Some(1) && json_report["holds"] == true,
+            "{json_report}"
+        );
     }
 }
 
 #[test]
-fn a_torture_in_which_nothing_can_go_wrong_is_refused() {
+fn run_without_any_available_fault_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let mut command = torture(&["--faults", "sync"]);
     let output = command.env("PATH", dir.path()).env("TMPDIR", dir.path()).output().unwrap();
-    let said = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert_eq!((output.status.code(), output.stdout.len()), (Some(2), 0), "{said}");
+    let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+    assert_eq!((output.status.code(), output.stdout.len()), (Some(2), 0), "{stderr}");
     assert!(
-        said.contains("none of the faults of --faults can be had here (`sync`: it needs strace"),
-        "{said}"
+        stderr
+            .contains("none of the faults in --faults is available on this machine (`sync`: it needs strace"),
+        "{stderr}"
     );
-    assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0, "nothing was begun");
+    assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0, "nothing was started");
 }
 
 #[test]
-fn what_makes_no_sense_is_refused() {
-    for (args, told) in [
-        (&["--kills", "3", "--faults", "pause"][..], "name it in --faults too"),
+fn invalid_arguments_are_rejected() {
+    for (args, expected) in [
+        (&["--kills", "3", "--faults", "pause"][..], "add it to --faults"),
         (&["--faults", "leader,earthquake"], "the faults are leader, broker, "),
-        (&["--brokers", "4"], "it is 3 or 5"),
+        (&["--brokers", "4"], "must be 3 or 5"),
         (&["--check", "/nonexistent", "--kills", "1"], "cannot be used with"),
     ] {
         let output = lab().arg("torture").args(args).output().unwrap();
-        let said = String::from_utf8_lossy(&output.stderr).into_owned();
-        assert_eq!(output.status.code(), Some(2), "{args:?}: {said}");
-        assert!(said.contains(told), "{args:?}: {said}");
+        let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+        assert_eq!(output.status.code(), Some(2), "{args:?}: {stderr}");
+        assert!(stderr.contains(expected), "{args:?}: {stderr}");
     }
     let missing = lab().args(["torture", "--check", "/nonexistent"]).output().unwrap();
     assert_eq!(missing.status.code(), Some(1), "{missing:?}");
 }
 
 #[test]
-fn the_way_back_after_a_kill_is_measured() {
+fn failover_time_is_measured() {
     let dir = tempfile::tempdir().unwrap();
     let mut command = lab();
     command.args(["bench", "failover", "--kills", "2", "-o", "json"]).env("TMPDIR", dir.path());
     let output = command.output().unwrap();
     assert!(output.status.success(), "{output:?}");
-    let told = report(&output);
-    let each: Vec<_> = told["each_ms"].as_array().unwrap().iter().map(|ms| ms.as_f64().unwrap()).collect();
+    let json_report = report(&output);
+    let each: Vec<_> =
+        json_report["each_ms"].as_array().unwrap().iter().map(|ms| ms.as_f64().unwrap()).collect();
     let longest = each.iter().copied().fold(0.0, f64::max);
     assert_eq!(each.len(), 2);
-    // The others wait at least for the silence that starts an election, which began with the last heartbeat.
-    assert!(each.iter().all(|ms| *ms > 50.0), "{told}");
-    assert!((told["max_ms"].as_f64().unwrap() - longest).abs() <= longest / 500.0, "{told}");
-    assert!(told["batches"].as_u64() >= Some(200), "{told}");
+    // The followers wait at least one election timeout, counted from the last heartbeat.
+    assert!(each.iter().all(|ms| *ms > 50.0), "{json_report}");
+    assert!((json_report["max_ms"].as_f64().unwrap() - longest).abs() <= longest / 500.0, "{json_report}");
+    assert!(json_report["batches"].as_u64() >= Some(200), "{json_report}");
     assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0, "nothing is left");
 }

@@ -1,17 +1,17 @@
-//! What a month of virtual time costs.
+//! Measures the CPU time that it takes to simulate a month.
 //!
 //! ```text
 //! cargo run --release -p sequor-broker --features virtual --example month -- 30
 //! ```
 //!
-//! Three brokers, and a record each hour. In the first run nobody holds a lease. In the second one, three clients hold
-//! one each: the holder of a lock, a waiter for that lock, and the member of a group. Each renewal is an entry.
+//! The simulation has three brokers and appends one record per hour. The first run has no leases. In the second run,
+//! three clients hold one lease each: a lock holder, a waiter for that lock, and a consumer group member. Each lease
+//! renewal is a log entry.
 
-use std::error::Error;
-use std::time::Duration;
+use std::{error::Error, time::Duration};
 
 use rustix::time::{ClockId, clock_gettime};
-use sequor_broker::testing::{SimulatedCluster, Simulation};
+use sequor_broker::testing::{SimulatedCluster, SimulationBuilder};
 use sequor_client::Record;
 use tokio::time::sleep;
 
@@ -22,16 +22,20 @@ fn main() -> Result<(), Box<dyn Error>> {
     let processor_time = || Duration::try_from(clock_gettime(ClockId::ProcessCPUTime));
     for (name, has_leases) in [("no lease", false), ("a lock, a waiter and a group", true)] {
         let before = processor_time()?;
-        let simulation = Simulation::new(1).limit(HOUR * 24 * (days + 1));
-        let entries = simulation.run(|cluster| live(cluster, days * 24, has_leases))?;
+        let simulation = SimulationBuilder::new(1).limit(HOUR * 24 * (days + 1));
+        let entries = simulation.run(|cluster| run_workload(cluster, days * 24, has_leases))?;
         let took = (processor_time()? - before).as_secs_f64();
-        println!("{days} days, {name}: {took:.1} s of processor time, {entries} entries");
+        println!("{days} days, {name}: {took:.1} s of CPU time, {entries} entries");
     }
     Ok(())
 }
 
-/// Returns the number of entries in the end.
-async fn live(cluster: SimulatedCluster, hours: u32, has_leases: bool) -> Result<u64, Box<dyn Error>> {
+/// Runs the workload for `hours` hours. Returns the final number of log entries.
+async fn run_workload(
+    cluster: SimulatedCluster,
+    hours: u32,
+    has_leases: bool,
+) -> Result<u64, Box<dyn Error>> {
     let writer = cluster.client().await?;
     let producer = writer.producer("hours").open().await?;
     let mut holders = None;
@@ -45,7 +49,7 @@ async fn live(cluster: SimulatedCluster, hours: u32, has_leases: bool) -> Result
         if let Some((lock, waiter, member)) = &mut holders {
             assert_eq!(member.next().await?.offset.0, u64::from(hour));
             member.commit([]).await?;
-            assert!(lock.lease().left() > Duration::ZERO && !waiter.is_finished());
+            assert!(lock.lease().remaining() > Duration::ZERO && !waiter.is_finished());
         }
         sleep(HOUR).await;
     }

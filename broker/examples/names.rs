@@ -1,24 +1,26 @@
-//! What a producer's name costs: bytes of memory for each, and how long a broker takes to start again with all of them.
+//! Measures the cost of producer names: the memory per name, and the restart time of a broker that holds all of them.
 //!
 //! ```text
 //! cargo run --release -p sequor-broker --features testing --example names -- 1000000
 //! ```
 //!
-//! One broker on a real disk. Every name is opened, and writes one record, so that each has an epoch and a batch that
-//! is remembered. A broker reads its whole log when it starts, so the time grows with the log too.
+//! The example runs one broker on a real disk. Every producer is opened and writes one record, so that the broker
+//! stores an epoch and batch metadata for it. At startup, a broker loads its newest checkpoint and replays the log
+//! from there, so the restart time also depends on the number of entries after that checkpoint.
 
-use std::error::Error;
-use std::fs;
-use std::time::{Duration, Instant};
+use std::{
+    error::Error,
+    fs,
+    time::{Duration, Instant},
+};
 
 use sequor_broker::testing::Cluster;
-use sequor_client::protocol::BrokerId;
-use sequor_client::{Client, Record};
+use sequor_client::{Client, Record, protocol::BrokerId};
 use tokio::task::JoinSet;
 
-/// Names that are opened at once. Count.
-const AT_ONCE: u64 = 256;
-/// For the broker to have read its log again.
+/// Number of producers that are opened concurrently.
+const CONCURRENCY: u64 = 256;
+/// Timeout for the broker to recover its log.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(600);
 
 #[tokio::main(flavor = "current_thread")]
@@ -26,16 +28,16 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let names: u64 = std::env::args().nth(1).unwrap_or_else(|| "10000".into()).parse()?;
     let cluster = Cluster::start(1).await?;
     let client = Client::connect(&cluster.client_config()).await?;
-    open(&client, 0..AT_ONCE.min(names)).await?;
-    let (before, begun) = (anonymous_bytes()?, Instant::now());
-    open(&client, AT_ONCE.min(names)..names).await?;
-    let (took, grown) = (begun.elapsed(), anonymous_bytes()?.saturating_sub(before));
+    open(&client, 0..CONCURRENCY.min(names)).await?;
+    let (before, started) = (anonymous_bytes()?, Instant::now());
+    open(&client, CONCURRENCY.min(names)..names).await?;
+    let (took, grown) = (started.elapsed(), anonymous_bytes()?.saturating_sub(before));
     client.close().await;
     println!("{names} names opened, one record each, in {:.1} s", took.as_secs_f64());
-    println!("{} bytes of memory for each", grown / names.max(1));
+    println!("{} bytes of memory per name", grown / names.max(1));
 
     cluster.kill(BrokerId(1)).await?;
-    let begun = Instant::now();
+    let started = Instant::now();
     cluster.restart(BrokerId(1)).await?;
     let client = Client::connect(&cluster.client_config()).await?;
     let end = tokio::time::timeout(RESTART_TIMEOUT, async {
@@ -47,22 +49,22 @@ async fn main() -> Result<(), Box<dyn Error>> {
     });
     let end = end.await?;
     println!(
-        "{:.1} s from the start of the broker to its first answer, with {} records",
-        begun.elapsed().as_secs_f64(),
+        "{:.1} s from the start of the broker to its first response, with {} records",
+        started.elapsed().as_secs_f64(),
         end.end
     );
     cluster.stop().await?;
     Ok(())
 }
 
-/// Opens these names, many at once; each writes one record.
+/// Opens the producers with these numbers concurrently, and writes one record with each.
 async fn open(client: &Client, numbers: std::ops::Range<u64>) -> Result<(), Box<dyn Error>> {
     let mut workers = JoinSet::new();
-    for worker in 0..AT_ONCE {
-        let (client, mine) =
-            (client.clone(), numbers.clone().skip(worker as usize).step_by(AT_ONCE as usize));
+    for worker in 0..CONCURRENCY {
+        let (client, own_numbers) =
+            (client.clone(), numbers.clone().skip(worker as usize).step_by(CONCURRENCY as usize));
         workers.spawn(async move {
-            for number in mine {
+            for number in own_numbers {
                 let producer = client.producer(format!("tenant-{number:08}/orders")).open().await?;
                 producer.append(Record::new("one")).await?;
             }
@@ -75,7 +77,7 @@ async fn open(client: &Client, numbers: std::ops::Range<u64>) -> Result<(), Box<
     Ok(())
 }
 
-/// Memory of this process that is not the page cache's.
+/// Returns the anonymous memory of this process in bytes, which excludes the page cache.
 fn anonymous_bytes() -> Result<u64, Box<dyn Error>> {
     let status = fs::read_to_string("/proc/self/status")?;
     let line = status

@@ -1,7 +1,7 @@
-//! How to test your own retry code: it writes each event once, whatever happens to an answer, the leader or the
-//! program.
+//! Shows how to test that your retry code writes each event exactly once, even if a response is lost or the leader or
+//! the program crashes.
 //!
-//! The code under test is [`ship`]. The rest is the test of it, to be copied into your own `tests/`.
+//! The code under test is [`ship`]. The rest is its test, which you can copy into your own `tests/`.
 //!
 //! ```text
 //! cargo test -p sequor-broker --example retry_test
@@ -12,33 +12,33 @@ use std::{error::Error, time::Duration};
 
 use sequor_broker::testing::{Cluster, ClusterError};
 use sequor_client::{
-    AppendError, Client, OpenError, Record,
-    protocol::{Offset, Status},
+    AppendError, Client, OpenProducerError, Record,
+    protocol::{BrokerStatus, Offset},
 };
 
-/// The name under which the events are written, by whichever process does it.
+/// The producer name for the events. Every process that ships them uses it.
 const NAME: &str = "shop/events";
-/// How long one attempt waits for an answer.
-const ATTEMPT: Duration = Duration::from_secs(2);
-/// Attempts before somebody is woken up. Count.
-const ATTEMPTS: u32 = 10;
+/// The request timeout of one attempt.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum number of attempts before the error is returned.
+const ATTEMPTS_MAX: u32 = 10;
 
-/// Why an attempt was not the last one.
+/// The reason why an attempt failed.
 #[derive(Debug, thiserror::Error)]
 enum ShipError {
     #[error("cannot open the producer")]
-    Open(#[from] OpenError),
-    #[error("cannot append")]
+    Open(#[from] OpenProducerError),
+    #[error("cannot append to the log")]
     Append(#[from] AppendError),
 }
 
-/// The code under test: writes all events, each once, in their order.
+/// The code under test: writes all events exactly once, in order.
 ///
-/// An event's number in the list is its number in the producer's stream. So the next attempt after one whose outcome is
-/// unknown asks how far the stream goes, and neither repeats an event nor leaves one out. That is why numbers are kept:
-/// none is ever given up.
+/// An event's index in the list is its sequence number. After an attempt with an unknown outcome, the next attempt
+/// reads the producer's next sequence number, so it neither duplicates nor skips an event. This relies on
+/// `keep_sequence`, with which no sequence number is ever aborted.
 async fn ship(client: &Client, events: &[String]) -> Result<(), ShipError> {
-    for _ in 1..ATTEMPTS {
+    for _ in 1..ATTEMPTS_MAX {
         if attempt(client, events).await.is_ok() {
             return Ok(());
         }
@@ -47,82 +47,83 @@ async fn ship(client: &Client, events: &[String]) -> Result<(), ShipError> {
 }
 
 async fn attempt(client: &Client, events: &[String]) -> Result<(), ShipError> {
-    let producer = client.producer(NAME).keep_numbers().deadline(ATTEMPT).open().await?;
-    let written = producer.opened().next.0;
+    let producer = client.producer(NAME).keep_sequence().request_timeout(ATTEMPT_TIMEOUT).open().await?;
+    let written = producer.initial_state().next.0;
     for event in events.iter().skip(written as usize) {
         producer.append(Record::new(event.clone())).await?;
     }
     Ok(())
 }
 
-/// An event is written, and the answer is lost: the attempt cannot know, and the next must not write it again.
-async fn an_answer_is_lost() -> Result<(), Box<dyn Error>> {
+/// Tests an event that is written, but whose response is lost. The outcome is unknown, and the next attempt must not
+/// write the event again.
+async fn lost_response() -> Result<(), Box<dyn Error>> {
     let events = events();
     let cluster = Cluster::start(1).await?;
     let client = Client::connect(&cluster.client_config()).await?;
-    let only = cluster.leader().await?;
-    let silence = async {
-        half_way(&cluster).await?;
-        cluster.drop_replies(only, true)
+    let broker = cluster.leader().await?;
+    let mute = async {
+        wait_for_some_events(&cluster).await?;
+        cluster.drop_replies(broker, true)
     };
-    let (attempted, silent) = tokio::join!(attempt(&client, &events), silence);
-    silent?;
+    let (attempted, muted) = tokio::join!(attempt(&client, &events), mute);
+    muted?;
     assert!(
         matches!(&attempted, Err(ShipError::Append(error)) if error.outcome().is_unknown()),
         "{attempted:?}"
     );
 
-    cluster.drop_replies(only, false)?;
+    cluster.drop_replies(broker, false)?;
     ship(&client, &events).await?;
-    every_event_is_there_once(&client, &events).await?;
+    assert_exactly_once(&client, &events).await?;
     Ok(cluster.stop().await?)
 }
 
-/// The leader dies: a pause, and nothing else.
-async fn the_leader_dies() -> Result<(), Box<dyn Error>> {
+/// Tests a leader crash, which must only delay the appends.
+async fn leader_crash() -> Result<(), Box<dyn Error>> {
     let events = events();
     let cluster = Cluster::start(3).await?;
     let client = Client::connect(&cluster.client_config()).await?;
     let leader = cluster.leader().await?;
-    let death = async {
-        half_way(&cluster).await?;
+    let kill = async {
+        wait_for_some_events(&cluster).await?;
         cluster.kill(leader).await
     };
-    let (shipped, dead) = tokio::join!(ship(&client, &events), death);
-    dead?;
+    let (shipped, killed) = tokio::join!(ship(&client, &events), kill);
+    killed?;
     shipped?;
-    every_event_is_there_once(&client, &events).await?;
+    assert_exactly_once(&client, &events).await?;
     Ok(cluster.stop().await?)
 }
 
-/// The program that ships dies, and is started again.
-async fn the_program_dies() -> Result<(), Box<dyn Error>> {
+/// Tests a crash and restart of the writing program.
+async fn program_crash() -> Result<(), Box<dyn Error>> {
     let events = events();
     let cluster = Cluster::start(1).await?;
     let client = Client::connect(&cluster.client_config()).await?;
     tokio::select! {
-        shipped = ship(&client, &events) => panic!("it was not to get to the end: {shipped:?}"),
-        reached = half_way(&cluster) => reached?,
+        shipped = ship(&client, &events) => panic!("the program should have been interrupted: {shipped:?}"),
+        reached = wait_for_some_events(&cluster) => reached?,
     }
     drop(client);
 
     let client = Client::connect(&cluster.client_config()).await?;
     ship(&client, &events).await?;
-    every_event_is_there_once(&client, &events).await?;
+    assert_exactly_once(&client, &events).await?;
     Ok(cluster.stop().await?)
 }
 
-/// Enough of them that something can happen before the last one is written.
+/// Returns enough events that a fault can be injected before the last one is written.
 fn events() -> Vec<String> {
     (0..1000).map(|number| format!("event {number}")).collect()
 }
 
-async fn half_way(cluster: &Cluster) -> Result<(), ClusterError> {
-    let written = |broker: &Status| broker.end >= Offset(100);
+async fn wait_for_some_events(cluster: &Cluster) -> Result<(), ClusterError> {
+    let written = |broker: &BrokerStatus| broker.end >= Offset(100);
     cluster.wait_until("some events to be written", |brokers| brokers.values().any(written)).await
 }
 
-async fn every_event_is_there_once(client: &Client, events: &[String]) -> Result<(), Box<dyn Error>> {
+async fn assert_exactly_once(client: &Client, events: &[String]) -> Result<(), Box<dyn Error>> {
     assert_eq!(client.end().await?.end, Offset(events.len() as u64));
     let mut tail = client.tail(Offset(0)).await?;
     for event in events {
@@ -133,12 +134,12 @@ async fn every_event_is_there_once(client: &Client, events: &[String]) -> Result
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Box<dyn Error>> {
-    an_answer_is_lost().await?;
-    println!("an answer was lost:  every event is there once");
-    the_leader_dies().await?;
-    println!("the leader died:     every event is there once");
-    the_program_dies().await?;
-    println!("the program died:    every event is there once");
+    lost_response().await?;
+    println!("lost response: every event was written exactly once");
+    leader_crash().await?;
+    println!("leader crash:  every event was written exactly once");
+    program_crash().await?;
+    println!("program crash: every event was written exactly once");
     Ok(())
 }
 
@@ -147,17 +148,17 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn ships_each_event_once_when_an_answer_is_lost() -> Result<(), Box<dyn Error>> {
-        an_answer_is_lost().await
+    async fn ships_each_event_once_when_a_response_is_lost() -> Result<(), Box<dyn Error>> {
+        lost_response().await
     }
 
     #[tokio::test]
-    async fn ships_each_event_once_when_the_leader_dies() -> Result<(), Box<dyn Error>> {
-        the_leader_dies().await
+    async fn ships_each_event_once_when_the_leader_crashes() -> Result<(), Box<dyn Error>> {
+        leader_crash().await
     }
 
     #[tokio::test]
-    async fn ships_each_event_once_when_the_program_dies() -> Result<(), Box<dyn Error>> {
-        the_program_dies().await
+    async fn ships_each_event_once_when_the_program_crashes() -> Result<(), Box<dyn Error>> {
+        program_crash().await
     }
 }

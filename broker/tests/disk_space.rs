@@ -1,5 +1,5 @@
-//! A cluster that trims gives its disk space back, and a broker that was away meanwhile comes back by itself. With real
-//! sockets and files.
+//! Trimming frees disk space, and a broker that was down meanwhile catches up automatically. Uses real sockets and
+//! files.
 
 use std::{
     fs,
@@ -7,19 +7,19 @@ use std::{
     time::{Duration, Instant},
 };
 
-use sequor_broker::{config::Layer, testing::Cluster};
+use sequor_broker::{config::PartialConfig, testing::Cluster};
 use sequor_client::{
     Client, Record, TailError,
     core::SubscriptionFailure,
-    protocol::{BrokerId, Offset, Refusal},
+    protocol::{BrokerId, Offset, Rejection},
 };
 use tokio::time::sleep;
 
-use crate::one_cluster::in_time;
+use crate::harness::run_with_timeout;
 
 const VALUE_BYTES: usize = 500_000;
 
-/// The lowest id of a segment in a data directory.
+/// Returns the lowest segment id in a data directory.
 fn first_segment(data: &Path) -> u64 {
     let files = fs::read_dir(data).unwrap().map(|file| file.unwrap().file_name().into_string().unwrap());
     files.filter_map(|name| name.strip_prefix("segment-")?.parse().ok()).min().unwrap()
@@ -41,14 +41,14 @@ async fn append_until_removed(cluster: &Cluster, client: &Client, brokers: &[Bro
     }
 }
 
-/// The files of trimmed records stay until there are two newer checkpoints. Here there is none.
+/// The files of trimmed records stay until there are two newer checkpoints. This test writes none.
 #[test]
-fn old_records_are_trimmed_by_size_and_by_age_before_their_files_go() {
-    in_time(async {
-        let settings = Layer { segment_bytes: Some(8 << 20), ..Layer::default() };
-        for (settings, left_bytes) in [
-            (Layer { keep_bytes: Some(20 << 20), ..settings.clone() }, (20 << 20)..=(34 << 20)),
-            (Layer { keep_hours: Some(0), ..settings }, 0..=(10 << 20)),
+fn retention_trims_by_size_and_by_age_before_files_are_deleted() {
+    run_with_timeout(async {
+        let settings = PartialConfig { segment_bytes: Some(8 << 20), ..PartialConfig::default() };
+        for (settings, retained_range) in [
+            (PartialConfig { keep_bytes: Some(20 << 20), ..settings.clone() }, (20 << 20)..=(34 << 20)),
+            (PartialConfig { keep_hours: Some(0), ..settings }, 0..=(10 << 20)),
         ] {
             let cluster = Cluster::builder().brokers(1).settings(settings).start().await.unwrap();
             let client = Client::connect(&cluster.client_config()).await.unwrap();
@@ -58,9 +58,12 @@ fn old_records_are_trimmed_by_size_and_by_age_before_their_files_go() {
             }
             loop {
                 let end = client.end().await.unwrap();
-                let left = (end.end.0 - end.first.0) as usize * VALUE_BYTES;
-                if left <= *left_bytes.end() {
-                    assert!(left >= *left_bytes.start(), "it keeps less than it has to: {left} bytes");
+                let retained = (end.end.0 - end.first.0) as usize * VALUE_BYTES;
+                if retained <= *retained_range.end() {
+                    assert!(
+                        retained >= *retained_range.start(),
+                        "retention keeps too little: {retained} bytes"
+                    );
                     break;
                 }
                 sleep(Duration::from_millis(50)).await;
@@ -71,33 +74,36 @@ fn old_records_are_trimmed_by_size_and_by_age_before_their_files_go() {
 }
 
 #[test]
-fn trimmed_files_go_and_a_broker_that_was_away_gets_a_new_log() {
-    in_time(async {
-        let settings =
-            Layer { checkpoint_entries: Some(10), segment_bytes: Some(8 << 20), ..Layer::default() };
+fn trimmed_files_are_deleted_and_a_lagging_broker_gets_a_snapshot() {
+    run_with_timeout(async {
+        let settings = PartialConfig {
+            checkpoint_entries: Some(10),
+            segment_bytes: Some(8 << 20),
+            ..PartialConfig::default()
+        };
         let cluster = Cluster::builder().brokers(3).settings(settings).start().await.unwrap();
         let client = Client::connect(&cluster.client_config()).await.unwrap();
         client.kv().put("mode", "a value that is too long to lie in the state itself").await.unwrap();
-        client.kv().retain(Duration::ZERO).await.unwrap();
-        let away = BrokerId(3);
-        cluster.kill(away).await.unwrap();
+        client.kv().set_retention(Duration::ZERO).await.unwrap();
+        let lagging = BrokerId(3);
+        cluster.kill(lagging).await.unwrap();
         let end = append_until_removed(&cluster, &client, &[BrokerId(1), BrokerId(2)]).await;
 
-        let refused = client.tail(Offset(0)).await.unwrap().next().await.unwrap_err();
-        let TailError::Failed(SubscriptionFailure::Refused(Refusal::OffsetOutOfRange { first, .. })) =
-            refused
+        let rejected = client.tail(Offset(0)).await.unwrap().next().await.unwrap_err();
+        let TailError::Failed(SubscriptionFailure::Rejected(Rejection::OffsetOutOfRange { first, .. })) =
+            rejected
         else {
-            panic!("{refused:?}")
+            panic!("{rejected:?}")
         };
         assert!(client.tail(first).await.unwrap().next().await.is_ok());
 
-        cluster.restart(away).await.unwrap();
-        let begun = Instant::now();
-        while cluster.status(away).is_none_or(|status| status.end < end) {
-            assert!(begun.elapsed() < Duration::from_secs(60), "{:?}", cluster.status(away));
+        cluster.restart(lagging).await.unwrap();
+        let started = Instant::now();
+        while cluster.status(lagging).is_none_or(|status| status.end < end) {
+            assert!(started.elapsed() < Duration::from_secs(60), "{:?}", cluster.status(lagging));
             sleep(Duration::from_millis(20)).await;
         }
-        // Two of three have to agree, and one of them is the one that was away.
+        // The quorum now needs the broker that was down.
         cluster.kill(BrokerId(1)).await.unwrap();
         client.producer("q").open().await.unwrap().append(Record::new("more")).await.unwrap();
         let mode = client.kv().get("mode").await.unwrap().unwrap();

@@ -1,50 +1,53 @@
-//! Leases, locks and guards as the library has them, on a cluster in this process.
+//! Leases, locks and fences in the client library, against an in-process cluster.
 
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use sequor_client::protocol::{
-    Epoch, Instance, Lease, ListLeases, OpenSession, ProducerId, Purpose, Refusal, Scope, Token,
-};
 use sequor_client::{
-    AppendError, CallError, Client, IdsError, KvError, LockError, Record, Reserved, Step, Transaction,
-    core::Failure,
+    AppendError, CallError, Client, IdAllocationError, IdReservation, KvError, LockError, Op, Record,
+    Transaction,
+    core::NotAppliedError,
+    protocol::{
+        Epoch, FenceScope, Instance, LeaseInfo, ListLeasesRequest, OpenSessionRequest, ProducerId, Rejection,
+        SessionPurpose, Token,
+    },
 };
 use tokio::time::timeout;
 
-use crate::one_cluster::{connect, run};
+use crate::harness::{connect, with_cluster};
 
 const TTL: Duration = Duration::from_secs(2);
 
 fn put(key: &'static str, lease: ProducerId) -> Transaction {
-    Transaction::new().then(Step::put(key, "here").with_lease(lease))
+    Transaction::new().then(Op::put(key, "here").with_lease(lease))
 }
 
-async fn get(client: &Client, session: ProducerId) -> Lease {
-    client.call(ListLeases::one(session, Bytes::new())).await.unwrap().only(session).unwrap()
+async fn get(client: &Client, session: ProducerId) -> LeaseInfo {
+    client.call(ListLeasesRequest::one(session, Bytes::new())).await.unwrap().only(session).unwrap()
 }
 
-/// Why somebody may not write.
-fn refusal(error: KvError) -> Refusal {
+/// Extracts the broker's rejection from an error.
+fn rejection(error: KvError) -> Rejection {
     match error {
-        KvError::Write(AppendError::Failed(Failure::Refused(refusal)))
-        | KvError::Read(CallError::Refused(refusal)) => refusal,
+        KvError::Write(AppendError::Failed(NotAppliedError::Rejected(rejection)))
+        | KvError::Read(CallError::Rejected(rejection)) => rejection,
         other => panic!("{other:?}"),
     }
 }
 
 #[test]
-fn refused_writes_leave_no_sessions_behind() {
-    run(1, |_cluster, client| async move {
-        let (kv, never) = (client.kv(), ProducerId(1_000_000));
+fn rejected_writes_leave_no_sessions_behind() {
+    with_cluster(1, |_cluster, client| async move {
+        let (kv, unknown_lease) = (client.kv(), ProducerId(1_000_000));
         let sessions = async || {
-            let all = ListLeases { from: ProducerId(0), limit: 1000, keys_from: Bytes::new(), keys: 1 };
+            let all =
+                ListLeasesRequest { from: ProducerId(0), limit: 1000, keys_from: Bytes::new(), keys: 1 };
             client.call(all).await.unwrap().leases.len()
         };
         let before = sessions().await;
         for _ in 0..20 {
-            let (bad, good) = tokio::join!(kv.transact(put("a", never)), kv.put("b", "beside it"));
-            assert_eq!(refusal(bad.unwrap_err()), Refusal::NoSuchLease { lease: never });
+            let (bad, good) = tokio::join!(kv.transact(put("a", unknown_lease)), kv.put("b", "beside it"));
+            assert_eq!(rejection(bad.unwrap_err()), Rejection::NoSuchLease { lease: unknown_lease });
             good.unwrap();
         }
         assert!(sessions().await <= before + 1);
@@ -52,29 +55,29 @@ fn refused_writes_leave_no_sessions_behind() {
 }
 
 #[test]
-fn many_leases_of_a_client_live_and_one_that_is_revoked_does_not() {
-    run(1, |cluster, client| async move {
+fn client_renews_many_leases_and_notices_a_revoked_one() {
+    with_cluster(1, |cluster, client| async move {
         let mut leases = Vec::new();
         for _ in 0..200 {
             leases.push(client.lease(TTL).await.unwrap());
         }
         let revoked = leases.swap_remove(7);
         connect(&cluster).await.revoke(revoked.id()).await.unwrap();
-        let begun = Instant::now();
+        let started = Instant::now();
         revoked.lost().await;
-        assert!(begun.elapsed() < TTL, "its holder hears of it with the next renewal");
-        // None lives that long by itself.
+        assert!(started.elapsed() < TTL, "the holder notices at the next renewal");
+        // Wait for twice the TTL, which a lease survives only if it is renewed.
         assert!(timeout(2 * TTL, leases[0].lost()).await.is_err(), "it is kept alive");
         for lease in &leases {
-            assert!(!lease.left().is_zero());
+            assert!(!lease.remaining().is_zero());
             get(&client, lease.id()).await;
         }
     });
 }
 
 #[test]
-fn keys_end_with_their_lease_all_at_once() {
-    run(1, |_cluster, client| async move {
+fn revoking_a_lease_deletes_its_keys_atomically() {
+    with_cluster(1, |_cluster, client| async move {
         let kv = client.kv();
         let lease = client.lease(TTL).await.unwrap();
         for key in ["a", "b", "c"] {
@@ -82,69 +85,74 @@ fn keys_end_with_their_lease_all_at_once() {
         }
         assert_eq!(kv.get("a").await.unwrap().unwrap().lease, Some(lease.id()));
         kv.put("b", "stays: it was put without the lease").await.unwrap();
-        let known = get(&client, lease.id()).await;
-        assert_eq!(known.keys, ["a", "c"]);
+        let info = get(&client, lease.id()).await;
+        assert_eq!(info.keys, ["a", "c"]);
         let before = kv.revision().await.unwrap().0;
         let id = lease.id();
-        assert!(client.retire(id, Epoch(1)).await.is_err(), "it has no name");
+        assert!(client.retire(id, Epoch(1)).await.is_err(), "a lease has no name to retire");
         lease.revoke().await.unwrap();
         assert_eq!(kv.revision().await.unwrap().0, before.plus(1), "in one revision");
         assert!(kv.get("a").await.unwrap().is_none() && kv.get("c").await.unwrap().is_none());
         assert!(kv.get("b").await.unwrap().is_some());
-        client.revoke(id).await.expect("to repeat it is harmless");
-        let gone = Refusal::NoSuchLease { lease: id };
-        assert_eq!(refusal(kv.transact(put("d", id)).await.unwrap_err()), gone);
-        let never = ProducerId(1_000_000);
-        let error = client.revoke(never).await.unwrap_err();
+        client.revoke(id).await.expect("revocation is idempotent");
+        let gone = Rejection::NoSuchLease { lease: id };
+        assert_eq!(rejection(kv.transact(put("d", id)).await.unwrap_err()), gone);
+        let unknown_lease = ProducerId(1_000_000);
+        let error = client.revoke(unknown_lease).await.unwrap_err();
         assert!(
-            matches!(error, CallError::Refused(Refusal::NoSuchLease { lease }) if lease == never),
+            matches!(error, CallError::Rejected(Rejection::NoSuchLease { lease }) if lease == unknown_lease),
             "{error}"
         );
     });
 }
 
 #[test]
-fn a_lease_lives_as_long_as_somebody_keeps_it_alive_also_without_a_leader() {
-    run(3, |cluster, client| async move {
+fn renewed_lease_survives_a_leader_change() {
+    with_cluster(3, |cluster, client| async move {
         let lease = client.lease(TTL).await.unwrap();
         client.kv().transact(put("a", lease.id())).await.unwrap();
         let leader = cluster.ready().await.unwrap();
         cluster.kill(leader).await.unwrap();
-        // More than twice as long as it lives by itself.
+        // Wait for more than twice the TTL.
         assert!(timeout(TTL * 5 / 2, lease.lost()).await.is_err(), "it is kept alive");
         assert!(client.kv().get("a").await.unwrap().is_some());
     });
 }
 
 #[test]
-fn what_nobody_keeps_alive_ends_by_itself_and_not_before_its_time() {
-    run(3, |_cluster, client| async move {
+fn unrenewed_lease_expires_but_not_before_its_ttl() {
+    with_cluster(3, |_cluster, client| async move {
         let kv = client.kv();
-        let begun = Instant::now();
+        let started = Instant::now();
         let ttl_ms = 700;
         let lease = client
-            .call(OpenSession { instance: Instance([7; 16]), ttl_ms, purpose: Purpose::Lease, chosen: None })
+            .call(OpenSessionRequest {
+                instance: Instance([7; 16]),
+                ttl_ms,
+                purpose: SessionPurpose::Lease,
+                requested_id: None,
+            })
             .await
             .unwrap()
             .id;
         kv.transact(put("a", lease)).await.unwrap();
         while kv.get("a").await.unwrap().is_some() {}
-        assert!(begun.elapsed() >= Duration::from_millis(ttl_ms), "after {:?}", begun.elapsed());
+        assert!(started.elapsed() >= Duration::from_millis(ttl_ms), "after {:?}", started.elapsed());
     });
 }
 
 #[test]
-fn one_has_the_lock_after_the_other_in_their_order() {
-    run(3, |cluster, client| async move {
+fn waiters_acquire_a_lock_in_fifo_order() {
+    with_cluster(3, |cluster, client| async move {
         let first = client.lock("l").value("first").acquire().await.unwrap();
         let (second, third) = (connect(&cluster).await, connect(&cluster).await);
-        let why = second.lock("l").wait(Duration::ZERO).acquire().await.unwrap_err();
-        assert!(matches!(&why, LockError::Held { holders } if holders[0].value == "first"), "{why}");
-        assert_eq!(why.to_string(), "first has it");
+        let error = second.lock("l").wait(Duration::ZERO).acquire().await.unwrap_err();
+        assert!(matches!(&error, LockError::Held { holders } if holders[0].value == "first"), "{error}");
+        assert_eq!(error.to_string(), "first holds it");
 
         let waits = tokio::spawn(second.lock("l").acquire());
         let queue = async |length| {
-            while client.claimants("l").await.unwrap().len() < length {
+            while client.lock_entries("l").await.unwrap().len() < length {
                 tokio::task::yield_now().await;
             }
         };
@@ -156,22 +164,22 @@ fn one_has_the_lock_after_the_other_in_their_order() {
         let second = waits.await.unwrap().unwrap();
         assert!(second.token() > token && !waits_longer.is_finished());
         let token = second.token();
-        // Nobody releases it: its lease ends it.
+        // The lock is dropped without a release, so it ends with its lease.
         drop(second);
         assert!(waits_longer.await.unwrap().unwrap().token() > token);
     });
 }
 
 #[test]
-fn who_loses_his_place_in_the_queue_waits_again() {
-    run(1, |cluster, client| async move {
+fn waiter_whose_lease_is_revoked_requeues() {
+    with_cluster(1, |cluster, client| async move {
         let held = client.lock("a").acquire().await.unwrap();
         let other = connect(&cluster).await;
         let waiting = tokio::spawn(async move { other.lock("a").ttl(TTL).value("waits").acquire().await });
         let lease = loop {
-            let mut claimants = client.claimants("a").await.unwrap();
-            if claimants.len() == 2 {
-                break claimants.remove(1).lease;
+            let mut entries = client.lock_entries("a").await.unwrap();
+            if entries.len() == 2 {
+                break entries.remove(1).lease;
             }
         };
         client.revoke(lease).await.unwrap();
@@ -181,8 +189,8 @@ fn who_loses_his_place_in_the_queue_waits_again() {
 }
 
 #[test]
-fn a_semaphore_has_so_many_places() {
-    run(1, |_cluster, client| async move {
+fn semaphore_admits_as_many_holders_as_it_has_slots() {
+    with_cluster(1, |_cluster, client| async move {
         let take = || client.lock("s").slots(2).wait(Duration::ZERO).acquire();
         let (one, two) = (take().await.unwrap(), take().await.unwrap());
         assert!(matches!(take().await, Err(LockError::Held { holders }) if holders.len() == 2));
@@ -193,14 +201,17 @@ fn a_semaphore_has_so_many_places() {
 }
 
 #[test]
-fn who_says_another_number_of_slots_than_the_holders_is_refused() {
-    run(1, |_cluster, client| async move {
+fn acquire_with_a_different_slot_count_than_the_holders_is_rejected() {
+    with_cluster(1, |_cluster, client| async move {
         let take = |slots| client.lock("m").slots(slots).wait(Duration::from_secs(1)).acquire();
         for (own, others) in [(1, [2, 300]), (2, [1, 3])] {
             let held = take(own).await.unwrap();
             for other in others {
-                let refused = take(other).await;
-                assert!(matches!(refused, Err(LockError::Slots { slots }) if slots == own), "{refused:?}");
+                let rejected = take(other).await;
+                assert!(
+                    matches!(rejected, Err(LockError::SlotsMismatch { slots }) if slots == own),
+                    "{rejected:?}"
+                );
             }
             held.release().await.unwrap();
         }
@@ -209,102 +220,130 @@ fn who_says_another_number_of_slots_than_the_holders_is_refused() {
 }
 
 #[test]
-fn who_deletes_across_two_guards_needs_the_tokens_of_both() {
-    run(1, |cluster, client| async move {
+fn delete_across_two_fences_needs_both_fencing_tokens() {
+    with_cluster(1, |cluster, client| async move {
         let other = connect(&cluster).await;
-        let _own = client.lock("a").guard(Scope::Prefix("a/".into())).acquire().await.unwrap();
-        let scope = Scope::Prefix("b/".into());
-        let foreign = other.lock("b").guard(scope.clone()).acquire().await.unwrap();
+        let _own = client.lock("a").fence(FenceScope::Prefix("a/".into())).acquire().await.unwrap();
+        let scope = FenceScope::Prefix("b/".into());
+        let foreign = other.lock("b").fence(scope.clone()).acquire().await.unwrap();
         foreign.kv().put("b/x", "1").await.unwrap();
-        let refused = client.kv().delete(sequor_client::Keys::all()).await.unwrap_err();
-        assert_eq!(refusal(refused), Refusal::Guarded { scope, token: foreign.token(), is_held: true });
-        client.carry(foreign.token()).await.unwrap();
-        assert_eq!(client.kv().delete(sequor_client::Keys::all()).await.unwrap(), 1);
+        let rejected = client.kv().delete(sequor_client::KeyRange::all()).await.unwrap_err();
+        assert_eq!(
+            rejection(rejected),
+            Rejection::FencingTokenRequired { scope, token: foreign.token(), is_held: true }
+        );
+        client.add_fencing_token(foreign.token()).await.unwrap();
+        assert_eq!(client.kv().delete(sequor_client::KeyRange::all()).await.unwrap(), 1);
     });
 }
 
 #[test]
-fn an_interval_of_reserved_keys_is_in_no_scope() {
-    run(1, |cluster, client| async move {
+fn range_of_reserved_keys_is_outside_every_fence() {
+    with_cluster(1, |cluster, client| async move {
         let other = connect(&cluster).await;
-        for scope in [Scope::Log, Scope::Prefix("".into())] {
-            let _lock = client.lock(format!("{scope:?}")).guard(scope.clone()).acquire().await.unwrap();
+        for scope in [FenceScope::Log, FenceScope::Prefix("".into())] {
+            let _lock = client.lock(format!("{scope:?}")).fence(scope.clone()).acquire().await.unwrap();
             other.kv().put("\0own/1", "").await.unwrap();
-            assert_eq!(other.kv().delete(sequor_client::Keys::prefix("\0own/")).await.unwrap(), 1, "{scope}");
-            assert!(client.unguard(scope).await.unwrap());
+            assert_eq!(
+                other.kv().delete(sequor_client::KeyRange::prefix("\0own/")).await.unwrap(),
+                1,
+                "{scope}"
+            );
+            assert!(client.remove_fence(scope).await.unwrap());
         }
     });
 }
 
 #[test]
-fn only_the_holder_writes_what_is_guarded() {
-    run(1, |cluster, client| async move {
-        let [prefix, p, q] =
-            [Scope::Prefix("g/".into()), Scope::Producer("p".into()), Scope::Producer("q".into())];
-        let holder = client.lock("l").guard(prefix).guard(p.clone()).guard(q.clone());
+fn only_the_lock_holder_can_write_to_a_fenced_scope() {
+    with_cluster(1, |cluster, client| async move {
+        let [prefix, p, q] = [
+            FenceScope::Prefix("g/".into()),
+            FenceScope::Producer("p".into()),
+            FenceScope::Producer("q".into()),
+        ];
+        let holder = client.lock("l").fence(prefix).fence(p.clone()).fence(q.clone());
         let holder = holder.acquire().await.unwrap();
         let other = connect(&cluster).await;
         let (kv, others) = (client.kv(), other.kv());
         kv.put("g/a", "1").await.unwrap();
-        let scope = Scope::Prefix("g/".into());
-        let guarded = |is_held| Refusal::Guarded { scope: scope.clone(), token: holder.token(), is_held };
-        assert_eq!(refusal(others.put("g/a", "2").await.unwrap_err()), guarded(true));
-        assert_eq!(refusal(others.delete(sequor_client::Keys::all()).await.unwrap_err()), guarded(true));
+        let scope = FenceScope::Prefix("g/".into());
+        let fenced = |is_held| Rejection::FencingTokenRequired {
+            scope: scope.clone(),
+            token: holder.token(),
+            is_held,
+        };
+        assert_eq!(rejection(others.put("g/a", "2").await.unwrap_err()), fenced(true));
+        assert_eq!(rejection(others.delete(sequor_client::KeyRange::all()).await.unwrap_err()), fenced(true));
         others.put("h", "free").await.unwrap();
         other.producer("p").open().await.expect_err("it would fence the holder's own producer");
         let producer = client.producer("p").open().await.unwrap();
         producer.append(Record::new("x")).await.unwrap();
         let writer = client.producer("q").open().await.unwrap();
 
-        // Who is given the token may write, too.
-        other.carry(holder.token()).await.unwrap();
+        // A client that is given the fencing token may write too.
+        other.add_fencing_token(holder.token()).await.unwrap();
         others.put("g/a", "2").await.unwrap();
 
-        // When the lease is over, nobody may, until the next one has it.
+        // After the lease has ended, no client may write until the next holder acquires the lock.
         other.revoke(holder.lease().id()).await.unwrap();
-        assert_eq!(refusal(kv.put("g/a", "3").await.unwrap_err()), guarded(false));
-        let AppendError::Failed(Failure::Refused(Refusal::Guarded { is_held: false, .. })) =
-            producer.append(Record::new("y")).await.unwrap_err()
+        assert_eq!(rejection(kv.put("g/a", "3").await.unwrap_err()), fenced(false));
+        let AppendError::Failed(NotAppliedError::Rejected(Rejection::FencingTokenRequired {
+            is_held: false,
+            ..
+        })) = producer.append(Record::new("y")).await.unwrap_err()
         else {
-            panic!("the producer is guarded, too")
+            panic!("the producer is fenced too")
         };
-        let without_records = Transaction::new().then(Step::put("h", "under its name"));
-        let refused = writer.transact(without_records).await.unwrap_err();
+        let without_records = Transaction::new().then(Op::put("h", "under its name"));
+        let rejected = writer.transact(without_records).await.unwrap_err();
         assert!(
-            matches!(refused, AppendError::Failed(Failure::Refused(Refusal::Guarded { is_held: false, .. }))),
-            "a transaction is guarded by its producer's name, whatever it writes: {refused:?}"
+            matches!(
+                rejected,
+                AppendError::Failed(NotAppliedError::Rejected(Rejection::FencingTokenRequired {
+                    is_held: false,
+                    ..
+                }))
+            ),
+            "a transaction is fenced by its producer's name, whatever it writes: {rejected:?}"
         );
-        let next = other.lock("l").guard(scope.clone()).acquire().await.unwrap();
+        let next = other.lock("l").fence(scope.clone()).acquire().await.unwrap();
         others.put("g/a", "4").await.unwrap();
-        let now_guarded = Refusal::Guarded { scope: scope.clone(), token: next.token(), is_held: true };
-        assert_eq!(refusal(kv.put("g/a", "5").await.unwrap_err()), now_guarded);
-        let [late] = &other.superseded("l").await.unwrap()[..] else { panic!("one has tried too late") };
-        assert_eq!((late.claimant.token, &late.scope), (Some(holder.token()), &scope));
-        assert!(other.superseded("m").await.unwrap().is_empty());
-        let guards = client.guards().await.unwrap();
-        let held: Vec<_> = guards.iter().map(|guard| (guard.scope.clone(), guard.is_held)).collect();
+        let fenced_by_next =
+            Rejection::FencingTokenRequired { scope: scope.clone(), token: next.token(), is_held: true };
+        assert_eq!(rejection(kv.put("g/a", "5").await.unwrap_err()), fenced_by_next);
+        let [late] = &other.stale_holders("l").await.unwrap()[..] else {
+            panic!("expected one superseded holder")
+        };
+        assert_eq!((late.entry.token, &late.scope), (Some(holder.token()), &scope));
+        assert!(other.stale_holders("m").await.unwrap().is_empty());
+        let fences = client.fences().await.unwrap();
+        let held: Vec<_> = fences.iter().map(|guard| (guard.scope.clone(), guard.is_held)).collect();
         assert_eq!(held, [(scope, true), (p, false), (q, false)]);
 
-        let overlapping = other.lock("m").guard(Scope::Log).acquire().await.unwrap_err();
+        let overlapping = other.lock("m").fence(FenceScope::Log).acquire().await.unwrap_err();
         let LockError::Kv(overlapping) = overlapping else { panic!("{overlapping}") };
-        assert!(matches!(refusal(overlapping), Refusal::GuardOverlaps { .. }));
-        assert!(client.holders("m").await.unwrap().is_empty(), "it was not taken either");
+        assert!(matches!(rejection(overlapping), Rejection::FenceOverlaps { .. }));
+        assert!(client.holders("m").await.unwrap().is_empty(), "the lock was not acquired either");
     });
 }
 
 #[test]
 fn transaction_of_a_lost_lock_is_not_applied() {
-    run(1, |_cluster, client| async move {
+    with_cluster(1, |_cluster, client| async move {
         let first = client.lock("l").acquire().await.unwrap();
-        let stale = first.transaction().then(Step::put("a", "b"));
+        let stale = first.transaction().then(Op::put("a", "b"));
         client.revoke(first.lease().id()).await.unwrap();
-        assert!(client.kv().transact(stale).await.unwrap().unmet.is_some(), "it does not hold any more");
+        assert!(
+            client.kv().transact(stale).await.unwrap().failed_compare.is_some(),
+            "the lock is no longer held"
+        );
     });
 }
 
 #[test]
 fn an_election_can_be_observed() {
-    run(3, |cluster, client| async move {
+    with_cluster(3, |cluster, client| async move {
         let mut observer = connect(&cluster).await.observe("e").await.unwrap();
         assert_eq!(observer.next().await.unwrap(), None);
         let mut last = Token(0);
@@ -321,8 +360,8 @@ fn an_election_can_be_observed() {
 }
 
 #[test]
-fn nobody_gets_a_number_twice_and_none_is_missing_in_the_end() {
-    run(3, |cluster, client| async move {
+fn ids_are_unique_and_reserved_ids_are_gapless() {
+    with_cluster(3, |cluster, client| async move {
         let takers = (0..4).map(|_| async {
             let ids = connect(&cluster).await.ids("n");
             let mut taken = Vec::new();
@@ -349,28 +388,31 @@ fn nobody_gets_a_number_twice_and_none_is_missing_in_the_end() {
         assert_eq!((one.range.clone(), two.range.clone()), (0..5, 5..10));
         ids.confirm(&two).await.unwrap();
         client.revoke(two.claim).await.unwrap();
-        ids.confirm(&two).await.expect("to repeat it is harmless, also when its time is over");
-        let wrong = Reserved { range: two.range.start..two.range.end + 1, claim: two.claim };
-        assert!(matches!(ids.confirm(&wrong).await, Err(IdsError::Gone)), "this was never reserved");
+        ids.confirm(&two).await.expect("confirming is idempotent, even after the reservation has ended");
+        let wrong = IdReservation { range: two.range.start..two.range.end + 1, claim: two.claim };
+        assert!(
+            matches!(ids.confirm(&wrong).await, Err(IdAllocationError::NotReserved)),
+            "this was never reserved"
+        );
         let other = client.ids("other").confirm(&one).await;
-        assert!(matches!(other, Err(IdsError::Gone)), "another name has other numbers");
-        ids.give_back(&one).await.unwrap();
-        assert!(matches!(ids.confirm(&one).await, Err(IdsError::Gone)));
+        assert!(matches!(other, Err(IdAllocationError::NotReserved)), "another name has its own ids");
+        ids.release(&one).await.unwrap();
+        assert!(matches!(ids.confirm(&one).await, Err(IdAllocationError::NotReserved)));
         let again = ids.reserve(2, minute).await.unwrap();
-        assert_eq!(again.range, 0..2, "what was given back comes first");
+        assert_eq!(again.range, 0..2, "returned ids are reused first");
         client.revoke(again.claim).await.unwrap();
-        let tally = ids.tally().await.unwrap();
-        assert_eq!((tally.next, tally.reserved.len(), &tally.free[..]), (10, 0, &[0..2, 2..5][..]));
+        let stats = ids.stats().await.unwrap();
+        assert_eq!((stats.next, stats.reserved.len(), &stats.free[..]), (10, 0, &[0..2, 2..5][..]));
         for expected in [0..2, 2..5, 10..13] {
             let next = ids.reserve(3, minute).await.unwrap();
             assert_eq!(next.range, expected);
             ids.confirm(&next).await.unwrap();
         }
-        assert!(matches!(ids.confirm(&again).await, Err(IdsError::Gone)), "too late");
+        assert!(matches!(ids.confirm(&again).await, Err(IdAllocationError::NotReserved)), "too late");
 
-        let mut supply = client.ids("many").supply(1000);
+        let mut allocator = client.ids("many").allocator(1000);
         for expected in 0..5000 {
-            assert_eq!(supply.next().await.unwrap(), expected);
+            assert_eq!(allocator.next().await.unwrap(), expected);
         }
     });
 }

@@ -1,15 +1,15 @@
-//! One client with many locks. A limit fails the request that exceeds it, and nothing else.
+//! Tests one client with many locks. Exceeding a limit fails only the request that exceeds it.
 //!
 //! The tests run in virtual time, so that they do not depend on the speed of the machine.
 
 use std::{convert::Infallible, time::Duration};
 
 use futures_util::future::try_join_all;
-use sequor_broker::testing::{Weather, simulate};
+use sequor_broker::testing::{NetworkProfile, simulate};
 use sequor_client::{
-    CallError, Client, Keys, Lock, Query, Record, Step, Transaction, Watch, Watched,
+    CallError, Client, KeyRange, Lock, Op, RangeQuery, Record, Transaction, WatchEvent, WatchRequest,
     protocol::{
-        Field, Refusal, Scope, Token,
+        FenceScope, InvalidRequestPart, Rejection, Token,
         limits::{TOKENS_MAX, UNSCOPED_TOKENS_MAX},
     },
 };
@@ -20,14 +20,14 @@ use tokio::{
 
 const HOUR: Duration = Duration::from_secs(3600);
 
-/// Takes `count` locks concurrently. Lock `n` guards the keys `n/*`.
-async fn guarded_locks(client: &Client, count: usize) -> Vec<Lock> {
-    let lock = |n| client.lock(format!("{n}")).ttl(HOUR).guard(Scope::Prefix(format!("{n}/").into()));
+/// Acquires `count` locks concurrently. Lock `n` fences the keys `n/*`.
+async fn fenced_locks(client: &Client, count: usize) -> Vec<Lock> {
+    let lock = |n| client.lock(format!("{n}")).ttl(HOUR).fence(FenceScope::Prefix(format!("{n}/").into()));
     try_join_all((0..count).map(|n| lock(n).acquire())).await.unwrap()
 }
 
-fn is_too_large(refusal: Option<&Refusal>, field: Field) -> bool {
-    matches!(refusal, Some(Refusal::TooLarge { what, .. }) if *what == field)
+fn is_too_large(rejection: Option<&Rejection>, field: InvalidRequestPart) -> bool {
+    matches!(rejection, Some(Rejection::TooLarge { what, .. }) if *what == field)
 }
 
 #[test]
@@ -74,7 +74,7 @@ fn a_lease_that_is_too_short_for_the_network_does_not_end_the_other_leases() {
         let short = client.lease(Duration::from_millis(500)).await.unwrap();
         let long = client.lease(Duration::from_secs(30)).await.unwrap();
         let one_way = Duration::from_millis(400);
-        cluster.set_weather(&Weather::default().delay(one_way..=one_way));
+        cluster.set_network_profile(&NetworkProfile::default().delay(one_way..=one_way));
         short.lost().await;
         timeout(Duration::from_secs(120), long.lost()).await.expect_err("the long lease is renewed in time");
     });
@@ -84,20 +84,20 @@ fn a_lease_that_is_too_short_for_the_network_does_not_end_the_other_leases() {
 fn a_transaction_that_needs_too_many_fencing_tokens_fails_alone() {
     simulate(1, 1, async |cluster| {
         let client = cluster.client().await.unwrap();
-        let (locks, kv) = (guarded_locks(&client, TOKENS_MAX + 1).await, client.kv());
+        let (locks, kv) = (fenced_locks(&client, TOKENS_MAX + 1).await, client.kv());
         let put_in = |scopes| {
-            let puts = (0..scopes).map(|n| Step::put(format!("{n}/key"), "value"));
+            let puts = (0..scopes).map(|n| Op::put(format!("{n}/key"), "value"));
             kv.transact(puts.fold(Transaction::new(), Transaction::then))
         };
         // The first write of a `Kv` has no session, and later ones have one.
         for _ in 0..2 {
             let (above, at) = tokio::join!(put_in(TOKENS_MAX + 1), put_in(TOKENS_MAX));
             let above = above.unwrap_err();
-            assert!(is_too_large(above.refusal(), Field::Tokens), "{above:?}");
+            assert!(is_too_large(above.rejection(), InvalidRequestPart::Tokens), "{above:?}");
             at.unwrap();
         }
-        assert_eq!(kv.delete(Keys::between("10/", "12/")).await.unwrap(), 22);
-        assert!(locks.iter().all(|lock| !lock.tenure().left().is_zero()));
+        assert_eq!(kv.delete(KeyRange::between("10/", "12/")).await.unwrap(), 22);
+        assert!(locks.iter().all(|lock| !lock.validity().remaining().is_zero()));
     });
 }
 
@@ -105,58 +105,65 @@ fn a_transaction_that_needs_too_many_fencing_tokens_fails_alone() {
 fn a_deposed_holder_of_many_locks_is_rejected_in_that_scope_only() {
     simulate(1, 1, async |cluster| {
         let (client, other) = (cluster.client().await.unwrap(), cluster.client().await.unwrap());
-        let (locks, kv) = (guarded_locks(&client, 100).await, client.kv());
+        let (locks, kv) = (fenced_locks(&client, 100).await, client.kv());
         other.revoke(locks[7].lease().id()).await.unwrap();
-        let scope = Scope::Prefix("7/".into());
-        let next = other.lock("7").guard(scope.clone()).acquire().await.unwrap();
+        let scope = FenceScope::Prefix("7/".into());
+        let next = other.lock("7").fence(scope.clone()).acquire().await.unwrap();
 
         let rejected = kv.put("7/key", "stale").await.unwrap_err();
-        assert_eq!(rejected.refusal(), Some(&Refusal::Guarded { scope, token: next.token(), is_held: true }));
+        assert_eq!(
+            rejected.rejection(),
+            Some(&Rejection::FencingTokenRequired { scope, token: next.token(), is_held: true })
+        );
         kv.put("70/key", "fresh").await.unwrap();
-        let notes = kv.all(Query::new(Keys::prefix("\0late\0"))).await.unwrap();
-        assert_eq!(notes.selection.items.len(), 1, "the other fencing tokens are not noted as superseded");
+        let notes = kv.all(RangeQuery::new(KeyRange::prefix("\0late\0"))).await.unwrap();
+        assert_eq!(notes.page.items.len(), 1, "the other fencing tokens are not noted as superseded");
     });
 }
 
 #[test]
-fn only_the_holder_retires_a_guarded_producer_by_its_id() {
+fn only_the_holder_retires_a_fenced_producer_by_its_id() {
     simulate(1, 1, async |cluster| {
         let (client, other) = (cluster.client().await.unwrap(), cluster.client().await.unwrap());
-        let lock = |n| client.lock(format!("{n}")).guard(Scope::Producer(format!("p{n}"))).acquire();
+        let lock = |n| client.lock(format!("{n}")).fence(FenceScope::Producer(format!("p{n}"))).acquire();
         let _locks = try_join_all((0..=TOKENS_MAX).map(lock)).await.unwrap();
         let producer = client.producer("p7").open().await.unwrap();
         producer.append(Record::new("x")).await.unwrap();
-        let (id, epoch) = (producer.opened().id, producer.epoch());
+        let (id, epoch) = (producer.initial_state().id, producer.epoch());
         let rejected = other.retire(id, epoch).await.unwrap_err();
-        assert!(matches!(rejected, CallError::Refused(Refusal::Guarded { .. })), "{rejected:?}");
+        assert!(
+            matches!(rejected, CallError::Rejected(Rejection::FencingTokenRequired { .. })),
+            "{rejected:?}"
+        );
         client.retire(id, epoch).await.unwrap();
     });
 }
 
 #[test]
-fn one_passed_on_fencing_token_too_many_is_rejected_and_the_others_stay_in_use() {
+fn carrying_one_fencing_token_too_many_is_rejected_and_the_others_stay_valid() {
     simulate(1, 1, async |cluster| {
         let (client, holder) = (cluster.client().await.unwrap(), cluster.client().await.unwrap());
-        let locks = guarded_locks(&holder, UNSCOPED_TOKENS_MAX).await;
-        try_join_all(locks.iter().map(|lock| client.carry(lock.token()))).await.unwrap();
-        let Err(CallError::Refused(rejected)) = client.carry(Token(u64::MAX)).await else {
+        let locks = fenced_locks(&holder, UNSCOPED_TOKENS_MAX).await;
+        try_join_all(locks.iter().map(|lock| client.add_fencing_token(lock.token()))).await.unwrap();
+        let Err(CallError::Rejected(rejected)) = client.add_fencing_token(Token(u64::MAX)).await else {
             panic!("accepted")
         };
-        assert!(is_too_large(Some(&rejected), Field::UnscopedTokens), "{rejected:?}");
-        let _own = client.lock("own").guard(Scope::Prefix("own/".into())).acquire().await.unwrap();
-        let both = Transaction::new().then(Step::put("own/key", "")).then(Step::put("7/key", ""));
+        assert!(is_too_large(Some(&rejected), InvalidRequestPart::UnscopedTokens), "{rejected:?}");
+        let _own = client.lock("own").fence(FenceScope::Prefix("own/".into())).acquire().await.unwrap();
+        let both = Transaction::new().then(Op::put("own/key", "")).then(Op::put("7/key", ""));
         client.kv().transact(both).await.unwrap();
     });
 }
 
 #[test]
-fn the_first_write_of_a_handle_gets_no_fencing_token_that_came_later() {
+fn first_write_of_a_handle_does_not_use_a_later_fencing_token() {
     simulate(1, 1, async |cluster| {
         let (client, holder) = (cluster.client().await.unwrap(), cluster.client().await.unwrap());
-        let (locks, kv) = (guarded_locks(&holder, 1).await, client.kv());
-        let (early, carried) = tokio::join!(biased; kv.put("0/key", "early"), client.carry(locks[0].token()));
+        let (locks, kv) = (fenced_locks(&holder, 1).await, client.kv());
+        let (early, carried) =
+            tokio::join!(biased; kv.put("0/key", "early"), client.add_fencing_token(locks[0].token()));
         carried.unwrap();
-        assert!(matches!(early.unwrap_err().refusal(), Some(Refusal::Guarded { .. })));
+        assert!(matches!(early.unwrap_err().rejection(), Some(Rejection::FencingTokenRequired { .. })));
         kv.put("0/key", "late").await.unwrap();
     });
 }
@@ -171,8 +178,8 @@ fn a_watch_of_an_unchanged_key_catches_up_without_searching_the_log() {
             kv.put("other", vec![0; 512 << 10]).await.unwrap();
         }
         let (newest, _) = kv.revision().await.unwrap();
-        let watch = |from| kv.watch(Watch::new(Keys::one("key")).since(from));
-        assert_eq!(watch(written.plus(1)).await.unwrap().next().await.unwrap(), Watched::Until(newest));
-        assert!(matches!(watch(written).await.unwrap().next().await.unwrap(), Watched::Changed(_)));
+        let watch = |from| kv.watch(WatchRequest::new(KeyRange::one("key")).since(from));
+        assert_eq!(watch(written.plus(1)).await.unwrap().next().await.unwrap(), WatchEvent::Progress(newest));
+        assert!(matches!(watch(written).await.unwrap().next().await.unwrap(), WatchEvent::Changed(_)));
     });
 }

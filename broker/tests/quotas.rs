@@ -1,142 +1,163 @@
-//! Limits for a name: requests and bytes a second, connections, leases, and what its keys take.
+//! Quotas for a principal: requests and bytes per second, connections, leases, and the size of its keys.
 
 use std::time::{Duration, Instant};
 
 use sequor_broker::core::ClientId;
-use sequor_client::protocol::{
-    IdempotencyKey, Instance, Keys, Limited, OpenSession, Purpose, Refusal, Request, Response, Rule, Step,
-    Transact, Usage,
+use sequor_client::{
+    Client, Config,
+    protocol::{
+        AclRule, IdempotencyKey, Instance, KeyRange, LimitedResourceKind, Op, OpenSessionRequest, Rejection,
+        Request, ResourceUsage, Response, SessionPurpose, TxnRequest,
+    },
 };
-use sequor_client::{Client, Config};
 use tokio::task::JoinSet;
 
-use crate::one_cluster;
-use crate::trio::*;
+use crate::{harness, manual_cluster::*};
 
 const CLIENT: &str = "billing";
 
-/// Three cores, a client with these rules, and its number.
-fn limited(rules: &[&str]) -> (Trio, ClientId) {
-    let mut trio = Trio::with_leader();
-    let put = |rule: &&str| Step::put(rule.parse::<Rule>().unwrap().key(CLIENT), "");
+/// Returns a cluster in which `CLIENT` has these ACL rules, and the client's id.
+fn with_rules(rules: &[&str]) -> (ManualCluster, ClientId) {
+    let mut cluster = ManualCluster::with_leader();
+    let put = |rule: &&str| Op::put(rule.parse::<AclRule>().unwrap().key(CLIENT), "");
     let once = IdempotencyKey { id: [1; 16], until_ms: 60_000 };
-    let Request::Transact(asked) = crate::access::transact(1, rules.iter().map(put).collect()) else {
-        unreachable!("it makes nothing else")
+    let Request::Txn(txn) = crate::access_control::transact(1, rules.iter().map(put).collect()) else {
+        unreachable!("`transact` returns a transaction")
     };
-    trio.call(Transact { once: Some(once), ..asked }.into());
-    let client = trio.core(1).meet(CLIENT, None).unwrap();
-    (trio, client)
+    cluster.call(TxnRequest { idempotency_key: Some(once), ..txn }.into());
+    let client = cluster.core(1).register_client(CLIENT, None).unwrap();
+    (cluster, client)
 }
 
-fn after_ms(refusal: &Refusal) -> u64 {
-    match refusal {
-        Refusal::AtLimit { client, after_ms, .. } if client == CLIENT => *after_ms,
+fn retry_after_ms(rejection: &Rejection) -> u64 {
+    match rejection {
+        Rejection::QuotaExceeded { client, retry_after_ms: after_ms, .. } if client == CLIENT => *after_ms,
         other => panic!("{other}"),
     }
 }
 
 #[test]
-fn a_client_gets_its_share_of_each_second_and_is_told_when_to_come_again() {
-    let (mut trio, client) = limited(&["limit requests:10/s", "limit bytes:1MB/s"]);
-    let begun = trio.now;
-    let mut taken = |after_ms: u64, bytes| trio.core(1).charge(begun + after_ms * 1000, client, bytes);
-    // After a pause it has a second's worth at once. Who comes when he was told to is let in.
-    let refused: Vec<_> =
-        (0..20).filter_map(|_| taken(0, 100).err()).map(|refused| after_ms(&refused)).collect();
-    assert_eq!(refused, [100, 200, 300, 400, 500, 600, 700, 800, 900]);
-    for after_ms in refused {
-        taken(after_ms, 100).unwrap();
+fn rate_limit_admits_the_quota_and_reports_when_to_retry() {
+    let (mut cluster, client) = with_rules(&["limit requests:10/s", "limit bytes:1MB/s"]);
+    let start = cluster.now;
+    let mut charge =
+        |after_ms: u64, bytes| cluster.core(1).charge_request(start + after_ms * 1000, client, bytes);
+    // After an idle period, the client may burst one second's quota. A retry at the reported time is admitted.
+    let rejected: Vec<_> =
+        (0..20).filter_map(|_| charge(0, 100).err()).map(|rejected| retry_after_ms(&rejected)).collect();
+    assert_eq!(rejected, [100, 200, 300, 400, 500, 600, 700, 800, 900]);
+    for after_ms in rejected {
+        charge(after_ms, 100).unwrap();
     }
-    let ten_times_too_often = (1000..11_000).step_by(10).filter(|ms| taken(*ms, 100).is_ok()).count();
-    assert!((100..=101).contains(&ten_times_too_often), "{ten_times_too_often}");
-    // What is larger than its share of a second is taken, and paid for later.
-    taken(20_000, 5_000_000).unwrap();
-    assert_eq!(after_ms(&taken(20_000, 1).unwrap_err()), 4000);
-    taken(24_000, 1).unwrap();
-    let foreign = trio.core(1).meet("shipping", Some(CLIENT)).unwrap();
+    let admitted = (1000..11_000).step_by(10).filter(|ms| charge(*ms, 100).is_ok()).count();
+    assert!((100..=101).contains(&admitted), "{admitted}");
+    // A request that exceeds one second's quota is admitted, and delays later requests.
+    charge(20_000, 5_000_000).unwrap();
+    assert_eq!(retry_after_ms(&charge(20_000, 1).unwrap_err()), 4000);
+    charge(24_000, 1).unwrap();
+    let foreign = cluster.core(1).register_client("shipping", Some(CLIENT)).unwrap();
     for _ in 0..100 {
-        trio.core(1)
-            .charge(begun, foreign, 100)
-            .expect("it may not ask for billing, which pays nothing for it");
-        trio.core(1).charge(begun, ClientId::default(), 100).expect("the administrator has no limit");
+        cluster
+            .core(1)
+            .charge_request(start, foreign, 100)
+            .expect("an unauthorized impersonation is not charged to billing");
+        cluster
+            .core(1)
+            .charge_request(start, ClientId::default(), 100)
+            .expect("the administrator has no limit");
     }
 }
 
 #[test]
-fn a_client_has_as_many_leases_and_connections_as_it_may() {
-    let (mut trio, client) =
-        limited(&["read log", "limit leases:2", "limit connections:3", "limit connections:2"]);
-    let open = |trio: &mut Trio, instance| {
+fn quotas_limit_leases_and_connections() {
+    let (mut cluster, client) =
+        with_rules(&["read log", "limit leases:2", "limit connections:3", "limit connections:2"]);
+    let open = |cluster: &mut ManualCluster, instance| {
         let instance = Instance([instance; 16]);
-        trio.call_as(
+        cluster.call_as(
             client,
-            OpenSession { instance, ttl_ms: 60_000, purpose: Purpose::Lease, chosen: None }.into(),
+            OpenSessionRequest {
+                instance,
+                ttl_ms: 60_000,
+                purpose: SessionPurpose::Lease,
+                requested_id: None,
+            }
+            .into(),
         )
     };
     for instance in [1, 2, 1, 2] {
-        assert!(matches!(open(&mut trio, instance), Response::SessionOpened(_)));
+        assert!(matches!(open(&mut cluster, instance), Response::OpenSession(_)));
     }
-    let Response::Refused(refusal) = open(&mut trio, 3) else { panic!("it has two") };
-    assert_eq!(refusal.to_string(), "billing is at its limit, `limit leases:2`: try again in 1000 ms");
+    let Response::Rejected(rejection) = open(&mut cluster, 3) else {
+        panic!("the client already has two leases")
+    };
+    assert_eq!(rejection.to_string(), "billing has exceeded its quota `limit leases:2`: retry in 1000 ms");
     for _ in 0..3 {
-        trio.core(1)
-            .meet("shipping", Some(CLIENT))
-            .expect("it may not ask for billing, and takes no place away");
+        cluster
+            .core(1)
+            .register_client("shipping", Some(CLIENT))
+            .expect("an unauthorized impersonation uses none of billing's connections");
     }
-    let second = trio.core(1).meet(CLIENT, None).unwrap();
-    after_ms(&trio.core(1).meet(CLIENT, None).unwrap_err());
-    trio.core(1).leave(second);
-    trio.core(1).meet(CLIENT, None).unwrap();
+    let second = cluster.core(1).register_client(CLIENT, None).unwrap();
+    retry_after_ms(&cluster.core(1).register_client(CLIENT, None).unwrap_err());
+    cluster.core(1).unregister_client(second);
+    cluster.core(1).register_client(CLIENT, None).unwrap();
 }
 
 #[test]
-fn the_keys_that_a_client_may_write_take_no_more_than_they_may() {
-    let (mut trio, client) = limited(&["write keys:invoices/", "lock deploy", "limit keys:1kB"]);
+fn quota_limits_the_size_of_the_keys_that_a_client_may_write() {
+    let (mut cluster, client) = with_rules(&["write keys:invoices/", "lock deploy", "limit keys:1kB"]);
     let mut number = 1;
-    let mut write = |trio: &mut Trio, client, steps| {
+    let mut write = |cluster: &mut ManualCluster, client, ops| {
         number += 1;
-        trio.call_as(client, crate::access::transact(number, steps))
+        cluster.call_as(client, crate::access_control::transact(number, ops))
     };
-    let put = |key: &'static str, bytes| Step::put(key, vec![b'x'; bytes]);
-    let is_done = |response| matches!(response, Response::Transacted(_));
+    let put = |key: &'static str, bytes| Op::put(key, vec![b'x'; bytes]);
+    let is_done = |response| matches!(response, Response::Txn(_));
     // Another client's keys count, too, if they are below `invoices/`.
     assert!(is_done(write(
-        &mut trio,
+        &mut cluster,
         ClientId::default(),
         vec![put("invoices/1", 390), put("orders/1", 9000)]
     )));
-    assert!(is_done(write(&mut trio, client, vec![put("invoices/2", 590)])));
-    let Response::Refused(refusal) = write(&mut trio, client, vec![put("invoices/3", 0)]) else {
-        panic!("there is no room for its name")
+    assert!(is_done(write(&mut cluster, client, vec![put("invoices/2", 590)])));
+    let Response::Rejected(rejection) = write(&mut cluster, client, vec![put("invoices/3", 0)]) else {
+        panic!("even the key alone exceeds the quota")
     };
     assert_eq!(
-        refusal.to_string(),
-        "nothing was written: the keys that billing may write would take 1010 bytes, and the rule `limit keys:1kB` allows \
-         no more. Delete some, or ask an administrator for `sequor access grant billing 'limit keys:…'` with more"
+        rejection.to_string(),
+        "nothing was written: the keys that billing may write would use 1010 bytes, which exceeds the quota \
+         `limit keys:1kB`. Delete keys, or ask an administrator to raise the quota with \
+         `sequor access grant billing 'limit keys:…'`"
     );
-    let usage = Usage { of: Limited::KeyBytes, client: Some(CLIENT.into()), count: 1000, limit: 1000 };
-    assert_eq!(trio.core(1).health().usage.pop(), Some(usage));
-    // What leaves them as large as they are fits, and what one step frees is there for another one.
-    assert!(is_done(write(&mut trio, client, vec![put("invoices/2", 590)])));
-    let all = Keys::between("invoices/1", "invoices/2");
-    assert!(is_done(write(&mut trio, client, vec![put("invoices/3", 390), Step::delete(all)])));
-    // An administrator has no limit. Above theirs, clients can still write less than there was.
-    assert!(is_done(write(&mut trio, ClientId::default(), vec![put("invoices/4", 5000)])));
-    assert!(is_done(write(&mut trio, client, vec![put("invoices/4", 4000)])));
-    assert!(!is_done(write(&mut trio, client, vec![put("invoices/4", 4001)])));
-    assert!(is_done(write(&mut trio, client, vec![Step::delete(Keys::prefix("invoices/"))])));
-    assert!(is_done(write(&mut trio, client, vec![put("invoices/4", 990)])));
+    let usage = ResourceUsage {
+        of: LimitedResourceKind::KeyBytes,
+        client: Some(CLIENT.into()),
+        count: 1000,
+        limit: 1000,
+    };
+    assert_eq!(cluster.core(1).health().usage.pop(), Some(usage));
+    // A write that keeps the total size fits, and the space that one op frees is available to another.
+    assert!(is_done(write(&mut cluster, client, vec![put("invoices/2", 590)])));
+    let all = KeyRange::between("invoices/1", "invoices/2");
+    assert!(is_done(write(&mut cluster, client, vec![put("invoices/3", 390), Op::delete(all)])));
+    // The administrator has no quota. A client that is above its quota can still shrink its keys.
+    assert!(is_done(write(&mut cluster, ClientId::default(), vec![put("invoices/4", 5000)])));
+    assert!(is_done(write(&mut cluster, client, vec![put("invoices/4", 4000)])));
+    assert!(!is_done(write(&mut cluster, client, vec![put("invoices/4", 4001)])));
+    assert!(is_done(write(&mut cluster, client, vec![Op::delete(KeyRange::prefix("invoices/"))])));
+    assert!(is_done(write(&mut cluster, client, vec![put("invoices/4", 990)])));
 }
 
 #[test]
-fn the_library_waits_and_repeats_by_itself() {
-    one_cluster::run(1, |cluster, admin| async move {
+fn client_library_retries_automatically_when_over_quota() {
+    harness::with_cluster(1, |cluster, admin| async move {
         let rules = ["write keys:", "append log", "limit requests:40/s", "limit connections:1"];
         let rules = rules.map(|rule| rule.parse().unwrap());
         admin.allow(CLIENT, &rules).await.unwrap();
         let config = Config { impersonates: Some(CLIENT.into()), ..cluster.client_config() };
         let client = Client::connect(&config).await.unwrap();
-        let begun = Instant::now();
+        let start = Instant::now();
         let puts: JoinSet<_> = (0..100)
             .map(|number| {
                 let kv = client.kv();
@@ -144,14 +165,14 @@ fn the_library_waits_and_repeats_by_itself() {
             })
             .collect();
         puts.join_all().await;
-        // 41 at once, and the others one after the other.
-        assert!(begun.elapsed() >= Duration::from_millis(59 * 25), "{:?}", begun.elapsed());
+        // 41 requests are admitted as a burst, and the others at the rate limit.
+        assert!(start.elapsed() >= Duration::from_millis(59 * 25), "{:?}", start.elapsed());
 
         // The second connection has to wait until the first one is gone.
         let second =
-            Client::connect(&Config { deadline: Duration::from_millis(500), ..config.clone() }).await;
-        let refused = format!("{:?}", second.unwrap_err());
-        assert!(refused.contains("limit connections:1"), "{refused}");
+            Client::connect(&Config { request_timeout: Duration::from_millis(500), ..config.clone() }).await;
+        let rejected = format!("{:?}", second.unwrap_err());
+        assert!(rejected.contains("limit connections:1"), "{rejected}");
         let second = tokio::spawn(async move { Client::connect(&config).await });
         client.close().await;
         second.await.unwrap().unwrap();

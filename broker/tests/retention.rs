@@ -1,282 +1,311 @@
-//! What brokers forget, what they keep, and how a broker goes on whose next entry is gone everywhere.
+//! Retention: what brokers trim and what they keep, and how a broker catches up when its next entry is trimmed
+//! everywhere.
 
-use sequor_broker::core::applied::snapshot::{Next, Snapshot};
-use sequor_broker::core::{Halt, Keep, Start, Subscription};
-use sequor_client::core::Transaction;
-use sequor_client::protocol::{
-    BrokerId, End, Epoch, GetEnd, Keys, LogKeeper, Offset, ProducerId, Query, Range, Refusal, Request,
-    Response, Retain, Revision, Sequence, Step, Subscribe, Trim, Trimmed, Watch,
+use sequor_broker::core::{
+    CoreStartupState, HaltReason, RetentionPolicy, Subscription,
+    applied_state::snapshot::{Snapshot, SnapshotInstallStep},
 };
-use sequor_state::effect::LEVEL;
-use sequor_wal::disk::memory::MemoryDisk;
-use sequor_wal::{Checkpoint, Disk, Gap, Haste, Identity, Item, copies, installation};
+use sequor_client::{
+    core::Transaction,
+    protocol::{
+        BrokerId, Epoch, GetEndRequest, KeyRange, LogBounds, Offset, Op, ProducerId, RangeQuery,
+        RangeRequest, Rejection, Request, Response, RetainRequest, Revision, SegmentRetentionReason,
+        Sequence, SubscribeRequest, TrimRequest, TrimResponse, WatchRequest,
+    },
+};
+use sequor_state::entry_effects::FEATURE_LEVEL;
+use sequor_wal::{
+    BrokerIdentity, Checkpoint, Disk, IoPriority, MissingEntryRange, RawLogItem, disk::memory::MemoryDisk,
+    read_gap_entries, snapshot_install,
+};
 
-use crate::trio::*;
+use crate::manual_cluster::*;
 
-/// Too long to lie in the state.
+/// A value that is too long to be stored inline in the state machine.
 const VALUE: &str = "a value that is long enough to stay in the log, where it was written";
 
-fn put(trio: &mut Trio, producer: ProducerId, first: u64, key: &'static str) {
-    let transaction = Transaction::new().then(Step::put(key, VALUE));
-    let answer = trio.call(Request::Transact(transaction.seal(producer, Epoch(1), Sequence(first))));
-    assert!(matches!(answer, Response::Transacted(_)), "{answer:?}");
+fn put(cluster: &mut ManualCluster, producer: ProducerId, first: u64, key: &'static str) {
+    let transaction = Transaction::new().then(Op::put(key, VALUE));
+    let response = cluster.call(Request::Txn(transaction.into_request(producer, Epoch(1), Sequence(first))));
+    assert!(matches!(response, Response::Txn(_)), "{response:?}");
 }
 
-fn value_of(trio: &mut Trio, key: &'static str) -> Option<String> {
-    match trio.call(Request::Range(Range { query: Query::new(Keys::one(key)), history: false })) {
-        Response::Ranged(ranged) => {
-            let value = ranged.selection.items.first()?.value.clone()?;
+fn value_of(cluster: &mut ManualCluster, key: &'static str) -> Option<String> {
+    match cluster
+        .call(Request::Range(RangeRequest { query: RangeQuery::new(KeyRange::one(key)), history: false }))
+    {
+        Response::Range(ranged) => {
+            let value = ranged.page.items.first()?.value.clone()?;
             Some(String::from_utf8(value.to_vec()).unwrap())
         }
         other => panic!("not read: {other:?}"),
     }
 }
 
-pub(crate) fn trim(trio: &mut Trio, before: u64) -> Response {
-    trio.call(Request::Trim(Trim { before: Offset(before), at_once: false }))
+pub(crate) fn trim(cluster: &mut ManualCluster, before: u64) -> Response {
+    cluster.call(Request::Trim(TrimRequest { before: Offset(before), reclaim_now: false }))
 }
 
-/// Appends records until several segments are full. Returns the next number.
-pub(crate) fn fill(trio: &mut Trio, producer: ProducerId, from: u64) -> u64 {
-    (from..from + 20).for_each(|first| _ = trio.call(append(producer, first, &"x".repeat(900_000))));
+/// Appends records until several segments are full. Returns the next sequence number.
+pub(crate) fn fill_segments(cluster: &mut ManualCluster, producer: ProducerId, from: u64) -> u64 {
+    (from..from + 20).for_each(|first| _ = cluster.call(append(producer, first, &"x".repeat(900_000))));
     from + 20
 }
 
-/// Lets a broker write a checkpoint, and remove what nobody needs.
-pub(crate) fn save(trio: &mut Trio, id: u64) {
-    let disk = trio.disks[usize::try_from(id - 1).unwrap()].clone();
-    let state = trio.core(id).freeze().unwrap();
-    state.save(&disk, &Haste::at_once()).unwrap();
-    if let Some(removal) = trio.core(id).handle_checkpoint(state.needs()) {
+/// Makes a broker write a checkpoint, and delete the segments that are no longer needed.
+pub(crate) fn write_checkpoint(cluster: &mut ManualCluster, id: u64) {
+    let disk = cluster.disks[usize::try_from(id - 1).unwrap()].clone();
+    let state = cluster.core(id).freeze().unwrap();
+    state.save(&disk, &IoPriority::high()).unwrap();
+    if let Some(removal) = cluster.core(id).handle_checkpoint(state.log_requirements()) {
         let segments = removal.run().unwrap();
         assert!(segments > 0);
-        trio.core(id).handle_removed(segments);
+        cluster.core(id).handle_segments_removed(segments);
     }
 }
 
-/// The newest state on a disk.
-fn newest(trio: &Trio, id: u64) -> Start {
-    let disk = &trio.disks[usize::try_from(id - 1).unwrap()];
-    Start::read(&Checkpoint::load_latest(disk).unwrap().unwrap()).unwrap()
+/// Loads the newest checkpoint from a broker's disk.
+fn load_newest_checkpoint(cluster: &ManualCluster, id: u64) -> CoreStartupState {
+    let disk = &cluster.disks[usize::try_from(id - 1).unwrap()];
+    CoreStartupState::from_checkpoint(&Checkpoint::load_latest(disk).unwrap().unwrap()).unwrap()
 }
 
 #[test]
-fn trimmed_records_are_gone_and_everything_else_stays() {
-    let mut trio = Trio::with_leader();
-    let producer = trio.open("a");
-    (0..10).for_each(|first| _ = trio.call(append(producer, first, "x")));
-    assert_eq!(trim(&mut trio, 7), Response::Trimmed(Trimmed { first: Offset(7) }));
-    assert_eq!(trim(&mut trio, 3), Response::Trimmed(Trimmed { first: Offset(7) }), "it never goes back");
-    let beyond = trim(&mut trio, 11);
-    assert!(matches!(beyond, Response::Refused(Refusal::OffsetOutOfRange { .. })), "{beyond:?}");
+fn trim_removes_only_the_records_before_its_offset() {
+    let mut cluster = ManualCluster::with_leader();
+    let producer = cluster.open("a");
+    (0..10).for_each(|first| _ = cluster.call(append(producer, first, "x")));
+    assert_eq!(trim(&mut cluster, 7), Response::Trim(TrimResponse { first: Offset(7) }));
+    assert_eq!(
+        trim(&mut cluster, 3),
+        Response::Trim(TrimResponse { first: Offset(7) }),
+        "the first offset never decreases"
+    );
+    let beyond = trim(&mut cluster, 11);
+    assert!(matches!(beyond, Response::Rejected(Rejection::OffsetOutOfRange { .. })), "{beyond:?}");
 
-    let refused = trio.call(Request::Subscribe(Subscribe::all(Offset(6))));
-    let expected = Refusal::OffsetOutOfRange { asked: Offset(6), first: Offset(7), end: Offset(10) };
-    assert_eq!(refused, Response::Refused(expected.clone()));
-    let late = trio.core(1).deliver(&mut Subscription::new(Offset(6)), 1 << 20);
-    assert_eq!(late.unwrap_err(), expected, "one that lags behind is told as well");
-    assert!(trio.core(1).deliver(&mut Subscription::new(Offset(7)), 1 << 20).unwrap().is_some());
-    let end = trio.call(Request::GetEnd(GetEnd::now()));
-    assert!(matches!(end, Response::End(End { first: Offset(7), end: Offset(10), .. })), "{end:?}");
-    assert_eq!(offset_of(&trio.call(append(producer, 9, "x"))), (Offset(9), true), "it is still known");
+    let rejected = cluster.call(Request::Subscribe(SubscribeRequest::all(Offset(6))));
+    let expected = Rejection::OffsetOutOfRange { requested: Offset(6), first: Offset(7), end: Offset(10) };
+    assert_eq!(rejected, Response::Rejected(expected.clone()));
+    let late = cluster.core(1).deliver(&mut Subscription::new(Offset(6)), 1 << 20);
+    assert_eq!(late.unwrap_err(), expected, "a lagging subscription is rejected too");
+    assert!(cluster.core(1).deliver(&mut Subscription::new(Offset(7)), 1 << 20).unwrap().is_some());
+    let end = cluster.call(Request::GetEnd(GetEndRequest::now()));
+    assert!(matches!(end, Response::GetEnd(LogBounds { first: Offset(7), end: Offset(10), .. })), "{end:?}");
+    assert_eq!(
+        offset_of(&cluster.call(append(producer, 9, "x"))),
+        (Offset(9), true),
+        "the duplicate is still recognised"
+    );
 }
 
 #[test]
-fn the_beginning_of_the_log_goes_once_two_checkpoints_do_not_need_it() {
-    let mut trio = Trio::with_leader();
-    let producer = trio.open("a");
-    let next = fill(&mut trio, producer, 0);
-    save(&mut trio, 1);
-    save(&mut trio, 1);
-    assert_eq!(trio.core(1).log().first_index(), 1, "clients can read all records");
-    trim(&mut trio, next);
-    save(&mut trio, 1);
-    assert_eq!(trio.core(1).log().first_index(), 1, "the older checkpoint needs the records");
-    save(&mut trio, 1);
-    let first = trio.core(1).log().first_index();
-    assert!(first > 10, "the log begins with {first}");
+fn segments_are_deleted_once_the_last_two_checkpoints_do_not_need_them() {
+    let mut cluster = ManualCluster::with_leader();
+    let producer = cluster.open("a");
+    let next = fill_segments(&mut cluster, producer, 0);
+    write_checkpoint(&mut cluster, 1);
+    write_checkpoint(&mut cluster, 1);
+    assert_eq!(cluster.core(1).log().first_index(), 1, "clients can read all records");
+    trim(&mut cluster, next);
+    write_checkpoint(&mut cluster, 1);
+    assert_eq!(cluster.core(1).log().first_index(), 1, "the older checkpoint needs the records");
+    write_checkpoint(&mut cluster, 1);
+    let first = cluster.core(1).log().first_index();
+    assert!(first > 10, "the log starts at index {first}");
 
-    // It starts again from what is left, and has the same state.
-    let (hash, start, disk) = (trio.core(1).state().hash(), newest(&trio, 1), trio.disks[0].clone());
-    *trio.core(1) = restart_from(start, &disk, 1, sequor_state::effect::LEVEL);
-    assert_eq!(trio.core(1).state().hash(), hash);
-    assert_eq!(trio.core(1).log().first_index(), first);
+    // The broker restarts from the remaining files with the same state.
+    let (hash, start, disk) =
+        (cluster.core(1).state().hash(), load_newest_checkpoint(&cluster, 1), cluster.disks[0].clone());
+    *cluster.core(1) = restart_from(start, &disk, 1, sequor_state::entry_effects::FEATURE_LEVEL);
+    assert_eq!(cluster.core(1).state().hash(), hash);
+    assert_eq!(cluster.core(1).log().first_index(), first);
 }
 
 #[test]
-fn no_wall_clock_makes_records_old() {
+fn wall_clock_jumps_do_not_trigger_age_based_retention() {
     const HOUR_MS: u64 = 3_600_000;
     let (today_ms, day_ms) = (1_800_000_000_000, 24 * HOUR_MS);
-    let mut trio = Trio::start();
-    let keep = Keep { bytes: None, age_ms: Some(HOUR_MS) };
+    let mut cluster = ManualCluster::start();
+    let retention = RetentionPolicy { bytes: None, age_ms: Some(HOUR_MS) };
     for id in 1..=3 {
-        let disk = trio.disks[usize::try_from(id - 1).unwrap()].clone();
-        *trio.core(id) = restart_keeping(keep, Start::genesis(CLUSTER, &genesis()), &disk, id, LEVEL);
+        let disk = cluster.disks[usize::try_from(id - 1).unwrap()].clone();
+        *cluster.core(id) = restart_with_retention(
+            retention,
+            CoreStartupState::initial(CLUSTER, &genesis()),
+            &disk,
+            id,
+            FEATURE_LEVEL,
+        );
     }
-    trio.elect_first();
-    let producer = trio.open("a");
-    trio.set_clocks([today_ms; 3]);
-    fill(&mut trio, producer, 0);
+    cluster.elect_first();
+    let producer = cluster.open("a");
+    cluster.set_clocks([today_ms; 3]);
+    fill_segments(&mut cluster, producer, 0);
     for clocks in [[today_ms + 10 * day_ms, today_ms, today_ms], [today_ms + 10 * day_ms; 3]] {
-        trio.set_clocks(clocks);
-        trio.wait(200);
-        assert_eq!(trio.core(1).first_offset(), Offset(0), "{clocks:?}");
+        cluster.set_clocks(clocks);
+        cluster.advance_ticks(200);
+        assert_eq!(cluster.core(1).first_offset(), Offset(0), "{clocks:?}");
     }
-    trio.now = trio.now + (HOUR_MS + HOUR_MS / 5) * 1000;
-    trio.wait(200);
-    assert!(trio.core(1).leads() && trio.core(1).first_offset() > Offset(0), "an hour has passed");
+    cluster.now = cluster.now + (HOUR_MS + HOUR_MS / 5) * 1000;
+    cluster.advance_ticks(200);
+    assert!(cluster.core(1).is_leader() && cluster.core(1).first_offset() > Offset(0), "an hour has passed");
 }
 
 #[test]
-fn old_values_are_written_again_when_they_keep_the_log_from_going() {
-    let mut trio = Trio::with_leader();
-    let writer = trio.open("writer");
-    put(&mut trio, writer, 0, "old");
+fn live_values_are_relocated_when_they_block_segment_deletion() {
+    let mut cluster = ManualCluster::with_leader();
+    let writer = cluster.open("writer");
+    put(&mut cluster, writer, 0, "old");
     // Only the newest versions of keys can be read.
-    trio.call(Request::Retain(Retain { oldest: None, history_ms: Some(0) }));
-    let producer = trio.open("a");
-    let next = fill(&mut trio, producer, 0);
-    trim(&mut trio, next);
+    cluster.call(Request::Retain(RetainRequest { oldest: None, history_ms: Some(0) }));
+    let producer = cluster.open("a");
+    let next = fill_segments(&mut cluster, producer, 0);
+    trim(&mut cluster, next);
     for _ in 0..2 {
-        save(&mut trio, 1);
+        write_checkpoint(&mut cluster, 1);
     }
-    assert_eq!(trio.core(1).log().first_index(), 1, "one value lies there");
-    let before = trio.core(1).state().hash();
-    trio.now = trio.now + 2 * TICK_US;
-    trio.settle();
-    assert_ne!(trio.core(1).state().hash(), before, "log time has passed with the entry");
+    assert_eq!(cluster.core(1).log().first_index(), 1, "a live value is stored in the first segment");
+    let before = cluster.core(1).state().hash();
+    cluster.now = cluster.now + 2 * TICK_US;
+    cluster.run_until_idle();
+    assert_ne!(cluster.core(1).state().hash(), before, "log time has passed with the entry");
     for _ in 0..2 {
-        save(&mut trio, 1);
+        write_checkpoint(&mut cluster, 1);
     }
-    assert!(trio.core(1).log().first_index() > 10);
-    assert_eq!(value_of(&mut trio, "old").as_deref(), Some(VALUE));
-    assert_eq!(trio.core(2).state().hash(), trio.core(1).state().hash());
+    assert!(cluster.core(1).log().first_index() > 10);
+    assert_eq!(value_of(&mut cluster, "old").as_deref(), Some(VALUE));
+    assert_eq!(cluster.core(2).state().hash(), cluster.core(1).state().hash());
 }
 
-/// Lets time pass, and lets each broker write the checkpoints that cannot wait, until all have removed the beginning of
-/// their log.
-fn wait_for_space(trio: &mut Trio) {
+/// Advances time and writes the urgent checkpoints, until all brokers have deleted the start of their log.
+fn wait_for_space(cluster: &mut ManualCluster) {
     let mut newest = [0; 3];
     for _ in 0..1000 {
         for id in 1..=3 {
             let newest = &mut newest[id as usize - 1];
-            if trio.core(id).is_checkpoint_due(*newest, u64::MAX) {
-                *newest = trio.core(id).applied_index();
-                save(trio, id);
+            if cluster.core(id).is_checkpoint_due(*newest, u64::MAX) {
+                *newest = cluster.core(id).applied_index();
+                write_checkpoint(cluster, id);
             }
         }
-        if (1..=3).all(|id| trio.core(id).health().log_kept_by == LogKeeper::Readers) {
+        if (1..=3).all(|id| cluster.core(id).health().retention_reason == SegmentRetentionReason::Readers) {
             return;
         }
-        trio.wait(1);
+        cluster.advance_ticks(1);
     }
-    panic!("they still wait for {:?}", [1, 2, 3].map(|id| trio.core(id).health().log_kept_by));
+    panic!("they still wait for {:?}", [1, 2, 3].map(|id| cluster.core(id).health().retention_reason));
 }
 
 #[test]
-fn whoever_waits_for_the_space_of_trimmed_records_gets_it_without_further_writes() {
-    let mut trio = Trio::with_leader();
-    let writer = trio.open("writer");
-    put(&mut trio, writer, 0, "old");
-    trio.call(Request::Retain(Retain { oldest: None, history_ms: Some(0) }));
-    let producer = trio.open("a");
-    let next = fill(&mut trio, producer, 0);
-    trim(&mut trio, next - 1);
-    assert!(!trio.core(1).is_checkpoint_due(0, u64::MAX), "nobody waits");
-    assert_eq!(trio.core(1).health().log_kept_by, LogKeeper::Checkpoints);
-    trio.call(Request::Trim(Trim { before: Offset(next), at_once: true }));
-    wait_for_space(&mut trio);
+fn immediate_trim_frees_disk_space_without_further_writes() {
+    let mut cluster = ManualCluster::with_leader();
+    let writer = cluster.open("writer");
+    put(&mut cluster, writer, 0, "old");
+    cluster.call(Request::Retain(RetainRequest { oldest: None, history_ms: Some(0) }));
+    let producer = cluster.open("a");
+    let next = fill_segments(&mut cluster, producer, 0);
+    trim(&mut cluster, next - 1);
+    assert!(!cluster.core(1).is_checkpoint_due(0, u64::MAX), "no immediate trim was requested");
+    assert_eq!(cluster.core(1).health().retention_reason, SegmentRetentionReason::Checkpoints);
+    cluster.call(Request::Trim(TrimRequest { before: Offset(next), reclaim_now: true }));
+    wait_for_space(&mut cluster);
     for id in 1..=3 {
-        assert!(trio.core(id).log().first_index() > 10, "broker {id}");
-        assert!(trio.core(id).status().counters.removed_bytes > 10 << 20, "broker {id}");
-        assert!(!trio.core(id).is_checkpoint_due(0, u64::MAX), "it is done");
+        assert!(cluster.core(id).log().first_index() > 10, "broker {id}");
+        assert!(cluster.core(id).status().counters.removed_bytes > 10 << 20, "broker {id}");
+        assert!(!cluster.core(id).is_checkpoint_due(0, u64::MAX), "no further checkpoint is needed");
     }
-    assert_eq!(value_of(&mut trio, "old").as_deref(), Some(VALUE));
+    assert_eq!(value_of(&mut cluster, "old").as_deref(), Some(VALUE));
 }
 
 #[test]
-fn a_watcher_whose_changes_are_gone_starts_over() {
-    let mut trio = Trio::with_leader();
-    let writer = trio.open("writer");
-    put(&mut trio, writer, 0, "key");
-    let watch = Watch::new(Keys::all()).since(Revision(2));
-    let asked = trio.ask(Request::Watch(watch));
-    trio.settle();
-    assert!(matches!(trio.answer(), Some((id, Response::Watching(_))) if id == asked));
-    trio.call(Request::Retain(Retain { oldest: None, history_ms: Some(0) }));
-    let producer = trio.open("a");
-    let next = fill(&mut trio, producer, 0);
-    trim(&mut trio, next);
+fn watcher_whose_changes_are_compacted_gets_a_snapshot() {
+    let mut cluster = ManualCluster::with_leader();
+    let writer = cluster.open("writer");
+    put(&mut cluster, writer, 0, "key");
+    let watch = WatchRequest::new(KeyRange::all()).since(Revision(2));
+    let request_id = cluster.send(Request::Watch(watch));
+    cluster.run_until_idle();
+    assert!(matches!(cluster.poll_response(), Some((id, Response::Watch(_))) if id == request_id));
+    cluster.call(Request::Retain(RetainRequest { oldest: None, history_ms: Some(0) }));
+    let producer = cluster.open("a");
+    let next = fill_segments(&mut cluster, producer, 0);
+    trim(&mut cluster, next);
     for _ in 0..2 {
-        (0..2).for_each(|_| save(&mut trio, 1));
-        trio.now = trio.now + 2 * TICK_US;
-        trio.settle();
+        (0..2).for_each(|_| write_checkpoint(&mut cluster, 1));
+        cluster.now = cluster.now + 2 * TICK_US;
+        cluster.run_until_idle();
     }
-    assert!(trio.core(1).log().first_index() > 10);
-    let delivery = trio.core(1).poll_delivery(1 << 20).expect("there is a change for it");
+    assert!(cluster.core(1).log().first_index() > 10);
+    let delivery = cluster.core(1).poll_delivery(1 << 20).expect("the watcher has a delivery");
     let Response::Changes(changes) = delivery.response else { panic!("{delivery:?}") };
-    assert!(changes.begins, "it gets a snapshot");
-    assert_eq!(changes.items[0].now.value.as_deref(), Some(VALUE.as_bytes()));
+    assert!(changes.starts_snapshot, "it gets a snapshot");
+    assert_eq!(changes.items[0].current.value.as_deref(), Some(VALUE.as_bytes()));
 }
 
-/// Gives a broker without a core what another one has.
-fn receive(from: &MemoryDisk, to: &std::sync::Arc<dyn Disk>) {
-    let image = Snapshot::newest(from).unwrap().expect("it has a state");
-    let settings = sequor_wal::Settings { segment_bytes: 4 << 20, ..Default::default() };
-    let mut next = image.take(to, &Identity::load(&**to).unwrap(), settings).unwrap();
-    while let Next::Receive(reception) = next {
-        let gap = Gap { after: reception.reached, until: reception.until };
-        next = reception.take(copies(from, gap, 1 << 20).unwrap()).unwrap();
+/// Copies a snapshot from one broker's disk to the disk of a stopped broker.
+fn transfer_snapshot(from: &MemoryDisk, to: &std::sync::Arc<dyn Disk>) {
+    let snapshot = Snapshot::newest(from).unwrap().expect("the source has a checkpoint");
+    let settings = sequor_wal::LogSettings { segment_bytes: 4 << 20, ..Default::default() };
+    let mut next = snapshot.install(to, &BrokerIdentity::load(&**to).unwrap(), settings).unwrap();
+    while let SnapshotInstallStep::Receive(receiver) = next {
+        let gap =
+            MissingEntryRange { prev_entry: receiver.last_received, last_entry: receiver.last_expected };
+        next = receiver.append(read_gap_entries(from, gap, 1 << 20).unwrap()).unwrap();
     }
-    assert!(matches!(next, Next::Start), "{next:?}");
+    assert!(matches!(next, SnapshotInstallStep::Done), "{next:?}");
 }
 
 #[test]
-fn a_broker_whose_next_entry_is_gone_gets_a_new_log() {
-    let mut trio = Trio::with_leader();
-    // Broker 3 hears nothing of what follows.
-    let (disk, level) = (trio.disks[2].clone(), sequor_state::effect::LEVEL);
-    trio.deaf = Some(3);
-    let producer = trio.open("a");
-    let next = fill(&mut trio, producer, 0);
-    trim(&mut trio, next - 5);
+fn follower_whose_next_entry_is_trimmed_gets_a_snapshot() {
+    let mut cluster = ManualCluster::with_leader();
+    // Broker 3 misses all following entries.
+    let (disk, level) = (cluster.disks[2].clone(), sequor_state::entry_effects::FEATURE_LEVEL);
+    cluster.partitioned = Some(3);
+    let producer = cluster.open("a");
+    let next = fill_segments(&mut cluster, producer, 0);
+    trim(&mut cluster, next - 5);
     for id in [1, 1, 2, 2] {
-        save(&mut trio, id);
+        write_checkpoint(&mut cluster, id);
     }
-    assert!(trio.core(3).log().last_index() < trio.core(1).log().first_index());
-    trio.deaf = None;
+    assert!(cluster.core(3).log().last_index() < cluster.core(1).log().first_index());
+    cluster.partitioned = None;
     for _ in 0..1000 {
-        trio.now = trio.now + TICK_US;
-        let now = trio.now;
-        (1..=3).for_each(|id| trio.core(id).handle_tick(now));
-        trio.settle();
-        if trio.core(3).halted().is_some() {
+        cluster.now = cluster.now + TICK_US;
+        let now = cluster.now;
+        (1..=3).for_each(|id| cluster.core(id).handle_tick(now));
+        cluster.run_until_idle();
+        if cluster.core(3).halted().is_some() {
             break;
         }
     }
-    let halted = trio.core(3).halted();
-    assert!(matches!(halted, Some(Halt::Behind { leader: BrokerId(1) })), "{halted:?}");
+    let halted = cluster.core(3).halted();
+    assert!(matches!(halted, Some(HaltReason::NeedsSnapshot { leader: BrokerId(1) })), "{halted:?}");
     disk.kill();
     let shared: std::sync::Arc<dyn Disk> = std::sync::Arc::new(disk.clone());
-    receive(&trio.disks[0], &shared);
-    assert!(installation::finish(&shared).unwrap());
+    transfer_snapshot(&cluster.disks[0], &shared);
+    assert!(snapshot_install::finish(&shared).unwrap());
     let blocks = sequor_wal::inspect(&disk).unwrap();
-    let blocks = blocks.walk(0).filter_map(|item| match item.unwrap() {
-        Item::Block(block) => Some(block),
+    let blocks = blocks.iter_raw(0).filter_map(|item| match item.unwrap() {
+        RawLogItem::Block(block) => Some(block),
         _ => None,
     });
     let last = blocks.last().unwrap();
-    assert_eq!((last.entries, last.commit), (0, last.previous.index), "damage before it is no torn write");
-    let start = newest(&trio, 3);
-    *trio.core(3) = restart_from(start, &disk, 3, level);
-    assert_eq!(offset_of(&trio.call(append(producer, next, "more"))), (Offset(next), false));
-    // It says what it has, gets the rest, and hears that it is committed.
+    assert_eq!(
+        (last.entries, last.commit),
+        (0, last.previous.index),
+        "the sync marker distinguishes earlier corruption from a torn write"
+    );
+    let start = load_newest_checkpoint(&cluster, 3);
+    *cluster.core(3) = restart_from(start, &disk, 3, level);
+    assert_eq!(offset_of(&cluster.call(append(producer, next, "more"))), (Offset(next), false));
+    // Broker 3 reports its last index, and receives the remaining entries and the commit index.
     for _ in 0..100 {
-        trio.now = trio.now + TICK_US;
-        let now = trio.now;
-        (1..=3).for_each(|id| trio.core(id).handle_tick(now));
-        trio.settle();
+        cluster.now = cluster.now + TICK_US;
+        let now = cluster.now;
+        (1..=3).for_each(|id| cluster.core(id).handle_tick(now));
+        cluster.run_until_idle();
     }
-    assert_eq!(trio.core(3).applied_index(), trio.core(1).applied_index());
-    assert_eq!(trio.core(3).state().hash(), trio.core(1).state().hash());
+    assert_eq!(cluster.core(3).applied_index(), cluster.core(1).applied_index());
+    assert_eq!(cluster.core(3).state().hash(), cluster.core(1).state().hash());
 }

@@ -1,4 +1,4 @@
-//! Locks with several slots: how many hold them, who is woken, and what that costs.
+//! Locks with several slots: the number of holders, which waiters are woken, and the cost of waking them.
 
 use std::{cell::Cell, rc::Rc, time::Duration};
 
@@ -9,18 +9,18 @@ use tokio::{
     task::{JoinSet, LocalSet, yield_now},
 };
 
-use crate::one_cluster::run;
+use crate::harness::with_cluster;
 
-/// So many are in the queue of a lock.
-async fn queue_of(client: &Client, name: &str, length: usize) {
-    while client.claimants(name).await.unwrap().len() != length {
+/// Waits until a lock has `length` holders and waiters.
+async fn wait_for_queue_length(client: &Client, name: &str, length: usize) {
+    while client.lock_entries(name).await.unwrap().len() != length {
         yield_now().await;
     }
 }
 
-/// Some wait for a semaphore while it is held, and then get it one after another. Returns the bytes that the broker
-/// sent for that.
-async fn bytes_for(client: &Client, name: &'static str, slots: usize, waiters: usize) -> u64 {
+/// Queues `waiters` on a held semaphore, and lets them acquire it in turn. Returns the bytes that the broker sent
+/// meanwhile.
+async fn handover_bytes(client: &Client, name: &'static str, slots: usize, waiters: usize) -> u64 {
     let sent = async || {
         let report = client.status(BrokerId(1), Duration::from_secs(10)).await.unwrap();
         report.status.counters.bytes_sent
@@ -31,12 +31,12 @@ async fn bytes_for(client: &Client, name: &'static str, slots: usize, waiters: u
     }
     let mut waiting = JoinSet::new();
     for _ in 0..waiters {
-        let locking = client.lock(name).slots(slots);
+        let builder = client.lock(name).slots(slots);
         waiting.spawn(async move {
-            locking.acquire().await?.release().await.map_err(sequor_client::LockError::from)
+            builder.acquire().await?.release().await.map_err(sequor_client::LockError::from)
         });
     }
-    queue_of(client, name, slots + waiters).await;
+    wait_for_queue_length(client, name, slots + waiters).await;
     let before = sent().await;
     for lock in held {
         lock.release().await.unwrap();
@@ -48,20 +48,20 @@ async fn bytes_for(client: &Client, name: &'static str, slots: usize, waiters: u
 }
 
 #[test]
-fn a_free_slot_wakes_one_and_not_all() {
-    run(1, |_cluster, client| async move {
-        let one = bytes_for(&client, "one", 1, 40).await;
-        let three = bytes_for(&client, "three", 3, 40).await;
+fn free_slot_wakes_one_waiter_not_all() {
+    with_cluster(1, |_cluster, client| async move {
+        let one = handover_bytes(&client, "one", 1, 40).await;
+        let three = handover_bytes(&client, "three", 3, 40).await;
         assert!(three < 8 * one, "the broker sent {one} bytes for one slot, and {three} for three");
     });
 }
 
 #[test]
-fn all_get_a_semaphore_though_waiters_leave_and_holders_go_at_once() {
+fn remaining_waiters_acquire_when_others_leave_and_all_holders_release_at_once() {
     const SLOTS: usize = 3;
-    /// Without every third one, it is a multiple of the slots.
+    /// Number of waiters. After every third one has left, the remaining number is a multiple of `SLOTS`.
     const WAITERS: usize = 22;
-    run(1, |_cluster: Rc<Cluster>, client| async move {
+    with_cluster(1, |_cluster: Rc<Cluster>, client| async move {
         let (holders, all_slots) = (Rc::new(Cell::new(0)), Rc::new(Barrier::new(SLOTS)));
         let mut first = Vec::new();
         for _ in 0..SLOTS {
@@ -75,7 +75,7 @@ fn all_get_a_semaphore_though_waiters_leave_and_holders_go_at_once() {
                 let lock: Lock = client.lock("s").slots(SLOTS).acquire().await.unwrap();
                 holders.set(holders.get() + 1);
                 assert!(holders.get() <= SLOTS);
-                // Nobody goes on before all slots are taken.
+                // No holder continues before all slots are taken.
                 all_slots.wait().await;
                 holders.set(holders.get() - 1);
                 lock.release().await.unwrap();
@@ -84,8 +84,8 @@ fn all_get_a_semaphore_though_waiters_leave_and_holders_go_at_once() {
         }
         local
             .run_until(async {
-                queue_of(&client, "s", SLOTS + WAITERS).await;
-                // Every third one leaves, from the middle of the queue, while all holders go at the same time.
+                wait_for_queue_length(&client, "s", SLOTS + WAITERS).await;
+                // Every third waiter leaves from the middle of the queue, while all holders release at the same time.
                 let (left, stay): (Vec<_>, Vec<_>) =
                     waiting.into_iter().partition(|(number, _)| number % 3 == 1);
                 let released = first

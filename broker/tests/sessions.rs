@@ -1,101 +1,123 @@
-//! Sessions as the core keeps them: by log time, through its own entries only. `leases.rs` tests them with a client.
+//! Session expiry in the core, which depends only on log time and log entries. `leases.rs` tests sessions with a
+//! client.
 
 use sequor_client::protocol::{
-    Alive, Instance, KeepAlive, OpenSession, ProducerId, Purpose, Refusal, Request, Response,
+    Instance, KeepAliveRequest, KeepAliveResponse, OpenSessionRequest, ProducerId, Rejection, Request,
+    Response, SessionPurpose,
 };
 
-use crate::trio::*;
+use crate::manual_cluster::*;
 
 const TTL_MS: u64 = 500;
 
-fn open(trio: &mut Trio) -> ProducerId {
-    let open =
-        OpenSession { instance: Instance([5; 16]), ttl_ms: TTL_MS, purpose: Purpose::Writer, chosen: None };
-    match trio.call(Request::OpenSession(open)) {
-        Response::SessionOpened(producer) => producer.id,
+fn open(cluster: &mut ManualCluster) -> ProducerId {
+    let open = OpenSessionRequest {
+        instance: Instance([5; 16]),
+        ttl_ms: TTL_MS,
+        purpose: SessionPurpose::Writer,
+        requested_id: None,
+    };
+    match cluster.call(Request::OpenSession(open)) {
+        Response::OpenSession(producer) => producer.id,
         other => panic!("not opened: {other:?}"),
     }
 }
 
-fn keep_alive(trio: &mut Trio, session: ProducerId) -> Response {
-    trio.call(Request::KeepAlive(KeepAlive { sessions: vec![session] }))
+fn keep_alive(cluster: &mut ManualCluster, session: ProducerId) -> Response {
+    cluster.call(Request::KeepAlive(KeepAliveRequest { sessions: vec![session] }))
 }
 
-/// Lets so much time pass, tick by tick.
-fn pass(trio: &mut Trio, ms: u64) {
+/// Advances time by `ms`, tick by tick.
+fn advance(cluster: &mut ManualCluster, ms: u64) {
     for _ in 0..ms * 1000 / TICK_US {
-        trio.now = trio.now + TICK_US;
-        let now = trio.now;
-        (1..=3).for_each(|id| trio.core(id).handle_tick(now));
-        trio.settle();
+        cluster.now = cluster.now + TICK_US;
+        let now = cluster.now;
+        (1..=3).for_each(|id| cluster.core(id).handle_tick(now));
+        cluster.run_until_idle();
     }
 }
 
-fn sessions(trio: &mut Trio) -> Vec<usize> {
-    (1..=3).map(|id| trio.core(id).state().sessions().len()).collect()
+fn sessions(cluster: &mut ManualCluster) -> Vec<usize> {
+    (1..=3).map(|id| cluster.core(id).state().sessions().len()).collect()
 }
 
 #[test]
-fn a_session_ends_when_nobody_keeps_it_alive_and_not_before() {
-    let mut trio = Trio::with_leader();
-    let session = open(&mut trio);
-    assert!(matches!(trio.call(append(session, 0, "x")), Response::Appended(_)));
+fn session_expires_without_keep_alives_but_not_before_its_ttl() {
+    let mut cluster = ManualCluster::with_leader();
+    let session = open(&mut cluster);
+    assert!(matches!(cluster.call(append(session, 0, "x")), Response::Append(_)));
     for _ in 0..10 {
-        pass(&mut trio, TTL_MS - 50);
-        assert_eq!(keep_alive(&mut trio, session), Response::Alive(Alive { ttls_ms: vec![TTL_MS] }));
+        advance(&mut cluster, TTL_MS - 50);
+        assert_eq!(
+            keep_alive(&mut cluster, session),
+            Response::KeepAlive(KeepAliveResponse { ttls_ms: vec![TTL_MS] })
+        );
     }
-    pass(&mut trio, TTL_MS - 20);
-    assert_eq!(sessions(&mut trio), [1, 1, 1]);
-    pass(&mut trio, 100);
-    assert_eq!(sessions(&mut trio), [0, 0, 0]);
-    assert_eq!(keep_alive(&mut trio, session), Response::Alive(Alive { ttls_ms: vec![0] }));
-    assert_eq!(trio.call(append(session, 0, "x")), Response::Refused(Refusal::SessionExpired));
-    assert_eq!(trio.call(append(session, 1, "y")), Response::Refused(Refusal::SessionExpired));
+    advance(&mut cluster, TTL_MS - 20);
+    assert_eq!(sessions(&mut cluster), [1, 1, 1]);
+    advance(&mut cluster, 100);
+    assert_eq!(sessions(&mut cluster), [0, 0, 0]);
+    assert_eq!(
+        keep_alive(&mut cluster, session),
+        Response::KeepAlive(KeepAliveResponse { ttls_ms: vec![0] })
+    );
+    assert_eq!(cluster.call(append(session, 0, "x")), Response::Rejected(Rejection::SessionExpired));
+    assert_eq!(cluster.call(append(session, 1, "y")), Response::Rejected(Rejection::SessionExpired));
 }
 
 #[test]
-fn a_keep_alive_that_has_arrived_counts_although_its_session_is_due() {
-    let mut trio = Trio::with_leader();
-    let session = open(&mut trio);
-    trio.now = trio.now + (TTL_MS + 10) * 1000;
-    assert_eq!(keep_alive(&mut trio, session), Response::Alive(Alive { ttls_ms: vec![TTL_MS] }));
-    assert_eq!(sessions(&mut trio)[0], 1);
+fn received_keep_alive_is_applied_before_a_due_expiry() {
+    let mut cluster = ManualCluster::with_leader();
+    let session = open(&mut cluster);
+    cluster.now = cluster.now + (TTL_MS + 10) * 1000;
+    assert_eq!(
+        keep_alive(&mut cluster, session),
+        Response::KeepAlive(KeepAliveResponse { ttls_ms: vec![TTL_MS] })
+    );
+    assert_eq!(sessions(&mut cluster)[0], 1);
 }
 
 #[test]
 fn a_leader_without_sessions_writes_nothing_as_time_passes() {
-    let mut trio = Trio::with_leader();
-    pass(&mut trio, 200);
-    let before = trio.core(1).status().last_index;
-    pass(&mut trio, 5_000);
-    assert_eq!(trio.core(1).status().last_index, before);
+    let mut cluster = ManualCluster::with_leader();
+    advance(&mut cluster, 200);
+    let before = cluster.core(1).status().last_index;
+    advance(&mut cluster, 5_000);
+    assert_eq!(cluster.core(1).status().last_index, before);
 }
 
 #[test]
-fn a_life_that_is_too_short_or_too_long_is_refused_by_its_bounds() {
-    let mut trio = Trio::with_leader();
+fn ttl_out_of_range_is_rejected_with_its_bounds() {
+    let mut cluster = ManualCluster::with_leader();
     for found in [0, 499, 3_600_001] {
-        let open = OpenSession {
+        let open = OpenSessionRequest {
             instance: Instance([5; 16]),
             ttl_ms: found,
-            purpose: Purpose::Writer,
-            chosen: None,
+            purpose: SessionPurpose::Writer,
+            requested_id: None,
         };
-        let refusal = Refusal::TtlOutOfRange { found, least: 500, most: 3_600_000 };
-        assert_eq!(trio.call(Request::OpenSession(open)), Response::Refused(refusal));
+        let rejection = Rejection::TtlOutOfRange { found, min: 500, max: 3_600_000 };
+        assert_eq!(cluster.call(Request::OpenSession(open)), Response::Rejected(rejection));
     }
 }
 
 #[test]
-fn a_lease_of_a_user_lives_for_years_and_not_longer() {
+fn lease_ttl_may_be_years_but_is_bounded() {
     const DAY_MS: u64 = 86_400_000;
-    let mut trio = Trio::with_leader();
+    let mut cluster = ManualCluster::with_leader();
     let ttl_ms = 2 * 365 * DAY_MS;
-    let open =
-        |ttl_ms| OpenSession { instance: Instance([5; 16]), ttl_ms, purpose: Purpose::Lease, chosen: None };
-    let Response::SessionOpened(opened) = trio.call(Request::OpenSession(open(ttl_ms))) else { panic!() };
-    trio.now = trio.now + (ttl_ms - DAY_MS) * 1000;
-    assert_eq!(keep_alive(&mut trio, opened.id), Response::Alive(Alive { ttls_ms: vec![ttl_ms] }));
-    let refusal = Refusal::TtlOutOfRange { found: u64::MAX, least: 500, most: 315_576_000_000 };
-    assert_eq!(trio.call(Request::OpenSession(open(u64::MAX))), Response::Refused(refusal));
+    let open = |ttl_ms| OpenSessionRequest {
+        instance: Instance([5; 16]),
+        ttl_ms,
+        purpose: SessionPurpose::Lease,
+        requested_id: None,
+    };
+    let Response::OpenSession(opened) = cluster.call(Request::OpenSession(open(ttl_ms))) else { panic!() };
+    cluster.now = cluster.now + (ttl_ms - DAY_MS) * 1000;
+    assert_eq!(
+        keep_alive(&mut cluster, opened.id),
+        Response::KeepAlive(KeepAliveResponse { ttls_ms: vec![ttl_ms] })
+    );
+    let rejection = Rejection::TtlOutOfRange { found: u64::MAX, min: 500, max: 315_576_000_000 };
+    assert_eq!(cluster.call(Request::OpenSession(open(u64::MAX))), Response::Rejected(rejection));
 }

@@ -1,18 +1,17 @@
-//! The whole cluster under attack, many times over. A failure prints the seed that shows it, and the fewest of its
-//! faults that still do.
+//! Runs the deterministic simulation with random faults. A failure prints its seed and a minimal fault schedule that
+//! reproduces it.
 //!
-//! These are a few: the tests are not optimised. CI runs hundreds with `sequor-lab simulate`. `SEQUOR_SEEDS=17..18`
-//! runs that one alone, `SEQUOR_SEEDS=0..20000` (better with `--release`) is a long night's work.
+//! By default only a few seeds run, because tests are not optimised. CI runs hundreds with `sequor-lab simulate`.
+//! `SEQUOR_SEEDS=17..18` runs seed 17 alone. `SEQUOR_SEEDS=0..20000` takes a whole night, and is better run with
+//! `--release`.
 
-use std::ops::Range;
-use std::thread;
-use std::time::Instant;
+use std::{ops::Range, thread, time::Instant};
 
-use sequor_broker::sim::{Profile, Summary, run, shrink};
+use sequor_broker::sim::{FaultProfile, SimulationSummary, run, shrink};
 
 const SEEDS: Range<u64> = 0..2;
-/// So many seeds must together have reached every state that is expected.
-const SEEDS_THAT_REACH_ALL: u64 = 300;
+/// A run with at least this many seeds must cover every expected state.
+const SEEDS_FOR_FULL_COVERAGE: u64 = 300;
 
 fn seeds() -> Range<u64> {
     let Ok(text) = std::env::var("SEQUOR_SEEDS") else { return SEEDS };
@@ -20,87 +19,93 @@ fn seeds() -> Range<u64> {
     first.parse().expect("FIRST is a number")..end.parse().expect("END is a number")
 }
 
-fn must_hold(seed: u64, profile: Profile) -> Summary {
+fn check_seed(seed: u64, profile: FaultProfile) -> SimulationSummary {
     run(seed, profile).unwrap_or_else(|violation| {
-        eprintln!("seed {seed} ({profile:?}): {violation}; looking for the fewest faults that show it");
-        let Ok((script, still)) = shrink(seed, profile) else {
-            panic!("seed {seed} fails only now and then")
+        eprintln!("seed {seed} ({profile:?}): {violation}; shrinking the fault schedule");
+        let Ok((schedule, shrunk_violation)) = shrink(seed, profile) else {
+            panic!("seed {seed} does not fail deterministically")
         };
-        let lines: Vec<String> = script.lines().collect();
-        panic!("seed {seed} ({profile:?}): {violation}\n{}\nbreaks: {still}", lines.join("\n"));
+        let lines: Vec<String> = schedule.lines().collect();
+        panic!(
+            "seed {seed} ({profile:?}): {violation}\n{}\nviolation with this schedule: {shrunk_violation}",
+            lines.join("\n")
+        );
     })
 }
 
-/// All of these, on all processors.
-fn all_must_hold(seeds: &Range<u64>, profile: Profile) -> Summary {
-    let processors = thread::available_parallelism().map_or(1, usize::from);
+/// Checks all these seeds, on all CPUs.
+fn check_seeds(seeds: &Range<u64>, profile: FaultProfile) -> SimulationSummary {
+    let threads = thread::available_parallelism().map_or(1, usize::from);
     let share = |first: usize| {
-        let mut total = Summary::default();
-        let seeds = seeds.clone().skip(first).step_by(processors);
-        seeds.for_each(|seed| total.add(&must_hold(seed, profile)));
+        let mut total = SimulationSummary::default();
+        let seeds = seeds.clone().skip(first).step_by(threads);
+        seeds.for_each(|seed| total.add(&check_seed(seed, profile)));
         total
     };
     thread::scope(|scope| {
-        let crew: Vec<_> = (0..processors).map(|first| scope.spawn(move || share(first))).collect();
-        let mut total = Summary::default();
-        crew.into_iter().for_each(|part| total.add(&part.join().expect("the seed that failed was told")));
+        let workers: Vec<_> = (0..threads).map(|first| scope.spawn(move || share(first))).collect();
+        let mut total = SimulationSummary::default();
+        workers
+            .into_iter()
+            .for_each(|part| total.add(&part.join().expect("a seed failed: see the output above")));
         total
     })
 }
 
 #[test]
-fn a_quiet_world_comes_to_rest_at_once() {
-    let summary = must_hold(1, Profile::Quiet);
-    let often = |what| summary.reached.iter().find(|(name, _)| *name == what).map_or(0, |(_, often)| often);
-    assert_eq!(often("elected"), 1, "nobody has a reason to elect again");
-    assert_eq!(summary.duplicates, 0, "nobody has a reason to resend");
+fn run_without_faults_has_one_election_and_no_retries() {
+    let summary = check_seed(1, FaultProfile::Quiet);
+    let count_of =
+        |label| summary.coverage.iter().find(|(name, _)| *name == label).map_or(0, |(_, count_of)| count_of);
+    assert_eq!(count_of("elected"), 1, "there is no reason for a second election");
+    assert_eq!(summary.duplicates, 0, "there is no reason for a retry");
     assert!(summary.acknowledged > 500, "{summary:?}");
 }
 
 #[test]
-fn many_seeds() {
-    let begun = Instant::now();
+fn invariants_hold_under_random_faults() {
+    let started = Instant::now();
     let seeds = seeds();
-    let total = all_must_hold(&seeds, Profile::Swarm);
+    let total = check_seeds(&seeds, FaultProfile::Swarm);
     let count = seeds.end - seeds.start;
     eprintln!(
         "{count} seeds in {:.1} s: {} events, {} batches acknowledged, {} records delivered, {:.0} s simulated",
-        begun.elapsed().as_secs_f64(),
+        started.elapsed().as_secs_f64(),
         total.events,
         total.acknowledged,
         total.delivered,
-        total.rest_us as f64 / 1e6
+        total.quiescent_us as f64 / 1e6
     );
-    total.reached.iter().for_each(|(what, often)| eprintln!("{often:>10}  {what}"));
-    if count >= SEEDS_THAT_REACH_ALL {
-        let missing: Vec<_> = total.reached.missing(Profile::Swarm).collect();
+    total.coverage.iter().for_each(|(label, count_of)| eprintln!("{count_of:>10}  {label}"));
+    if count >= SEEDS_FOR_FULL_COVERAGE {
+        let missing: Vec<_> = total.coverage.missing(FaultProfile::Swarm).collect();
         assert!(missing.is_empty(), "never reached: {missing:?}");
-        assert!(total.acknowledged > 500 * count, "the clients get too little done: {total:?}");
-        assert!(total.rest_us > 60_000_000 * count, "the runs are too short: {total:?}");
+        assert!(total.acknowledged > 500 * count, "the clients make too little progress: {total:?}");
+        assert!(total.quiescent_us > 60_000_000 * count, "the runs are too short: {total:?}");
     }
 }
 
 #[test]
-fn files_that_are_lost_or_put_back_are_noticed_or_do_no_harm() {
-    // `sequor-lab simulate --profile loss` runs more of them, and demands that each outcome is met.
-    let total = all_must_hold(&(0..2), Profile::Loss);
+fn lost_or_stale_files_are_detected_or_harmless() {
+    // `sequor-lab simulate --profile loss` runs more seeds, and requires that each outcome is covered.
+    let total = check_seeds(&(0..2), FaultProfile::Loss);
     assert!(total.acknowledged > 0, "{total:?}");
 }
 
 #[test]
-fn members_come_and_go() {
-    // `sequor-lab simulate --profile members` runs more of them, and demands that each state is met.
+fn invariants_hold_during_membership_changes() {
+    // `sequor-lab simulate --profile members` runs more seeds, and requires that each state is covered.
     let seeds = if std::env::var("SEQUOR_SEEDS").is_ok() { seeds() } else { 0..2 };
-    let total = all_must_hold(&seeds, Profile::Members);
+    let total = check_seeds(&seeds, FaultProfile::Members);
     assert!(total.acknowledged > 0, "{total:?}");
-    total.reached.iter().for_each(|(what, often)| eprintln!("{often:>10}  {what}"));
-    if seeds.end - seeds.start >= SEEDS_THAT_REACH_ALL {
-        let missing: Vec<_> = total.reached.missing(Profile::Members).collect();
+    total.coverage.iter().for_each(|(label, count_of)| eprintln!("{count_of:>10}  {label}"));
+    if seeds.end - seeds.start >= SEEDS_FOR_FULL_COVERAGE {
+        let missing: Vec<_> = total.coverage.missing(FaultProfile::Members).collect();
         assert!(missing.is_empty(), "never reached: {missing:?}");
     }
 }
 
 #[test]
 fn the_same_seed_gives_the_same_run() {
-    assert_eq!(must_hold(1000, Profile::Swarm), must_hold(1000, Profile::Swarm));
+    assert_eq!(check_seed(1000, FaultProfile::Swarm), check_seed(1000, FaultProfile::Swarm));
 }

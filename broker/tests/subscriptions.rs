@@ -1,112 +1,114 @@
-//! Readers of the log, step by step: what a delivery holds, and where the next one goes on.
+//! Subscriptions to the log, with manually driven brokers: what a delivery contains, and where the next one starts.
 
 use raft::eraftpb::MessageType;
 use sequor_broker::core::{StreamId, Subscription};
-use sequor_client::protocol::placed::PLACE_BYTES;
-use sequor_client::protocol::{BrokerId, Filter, Offset, Refusal, Request, RequestId, Response, Subscribe};
+use sequor_client::protocol::{
+    BrokerId, Offset, RecordFilter, Rejection, Request, RequestId, Response, SubscribeRequest,
+    stored_batch::PREFIX_BYTES,
+};
 
-use crate::trio::*;
+use crate::manual_cluster::*;
 
 #[test]
-fn a_subscription_reads_on_where_it_stopped() {
-    let mut trio = Trio::with_leader();
-    let producer = trio.open("a");
+fn subscription_resumes_where_it_stopped() {
+    let mut cluster = ManualCluster::with_leader();
+    let producer = cluster.open("a");
     let mut subscription = Subscription::new(Offset(0));
-    assert_eq!(trio.core(1).deliver(&mut subscription, 1 << 20), Ok(None));
+    assert_eq!(cluster.core(1).deliver(&mut subscription, 1 << 20), Ok(None));
     for first in 0..3 {
-        trio.call(append(producer, first, "x"));
+        cluster.call(append(producer, first, "x"));
     }
-    let first = trio.core(1).deliver(&mut subscription, 1).unwrap().expect("there are records");
-    assert_eq!((first.placed().count(), first.next, first.end), (1, Offset(1), Offset(3)));
-    let placed = first.placed().next().unwrap().unwrap();
-    assert_eq!(placed.batch, batch(producer, 0, "x"), "in the bytes of its producer");
+    let first = cluster.core(1).deliver(&mut subscription, 1).unwrap().expect("there are records");
+    assert_eq!((first.batches().count(), first.next, first.end), (1, Offset(1), Offset(3)));
+    let stored = first.batches().next().unwrap().unwrap();
+    assert_eq!(stored.batch, batch(producer, 0, "x"), "the producer's bytes are unchanged");
     assert_eq!(first.names, [(producer, "a".to_owned())]);
-    let rest = trio.core(1).deliver(&mut subscription, 1 << 20).unwrap().expect("there are more");
-    assert_eq!((rest.placed().count(), rest.next), (2, Offset(3)));
-    assert!(rest.names.is_empty(), "it knows the name");
-    let refused = trio.core(2).deliver(&mut Subscription::new(Offset(0)), 1 << 20);
-    assert_eq!(refused, Err(Refusal::NotLeader { leader: Some(BrokerId(1)) }));
+    let rest = cluster.core(1).deliver(&mut subscription, 1 << 20).unwrap().expect("there are more");
+    assert_eq!((rest.batches().count(), rest.next), (2, Offset(3)));
+    assert!(rest.names.is_empty(), "a producer name is sent only once");
+    let rejected = cluster.core(2).deliver(&mut Subscription::new(Offset(0)), 1 << 20);
+    assert_eq!(rejected, Err(Rejection::NotLeader { leader: Some(BrokerId(1)) }));
 }
 
-/// Ten batches in one entry, and a name that is opened between the sixth and the seventh.
+/// One entry holds ten batches, with a producer opened between the sixth and the seventh.
 #[test]
-fn what_lies_side_by_side_in_an_entry_is_delivered_in_one_stretch() {
-    let mut trio = Trio::with_leader();
-    let producer = trio.open("a");
-    let before = trio.core(1).status().last_index;
+fn adjacent_batches_of_an_entry_are_delivered_as_one_chunk() {
+    let mut cluster = ManualCluster::with_leader();
+    let producer = cluster.open("a");
+    let before = cluster.core(1).status().last_index;
     for first in 0..6 {
-        trio.ask(append(producer, first, "x"));
+        cluster.send(append(producer, first, "x"));
     }
-    trio.ask(open("b"));
+    cluster.send(open("b"));
     for first in 6..10 {
-        trio.ask(append(producer, first, "x"));
+        cluster.send(append(producer, first, "x"));
     }
-    trio.settle();
-    assert_eq!(trio.core(1).status().last_index, before + 1);
-    let bytes = PLACE_BYTES + batch(producer, 0, "x").len();
-    let mut shapes = |from, bytes_max| {
-        let delivery = trio.core(1).deliver(&mut Subscription::new(Offset(from)), bytes_max);
+    cluster.run_until_idle();
+    assert_eq!(cluster.core(1).status().last_index, before + 1);
+    let bytes = PREFIX_BYTES + batch(producer, 0, "x").len();
+    let mut chunk_sizes = |from, bytes_max| {
+        let delivery = cluster.core(1).deliver(&mut Subscription::new(Offset(from)), bytes_max);
         let delivery = delivery.unwrap().expect("there are records");
-        let offsets: Vec<_> = delivery.placed().map(|placed| placed.unwrap().offset.0).collect();
+        let offsets: Vec<_> = delivery.batches().map(|stored| stored.unwrap().offset.0).collect();
         assert_eq!(offsets, (from..delivery.next.0).collect::<Vec<_>>());
-        delivery.chunks.iter().map(|stretch| stretch.len() / bytes).collect::<Vec<_>>()
+        delivery.chunks.iter().map(|chunk| chunk.len() / bytes).collect::<Vec<_>>()
     };
-    assert_eq!(shapes(0, 1 << 20), [6, 4]);
-    assert_eq!(shapes(4, 1 << 20), [2, 4], "what is behind the reader is left out");
-    assert_eq!(shapes(4, 3 * bytes), [2, 1], "and so is what does not fit");
-    assert_eq!(shapes(8, 1), [1], "but for one batch, which always does");
+    assert_eq!(chunk_sizes(0, 1 << 20), [6, 4]);
+    assert_eq!(chunk_sizes(4, 1 << 20), [2, 4], "batches before the requested offset are left out");
+    assert_eq!(chunk_sizes(4, 3 * bytes), [2, 1], "batches beyond the size limit are left out");
+    assert_eq!(chunk_sizes(8, 1), [1], "one batch is always delivered");
     for (at_once, expected) in [(3, &[3, 3, 3, 1][..]), (4, &[4, 2, 2, 2]), (5, &[5, 1, 4]), (10, &[6, 4])] {
         let (mut subscription, mut next, mut chunks) = (Subscription::new(Offset(0)), 0, Vec::new());
-        while let Some(delivery) = trio.core(1).deliver(&mut subscription, at_once * bytes).unwrap() {
-            for placed in delivery.placed() {
-                assert_eq!(placed.unwrap().offset, Offset(next), "each once, in order");
+        while let Some(delivery) = cluster.core(1).deliver(&mut subscription, at_once * bytes).unwrap() {
+            for stored in delivery.batches() {
+                assert_eq!(stored.unwrap().offset, Offset(next), "each once, in order");
                 next += 1;
             }
-            chunks.extend(delivery.chunks.iter().map(|stretch| stretch.len() / bytes));
+            chunks.extend(delivery.chunks.iter().map(|chunk| chunk.len() / bytes));
         }
         assert_eq!((next, &chunks[..]), (10, expected), "{at_once} at once");
     }
 }
 
 #[test]
-fn what_a_reader_does_not_want_is_left_out_and_it_learns_how_far_that_goes() {
-    let mut trio = Trio::with_leader();
-    let (wanted, other) = (trio.open("a"), trio.open("b"));
+fn filter_skips_records_and_the_delivery_reports_the_next_offset() {
+    let mut cluster = ManualCluster::with_leader();
+    let (wanted, other) = (cluster.open("a"), cluster.open("b"));
     for (producer, first) in [(other, 0), (wanted, 0), (wanted, 1), (other, 1), (wanted, 2), (other, 2)] {
-        trio.call(append(producer, first, "x"));
+        cluster.call(append(producer, first, "x"));
     }
-    let filter = Filter { producer: Some("a".into()), ..Filter::default() };
+    let filter = RecordFilter { producer: Some("a".into()), ..RecordFilter::default() };
     let mut subscription = Subscription::filtered(Offset(0), filter.clone());
-    let delivery = trio.core(1).deliver(&mut subscription, 1 << 20).unwrap().expect("there are records");
-    let offsets: Vec<_> = delivery.placed().map(|placed| placed.unwrap().offset.0).collect();
+    let delivery = cluster.core(1).deliver(&mut subscription, 1 << 20).unwrap().expect("there are records");
+    let offsets: Vec<_> = delivery.batches().map(|stored| stored.unwrap().offset.0).collect();
     assert_eq!((offsets, delivery.next, delivery.chunks.len()), (vec![1, 2, 4], Offset(6), 3));
-    trio.call(append(other, 3, "x"));
-    let none = trio.core(1).deliver(&mut subscription, 1 << 20).unwrap().expect("the log has grown");
-    assert_eq!((none.placed().count(), none.next), (0, Offset(7)));
-    assert_eq!(trio.core(1).deliver(&mut subscription, 1 << 20), Ok(None));
-    let consent = trio.call(Request::Subscribe(Subscribe { from: Offset(0), filter }));
-    assert!(matches!(consent, Response::Subscribed(_)), "{consent:?}");
-    assert_eq!(polled(&mut trio).len(), 1);
+    cluster.call(append(other, 3, "x"));
+    let none = cluster.core(1).deliver(&mut subscription, 1 << 20).unwrap().expect("the log has grown");
+    assert_eq!((none.batches().count(), none.next), (0, Offset(7)));
+    assert_eq!(cluster.core(1).deliver(&mut subscription, 1 << 20), Ok(None));
+    let subscribed = cluster.call(Request::Subscribe(SubscribeRequest { from: Offset(0), filter }));
+    assert!(matches!(subscribed, Response::Subscribe(_)), "{subscribed:?}");
+    assert_eq!(poll_deliveries(&mut cluster).len(), 1);
 }
 
 #[test]
-fn a_subscription_beyond_the_end_is_told_where_the_end_is() {
-    let mut trio = Trio::with_leader();
-    let beyond = Subscribe::all(Offset(4));
-    let refusal = Refusal::OffsetOutOfRange { asked: Offset(4), first: Offset(0), end: Offset(0) };
-    assert_eq!(trio.call(Request::Subscribe(beyond)), Response::Refused(refusal));
+fn subscription_beyond_the_end_is_rejected_with_the_end_offset() {
+    let mut cluster = ManualCluster::with_leader();
+    let beyond = SubscribeRequest::all(Offset(4));
+    let rejection = Rejection::OffsetOutOfRange { requested: Offset(4), first: Offset(0), end: Offset(0) };
+    assert_eq!(cluster.call(Request::Subscribe(beyond)), Response::Rejected(rejection));
 }
 
-/// Subscribes at the beginning of the log.
-fn subscribe(trio: &mut Trio) -> RequestId {
-    let consent = trio.call(Request::Subscribe(Subscribe::all(Offset(0))));
-    assert!(matches!(consent, Response::Subscribed(_)), "{consent:?}");
-    RequestId(trio.next_id)
+/// Subscribes from the start of the log.
+fn subscribe(cluster: &mut ManualCluster) -> RequestId {
+    let subscribed = cluster.call(Request::Subscribe(SubscribeRequest::all(Offset(0))));
+    assert!(matches!(subscribed, Response::Subscribe(_)), "{subscribed:?}");
+    RequestId(cluster.next_id)
 }
 
-/// What broker 1 has for its readers now, one batch in each delivery: who, and up to where.
-fn polled(trio: &mut Trio) -> Vec<(RequestId, u64)> {
-    let deliveries = std::iter::from_fn(|| trio.core(1).poll_delivery(1));
+/// Takes all pending deliveries of broker 1, one batch each. Returns the subscription and the next offset of each.
+fn poll_deliveries(cluster: &mut ManualCluster) -> Vec<(RequestId, u64)> {
+    let deliveries = std::iter::from_fn(|| cluster.core(1).poll_delivery(1));
     let seen = deliveries.map(|reply| match reply.response {
         Response::Delivery(delivery) => (reply.caller.id, delivery.next.0),
         other => panic!("no delivery: {other:?}"),
@@ -115,37 +117,41 @@ fn polled(trio: &mut Trio) -> Vec<(RequestId, u64)> {
 }
 
 #[test]
-fn readers_take_turns_and_one_that_takes_nothing_costs_little() {
-    let mut trio = Trio::with_leader();
-    let producer = trio.open("a");
-    let (eager, slow) = (subscribe(&mut trio), subscribe(&mut trio));
-    assert_eq!(polled(&mut trio), [], "the log is empty");
+fn subscriptions_are_served_round_robin_with_backpressure() {
+    let mut cluster = ManualCluster::with_leader();
+    let producer = cluster.open("a");
+    let (eager, slow) = (subscribe(&mut cluster), subscribe(&mut cluster));
+    assert_eq!(poll_deliveries(&mut cluster), [], "the log is empty");
     for first in 0..4 {
-        trio.call(append(producer, first, "x"));
+        cluster.call(append(producer, first, "x"));
     }
-    let taken = |trio: &mut Trio, id| trio.core(1).handle_taken(StreamId(1), id);
-    taken(&mut trio, eager);
-    taken(&mut trio, slow);
-    assert_eq!(polled(&mut trio), [(eager, 1), (slow, 1), (eager, 2), (slow, 2)], "two are on their way");
-    taken(&mut trio, eager);
-    assert_eq!(polled(&mut trio), [(eager, 3)], "one was taken");
-    trio.core(1).handle_unsubscribed(StreamId(1), eager);
-    taken(&mut trio, eager);
-    assert_eq!(polled(&mut trio), [], "it wants no more");
-    taken(&mut trio, slow);
-    trio.core(1).handle_left(StreamId(1));
-    assert_eq!(polled(&mut trio), [], "nobody listens");
+    let consume = |cluster: &mut ManualCluster, id| cluster.core(1).handle_delivery_consumed(StreamId(1), id);
+    consume(&mut cluster, eager);
+    consume(&mut cluster, slow);
+    assert_eq!(
+        poll_deliveries(&mut cluster),
+        [(eager, 1), (slow, 1), (eager, 2), (slow, 2)],
+        "two deliveries per subscription are in flight"
+    );
+    consume(&mut cluster, eager);
+    assert_eq!(poll_deliveries(&mut cluster), [(eager, 3)], "one delivery was consumed");
+    cluster.core(1).handle_unsubscribed(StreamId(1), eager);
+    consume(&mut cluster, eager);
+    assert_eq!(poll_deliveries(&mut cluster), [], "the reader has unsubscribed");
+    consume(&mut cluster, slow);
+    cluster.core(1).handle_stream_closed(StreamId(1));
+    assert_eq!(poll_deliveries(&mut cluster), [], "the stream is closed");
 }
 
 #[test]
-fn readers_of_a_leader_that_is_deposed_are_sent_to_the_next_one() {
-    let mut trio = Trio::with_leader();
-    let reader = subscribe(&mut trio);
-    let now = trio.now;
-    trio.core(1).handle_peer(now, BrokerId(2), forged(MessageType::MsgHeartbeat, 2, 1, 9));
-    trio.pass(1);
-    let told = trio.core(1).poll_delivery(1).expect("it must not wait for records that never come");
-    let refusal = Refusal::NotLeader { leader: Some(BrokerId(2)) };
-    assert_eq!((told.caller.id, told.response), (reader, Response::Refused(refusal)));
-    assert_eq!(trio.core(1).poll_delivery(1), None, "it is told once");
+fn subscribers_of_a_deposed_leader_are_redirected() {
+    let mut cluster = ManualCluster::with_leader();
+    let reader = subscribe(&mut cluster);
+    let now = cluster.now;
+    cluster.core(1).handle_peer(now, BrokerId(2), forged(MessageType::MsgHeartbeat, 2, 1, 9));
+    cluster.run_iteration(1);
+    let reply = cluster.core(1).poll_delivery(1).expect("the subscriber must be redirected");
+    let rejection = Rejection::NotLeader { leader: Some(BrokerId(2)) };
+    assert_eq!((reply.caller.id, reply.response), (reader, Response::Rejected(rejection)));
+    assert_eq!(cluster.core(1).poll_delivery(1), None, "the redirect is sent once");
 }

@@ -1,5 +1,5 @@
-//! Appends its standard input to the log. Each line is written exactly once: after a crash, run the program again, and
-//! it continues where the log ends.
+//! Appends standard input to the log. Each line is written exactly once: after a crash, run the program again, and it
+//! resumes after the last written line.
 //!
 //! ```text
 //! cargo run --example append -- demo/context.toml orders < orders.txt
@@ -7,13 +7,13 @@
 
 use std::error::Error;
 
-use sequor_client::{Acknowledgement, AppendError, Client, Config, Receipt, Record};
+use sequor_client::{AckFuture, AppendAck, AppendError, Client, Config, Record};
 use tokio::{
     io::{AsyncBufReadExt, BufReader, stdin},
     sync::mpsc,
 };
 
-/// Maximum number of outcomes that wait to be printed. Count.
+/// Maximum number of acknowledgements that are queued for counting.
 const OUTCOMES_MAX: usize = 100_000;
 
 #[tokio::main(flavor = "current_thread")]
@@ -23,21 +23,21 @@ async fn main() -> Result<(), Box<dyn Error>> {
         return Err("usage: append CONTEXT PRODUCER < INPUT".into());
     };
     let client = Client::connect(&Config::load(context)?).await?;
-    let producer = client.producer(name).keep_numbers().open().await?;
+    let producer = client.producer(name).keep_sequence().open().await?;
 
-    // The sequence of a line is its number in the input, so the producer's next sequence tells how many lines are
-    // written.
-    let written = producer.opened().next.0;
+    // A line's sequence number is its index in the input, so the producer's next sequence number is the number of lines
+    // already written.
+    let written = producer.initial_state().next.0;
     let mut lines = BufReader::new(stdin()).lines();
     for number in 0..written {
         lines.next_line().await?.ok_or_else(|| format!("the input has only {number} lines"))?;
     }
 
-    let (outcomes, mut queue) = mpsc::channel::<Acknowledgement>(OUTCOMES_MAX);
+    let (outcomes, mut queue) = mpsc::channel::<AckFuture>(OUTCOMES_MAX);
     let printer = tokio::spawn(async move {
         let mut records = 0;
         while let Some(outcome) = queue.recv().await {
-            let receipt: Receipt = outcome.await?;
+            let receipt: AppendAck = outcome.await?;
             records += u64::from(receipt.records);
         }
         Ok::<u64, AppendError>(records)

@@ -1,13 +1,13 @@
-//! Follows the configuration of a program: prints the values of all keys with a prefix, and then every change.
+//! Watches a program's configuration: prints the values of all keys with a prefix, and then every change.
 //!
 //! ```text
 //! cargo run --example configuration -- sequor-dev/context.toml config/
-//! sequor kv put config/mode fast                      # beside it
+//! sequor kv put config/mode fast                      # in another terminal
 //! ```
 
 use std::{collections::BTreeMap, error::Error};
 
-use sequor_client::{Client, Config, Keys, Watch, Watched};
+use sequor_client::{Client, Config, KeyRange, WatchEvent, WatchRequest};
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Box<dyn Error>> {
@@ -16,17 +16,17 @@ async fn main() -> Result<(), Box<dyn Error>> {
         return Err("usage: configuration CONTEXT PREFIX".into());
     };
     let client = Client::connect(&Config::load(context)?).await?;
-    let mut watcher = client.kv().watch(Watch::new(Keys::prefix(prefix)).with_snapshot()).await?;
+    let mut watcher = client.kv().watch(WatchRequest::new(KeyRange::prefix(prefix)).with_snapshot()).await?;
     let mut settings = BTreeMap::new();
     loop {
         match watcher.next().await? {
-            Watched::Begin => settings.clear(),
-            Watched::Changed(change) => match change.now.value {
-                Some(value) => _ = settings.insert(change.now.key, value),
-                None => _ = settings.remove(&change.now.key),
+            WatchEvent::Reset => settings.clear(),
+            WatchEvent::Changed(change) => match change.current.value {
+                Some(value) => _ = settings.insert(change.current.key, value),
+                None => _ = settings.remove(&change.current.key),
             },
-            // The settings now belong to one revision. A program would use them from here on.
-            Watched::Until(revision) => println!("revision {revision}: {settings:?}"),
+            // The settings are now consistent as of one revision, and ready to use.
+            WatchEvent::Progress(revision) => println!("revision {revision}: {settings:?}"),
         }
     }
 }

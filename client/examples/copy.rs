@@ -1,13 +1,13 @@
-//! Copies the log into a table of a database. Each record is copied once, whichever process is killed, because one
-//! transaction writes the table and the position.
+//! Copies the log into a database table. Each record is copied exactly once, whichever process is killed, because one
+//! database transaction writes both the rows and the position.
 //!
 //! ```text
 //! cargo run --example copy -- sequor-dev/context.toml sqlite3 -bail copy.db
 //! cargo run --example copy -- sequor-dev/context.toml psql -qAt -v ON_ERROR_STOP=1 mydatabase
 //! ```
 //!
-//! The arguments after the context are a program that runs the SQL on its standard input, and stops at the first error.
-//! With a library for your database, use the same statements.
+//! The arguments after the context are a command that runs the SQL from its standard input and stops at the first
+//! error. With a database driver, use the same statements.
 
 use std::{
     error::Error,
@@ -28,8 +28,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
         return Err("usage: copy CONTEXT PROGRAM…".into());
     };
     let client = Client::connect(&Config::load(context)?).await?;
-    // One process copies at a time. An earlier holder of the lock may not know that it has lost the lock. The database
-    // refuses its token, because the column does not accept NULL.
+    // One process copies at a time. A former holder may not know that it has lost the lock. The database rejects its
+    // stale fencing token, because the `CASE` then yields NULL and the column is NOT NULL.
     let lock = client.lock("copy").acquire().await?;
     let fence = format!(
         "INSERT INTO copied VALUES ('log', 0, {}) ON CONFLICT (name)
@@ -54,9 +54,9 @@ async fn main() -> Result<(), Box<dyn Error>> {
 
 /// Runs the program with this SQL on its standard input, and returns its output.
 fn run(program: &[String], sql: &str) -> Result<String, Box<dyn Error>> {
-    let (name, flags) = program.split_first().ok_or("which program carries out the SQL?")?;
+    let (name, flags) = program.split_first().ok_or("no command was given to run the SQL")?;
     let mut child = Command::new(name).args(flags).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
-    child.stdin.take().ok_or("it reads nothing")?.write_all(sql.as_bytes())?;
+    child.stdin.take().ok_or("the command has no standard input")?.write_all(sql.as_bytes())?;
     let output = child.wait_with_output()?;
     if !output.status.success() {
         return Err(format!("{name}: {}", output.status).into());

@@ -1,21 +1,22 @@
-//! Work for one process at a time. Start the program twice, and kill the process that works. The other process
-//! continues the work.
+//! Leader election: only one process is active at a time. Start the program twice and kill the active process, and the
+//! other one takes over.
 //!
 //! ```text
 //! cargo run --example election -- sequor-dev/context.toml 1
 //! ```
 //!
-//! Run it in two terminals. The last argument is the time in seconds that the second process waits for a dead one.
+//! Run the example in two terminals. The last argument is the lock's TTL in seconds: how long the standby waits for a
+//! dead leader.
 
 use std::{
     error::Error,
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use sequor_client::{Client, Config, Step, protocol::Scope};
+use sequor_client::{Client, Config, Op, protocol::FenceScope};
 use tokio::time::sleep;
 
-/// The state of the work: number and time of the last step.
+/// The key that holds the number and time of the last step.
 const STATE: &str = "work/state";
 
 #[tokio::main(flavor = "current_thread")]
@@ -26,23 +27,23 @@ async fn main() -> Result<(), Box<dyn Error>> {
     };
     let client = Client::connect(&Config::load(context)?).await?;
     let kv = client.kv();
-    println!("waiting to be the one that works");
+    println!("waiting to become the leader");
     let lock = client.lock("work").ttl(Duration::from_secs_f64(ttl.parse()?));
-    let lock = lock.guard(Scope::Prefix("work/".into())).acquire().await?;
+    let lock = lock.fence(FenceScope::Prefix("work/".into())).acquire().await?;
 
-    // Since this process got the lock, no other process has written this key.
+    // The fence guarantees that no other process has written this key since the lock was acquired.
     let state = kv.get(STATE).await?.and_then(|state| state.value).unwrap_or_default();
     let state = String::from_utf8_lossy(&state).into_owned();
     let (last, at_ms) = state.split_once(' ').unwrap_or(("0", "0"));
     let mut step: u64 = last.parse()?;
     if step > 0 {
-        println!("took over after {} ms, behind step {step}", now_ms() - at_ms.parse::<u128>()?);
+        println!("took over after {} ms, after step {step}", now_ms() - at_ms.parse::<u128>()?);
     }
     loop {
         step += 1;
-        let done = lock.transaction().then(Step::put(STATE, format!("{step} {}", now_ms())));
-        if kv.transact(done).await?.unmet.is_some() {
-            return Err("somebody else works by now".into());
+        let done = lock.transaction().then(Op::put(STATE, format!("{step} {}", now_ms())));
+        if kv.transact(done).await?.failed_compare.is_some() {
+            return Err("another process is the leader now".into());
         }
         println!("step {step}");
         sleep(Duration::from_millis(100)).await;

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Writes one invoice for each order, numbered 1, 2, 3 and so on: no hole and no number twice, whatever is killed.
+"""Writes one invoice per order, numbered from 1 without gaps or duplicates, even if processes are killed.
 
     sequor consumer run invoices --producer orders --state 1 -- python3 invoices.py
 """

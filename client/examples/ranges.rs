@@ -1,4 +1,4 @@
-//! Gives each machine its own range of addresses. A machine that asks again gets the same range.
+//! Allocates an IP address range to each node. A node that asks again gets the same range.
 //!
 //! ```text
 //! cargo run --example ranges -- sequor-dev/context.toml node-1
@@ -6,7 +6,7 @@
 
 use std::error::Error;
 
-use sequor_client::{Client, Config, Swap};
+use sequor_client::{CasResult, Client, Config};
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Box<dyn Error>> {
@@ -19,16 +19,16 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let number = match kv.get(key.clone()).await? {
         Some(known) => known.value,
         None => {
-            // If this program is killed after this line, nobody ever gets the number.
+            // If the program is killed after this line, the ID is never used.
             let number = client.ids("ranges").take(1).await?.start.to_string();
             match kv.create(key, number.clone()).await? {
-                Swap::Done { .. } => Some(number.into()),
-                // The program runs twice on this machine, and the other process was faster.
-                Swap::Unmet { found } => found.and_then(|found| found.value),
+                CasResult::Written { .. } => Some(number.into()),
+                // Another process for the same node won the race.
+                CasResult::Conflict { current: found } => found.and_then(|found| found.value),
             }
         }
     };
-    let number = number.ok_or("somebody has just taken the range away")?;
+    let number = number.ok_or("the range was deleted concurrently")?;
     let number: u16 = std::str::from_utf8(&number)?.parse()?;
     println!("{node} has 10.{}.{}.0/24", number >> 8, number & 0xff);
     client.close().await;

@@ -1,4 +1,4 @@
-//! Prints the log from an offset on, and then every new record, also across changes of leader.
+//! Prints the log from an offset and then follows new records, even across leader changes.
 //!
 //! ```text
 //! cargo run --example tail -- demo/context.toml 0

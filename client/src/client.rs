@@ -1,4 +1,4 @@
-//! The client's handle, with which a program uses its cluster.
+//! The client handle, through which an application uses its cluster.
 
 use std::{
     pin::Pin,
@@ -17,33 +17,34 @@ use tokio::{
 
 use crate::{
     config::Config,
-    core::Whom,
+    core::TargetBroker,
     error::{CallError, ConnectError, TooManySubscriptions},
-    health::Health,
-    locks::keeper::Keeper,
+    health::ConnectionHealth,
+    locks::keep_alive::LeaseRenewer,
     network::{
-        command::{Command, Released},
-        connection::{Endpoints, Network},
+        connection::{ClientTransport, Endpoints},
+        connection_error::ConnectFailureKind,
         credentials::Credentials,
-        driver,
-        trouble::Outlook,
+        driver_commands::{DriverCommand, DroppedHandle},
+        io_driver,
     },
     protocol::{
-        self, BrokerId, End, Epoch, GetEnd, GetStatus, ListProducers, Member, Moment, Offset, Op, ProducerId,
-        Producers, Reads, Report, Request, Resolve, Resolved, Response, Retire, Retired, Scope, Sequence,
-        Token, Trim,
+        self, BrokerId, Epoch, FenceScope, GetEndRequest, GetStatusRequest, GetStatusResponse,
+        ListProducersRequest, ListProducersResponse, LogBounds, Member, Offset, OffsetSpec, ProducerId,
+        ReadConsistency, Request, ResolveRequest, ResolveResponse, Response, RetireRequest, RetireResponse,
+        Rpc, Sequence, Token, TrimRequest,
     },
 };
 
-/// Longest wait for the cluster to end the leases that nobody holds any more.
-pub(crate) const FAREWELL: Duration = Duration::from_secs(5);
-/// Commands that wait for the driver. At the limit, callers wait. Count.
+/// Maximum time to wait for the revocation of leases that are no longer needed.
+pub(crate) const REVOKE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Capacity of the driver's command queue. Callers wait while it is full (backpressure).
 const COMMANDS_MAX: usize = 1024;
 
-/// A connection to a cluster. Cheap to clone: all clones share their network connections.
+/// A client of a sequor cluster. It is cheap to clone, and all clones share their connections.
 ///
-/// The client finds the leader, and finds the new one after an election. When the program drops the last handle
-/// (client, producer or tail), the client's task waits for the outcome of everything in flight, and ends.
+/// The client discovers the leader, and fails over after an election. When the last handle (client, producer or tail)
+/// is dropped, the background task waits for the outcomes of all in-flight writes, and then stops.
 ///
 /// ```no_run
 /// use sequor_client::{Client, Config, Record, protocol::Offset};
@@ -51,7 +52,7 @@ const COMMANDS_MAX: usize = 1024;
 /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
 /// let client = Client::connect(&Config::load("demo/context.toml")?).await?;
 ///
-/// // A producer is a durable name. To open it fences whoever had it before.
+/// // A producer has a durable name. Opening it fences the previous writer.
 /// let producer = client.producer("orders").open().await?;
 /// let receipt = producer.append(Record::new("hello").with_key("greeting")).await?;
 /// println!("written at offset {}", receipt.first_offset);
@@ -64,46 +65,57 @@ const COMMANDS_MAX: usize = 1024;
 /// ```
 #[derive(Clone, Debug)]
 pub struct Client {
-    shared: Arc<Shared>,
+    shared: Arc<ClientInner>,
 }
 
 #[derive(Debug)]
-struct Shared {
+struct ClientInner {
     config: Config,
-    commands: mpsc::Sender<Command>,
-    released: mpsc::UnboundedSender<Released>,
-    health: watch::Receiver<Health>,
+    commands: mpsc::Sender<DriverCommand>,
+    dropped_handles: mpsc::UnboundedSender<DroppedHandle>,
+    health: watch::Receiver<ConnectionHealth>,
     /// One permit per open watch or tail.
     subscriptions: Arc<Semaphore>,
-    /// Dropped leases that the cluster has not heard of yet. Count.
-    farewells: watch::Sender<usize>,
-    keeper: Keeper,
-    /// The highest token that this client has carried.
+    /// Number of dropped leases whose revocation is still pending.
+    pending_revokes: watch::Sender<usize>,
+    lease_renewer: LeaseRenewer,
+    /// The highest fencing token that this client has held.
     newest_token: AtomicU64,
 }
 
 impl Client {
-    /// Connects to the first broker that accepts this client, and finds the leader from there. Must be called in a
-    /// tokio runtime, of either flavour, with time and I/O enabled.
+    /// Connects to the first broker that accepts this client, and discovers the leader from there. Must be called
+    /// within a tokio runtime that has time and I/O enabled.
     ///
     /// # Errors
     ///
-    /// [`ConnectError`]: at once if waiting cannot help, otherwise after the configured deadline at the latest.
+    /// Fails immediately if retrying cannot help: with [`ConnectError::Tls`] for unusable certificate files,
+    /// [`ConnectError::NoBroker`] for an empty broker list, and [`ConnectError::Rejected`] if every broker rejects the
+    /// client. Returns [`ConnectError::NotListening`] if nothing listens at the addresses, and
+    /// [`ConnectError::Unreachable`] after the request timeout.
     pub async fn connect(config: &Config) -> Result<Self, ConnectError> {
-        let config = config.clone().within_limits();
+        let config = config.clone().clamped();
         if config.brokers.is_empty() {
             return Err(ConnectError::NoBroker);
         }
         let network = network(&config)?;
         let (commands, command_queue) = mpsc::channel(COMMANDS_MAX);
         let (released, released_queue) = mpsc::unbounded_channel();
-        let (healthy, health) = watch::channel(Health::default());
-        let (farewells, _) = watch::channel(0);
-        driver::start(&config, network, command_queue, released_queue, healthy);
-        let (keeper, newest_token) = Default::default();
+        let (health_tx, health) = watch::channel(ConnectionHealth::default());
+        let (pending_revokes, _) = watch::channel(0);
+        io_driver::start(&config, network, command_queue, released_queue, health_tx);
+        let (keep_alive, newest_token) = Default::default();
         let subscriptions = Arc::new(Semaphore::new(config.subscriptions));
-        let shared =
-            Shared { config, commands, released, health, subscriptions, farewells, keeper, newest_token };
+        let shared = ClientInner {
+            config,
+            commands,
+            dropped_handles: released,
+            health,
+            subscriptions,
+            pending_revokes,
+            lease_renewer: keep_alive,
+            newest_token,
+        };
         let client = Self { shared: Arc::new(shared) };
         client.wait_for_a_broker().await?;
         Ok(client)
@@ -111,117 +123,130 @@ impl Client {
 
     async fn wait_for_a_broker(&self) -> Result<(), ConnectError> {
         let (config, mut health) = (&self.shared.config, self.shared.health.clone());
-        let begun = Instant::now();
-        let is_decided = |health: &Health| {
+        let started = Instant::now();
+        let is_decided = |health: &ConnectionHealth| {
             health.connected
-                || match health.outlook(&config.brokers) {
-                    Outlook::Open | Outlook::Silent => false,
-                    Outlook::Absent => begun.elapsed() >= config.absence,
-                    Outlook::Hopeless => true,
+                || match health.failure_kind(&config.brokers) {
+                    ConnectFailureKind::Transient | ConnectFailureKind::NoResponse => false,
+                    ConnectFailureKind::Unreachable => started.elapsed() >= config.unreachable_timeout,
+                    ConnectFailureKind::Permanent => true,
                 }
         };
-        let decided = matches!(timeout(config.deadline, health.wait_for(is_decided)).await, Ok(Ok(_)));
+        let decided = matches!(timeout(config.request_timeout, health.wait_for(is_decided)).await, Ok(Ok(_)));
         let health = self.shared.health.borrow();
         if health.connected {
             return Ok(());
         }
         let address = |member: &Member| format!("broker {} at {}", member.id, member.address);
         let tried = config.brokers.iter().map(address).collect::<Vec<_>>().join(", ");
-        Err(match health.trouble().filter(|_| decided) {
-            Some(source) if source.outlook() == Outlook::Hopeless => ConnectError::Refused(source),
-            Some(source) => ConnectError::NobodyThere { tried, source },
+        Err(match health.link_error().filter(|_| decided) {
+            Some(source) if source.failure_kind() == ConnectFailureKind::Permanent => {
+                ConnectError::Rejected(source)
+            }
+            Some(source) => ConnectError::NotListening { tried, source },
             None => {
-                let seconds = begun.elapsed().as_secs_f64();
-                ConnectError::Unreachable { seconds, tried, source: health.trouble() }
+                let seconds = started.elapsed().as_secs_f64();
+                ConnectError::Unreachable { seconds, tried, source: health.link_error() }
             }
         })
     }
 
-    /// Sends an operation to the leader: each operation is a type of [`protocol::ops`]. The client repeats the request
-    /// until the leader answers or the configured deadline passes.
+    /// Sends a request to the leader. The request types are in [`protocol::ops`]. The client retries until the leader
+    /// responds or the request timeout expires.
     ///
     /// ```no_run
     /// # async fn example(client: &sequor_client::Client) -> Result<(), sequor_client::CallError> {
-    /// use sequor_client::protocol::GetEnd;
+    /// use sequor_client::protocol::GetEndRequest;
     ///
-    /// println!("the log ends at offset {}", client.call(GetEnd::now()).await?.end);
+    /// println!("the log ends at offset {}", client.call(GetEndRequest::now()).await?.end);
     /// # Ok(())
     /// # }
     /// ```
     ///
     /// # Errors
     ///
-    /// [`CallError`]. [`CallError::Unknown`] can happen only for an operation that changes something.
-    pub async fn call<O: Op>(&self, op: O) -> Result<O::Answer, CallError> {
-        self.ask(op, Whom::Leader, self.shared.config.deadline).await
+    /// Returns [`CallError::Rejected`] if a broker rejects the request permanently, [`CallError::TimedOut`] if it times
+    /// out without effect, and [`CallError::Closed`] if the client is closed. Only a write can return
+    /// [`CallError::Unknown`], which means that it may have been applied.
+    pub async fn call<O: Rpc>(&self, request: O) -> Result<O::Response, CallError> {
+        self.call_with_timeout(request, TargetBroker::Leader, self.shared.config.request_timeout).await
     }
 
-    /// Like [`Client::call`], for a program that has these fencing tokens. The client adds the tokens of its own locks
-    /// that the request needs.
+    /// Like [`Client::call`], but also sends these fencing tokens. The client adds the tokens of its own locks that the
+    /// request needs.
     ///
     /// # Errors
     ///
-    /// As [`Client::call`], with [`TooLarge`](protocol::Refusal::TooLarge) if there are more than
-    /// [`TOKENS_MAX`](protocol::limits::TOKENS_MAX) tokens in total.
-    pub async fn call_with_tokens<O: Op>(&self, op: O, tokens: Vec<Token>) -> Result<O::Answer, CallError> {
-        let answer = self.answer(op.into(), Whom::Leader, tokens, self.shared.config.deadline).await?;
-        Ok(own_answer::<O>(answer))
+    /// Fails like [`Client::call`]. In addition, the request is rejected with
+    /// [`TooLarge`](protocol::Rejection::TooLarge) if there are more than [`TOKENS_MAX`](protocol::limits::TOKENS_MAX)
+    /// tokens in total.
+    pub async fn call_with_tokens<O: Rpc>(
+        &self,
+        request: O,
+        tokens: Vec<Token>,
+    ) -> Result<O::Response, CallError> {
+        let response = self
+            .send_request(request.into(), TargetBroker::Leader, tokens, self.shared.config.request_timeout)
+            .await?;
+        Ok(typed_response::<O>(response))
     }
 
-    /// Like [`Client::call`], but other brokers than the leader may answer a read. An operation that changes something
+    /// Like [`Client::call`], but with the given read consistency, so that a follower may serve the read. A write
     /// always goes to the leader.
     ///
     /// # Errors
     ///
-    /// As [`Client::call`].
-    pub async fn read<O: Op>(&self, op: O, reads: Reads) -> Result<O::Answer, CallError> {
-        let whom = match reads {
-            Reads::Leader => Whom::Leader,
-            Reads::Any => Whom::Any { stale: false },
-            Reads::Stale => Whom::Any { stale: true },
+    /// Fails if a broker rejects the request, the request times out, or the client is closed: see [`Client::call`].
+    pub async fn read<O: Rpc>(&self, request: O, reads: ReadConsistency) -> Result<O::Response, CallError> {
+        let target = match reads {
+            ReadConsistency::Leader => TargetBroker::Leader,
+            ReadConsistency::Any => TargetBroker::Any { stale: false },
+            ReadConsistency::Stale => TargetBroker::Any { stale: true },
         };
-        self.ask(op, whom, self.shared.config.deadline).await
+        self.call_with_timeout(request, target, self.shared.config.request_timeout).await
     }
 
-    /// Like [`Client::call`], for this long.
-    pub(crate) async fn ask<O: Op>(
+    /// Like [`Client::call`], but with an explicit target and timeout.
+    pub(crate) async fn call_with_timeout<O: Rpc>(
         &self,
-        op: O,
-        whom: Whom,
-        patience: Duration,
-    ) -> Result<O::Answer, CallError> {
-        Ok(own_answer::<O>(self.answer(op.into(), whom, Vec::new(), patience).await?))
+        request: O,
+        target: TargetBroker,
+        timeout: Duration,
+    ) -> Result<O::Response, CallError> {
+        Ok(typed_response::<O>(self.send_request(request.into(), target, Vec::new(), timeout).await?))
     }
 
-    /// What all operations have in common. The box keeps it in this library: otherwise each program would compile it
-    /// again for each operation that it calls.
-    fn answer(
+    /// The non-generic part of all calls. Boxing the future keeps its code in this crate, so that applications do not
+    /// compile it again for each request type.
+    fn send_request(
         &self,
         request: Request,
-        whom: Whom,
+        target: TargetBroker,
         tokens: Vec<Token>,
-        patience: Duration,
+        timeout: Duration,
     ) -> Pin<Box<dyn Future<Output = Result<Response, CallError>> + Send + '_>> {
         Box::pin(async move {
-            let deadline = Instant::now() + patience;
-            let command = |reply| Command::Call { request, whom, tokens, deadline, reply };
+            let deadline = Instant::now() + timeout;
+            let command = |reply| DriverCommand::Call { request, target, tokens, deadline, reply };
             self.command(command).await.unwrap_or(Err(CallError::Closed))
         })
     }
 
-    /// The end of the log. Every record that was acknowledged before this call lies before it.
+    /// Returns the offset range and revision of the log. Every record that was acknowledged before this call is below
+    /// the end offset.
     ///
     /// # Errors
     ///
-    /// [`CallError`].
-    pub async fn end(&self) -> Result<End, CallError> {
-        self.call(GetEnd::now()).await
+    /// Returns [`CallError::TimedOut`] if no leader responds within the request timeout. See [`Client::call`] for the
+    /// other errors.
+    pub async fn end(&self) -> Result<LogBounds, CallError> {
+        self.call(GetEndRequest::now()).await
     }
 
-    /// The offset of the first record that was written at or after a moment, in milliseconds since 1970; the end of the
-    /// log if there is none yet. If the first records were trimmed, it is never one of those.
+    /// Returns the offset of the first record that was written at or after `time_ms`, in milliseconds since the Unix
+    /// epoch. Returns the end offset if there is no such record yet. It never returns a trimmed offset.
     ///
-    /// The [time of the brokers](Client::time_ms) decides, not the timestamps of the producers.
+    /// The lookup uses the [cluster time](Client::time_ms) of each write, and not the timestamps that producers set.
     ///
     /// ```no_run
     /// # async fn example(client: &sequor_client::Client) -> Result<(), Box<dyn std::error::Error>> {
@@ -233,168 +258,189 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// [`CallError`].
+    /// Returns [`CallError::TimedOut`] if no leader responds within the request timeout. See [`Client::call`] for the
+    /// other errors.
     pub async fn offset_at(&self, time_ms: i64) -> Result<Offset, CallError> {
-        let at = Moment::Time(u64::try_from(time_ms).unwrap_or_default());
-        Ok(self.call(GetEnd { at }).await?.end)
+        let at = OffsetSpec::Time(u64::try_from(time_ms).unwrap_or_default());
+        Ok(self.call(GetEndRequest { at }).await?.end)
     }
 
-    /// Forgets the records before an offset, so that the brokers can free disk space. Returns the first offset that can
-    /// be read. Offsets never change, and no record that was written can be written again. Repeating the call is
-    /// harmless.
+    /// Deletes the records before an offset, so that the brokers can reclaim disk space. Returns the first readable
+    /// offset. Offsets do not change, and retries of trimmed records are still deduplicated. The call is idempotent.
     ///
     /// # Errors
     ///
-    /// [`CallError`], with [`OffsetOutOfRange`](protocol::Refusal::OffsetOutOfRange) if the log ends before that offset.
+    /// The request is rejected with [`OffsetOutOfRange`](protocol::Rejection::OffsetOutOfRange) if `before` is beyond
+    /// the end offset. See [`Client::call`] for the other errors.
     pub async fn trim(&self, before: Offset) -> Result<Offset, CallError> {
-        Ok(self.call(Trim { before, at_once: true }).await?.first)
+        Ok(self.call(TrimRequest { before, reclaim_now: true }).await?.first)
     }
 
-    /// The state of a producer, or none if the name was never opened. This call fences nobody.
+    /// Returns the state of a producer without fencing it, or `None` if the name does not exist.
     ///
     /// # Errors
     ///
-    /// [`CallError`].
-    pub async fn lookup(&self, name: impl Into<String>) -> Result<Option<protocol::Producer>, CallError> {
+    /// Returns [`CallError::Rejected`] if the name is invalid or the ACL does not allow the lookup. See
+    /// [`Client::call`] for the other errors.
+    pub async fn lookup(&self, name: impl Into<String>) -> Result<Option<protocol::ProducerInfo>, CallError> {
         let name = name.into();
-        Ok(self.call(ListProducers { from: name.clone(), limit: 1 }).await?.named(&name))
+        Ok(self.call(ListProducersRequest { from: name.clone(), limit: 1 }).await?.named(&name))
     }
 
-    /// A page of the table of producers, sorted by name, starting with the name `from` or the one behind it. It has at
-    /// most `limit` producers, and no more than fit into one answer. It says with which name the next page begins.
+    /// Returns a page of the producers, sorted by name and starting at `from` (inclusive). The page has at most `limit`
+    /// producers, fewer if they do not fit in one response, and the first name of the next page.
     ///
     /// # Errors
     ///
-    /// [`CallError`].
-    pub async fn producers(&self, from: impl Into<String>, limit: u32) -> Result<Producers, CallError> {
-        self.call(ListProducers { from: from.into(), limit }).await
+    /// Returns [`CallError::Rejected`] if `from` is invalid or the ACL does not allow the listing. See [`Client::call`]
+    /// for the other errors.
+    pub async fn producers(
+        &self,
+        from: impl Into<String>,
+        limit: u32,
+    ) -> Result<ListProducersResponse, CallError> {
+        self.call(ListProducersRequest { from: from.into(), limit }).await
     }
 
-    /// Looks up the outcome of a producer's sequence number. If the number is open and `seal` is set, this call seals
-    /// the number and every open number before it: no record can ever be written with them. The caller needs the
-    /// producer's current epoch for that.
+    /// Looks up the outcome of a producer's sequence number. If it is unwritten and `abort` is set, this aborts it and
+    /// all earlier unwritten sequence numbers, so that they can never be written. Aborting requires the producer's
+    /// current epoch.
     ///
     /// # Errors
     ///
-    /// [`CallError`]. [`CallError::Unknown`] can happen only with `seal`.
+    /// Returns [`CallError::Rejected`] if the producer does not exist, or if an abort has a stale epoch. Only an abort
+    /// can return [`CallError::Unknown`]. See [`Client::call`] for the other errors.
     pub async fn resolve(
         &self,
         producer: ProducerId,
         epoch: Epoch,
         sequence: Sequence,
-        seal: bool,
-    ) -> Result<Resolved, CallError> {
-        self.call(Resolve { producer, epoch, sequence, seal }).await
+        abort: bool,
+    ) -> Result<ResolveResponse, CallError> {
+        self.call(ResolveRequest { producer, epoch, sequence, abort }).await
     }
 
-    /// Closes a producer's name for ever: nobody can write with it or open it again. The name stays in the table of
-    /// producers. `epoch` must be the current one. Repeating the call is harmless.
+    /// Closes a producer name permanently, so that it can neither be written to nor opened again. The name stays in the
+    /// producer table. `epoch` must be the current epoch. The call is idempotent.
     ///
     /// # Errors
     ///
-    /// [`CallError`].
-    pub async fn retire(&self, producer: ProducerId, epoch: Epoch) -> Result<Retired, CallError> {
-        self.call(Retire { producer, epoch, forget: false }).await
+    /// Returns [`CallError::Rejected`] if the producer does not exist or `epoch` is stale. See [`Client::call`] for the
+    /// other errors.
+    pub async fn retire(&self, producer: ProducerId, epoch: Epoch) -> Result<RetireResponse, CallError> {
+        self.call(RetireRequest { producer, epoch, delete: false }).await
     }
 
-    /// Removes a producer's name from the table of producers. Its records stay, and nobody can write with this producer
-    /// any more. Whoever opens the name later gets a new producer: the brokers then do not notice if it writes the same
-    /// records again. `epoch` must be the current one. Repeating the call is harmless.
+    /// Deletes a producer name from the producer table. Its records stay, and the producer accepts no more writes.
+    /// Opening the name later creates a new producer, whose records are not deduplicated against the old ones. `epoch`
+    /// must be the current epoch. The call is idempotent.
     ///
-    /// If the producer has written over HTTP, delete its [numbers there](protocol::http_numbers) afterwards.
+    /// If the producer has written over HTTP, delete its [sequence number keys](protocol::http_sequence_keys)
+    /// afterwards.
     ///
     /// # Errors
     ///
-    /// [`CallError`], with [`Unprocessed`](protocol::Refusal::Unprocessed) while a consumer group needs the name.
-    pub async fn forget(&self, producer: ProducerId, epoch: Epoch) -> Result<Retired, CallError> {
-        self.call(Retire { producer, epoch, forget: true }).await
+    /// The request is rejected with [`ProducerInUse`](protocol::Rejection::ProducerInUse) while a consumer group needs
+    /// the name. See [`Client::call`] for the other errors.
+    pub async fn delete_producer(
+        &self,
+        producer: ProducerId,
+        epoch: Epoch,
+    ) -> Result<RetireResponse, CallError> {
+        self.call(RetireRequest { producer, epoch, delete: true }).await
     }
 
-    /// The status of a single broker, which it reports about itself without asking the others: its place in the log,
-    /// whether it takes part in writes, the room on its disk, the end of its certificates, and its version. Two
-    /// reports give [rates](Report::rates_since).
+    /// Returns the status that a single broker reports about itself, without a quorum: its Raft state, readiness, disk
+    /// space, certificate expiry and version. Two reports give [rates](GetStatusResponse::rates_since).
     ///
     /// # Errors
     ///
-    /// [`CallError`]. [`CallError::Unanswered`] if the broker has not answered after `patience`.
-    pub async fn status(&self, broker: BrokerId, patience: Duration) -> Result<Report, CallError> {
-        self.ask(GetStatus, Whom::Broker(broker), patience).await.map(|report| *report)
+    /// Returns [`CallError::TimedOut`] if the broker does not respond within `timeout`, and [`CallError::NoSuchBroker`]
+    /// if the client does not know the broker.
+    pub async fn status(&self, broker: BrokerId, timeout: Duration) -> Result<GetStatusResponse, CallError> {
+        self.call_with_timeout(GetStatusRequest, TargetBroker::Broker(broker), timeout)
+            .await
+            .map(|report| *report)
     }
 
-    /// The brokers of the cluster that this client knows, from its configuration and from the brokers themselves.
+    /// Returns the brokers that this client knows, from its configuration and from discovery.
     ///
     /// # Errors
     ///
-    /// [`CallError::Closed`].
+    /// Returns [`CallError::Closed`] if the client is closed.
     pub async fn brokers(&self) -> Result<Vec<Member>, CallError> {
-        self.command(Command::Brokers).await.ok_or(CallError::Closed)
+        self.command(DriverCommand::Brokers).await.ok_or(CallError::Closed)
     }
 
-    /// The health of the connection to the cluster, and every change of it: the leader, and the reason if the client
-    /// waits.
+    /// Returns a channel that reports the health of the connection to the cluster: the current leader, and why requests
+    /// are delayed.
     #[must_use]
-    pub fn health(&self) -> watch::Receiver<Health> {
+    pub fn health(&self) -> watch::Receiver<ConnectionHealth> {
         self.shared.health.clone()
     }
 
-    /// What this client and its clones have done so far.
+    /// Returns the counters of this client and its clones.
     #[must_use]
-    pub fn stats(&self) -> crate::Stats {
+    pub fn stats(&self) -> crate::ClientStats {
         self.shared.health.borrow().stats
     }
 
-    /// Closes all connections, and waits until the brokers are told. The client first ends its leases, so the next
-    /// holder gets each of its locks at once. The outcome of everything in flight is unknown. All handles of this
-    /// client stop working.
+    /// Closes all connections and notifies the brokers. The client first revokes its leases, so its locks pass to the
+    /// next holders immediately. The outcomes of in-flight writes are unknown. All handles of this client stop working.
     pub async fn close(self) {
-        self.keeper().let_all_go(&self);
-        let mut farewells = self.shared.farewells.subscribe();
-        let all_told = async { farewells.wait_for(|count| *count == 0).await.is_ok() };
-        let _unheard = timeout(FAREWELL, all_told).await;
-        let _closed_before = self.command(Command::Close).await;
+        self.lease_renewer().revoke_all(&self);
+        let mut pending_revokes = self.shared.pending_revokes.subscribe();
+        let all_revoked = async { pending_revokes.wait_for(|count| *count == 0).await.is_ok() };
+        let _timed_out = timeout(REVOKE_TIMEOUT, all_revoked).await;
+        let _closed_before = self.command(DriverCommand::Close).await;
     }
 
-    /// The time of day on which the brokers agree: milliseconds since 1970. One machine whose clock is wrong does not
-    /// change it, be it a broker or this one. Schedules go by it.
+    /// Returns the cluster time in milliseconds since the Unix epoch. A single wrong clock, on a broker or on this
+    /// machine, does not affect it. Schedules use this time.
     ///
     /// # Errors
     ///
-    /// [`CallError`].
+    /// Returns [`CallError::TimedOut`] if no broker responds within the request timeout. See [`Client::call`] for the
+    /// other errors.
     pub async fn time_ms(&self) -> Result<i64, CallError> {
-        Ok(self.call(GetStatus).await?.health.clock.now_ms)
+        Ok(self.call(GetStatusRequest).await?.health.clock.now_ms)
     }
 
-    /// What the clock of this machine shows: milliseconds since 1970, for the timestamps of records. In a cluster in
-    /// virtual time, it is the time there.
+    /// Returns this machine's wall-clock time in milliseconds since the Unix epoch, for record timestamps. In a
+    /// simulated cluster, it returns the virtual time.
     #[must_use]
     pub fn wall_clock_ms(&self) -> i64 {
-        self.shared.config.wall_clock()
+        self.shared.config.wall_clock_ms()
     }
 
-    /// The configuration that this client was given, with each limit in its valid range.
+    /// Returns the configuration of this client, with each limit clamped to its valid range.
     #[must_use]
     pub fn config(&self) -> &Config {
         &self.shared.config
     }
 
-    /// Sends a command to the driver. None if the driver has ended.
-    pub(crate) async fn send(&self, command: Command) -> Option<()> {
+    /// Sends a command to the driver. Returns `None` if the driver has stopped.
+    pub(crate) async fn send(&self, command: DriverCommand) -> Option<()> {
         self.shared.commands.send(command).await.ok()
     }
 
-    /// A place in the driver's queue, if there is one now.
-    pub(crate) fn try_reserve(&self) -> Option<mpsc::Permit<'_, Command>> {
+    /// Reserves a slot in the driver's command queue, if one is free.
+    pub(crate) fn try_reserve(&self) -> Option<mpsc::Permit<'_, DriverCommand>> {
         self.shared.commands.try_reserve().ok()
     }
 
     /// Sends a command to the driver and waits for the reply.
-    pub(crate) async fn command<T>(&self, command: impl FnOnce(oneshot::Sender<T>) -> Command) -> Option<T> {
-        let (reply, answer) = oneshot::channel();
+    pub(crate) async fn command<T>(
+        &self,
+        command: impl FnOnce(oneshot::Sender<T>) -> DriverCommand,
+    ) -> Option<T> {
+        let (reply, response) = oneshot::channel();
         self.send(command(reply)).await?;
-        answer.await.ok()
+        response.await.ok()
     }
 
-    /// Reserves a stream for a watch or tail. Beyond the broker's stream limit, QUIC would wait without an error.
+    /// Reserves a stream for a watch or tail. The client enforces the limit itself, because at the broker's stream
+    /// limit QUIC would block instead of failing.
     pub(crate) fn reserve_subscription(&self) -> Result<OwnedSemaphorePermit, TooManySubscriptions> {
         let permit = Arc::clone(&self.shared.subscriptions).try_acquire_owned();
         permit.map_err(|_| TooManySubscriptions { limit: self.shared.config.subscriptions })
@@ -408,61 +454,67 @@ impl Client {
         self.shared.config.spawn(task(self.clone()))
     }
 
-    /// The task that keeps this client's leases alive.
-    pub(crate) fn keeper(&self) -> &Keeper {
-        &self.shared.keeper
+    /// Returns the task that renews this client's leases.
+    pub(crate) fn lease_renewer(&self) -> &LeaseRenewer {
+        &self.shared.lease_renewer
     }
 
-    /// Counts the leases that must still be ended: one more, or one less if `is_over`.
-    pub(crate) fn farewell(&self, is_over: bool) {
-        self.shared.farewells.send_modify(|count| if is_over { *count -= 1 } else { *count += 1 });
+    /// Increments the number of pending lease revocations, or decrements it if `is_finished` is set.
+    pub(crate) fn track_pending_revoke(&self, is_finished: bool) {
+        self.shared.pending_revokes.send_modify(|count| if is_finished { *count -= 1 } else { *count += 1 });
     }
 
-    /// Sends a fencing token with all writes of this client from now on. Use it for a token that the holder of a lock
-    /// has passed on to this process. The tokens of this client's own locks need no such call.
+    /// Adds a fencing token to all later writes of this client. Use it for a token that a lock holder has passed to
+    /// this process. The tokens of this client's own locks are added automatically.
     ///
     /// # Errors
     ///
-    /// [`CallError::Closed`] if the client is closed. [`TooLarge`](protocol::Refusal::TooLarge) if it carries
-    /// [`UNSCOPED_TOKENS_MAX`](protocol::limits::UNSCOPED_TOKENS_MAX) such tokens already, which stay in use. For more,
+    /// Returns [`CallError::Closed`] if the client is closed. The token is rejected with
+    /// [`TooLarge`](protocol::Rejection::TooLarge) if the client already has
+    /// [`UNSCOPED_TOKENS_MAX`](protocol::limits::UNSCOPED_TOKENS_MAX) such tokens, which stay in use. For more tokens,
     /// use [`Client::call_with_tokens`] or another client.
-    pub async fn carry(&self, token: Token) -> Result<(), CallError> {
-        self.carry_in(token, Vec::new()).await
+    pub async fn add_fencing_token(&self, token: Token) -> Result<(), CallError> {
+        self.add_scoped_token(token, Vec::new()).await
     }
 
-    /// Sends a fencing token with the writes to these scopes from now on. With no scopes, as [`Client::carry`].
-    pub(crate) async fn carry_in(&self, token: Token, scopes: Vec<Scope>) -> Result<(), CallError> {
+    /// Adds a fencing token to all later writes to these scopes. With no scopes, it behaves like
+    /// [`Client::add_fencing_token`].
+    pub(crate) async fn add_scoped_token(
+        &self,
+        token: Token,
+        scopes: Vec<FenceScope>,
+    ) -> Result<(), CallError> {
         self.shared.newest_token.fetch_max(token.0, Ordering::Relaxed);
-        let carried = self.command(|reply| Command::Carry { token, scopes, reply }).await;
-        carried.ok_or(CallError::Closed)?.map_err(CallError::Refused)
+        let added = self.command(|reply| DriverCommand::AddToken { token, scopes, reply }).await;
+        added.ok_or(CallError::Closed)?.map_err(CallError::Rejected)
     }
 
-    /// The highest token that this client has carried.
+    /// Returns the highest fencing token that this client has held.
     pub(crate) fn newest_token(&self) -> Token {
         Token(self.shared.newest_token.load(Ordering::Relaxed))
     }
 
-    /// Stops sending a token.
-    pub(crate) fn put_down(&self, token: Token) {
-        self.release(Released::Token(token));
+    /// Stops sending a fencing token.
+    pub(crate) fn remove_token(&self, token: Token) {
+        self.release(DroppedHandle::Token(token));
     }
 
-    /// Tells the driver that a handle was dropped.
-    pub(crate) fn release(&self, released: Released) {
-        // If the driver has ended, it holds nothing.
-        let _gone = self.shared.released.send(released);
+    /// Notifies the driver that a handle was dropped.
+    pub(crate) fn release(&self, released: DroppedHandle) {
+        // If the driver has stopped, there is nothing to release.
+        let _gone = self.shared.dropped_handles.send(released);
     }
 }
 
-fn own_answer<O: Op>(answer: Response) -> O::Answer {
-    O::answer(answer).expect("the session has looked whether it answers the request")
+fn typed_response<O: Rpc>(response: Response) -> O::Response {
+    O::from_response(response).expect("the core has checked that the response matches the request")
 }
 
-fn network(config: &Config) -> Result<Network, ConnectError> {
-    #[cfg(feature = "carrier")]
-    if let Some(carrier) = &config.carrier {
-        return Ok(Network::Carried(Arc::clone(carrier)));
+fn network(config: &Config) -> Result<ClientTransport, ConnectError> {
+    #[cfg(feature = "test-transport")]
+    if let Some(transport) = &config.test_transport {
+        return Ok(ClientTransport::Simulated(Arc::clone(transport)));
     }
     let credentials = Credentials::load(&config.tls)?;
-    Ok(Network::Quic(Box::new(Endpoints::new(credentials, config.mtu, config.dev_dir.clone()))))
+    Ok(ClientTransport::Quic(Box::new(Endpoints::new(credentials, config.mtu, config.dev_dir.clone()))))
 }

@@ -5,11 +5,11 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-pub use sequor_transport::context_file::{ConfigError, ContextBroker, ContextFile, TlsFiles};
-use sequor_transport::{context_file::Context, transport::MTU};
+pub use sequor_transport::context_file::{ContextFile, ContextFileBroker, ContextFileError, TlsFiles};
+use sequor_transport::{context_file::ClusterContext, quic::MTU};
 
 use crate::{
-    network::dev_dir,
+    network::dev_cluster_mismatch,
     protocol::{
         ClusterId, Member,
         limits::{BATCH_BYTES_MAX, BATCH_RECORDS_MAX, IN_FLIGHT_BATCHES_MAX, SUBSCRIPTIONS_MAX},
@@ -21,15 +21,15 @@ use crate::{
 pub struct Config {
     /// Id of the cluster.
     pub cluster: ClusterId,
-    /// Brokers to connect to first, at least one. The client learns the others from them.
+    /// The bootstrap brokers, at least one. The client discovers the others from them.
     pub brokers: Vec<Member>,
-    /// Certificates and key.
+    /// The paths of the TLS certificates and the private key.
     pub tls: TlsFiles,
-    /// Default deadline of a call, changes of leader included. Default: 30 s.
-    pub deadline: Duration,
-    /// How long [`Client::connect`](crate::Client::connect) keeps trying if nothing listens at any address. Restarting
-    /// brokers need a moment. Never longer than the deadline. Default: 5 s.
-    pub absence: Duration,
+    /// The default timeout of a call, including retries and leader changes. Default: 30 s.
+    pub request_timeout: Duration,
+    /// How long [`Client::connect`](crate::Client::connect) retries if nothing listens at any address, to allow for
+    /// restarting brokers. It is capped by the request timeout. Default: 5 s.
+    pub unreachable_timeout: Duration,
     /// Maximum number of batches in flight for each producer. Default 16, at most [`IN_FLIGHT_BATCHES_MAX`].
     pub in_flight_batches: usize,
     /// Maximum size of the batches in flight for each producer. Default 16 MiB.
@@ -42,48 +42,54 @@ pub struct Config {
     pub batch_bytes: usize,
     /// Maximum number of watches and tails that are open at once. Default and limit: [`SUBSCRIPTIONS_MAX`].
     pub subscriptions: usize,
-    /// Largest UDP payload to try. Bytes.
+    /// The upper bound for path MTU discovery, as a UDP payload size in bytes.
     pub mtu: u16,
-    /// For whom the client asks, if not for itself: its rules count then. The client's own certificate needs the rule
-    /// `impersonate` for that name.
+    /// The principal on whose behalf the client acts, if not itself. That principal's ACL then applies, and the
+    /// client's own certificate needs the `impersonate` rule for that name.
     pub impersonates: Option<String>,
     /// The directory of the cluster, if `sequor dev` runs it. The client rejects brokers that run from a copy of that
-    /// directory: see [`LinkError::OtherCopy`](crate::LinkError::OtherCopy). [`Config::load`] sets it.
+    /// directory: see [`BrokerConnectionError::OtherCopy`](crate::BrokerConnectionError::OtherCopy). [`Config::load`]
+    /// sets it.
     pub dev_dir: Option<PathBuf>,
-    /// Carries the frames to the brokers instead of QUIC. The client then ignores its certificates.
-    #[cfg(feature = "carrier")]
+    /// A test transport that replaces QUIC. The client then ignores its certificates.
+    #[cfg(feature = "test-transport")]
     #[doc(hidden)]
-    pub carrier: Option<std::sync::Arc<dyn crate::network::carrier::Carrier>>,
+    pub test_transport: Option<std::sync::Arc<dyn crate::network::test_transport::TestTransport>>,
 }
 
 impl Config {
-    /// Reads a context file. The limits get their default values.
+    /// Loads a context file. The limits get their default values.
     ///
     /// # Errors
     ///
-    /// [`ConfigError`]. Each names the file.
-    pub fn load(path: impl AsRef<Path>) -> Result<Self, ConfigError> {
+    /// Returns [`ContextFileError::Read`] if the file cannot be read, [`ContextFileError::Parse`] if it is malformed,
+    /// and [`ContextFileError::Cluster`] or [`ContextFileError::Brokers`] if the cluster id or the broker list is
+    /// invalid. Each error names the file.
+    pub fn load(path: impl AsRef<Path>) -> Result<Self, ContextFileError> {
         let path = path.as_ref();
-        let Context { cluster, brokers, tls } = Context::load(path)?;
-        Ok(Self { dev_dir: dev_dir::of_context(path), ..Self::new(cluster, brokers, tls) })
+        let ClusterContext { cluster, brokers, tls } = ClusterContext::load(path)?;
+        Ok(Self {
+            dev_dir: dev_cluster_mismatch::dev_dir_of_context(path),
+            ..Self::new(cluster, brokers, tls)
+        })
     }
 
     /// Parses the text of a context file. `path` is the location of the file.
     #[cfg(any(test, feature = "fuzzing"))]
-    pub(crate) fn parse(path: &Path, text: &str) -> Result<Self, ConfigError> {
-        let Context { cluster, brokers, tls } = Context::parse(path, text)?;
+    pub(crate) fn parse(path: &Path, text: &str) -> Result<Self, ContextFileError> {
+        let ClusterContext { cluster, brokers, tls } = ClusterContext::parse(path, text)?;
         Ok(Self::new(cluster, brokers, tls))
     }
 
-    /// A configuration with default limits.
+    /// Creates a configuration with default limits.
     #[must_use]
     pub fn new(cluster: ClusterId, brokers: Vec<Member>, tls: TlsFiles) -> Self {
         Self {
             cluster,
             brokers,
             tls,
-            deadline: Duration::from_secs(30),
-            absence: Duration::from_secs(5),
+            request_timeout: Duration::from_secs(30),
+            unreachable_timeout: Duration::from_secs(5),
             in_flight_batches: 16,
             in_flight_bytes: 16 << 20,
             batch_records: BATCH_RECORDS_MAX,
@@ -92,52 +98,52 @@ impl Config {
             mtu: MTU,
             impersonates: None,
             dev_dir: None,
-            #[cfg(feature = "carrier")]
-            carrier: None,
+            #[cfg(feature = "test-transport")]
+            test_transport: None,
         }
     }
 
-    /// Seed for the random numbers of a new client.
+    /// Returns the random seed for a new client.
     pub(crate) fn seed(&self) -> u64 {
-        #[cfg(feature = "carrier")]
-        if let Some(carrier) = &self.carrier {
-            return carrier.seed();
+        #[cfg(feature = "test-transport")]
+        if let Some(transport) = &self.test_transport {
+            return transport.seed();
         }
         rand::random()
     }
 
-    /// Starts a task of the client. In virtual time, the task stands still while its process is frozen.
+    /// Spawns a task of the client. In a simulation, the task makes no progress while its process is paused.
     pub(crate) fn spawn<T: Send + 'static>(
         &self,
         task: impl Future<Output = T> + Send + 'static,
     ) -> tokio::task::JoinHandle<T> {
-        #[cfg(feature = "carrier")]
-        if let Some(carrier) = self.carrier.clone() {
-            return tokio::spawn(crate::network::carrier::awake(carrier, Box::pin(task)));
+        #[cfg(feature = "test-transport")]
+        if let Some(transport) = self.test_transport.clone() {
+            return tokio::spawn(crate::network::test_transport::run_pausable(transport, Box::pin(task)));
         }
         tokio::spawn(task)
     }
 
-    /// Whether a carrier provides virtual time.
+    /// Returns whether a test transport provides virtual time.
     pub(crate) fn is_virtual(&self) -> bool {
-        #[cfg(feature = "carrier")]
-        return self.carrier.is_some();
-        #[cfg(not(feature = "carrier"))]
+        #[cfg(feature = "test-transport")]
+        return self.test_transport.is_some();
+        #[cfg(not(feature = "test-transport"))]
         return false;
     }
 
-    /// The wall clock. Milliseconds since 1970; 0 if the machine's clock is set before 1970.
-    pub(crate) fn wall_clock(&self) -> i64 {
-        #[cfg(feature = "carrier")]
-        if let Some(carrier) = &self.carrier {
-            return carrier.wall_clock_ms();
+    /// Returns the wall-clock time in milliseconds since the Unix epoch, or 0 if the clock is set before it.
+    pub(crate) fn wall_clock_ms(&self) -> i64 {
+        #[cfg(feature = "test-transport")]
+        if let Some(transport) = &self.test_transport {
+            return transport.wall_clock_ms();
         }
         let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         i64::try_from(since.as_millis()).unwrap_or(i64::MAX)
     }
 
-    /// The same configuration, with each limit moved into its valid range.
-    pub(crate) fn within_limits(mut self) -> Self {
+    /// Clamps each limit to its valid range.
+    pub(crate) fn clamped(mut self) -> Self {
         self.in_flight_batches = self.in_flight_batches.clamp(1, IN_FLIGHT_BATCHES_MAX);
         self.in_flight_bytes = self.in_flight_bytes.clamp(BATCH_BYTES_MAX, 1 << 30);
         self.subscriptions = self.subscriptions.min(SUBSCRIPTIONS_MAX);
@@ -151,7 +157,7 @@ mod tests {
 
     use super::*;
 
-    const SOUND: &str = r#"
+    const VALID: &str = r#"
 cluster = "000102030405060708090a0b0c0d0eff"
 [[brokers]]
 id = 1
@@ -162,13 +168,13 @@ cert = "/elsewhere/client.pem"
 key = "client.key"
 "#;
 
-    fn parse(text: &str) -> Result<Config, ConfigError> {
+    fn parse(text: &str) -> Result<Config, ContextFileError> {
         Config::parse(Path::new("demo/context.toml"), text)
     }
 
     #[test]
     fn paths_are_relative_to_the_file() {
-        let config = parse(SOUND).unwrap();
+        let config = parse(VALID).unwrap();
         assert_eq!(config.cluster.0[15], 0xff);
         assert_eq!(config.tls.ca, Path::new("demo/ca-peers.pem"));
         assert_eq!(config.tls.cert, Path::new("/elsewhere/client.pem"));
@@ -176,23 +182,23 @@ key = "client.key"
 
     #[test]
     fn an_unknown_key_is_an_error_with_file_and_line() {
-        let error = parse(&SOUND.replace("ca =", "cafe =")).unwrap_err();
+        let error = parse(&VALID.replace("ca =", "cafe =")).unwrap_err();
         assert!(error.to_string().contains("demo/context.toml"), "{error}");
         assert!(error.source().unwrap().to_string().contains("line 7"), "{:?}", error.source());
     }
 
     #[test]
-    fn what_is_no_cluster_id_is_named() {
+    fn invalid_cluster_id_is_rejected() {
         for bad in ["", "0001", "zz0102030405060708090a0b0c0d0eff", "äääääääääääääääääääääääääääääää"]
         {
-            let error = parse(&SOUND.replace("000102030405060708090a0b0c0d0eff", bad)).unwrap_err();
-            assert!(matches!(error, ConfigError::Cluster { .. }), "{error}");
+            let error = parse(&VALID.replace("000102030405060708090a0b0c0d0eff", bad)).unwrap_err();
+            assert!(matches!(error, ContextFileError::Cluster { .. }), "{error}");
         }
     }
 
     #[test]
-    fn a_broker_is_named_once() {
-        let twice = SOUND.replace("[tls]", "[[brokers]]\nid = 1\naddress = \"b:1\"\n[tls]");
-        assert!(matches!(parse(&twice), Err(ConfigError::Brokers { found: 2, different: 1, .. })));
+    fn duplicate_broker_id_is_rejected() {
+        let twice = VALID.replace("[tls]", "[[brokers]]\nid = 1\naddress = \"b:1\"\n[tls]");
+        assert!(matches!(parse(&twice), Err(ContextFileError::Brokers { found: 2, distinct: 1, .. })));
     }
 }

@@ -1,164 +1,167 @@
-//! The errors of the library: one closed list for each operation.
+//! The error types of the library, one per kind of operation.
 //!
-//! `outcome.rs` says for each whether the operation was done.
+//! `write_outcome.rs` defines, for each error, whether the operation was applied.
 
 use std::{io, sync::Arc};
 
 use thiserror::Error;
 
 use crate::{
-    core::{Failure, OpenFailure, SubscriptionFailure},
-    network::{tls::TlsError, trouble::LinkError},
-    protocol::{BrokerId, Epoch, Offset, Quota, Refusal, Rule, Sequence},
+    core::{NotAppliedError, OpenProducerFailure, SubscriptionFailure},
+    network::{connection_error::BrokerConnectionError, tls::TlsError},
+    protocol::{AclRule, BrokerId, Epoch, Offset, QuotaKind, Rejection, Sequence},
 };
 
-/// Why the client could not connect.
+/// The reason why the client could not connect.
 #[derive(Debug, Error)]
 pub enum ConnectError {
-    /// Certificates or key cannot be used.
+    /// The certificates or the key cannot be loaded.
     #[error("cannot set up TLS")]
     Tls(#[from] TlsError),
-    /// The configuration names no broker.
-    #[error("the configuration names no broker")]
+    /// The configuration lists no brokers.
+    #[error("the configuration lists no brokers")]
     NoBroker,
-    /// The system provides no UDP socket.
+    /// No UDP socket could be opened.
     #[error("cannot open a UDP socket")]
     Socket(#[source] io::Error),
-    /// Every broker refused this client, and will refuse it until somebody changes a file, an address or a certificate.
+    /// Every broker rejected this client. Retries will fail until a file, an address or a certificate changes.
     #[error(transparent)]
-    Refused(Arc<LinkError>),
-    /// Nothing listened at any of the addresses for [`Config::absence`](crate::Config::absence).
-    #[error("no broker is there: is the cluster running? Tried {tried}")]
-    NobodyThere {
-        /// The brokers that were tried.
+    Rejected(Arc<BrokerConnectionError>),
+    /// Nothing listened at any of the addresses for
+    /// [`Config::unreachable_timeout`](crate::Config::unreachable_timeout).
+    #[error("no broker is listening: is the cluster running? Tried {tried}")]
+    NotListening {
+        /// A description of the brokers that the client tried to connect to.
         tried: String,
         /// The error at one of the addresses.
-        source: Arc<LinkError>,
+        source: Arc<BrokerConnectionError>,
     },
-    /// No broker accepted this client before the deadline.
-    #[error("no broker let this client in within {seconds:.1} s; tried {tried}")]
+    /// No broker accepted this client within the request timeout.
+    #[error("could not connect to any broker within {seconds:.1} s; tried {tried}")]
     Unreachable {
         /// How long the client tried, in seconds.
         seconds: f64,
-        /// The brokers that were tried.
+        /// A description of the brokers that the client tried to connect to.
         tried: String,
-        /// The most serious error.
-        source: Option<Arc<LinkError>>,
+        /// The most serious of the connection errors.
+        source: Option<Arc<BrokerConnectionError>>,
     },
 }
 
-/// Why a producer could not be opened.
+/// The reason why a producer could not be opened.
 #[derive(Clone, Debug, Error)]
-pub enum OpenError {
-    /// The brokers did not give the name to this producer. Nothing was written under it.
+pub enum OpenProducerError {
+    /// The producer was not opened, and wrote nothing.
     #[error(transparent)]
-    Failed(OpenFailure),
-    /// The deadline passed. Nothing was written under the name, though its earlier holder may be fenced.
-    #[error("the deadline passed before the producer was open{}", said(.last.as_ref()))]
-    Unanswered {
-        /// The last refusal of a broker for it.
-        last: Option<Refusal>,
+    Failed(OpenProducerFailure),
+    /// The request timed out. The producer wrote nothing, but the previous writer may be fenced.
+    #[error("timed out while opening the producer{}", last_error_suffix(.last.as_ref()))]
+    TimedOut {
+        /// The last rejection from a broker, if any.
+        last: Option<Rejection>,
         /// The last connection error.
-        source: Option<Arc<LinkError>>,
+        source: Option<Arc<BrokerConnectionError>>,
     },
     /// The client was closed.
     #[error("the client was closed")]
     Closed,
 }
 
-/// Why a batch was not written, or why its outcome is unknown.
+/// The reason why a batch was not written, or why its outcome is unknown.
 #[derive(Clone, Debug, Error)]
 pub enum AppendError {
-    /// The record does not fit into any batch. Nothing was sent.
-    #[error("the record cannot be sent")]
-    Record(#[source] Refusal),
-    /// The batch holds no record. Nothing was sent.
-    #[error("the batch holds no record")]
+    /// The record does not fit in any batch. Nothing was sent.
+    #[error("the record cannot be sent, because it does not fit in any batch")]
+    Record(#[source] Rejection),
+    /// The batch has no records. Nothing was sent.
+    #[error("the batch has no records")]
     Empty,
-    /// The producer cannot write any more, because a newer epoch holds its name. Nothing was sent.
-    #[error("the producer is fenced by epoch {by}: somebody else opened its name")]
+    /// A newer epoch has fenced the producer, so it can no longer write. Nothing was sent.
+    #[error("the producer is fenced by epoch {by}: another client has opened it")]
     Fenced {
         /// The newer epoch.
         by: Epoch,
     },
     /// The producer cannot write any more, because an earlier batch failed or its outcome is unknown. Nothing was sent.
-    #[error("an earlier batch failed or is unknown; open the producer again")]
+    #[error("an earlier batch failed or has an unknown outcome; open the producer again")]
     Broken,
     /// The batch is definitely not written, and never will be.
-    #[error("not written")]
-    Failed(#[source] Failure),
-    /// The deadline passed. The batch is definitely not written, and never will be.
-    #[error("not written: the deadline passed{}", said(.last.as_ref()))]
-    Unanswered {
-        /// The last refusal of a broker for this batch.
-        last: Option<Refusal>,
+    #[error("the data was not written")]
+    Failed(#[source] NotAppliedError),
+    /// The append timed out. The batch is definitely not written, and never will be.
+    #[error("the data was not written: the request timed out{}", last_error_suffix(.last.as_ref()))]
+    TimedOut {
+        /// The last rejection of this batch, if any.
+        last: Option<Rejection>,
         /// The last connection error.
-        source: Option<Arc<LinkError>>,
+        source: Option<Arc<BrokerConnectionError>>,
     },
-    /// The batch was written so long ago that the brokers have forgotten its offsets and its digest. So they could not
+    /// The batch was committed so long ago that the brokers no longer have its offsets and digest, so they could not
     /// compare its content. They did not write it again.
-    #[error("sequences {first} to {last} were written before, longer ago than the brokers remember")]
+    #[error(
+        "sequence numbers {first} to {last} are already committed, and too old for the brokers to compare their content"
+    )]
     AlreadyCommitted {
-        /// First sequence of the batch, or of a part of it.
+        /// The first sequence number of the batch, or of a part of it.
         first: Sequence,
-        /// Last sequence.
+        /// The last sequence number (inclusive).
         last: Sequence,
     },
-    /// Some records of the batch are written. Others are not, or their outcome is unknown. This can happen only to a
-    /// batch that repeats sequences from before its producer was opened.
+    /// Some records of the batch are written. The others are not, or their outcome is unknown. This can happen only to
+    /// a batch that repeats sequence numbers from before its producer was opened.
     #[error(
-        "sequences {first} to {last} of the batch are not, or not known to be, written; others of it are"
+        "the batch is partly written: sequence numbers {first} to {last} are not written, or their outcome is unknown"
     )]
     PartlyWritten {
-        /// The first sequence that is not known to be written.
+        /// The first sequence number that is not known to be written.
         first: Sequence,
-        /// The last of the consecutive sequences with the same outcome.
+        /// The last consecutive sequence number with the same outcome.
         last: Sequence,
-        /// Their outcome.
+        /// The error for these sequence numbers.
         source: Box<AppendError>,
     },
-    /// The batch may be written, now or later. Open the producer again: after that, no copy of the batch can be
-    /// written. Then compare its sequences with the new `next` sequence. If they are not below it, the batch is not
-    /// written. If they are, [`Client::resolve`](crate::Client::resolve) tells for each whether it was written or
-    /// sealed, and by which epoch, as long as the brokers remember it.
-    #[error("it is not known whether the batch is written{}", said(.last.as_ref()))]
+    /// The batch may be written, now or later. To find out, reopen the producer, which fences all in-flight attempts.
+    /// If the batch's sequence numbers are not below the new `next` sequence number, it is not written. Otherwise
+    /// [`Client::resolve`](crate::Client::resolve) reports for each whether it was committed or aborted, and by which
+    /// epoch, as long as the brokers keep that information.
+    #[error("the outcome is unknown: the batch may have been written{}", last_error_suffix(.last.as_ref()))]
     Unknown {
-        /// The last refusal of a broker for this batch.
-        last: Option<Refusal>,
+        /// The last rejection of this batch, if any.
+        last: Option<Rejection>,
         /// The last connection error.
-        source: Option<Arc<LinkError>>,
+        source: Option<Arc<BrokerConnectionError>>,
     },
     /// The client was closed before the outcome was known. The batch may be written.
-    #[error("the client was closed before it was known whether the batch is written")]
+    #[error("the client was closed before the outcome was known: the batch may have been written")]
     Closed,
 }
 
-/// Why a call failed.
+/// The reason why a call failed.
 #[derive(Clone, Debug, Error)]
 pub enum CallError {
-    /// A broker refused it.
+    /// A broker rejected the request.
     #[error("the request was rejected")]
-    Refused(#[source] Refusal),
-    /// The deadline passed.
-    #[error("no answer within the deadline{}", said(.last.as_ref()))]
-    Unanswered {
-        /// The last refusal of a broker for this call.
-        last: Option<Refusal>,
+    Rejected(#[source] Rejection),
+    /// The request timed out, and changed nothing.
+    #[error("the request timed out{}", last_error_suffix(.last.as_ref()))]
+    TimedOut {
+        /// The last rejection of this call, if any.
+        last: Option<Rejection>,
         /// The last connection error.
-        source: Option<Arc<LinkError>>,
+        source: Option<Arc<BrokerConnectionError>>,
     },
-    /// The call changes something, and its outcome is unknown: the change may have happened, or may still happen. You
-    /// can repeat the call.
-    #[error("it is not known whether this was done{}", said(.last.as_ref()))]
+    /// The outcome of a write is unknown: it may have been applied, or may still be. The call is safe to retry.
+    #[error("the outcome is unknown: the request may have been applied{}", last_error_suffix(.last.as_ref()))]
     Unknown {
-        /// The last refusal of a broker for this call.
-        last: Option<Refusal>,
+        /// The last rejection of this call, if any.
+        last: Option<Rejection>,
         /// The last connection error.
-        source: Option<Arc<LinkError>>,
+        source: Option<Arc<BrokerConnectionError>>,
     },
-    /// Other clients won each compare-and-set until the deadline had passed: see [`Contention`](crate::Contention).
+    /// Every compare-and-set conflicted with another client's write until the timeout expired. See
+    /// [`CasBackoff`](crate::CasBackoff).
     #[error(
-        "nothing was written: other clients changed the same keys first, again and again until the deadline"
+        "nothing was written: concurrent writes to the same keys caused conflicts until the request timed out"
     )]
     Contended,
     /// The client cannot open another watch.
@@ -167,7 +170,7 @@ pub enum CallError {
     /// The cluster has no such broker.
     #[error("the cluster has no broker {broker}")]
     NoSuchBroker {
-        /// The broker that was asked for.
+        /// The requested broker.
         broker: BrokerId,
     },
     /// The client was closed.
@@ -176,23 +179,23 @@ pub enum CallError {
 }
 
 impl CallError {
-    /// Whether the cluster has not answered in time.
+    /// Returns whether the call timed out because the cluster was unavailable.
     #[must_use]
     pub fn is_outage(&self) -> bool {
-        matches!(self, Self::Unanswered { last, .. } | Self::Unknown { last, .. } if is_outage(last.as_ref()))
+        matches!(self, Self::TimedOut { last, .. } | Self::Unknown { last, .. } if is_outage(last.as_ref()))
     }
 }
 
-/// The end of the text of an error after which a broker may have said something.
-fn said(last: Option<&Refusal>) -> String {
-    last.map_or_else(String::new, |last| format!("; the broker said last: {last}"))
+/// Formats the last rejection as the suffix of an error message.
+fn last_error_suffix(last: Option<&Rejection>) -> String {
+    last.map_or_else(String::new, |last| format!("; last broker error: {last}"))
 }
 
-/// Whether a deadline has passed because of the cluster, if that is what a broker said last. A client that has as many
-/// leases as it may has to hear of that: unlike with a limit of its rate, waiting does not help.
-pub(crate) fn is_outage(last: Option<&Refusal>) -> bool {
-    let Some(Refusal::AtLimit { limit, .. }) = last else { return true };
-    !matches!(limit.parse(), Ok(Rule::Limit(Quota::Leases, _)))
+/// Returns whether a timeout with this last rejection counts as a cluster outage. It does unless the client's lease
+/// quota is exhausted: waiting does not solve that, so the application must see the error.
+pub(crate) fn is_outage(last: Option<&Rejection>) -> bool {
+    let Some(Rejection::QuotaExceeded { limit, .. }) = last else { return true };
+    !matches!(limit.parse(), Ok(AclRule::Limit(QuotaKind::Leases, _)))
 }
 
 /// The client already has as many watches and tails open as [`Config::subscriptions`](crate::Config::subscriptions)
@@ -206,11 +209,11 @@ pub struct TooManySubscriptions {
     pub limit: usize,
 }
 
-/// Why a tail ended.
+/// The reason why a tail ended.
 #[derive(Clone, Debug, Error)]
 pub enum TailError {
-    /// A broker refused the request for good, or no broker can deliver the next records.
-    #[error("the subscription cannot go on")]
+    /// A broker rejected the subscription permanently, or no broker can deliver the next records.
+    #[error("the subscription to the log failed")]
     Failed(#[from] SubscriptionFailure),
     /// The client cannot open another tail.
     #[error(transparent)]
@@ -221,13 +224,15 @@ pub enum TailError {
 }
 
 impl TailError {
-    /// The first offset of the log, if the tail has ended because its next record was trimmed.
+    /// Returns the first offset of the log, if the tail ended because its next record was trimmed.
     #[must_use]
     pub fn trimmed_before(&self) -> Option<Offset> {
         match self {
-            Self::Failed(SubscriptionFailure::Refused(Refusal::OffsetOutOfRange {
-                asked, first, ..
-            })) => (asked < first).then_some(*first),
+            Self::Failed(SubscriptionFailure::Rejected(Rejection::OffsetOutOfRange {
+                requested,
+                first,
+                ..
+            })) => (requested < first).then_some(*first),
             _ => None,
         }
     }

@@ -1,113 +1,125 @@
-//! The health of a client's connection to its cluster, for programs that want to tell their users why they wait.
+//! The health of a client's connection to its cluster, for applications that report delays to their users.
 
 use std::{collections::BTreeMap, sync::Arc};
 
 use crate::{
-    network::trouble::{LinkError, Outlook},
-    protocol::{BrokerId, Class, Member, Refusal, Response},
+    network::connection_error::{BrokerConnectionError, ConnectFailureKind},
+    protocol::{BrokerId, Member, Rejection, Response, RetryClass},
 };
 
-/// The connection to the cluster, as this client knows it. Watch it with [`Client::health`](crate::Client::health).
+/// The state of the client's connection to the cluster. Watch it with [`Client::health`](crate::Client::health).
 ///
-/// The library recovers by itself in every case. Use this only to tell people why they wait.
+/// The library always recovers by itself. Use this only to show users why a request is delayed.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
-pub struct Health {
-    /// The leader. None while the client knows no leader. Nothing is read or written then.
+pub struct ConnectionHealth {
+    /// The current leader. `None` while the client knows no leader, and cannot read or write.
     pub leader: Option<BrokerId>,
-    /// The reason if the leader temporarily refuses requests, for example because its disk is full. None as soon as the
-    /// leader carries out a request again.
-    pub refusal: Option<Refusal>,
-    /// The last error of each broker without a connection.
-    pub(crate) troubles: BTreeMap<BrokerId, Arc<LinkError>>,
-    /// Whether any broker has ever answered.
+    /// The reason if the leader temporarily rejects requests, for example because its disk is full. `None` once a
+    /// request succeeds again.
+    pub rejection: Option<Rejection>,
+    /// The last connection error of each disconnected broker.
+    pub(crate) link_errors: BTreeMap<BrokerId, Arc<BrokerConnectionError>>,
+    /// Whether any broker has ever completed a handshake.
     pub(crate) connected: bool,
-    /// They change without news to those who watch.
-    pub(crate) stats: crate::Stats,
+    /// The client's counters. Changes to them do not notify the watchers.
+    pub(crate) stats: crate::ClientStats,
 }
 
-impl Health {
-    /// Whether there is a leader, and it carries out requests.
+impl ConnectionHealth {
+    /// Returns whether there is a leader that accepts requests.
     #[must_use]
-    pub fn is_good(&self) -> bool {
-        self.leader.is_some() && self.refusal.is_none()
+    pub fn is_healthy(&self) -> bool {
+        self.leader.is_some() && self.rejection.is_none()
     }
 
-    /// The most serious error of the brokers without a connection.
+    /// Returns the most serious connection error of the disconnected brokers.
     #[must_use]
-    pub fn trouble(&self) -> Option<Arc<LinkError>> {
-        self.troubles.values().max_by_key(|trouble| trouble.outlook()).cloned()
+    pub fn link_error(&self) -> Option<Arc<BrokerConnectionError>> {
+        self.link_errors.values().max_by_key(|error| error.failure_kind()).cloned()
     }
 
-    /// The best that can be hoped of any of these brokers. Where one refuses for good, those that are silent are
-    /// waited for no longer than those that are absent.
-    pub(crate) fn outlook(&self, brokers: &[Member]) -> Outlook {
-        let of = |broker: &Member| self.troubles.get(&broker.id).map_or(Outlook::Open, |why| why.outlook());
-        let best = brokers.iter().map(of).min().unwrap_or(Outlook::Open);
-        let is_refused = brokers.iter().any(|broker| of(broker) == Outlook::Hopeless);
-        if best == Outlook::Silent && is_refused { Outlook::Absent } else { best }
-    }
-
-    /// Takes who leads now. Whether that is news.
-    pub(crate) fn led_by(&mut self, leader: Option<BrokerId>) -> bool {
-        let is_news = self.leader != leader;
-        if is_news {
-            (self.leader, self.refusal) = (leader, None);
+    /// Returns the most optimistic [`ConnectFailureKind`] among `brokers`. If one broker rejects the client
+    /// permanently, unresponsive brokers are treated as unreachable, which has a shorter timeout.
+    pub(crate) fn failure_kind(&self, brokers: &[Member]) -> ConnectFailureKind {
+        let of = |broker: &Member| {
+            self.link_errors
+                .get(&broker.id)
+                .map_or(ConnectFailureKind::Transient, |error| error.failure_kind())
+        };
+        let best = brokers.iter().map(of).min().unwrap_or(ConnectFailureKind::Transient);
+        let is_rejected = brokers.iter().any(|broker| of(broker) == ConnectFailureKind::Permanent);
+        if best == ConnectFailureKind::NoResponse && is_rejected {
+            ConnectFailureKind::Unreachable
+        } else {
+            best
         }
-        is_news
     }
 
-    /// Takes what a broker said. Whether that is news.
-    pub(crate) fn heard(&mut self, response: &Response) -> bool {
-        let refusal = match response {
-            Response::Refused(refusal) if refusal.class() == Class::Later => Some(refusal),
-            // A leader that can do nothing else still says these.
-            Response::Refused(_)
-            | Response::Alive(_)
-            | Response::Status(_)
+    /// Sets the leader. Returns whether it changed.
+    pub(crate) fn set_leader(&mut self, leader: Option<BrokerId>) -> bool {
+        let changed = self.leader != leader;
+        if changed {
+            (self.leader, self.rejection) = (leader, None);
+        }
+        changed
+    }
+
+    /// Updates the temporary rejection from a response. Returns whether it changed.
+    pub(crate) fn on_response(&mut self, response: &Response) -> bool {
+        let rejection = match response {
+            Response::Rejected(rejection) if rejection.class() == RetryClass::Backoff => Some(rejection),
+            // These responses say nothing about the leader's health, because it sends them even when it cannot serve
+            // requests. Keep the current rejection.
+            Response::Rejected(_)
+            | Response::KeepAlive(_)
+            | Response::GetStatus(_)
             | Response::LeaderChanged(_)
             | Response::MembersChanged(_) => return false,
             _ => None,
         };
-        let is_news = self.refusal.as_ref() != refusal;
-        if is_news {
-            self.refusal = refusal.cloned();
+        let changed = self.rejection.as_ref() != rejection;
+        if changed {
+            self.rejection = rejection.cloned();
         }
-        is_news
+        changed
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::protocol::{Appended, Epoch, Offset, Resource};
+    use crate::protocol::{AppendResponse, Epoch, Offset, SegmentResourceKind};
 
     #[test]
-    fn a_silent_broker_does_not_hide_for_long_that_another_one_refuses() {
+    fn permanent_rejection_shortens_the_wait_for_unresponsive_brokers() {
         let address = || "db1:7400".to_owned();
-        let silent = || LinkError::Silent { address: address() };
-        let refused = || LinkError::Hello(Refusal::Unavailable);
-        let absent = || LinkError::Socket(std::io::ErrorKind::Unsupported.into());
-        for (troubles, outlook) in [
-            (vec![], Outlook::Open),
-            (vec![refused()], Outlook::Open),
-            (vec![silent(), silent()], Outlook::Silent),
-            (vec![silent(), absent()], Outlook::Silent),
-            (vec![silent(), refused()], Outlook::Absent),
-            (vec![absent(), refused()], Outlook::Absent),
-            (vec![refused(), refused()], Outlook::Hopeless),
+        let no_response = || BrokerConnectionError::NoResponse { address: address() };
+        let rejected = || BrokerConnectionError::Hello(Rejection::Unavailable);
+        let unreachable_error = || BrokerConnectionError::Socket(std::io::ErrorKind::Unsupported.into());
+        for (link_errors, outlook) in [
+            (vec![], ConnectFailureKind::Transient),
+            (vec![rejected()], ConnectFailureKind::Transient),
+            (vec![no_response(), no_response()], ConnectFailureKind::NoResponse),
+            (vec![no_response(), unreachable_error()], ConnectFailureKind::NoResponse),
+            (vec![no_response(), rejected()], ConnectFailureKind::Unreachable),
+            (vec![unreachable_error(), rejected()], ConnectFailureKind::Unreachable),
+            (vec![rejected(), rejected()], ConnectFailureKind::Permanent),
         ] {
             let brokers = [1, 2].map(|id| Member { id: BrokerId(id), address: address() });
-            let troubles = (1..).map(BrokerId).zip(troubles.into_iter().map(Arc::new)).collect();
-            let health = Health { troubles, ..Health::default() };
-            assert_eq!(health.outlook(&brokers), outlook, "{health:?}");
+            let link_errors = (1..).map(BrokerId).zip(link_errors.into_iter().map(Arc::new)).collect();
+            let health = ConnectionHealth { link_errors, ..ConnectionHealth::default() };
+            assert_eq!(health.failure_kind(&brokers), outlook, "{health:?}");
         }
     }
 
     #[test]
-    fn a_refusal_lasts_until_something_is_done_or_another_leads() {
-        let full = Response::Refused(Refusal::Full { lacking: Resource::Disk, segment_bytes: 1 });
-        let written = Appended {
+    fn temporary_rejection_is_cleared_by_a_success_or_a_leader_change() {
+        let full = Response::Rejected(Rejection::ResourceExhausted {
+            resource: SegmentResourceKind::Disk,
+            segment_bytes: 1,
+        });
+        let written = AppendResponse {
             first: Offset(0),
             count: 1,
             epoch: Epoch(1),
@@ -115,13 +127,13 @@ mod tests {
             end: Offset(1),
             rest: Vec::new(),
         };
-        let taken = Response::Appended(written);
-        let mut health = Health::default();
-        assert!(health.led_by(Some(BrokerId(1))) && health.is_good());
-        assert!(health.heard(&full) && !health.heard(&full) && !health.is_good());
-        assert!(!health.heard(&Response::Refused(Refusal::Retired)) && !health.is_good());
-        assert!(health.heard(&taken) && health.is_good());
-        assert!(health.heard(&full) && health.led_by(Some(BrokerId(2))) && health.is_good());
-        assert!(health.led_by(None) && !health.is_good());
+        let success = Response::Append(written);
+        let mut health = ConnectionHealth::default();
+        assert!(health.set_leader(Some(BrokerId(1))) && health.is_healthy());
+        assert!(health.on_response(&full) && !health.on_response(&full) && !health.is_healthy());
+        assert!(!health.on_response(&Response::Rejected(Rejection::Retired)) && !health.is_healthy());
+        assert!(health.on_response(&success) && health.is_healthy());
+        assert!(health.on_response(&full) && health.set_leader(Some(BrokerId(2))) && health.is_healthy());
+        assert!(health.set_leader(None) && !health.is_healthy());
     }
 }

@@ -1,40 +1,44 @@
-//! The sequor client library: append exactly once, and read the log without gaps.
+//! The sequor client library: exactly-once appends, and reads of the log without gaps.
 //!
-//! Begin with [`Client`]. It has an example, and the folder `examples/` has more.
+//! Start with [`Client`], which has an example. The `examples/` directory has more.
 //!
 //! # Guarantees
 //!
-//! * A majority of the brokers has every acknowledged batch on stable storage. The batch is in the log once, at the
-//!   offsets of its receipt.
-//! * Every call ends by its deadline in one of three ways: done, definitely not done (with the reason), or *unknown*.
-//!   The library never reports an unknown outcome as a failure.
-//! * A change of leader loses, duplicates and reorders nothing. The program sees only a pause.
+//! * Every acknowledged batch is on stable storage on a quorum of the brokers. The batch is in the log exactly once, at
+//!   the offsets that the append returned.
+//! * Every call ends within its timeout with one of three outcomes: done, definitely not done (with the reason), or
+//!   *unknown*. The library never reports an unknown outcome as a failure.
+//! * A leader change loses, duplicates and reorders nothing. The application sees only a delay.
 //! * A [`Tail`] delivers every record once and in order. It verifies the checksum that the record's producer computed.
 //!
-//! Each error of a write answers one question, [`Outcome`]: done, not done, partly done, or unknown.
+//! Every write error has a [`WriteOutcome`]: done, not done, partly done, or unknown.
 //!
-//! The library logs by `tracing`. It warns once if it has known no leader for a second, with the target
-//! `sequor_client::outage`. [`Client::stats`] has counters.
+//! The library logs with `tracing`. If it has had no leader for a second, it logs one warning with the target
+//! `sequor_client::outage`. [`Client::stats`] returns its counters.
 //!
-//! # The parts
+//! # Modules
 //!
-//! | module | |
+//! | module | contents |
 //! |---|---|
-//! | [`protocol`] | the bytes that clients and brokers exchange |
-//! | [`core`] | what a client decides, without I/O: the simulator runs this very code |
-//! | [`steps`] | work that is done once: [`Client::once`], and jobs of several steps |
-//! | the rest (feature `driver`) | tokio and quinn around it: [`Client`], [`Producer`], [`Tail`], [`Kv`], [`Lock`] |
+//! | the crate root | the async API on tokio and quinn: [`Client`], [`Producer`], [`Tail`], [`Kv`], [`Lock`] |
+//! | [`durable_jobs`] | tasks that run once ([`Client::once`]), and jobs with several steps |
+//! | [`backup`] | backups of a running cluster |
+//! | [`protocol`] | the wire protocol between clients and brokers |
+//!
+//! The async API, [`durable_jobs`] and [`backup`] need the feature `driver`.
 
 #[cfg(feature = "driver")]
 pub mod backup;
-mod bugs;
 #[doc(hidden)]
 pub mod core;
+#[cfg(feature = "driver")]
+pub mod durable_jobs;
 #[cfg(feature = "fuzzing")]
 #[doc(hidden)]
 pub mod fuzz;
 #[cfg(feature = "driver")]
 mod groups;
+mod injected_bugs;
 #[cfg(feature = "driver")]
 mod keys;
 #[cfg(feature = "driver")]
@@ -43,38 +47,78 @@ mod locks;
 #[doc(hidden)]
 pub mod network;
 #[cfg(feature = "driver")]
-#[doc(hidden)]
-pub mod recipe;
-#[cfg(feature = "driver")]
 mod records;
 #[cfg(feature = "driver")]
-pub mod steps;
+#[doc(hidden)]
+pub mod reserved_keys;
 
 #[cfg(feature = "driver")]
-mod access;
+mod acl_admin;
 #[cfg(feature = "driver")]
 mod client;
 #[cfg(feature = "driver")]
 mod config;
 #[cfg(feature = "driver")]
-mod context;
+mod context_file;
 #[cfg(feature = "driver")]
 mod error;
 #[cfg(feature = "driver")]
 mod health;
 #[cfg(feature = "driver")]
-mod ids;
-#[cfg(feature = "driver")]
-mod outcome;
+mod id_generator;
 #[cfg(feature = "driver")]
 mod stats;
 #[cfg(feature = "driver")]
-mod stream;
-
+mod stream_adapters;
 #[cfg(feature = "driver")]
-pub use self::{client::Client, config::{Config, ConfigError, ContextBroker, ContextFile, TlsFiles}, error::{AppendError, CallError, ConnectError, OpenError, TailError, TooManySubscriptions}, groups::{consumer::{Consumer, Joining}, error::ConsumerError, partitions::Partitions, set_aside::SetAside}, health::Health, ids::{Ids, IdsError, Reserved, Supply, Tally}, keys::{contention::Contention, kv::{Kv, KvError, Swap}, watch::{Watched, Watcher}}, locks::{lease::{Lease, Tenure}, lock::{Claimant, Lock, LockError, Locking}, lock_watcher::{LockChange, LockChangeKind, LockWatcher}, observer::Observer, reboot_lock::{Down, Machine, RebootLock, RebootLockError}, superseded::Superseded, token_guard::{Admission, TokenGuard, TokenGuardError}}, network::{tls::TlsError, trouble::LinkError}, outcome::Outcome, records::{once::{AppendOnceError, AppendedOnce}, producer::{Acknowledgement, OpenProducer, Producer}, receipt::{Lost, Receipt}, tail::{Tail, TailBatch, TailRecord}}, stats::Stats};
+mod write_outcome;
+
+pub use core::Transaction;
+
+pub use sequor_protocol as protocol;
 #[cfg(feature = "driver")]
 pub use sequor_transport::address::Address;
-pub use core::Transaction;
-pub use sequor_protocol as protocol;
-pub use self::protocol::{Compare, Group, KeyValue, Keys, Lag, Query, Relation, Step, Watch, batch::{Header, Record, RecordRef}};
+
+pub use self::protocol::{
+    Compare, CompareOp, ConsumerGroupState, GroupLag, KeyRange, KeyValue, Op, RangeQuery, WatchRequest,
+    batch::{Header, Record, RecordRef},
+};
+#[cfg(feature = "driver")]
+pub use self::{
+    client::Client,
+    config::{Config, ContextFile, ContextFileBroker, ContextFileError, TlsFiles},
+    error::{AppendError, CallError, ConnectError, OpenProducerError, TailError, TooManySubscriptions},
+    groups::{
+        consumer::{Consumer, ConsumerBuilder},
+        dead_letter::DeadLetter,
+        error::ConsumerError,
+        partitions::PartitionedConsumer,
+    },
+    health::ConnectionHealth,
+    id_generator::{
+        IdAllocationError, IdGenerator, IdGeneratorStatus, IdReservation, PrefetchingIdGenerator,
+    },
+    keys::{
+        backoff::CasBackoff,
+        kv::{CasResult, Kv, KvError},
+        watch::{WatchEvent, Watcher},
+    },
+    locks::{
+        holder_observer::LockObserver,
+        lease::{Lease, LeaseValidity},
+        lock::{Lock, LockBuilder, LockError, LockQueueEntry},
+        lock_watcher::{LockChange, LockChangeKind, LockWatcher},
+        reboot_lock::{HostIdentity, RebootLock, RebootLockError, RebootSlot},
+        stale_holder_reports::StaleLockHolder,
+        token_validator::{ExclusiveAccessGuard, TokenValidator, TokenValidatorError},
+    },
+    network::{connection_error::BrokerConnectionError, tls::TlsError},
+    records::{
+        append_once::{AppendOnceError, AppendOnceResult},
+        append_result::{AppendAck, LostRecordRange},
+        producer::{AckFuture, Producer, ProducerBuilder},
+        tail::{Tail, TailBatch, TailRecord},
+    },
+    stats::ClientStats,
+    write_outcome::WriteOutcome,
+};

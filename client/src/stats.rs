@@ -1,19 +1,19 @@
-//! Counters of a client, for the metrics of its program.
+//! The counters of a client, for an application's metrics.
 
-/// What a client has done since it has connected: [`Client::stats`](crate::Client::stats). All of them only rise.
+/// The counters of a client since it connected, from [`Client::stats`](crate::Client::stats). They never decrease.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Stats {
-    /// Requests that it has sent, with those that it has sent again. Tails and watches do not count.
+pub struct ClientStats {
+    /// Number of requests sent, including retries. Tails and watches are not counted.
     pub requests: u64,
-    /// Their size. Bytes.
+    /// Total size in bytes of the requests sent.
     pub request_bytes: u64,
-    /// Requests that a broker has refused. Most of them were sent again, to the leader or later.
-    pub refusals: u64,
-    /// Records of its producers that are acknowledged, without those of transactions.
+    /// Number of requests that a broker rejected. Most are retried, at the leader or after a backoff.
+    pub rejections: u64,
+    /// Number of acknowledged records of the client's producers, excluding records in transactions.
     pub records_written: u64,
-    /// Connections to brokers that it has made.
+    /// Number of connections established to brokers.
     pub connections: u64,
-    /// How often it has known no leader for a second or longer.
+    /// Number of times that the client had no leader for a second or longer.
     pub outages: u64,
 }

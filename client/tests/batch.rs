@@ -1,10 +1,10 @@
-//! A batch against a plain list of records, and against damage.
+//! Tests of the batch format: round trips, limits, compression and corruption.
 
 use bytes::Bytes;
 use proptest::{collection::vec, option, prelude::*};
 use sequor_client::protocol::{
-    Codec, Epoch, Feature, Field, ProducerId, Refusal, Sequence,
-    batch::{Batch, BatchBuilder, HEADER_BYTES, Header, PushError, Record, RecordRef},
+    CompressionCodec, Epoch, InvalidRequestPart, ProducerId, ProtocolFeature, Rejection, Sequence,
+    batch::{Batch, BatchBuilder, BatchPushError, HEADER_BYTES, Header, Record, RecordRef},
     limits::{BATCH_BYTES_MAX, BATCH_RECORDS_MAX, KEY_BYTES_MAX},
 };
 
@@ -49,7 +49,7 @@ fn copy(bytes: &[u8]) -> Bytes {
 
 proptest! {
     #[test]
-    fn what_goes_in_comes_out(records in vec(record(), 1..20)) {
+    fn records_round_trip(records in vec(record(), 1..20)) {
         let batch = Batch::parse(seal(&records)).unwrap();
         prop_assert_eq!(read(&batch), records.clone());
         let borrowed: Vec<_> = batch.records().borrowed().map(|record| owned(record.unwrap())).collect();
@@ -62,7 +62,7 @@ proptest! {
     }
 
     #[test]
-    fn any_flipped_bit_is_noticed(records in vec(record(), 1..5), at: prop::sample::Index, bit in 0..8) {
+    fn any_flipped_bit_is_detected(records in vec(record(), 1..5), at: prop::sample::Index, bit in 0..8) {
         let mut bytes = seal(&records).to_vec();
         let at = at.index(bytes.len());
         bytes[at] ^= 1u8 << bit;
@@ -70,43 +70,43 @@ proptest! {
     }
 
     #[test]
-    fn a_shortened_batch_is_refused(records in vec(record(), 1..5), len: prop::sample::Index) {
+    fn truncated_batch_is_rejected(records in vec(record(), 1..5), len: prop::sample::Index) {
         let bytes = seal(&records);
         prop_assert!(Batch::parse(bytes.slice(..len.index(bytes.len()))).is_err());
     }
 
     #[test]
-    fn random_bytes_never_make_a_reader_panic(noise in vec(any::<u8>(), 0..300)) {
+    fn random_bytes_do_not_panic_the_parser(noise in vec(any::<u8>(), 0..300)) {
         prop_assert!(Batch::parse(noise.into()).is_err());
     }
 
-    /// The checksum is made right again, so that the damage reaches the reader of the records.
+    /// Recomputes the checksum, so that the corruption reaches the record parser.
     #[test]
-    fn damaged_records_never_make_a_reader_panic(
+    fn corrupt_records_do_not_panic_the_parser(
         records in vec(record(), 1..5),
         at: prop::sample::Index,
         byte: u8,
     ) {
         let mut bytes = seal(&records).to_vec();
         let at = HEADER_BYTES + at.index(bytes.len() - HEADER_BYTES);
-        let damaged = bytes[at] != byte;
+        let is_corrupt = bytes[at] != byte;
         bytes[at] = byte;
-        // A new stamp, under the same epoch, corrects the checksum and nothing else.
+        // Fix the checksum and nothing else.
         let crc = { let mut h = crc32fast::Hasher::new(); h.update(&bytes[..4]); h.update(&bytes[8..]); h.finalize() };
         bytes[4..8].copy_from_slice(&crc.to_le_bytes());
         let batch = Batch::parse(bytes.into()).unwrap();
         let read: Result<Vec<_>, _> = batch.records().collect();
         prop_assert_eq!(read.is_ok(), batch.check_records().is_ok());
-        if damaged && read.as_ref().is_ok_and(|read| *read == records) {
-            prop_assert!(false, "damage went unnoticed");
+        if is_corrupt && read.as_ref().is_ok_and(|read| *read == records) {
+            prop_assert!(false, "corruption went undetected");
         }
     }
 }
 
 #[test]
-fn a_new_epoch_changes_epoch_and_checksum_only() {
+fn restamp_changes_only_epoch_and_checksum() {
     let old = Batch::parse(seal(&[Record::new("a").with_timestamp(5), Record::new("b")])).unwrap();
-    let new = old.clone().restamp(Epoch(9));
+    let new = old.clone().with_epoch(Epoch(9));
     assert_eq!(Batch::parse(new.bytes().clone()), Ok(new.clone()));
     assert_eq!(new.epoch(), Epoch(9));
     assert_eq!(new.digest(), old.digest());
@@ -116,7 +116,7 @@ fn a_new_epoch_changes_epoch_and_checksum_only() {
 }
 
 #[test]
-fn timestamps_are_not_content() {
+fn digest_excludes_timestamps() {
     let early = Batch::parse(seal(&[Record::new("a").with_timestamp(5), Record::new("b").with_timestamp(6)]));
     let late =
         Batch::parse(seal(&[Record::new("a").with_timestamp(70), Record::new("b").with_timestamp(70)]));
@@ -131,7 +131,7 @@ fn an_absent_key_is_not_an_empty_key() {
 }
 
 #[test]
-fn slices_are_taken_from_the_batch_itself() {
+fn records_borrow_from_the_batch_without_copying() {
     let batch = Batch::parse(seal(&[Record::new("some value")])).unwrap();
     let within = batch.bytes().as_ptr_range();
     let value = batch.records().next().unwrap().unwrap().value.unwrap();
@@ -139,57 +139,60 @@ fn slices_are_taken_from_the_batch_itself() {
 }
 
 #[test]
-fn a_full_batch_says_so_and_stays_as_it_is() {
+fn push_to_a_full_batch_fails_and_leaves_it_unchanged() {
     let mut builder = BatchBuilder::with_limits(2, BATCH_BYTES_MAX);
     builder.push(&Record::new("a")).unwrap();
     builder.push(&Record::new("b")).unwrap();
-    assert_eq!(builder.push(&Record::new("c")), Err(PushError::Full));
+    assert_eq!(builder.push(&Record::new("c")), Err(BatchPushError::Full));
     assert_eq!(builder.count(), 2);
 
     let mut builder = BatchBuilder::with_limits(BATCH_RECORDS_MAX, 100);
     builder.push_value(None, &[0; 20], 0).unwrap();
-    assert_eq!(builder.push_value(None, &[0; 20], 0), Err(PushError::Full));
+    assert_eq!(builder.push_value(None, &[0; 20], 0), Err(BatchPushError::Full));
     assert_eq!(builder.push_value(None, &[0; 10], 0), Ok(()));
     assert!(builder.bytes() <= 100);
 }
 
 #[test]
-fn timestamps_too_far_apart_belong_into_two_batches() {
+fn distant_timestamps_need_separate_batches() {
     let mut builder = BatchBuilder::new();
     builder.push(&Record::new("a").with_timestamp(i64::MIN)).unwrap();
-    assert_eq!(builder.push(&Record::new("b").with_timestamp(i64::MAX)), Err(PushError::Full));
+    assert_eq!(builder.push(&Record::new("b").with_timestamp(i64::MAX)), Err(BatchPushError::Full));
 }
 
 #[test]
-fn a_record_that_fits_into_no_batch_is_refused_by_name() {
+fn oversized_record_is_rejected_with_the_offending_field() {
     let mut builder = BatchBuilder::new();
     let key = Record::new("").with_key(vec![0; KEY_BYTES_MAX + 1]);
-    assert!(matches!(builder.push(&key), Err(PushError::Record(Refusal::TooLarge { what: Field::Key, .. }))));
+    assert!(matches!(
+        builder.push(&key),
+        Err(BatchPushError::Record(Rejection::TooLarge { what: InvalidRequestPart::Key, .. }))
+    ));
     let value = Record::new(vec![0; BATCH_BYTES_MAX]);
     assert!(matches!(
         builder.push(&value),
-        Err(PushError::Record(Refusal::TooLarge { what: Field::Batch, .. }))
+        Err(BatchPushError::Record(Rejection::TooLarge { what: InvalidRequestPart::Batch, .. }))
     ));
     assert!(builder.is_empty());
 }
 
 #[test]
-fn what_a_later_version_may_bring_is_refused_by_name() {
-    let sound = seal(&[Record::new("a")]);
+fn unknown_format_features_are_rejected_as_unsupported() {
+    let valid = seal(&[Record::new("a")]);
     for (at, value, what) in [
-        (0, 2, Feature::BatchFormat(2)),
-        (1, 2, Feature::Flags(2)),
-        (2, 2, Feature::Codec(2)),
-        (3, 2, Feature::DigestHash(2)),
+        (0, 2, ProtocolFeature::BatchFormat(2)),
+        (1, 2, ProtocolFeature::Flags(2)),
+        (2, 2, ProtocolFeature::Codec(2)),
+        (3, 2, ProtocolFeature::DigestHash(2)),
     ] {
-        let mut bytes = sound.to_vec();
+        let mut bytes = valid.to_vec();
         bytes[at] = value;
-        assert_eq!(Batch::parse(bytes.into()), Err(Refusal::Unsupported { what }));
+        assert_eq!(Batch::parse(bytes.into()), Err(Rejection::Unsupported { what }));
     }
 }
 
-fn sealed(values: &[String], timestamps: bool, codec: Codec) -> Bytes {
-    let mut builder = BatchBuilder::new().packed(codec);
+fn sealed(values: &[String], timestamps: bool, codec: CompressionCodec) -> Bytes {
+    let mut builder = BatchBuilder::new().with_codec(codec);
     for (value, at) in values.iter().zip(0..) {
         builder
             .push_value(Some(b"key"), value.as_bytes(), if timestamps { at } else { 7 })
@@ -200,60 +203,63 @@ fn sealed(values: &[String], timestamps: bool, codec: Codec) -> Bytes {
 
 proptest! {
     #[test]
-    fn a_packed_batch_holds_the_same_records_under_the_same_digest(
+    fn compression_preserves_records_and_digest(
         values in vec("[a-c]{0,60}", 1..40),
         timestamps: bool,
     ) {
-        let plain = Batch::parse(sealed(&values, timestamps, Codec::None)).unwrap();
-        let packed = Batch::parse(sealed(&values, timestamps, Codec::Lz4)).unwrap();
-        prop_assert!(packed.bytes().len() <= plain.bytes().len());
-        prop_assert_eq!(packed.digest(), plain.digest());
-        prop_assert_eq!(packed.count(), plain.count());
-        let unpacked = packed.unpacked().unwrap();
-        prop_assert_eq!(unpacked.bytes(), plain.bytes(), "to the byte what it would have been");
-        prop_assert_eq!(unpacked.verify_digest(), Ok(()));
-        prop_assert_eq!(unpacked.check_records(), Ok(()));
+        let plain = Batch::parse(sealed(&values, timestamps, CompressionCodec::None)).unwrap();
+        let compressed = Batch::parse(sealed(&values, timestamps, CompressionCodec::Lz4)).unwrap();
+        prop_assert!(compressed.bytes().len() <= plain.bytes().len());
+        prop_assert_eq!(compressed.digest(), plain.digest());
+        prop_assert_eq!(compressed.count(), plain.count());
+        let decompressed = compressed.decompressed().unwrap();
+        prop_assert_eq!(decompressed.bytes(), plain.bytes(), "byte-identical to the uncompressed batch");
+        prop_assert_eq!(decompressed.verify_digest(), Ok(()));
+        prop_assert_eq!(decompressed.check_records(), Ok(()));
     }
 
     #[test]
-    fn a_packed_batch_whose_bytes_were_changed_is_never_taken_for_another(
+    fn corrupt_compressed_batch_is_always_detected(
         at in 64..200_usize,
         bit in 0..8_u8,
     ) {
         let values: Vec<_> = (0..200).map(|at| format!("value {at}")).collect();
-        let packed = Batch::parse(sealed(&values, false, Codec::Lz4)).unwrap();
-        let mut bytes = packed.bytes().to_vec();
+        let compressed = Batch::parse(sealed(&values, false, CompressionCodec::Lz4)).unwrap();
+        let mut bytes = compressed.bytes().to_vec();
         bytes[at] ^= 1 << bit;
-        // Also where somebody repairs the checksum: the digest is of what the producer meant.
-        let changed = Batch::trusted(bytes.into()).unwrap();
-        let found = changed.unpacked().and_then(|batch| batch.check_records().and_then(|()| batch.verify_digest()));
+        // Even if the checksum is skipped, the digest covers the producer's original records.
+        let changed = Batch::parse_trusted(bytes.into()).unwrap();
+        let found = changed.decompressed().and_then(|batch| batch.check_records().and_then(|()| batch.verify_digest()));
         prop_assert!(found.is_err());
     }
 }
 
 #[test]
-fn a_packed_batch_is_not_read_before_it_is_unpacked() {
+fn compressed_batch_is_unreadable_until_decompressed() {
     let values: Vec<_> = (0..200).map(|at| format!("value {at}")).collect();
-    let packed = Batch::parse(sealed(&values, false, Codec::Lz4)).unwrap();
-    assert!(packed.is_packed());
-    let refusal = Refusal::Unsupported { what: Feature::Codec(1) };
-    assert_eq!(packed.check_records(), Err(refusal.clone()));
-    assert_eq!(packed.verify_digest(), Err(refusal.clone()));
-    assert_eq!(packed.records().collect::<Vec<_>>(), [Err(refusal.clone())]);
-    assert_eq!(packed.contents().collect::<Vec<_>>(), [Err(refusal)]);
+    let compressed = Batch::parse(sealed(&values, false, CompressionCodec::Lz4)).unwrap();
+    assert!(compressed.is_compressed());
+    let rejection = Rejection::Unsupported { what: ProtocolFeature::Codec(1) };
+    assert_eq!(compressed.check_records(), Err(rejection.clone()));
+    assert_eq!(compressed.verify_digest(), Err(rejection.clone()));
+    assert_eq!(compressed.records().collect::<Vec<_>>(), [Err(rejection.clone())]);
+    assert_eq!(compressed.contents().collect::<Vec<_>>(), [Err(rejection)]);
 }
 
 #[test]
-fn what_packing_makes_no_smaller_stays_as_it_is() {
+fn incompressible_batch_is_stored_uncompressed() {
     let noise: Vec<String> = vec!["q8Z".into()];
-    assert_eq!(sealed(&noise, false, Codec::Lz4), sealed(&noise, false, Codec::None));
+    assert_eq!(sealed(&noise, false, CompressionCodec::Lz4), sealed(&noise, false, CompressionCodec::None));
 }
 
 #[test]
-fn a_packed_batch_that_claims_more_than_a_batch_may_hold_is_refused_before_anything_is_allocated() {
+fn oversized_decompressed_length_is_rejected_before_allocating() {
     let values: Vec<_> = (0..200).map(|at| format!("value {at}")).collect();
-    let mut bytes = sealed(&values, false, Codec::Lz4).to_vec();
+    let mut bytes = sealed(&values, false, CompressionCodec::Lz4).to_vec();
     bytes[64..68].copy_from_slice(&u32::MAX.to_le_bytes());
-    let refusal = Batch::trusted(bytes.into()).unwrap().unpacked().unwrap_err();
-    assert!(matches!(refusal, Refusal::TooLarge { what: Field::Records, .. }), "{refusal:?}");
+    let rejection = Batch::parse_trusted(bytes.into()).unwrap().decompressed().unwrap_err();
+    assert!(
+        matches!(rejection, Rejection::TooLarge { what: InvalidRequestPart::Records, .. }),
+        "{rejection:?}"
+    );
 }

@@ -1,19 +1,19 @@
-//! Frames: every message comes back as it went, however the stream is cut, and noise does no harm.
+//! Tests the frame codec: every message round-trips however the stream is chunked, and random input is harmless.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use proptest::{collection::vec, prelude::*};
 use sequor_client::protocol::{
-    Append, Context, Feature, Field, GetEnd, GetStatus, ListProducers, Offset, Placed, Refusal, Request,
-    RequestId, Response, Sequence, Token,
+    AppendRequest, GetEndRequest, GetStatusRequest, InvalidRequestPart, ListProducersRequest, Offset,
+    ProtocolFeature, Rejection, Request, RequestId, RequestMetadata, Response, Sequence, StoredBatch, Token,
     frame::{
-        Decoder, FRAME_BYTES_MAX, Frame, FrameError, HEADER_BYTES, RawFrame, encode_client_hello,
+        FRAME_BYTES_MAX, Frame, FrameDecoder, FrameError, HEADER_BYTES, RawFrame, encode_client_hello,
         encode_request, encode_response, encode_server_hello,
     },
     limits::{BATCH_BYTES_MAX, NAME_BYTES_MAX, TOKENS_MAX},
     ops::DELIVERY,
 };
 
-use crate::messages;
+use crate::sample_messages;
 
 fn flat(frame: Frame) -> Bytes {
     let mut bytes = BytesMut::with_capacity(frame.len());
@@ -22,32 +22,32 @@ fn flat(frame: Frame) -> Bytes {
 }
 
 fn decode_one(bytes: Bytes) -> RawFrame {
-    let mut decoder = Decoder::new();
+    let mut decoder = FrameDecoder::new();
     decoder.push(bytes);
-    let frame = decoder.next().expect("a sound stream").expect("a whole frame");
+    let frame = decoder.next().expect("a valid stream").expect("a complete frame");
     assert!(decoder.is_between_frames());
     frame
 }
 
 #[test]
-fn every_request_comes_back() {
-    for (name, context, request) in messages::requests() {
+fn every_request_round_trips() {
+    for (name, context, request) in sample_messages::requests() {
         let frame = decode_one(flat(encode_request(RequestId(5), &context, &request).unwrap()));
         assert_eq!(frame.request(), Ok((RequestId(5), context, request)), "{name}");
     }
 }
 
 #[test]
-fn every_answer_comes_back() {
-    for (name, response) in messages::responses() {
+fn every_response_round_trips() {
+    for (name, response) in sample_messages::responses() {
         let frame = decode_one(flat(encode_response(RequestId(5), &response).unwrap()));
         assert_eq!(frame.response(), Ok((RequestId(5), response)), "{name}");
     }
 }
 
 #[test]
-fn hellos_come_back_and_may_be_longer_than_their_reader_knows() {
-    let (client, server) = (messages::client_hello(), messages::server_hello());
+fn hellos_round_trip_and_tolerate_trailing_bytes() {
+    let (client, server) = (sample_messages::client_hello(), sample_messages::server_hello());
     let frame = decode_one(flat(encode_client_hello(&client).unwrap()));
     let longer = RawFrame { body: [&frame.body[..], b"more"].concat().into(), ..frame.clone() };
     assert_eq!(frame.client_hello(), Ok(client.clone()));
@@ -57,48 +57,55 @@ fn hellos_come_back_and_may_be_longer_than_their_reader_knows() {
 }
 
 #[test]
-fn a_refused_hello_is_that_refusal() {
-    let refusal = Refusal::Unsupported { what: Feature::Version(9) };
-    let answer = sequor_client::protocol::Response::Refused(refusal.clone());
-    let frame = decode_one(flat(encode_response(RequestId(0), &answer).unwrap()));
-    assert_eq!(frame.server_hello(), Err(refusal));
+fn rejected_hello_decodes_as_the_rejection() {
+    let rejection = Rejection::Unsupported { what: ProtocolFeature::Version(9) };
+    let response = sequor_client::protocol::Response::Rejected(rejection.clone());
+    let frame = decode_one(flat(encode_response(RequestId(0), &response).unwrap()));
+    assert_eq!(frame.server_hello(), Err(rejection));
 }
 
 #[test]
-fn a_request_with_more_than_is_known_is_refused() {
+fn request_with_trailing_bytes_is_rejected() {
     let frame = decode_one(flat(
-        encode_request(RequestId(5), &Context::default(), &Request::GetEnd(GetEnd::now())).unwrap(),
+        encode_request(RequestId(5), &RequestMetadata::default(), &Request::GetEnd(GetEndRequest::now()))
+            .unwrap(),
     ));
     let longer = RawFrame { body: [&frame.body[..], b"!"].concat().into(), ..frame };
-    assert_eq!(longer.request(), Err((RequestId(5), Refusal::Malformed { what: Field::Body })));
-}
-
-#[test]
-fn an_unknown_kind_is_refused_and_the_stream_goes_on() {
-    let unknown =
-        RawFrame { kind: 0x7abc, id: RequestId(8), body: Bytes::new(), payload: Bytes::from_static(b"?") };
-    let next =
-        flat(encode_request(RequestId(9), &Context::default(), &Request::GetStatus(GetStatus)).unwrap());
-    let mut decoder = Decoder::new();
-    decoder.push(raw_bytes(&unknown));
-    decoder.push(next);
-    let refusal = Refusal::Unsupported { what: Feature::Kind(0x7abc) };
-    assert_eq!(decoder.next().unwrap().unwrap().request(), Err((RequestId(8), refusal)));
     assert_eq!(
-        decoder.next().unwrap().unwrap().request(),
-        Ok((RequestId(9), Context::default(), Request::GetStatus(GetStatus)))
+        longer.request(),
+        Err((RequestId(5), Rejection::Malformed { what: InvalidRequestPart::Body }))
     );
 }
 
 #[test]
-fn a_delivery_of_nothing_but_places_is_not_believed() {
+fn unknown_frame_kind_is_rejected_without_ending_the_stream() {
+    let unknown =
+        RawFrame { kind: 0x7abc, id: RequestId(8), body: Bytes::new(), payload: Bytes::from_static(b"?") };
+    let next = flat(
+        encode_request(RequestId(9), &RequestMetadata::default(), &Request::GetStatus(GetStatusRequest))
+            .unwrap(),
+    );
+    let mut decoder = FrameDecoder::new();
+    decoder.push(raw_bytes(&unknown));
+    decoder.push(next);
+    let rejection = Rejection::Unsupported { what: ProtocolFeature::Kind(0x7abc) };
+    assert_eq!(decoder.next().unwrap().unwrap().request(), Err((RequestId(8), rejection)));
+    assert_eq!(
+        decoder.next().unwrap().unwrap().request(),
+        Ok((RequestId(9), RequestMetadata::default(), Request::GetStatus(GetStatusRequest)))
+    );
+}
+
+#[test]
+fn delivery_with_a_batch_shorter_than_its_header_is_invalid() {
     let body = Bytes::from_static(&[0, 0, 0]);
-    for (length, believed) in [(0, false), (63, false), (64, true)] {
-        let placed = Placed { offset: Offset(1), settled: Sequence(0), batch: vec![1; length].into() };
+    for (length, is_valid) in [(0, false), (63, false), (64, true)] {
+        let placed =
+            StoredBatch { offset: Offset(1), first_unacked: Sequence(0), batch: vec![1; length].into() };
         let frame = RawFrame { payload: placed.to_bytes(), ..raw_frame(DELIVERY, body.clone()) };
         let Ok((_, Response::Delivery(delivery))) = frame.response() else { panic!("not a delivery") };
-        assert_eq!(delivery.placed().all(|placed| placed.is_ok()), believed, "{length}");
-        assert_eq!(delivery.placed().count(), 1);
+        assert_eq!(delivery.batches().all(|placed| placed.is_ok()), is_valid, "{length}");
+        assert_eq!(delivery.batches().count(), 1);
     }
 }
 
@@ -106,7 +113,7 @@ fn raw_frame(kind: u16, body: Bytes) -> RawFrame {
     RawFrame { kind, id: RequestId(1), body, payload: Bytes::new() }
 }
 
-/// A frame written by hand, as `frame.rs` draws it.
+/// Encodes a frame by hand, following the layout documented in `frame.rs`.
 fn raw_bytes(frame: &RawFrame) -> Bytes {
     let mut bytes = BytesMut::new();
     bytes.put_u32_le((18 + frame.body.len() + frame.payload.len()) as u32);
@@ -123,40 +130,46 @@ fn raw_bytes(frame: &RawFrame) -> Bytes {
 }
 
 #[test]
-fn limits_hold_on_both_sides() {
-    let long = Request::ListProducers(ListProducers { from: "x".repeat(NAME_BYTES_MAX + 1), limit: 1 });
-    let refusal = encode_request(RequestId(1), &Context::default(), &long).unwrap_err();
-    assert!(matches!(refusal, Refusal::TooLarge { what: Field::Name, .. }));
+fn encoder_enforces_request_limits() {
+    let long =
+        Request::ListProducers(ListProducersRequest { from: "x".repeat(NAME_BYTES_MAX + 1), limit: 1 });
+    let rejection = encode_request(RequestId(1), &RequestMetadata::default(), &long).unwrap_err();
+    assert!(matches!(rejection, Rejection::TooLarge { what: InvalidRequestPart::Name, .. }));
 
-    let reserved = Request::ListProducers(ListProducers { from: "\0system".into(), limit: 1 });
-    let refusal = encode_request(RequestId(1), &Context::default(), &reserved).unwrap_err();
-    assert_eq!(refusal, Refusal::Malformed { what: Field::Name });
+    let reserved = Request::ListProducers(ListProducersRequest { from: "\0system".into(), limit: 1 });
+    let rejection = encode_request(RequestId(1), &RequestMetadata::default(), &reserved).unwrap_err();
+    assert_eq!(rejection, Rejection::Malformed { what: InvalidRequestPart::Name });
 
-    let context = Context { tokens: vec![Token(1); TOKENS_MAX + 1], ..Context::default() };
-    let refusal = encode_request(RequestId(1), &context, &Request::GetEnd(GetEnd::now())).unwrap_err();
-    assert!(matches!(refusal, Refusal::TooLarge { what: Field::Tokens, .. }));
+    let context = RequestMetadata { tokens: vec![Token(1); TOKENS_MAX + 1], ..RequestMetadata::default() };
+    let rejection =
+        encode_request(RequestId(1), &context, &Request::GetEnd(GetEndRequest::now())).unwrap_err();
+    assert!(matches!(rejection, Rejection::TooLarge { what: InvalidRequestPart::Tokens, .. }));
 
     let batch = Bytes::from(vec![0; BATCH_BYTES_MAX + 1]);
-    let append = Append { acks: Default::default(), settled: Default::default(), batch };
-    let refusal = encode_request(RequestId(1), &Context::default(), &Request::Append(append)).unwrap_err();
-    assert!(matches!(refusal, Refusal::TooLarge { what: Field::Batch, .. }));
+    let append = AppendRequest { acks: Default::default(), first_unacked: Default::default(), batch };
+    let rejection =
+        encode_request(RequestId(1), &RequestMetadata::default(), &Request::Append(append)).unwrap_err();
+    assert!(matches!(rejection, Rejection::TooLarge { what: InvalidRequestPart::Batch, .. }));
 }
 
 #[test]
-fn a_frame_over_the_limit_ends_the_stream_before_its_bytes_are_waited_for() {
+fn oversized_frame_fails_without_waiting_for_its_payload() {
     let mut header = BytesMut::new();
     header.put_u32_le(FRAME_BYTES_MAX as u32);
     header.put_slice(&[0; HEADER_BYTES - 4]);
-    let mut decoder = Decoder::new();
+    let mut decoder = FrameDecoder::new();
     decoder.push(header.freeze());
-    assert!(matches!(decoder.next(), Err(FrameError::TooLarge { what: Field::FrameHeader, .. })));
-    assert!(matches!(decoder.next(), Err(FrameError::TooLarge { .. })), "it stays in error");
+    assert!(matches!(
+        decoder.next(),
+        Err(FrameError::TooLarge { what: InvalidRequestPart::FrameHeader, .. })
+    ));
+    assert!(matches!(decoder.next(), Err(FrameError::TooLarge { .. })), "a decoder error is permanent");
 }
 
 #[test]
-fn a_payload_that_lies_in_one_chunk_is_not_copied() {
+fn payload_within_one_chunk_is_not_copied() {
     let (_, context, request) =
-        messages::requests().into_iter().find(|(name, ..)| *name == "append").expect("it is there");
+        sample_messages::requests().into_iter().find(|(name, ..)| *name == "append").expect("it is there");
     let bytes = flat(encode_request(RequestId(1), &context, &request).unwrap());
     let within = bytes.as_ptr_range();
     let frame = decode_one(bytes);
@@ -165,15 +178,15 @@ fn a_payload_that_lies_in_one_chunk_is_not_copied() {
 
 proptest! {
     #[test]
-    fn the_cuts_of_the_stream_do_not_matter(cuts in vec(1usize..40, 1..200)) {
+    fn decoding_is_independent_of_chunk_boundaries(cuts in vec(1usize..40, 1..200)) {
         let mut stream = BytesMut::new();
-        let requests = messages::requests();
+        let requests = sample_messages::requests();
         for (at, (_, context, request)) in requests.iter().enumerate() {
             let frame = encode_request(RequestId(at as u64), context, request).unwrap();
             frame.into_chunks().for_each(|chunk| stream.extend_from_slice(&chunk));
         }
         let mut stream = stream.freeze();
-        let mut decoder = Decoder::new();
+        let mut decoder = FrameDecoder::new();
         let mut seen = Vec::new();
         for cut in cuts.into_iter().cycle() {
             decoder.push(stream.split_to(cut.min(stream.len())));
@@ -192,28 +205,28 @@ proptest! {
     }
 
     #[test]
-    fn a_flipped_bit_in_head_or_body_is_noticed(which: prop::sample::Index, at: prop::sample::Index, bit in 0..8) {
-        let requests = messages::requests();
+    fn flipped_bit_in_header_or_body_is_detected(which: prop::sample::Index, at: prop::sample::Index, bit in 0..8) {
+        let requests = sample_messages::requests();
         let (_, context, request) = &requests[which.index(requests.len())];
         let frame = encode_request(RequestId(3), context, request).unwrap();
         let head = frame.head.len();
         let mut bytes = flat(frame).to_vec();
         bytes[at.index(head)] ^= 1u8 << bit;
-        let mut decoder = Decoder::new();
+        let mut decoder = FrameDecoder::new();
         decoder.push(bytes.into());
         prop_assert!(!matches!(decoder.next(), Ok(Some(_))));
     }
 
     #[test]
-    fn noise_never_makes_a_decoder_panic(noise in vec(any::<u8>(), 0..400)) {
-        let mut decoder = Decoder::new();
+    fn random_bytes_do_not_panic_the_decoder(noise in vec(any::<u8>(), 0..400)) {
+        let mut decoder = FrameDecoder::new();
         decoder.push(noise.into());
         while let Ok(Some(_)) = decoder.next() {}
     }
 
-    /// Whole frames of every kind around random bodies: the readers of messages get to see them.
+    /// Wraps random bodies in valid frames of every kind, so that they reach the message parsers.
     #[test]
-    fn noise_never_makes_a_reader_panic(
+    fn random_bodies_do_not_panic_the_message_parsers(
         kind in prop_oneof![0u16..0x30, 0x8000u16..0x8020],
         body in vec(any::<u8>(), 0..100),
         payload in vec(any::<u8>(), 0..100),

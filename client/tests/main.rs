@@ -1,13 +1,13 @@
-//! The tests of the client library. One program holds them all: to link one for each file takes minutes.
+//! The integration tests of the client library. They share one binary, because linking one per file takes minutes.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+mod abort_sequence_numbers;
 mod batch;
-mod calls;
+mod fake_handshake;
 mod frame;
-mod golden;
-mod greeting;
-mod leads;
-mod messages;
-mod sealing;
-mod unreadable;
+mod golden_files;
+mod leader_change;
+mod retries;
+mod sample_messages;
+mod unreadable_batches;

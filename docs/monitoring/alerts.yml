@@ -1,5 +1,5 @@
 # Alerts for brokers that Prometheus scrapes as job "sequor": see docs/monitoring.md.
-# `promtool test rules alerts_test.yml` shows when they fire.
+# `promtool test rules alerts_test.yml` tests when they fire.
 groups:
   - name: sequor
     rules:
@@ -8,47 +8,47 @@ groups:
         for: 30s
         labels: { severity: critical }
         annotations:
-          summary: No broker leads, so nothing can be written.
-          description: A majority of the brokers has to run and to reach each other by UDP. `sequor check` names who is missing.
+          summary: The cluster has no leader, and cannot accept writes.
+          description: A quorum of brokers must be up and connected over UDP. `sequor check` lists the missing ones.
 
       - alert: SequorBrokerDown
         expr: up{job="sequor"} == 0
         for: 1m
         labels: { severity: warning }
         annotations:
-          summary: The broker {{ $labels.instance }} does not answer.
-          description: Start it again before another one fails. Its log says why it ended.
+          summary: The broker {{ $labels.instance }} is unreachable.
+          description: Restart it before another broker fails. Its log shows why it exited.
 
       - alert: SequorNotReady
         expr: sequor_ready == 0
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: The broker {{ $labels.instance }} runs, and takes no part in writes.
-          description: Its path /readyz says what it waits for.
+          summary: The broker {{ $labels.instance }} is running, but is not ready for writes.
+          description: Its /readyz endpoint shows the reason.
 
       - alert: SequorLogCannotGrow
         expr: sequor_log_can_grow == 0
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: The broker {{ $labels.instance }} has no room for its log.
-          description: As leader it refuses writes. Make room on its disk, or raise the limit of open files. It goes on by itself.
+          summary: The broker {{ $labels.instance }} cannot extend its log.
+          description: As the leader it rejects writes. Free disk space or raise its open-file limit; it then recovers.
 
       - alert: SequorOperationPanicked
         expr: sequor_operation_panics_total > 0
         labels: { severity: critical }
         annotations:
-          summary: An operation has panicked in the broker {{ $labels.instance }}.
-          description: This is a bug in sequor. The operation has changed nothing. `sequor check` and the log name it.
+          summary: An operation panicked on the broker {{ $labels.instance }}.
+          description: This is a bug in sequor. The operation changed nothing. `sequor check` and the log name it.
 
-      - alert: SequorCheckpointFails
+      - alert: SequorCheckpointFailing
         expr: sequor_checkpoint_failing == 1
         for: 10m
         labels: { severity: warning }
         annotations:
           summary: The broker {{ $labels.instance }} cannot write a checkpoint.
-          description: It cannot free its log meanwhile. `sequor check` gives the reason.
+          description: It cannot delete old log segments until it can. `sequor check` shows the reason.
 
       - alert: SequorDiskNearlyFull
         expr: sequor_disk_free_bytes / sequor_disk_size_bytes < 0.1
@@ -56,7 +56,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: The disk of {{ $labels.instance }} has {{ $value | humanizePercentage }} free.
-          description: A broker whose disk is full takes no writes.
+          description: A broker whose disk is full cannot accept writes.
 
       - alert: SequorDiskFullSoon
         expr: predict_linear(sequor_disk_free_bytes[6h], 4 * 86400) < 0
@@ -64,130 +64,138 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: The disk of {{ $labels.instance }} will be full within four days.
-          description: It fills as fast as in the last six hours. Make room or enlarge it.
+          description: The estimate is based on the last six hours. Free disk space or enlarge the disk.
 
-      - alert: SequorFilesNearlyUsedUp
+      - alert: SequorFileDescriptorsNearLimit
         expr: process_open_fds{job="sequor"} / process_max_fds{job="sequor"} > 0.8
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: The broker {{ $labels.instance }} has {{ $value | humanizePercentage }} of its files open.
-          description: Each 64 MiB of the log are one open file. Raise the limit (LimitNOFILE) and restart the broker.
+          summary: The broker {{ $labels.instance }} uses {{ $value | humanizePercentage }} of its open-file limit.
+          description: Each 64 MiB log segment is an open file. Raise the limit (LimitNOFILE) and restart the broker.
 
       - alert: SequorDiskSlow
         expr: histogram_quantile(0.99, rate(sequor_disk_sync_duration_seconds_bucket[5m])) > 0.1
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: Syncs on {{ $labels.instance }} take {{ $value | humanizeDuration }} (99th percentile).
-          description: Every write waits for them. Look for other programs on this disk.
+          summary: Fsync on {{ $labels.instance }} takes {{ $value | humanizeDuration }} (99th percentile).
+          description: Every write waits for fsync. Check whether other programs use this disk.
 
-      - alert: SequorLeaderChangesOften
+      - alert: SequorFrequentLeaderChanges
         expr: sum by (job) (increase(sequor_elections_won_total[15m])) > 3
         labels: { severity: warning }
         annotations:
           summary: The brokers elected {{ $value | humanize }} leaders in 15 minutes.
-          description: Look for restarts, for a slow disk, and for losses on the network between the brokers.
+          description: Check for restarts, a slow disk, and packet loss between the brokers.
 
-      - alert: SequorClientsNearlyAtLimit
+      - alert: SequorConnectionsNearLimit
         expr: sequor_clients_connected / sequor_clients_max >= 0.8
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: The broker {{ $labels.instance }} has {{ $value | humanizePercentage }} of the clients that it takes.
-          description: Further ones will be turned away. Raise `connections_max`, or look who opens so many connections.
+          summary: The broker {{ $labels.instance }} is at {{ $value | humanizePercentage }} of its client limit.
+          description: At the limit it rejects clients. Raise `connections_max`, or find out what opens the connections.
 
-      - alert: SequorClientsTurnedAway
-        expr: increase(sequor_clients_turned_away_total[5m]) > 0
+      - alert: SequorClientsRejected
+        expr: increase(sequor_clients_rejected_total[5m]) > 0
         labels: { severity: warning }
         annotations:
-          summary: The broker {{ $labels.instance }} turns clients away ({{ $labels.reason }}).
-          description: "`sequor check` names the last one, and says what to do."
+          summary: The broker {{ $labels.instance }} is rejecting clients ({{ $labels.reason }}).
+          description: "`sequor check` shows the last rejected client, and what to do."
 
-      - alert: SequorBrokerTurnedAway
-        expr: max by (job, peer) (sequor_peer_turned_away) == 1
+      - alert: SequorPeerRejected
+        expr: max by (job, peer) (sequor_peer_rejected) == 1
         for: 1m
         labels: { severity: warning }
         annotations:
-          summary: Other brokers refuse the certificate or the data of broker {{ $labels.peer }}.
-          description: "`sequor check` says why, and what to do."
+          summary: Other brokers reject the certificate or the data directory of broker {{ $labels.peer }}.
+          description: "`sequor check` shows the reason, and what to do."
 
-      - alert: SequorLimitNearlyReached
-        expr: max by (job, of, client) (sequor_state_used / sequor_state_max) > 0.8
+      - alert: SequorResourceNearLimit
+        expr: max by (job, resource, client) (sequor_state_used / sequor_state_max) > 0.8
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "{{ if $labels.client }}The client {{ $labels.client }}{{ else }}The cluster{{ end }} has {{ $value | humanizePercentage }} of the {{ $labels.of }} that it can have."
-          description: "`sequor check` says how to make room."
+          summary: >-
+            {{ if $labels.client }}The client {{ $labels.client }}{{ else }}The cluster{{ end }} is at
+            {{ $value | humanizePercentage }} of its limit for {{ $labels.resource }}.
+          description: "`sequor check` shows how to free capacity."
 
-      - alert: SequorCertificateExpires
+      - alert: SequorCertificateExpiring
         expr: sequor_certificate_expiry_timestamp_seconds - time() < 30 * 86400
         labels: { severity: warning }
         annotations:
-          summary: The certificate `{{ $labels.certificate }}` of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}.
-          description: "`sequor certs renew` makes another one: docs/access.md."
+          summary: >-
+            The certificate `{{ $labels.certificate }}` of {{ $labels.instance }}
+            expires in {{ $value | humanizeDuration }}.
+          description: "`sequor certs renew` issues a new certificate: see docs/access.md."
 
-      - alert: SequorGroupFails
+      - alert: SequorGroupFailing
         expr: max by (job, group) (sequor_group_failed) > 0
         for: 1m
         labels: { severity: warning }
         annotations:
           summary: The command of the consumer group {{ $labels.group }} has failed.
-          description: "`sequor check` says how, and where the group stands."
+          description: "`sequor check` shows the error and the group's committed offset."
 
-      - alert: SequorGroupNotRun
-        expr: max by (job, group) (sequor_group_waiting_seconds and sequor_group_members == 0) > 300
+      - alert: SequorGroupNoMembers
+        expr: max by (job, group) (sequor_group_lag_seconds and sequor_group_members == 0) > 300
         labels: { severity: warning }
         annotations:
-          summary: Records wait for the consumer group {{ $labels.group }}, and nobody runs it.
-          description: "Start its `sequor consumer run`. `sequor consumer delete {{ $labels.group }}` removes a group that nobody needs."
+          summary: The consumer group {{ $labels.group }} has pending records, but no members.
+          description: >-
+            Start its `sequor consumer run`, or delete an unused group with
+            `sequor consumer delete {{ $labels.group }}`.
 
-      - alert: SequorGroupStandsStill
-        expr: max by (job, group) (sequor_group_waiting_seconds and sequor_group_members > 0) > 300
+      - alert: SequorGroupStalled
+        expr: max by (job, group) (sequor_group_lag_seconds and sequor_group_members > 0) > 300
         labels: { severity: warning }
         annotations:
-          summary: The consumer group {{ $labels.group }} has a member, and processes none of its records.
-          description: "`sequor consumer list` names the member. With --timeout, it ends a command that hangs."
+          summary: The consumer group {{ $labels.group }} has a member, but makes no progress.
+          description: "`sequor consumer list` shows the member. Run it with --timeout to stop a command that hangs."
 
-      - alert: SequorGroupSetAside
-        expr: max by (job, group) (sequor_group_set_aside_records) > 0
+      - alert: SequorGroupDeadLetters
+        expr: max by (job, group) (sequor_group_dead_letter_records) > 0
         labels: { severity: warning }
         annotations:
-          summary: The consumer group {{ $labels.group }} has set records aside.
-          description: "`sequor consumer set-aside {{ $labels.group }}` says why, and --retry has them tried again."
+          summary: The consumer group {{ $labels.group }} has dead letters.
+          description: "`sequor consumer dead-letters {{ $labels.group }}` lists them, and --retry redelivers them."
 
       - alert: SequorGroupLostRecords
         expr: max by (job, group) (sequor_group_trimmed) > 0
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: The log is trimmed beyond what the consumer group {{ $labels.group }} has processed.
-          description: "`sequor check` says how many records it has lost, and how it goes on."
+          summary: The log is trimmed past the committed offset of the consumer group {{ $labels.group }}.
+          description: "`sequor check` shows how many records the group lost, and how to resume it."
 
-      - alert: SequorCaptureSilent
-        expr: max by (job, capture) (sequor_capture_silent_seconds) > 300
+      - alert: SequorCaptureStalled
+        expr: max by (job, capture) (sequor_capture_heartbeat_age_seconds) > 300
         labels: { severity: critical }
         annotations:
-          summary: The capture {{ $labels.capture }} does not read, and the disk of its database is filling.
-          description: "`sequor check` says since when, and why. `sequor capture delete {{ $labels.capture }}` removes a capture that nobody needs."
+          summary: The capture {{ $labels.capture }} is not reading, so WAL is filling its database's disk.
+          description: >-
+            `sequor check` shows since when, and why. Delete an unused capture with
+            `sequor capture delete {{ $labels.capture }}`.
 
-      - alert: SequorCaptureBehind
+      - alert: SequorCaptureLagging
         expr: max by (job, capture) (sequor_capture_lag_seconds) > 300
         labels: { severity: warning }
         annotations:
-          summary: Changes wait for the capture {{ $labels.capture }}.
-          description: "`sequor capture list` shows whether it catches up."
+          summary: The capture {{ $labels.capture }} is lagging behind its database.
+          description: "`sequor capture list` shows whether it is catching up."
 
-      - alert: SequorCaptureHoldsWal
-        expr: max by (job, capture) (sequor_capture_held_bytes) > 4 * 2^30
+      - alert: SequorCaptureWalRetention
+        expr: max by (job, capture) (sequor_capture_retained_wal_bytes) > 4 * 2^30
         labels: { severity: warning }
         annotations:
-          summary: The database keeps more than 4 GiB of WAL for the capture {{ $labels.capture }}.
-          description: "If it is not behind, look in pg_stat_activity for a transaction that has been open for long."
+          summary: The database retains more than 4 GiB of WAL for the capture {{ $labels.capture }}.
+          description: "If the capture is not lagging, check pg_stat_activity for a long-running transaction."
 
-      - alert: SequorScheduleFails
+      - alert: SequorScheduleFailing
         expr: max by (schedule) (sequor_schedule_failures) > 0
         labels: { severity: warning }
         annotations:
           summary: The schedule {{ $labels.schedule }} has failed {{ $value }} times since its last success.
-          description: "`sequor cron history {{ $labels.schedule }}` shows where, and the last line that it printed."
+          description: "`sequor cron history {{ $labels.schedule }}` shows the worker and the last line of output."

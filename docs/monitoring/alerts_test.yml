@@ -1,8 +1,8 @@
-# When the alerts fire, and when they do not: `promtool test rules alerts_test.yml`.
+# Unit tests for the alerts: `promtool test rules alerts_test.yml`.
 rule_files: [alerts.yml]
 evaluation_interval: 15s
 tests:
-  - name: a cluster loses its leader for two minutes, and one broker for good
+  - name: a cluster loses its leader for two minutes, and one broker permanently
     interval: 15s
     input_series:
       - { series: 'up{job="sequor", instance="a"}', values: "1x40" }
@@ -18,8 +18,8 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical, job: sequor }
             exp_annotations:
-              summary: No broker leads, so nothing can be written.
-              description: A majority of the brokers has to run and to reach each other by UDP. `sequor check` names who is missing.
+              summary: The cluster has no leader, and cannot accept writes.
+              description: A quorum of brokers must be up and connected over UDP. `sequor check` lists the missing ones.
       - eval_time: 8m
         alertname: SequorNoLeader
         exp_alerts: []
@@ -28,150 +28,158 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, job: sequor, instance: b }
             exp_annotations:
-              summary: The broker b does not answer.
-              description: Start it again before another one fails. Its log says why it ended.
+              summary: The broker b is unreachable.
+              description: Restart it before another broker fails. Its log shows why it exited.
 
-  - name: a schedule fails, and each of two workers tells of it
+  - name: a schedule fails, and two workers both report it
     interval: 1m
     input_series:
       - { series: 'sequor_schedule_failures{schedule="report", instance="a"}', values: "0 1 2 0" }
       - { series: 'sequor_schedule_failures{schedule="report", instance="b"}', values: "0 1 2 0" }
     alert_rule_test:
       - eval_time: 2m
-        alertname: SequorScheduleFails
+        alertname: SequorScheduleFailing
         exp_alerts:
           - exp_labels: { severity: warning, schedule: report }
             exp_annotations:
               summary: The schedule report has failed 2 times since its last success.
-              description: "`sequor cron history report` shows where, and the last line that it printed."
+              description: "`sequor cron history report` shows the worker and the last line of output."
       - eval_time: 3m
-        alertname: SequorScheduleFails
+        alertname: SequorScheduleFailing
         exp_alerts: []
 
-  - name: a broker turns clients away for a moment, and a peer for good
+  - name: a broker rejects clients briefly, and a peer permanently
     interval: 1m
     input_series:
-      - { series: 'sequor_clients_turned_away_total{reason="no_place", instance="a"}', values: "0 0 7x10" }
-      - { series: 'sequor_peer_turned_away{job="sequor", peer="1", instance="a"}', values: "0 1x10" }
+      - { series: 'sequor_clients_rejected_total{reason="connections_max", instance="a"}', values: "0 0 7x10" }
+      - { series: 'sequor_peer_rejected{job="sequor", peer="1", instance="a"}', values: "0 1x10" }
     alert_rule_test:
       - eval_time: 3m
-        alertname: SequorClientsTurnedAway
+        alertname: SequorClientsRejected
         exp_alerts:
-          - exp_labels: { severity: warning, reason: no_place, instance: a }
+          - exp_labels: { severity: warning, reason: connections_max, instance: a }
             exp_annotations:
-              summary: The broker a turns clients away (no_place).
-              description: "`sequor check` names the last one, and says what to do."
+              summary: The broker a is rejecting clients (connections_max).
+              description: "`sequor check` shows the last rejected client, and what to do."
       - eval_time: 9m
-        alertname: SequorClientsTurnedAway
+        alertname: SequorClientsRejected
         exp_alerts: []
       - eval_time: 9m
-        alertname: SequorBrokerTurnedAway
+        alertname: SequorPeerRejected
         exp_alerts:
           - exp_labels: { severity: warning, job: sequor, peer: "1" }
             exp_annotations:
-              summary: Other brokers refuse the certificate or the data of broker 1.
-              description: "`sequor check` says why, and what to do."
+              summary: Other brokers reject the certificate or the data directory of broker 1.
+              description: "`sequor check` shows the reason, and what to do."
 
-  - name: one partition of a group fails, another group is not run, a third one hangs, and a fourth one is well
+  - name: one partition of a group fails, a second group has no members, a third is stalled, and a fourth is healthy
     interval: 1m
     input_series:
       - { series: 'sequor_group_failed{job="sequor", group="bills", partition="0"}', values: "0x10" }
       - { series: 'sequor_group_failed{job="sequor", group="bills", partition="1"}', values: "0 1x9" }
-      - { series: 'sequor_group_set_aside_records{job="sequor", group="bills", partition="1"}', values: "0x4 1x5" }
-      - { series: 'sequor_group_waiting_seconds{job="sequor", group="mails"}', values: "0+60x10" }
+      - { series: 'sequor_group_dead_letter_records{job="sequor", group="bills", partition="1"}', values: "0x4 1x5" }
+      - { series: 'sequor_group_lag_seconds{job="sequor", group="mails"}', values: "0+60x10" }
       - { series: 'sequor_group_members{job="sequor", group="mails"}', values: "0x10" }
       - { series: 'sequor_group_trimmed{job="sequor", group="mails"}', values: "0x4 1x5" }
-      - { series: 'sequor_group_waiting_seconds{job="sequor", group="stuck"}', values: "0+60x10" }
+      - { series: 'sequor_group_lag_seconds{job="sequor", group="stuck"}', values: "0+60x10" }
       - { series: 'sequor_group_members{job="sequor", group="stuck"}', values: "1x10" }
-      - { series: 'sequor_group_waiting_seconds{job="sequor", group="idle"}', values: "0x10" }
+      - { series: 'sequor_group_lag_seconds{job="sequor", group="idle"}', values: "0x10" }
       - { series: 'sequor_group_members{job="sequor", group="idle"}', values: "0x10" }
     alert_rule_test:
-      - { eval_time: 1m, alertname: SequorGroupFails, exp_alerts: [] }
+      - { eval_time: 1m, alertname: SequorGroupFailing, exp_alerts: [] }
       - eval_time: 7m
-        alertname: SequorGroupFails
+        alertname: SequorGroupFailing
         exp_alerts:
           - exp_labels: { severity: warning, job: sequor, group: bills }
             exp_annotations:
               summary: The command of the consumer group bills has failed.
-              description: "`sequor check` says how, and where the group stands."
-      - { eval_time: 4m, alertname: SequorGroupNotRun, exp_alerts: [] }
+              description: "`sequor check` shows the error and the group's committed offset."
+      - { eval_time: 4m, alertname: SequorGroupNoMembers, exp_alerts: [] }
       - eval_time: 7m
-        alertname: SequorGroupNotRun
+        alertname: SequorGroupNoMembers
         exp_alerts:
           - exp_labels: { severity: warning, job: sequor, group: mails }
             exp_annotations:
-              summary: Records wait for the consumer group mails, and nobody runs it.
-              description: "Start its `sequor consumer run`. `sequor consumer delete mails` removes a group that nobody needs."
-      - { eval_time: 4m, alertname: SequorGroupStandsStill, exp_alerts: [] }
+              summary: The consumer group mails has pending records, but no members.
+              description: >-
+                Start its `sequor consumer run`, or delete an unused group with
+                `sequor consumer delete mails`.
+      - { eval_time: 4m, alertname: SequorGroupStalled, exp_alerts: [] }
       - eval_time: 7m
-        alertname: SequorGroupStandsStill
+        alertname: SequorGroupStalled
         exp_alerts:
           - exp_labels: { severity: warning, job: sequor, group: stuck }
             exp_annotations:
-              summary: The consumer group stuck has a member, and processes none of its records.
-              description: "`sequor consumer list` names the member. With --timeout, it ends a command that hangs."
-      - { eval_time: 4m, alertname: SequorGroupSetAside, exp_alerts: [] }
+              summary: The consumer group stuck has a member, but makes no progress.
+              description: >-
+                `sequor consumer list` shows the member.
+                Run it with --timeout to stop a command that hangs.
+      - { eval_time: 4m, alertname: SequorGroupDeadLetters, exp_alerts: [] }
       - eval_time: 7m
-        alertname: SequorGroupSetAside
+        alertname: SequorGroupDeadLetters
         exp_alerts:
           - exp_labels: { severity: warning, job: sequor, group: bills }
             exp_annotations:
-              summary: The consumer group bills has set records aside.
-              description: "`sequor consumer set-aside bills` says why, and --retry has them tried again."
+              summary: The consumer group bills has dead letters.
+              description: "`sequor consumer dead-letters bills` lists them, and --retry redelivers them."
       - { eval_time: 4m, alertname: SequorGroupLostRecords, exp_alerts: [] }
       - eval_time: 7m
         alertname: SequorGroupLostRecords
         exp_alerts:
           - exp_labels: { severity: critical, job: sequor, group: mails }
             exp_annotations:
-              summary: The log is trimmed beyond what the consumer group mails has processed.
-              description: "`sequor check` says how many records it has lost, and how it goes on."
+              summary: The log is trimmed past the committed offset of the consumer group mails.
+              description: "`sequor check` shows how many records the group lost, and how to resume it."
 
   - name: a certificate expires, and another one does not
     interval: 1h
     input_series:
-      - { series: 'sequor_certificate_expiry_timestamp_seconds{certificate="broker", instance="a"}', values: "2595600x3" }
-      - { series: 'sequor_certificate_expiry_timestamp_seconds{certificate="ca_peers", instance="a"}', values: "253402300799x3" }
+      - series: 'sequor_certificate_expiry_timestamp_seconds{certificate="broker", instance="a"}'
+        values: "2595600x3"
+      - series: 'sequor_certificate_expiry_timestamp_seconds{certificate="ca_peers", instance="a"}'
+        values: "253402300799x3"
     alert_rule_test:
       - eval_time: 0s
-        alertname: SequorCertificateExpires
+        alertname: SequorCertificateExpiring
         exp_alerts: []
       - eval_time: 2h
-        alertname: SequorCertificateExpires
+        alertname: SequorCertificateExpiring
         exp_alerts:
           - exp_labels: { severity: warning, certificate: broker, instance: a }
             exp_annotations:
               summary: The certificate `broker` of a expires in 29d 23h 0m 0s.
-              description: "`sequor certs renew` makes another one: docs/access.md."
+              description: "`sequor certs renew` issues a new certificate: see docs/access.md."
 
-  - name: a capture that does not get on
+  - name: a capture stalls, lags and retains WAL
     interval: 1m
     input_series:
-      - { series: 'sequor_capture_silent_seconds{job="sequor", capture="orders"}', values: "0+60x10" }
+      - { series: 'sequor_capture_heartbeat_age_seconds{job="sequor", capture="orders"}', values: "0+60x10" }
       - { series: 'sequor_capture_lag_seconds{job="sequor", capture="orders"}', values: "0+60x10" }
-      - { series: 'sequor_capture_held_bytes{job="sequor", capture="orders"}', values: "0+800000000x10" }
+      - { series: 'sequor_capture_retained_wal_bytes{job="sequor", capture="orders"}', values: "0+800000000x10" }
     alert_rule_test:
-      - { eval_time: 4m, alertname: SequorCaptureSilent, exp_alerts: [] }
+      - { eval_time: 4m, alertname: SequorCaptureStalled, exp_alerts: [] }
       - eval_time: 7m
-        alertname: SequorCaptureSilent
+        alertname: SequorCaptureStalled
         exp_alerts:
           - exp_labels: { severity: critical, job: sequor, capture: orders }
             exp_annotations:
-              summary: The capture orders does not read, and the disk of its database is filling.
-              description: "`sequor check` says since when, and why. `sequor capture delete orders` removes a capture that nobody needs."
-      - { eval_time: 4m, alertname: SequorCaptureBehind, exp_alerts: [] }
+              summary: The capture orders is not reading, so WAL is filling its database's disk.
+              description: >-
+                `sequor check` shows since when, and why. Delete an unused capture with
+                `sequor capture delete orders`.
+      - { eval_time: 4m, alertname: SequorCaptureLagging, exp_alerts: [] }
       - eval_time: 7m
-        alertname: SequorCaptureBehind
+        alertname: SequorCaptureLagging
         exp_alerts:
           - exp_labels: { severity: warning, job: sequor, capture: orders }
             exp_annotations:
-              summary: Changes wait for the capture orders.
-              description: "`sequor capture list` shows whether it catches up."
-      - { eval_time: 4m, alertname: SequorCaptureHoldsWal, exp_alerts: [] }
+              summary: The capture orders is lagging behind its database.
+              description: "`sequor capture list` shows whether it is catching up."
+      - { eval_time: 4m, alertname: SequorCaptureWalRetention, exp_alerts: [] }
       - eval_time: 7m
-        alertname: SequorCaptureHoldsWal
+        alertname: SequorCaptureWalRetention
         exp_alerts:
           - exp_labels: { severity: warning, job: sequor, capture: orders }
             exp_annotations:
-              summary: The database keeps more than 4 GiB of WAL for the capture orders.
-              description: "If it is not behind, look in pg_stat_activity for a transaction that has been open for long."
+              summary: The database retains more than 4 GiB of WAL for the capture orders.
+              description: "If the capture is not lagging, check pg_stat_activity for a long-running transaction."

@@ -1,15 +1,15 @@
-# Three brokers on one machine, to try sequor or to develop with it:
+# Three brokers on one machine, for evaluation and development:
 #
 #     sequor certs init cluster --listen broker-1:7400,broker-2:7400,broker-3:7400
 #     docker compose up --detach
 #     docker compose run --rm sequor status
 #
-# On one machine they share its disk and its end. docs/install.md is for three machines.
+# The brokers share one disk, and fail together with the machine. For three machines, see docs/install.md.
 name: sequor
 
 x-program: &program
   image: sequor:0.1.0
-  # The keys in `cluster` belong to whoever has made them. This user may read them, and may do nothing else of what root may.
+  # The keys in `cluster` belong to the user who created them. Root with only DAC_OVERRIDE can read them.
   user: "0:0"
   cap_drop: [ALL]
   cap_add: [DAC_OVERRIDE]
@@ -24,17 +24,17 @@ x-broker: &broker
 services:
   broker-1:
     <<: *broker
-    command: [serve, --config, /etc/sequor/broker-1.toml, --first-data, /etc/sequor/broker-1]
+    command: [serve, --config, /etc/sequor/broker-1.toml, --bootstrap-dir, /etc/sequor/broker-1]
     environment: { SEQUOR_DATA: /var/lib/sequor/data }
     volumes: ["./cluster:/etc/sequor:ro", "broker-1:/var/lib/sequor"]
   broker-2:
     <<: *broker
-    command: [serve, --config, /etc/sequor/broker-2.toml, --first-data, /etc/sequor/broker-2]
+    command: [serve, --config, /etc/sequor/broker-2.toml, --bootstrap-dir, /etc/sequor/broker-2]
     environment: { SEQUOR_DATA: /var/lib/sequor/data }
     volumes: ["./cluster:/etc/sequor:ro", "broker-2:/var/lib/sequor"]
   broker-3:
     <<: *broker
-    command: [serve, --config, /etc/sequor/broker-3.toml, --first-data, /etc/sequor/broker-3]
+    command: [serve, --config, /etc/sequor/broker-3.toml, --bootstrap-dir, /etc/sequor/broker-3]
     environment: { SEQUOR_DATA: /var/lib/sequor/data }
     volumes: ["./cluster:/etc/sequor:ro", "broker-3:/var/lib/sequor"]
 

@@ -1,4 +1,4 @@
-# Three brokers, each on a node and a disk of its own. docs/install.md says how to make the secret and the image.
+# Three brokers, each with its own node and disk. docs/install.md explains how to create the secret and the image.
 apiVersion: v1
 kind: Service
 metadata:
@@ -6,7 +6,7 @@ metadata:
   labels: { app: sequor }
 spec:
   clusterIP: None
-  # Brokers look for each other before they are ready.
+  # Brokers must resolve each other before they are ready.
   publishNotReadyAddresses: true
   selector: { app: sequor }
   ports:
@@ -18,7 +18,7 @@ kind: PodDisruptionBudget
 metadata:
   name: sequor
 spec:
-  # Two of three brokers are a majority.
+  # Two of three brokers are a quorum.
   maxUnavailable: 1
   selector:
     matchLabels: { app: sequor }
@@ -30,9 +30,9 @@ metadata:
 spec:
   serviceName: sequor
   replicas: 3
-  # Brokers count from 1.
+  # Broker IDs start at 1.
   ordinals: { start: 1 }
-  # No broker becomes ready before there is a majority.
+  # No broker becomes ready without a quorum, so the pods must start in parallel.
   podManagementPolicy: Parallel
   selector:
     matchLabels: { app: sequor }
@@ -46,7 +46,7 @@ spec:
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname
-          # To try it on a single node: ScheduleAnyway.
+          # For a single-node test, use ScheduleAnyway.
           whenUnsatisfiable: DoNotSchedule
           labelSelector:
             matchLabels: { app: sequor }
@@ -66,7 +66,7 @@ spec:
               valueFrom:
                 fieldRef: { fieldPath: "metadata.labels['apps.kubernetes.io/pod-index']" }
             - { name: SEQUOR_DATA, value: /var/lib/sequor/broker-$(BROKER) }
-            - { name: SEQUOR_FIRST_DATA, value: /etc/sequor/broker-$(BROKER) }
+            - { name: SEQUOR_BOOTSTRAP_DIR, value: /etc/sequor/broker-$(BROKER) }
             - { name: SEQUOR_HTTP, value: "0.0.0.0:7480" }
           ports:
             - { name: sequor, containerPort: 7400, protocol: UDP }
@@ -92,9 +92,9 @@ spec:
           secret:
             secretName: sequor
             defaultMode: 0440
-            # The identities are removed after the first start.
+            # Optional, because the identities are removed from the secret after the first start.
             optional: true
-            # Names in a secret have no `/`. Here, each broker gets its first data as a directory.
+            # Secret keys cannot contain `/`. These paths create a bootstrap directory for each broker.
             items:
               - { key: ca-peers.pem, path: ca-peers.pem }
               - { key: ca-clients.pem, path: ca-clients.pem }

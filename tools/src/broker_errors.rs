@@ -4,95 +4,98 @@ use std::error::Error;
 
 use sequor_broker::{
     io::ServeError,
-    setup::{AddressError, RemainsError, RestoreError, SetupError, SurvivorError},
+    setup::{AddressError, RestoreError, RestoreSourceError, SetupError, SurvivingDataDirError},
     testing::ClusterError,
 };
-use sequor_cli_common::exit::{Exit, Failure, causes};
+use sequor_cli_common::exit_codes::{CliError, CliExitCode, causes};
 use sequor_wal::disk::mmap::OpenDirError;
 
 /// An error of the broker or the WAL that has an exit code.
 pub trait BrokerError: Error + 'static {
     /// Returns the code with which a command exits after this error.
-    fn exit(&self) -> Exit;
+    fn exit_code(&self) -> CliExitCode;
 }
 
 /// Converts an error into the failure of a command, with its exit code and its causes.
 #[expect(clippy::needless_pass_by_value, reason = "it is the argument of `map_err`")]
-pub fn to_failure(error: impl BrokerError) -> Failure {
-    Failure::Told { exit: error.exit(), text: error.to_string(), causes: causes(&error) }
+pub fn to_failure(error: impl BrokerError) -> CliError {
+    CliError::Message { exit: error.exit_code(), text: error.to_string(), causes: causes(&error) }
 }
 
 impl BrokerError for ClusterError {
-    fn exit(&self) -> Exit {
+    fn exit_code(&self) -> CliExitCode {
         match self {
-            Self::Other { .. } => Exit::Precondition,
-            Self::Setup(error) => error.exit(),
-            Self::Addresses(error) => error.exit(),
-            Self::Deadline { .. } => Exit::Unreachable,
+            Self::SettingsMismatch { .. } => CliExitCode::Precondition,
+            Self::Setup(error) => error.exit_code(),
+            Self::Addresses(error) => error.exit_code(),
+            Self::Timeout { .. } => CliExitCode::Unreachable,
             Self::Broker { source, .. }
                 if matches!(**source, ServeError::Directory(OpenDirError::InUse { .. })) =>
             {
-                Exit::Precondition
+                CliExitCode::Precondition
             }
-            _ => Exit::Error,
+            _ => CliExitCode::Error,
         }
     }
 }
 
 impl BrokerError for AddressError {
-    fn exit(&self) -> Exit {
-        Exit::Usage
+    fn exit_code(&self) -> CliExitCode {
+        CliExitCode::Usage
     }
 }
 
 impl BrokerError for SetupError {
-    fn exit(&self) -> Exit {
+    fn exit_code(&self) -> CliExitCode {
         match self {
             Self::NotEmpty { .. }
             | Self::Unfinished { .. }
             | Self::Busy { .. }
-            | Self::Foreign { .. }
-            | Self::HasRun { .. }
+            | Self::UnrelatedFile { .. }
+            | Self::AlreadyUsed { .. }
             | Self::NoCluster { .. }
-            | Self::NotThere { .. }
-            | Self::NoChange { .. }
-            | Self::OtherRound { .. } => Exit::Precondition,
-            Self::Unknown { .. } | Self::ClientName { .. } => Exit::Usage,
-            _ => Exit::Error,
+            | Self::NotFound { .. }
+            | Self::NoRotation { .. }
+            | Self::WrongRound { .. } => CliExitCode::Precondition,
+            Self::UnknownName { .. } | Self::InvalidClientName { .. } => CliExitCode::Usage,
+            _ => CliExitCode::Error,
         }
     }
 }
 
 impl BrokerError for RestoreError {
-    fn exit(&self) -> Exit {
+    fn exit_code(&self) -> CliExitCode {
         match self {
-            Self::Setup(error) => error.exit(),
-            Self::Remains(error) => error.exit(),
-            Self::TooEarly { .. } => Exit::Precondition,
-            _ => Exit::Error,
+            Self::Setup(error) => error.exit_code(),
+            Self::Source(error) => error.exit_code(),
+            Self::TooEarly { .. } => CliExitCode::Precondition,
+            _ => CliExitCode::Error,
         }
     }
 }
 
-impl BrokerError for RemainsError {
-    fn exit(&self) -> Exit {
+impl BrokerError for RestoreSourceError {
+    fn exit_code(&self) -> CliExitCode {
         match self {
-            Self::Survivor { source, .. }
-                if matches!(**source, SurvivorError::InUse | SurvivorError::Pending) =>
+            Self::DataDir { source, .. }
+                if matches!(
+                    **source,
+                    SurvivingDataDirError::InUse | SurvivingDataDirError::SnapshotInstallPending
+                ) =>
             {
-                Exit::Precondition
+                CliExitCode::Precondition
             }
-            _ => Exit::Error,
+            _ => CliExitCode::Error,
         }
     }
 }
 
 impl BrokerError for OpenDirError {
-    fn exit(&self) -> Exit {
+    fn exit_code(&self) -> CliExitCode {
         match self {
-            // As for `serve`: its lock is held, and nothing failed.
-            Self::InUse { .. } => Exit::Precondition,
-            _ => Exit::Error,
+            // Another process holds the directory lock, which is not a broker failure. `serve` uses the same exit code.
+            Self::InUse { .. } => CliExitCode::Precondition,
+            _ => CliExitCode::Error,
         }
     }
 }

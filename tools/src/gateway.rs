@@ -1,4 +1,4 @@
-//! `sequor gateway`: starts the program that speaks HTTP.
+//! `sequor gateway`, which runs the external program that serves HTTP, and the gateway of a development cluster.
 
 use std::{
     convert::Infallible,
@@ -9,78 +9,90 @@ use std::{
     time::{Duration, Instant},
 };
 
+use sequor_broker::setup::ClusterDir;
+use sequor_cli_common::{
+    exit_codes::{CliError, cannot},
+    global_flags::GlobalArgs,
+    terminal::{buffered_stdout, logging},
+};
 use tokio::{
     net::TcpStream,
     process::{Child, Command},
     time::{sleep, timeout},
 };
 
-use sequor_broker::setup::ClusterDir;
+use crate::{command_line::external_subcommands::ExternalSubcommand, supervisor::die_with_parent};
 
-use crate::{command_line::companion::Companion, supervisor::bound};
-use sequor_cli_common::{global::Global, exit::{Failure, cannot}, terminal::{logging, output}};
-
-/// The program.
-pub(crate) const GATEWAY: Companion = Companion {
+/// The gateway program.
+pub(crate) const GATEWAY: ExternalSubcommand = ExternalSubcommand {
     program: "sequor-gateway",
     source: "tools/gateway",
     purpose: "serves streams over HTTP, and etcd's API",
 };
 
-/// Where it listens, and what says something else.
+/// The default listen address, and the environment variable that overrides it.
 const LISTEN: (&str, &str) = ("127.0.0.1:4437", "SEQUOR_GATEWAY_LISTEN");
-/// Where etcd's clients look, unless they are told something else.
-const ETCD: &str = "127.0.0.1:2379";
-/// It listens by then, or says why it does not.
-const LISTENS_WITHIN: Duration = Duration::from_secs(10);
-/// Pause between two looks.
-const LOOK: Duration = Duration::from_millis(10);
+/// The default listen address for etcd clients.
+const DEFAULT_ETCD_ADDRESS: &str = "127.0.0.1:2379";
+/// Timeout for the gateway to start listening.
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(10);
+/// Interval between two checks whether the gateway is listening.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Pause before one that has ended is started again. It grows while each one ends soon.
-const PAUSE_MIN: Duration = Duration::from_millis(100);
-const PAUSE_MAX: Duration = Duration::from_secs(10);
+/// Initial backoff before an exited gateway is restarted. It doubles, up to `RESTART_BACKOFF_MAX`, while the gateway
+/// keeps exiting early.
+const RESTART_BACKOFF_MIN: Duration = Duration::from_millis(100);
+const RESTART_BACKOFF_MAX: Duration = Duration::from_secs(10);
 
-/// What `sequor help gateway` adds.
+/// The text that `sequor help gateway` prints after the flags.
 pub(crate) const HELP: &str = "\
-The program sequor-gateway does it: `cargo install --locked --path tools/gateway`.
+This command runs the program sequor-gateway. Install it with `cargo install --locked --path tools/gateway`.
 
 Examples:
   sequor gateway --help
-  sequor gateway                                      streams at http://127.0.0.1:4437/v1/stream/NAME";
+  sequor gateway                                      streams at 127.0.0.1:4437/v1/stream/NAME";
 
-/// A gateway beside a development cluster. It ends with this process.
+/// The gateway process of a development cluster. It exits with this process.
 #[derive(Debug)]
-pub(crate) struct Beside {
+pub(crate) struct DevGateway {
     command: [OsString; 7],
-    /// The first address is meant for streams, and the last for etcd's clients. Each address serves both.
+    /// The gateway's listen addresses. The first is meant for HTTP streams and the last for etcd clients, but each
+    /// serves both.
     addresses: Vec<String>,
-    /// Those that it should have had, too.
-    taken: Vec<String>,
+    /// The requested listen addresses that were already in use by other programs.
+    in_use: Vec<String>,
     process: Child,
 }
 
-impl Beside {
-    /// Starts one for the cluster in a directory, and waits until it listens. None if the program is not installed,
-    /// or others have its addresses. A cluster that is not at the usual place gets one only if a variable says where.
+impl DevGateway {
+    /// Starts a gateway for the cluster in `dir`, and waits until it listens. Returns `None` if the program is not
+    /// installed, or if all its addresses are in use. A cluster outside the default directory gets a gateway only if
+    /// `SEQUOR_GATEWAY_LISTEN` is set.
     ///
     /// # Errors
-    /// If the system cannot.
+    /// Fails if the process cannot be spawned.
     pub(crate) async fn start(
         dir: &ClusterDir,
-        is_usual: bool,
-        global: &Global,
-    ) -> Result<Option<Self>, Failure> {
-        let named = env::var(LISTEN.1).ok().filter(|named| !named.is_empty());
-        let usual = || is_usual.then(|| format!("{},{ETCD}", LISTEN.0));
-        let (Some(program), Some(wanted)) = (GATEWAY.beside(), named.or_else(usual)) else { return Ok(None) };
-        let (mut addresses, mut taken) = (Vec::new(), Vec::new());
+        is_default_dir: bool,
+        global: &GlobalArgs,
+    ) -> Result<Option<Self>, CliError> {
+        let configured = env::var(LISTEN.1).ok().filter(|configured| !configured.is_empty());
+        let default_addresses = || is_default_dir.then(|| format!("{},{DEFAULT_ETCD_ADDRESS}", LISTEN.0));
+        let (Some(program), Some(wanted)) = (GATEWAY.sibling_path(), configured.or_else(default_addresses))
+        else {
+            return Ok(None);
+        };
+        let (mut addresses, mut in_use) = (Vec::new(), Vec::new());
         for address in wanted.split(',') {
-            let is_taken =
-                timeout(LISTENS_WITHIN, TcpStream::connect(address)).await.is_ok_and(|it| it.is_ok());
-            if is_taken { &mut taken } else { &mut addresses }.push(address.to_owned());
+            let is_in_use =
+                timeout(STARTUP_TIMEOUT, TcpStream::connect(address)).await.is_ok_and(|it| it.is_ok());
+            if is_in_use { &mut in_use } else { &mut addresses }.push(address.to_owned());
         }
         if addresses.is_empty() {
-            output::say("sequor", &format!("no gateway is started: {}", Self::taken(&taken)));
+            buffered_stdout::notice(
+                "sequor",
+                &format!("the gateway was not started: {}", Self::in_use_message(&in_use)),
+            );
             return Ok(None);
         }
         let (listen, context) = (addresses.join(",").into(), absolute(dir.context())?.into());
@@ -89,57 +101,65 @@ impl Beside {
         let mut process = launch(&command, global)?;
         let listens = async {
             while TcpStream::connect(&addresses[addresses.len() - 1]).await.is_err() {
-                sleep(LOOK).await;
+                sleep(POLL_INTERVAL).await;
             }
         };
-        let has_ended = tokio::select! {
-            _ = timeout(LISTENS_WITHIN, listens) => false,
-            // It has said why.
+        let has_exited = tokio::select! {
+            _ = timeout(STARTUP_TIMEOUT, listens) => false,
+            // The gateway has printed its own error.
             _ = process.wait() => true,
         };
-        Ok((!has_ended).then_some(Self { command, addresses, taken, process }))
+        Ok((!has_exited).then_some(Self { command, addresses, in_use, process }))
     }
 
-    fn taken(addresses: &[String]) -> String {
-        format!("another program has {}. {} names other addresses", addresses.join(" and "), LISTEN.1)
+    fn in_use_message(addresses: &[String]) -> String {
+        format!(
+            "another program is using {}. Set {} to choose other addresses",
+            addresses.join(" and "),
+            LISTEN.1
+        )
     }
 
-    /// What a user has to hear who would look for it where somebody else answers.
+    /// Returns a warning if one of the gateway's requested listen addresses is in use by another program.
     pub(crate) fn warning(&self) -> Option<String> {
-        (!self.taken.is_empty()).then(|| Self::taken(&self.taken))
+        (!self.in_use.is_empty()).then(|| Self::in_use_message(&self.in_use))
     }
 
-    /// Where etcd's clients are told to go.
+    /// Returns the URL for etcd clients.
     pub(crate) fn etcd_url(&self) -> String {
         format!("http://{}", self.addresses[self.addresses.len() - 1])
     }
 
-    /// Where it serves.
+    /// Returns the URL for HTTP clients.
     pub(crate) fn url(&self) -> String {
         format!("http://{}", self.addresses[0])
     }
 
-    /// Starts it again whenever it has ended.
-    pub(crate) async fn keep(&mut self, global: &Global) -> Infallible {
-        let mut pause = PAUSE_MIN;
+    /// Restarts the gateway with backoff whenever it exits.
+    pub(crate) async fn supervise(&mut self, global: &GlobalArgs) -> Infallible {
+        let mut pause = RESTART_BACKOFF_MIN;
         loop {
-            let begun = Instant::now();
-            let _how = self.process.wait().await;
-            pause = if begun.elapsed() > LISTENS_WITHIN { PAUSE_MIN } else { (2 * pause).min(PAUSE_MAX) };
+            let started = Instant::now();
+            let _status = self.process.wait().await;
+            pause = if started.elapsed() > STARTUP_TIMEOUT {
+                RESTART_BACKOFF_MIN
+            } else {
+                (2 * pause).min(RESTART_BACKOFF_MAX)
+            };
             let again = humantime::format_duration(pause);
-            output::say("sequor", &format!("the gateway has ended: it is started again in {again}"));
+            buffered_stdout::notice("sequor", &format!("the gateway has exited: restarting it in {again}"));
             sleep(pause).await;
             match launch(&self.command, global) {
                 Ok(process) => self.process = process,
-                Err(failure) => output::say("sequor", &failure.to_string()),
+                Err(failure) => buffered_stdout::notice("sequor", &failure.to_string()),
             }
         }
     }
 }
 
-fn launch(words: &[OsString], global: &Global) -> Result<Child, Failure> {
-    let mut command = Command::from(bound(words, true).map_err(cannot("start the gateway"))?);
-    // The one line of JSON on stdout is that of the cluster.
-    command.stdin(Stdio::null()).stdout(Stdio::null()).envs(logging::variables(global)?);
+fn launch(argv: &[OsString], global: &GlobalArgs) -> Result<Child, CliError> {
+    let mut command = Command::from(die_with_parent(argv, true).map_err(cannot("start the gateway"))?);
+    // Stdout is reserved for the cluster's single line of JSON.
+    command.stdin(Stdio::null()).stdout(Stdio::null()).envs(logging::env_vars(global)?);
     command.kill_on_drop(true).spawn().map_err(cannot("start the gateway"))
 }

@@ -1,89 +1,90 @@
-//! `sequor`: one binary for everything a user does with one replicated log.
+//! `sequor`: the command-line interface, one binary for everything that a user does with a cluster.
 //!
-//! | where | what the user gets |
+//! | module | commands |
 //! |---|---|
 //! | `records/` | `append`, `tail`, `producer`, `trim` |
-//! | `kv/` | `kv`: keys, read, written, compared and watched |
-//! | `locks/` | `lock`, `elect`, `lease`, `guard`, `reboot-lock`: one at a time, and nobody else writes |
-//! | `consumer/` | `consumer`: groups that process each record once |
-//! | `job/`, `cron/`, `rotate/` | `once` and `run`; commands that are due at certain times; logs, taken away once in each period |
-//! | `ids.rs`, `instance.rs` | `ids`: unique numbers; `instance`: which versions run |
-//! | `databases.rs`, `gateway.rs` | `migrate`, `capture` and `gateway`, by the programs in `tools/migrate` and `tools/gateway` |
-//! | `operation/` | `certs`, `serve`, `status`, `check`, `member`, `access`, `backup`, `restore`, `wal` |
-//! | `top/`, `overview/` | `top`: a live screen; the figures that it shares with the gateway's page |
-//! | `local/` | `dev`, `quickstart`, `bench`: clusters that a command makes for itself |
+//! | `kv/` | `kv`: read, write, compare and watch keys |
+//! | `locks/` | `lock`, `elect`, `lease`, `fence`, `reboot-lock`: mutual exclusion and fencing |
+//! | `consumer/` | `consumer`: consumer groups that process each record once |
+//! | `job/`, `cron/`, `rotate/` | `once` and `run`; scheduled commands; log rotation, once per period |
+//! | `id_allocation.rs`, `register_app_version.rs` | `ids`: unique ids; `instance`: registers running application versions |
+//! | `migrate_and_capture_launcher.rs` | `migrate` and `capture`, which run `tools/migrate` and `tools/capture` |
+//! | `gateway.rs` | `gateway`, which runs `tools/gateway` |
+//! | `admin/` | `certs`, `serve`, `status`, `check`, `member`, `access`, `backup`, `restore`, `wal` |
+//! | `top/` | `top`: a live dashboard |
+//! | `local_cluster/` | `dev`, `quickstart`, `bench`: commands that start their own cluster |
 //!
-//! | where | what all commands share |
+//! | module | shared by all commands |
 //! |---|---|
-//! | `command_line/` | the list of commands, their common flags, completions and the manual |
-//! | `terminal/` | stdout, stderr and the log; words and tables for people |
-//! | `supervisor/` | every command that sequor starts: it ends with its lock, and so does all that it has started |
-//! | `context.rs`, `remote.rs` | which cluster a command talks to, and how its answers become exit codes |
-//! | `exit.rs`, `interruption.rs`, `descriptors.rs` | exit codes, signals, and how many files may be open |
+//! | `command_line/` | the list of commands, completions and the man pages |
+//! | `supervisor/` | child processes: a child and its descendants are terminated when its lock is lost |
+//! | `broker_errors.rs` | the exit codes for the errors of the broker and the WAL |
 //!
-//! Data goes to stdout, all else to stderr. [`main`] is glue: it parses, runs one command and turns what came of it
-//! into an exit code.
+//! The global flags, the cluster connection, terminal output, exit codes and signals are in `sequor-cli-common`.
 //!
-//! The public modules are for the programs beside this one, and for `sequor-lab` in `benches`, which attacks and
-//! measures sequor.
+//! Data goes to stdout, and everything else to stderr. [`main`] parses the command line, runs one command and turns its
+//! result into an exit code.
+//!
+//! The public modules are for `sequor-lab` in `benches`, which runs chaos tests and benchmarks.
 
+pub mod admin;
 pub mod broker_errors;
 pub mod command_line;
 mod consumer;
 mod cron;
-mod databases;
 mod gateway;
-mod ids;
-mod instance;
+mod id_allocation;
 mod job;
 mod kv;
-pub mod local;
+pub mod local_cluster;
 mod locks;
-pub mod operation;
+mod migrate_and_capture_launcher;
 pub mod records;
+mod register_app_version;
 mod rotate;
 mod supervisor;
 mod top;
 
 use std::process::ExitCode;
 
+use admin::{access, backup, certs, check, member, restore, serve, status, wal};
 use clap::CommandFactory as _;
-use sequor_broker::io::{CONNECTION_LOG_TARGETS, STATE_LOG_TARGETS, process::signals::before_exit};
-use sequor_cli_common::terminal::logging::SpecialTargets;
-use sequor_cli_common::program::{block_on, flush_before_exit, program};
-
 use command_line::{
     cli::{self, Cli, Command},
-    completions,
-    man,
+    completions, man_pages,
 };
-use sequor_cli_common::exit::{Exit, Failure};
-use local::{bench, dev, quickstart};
-use locks::{guard, lease, lock, reboot_lock};
-use operation::{access, backup, certs, check, member, restore, serve, status, wal};
+use local_cluster::{bench, dev, quickstart};
+use locks::{fence, lease, lock, reboot_lock};
 use records::{append, producer, tail, trim};
+use sequor_broker::io::{CONNECTION_LOG_TARGETS, STATE_LOG_TARGETS, process::signals::set_exit_hook};
+use sequor_cli_common::{
+    exit_codes::{CliError, CliExitCode},
+    process_lifecycle::{block_on, flush_before_exit, run_program},
+    terminal::logging::LogDedupOverrides,
+};
 
-/// Does what the command line asks for. All that the program does.
+/// Parses the command line, runs the command, and returns the exit code of the process.
 pub fn main() -> ExitCode {
     prepare_for_brokers();
-    let cli = match cli::read() {
+    let cli = match cli::parse() {
         Ok(cli) => cli,
-        // A monitor would take the code of wrong usage for a cluster that is down.
-        Err(exit) if exit == Exit::Usage.into() && cli::is_asked_for("check") => {
+        // Nagios would interpret the exit code for a usage error as "critical", so `check` uses another code.
+        Err(exit) if exit == CliExitCode::Usage.into() && cli::is_invoked("check") => {
             return check::UNKNOWN.into();
         }
         Err(exit) => return exit,
     };
-    program("sequor", &cli.global.clone(), cli.usual_level(), || run(cli))
+    run_program("sequor", &cli.global.clone(), cli.default_log_level(), || run(cli))
 }
 
-/// Prepares the log of a process that may run brokers. Call it before [`program`].
+/// Sets up logging for a process that may run brokers. Call it before [`run_program`].
 pub fn prepare_for_brokers() {
-    before_exit(flush_before_exit);
-    SpecialTargets { never_deduplicated: STATE_LOG_TARGETS, deduplicated_at_info: CONNECTION_LOG_TARGETS }.install();
+    set_exit_hook(flush_before_exit);
+    LogDedupOverrides { never_deduplicated: STATE_LOG_TARGETS, deduplicated_at_info: CONNECTION_LOG_TARGETS }
+        .install();
 }
 
-fn run(cli: Cli) -> Result<(), Failure> {
+fn run(cli: Cli) -> Result<(), CliError> {
     let global = cli.global;
     match cli.command {
         Command::Certs(args) => certs::run(args),
@@ -99,19 +100,19 @@ fn run(cli: Cli) -> Result<(), Failure> {
         Command::Lease(args) => block_on(lease::run(args, &global)),
         Command::Trim(args) => block_on(trim::run(args, &global)),
         Command::Access(args) => block_on(access::run(args, &global, Cli::command())),
-        Command::Guard(args) => block_on(guard::run(args, &global)),
+        Command::Fence(args) => block_on(fence::run(args, &global)),
         Command::Consumer(args) => block_on(consumer::run(args, &global)),
-        Command::Ids(args) => block_on(ids::run(args, &global)),
-        Command::Once(args) => block_on(job::once::run(args, &global)),
+        Command::Ids(args) => block_on(id_allocation::run(args, &global)),
+        Command::Once(args) => block_on(job::run_once::run(args, &global)),
         Command::Run(args) => block_on(job::run(args, &global)),
         Command::Cron(args) => block_on(cron::run(args, &global)),
         Command::Rotate(args) => block_on(rotate::run(args, &global)),
-        Command::Migrate(args) => databases::MIGRATE.run(&args, &global),
-        Command::Capture(args) => databases::CAPTURE.run(&args, &global),
+        Command::Migrate(args) => migrate_and_capture_launcher::MIGRATE.run(&args, &global),
+        Command::Capture(args) => migrate_and_capture_launcher::CAPTURE.run(&args, &global),
         Command::Gateway(args) => gateway::GATEWAY.run(&args, &global),
-        Command::Instance(args) => block_on(instance::run(args, &global)),
-        Command::Watchdog(args) if args.exec => supervisor::become_command(&args),
-        Command::Watchdog(args) => block_on(supervisor::watch(&args)),
+        Command::Instance(args) => block_on(register_app_version::run(args, &global)),
+        Command::Watchdog(args) if args.exec => supervisor::exec_command(&args),
+        Command::Watchdog(args) => block_on(supervisor::run_watchdog(&args)),
         Command::Status(args) => block_on(status::run(args, &global)),
         Command::Top(args) => block_on(top::run(args, &global)),
         Command::Check(args) => block_on(check::run(args, &global)),
@@ -120,7 +121,7 @@ fn run(cli: Cli) -> Result<(), Failure> {
         Command::Restore(args) => restore::run(&args),
         Command::Wal(args) => block_on(wal::run(args)),
         Command::Completions(args) => completions::run(&args, Cli::command()),
-        Command::Man(args) => man::run(Cli::command(), &args),
+        Command::Man(args) => man_pages::run(Cli::command(), &args),
         Command::Bench(args) => block_on(bench::run(args, &global)),
         Command::Quickstart(args) => block_on(quickstart::run(args, &global)),
     }

@@ -1,4 +1,4 @@
-//! The other ways in which `append` reads: binary records, keys, all of the past compared, an input that goes on.
+//! Tests for the modes of `append`: binary records, keys, `--verify`, `--continue`, `--missing` and acks.
 
 use std::{
     io::{BufRead as _, BufReader, Write as _},
@@ -9,18 +9,18 @@ use serde_json::Value;
 
 use crate::cluster::{
     Cluster,
-    appending::{append, assert_log_is},
+    append_process::{append, assert_log_is},
     sequor,
 };
 
-/// Length-prefixed.
+/// Encodes records with length prefixes.
 fn framed(records: &[&[u8]]) -> Vec<u8> {
     records.iter().flat_map(|record| [&(record.len() as u32).to_be_bytes()[..], record].concat()).collect()
 }
 
-/// What `tail` prints from an offset on, byte for byte.
-fn tailed(cluster: &Cluster, from: &str, form: &[&str]) -> Vec<u8> {
-    cluster.ok(&[&["tail", "--from", from, "-o", "raw"], form].concat())
+/// Returns the raw output of `tail` from an offset on.
+fn tail_raw(cluster: &Cluster, from: &str, framing: &[&str]) -> Vec<u8> {
+    cluster.ok(&[&["tail", "--from", from, "-o", "raw"], framing].concat())
 }
 
 fn json_lines(text: &str) -> Vec<Value> {
@@ -32,13 +32,13 @@ fn json(cluster: &Cluster) -> Vec<Value> {
 }
 
 #[test]
-fn what_was_read_in_a_form_comes_back_in_it_byte_for_byte() {
+fn input_round_trips_byte_for_byte_in_every_framing() {
     let cluster = Cluster::start();
     let big = [b'x'; 300_000];
     let binary =
         framed(&[b"", b"a\nb", b"\0\xff:", b":", b"k:v:w\n", b"none", &big, b"\xe2\x86\x92", b"end"]);
     let lines: &[u8] = b"k:v\n:v\nk:\nk:v:w\nnone\n\n\0:\xff\nlast:without line feed";
-    let forms: [(&[&str], &[u8]); 5] = [
+    let framings: [(&[&str], &[u8]); 5] = [
         (&["--length-prefixed"], &binary),
         (&["--length-prefixed", "--key-separator", ":"], &binary),
         (&["--length-prefixed", "--key-separator", r"\x0a"], &binary),
@@ -46,71 +46,71 @@ fn what_was_read_in_a_form_comes_back_in_it_byte_for_byte() {
         (&["--key-separator", r"\0"], lines),
     ];
     let mut start = 0;
-    for (number, (form, input)) in forms.iter().enumerate() {
+    for (number, (framing, input)) in framings.iter().enumerate() {
         let producer = format!("import/{number}");
-        let last: &[&str] = if *input == lines { &["--unended", "take"] } else { &[] };
-        let args = [&["--producer", &producer, "--batch", "2", "-o", "json"], *form, last].concat();
-        let (code, printed, said) = append(&cluster, &args, input);
-        assert_eq!(code, 0, "{said}");
+        let last: &[&str] = if *input == lines { &["--partial-line", "accept"] } else { &[] };
+        let args = [&["--producer", &producer, "--batch", "2", "-o", "json"], *framing, last].concat();
+        let (code, printed, stderr) = append(&cluster, &args, input);
+        assert_eq!(code, 0, "{stderr}");
         let from = start.to_string();
         start += printed
             .lines()
             .map(|line| serde_json::from_str::<Value>(line).unwrap()["records"].as_u64().unwrap())
             .sum::<u64>();
-        assert!(tailed(&cluster, &from, form) == *input, "{form:?}");
+        assert!(tail_raw(&cluster, &from, framing) == *input, "{framing:?}");
 
-        let (code, printed, said) = append(&cluster, &args, input);
-        assert_eq!((code, printed.as_str()), (0, ""), "{said}");
+        let (code, printed, stderr) = append(&cluster, &args, input);
+        assert_eq!((code, printed.as_str()), (0, ""), "{stderr}");
         let args = [&args[..], &["--verify"]].concat();
-        assert_eq!(append(&cluster, &args, input).0, 0, "the whole past is the same");
+        assert_eq!(append(&cluster, &args, input).0, 0, "the whole history matches");
     }
 }
 
 #[test]
-fn a_key_is_a_key_and_a_rerun_with_another_one_is_refused() {
+fn rerun_with_a_different_key_is_rejected() {
     let cluster = Cluster::start();
     let args = ["--producer", "p", "--key-separator", ":"];
     assert_eq!(append(&cluster, &args, b"a:1\n:2\n3\n").0, 0);
-    let told: Vec<_> = json(&cluster).iter().map(|r| (r["key"].clone(), r["value"].clone())).collect();
-    assert_eq!(told, [("a".into(), "1".into()), ("".into(), "2".into()), (Value::Null, "3".into())]);
+    let expected: Vec<_> = json(&cluster).iter().map(|r| (r["key"].clone(), r["value"].clone())).collect();
+    assert_eq!(expected, [("a".into(), "1".into()), ("".into(), "2".into()), (Value::Null, "3".into())]);
     for verify in [&[][..], &["--verify"]] {
         for (input, line) in [(&b"b:1\n:2\n3\n"[..], 1), (b"a:1\n2\n3\n", 2), (b"a:1\n:2\n:3\n", 3)] {
-            let (code, _, said) = append(&cluster, &[&args, verify].concat(), input);
-            assert_eq!(code, 3, "{said}");
-            assert!(said.contains(&format!("line {line} is not what producer \"p\" wrote")), "{said}");
+            let (code, _, stderr) = append(&cluster, &[&args, verify].concat(), input);
+            assert_eq!(code, 3, "{stderr}");
+            assert!(stderr.contains(&format!("line {line} is not what producer \"p\" wrote")), "{stderr}");
         }
-        let (code, _, said) = append(&cluster, &[&["--producer", "p"], verify].concat(), b"a:1\n:2\n3\n");
-        assert_eq!(code, 3, "the separator is missing: {said}");
+        let (code, _, stderr) = append(&cluster, &[&["--producer", "p"], verify].concat(), b"a:1\n:2\n3\n");
+        assert_eq!(code, 3, "the separator is missing: {stderr}");
     }
     assert_log_is(&cluster, b"1\n2\n3\n");
 }
 
 #[test]
-fn an_input_that_ends_within_a_record_is_appended_up_to_there() {
+fn truncated_binary_input_is_appended_up_to_the_last_complete_record() {
     let cluster = Cluster::start();
     let whole = framed(&[b"one", b"two two", b"three"]);
     let args = ["--producer", "p", "--length-prefixed", "--batch", "1"];
-    for (cut, words) in [
-        (2, "within record 3: it begins at byte 18 and has 3 bytes of 5. Nothing of it was sent"),
-        (7, "within record 3: it begins at byte 18 and has 2 bytes of the 4 that say its length"),
-        (10, "within record 2: it begins at byte 7 and has 6 bytes of 7."),
+    for (cut, message) in [
+        (2, "within record 3: it starts at byte 18 and has 3 bytes of 5. Nothing of it was sent"),
+        (7, "within record 3: it starts at byte 18 and has 2 bytes of the 4 of its length prefix"),
+        (10, "within record 2: it starts at byte 7 and has 6 bytes of 7."),
     ] {
-        let (code, _, said) = append(&cluster, &args, &whole[..whole.len() - cut]);
-        assert_eq!(code, 1, "{said}");
-        assert!(said.contains(words), "{words} is not in {said}");
-        assert_eq!(tailed(&cluster, "0", &["--length-prefixed"]), framed(&[b"one", b"two two"]));
+        let (code, _, stderr) = append(&cluster, &args, &whole[..whole.len() - cut]);
+        assert_eq!(code, 1, "{stderr}");
+        assert!(stderr.contains(message), "{message} is not in {stderr}");
+        assert_eq!(tail_raw(&cluster, "0", &["--length-prefixed"]), framed(&[b"one", b"two two"]));
     }
-    let (code, _, said) = append(&cluster, &args, &whole);
-    assert_eq!(code, 0, "{said}");
-    assert!(said.contains("2 records were already there; appended 1 "), "{said}");
-    assert_eq!(tailed(&cluster, "0", &["--length-prefixed"]), whole);
+    let (code, _, stderr) = append(&cluster, &args, &whole);
+    assert_eq!(code, 0, "{stderr}");
+    assert!(stderr.contains("2 records were already there; appended 1 "), "{stderr}");
+    assert_eq!(tail_raw(&cluster, "0", &["--length-prefixed"]), whole);
     let shorter = append(&cluster, &args, &framed(&[b"one"]));
     assert_eq!(shorter.0, 3);
-    assert!(shorter.2.contains("ends after 1 record, and"), "{}", shorter.2);
+    assert!(shorter.2.contains("ends after 1 record, but"), "{}", shorter.2);
 }
 
 #[test]
-fn verify_compares_what_the_log_no_longer_shows_at_once() {
+fn verify_detects_changes_older_than_the_newest_batches() {
     let cluster = Cluster::start();
     let input = |lines: u64| (0..lines).map(|number| format!("line {number}\n")).collect::<String>();
     let args = ["--producer", "p", "--batch", "1"];
@@ -122,73 +122,77 @@ fn verify_compares_what_the_log_no_longer_shows_at_once() {
     let other = input(70).replace("line 3\n", "line three\n");
     let newest = other.lines().take(60).collect::<Vec<_>>().join("\n") + "\n";
     assert_eq!(append(&cluster, &args, newest.as_bytes()).0, 0, "the newest batches are the same");
-    let (code, _, said) = append(&cluster, &[&args[..], &["--verify"]].concat(), other.as_bytes());
-    assert_eq!(code, 3, "{said}");
-    assert!(said.contains("line 4 is not what producer \"p\" wrote as sequence 3 (offset 3)"), "{said}");
+    let (code, _, stderr) = append(&cluster, &[&args[..], &["--verify"]].concat(), other.as_bytes());
+    assert_eq!(code, 3, "{stderr}");
+    assert!(stderr.contains("line 4 is not what producer \"p\" wrote as sequence 3 (offset 3)"), "{stderr}");
     let late = input(70).replace("line 30\n", "line thirty\n");
-    let (code, _, said) = append(&cluster, &[&args[..], &["--verify"]].concat(), late.as_bytes());
-    assert_eq!(code, 3, "{said}");
-    assert!(said.contains("line 31 is not what producer \"p\" wrote as sequence 30 (offset 32)"), "{said}");
-    let (code, _, said) = append(&cluster, &[&args[..], &["--verify"]].concat(), input(59).as_bytes());
-    assert_eq!(code, 3, "{said}");
-    assert!(said.contains("ends after 59 lines, and producer \"p\" has written 60"), "{said}");
+    let (code, _, stderr) = append(&cluster, &[&args[..], &["--verify"]].concat(), late.as_bytes());
+    assert_eq!(code, 3, "{stderr}");
+    assert!(
+        stderr.contains("line 31 is not what producer \"p\" wrote as sequence 30 (offset 32)"),
+        "{stderr}"
+    );
+    let (code, _, stderr) = append(&cluster, &[&args[..], &["--verify"]].concat(), input(59).as_bytes());
+    assert_eq!(code, 3, "{stderr}");
+    assert!(stderr.contains("ends after 59 lines, but producer \"p\" has written 60"), "{stderr}");
     assert_eq!(json(&cluster).len(), 64, "nothing was written");
 
-    let (code, _, said) = append(&cluster, &[&args[..], &["--verify"]].concat(), input(62).as_bytes());
-    assert_eq!(code, 0, "{said}");
-    assert!(said.contains("60 lines were already there; appended 2 "), "{said}");
-    let (code, _, said) = append(&cluster, &["--producer", "new", "--verify"], b"a\n");
-    assert_eq!(code, 0, "nothing is there to be compared: {said}");
+    let (code, _, stderr) = append(&cluster, &[&args[..], &["--verify"]].concat(), input(62).as_bytes());
+    assert_eq!(code, 0, "{stderr}");
+    assert!(stderr.contains("60 lines were already there; appended 2 "), "{stderr}");
+    let (code, _, stderr) = append(&cluster, &["--producer", "new", "--verify"], b"a\n");
+    assert_eq!(code, 0, "there is nothing to compare: {stderr}");
 }
 
 #[test]
-fn an_input_can_go_on_where_the_producer_is() {
+fn continue_appends_after_the_producers_last_record() {
     let cluster = Cluster::start();
-    for (input, told) in [
+    for (input, expected) in [
         (&b"a\nb\n"[..], "0 records were already there; appended 2 "),
         (b"c\n", "2 records were already there; appended 1 "),
         (b"", "3 records were already there; nothing appended"),
         (b"a\n", "3 records were already there; appended 1 "),
     ] {
-        let (code, _, said) = append(&cluster, &["--producer", "p", "--continue"], input);
-        assert_eq!(code, 0, "{said}");
-        assert!(said.contains(told), "{told} is not in {said}");
+        let (code, _, stderr) = append(&cluster, &["--producer", "p", "--continue"], input);
+        assert_eq!(code, 0, "{stderr}");
+        assert!(stderr.contains(expected), "{expected} is not in {stderr}");
     }
     assert_log_is(&cluster, b"a\nb\nc\na\n");
     let sequences: Vec<_> =
         json(&cluster).iter().map(|record| record["sequence"].as_u64().unwrap()).collect();
     assert_eq!(sequences, [0, 1, 2, 3]);
-    let (code, _, said) = append(&cluster, &["--producer", "p", "--verify"], b"a\nb\nc\na\nd\n");
-    assert_eq!(code, 0, "the numbers are one stream, however they were given: {said}");
+    let (code, _, stderr) = append(&cluster, &["--producer", "p", "--verify"], b"a\nb\nc\na\nd\n");
+    assert_eq!(code, 0, "the sequence numbers form one stream, regardless of the mode: {stderr}");
 }
 
-/// Two runs write the same text under one name: as many records as runs that end well.
+/// Two `append` processes write the same text as the same producer. The log must have one record per process that
+/// succeeded.
 #[test]
-fn a_run_is_not_told_that_its_line_is_written_when_another_one_wrote_it() {
+fn fenced_run_does_not_report_success_for_another_runs_record() {
     let cluster = Cluster::start();
     let args = ["append", "--producer", "beat", "--continue"];
     let mut first = cluster.command(&args);
     let mut first = first.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
     let mut stdin = first.stdin.take().unwrap();
     stdin.write_all(b"start\n").unwrap();
-    cluster.reach(1);
+    cluster.wait_for_offset(1);
     assert_eq!(append(&cluster, &args[1..], b"tick\n").0, 0);
     stdin.write_all(b"tick\n").unwrap();
     drop(stdin);
     let output = first.wait_with_output().unwrap();
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert_eq!(output.status.code(), Some(3), "{said}");
-    assert!(said.contains("another run") && said.contains("wrote nothing after line 1"), "{said}");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(3), "{stderr}");
+    assert!(stderr.contains("another run") && stderr.contains("wrote nothing after line 1"), "{stderr}");
     assert_log_is(&cluster, b"start\ntick\n");
 }
 
 #[test]
-fn an_input_that_goes_on_and_ends_uncertainly_says_how_to_find_out() {
+fn continue_with_an_unknown_outcome_explains_how_to_resolve_it() {
     let mut cluster = Cluster::start();
     assert_eq!(append(&cluster, &["--producer", "p", "--continue"], b"before\n").0, 0);
     let mut child = cluster
         .command(&[
-            "--deadline",
+            "--request-timeout",
             "1s",
             "append",
             "--producer",
@@ -214,26 +218,30 @@ fn an_input_that_goes_on_and_ends_uncertainly_says_how_to_find_out() {
     stdin.write_all(b"third\n").unwrap();
     drop(stdin);
     let output = child.wait_with_output().unwrap();
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert_eq!(output.status.code(), Some(4), "{said}");
-    assert!(said.contains("1 record was already there; appended 2 "), "{said}");
-    assert!(said.contains("the first 2 lines of this input are written. Whether more"), "{said}");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(4), "{stderr}");
+    assert!(stderr.contains("1 record was already there; appended 2 "), "{stderr}");
     assert!(
-        said.contains("`sequor producer show p`") && said.contains("the first line of this run had number 1"),
-        "{said}"
+        stderr.contains("the first 2 lines of this input are written. The outcome of the rest"),
+        "{stderr}"
+    );
+    assert!(
+        stderr.contains("`sequor producer show p`")
+            && stderr.contains("the first line of this run had sequence number 1"),
+        "{stderr}"
     );
 
     for broker in 0..3 {
         cluster.launch(broker);
     }
-    cluster.whole();
-    let shown = String::from_utf8(cluster.ok(&["producer", "show", "p"])).unwrap();
-    assert!(shown.contains("2 to 2, from offset 2 on, by epoch 2"), "{shown}");
+    cluster.wait_until_converged();
+    let output = String::from_utf8(cluster.ok(&["producer", "show", "p"])).unwrap();
+    assert!(output.contains("2 to 2, starting at offset 2, by epoch 2"), "{output}");
     assert_log_is(&cluster, b"before\nfirst\nsecond\n");
 }
 
 #[test]
-fn flags_that_contradict_each_other_are_code_2() {
+fn conflicting_flags_exit_with_code_2() {
     let cases: [&[&str]; 8] = [
         &["append", "--producer", "p", "--verify", "--continue"],
         &["append", "--producer", "p", "--key-separator", "::"],
@@ -252,36 +260,36 @@ fn flags_that_contradict_each_other_are_code_2() {
 }
 
 #[test]
-fn without_a_producer_every_run_is_a_session_of_its_own() {
+fn each_run_without_a_producer_uses_its_own_session() {
     let cluster = Cluster::start();
     for _ in 0..2 {
-        let (code, printed, said) = append(&cluster, &["-o", "json"], b"a\nb\n");
-        assert_eq!(code, 0, "{said}");
+        let (code, printed, stderr) = append(&cluster, &["-o", "json"], b"a\nb\n");
+        assert_eq!(code, 0, "{stderr}");
         assert_eq!(json_lines(&printed)[0]["records"], 2);
-        assert!(!said.contains("already there"), "nobody was there before: {said}");
+        assert!(!stderr.contains("already there"), "an anonymous producer has no earlier records: {stderr}");
     }
     assert_eq!(cluster.ok(&["tail"]), b"a\nb\na\nb\n");
     let tailed = json(&cluster);
     let producers: Vec<_> = tailed.iter().map(|record| record["producer"].as_str().unwrap()).collect();
     assert_eq!(producers[0], producers[1]);
     assert_ne!(producers[1], producers[2], "the second run is another session");
-    assert!(producers[0].starts_with('#'), "a session has a number and no name: {producers:?}");
-    assert_eq!(cluster.ok(&["producer", "list", "-o", "json"]), b"", "and takes no place in the table");
+    assert!(producers[0].starts_with('#'), "an anonymous producer has an id and no name: {producers:?}");
+    assert_eq!(cluster.ok(&["producer", "list", "-o", "json"]), b"", "anonymous producers are not listed");
     for flag in ["--verify", "--continue"] {
-        let (code, _, said) = append(&cluster, &[flag], b"a\n");
-        assert_eq!(code, 2, "{flag} is about what a producer wrote before: {said}");
+        let (code, _, stderr) = append(&cluster, &[flag], b"a\n");
+        assert_eq!(code, 2, "{flag} is about what a producer wrote before: {stderr}");
     }
 }
 
 #[test]
-fn acks_say_when_a_batch_is_confirmed_and_all_is_written_in_the_end() {
+fn every_acks_mode_writes_all_records() {
     let cluster = Cluster::start();
     let input: Vec<u8> = (0..5_000).flat_map(|at| format!("line {at}\n").into_bytes()).collect();
     let mut start = 0;
     for acks in ["quorum", "leader", "none"] {
         let args = ["--producer", acks, "--acks", acks, "--batch", "50", "-o", "json"];
-        let (code, printed, said) = append(&cluster, &args, &input);
-        assert_eq!(code, 0, "{said}");
+        let (code, printed, stderr) = append(&cluster, &args, &input);
+        assert_eq!(code, 0, "{stderr}");
         let batches = json_lines(&printed);
         assert_eq!(batches.iter().map(|batch| batch["records"].as_u64().unwrap()).sum::<u64>(), 5_000);
         match acks {
@@ -289,38 +297,38 @@ fn acks_say_when_a_batch_is_confirmed_and_all_is_written_in_the_end() {
             "none" => assert!(batches.iter().all(|batch| batch["first_offset"].is_null())),
             _ => assert!(batches.iter().all(|batch| batch["first_offset"].is_u64())),
         }
-        let tailed = tailed(&cluster, &start.to_string(), &[]);
+        let tailed = tail_raw(&cluster, &start.to_string(), &[]);
         assert!(tailed == input, "with {acks}, {} bytes of {} are there", tailed.len(), input.len());
         start += 5_000;
-        let (code, _, said) = append(&cluster, &args[..4], &input);
-        assert_eq!(code, 0, "{said}");
-        assert!(said.contains("5000 lines were already there"), "{said}");
+        let (code, _, stderr) = append(&cluster, &args[..4], &input);
+        assert_eq!(code, 0, "{stderr}");
+        assert!(stderr.contains("5000 lines were already there"), "{stderr}");
     }
 }
 
 #[test]
-fn packed_batches_come_back_as_they_were_and_are_recognised_unpacked() {
+fn compressed_batches_round_trip_and_match_an_uncompressed_rerun() {
     let cluster = Cluster::start();
     let input: Vec<u8> =
         (0..5_000).flat_map(|at| format!("the same again and again {}\n", at % 7).into_bytes()).collect();
-    let (code, _, said) =
+    let (code, _, stderr) =
         append(&cluster, &["--producer", "p", "--compress", "lz4", "--batch", "1000"], &input);
-    assert_eq!(code, 0, "{said}");
-    assert!(tailed(&cluster, "0", &[]) == input);
+    assert_eq!(code, 0, "{stderr}");
+    assert!(tail_raw(&cluster, "0", &[]) == input);
     let tailed = cluster.ok(&["tail", "--from", "4321", "-n", "2"]);
     let lines: Vec<&[u8]> = input.split_inclusive(|byte| *byte == b'\n').collect();
     assert_eq!(tailed, lines[4321..4323].concat());
     for verify in [&[][..], &["--verify"]] {
-        let (code, _, said) = append(&cluster, &[&["--producer", "p"], verify].concat(), &input);
-        assert_eq!(code, 0, "{said}");
-        // How many of them are compared without --verify depends on how fast the input came.
-        assert!(said.contains("5000 lines were already there"), "{said}");
-        assert!(said.contains("nothing appended"), "{said}");
+        let (code, _, stderr) = append(&cluster, &[&["--producer", "p"], verify].concat(), &input);
+        assert_eq!(code, 0, "{stderr}");
+        // Without --verify, the number of compared lines depends on how fast the input arrived.
+        assert!(stderr.contains("5000 lines were already there"), "{stderr}");
+        assert!(stderr.contains("nothing appended"), "{stderr}");
     }
 }
 
 #[test]
-fn the_newest_records_of_a_producer_are_found_wherever_they_are() {
+fn tail_finds_the_newest_records_of_a_producer_anywhere_in_the_log() {
     let cluster = Cluster::start();
     let mine = |lines: &[u8]| append(&cluster, &["--producer", "mine", "--key-separator", "="], lines);
     let others: Vec<u8> = (0..12_000).flat_map(|at| format!("{at}\n").into_bytes()).collect();
@@ -340,7 +348,7 @@ fn the_newest_records_of_a_producer_are_found_wherever_they_are() {
 }
 
 #[test]
-fn the_end_of_a_line_in_the_variable_makes_no_other_producer() {
+fn trailing_newline_in_the_producer_variable_is_ignored() {
     let cluster = Cluster::start();
     let input = cluster.path("input");
     std::fs::write(&input, "once\n").unwrap();
@@ -353,21 +361,21 @@ fn the_end_of_a_line_in_the_variable_makes_no_other_producer() {
 }
 
 #[test]
-fn the_end_of_a_pipe_is_not_the_end_of_a_line() {
+fn partial_last_line_is_rejected_from_a_pipe_and_accepted_from_a_file() {
     let cluster = Cluster::start();
     let run = |args: &[&str], input: &str| {
-        let (code, _, said) = append(&cluster, args, input.as_bytes());
-        (code, said)
+        let (code, _, stderr) = append(&cluster, args, input.as_bytes());
+        (code, stderr)
     };
-    let (code, said) = run(&["--producer", "in"], "order 1\nord");
-    assert!(code == 1 && said.contains("ends within line 2"), "{said}");
+    let (code, stderr) = run(&["--producer", "in"], "order 1\nord");
+    assert!(code == 1 && stderr.contains("ends within line 2"), "{stderr}");
     assert_eq!(run(&["--producer", "in"], "order 1\norder 2\n").0, 0);
-    let (code, said) = run(&[], "a\nb");
-    assert!(code == 1 && said.contains("The first 1 line of this input is written"), "{said}");
-    let (code, said) = run(&[], "alone");
-    assert!(code == 0 && said.contains("line 1 has no line feed"), "{said}");
+    let (code, stderr) = run(&[], "a\nb");
+    assert!(code == 1 && stderr.contains("The first 1 line of this input is written"), "{stderr}");
+    let (code, stderr) = run(&[], "alone");
+    assert!(code == 0 && stderr.contains("line 1 has no newline"), "{stderr}");
 
-    // A file gets its line feed later, and then grows within a line.
+    // A file's last line gets its newline later, and then the file ends in the middle of another line.
     let file = cluster.path("grows");
     let of_file = |text: &str, more: &[&str]| {
         std::fs::write(&file, text).unwrap();
@@ -375,31 +383,34 @@ fn the_end_of_a_pipe_is_not_the_end_of_a_line() {
     };
     assert_eq!(of_file("one", &[]).0, 0);
     assert_eq!(of_file("one\ntw", &[]).0, 0);
-    let (code, said) = of_file("one\ntwo\n", &[]);
-    assert!(code == 3 && said.contains("may have been cut") && said.contains("--missing"), "{said}");
-    let (code, said) = of_file("one\ntwo\n", &["--missing"]);
-    assert!(code == 0 && said.contains("has 1 record that this input has not"), "{said}");
+    let (code, stderr) = of_file("one\ntwo\n", &[]);
+    assert!(
+        code == 3 && stderr.contains("may have been truncated") && stderr.contains("--missing"),
+        "{stderr}"
+    );
+    let (code, stderr) = of_file("one\ntwo\n", &["--missing"]);
+    assert!(code == 0 && stderr.contains("has 1 record that this input does not contain"), "{stderr}");
 
-    // A line that is too long has its place in what is told.
+    // A skipped oversized line still counts in the reported line numbers.
     let input = format!("x\n{}\ny\nz", "w".repeat(1 << 20));
-    let (code, said) = run(&["--producer", "live", "--continue", "--skip-too-long"], &input);
-    assert!(code == 1 && said.contains("line 2 of the input, which begins at byte 2"), "{said}");
-    assert!(said.contains("The first 3 lines of this input are written"), "{said}");
+    let (code, stderr) = run(&["--producer", "live", "--continue", "--skip-too-long"], &input);
+    assert!(code == 1 && stderr.contains("line 2 of the input, which starts at byte 2"), "{stderr}");
+    assert!(stderr.contains("The first 3 lines of this input are written"), "{stderr}");
     assert_log_is(&cluster, b"order 1\norder 2\na\nalone\none\ntw\ntwo\nx\ny\n");
 }
 
 #[test]
-fn lines_that_come_late_are_written_once() {
+fn missing_appends_late_lines_exactly_once() {
     let cluster = Cluster::start();
     let (plain, missing) = (["--producer", "o"], ["--producer", "o", "--missing"]);
     assert_eq!(append(&cluster, &plain, b"1\n3\n5\n").0, 0);
-    let (code, _, said) = append(&cluster, &plain, b"1\n2\n3\n4\n5\n");
-    assert!(code == 3 && said.contains("add --missing"), "{said}");
+    let (code, _, stderr) = append(&cluster, &plain, b"1\n2\n3\n4\n5\n");
+    assert!(code == 3 && stderr.contains("add --missing"), "{stderr}");
 
-    let (code, _, said) = append(&cluster, &missing, b"1\r\n3\r\n5\r\n");
-    assert!(code == 3 && said.contains("has written none of the first 3 lines"), "{said}");
+    let (code, _, stderr) = append(&cluster, &missing, b"1\r\n3\r\n5\r\n");
+    assert!(code == 3 && stderr.contains("has written none of the first 3 lines"), "{stderr}");
 
-    // A run is killed when it has written the first late line.
+    // Kill `append` after it has written the first out-of-order line.
     let mut killed = cluster.command(&["append", "-o", "json"]);
     let mut killed = killed.args(missing).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
     killed.stdin.as_mut().unwrap().write_all(b"1\n2\n").unwrap();
@@ -412,9 +423,9 @@ fn lines_that_come_late_are_written_once() {
     assert_log_is(&cluster, b"1\n3\n5\n2\n4\n5\n");
 
     cluster.ok(&["trim", "--before", "2", "--yes"]);
-    let (code, _, said) = append(&cluster, &missing, b"0\n1\n2\n3\n3.5\n3.7\n4\n5\n5\n");
-    assert!(code == 3 && said.contains("no longer holds the first 2 records"), "{said}");
-    let (code, _, said) = append(&cluster, &missing, b"1\n2\n3\n4\n5\n5.5\n5\n6\n");
-    assert!(code == 0 && said.contains("(the newest 4 compared)"), "{said}");
-    assert_eq!(tailed(&cluster, "2", &[]), b"5\n2\n4\n5\n5.5\n6\n");
+    let (code, _, stderr) = append(&cluster, &missing, b"0\n1\n2\n3\n3.5\n3.7\n4\n5\n5\n");
+    assert!(code == 3 && stderr.contains("no longer holds the first 2 records"), "{stderr}");
+    let (code, _, stderr) = append(&cluster, &missing, b"1\n2\n3\n4\n5\n5.5\n5\n6\n");
+    assert!(code == 0 && stderr.contains("(the newest 4 compared)"), "{stderr}");
+    assert_eq!(tail_raw(&cluster, "2", &[]), b"5\n2\n4\n5\n5.5\n6\n");
 }

@@ -1,5 +1,5 @@
-//! Bad input on the command line, in files and on the disk, as a user meets it: the exact message, the exit code, and a
-//! cluster that serves on. What comes over the network has its tables in `broker/tests/bad_input/`.
+//! Invalid input on the command line, in files and on disk. Checks the exact message, the exit code, and that the
+//! cluster keeps serving. Invalid network input is tested in `broker/tests/bad_input/`.
 
 use std::{
     fs,
@@ -12,23 +12,25 @@ use std::{
 
 use tempfile::TempDir;
 
-use crate::cluster::{Cluster, DEADLINE, code, free_listen, said, sequor};
-use crate::made::fingerprint;
+use crate::{
+    cluster::{Cluster, WAIT_TIMEOUT, code, free_listen, sequor, stderr_of},
+    log_fixture::fingerprint,
+};
 
-/// A directory with a cluster of one broker that does not run.
-struct Made {
+/// The files of a single-broker cluster that is not running.
+struct StoppedCluster {
     dir: TempDir,
 }
 
-impl Made {
-    /// One that would listen here.
+impl StoppedCluster {
+    /// Creates a cluster with this listen address.
     fn new(listen: &str) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let mut init = sequor();
         let output =
             init.args(["certs", "init", "--brokers", "1", "--listen", listen]).arg(dir.path().join("made"));
         let output = output.output().unwrap();
-        assert_eq!(code(&output), 0, "{}", said(&output));
+        assert_eq!(code(&output), 0, "{}", stderr_of(&output));
         Self { dir }
     }
 
@@ -36,7 +38,7 @@ impl Made {
         self.dir.path().join("made").join(name)
     }
 
-    /// A copy of a file beside it, with a change.
+    /// Writes a copy of a file with `from` replaced by `to`, and returns its path.
     fn changed(&self, name: &str, from: &str, to: &str) -> PathBuf {
         let text = fs::read_to_string(self.path(name)).unwrap();
         assert!(text.contains(from), "{from} is not in {text}");
@@ -45,40 +47,41 @@ impl Made {
         changed
     }
 
-    /// Starts the broker with this configuration, which does not come to anything.
+    /// Runs the broker with this configuration, which is expected to fail.
     fn serve(&self, config: &Path) -> Output {
         sequor().args(["serve", "--config"]).arg(config).stdin(Stdio::null()).output().unwrap()
     }
 }
 
-/// Checks the code, and that the message has these lines, in this order, one for each cause.
-fn expect(case: &str, output: &Output, exit: i32, file: &Path, lines: &[&str]) {
-    let said = said(output);
-    assert_eq!(code(output), exit, "{case}: {said}");
+/// Asserts the exit code, and that stderr has these lines in this order, one for each cause.
+fn assert_error(case: &str, output: &Output, exit: i32, file: &Path, lines: &[&str]) {
+    let stderr = stderr_of(output);
+    assert_eq!(code(output), exit, "{case}: {stderr}");
     assert!(output.stdout.is_empty(), "{case}: {output:?}");
-    let mut rest = said.lines();
+    let mut rest = stderr.lines();
     for line in lines {
         let line = line.replace("FILE", &file.display().to_string());
         assert!(
             rest.any(|found| found.starts_with(&line)),
-            "{case}: {line:?} is not in, or not in its place: {said}"
+            "{case}: {line:?} is missing or out of order: {stderr}"
         );
     }
 }
 
 #[test]
-fn configuration_files_of_a_broker() {
-    let made = Made::new("127.0.0.1:9");
-    let not = ["sequor: cannot start the broker", "  because: FILE is not a broker's configuration"];
-    let start = not[0];
+fn invalid_broker_configuration_is_reported_and_leaves_the_data_untouched() {
+    let stopped = StoppedCluster::new("127.0.0.1:9");
+    let not_valid =
+        ["sequor: cannot start the broker", "  because: FILE is not a valid broker configuration"];
+    let start = not_valid[0];
     let cases: [(&str, &str, &str, &[&str]); 9] = [
         (
             "an unknown key",
             "data = ",
             "dada = ",
             &[
-                not[0],
-                not[1],
+                not_valid[0],
+                not_valid[1],
                 "  because: TOML parse error at line 4, column 1",
                 "unknown field `dada`, expected one of `data`, `listen`, ",
             ],
@@ -88,8 +91,8 @@ fn configuration_files_of_a_broker() {
             "cert = ",
             "crt = ",
             &[
-                not[0],
-                not[1],
+                not_valid[0],
+                not_valid[1],
                 "  because: TOML parse error at line 22, column 1",
                 "unknown field `crt`, expected one of `ca_peers`, `ca_clients`, `cert`, `key`",
             ],
@@ -99,8 +102,8 @@ fn configuration_files_of_a_broker() {
             "# tick_ms = 10",
             "tick_ms = \"ten\"",
             &[
-                not[0],
-                not[1],
+                not_valid[0],
+                not_valid[1],
                 "  because: TOML parse error at line 7, column 11",
                 "invalid type: string \"ten\", expected u64",
             ],
@@ -110,8 +113,8 @@ fn configuration_files_of_a_broker() {
             "\"127.0.0.1:9\"",
             "9",
             &[
-                not[0],
-                not[1],
+                not_valid[0],
+                not_valid[1],
                 "  because: TOML parse error at line 5, column 10",
                 "invalid type: integer `9`, expected a string",
             ],
@@ -121,8 +124,8 @@ fn configuration_files_of_a_broker() {
             "data = ",
             "data ",
             &[
-                not[0],
-                not[1],
+                not_valid[0],
+                not_valid[1],
                 "  because: TOML parse error at line 4, column 6",
                 "key with no value, expected `=`",
             ],
@@ -131,7 +134,7 @@ fn configuration_files_of_a_broker() {
             "a number out of its bounds",
             "# mtu = 6500",
             "mtu = 9000",
-            &[start, "  because: configuration: mtu is 9000, it has to be between 1200 and 6550"],
+            &[start, "  because: invalid configuration: mtu is 9000, but must be between 1200 and 6550"],
         ),
         (
             "two numbers that do not fit",
@@ -139,8 +142,8 @@ fn configuration_files_of_a_broker() {
             "election_ms = 50",
             &[
                 start,
-                "  because: configuration: election_ms is 50, it has to be at least 3 times heartbeat_ms, which is 30: \
-                 else one lost packet is an election",
+                "  because: invalid configuration: election_ms is 50, but must be at least 3 times heartbeat_ms, \
+                 which is 30: otherwise one lost packet triggers an election",
             ],
         ),
         (
@@ -149,27 +152,27 @@ fn configuration_files_of_a_broker() {
             "# data = ",
             &[start, "  because: `data` is not set: give it in the configuration file, or as SEQUOR_DATA"],
         ),
-        ("a configuration that is too long", "data = ", LONG.as_str(), &[start, "  because: FILE is "]),
+        ("a configuration that is too long", "data = ", LONG.as_str(), &[start, "  because: FILE has "]),
     ];
-    let before = fingerprint(&made.path("broker-1"));
+    let before = fingerprint(&stopped.path("broker-1"));
     for (case, from, to, lines) in cases {
-        let file = made.changed("broker-1.toml", from, to);
-        expect(case, &made.serve(&file), 2, &file, lines);
-        assert!(fingerprint(&made.path("broker-1")) == before, "{case}: the data were touched");
+        let file = stopped.changed("broker-1.toml", from, to);
+        assert_error(case, &stopped.serve(&file), 2, &file, lines);
+        assert!(fingerprint(&stopped.path("broker-1")) == before, "{case}: the data were touched");
     }
-    let nowhere = made.path("nowhere.toml");
+    let nowhere = stopped.path("nowhere.toml");
     let lines = [
         start,
         "  because: cannot read the broker's configuration FILE",
         "  because: No such file or directory",
     ];
-    expect("a configuration that is not there", &made.serve(&nowhere), 2, &nowhere, &lines);
+    assert_error("a configuration that is not there", &stopped.serve(&nowhere), 2, &nowhere, &lines);
 
-    let config = made.path("broker-1.toml");
+    let config = stopped.path("broker-1.toml");
     let mut command = sequor();
     let output = command.env("SEQUOR_MTU", "big").args(["serve", "--config"]).arg(&config).output().unwrap();
     let line = "  because: SEQUOR_MTU=big in the environment: the value is not a number of bytes below 65536";
-    expect("a variable of the wrong type", &output, 2, &config, &[start, line]);
+    assert_error("a variable of the wrong type", &output, 2, &config, &[start, line]);
     for (set, line) in [
         ("mtu=big", "sequor: --set mtu: the value is not a number of bytes below 65536"),
         (
@@ -178,18 +181,18 @@ fn configuration_files_of_a_broker() {
         ),
     ] {
         let output = sequor().args(["serve", "--set", set, "--config"]).arg(&config).output().unwrap();
-        expect(set, &output, 2, &config, &[line]);
+        assert_error(set, &output, 2, &config, &[line]);
     }
-    assert!(fingerprint(&made.path("broker-1")) == before);
+    assert!(fingerprint(&stopped.path("broker-1")) == before);
 }
 
-/// More than any configuration has.
+/// A configuration that exceeds the size limit.
 static LONG: std::sync::LazyLock<String> =
     std::sync::LazyLock::new(|| format!("{}\ndata = ", "#".repeat(1 << 20)));
 
 #[test]
-fn files_of_certificates_and_contexts() {
-    let made = Made::new("127.0.0.1:9");
+fn invalid_certificates_and_context_files_are_reported() {
+    let stopped = StoppedCluster::new("127.0.0.1:9");
     let no_file = "  because: I/O error: No such file or directory";
     let cases: [(&str, &str, &str, &[&str]); 3] = [
         (
@@ -197,8 +200,8 @@ fn files_of_certificates_and_contexts() {
             "ca-peers.pem",
             "nowhere.pem",
             &[
-                "sequor: the broker of FILE does not run",
-                "  because: cannot read the peers' authority from ",
+                "sequor: the broker configured in FILE failed",
+                "  because: cannot read the peer CA from ",
                 no_file,
             ],
         ),
@@ -207,7 +210,7 @@ fn files_of_certificates_and_contexts() {
             "broker-1.key",
             "ca-peers.key",
             &[
-                "sequor: the broker of FILE does not run",
+                "sequor: the broker configured in FILE failed",
                 "  because: the certificates cannot be used: `tls.cert` and `tls.key`",
             ],
         ),
@@ -216,16 +219,16 @@ fn files_of_certificates_and_contexts() {
             "broker-1.pem",
             "client.pem",
             &[
-                "sequor: the broker of FILE does not run",
-                "  because: `data` and `tls.cert` do not belong together: the data directory is that of broker 1 of",
+                "sequor: the broker configured in FILE failed",
+                "  because: `data` and `tls.cert` do not match: the data directory belongs to broker 1 of",
             ],
         ),
     ];
     for (case, from, to, lines) in cases {
-        let file = made.changed("broker-1.toml", from, to);
-        expect(case, &made.serve(&file), 1, &file, lines);
+        let file = stopped.changed("broker-1.toml", from, to);
+        assert_error(case, &stopped.serve(&file), 1, &file, lines);
     }
-    let not = "sequor: FILE is not a context file";
+    let not_valid = "sequor: FILE is not a valid context file";
     let cases: [(&str, &str, &str, i32, &[&str]); 6] = [
         (
             "an unknown key",
@@ -233,7 +236,7 @@ fn files_of_certificates_and_contexts() {
             "\nkluster =",
             2,
             &[
-                not,
+                not_valid,
                 "  because: TOML parse error at line 3, column 1",
                 "unknown field `kluster`, expected one of ",
             ],
@@ -244,7 +247,7 @@ fn files_of_certificates_and_contexts() {
             "id = \"one\"",
             2,
             &[
-                not,
+                not_valid,
                 "  because: TOML parse error at line 6, column 6",
                 "invalid type: string \"one\", expected u64",
             ],
@@ -254,15 +257,25 @@ fn files_of_certificates_and_contexts() {
             "[[brokers]]",
             "[[borkers]]",
             2,
-            &[not, "  because: TOML parse error at line 5, column 3", "unknown field `borkers`"],
+            &[not_valid, "  because: TOML parse error at line 5, column 3", "unknown field `borkers`"],
         ),
-        ("an id of no cluster", "cluster = \"", "cluster = \"zz", 2, &["sequor: FILE: cluster = \"zz"]),
+        (
+            "an id of no cluster",
+            "cluster = \"",
+            "cluster = \"zz",
+            2,
+            &["sequor: invalid cluster id in the context file FILE: cluster = \"zz"],
+        ),
         (
             "an authority that is not there",
             "ca-peers.pem",
             "nowhere.pem",
             1,
-            &["sequor: cannot set up TLS", "  because: cannot read the brokers' authority from ", no_file],
+            &[
+                "sequor: cannot set up TLS",
+                "  because: cannot read the CA certificate of the brokers from ",
+                no_file,
+            ],
         ),
         (
             "a key of another certificate",
@@ -276,30 +289,30 @@ fn files_of_certificates_and_contexts() {
         ),
     ];
     for (case, from, to, exit, lines) in cases {
-        let file = made.changed("context.toml", from, to);
+        let file = stopped.changed("context.toml", from, to);
         let output =
-            sequor().args(["--deadline", "200ms", "status", "--context"]).arg(&file).output().unwrap();
-        expect(case, &output, exit, &file, lines);
+            sequor().args(["--request-timeout", "200ms", "status", "--context"]).arg(&file).output().unwrap();
+        assert_error(case, &output, exit, &file, lines);
     }
 }
 
 #[test]
-fn a_port_that_is_taken() {
+fn port_in_use_is_reported() {
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
     let address = socket.local_addr().unwrap().to_string();
-    let made = Made::new(&address);
-    let config = made.path("broker-1.toml");
+    let stopped = StoppedCluster::new(&address);
+    let config = stopped.path("broker-1.toml");
     let lines = [
-        "sequor: the broker of FILE does not run",
+        "sequor: the broker configured in FILE failed",
         &format!("  because: cannot listen on {address}"),
         "  because: Address already in use",
     ];
-    expect("a port that is taken", &made.serve(&config), 1, &config, &lines);
+    assert_error("a port that is taken", &stopped.serve(&config), 1, &config, &lines);
 }
 
-/// Puts a small disk under a broker, in a mount namespace of its own that leaves nothing behind, and fills it. Kills
-/// the broker and starts it again while the disk is full. Then gives the disk more room, goes on with the same broker,
-/// and reads the whole log. What is said last are the exit codes.
+/// Mounts a small disk for a broker in a private mount namespace, and fills it. Kills and restarts the broker while the
+/// disk is full. Then enlarges the disk, continues with the same broker, and reads the whole log. The last line of
+/// output has the exit codes.
 const FULL_DISK: &str = r#"
 set -u
 exec 3<&0
@@ -307,12 +320,12 @@ mount -t tmpfs -o size=30m none made/broker-1 && cp -r kept/. made/broker-1 || e
 serve() { exec "$SEQUOR" serve --die-with-stdin --config made/broker-1.toml --set segment_bytes=8388608 <&3; }
 remote() { "$SEQUOR" --context made/context.toml "$@"; }
 serve 2> first.log & broker=$!
-remote --deadline 5s append --producer p lines > /dev/null 2> append.log; append=$?
+remote --request-timeout 5s append --producer p lines > /dev/null 2> append.log; append=$?
 remote status > status.log 2>&1
 kill -9 $broker; wait $broker
 serve 2> second.log & broker=$!
 until grep -q "cannot grow" second.log || [ ${looks:=0} -ge 600 ]; do looks=$((looks + 1)); sleep 0.1; done
-remote --deadline 2s append --producer p lines > /dev/null 2> killed.log; killed=$?
+remote --request-timeout 2s append --producer p lines > /dev/null 2> killed.log; killed=$?
 mount -o remount,size=200m none made/broker-1
 remote append --producer p lines > /dev/null 2> again.log; again=$?
 remote tail --from 0 > read 2> tail.log; tail=$?
@@ -320,13 +333,13 @@ remote status >> status.log 2>&1
 kill $broker; wait $broker; second=$?
 echo append $append, after a kill $killed, with room $again, tail $tail, serve $second
 "#;
-/// What the script ends with where nobody may mount anything.
+/// The exit code of the script if mounting is not permitted.
 const MAY_NOT_MOUNT: i32 = 77;
 
 #[test]
-fn a_full_disk_refuses_writes_until_there_is_room_and_loses_nothing() {
-    let made = Made::new(&free_listen(1));
-    let dir = made.dir.path();
+fn full_disk_rejects_writes_until_space_is_freed_and_loses_nothing() {
+    let stopped = StoppedCluster::new(&free_listen(1));
+    let dir = stopped.dir.path();
     let copied = Command::new("cp").args(["-r", "made/broker-1", "kept"]).current_dir(dir).status().unwrap();
     assert!(copied.success());
     let lines: String = (0..20_000).map(|n| format!("{n:01000}\n")).collect();
@@ -335,37 +348,37 @@ fn a_full_disk_refuses_writes_until_there_is_room_and_loses_nothing() {
     shell.args(["--map-root-user", "--mount", "sh", "-c", FULL_DISK]).current_dir(dir);
     shell.env("SEQUOR", env!("CARGO_BIN_EXE_sequor")).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut shell = shell.stdin(Stdio::piped()).spawn().unwrap();
-    // As long as it is held, the brokers live.
+    // The brokers run for as long as this stdin stays open.
     let _stdin = shell.stdin.take();
     let output = shell.wait_with_output().unwrap();
     let log = |name: &str| fs::read_to_string(dir.join(name)).unwrap_or_default();
-    if code(&output) == MAY_NOT_MOUNT || said(&output).starts_with("unshare: ") {
-        return eprintln!("skipped: nobody may mount a small disk here: {}", said(&output));
+    if code(&output) == MAY_NOT_MOUNT || stderr_of(&output).starts_with("unshare: ") {
+        return eprintln!("skipped: mounting a small disk is not permitted here: {}", stderr_of(&output));
     }
     let codes = String::from_utf8_lossy(&output.stdout).into_owned();
     let names = ["first.log", "append.log", "second.log", "killed.log", "again.log", "status.log"];
-    let logs = names.map(|name| format!("{name}:\n{}", log(name))).join("\n") + &said(&output);
+    let logs = names.map(|name| format!("{name}:\n{}", log(name))).join("\n") + &stderr_of(&output);
     assert_eq!(codes.trim(), "append 4, after a kill 4, with room 0, tail 0, serve 0", "{logs}");
-    for (name, words) in [
-        ("first.log", "the log cannot grow: as leader this broker takes no writes; its disk is full"),
+    for (name, expected_text) in [
+        ("first.log", "the log cannot grow: as the leader, this broker rejects writes; its disk is full"),
         (
             "append.log",
-            "the leading broker takes no writes, for its log cannot grow by 8388608 bytes: its disk is full",
+            "the leader cannot accept writes, because its log cannot grow by 8388608 bytes: its disk is full",
         ),
         ("second.log", "the log can grow again"),
     ] {
-        assert!(log(name).contains(words), "{words} is not in {logs}");
+        assert!(log(name).contains(expected_text), "{expected_text} is not in {logs}");
     }
     let disks: Vec<_> = log("status.log")
         .lines()
         .filter_map(|line| line.split_whitespace().last().map(str::to_owned))
         .collect();
-    assert_eq!(disks, ["room", "full", "room", "ok"], "{logs}");
+    assert_eq!(disks, ["resources", "full", "resources", "ok"], "{logs}");
     assert!(log("read") == lines, "every line once, in its order: {logs}");
 }
 
-/// Appends one line and reads it back: the cluster serves, and has everything that was ever appended.
-fn is_served_after(case: &str, cluster: &Cluster, lines: &mut Vec<String>) {
+/// Appends one line and reads the log back, to assert that the cluster serves and has every line so far.
+fn assert_served_after(case: &str, cluster: &Cluster, lines: &mut Vec<String>) {
     lines.push(format!("after {case}"));
     let path = cluster.path("good.txt");
     fs::write(&path, lines.join("\n") + "\n").unwrap();
@@ -375,10 +388,10 @@ fn is_served_after(case: &str, cluster: &Cluster, lines: &mut Vec<String>) {
 }
 
 #[test]
-fn commands_to_a_cluster() {
+fn invalid_commands_fail_clearly_and_the_cluster_keeps_serving() {
     let mut cluster = Cluster::start();
     let mut lines = Vec::new();
-    is_served_after("nothing", &cluster, &mut lines);
+    assert_served_after("nothing", &cluster, &mut lines);
     let long = cluster.path("long.txt");
     fs::write(&long, "x".repeat(1 << 20) + "\n").unwrap();
     let long = long.to_str().unwrap().to_owned();
@@ -388,76 +401,78 @@ fn commands_to_a_cluster() {
             "a line over its limit",
             &["append", "--producer", "bad", &long],
             1,
-            "sequor: line 1 of the input, which begins at byte 0, is longer than 982912 bytes, the most that fits one batch",
+            "sequor: line 1 of the input, which starts at byte 0, is longer than 982912 bytes, the limit for one batch",
         ),
         (
             "an offset out of range",
             &["tail", "--from", "1000"],
             3,
-            "sequor: the log has no offset 1000: it holds 0 up to, not including, 2",
+            "sequor: the log has no offset 1000: it starts at offset 0, and its end offset is 2",
         ),
         (
             "a name over its limit",
             &["append", "--producer", &name, &long],
             2,
-            "for '--producer <NAME>': it has 256 bytes, and must have 1 to 255",
+            "for '--producer <NAME>': must be 1 to 255 bytes long, but is 256",
         ),
         ("a name without a letter", &["append", "--producer", "", &long], 2, "for '--producer <NAME>': "),
         ("a file that is not there", &["append", "--producer", "bad", "/nowhere"], 1, "/nowhere"),
         ("an offset that is none", &["tail", "--from", "middle"], 2, "'middle' for '--from <OFFSET>'"),
     ];
-    for (case, args, exit, told) in cases {
+    for (case, args, exit, expected) in cases {
         let output = cluster.run(args);
-        contains(case, &output, exit, told);
-        is_served_after(case, &cluster, &mut lines);
+        assert_error_contains(case, &output, exit, expected);
+        assert_served_after(case, &cluster, &mut lines);
     }
 
-    // Right certificates, and the id of another cluster.
+    // Valid certificates, but the id of another cluster.
     let text = fs::read_to_string(cluster.path("made/context.toml")).unwrap();
     let id = text.split('"').nth(1).unwrap().to_owned();
     let other = "0123456789abcdef0123456789abcdef";
     let context = cluster.path("made/other.toml");
     fs::write(&context, text.replace(&id, other)).unwrap();
     let output = sequor()
-        .args(["--deadline", "10min", "append", "--producer", "bad", &long, "--context"])
+        .args(["--request-timeout", "10min", "append", "--producer", "bad", &long, "--context"])
         .arg(&context)
         .output();
-    let told = format!(
-        "the client means cluster {other}, this broker belongs to {id}: use the context file of this cluster"
+    let expected = format!(
+        "the client expects cluster {other}, but this broker belongs to cluster {id}: use the context file of \
+         this cluster"
     );
-    contains("the id of another cluster", &output.unwrap(), 4, &told);
-    is_served_after("the id of another cluster", &cluster, &mut lines);
+    assert_error_contains("the id of another cluster", &output.unwrap(), 4, &expected);
+    assert_served_after("the id of another cluster", &cluster, &mut lines);
 
     // The certificate of another cluster's client.
-    let made = Made::new("127.0.0.1:9");
+    let stopped = StoppedCluster::new("127.0.0.1:9");
     for file in ["client.pem", "client.key"] {
-        fs::copy(made.path(file), cluster.path("made").join(format!("other-{file}"))).unwrap();
+        fs::copy(stopped.path(file), cluster.path("made").join(format!("other-{file}"))).unwrap();
     }
     fs::write(&context, text.replace("client.", "other-client.")).unwrap();
     let output = sequor()
-        .args(["--deadline", "10min", "append", "--producer", "bad", &long, "--context"])
+        .args(["--request-timeout", "10min", "append", "--producer", "bad", &long, "--context"])
         .arg(&context)
         .output();
-    let told = "other-client.pem: another authority has signed it";
-    contains("another cluster's certificate", &output.unwrap(), 4, told);
-    is_served_after("another cluster's certificate", &cluster, &mut lines);
+    let expected = "other-client.pem: it is signed by an unknown CA";
+    assert_error_contains("another cluster's certificate", &output.unwrap(), 4, expected);
+    assert_served_after("another cluster's certificate", &cluster, &mut lines);
 
     let leader = cluster.leader();
     let others: Vec<_> = (0..3).filter(|broker| *broker != leader).collect();
     others.iter().for_each(|broker| cluster.kill(*broker));
     let short = cluster.path("short.txt");
     fs::write(&short, "short\n").unwrap();
-    let begun = Instant::now();
-    let output = cluster.run(&["--deadline", "2s", "append", "--producer", "bad", short.to_str().unwrap()]);
-    contains("no majority", &output, 4, "deadline");
-    assert!(begun.elapsed() < DEADLINE / 2, "it ended at its deadline");
+    let started = Instant::now();
+    let output =
+        cluster.run(&["--request-timeout", "2s", "append", "--producer", "bad", short.to_str().unwrap()]);
+    assert_error_contains("no majority", &output, 4, "timed out");
+    assert!(started.elapsed() < WAIT_TIMEOUT / 2, "the command ended at its timeout");
     others.iter().for_each(|broker| cluster.launch(*broker));
-    is_served_after("no majority", &cluster, &mut lines);
+    assert_served_after("no majority", &cluster, &mut lines);
 }
 
 #[test]
-fn programs_that_are_there_and_cannot_start() {
-    let folder = tempfile::tempdir().unwrap();
+fn programs_that_cannot_be_executed_are_diagnosed() {
+    let dir = tempfile::tempdir().unwrap();
     // A program whose loader is missing.
     let mut foreign = fs::read("/bin/true").unwrap();
     let loader = foreign.windows(4).position(|bytes| bytes == b"/ld-").expect("it has a loader");
@@ -466,23 +481,23 @@ fn programs_that_are_there_and_cannot_start() {
         (
             "a program for another system",
             Some(&foreign),
-            "the file is there, but not the loader that it needs: it was built for another system",
+            "the file exists, but its dynamic loader does not: it was built for another system",
         ),
         (
             "a script from Windows",
             Some(b"#!/bin/sh\r\ntrue\r\n"),
-            "its lines end as on Windows, with CR and LF: save it with LF alone",
+            "it has Windows (CRLF) line endings: save it with LF line endings",
         ),
         (
             "a script for a shell that is missing",
             Some(b"#! /nowhere/zsh -e\n"),
-            "its first line asks for /nowhere/zsh, which is not there",
+            "its interpreter /nowhere/zsh does not exist",
         ),
         ("a program that is missing", None, "No such file or directory (os error 2)"),
         ("a folder", Some(b""), "Permission denied (os error 13)"),
     ];
     for (case, text, because) in cases {
-        let program = folder.path().join(case);
+        let program = dir.path().join(case);
         match text {
             Some(b"") => fs::create_dir(&program).unwrap(),
             Some(text) => {
@@ -493,14 +508,18 @@ fn programs_that_are_there_and_cannot_start() {
         }
         let parent = std::process::id().to_string();
         let output = sequor().args(["watchdog", &parent, "--exec", "--"]).arg(&program).output().unwrap();
-        let told = format!("sequor: cannot start {}\n  because: {because}\n", program.display());
-        assert_eq!(said(&output), told, "{case}");
+        let expected = format!("sequor: cannot start {}\n  because: {because}\n", program.display());
+        assert_eq!(stderr_of(&output), expected, "{case}");
         assert_eq!(code(&output), if because.starts_with("Permission") { 126 } else { 127 }, "{case}");
     }
 }
 
-/// Checks the code, and that the message has these words.
-fn contains(case: &str, output: &Output, exit: i32, words: &str) {
-    assert_eq!(code(output), exit, "{case}: {}", said(output));
-    assert!(said(output).contains(words), "{case}: {words} is not in {}", said(output));
+/// Asserts the exit code, and that stderr contains `expected_text`.
+fn assert_error_contains(case: &str, output: &Output, exit: i32, expected_text: &str) {
+    assert_eq!(code(output), exit, "{case}: {}", stderr_of(output));
+    assert!(
+        stderr_of(output).contains(expected_text),
+        "{case}: {expected_text} is not in {}",
+        stderr_of(output)
+    );
 }

@@ -1,8 +1,8 @@
-//! What users read of the command line: the help of every command, as it is checked in, and what is made from the same
-//! definition, completions and manual pages.
+//! The golden help text of every command, and the completions and man pages that are generated from the same
+//! definition.
 //!
-//! A difference means that users see something else than before. If that is meant, run
-//! `SEQUOR_GOLDEN=write cargo test -p sequor help`, look at what changed, and commit it.
+//! A difference from the golden files means that the user-visible help has changed. If that is intended, run
+//! `SEQUOR_GOLDEN=write cargo test -p sequor help`, review the changes, and commit them.
 
 use std::{
     fs,
@@ -12,7 +12,7 @@ use std::{
 
 use crate::cluster::sequor;
 
-/// Runs the program as if nobody had a terminal, so that lines have their default width; what it prints.
+/// Runs the program without a terminal, so that lines have their default width. Returns its stdout.
 fn printed(args: &[&str]) -> String {
     let output =
         sequor().env_remove("COLUMNS").env_remove("LINES").stdin(Stdio::null()).args(args).output().unwrap();
@@ -21,19 +21,19 @@ fn printed(args: &[&str]) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-/// The commands that a help lists.
+/// Returns the subcommands that a help text lists.
 fn listed(help: &str) -> Vec<&str> {
-    // Those of the program itself stand in several groups.
-    let has_groups = help.contains("\nTry it:\n");
-    let (begin, end) = if has_groups { ("Try it:", "Options:") } else { ("Commands:", "") };
-    let commands = help.lines().skip_while(|line| *line != begin).skip(1);
+    // The top-level commands are listed in several groups.
+    let has_groups = help.contains("\nGetting started:\n");
+    let (start, end) = if has_groups { ("Getting started:", "Options:") } else { ("Commands:", "") };
+    let commands = help.lines().skip_while(|line| *line != start).skip(1);
     let commands = commands.take_while(|line| *line != end);
-    // A line that goes on with a description begins further in.
+    // Continuation lines of a description are indented further.
     let names = commands.filter_map(|line| line.strip_prefix("  ")).filter(|line| !line.starts_with(' '));
     names.filter_map(|line| line.split(' ').next()).filter(|name| *name != "help").collect()
 }
 
-/// Every command with its help, the program itself first.
+/// Returns every command with its help text, starting with the top level.
 fn all() -> Vec<(Vec<String>, String)> {
     let mut all: Vec<(Vec<String>, String)> = vec![(Vec::new(), printed(&["--help"]))];
     let mut next = 0;
@@ -41,7 +41,7 @@ fn all() -> Vec<(Vec<String>, String)> {
         let (command, help) = all[next].clone();
         for name in listed(&help) {
             let command = [&command[..], &[name.to_owned()]].concat();
-            // `migrate --help` is that of another program, which need not be there.
+            // `migrate --help` is handled by an external subcommand, which may not be installed.
             let args: Vec<_> = match name {
                 "migrate" | "capture" | "gateway" => vec!["help", name],
                 _ => command.iter().map(String::as_str).chain(["--help"]).collect(),
@@ -55,8 +55,8 @@ fn all() -> Vec<(Vec<String>, String)> {
 }
 
 #[test]
-fn the_help_of_every_command_is_as_it_was() {
-    let folder = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/golden");
+fn help_of_every_command_matches_its_golden_file() {
+    let out_dir = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/golden");
     let write = std::env::var("SEQUOR_GOLDEN").is_ok_and(|value| value == "write");
     let all = all();
     for name in ["append", "tail", "completions", "man"] {
@@ -67,45 +67,47 @@ fn the_help_of_every_command_is_as_it_was() {
     }
     // The options that all commands share are kept in one page.
     let (status, last) = (printed(&["status", "--help"]), "[env: SEQUOR_LOG_FORMAT=]\n");
-    let shared =
-        &status[status.find("Options of every command:").unwrap()..status.find(last).unwrap() + last.len()];
+    let shared = &status[status.find("Global options:").unwrap()..status.find(last).unwrap() + last.len()];
     for (command, help) in &all {
         let name = if command.is_empty() { "sequor".to_owned() } else { command.join("-") };
         let help = &match &*name {
             "status" => help.clone(),
-            _ => help.replace(shared, "Options of every command: as in help-status.txt\n"),
+            _ => help.replace(shared, "Global options: as in help-status.txt\n"),
         };
-        let path = folder.join(format!("help-{name}.txt"));
+        let path = out_dir.join(format!("help-{name}.txt"));
         if write {
-            fs::create_dir_all(&folder).unwrap();
+            fs::create_dir_all(&out_dir).unwrap();
             fs::write(&path, help).unwrap();
         }
         let expected =
             fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
-        assert_eq!(*help, expected, "{} differs from what the program says now", path.display());
+        assert_eq!(*help, expected, "{} differs from the current help", path.display());
     }
-    let found = fs::read_dir(folder).unwrap().count();
+    let found = fs::read_dir(out_dir).unwrap().count();
     assert_eq!(found, all.len(), "a golden file is left over from a command that is gone");
 }
 
 #[test]
-fn every_command_that_does_something_has_an_example() {
+fn every_leaf_command_has_an_example() {
     let all = all();
-    let does = all.iter().filter(|(_, help)| listed(help).is_empty());
-    for (command, help) in does {
+    let leaves = all.iter().filter(|(_, help)| listed(help).is_empty());
+    for (command, help) in leaves {
         assert!(help.contains("Examples:\n  "), "{command:?} has no example");
-        assert!(help.contains(&format!("sequor {}", command.join(" "))), "{command:?} shows no use of it");
+        assert!(
+            help.contains(&format!("sequor {}", command.join(" "))),
+            "{command:?} has no example that uses it"
+        );
     }
 }
 
 #[test]
-fn completions_are_made_for_every_shell() {
+fn completions_are_generated_for_every_shell() {
     for (shell, word) in
         [("bash", "complete -F _sequor"), ("zsh", "#compdef sequor"), ("fish", "complete -c sequor")]
     {
         let script = printed(&["completions", shell]);
         for word in [word, "quickstart", "verify", "key-separator"] {
-            assert!(script.contains(word), "{word} is not in what {shell} gets");
+            assert!(script.contains(word), "{word} is not in the {shell} completions");
         }
         let Ok(mut child) = Command::new(shell).arg("-n").stdin(Stdio::piped()).spawn() else { continue };
         std::io::Write::write_all(&mut child.stdin.take().unwrap(), script.as_bytes()).unwrap();
@@ -115,7 +117,7 @@ fn completions_are_made_for_every_shell() {
 }
 
 #[test]
-fn bash_completes_with_it() {
+fn bash_completion_works() {
     let dir = tempfile::tempdir().unwrap();
     let script = dir.path().join("sequor.bash");
     fs::write(&script, printed(&["completions", "bash"])).unwrap();
@@ -134,25 +136,25 @@ fn bash_completes_with_it() {
 }
 
 #[test]
-fn every_command_gets_a_page_of_the_manual() {
+fn every_command_has_a_man_page() {
     let dir = tempfile::tempdir().unwrap();
-    let folder = dir.path().join("share/man1");
-    let told = printed(&["man", folder.to_str().unwrap()]);
-    let pages: Vec<_> = fs::read_dir(&folder).unwrap().map(|page| page.unwrap().path()).collect();
-    assert!(told.starts_with(&format!("{} pages; ", pages.len())), "{told}");
+    let out_dir = dir.path().join("share/man1");
+    let summary = printed(&["man", out_dir.to_str().unwrap()]);
+    let pages: Vec<_> = fs::read_dir(&out_dir).unwrap().map(|page| page.unwrap().path()).collect();
+    assert!(summary.starts_with(&format!("{} pages; ", pages.len())), "{summary}");
     for (command, _) in all() {
         let name = [&["sequor".to_owned()], &command[..]].concat().join("-");
-        let page = fs::read_to_string(folder.join(format!("{name}.1"))).unwrap();
+        let page = fs::read_to_string(out_dir.join(format!("{name}.1"))).unwrap();
         assert!(page.contains(&format!(".TH {name} 1")), "{page}");
         assert!(page.contains(".SH SYNOPSIS") && page.contains(".SH OPTIONS"), "{page}");
     }
     assert_eq!(pages.len(), all().len());
     let main = printed(&["man"]);
-    assert_eq!(main, fs::read_to_string(folder.join("sequor.1")).unwrap());
+    assert_eq!(main, fs::read_to_string(out_dir.join("sequor.1")).unwrap());
 
     let file = dir.path().join("file");
     fs::write(&file, "").unwrap();
-    let refused = sequor().arg("man").arg(&file).output().unwrap();
-    assert_eq!(refused.status.code(), Some(1), "{refused:?}");
-    assert!(String::from_utf8_lossy(&refused.stderr).contains("cannot write "), "{refused:?}");
+    let rejected = sequor().arg("man").arg(&file).output().unwrap();
+    assert_eq!(rejected.status.code(), Some(1), "{rejected:?}");
+    assert!(String::from_utf8_lossy(&rejected.stderr).contains("cannot write "), "{rejected:?}");
 }

@@ -1,4 +1,4 @@
-//! `sequor kv` on a cluster of processes: what each command prints, and with which code it ends.
+//! `sequor kv` against a cluster of processes: the output and the exit code of each command.
 
 use std::{
     fs,
@@ -10,19 +10,19 @@ use serde_json::{Value, json};
 
 use crate::cluster::Cluster;
 
-/// Runs a command that reads `input`. Returns its exit code, its output and its errors.
+/// Runs a command with `input` on stdin. Returns its exit code, stdout and stderr.
 fn kv_with(cluster: &Cluster, args: &[&str], input: &[u8]) -> (i32, String, String) {
-    cluster.feed(&[&["kv"], args].concat(), input)
+    cluster.run_with_input(&[&["kv"], args].concat(), input)
 }
 
 fn kv(cluster: &Cluster, args: &[&str]) -> (i32, String, String) {
     kv_with(cluster, args, b"")
 }
 
-/// What a command prints that has to succeed.
+/// Runs a command that must succeed, and returns its stdout.
 fn printed(cluster: &Cluster, args: &[&str]) -> String {
-    let (code, printed, said) = kv(cluster, args);
-    assert_eq!(code, 0, "{args:?}: {said}");
+    let (code, printed, stderr) = kv(cluster, args);
+    assert_eq!(code, 0, "{args:?}: {stderr}");
     printed
 }
 
@@ -36,7 +36,7 @@ fn a_value_is_put_and_read_byte_for_byte() {
     let item: Value = serde_json::from_str(&printed(&cluster, &["get", "a", "-o", "json"])).unwrap();
     assert_eq!(
         item,
-        json!({"key": "a", "value": "1", "created": 2, "modified": 2, "version": 1, "newest": 3})
+        json!({"key": "a", "value": "1", "created": 2, "modified": 2, "version": 1, "current_revision": 3})
     );
 
     printed(&cluster, &["put", "a", "-2"]);
@@ -49,20 +49,20 @@ fn a_value_is_put_and_read_byte_for_byte() {
     assert!(listed.lines().count() == 1 && listed.contains("\"key\":\"a\""), "{listed}");
 
     printed(&cluster, &["compact", "4"]);
-    let (code, _, said) = kv(&cluster, &["get", "a", "--at", "2"]);
-    assert!(code != 0 && said.contains("compacted"), "{said}");
-    let (code, _, said) = kv(&cluster, &["get", "a", "--at", "99"]);
-    assert!(code != 0 && said.contains("revision 99"), "{said}");
+    let (code, _, stderr) = kv(&cluster, &["get", "a", "--at", "2"]);
+    assert!(code != 0 && stderr.contains("compacted"), "{stderr}");
+    let (code, _, stderr) = kv(&cluster, &["get", "a", "--at", "99"]);
+    assert!(code != 0 && stderr.contains("revision 99"), "{stderr}");
     printed(&cluster, &["del", "--prefix", "a"]);
     assert_eq!(kv(&cluster, &["get", "a"]).0, 3, "it is gone");
 }
 
 #[test]
-fn a_condition_that_does_not_hold_ends_with_code_3() {
+fn failed_compare_exits_with_code_3() {
     let cluster = Cluster::start();
     printed(&cluster, &["create", "lock", "me"]);
-    let (code, _, said) = kv(&cluster, &["create", "lock", "you"]);
-    assert!(code == 3 && said.contains("lock has \"me\" since revision 2"), "{said}");
+    let (code, _, stderr) = kv(&cluster, &["create", "lock", "you"]);
+    assert!(code == 3 && stderr.contains("lock has \"me\" since revision 2"), "{stderr}");
     assert_eq!(kv(&cluster, &["cas", "lock", "you", "them"]).0, 3);
     assert_eq!(kv(&cluster, &["update", "lock", "them", "--revision", "1"]).0, 3);
     printed(&cluster, &["update", "lock", "them", "--revision", "2"]);
@@ -71,63 +71,67 @@ fn a_condition_that_does_not_hold_ends_with_code_3() {
     assert_eq!(printed(&cluster, &["get", "lock"]), "us\n");
 
     let take = b"when\n value lock = us\nthen\n put lock me\n append 'it is mine'\nelse\n get lock\n";
-    let (code, printed, said) = kv_with(&cluster, &["txn", "-o", "json"], take);
-    let done: Value = serde_json::from_str(&printed).unwrap_or_else(|_| panic!("{printed}{said}"));
-    assert_eq!((code, &done["done"], &done["offset"]), (0, &json!(true), &json!(0)));
-    let (code, printed, said) = kv_with(&cluster, &["txn"], take);
-    assert!(code == 3 && printed.contains("me"), "what is below else is done: {printed}{said}");
-    let (code, _, said) = kv_with(&cluster, &["txn"], b"then\n del --prefix l");
-    assert!(code == 2 && said.contains("no line feed"), "its writer has died: {said}");
-    let (code, _, said) = kv_with(&cluster, &["txn"], b"then\n put lock\n");
-    assert!(code == 2 && said.contains("line 2: it has to be: put KEY VALUE"), "{code}: {said}");
+    let (code, printed, stderr) = kv_with(&cluster, &["txn", "-o", "json"], take);
+    let done: Value = serde_json::from_str(&printed).unwrap_or_else(|_| panic!("{printed}{stderr}"));
+    assert_eq!((code, &done["succeeded"], &done["offset"]), (0, &json!(true), &json!(0)));
+    let (code, printed, stderr) = kv_with(&cluster, &["txn"], take);
+    assert!(code == 3 && printed.contains("me"), "the ops below `else` are applied: {printed}{stderr}");
+    let (code, _, stderr) = kv_with(&cluster, &["txn"], b"then\n del --prefix l");
+    assert!(code == 2 && stderr.contains("no newline"), "truncated input is rejected: {stderr}");
+    let (code, _, stderr) = kv_with(&cluster, &["txn"], b"then\n put lock\n");
+    assert!(code == 2 && stderr.contains("line 2: expected: put KEY VALUE"), "{code}: {stderr}");
     assert_eq!(String::from_utf8(cluster.ok(&["tail", "-n", "1"])).unwrap().trim(), "it is mine");
 }
 
 #[test]
-fn a_variable_that_is_not_set_deletes_nothing() {
+fn empty_prefix_from_an_unset_variable_deletes_nothing() {
     let cluster = Cluster::start();
     printed(&cluster, &["put", "a", "1"]);
-    let (code, _, said) = kv(&cluster, &["del", "--prefix", ""]);
-    assert!(code == 2 && said.contains("--yes"), "{code}: {said}");
-    let (code, _, said) = kv_with(&cluster, &["txn"], b"then\n del --prefix ''\n");
-    assert!(code == 2 && said.contains("every key"), "{code}: {said}");
+    let (code, _, stderr) = kv(&cluster, &["del", "--prefix", ""]);
+    assert!(code == 2 && stderr.contains("--yes"), "{code}: {stderr}");
+    let (code, _, stderr) = kv_with(&cluster, &["txn"], b"then\n del --prefix ''\n");
+    assert!(code == 2 && stderr.contains("every key"), "{code}: {stderr}");
     assert_eq!(printed(&cluster, &["get", "a"]), "1\n");
     printed(&cluster, &["del", "--prefix", "", "--yes"]);
     assert_eq!(kv(&cluster, &["get", "a"]).0, 3);
 }
 
 #[test]
-fn an_empty_word_is_no_key_and_a_watch_says_that_it_waits_for_the_future() {
+fn empty_key_is_rejected_and_a_watch_reports_waiting_for_a_future_revision() {
     let cluster = Cluster::start();
     for wrong in [&["del", ""][..], &["put", "", "1"], &["get", ""], &["watch", ""]] {
-        let (code, _, said) = kv(&cluster, wrong);
-        assert!(code == 2 && said.contains("Is a variable not set?"), "{wrong:?}: {code} {said}");
+        let (code, _, stderr) = kv(&cluster, wrong);
+        assert!(code == 2 && stderr.contains("Is a shell variable unset?"), "{wrong:?}: {code} {stderr}");
     }
     cluster.ok(&["ids", "order"]);
     printed(&cluster, &["put", "a", "1"]);
-    assert_eq!(printed(&cluster, &["range", "", "-o", "json"]).lines().count(), 1, "no inner keys");
+    assert_eq!(
+        printed(&cluster, &["range", "", "-o", "json"]).lines().count(),
+        1,
+        "internal keys are not listed"
+    );
 
     let mut watch = cluster.command(&["kv", "watch", "a/", "--from", "999999"]);
     let mut watch = watch.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
-    let mut told = BufReader::new(watch.stderr.take().unwrap()).lines().map(Result::unwrap);
-    let (future, slash) = (told.next().unwrap(), told.next().unwrap());
-    assert!(future.starts_with("waiting for revision 999999: the newest one is "), "{future}");
+    let mut stderr_lines = BufReader::new(watch.stderr.take().unwrap()).lines().map(Result::unwrap);
+    let (future, slash) = (stderr_lines.next().unwrap(), stderr_lines.next().unwrap());
+    assert!(future.starts_with("waiting for revision 999999: the current revision is "), "{future}");
     assert!(slash.contains("`--prefix a/`"), "{slash}");
     watch.kill().unwrap();
     watch.wait().unwrap();
 }
 
 #[test]
-fn what_is_long_is_not_cut_short() {
+fn long_input_and_output_are_not_truncated() {
     let cluster = Cluster::start();
-    let remark = "#".repeat(1 << 20);
-    let transfer = format!("then\n put from 1\n {remark}\n put to 2\n");
+    let comment = "#".repeat(1 << 20);
+    let transfer = format!("then\n put from 1\n {comment}\n put to 2\n");
     assert_eq!(kv_with(&cluster, &["txn"], transfer.as_bytes()).0, 0);
     assert_eq!(printed(&cluster, &["range", "--count"]), "2\n");
-    let (code, _, said) = kv_with(&cluster, &["put", "a", "-"], remark.as_bytes());
-    assert!(code == 2 && said.contains("more than"), "{code}: {said}");
+    let (code, _, stderr) = kv_with(&cluster, &["put", "a", "-"], comment.as_bytes());
+    assert!(code == 2 && stderr.contains("more than"), "{code}: {stderr}");
 
-    // Three values, of which an answer of a broker holds one.
+    // Three values that are so large that each response holds only one.
     for letter in ["a", "b", "c"] {
         assert_eq!(kv_with(&cluster, &["put", "a", "-"], letter.repeat(600_000).as_bytes()).0, 0);
     }
@@ -136,7 +140,7 @@ fn what_is_long_is_not_cut_short() {
 }
 
 #[test]
-fn a_watcher_prints_each_change_though_the_leader_is_killed() {
+fn watch_prints_each_change_despite_a_leader_kill() {
     let mut cluster = Cluster::start();
     printed(&cluster, &["put", "a/1", "one"]);
     let mut watch = cluster.command(&["kv", "watch", "--prefix", "a/", "--snapshot", "--count", "3"]);
@@ -152,22 +156,22 @@ fn a_watcher_prints_each_change_though_the_leader_is_killed() {
 }
 
 #[test]
-fn a_record_is_appended_if_the_log_ends_where_it_should() {
+fn append_with_expect_end_succeeds_only_at_that_end_offset() {
     let cluster = Cluster::start();
-    let append = |end| cluster.feed(&["append", "--expect-end", end], b"a\nb\n");
+    let append = |end| cluster.run_with_input(&["append", "--expect-end", end], b"a\nb\n");
     assert_eq!(append("0").0, 0);
-    let (code, _, said) = append("0");
-    assert!(code == 3 && said.contains("the log ends at offset 2, not at 0"), "{said}");
+    let (code, _, stderr) = append("0");
+    assert!(code == 3 && stderr.contains("the log ends at offset 2, not at 0"), "{stderr}");
     assert_eq!(append("2").0, 0);
     assert_eq!(cluster.ok(&["tail"]), b"a\nb\na\nb\n");
 }
 
 #[test]
-fn an_answer_that_cannot_be_written_does_not_hide_what_was_done() {
+fn unwritable_stdout_does_not_hide_that_the_write_was_applied() {
     let cluster = Cluster::start();
     let full = fs::File::create("/dev/full").unwrap();
     let output = cluster.command(&["kv", "create", "deployed", "42"]).stdout(full).output().unwrap();
-    let said = String::from_utf8(output.stderr).unwrap();
-    assert!(said.contains("the keys are written, but the answer is not"), "{said}");
+    let stderr = String::from_utf8(output.stderr).unwrap();
+    assert!(stderr.contains("the keys were written, but the result could not be printed"), "{stderr}");
     assert_eq!((output.status.code(), printed(&cluster, &["get", "deployed"])), (Some(1), "42\n".to_owned()));
 }

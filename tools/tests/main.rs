@@ -1,40 +1,40 @@
-//! The tests of the command line. One program holds them all: to link one for each file takes minutes.
+//! The integration tests of the command line. They share one binary, because linking one per file takes minutes.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
-mod access;
+mod access_control;
+mod append_and_tail;
+mod append_crashes;
 mod append_modes;
+mod append_signals;
 mod backups;
 mod bad_input;
+mod broker_addresses;
 mod certificates;
 mod cli;
 mod cluster;
+mod cluster_wait_notice;
+mod consumer_groups;
 mod cron;
 mod databases;
-mod dev;
-mod failures;
-mod groups;
+mod dev_cluster;
+mod documented_limits;
 mod help;
-mod interruption;
-mod job;
-mod kills;
+mod job_crashes;
 mod kv;
-mod limits;
 mod locks;
-mod made;
-mod main_job;
-mod members;
+mod log_fixture;
+mod membership;
 mod monitoring;
-mod once;
+mod multi_step_jobs;
 mod producers;
-mod reach;
-mod reboots;
+mod reboot_lock;
 mod rotate;
-mod service;
+mod run_once;
+mod stalled_stdout;
 mod supervisor;
+mod systemd_service;
 mod top;
 mod trim;
-mod unread;
-mod waiting;
 mod wal;
-mod zombies;
+mod zombie_lock_holders;

@@ -1,4 +1,4 @@
-//! A PostgreSQL that is reached by TCP, with a certificate and a password.
+//! Tests against a PostgreSQL server that is reached over TCP, with TLS and a password.
 
 use std::{
     fs,
@@ -15,19 +15,19 @@ use rcgen::generate_simple_self_signed;
 use rustix::process::geteuid;
 
 use super::{
-    cluster,
+    cluster, combined_output,
     databases::{NOBODY, find},
-    ok, said,
+    ok,
 };
 
-/// A server at a port of this machine.
+/// A PostgreSQL server on a local TCP port.
 struct Server(Child);
 
 impl Server {
-    fn start(postgres: &Path, folder: &Path, port: u16) -> Self {
+    fn start(postgres: &Path, dir: &Path, port: u16) -> Self {
         let command = |program: &str| {
             let mut command = Command::new(postgres.with_file_name(program));
-            command.arg("-D").arg(folder.join("data")).current_dir(folder).stdin(Stdio::null());
+            command.arg("-D").arg(dir.join("data")).current_dir(dir).stdin(Stdio::null());
             if geteuid().is_root() {
                 command.uid(NOBODY).gid(NOBODY);
             }
@@ -37,7 +37,7 @@ impl Server {
         let key = certified.signing_key.serialize_pem();
         for (name, text) in [("root.pem", &*certified.cert.pem()), ("key.pem", &*key), ("password", "secret")]
         {
-            let file = folder.join(name);
+            let file = dir.join(name);
             fs::write(&file, text).unwrap();
             fs::set_permissions(&file, fs::Permissions::from_mode(0o600)).unwrap();
             if geteuid().is_root() {
@@ -45,7 +45,7 @@ impl Server {
             }
         }
         if geteuid().is_root() {
-            chown(folder, Some(NOBODY), Some(NOBODY)).unwrap();
+            chown(dir, Some(NOBODY), Some(NOBODY)).unwrap();
         }
         let mut initdb = command("initdb");
         initdb.args(["-U", "shop", "--auth=scram-sha-256", "--pwfile=password", "--no-sync", "--no-locale"]);
@@ -63,22 +63,22 @@ impl Server {
                 "wal_level=logical",
             ])
             .arg("-p");
-        server.arg(port.to_string()).arg("-k").arg(folder);
+        server.arg(port.to_string()).arg("-k").arg(dir);
         for (setting, file) in [("ssl_cert_file", "root.pem"), ("ssl_key_file", "key.pem")] {
-            server.arg("-c").arg(format!("{setting}={}", folder.join(file).display()));
+            server.arg("-c").arg(format!("{setting}={}", dir.join(file).display()));
         }
-        let log = fs::File::create(folder.join("log")).unwrap();
+        let log = fs::File::create(dir.join("log")).unwrap();
         Self(server.stderr(log).spawn().unwrap())
     }
 }
 
 impl Drop for Server {
     fn drop(&mut self) {
-        let _gone = rustix::process::kill_process(
+        let _ignored = rustix::process::kill_process(
             rustix::process::Pid::from_child(&self.0),
             rustix::process::Signal::QUIT,
         );
-        let _gone = self.0.wait();
+        let _ignored = self.0.wait();
     }
 }
 
@@ -86,14 +86,16 @@ impl Drop for Server {
 /// file.
 pub(crate) fn assert_tls_modes_are_enforced(connect: impl Fn(&str, &Path) -> Output) {
     let Some(postgres) = find("postgres") else { return };
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
-    let _server = Server::start(&postgres, folder.path(), port);
-    let root = format!("sslrootcert={}", folder.path().join("root.pem").display());
+    let _server = Server::start(&postgres, dir.path(), port);
+    let root = format!("sslrootcert={}", dir.path().join("root.pem").display());
     let mut is_ready = Command::new(postgres.with_file_name("pg_isready"));
     is_ready.args(["-q", "-h", "127.0.0.1", "-p", &port.to_string()]);
-    cluster::wait_for("PostgreSQL to answer", || is_ready.status().unwrap().success().then_some(()));
-    for (host, options, refused) in [
+    cluster::wait_for("PostgreSQL to accept connections", || {
+        is_ready.status().unwrap().success().then_some(())
+    });
+    for (host, options, expected_error) in [
         ("127.0.0.1", String::new(), ""),
         ("localhost", format!("sslmode=verify-full&{root}"), ""),
         ("127.0.0.1", "sslmode=require&channel_binding=require".to_owned(), ""),
@@ -103,9 +105,9 @@ pub(crate) fn assert_tls_modes_are_enforced(connect: impl Fn(&str, &Path) -> Out
         ("localhost", "sslmode=verify-full".to_owned(), "UnknownIssuer"),
     ] {
         let url = format!("postgres://shop@{host}:{port}/postgres?{options}");
-        let output = connect(&url, &folder.path().join("password"));
-        let told = said(&output);
-        assert_eq!(output.status.success(), refused.is_empty(), "{options}: {told}");
-        assert!(told.contains(refused), "{options}: {told}");
+        let output = connect(&url, &dir.path().join("password"));
+        let output_text = combined_output(&output);
+        assert_eq!(output.status.success(), expected_error.is_empty(), "{options}: {output_text}");
+        assert!(output_text.contains(expected_error), "{options}: {output_text}");
     }
 }

@@ -1,4 +1,4 @@
-//! Logs that are rotated by processes which are killed at any moment.
+//! Log rotation by processes that are killed at arbitrary moments.
 
 use std::{
     collections::BTreeMap,
@@ -12,9 +12,9 @@ use std::{
     time::Duration,
 };
 
-use crate::cluster::{Cluster, setting};
+use crate::cluster::{Cluster, env_or};
 
-/// What a file has after its log was rotated: lines by the part of the name behind the log's.
+/// Returns the lines of a log and of its rotated files, by file name suffix.
 fn lines(log: &Path) -> BTreeMap<String, Vec<String>> {
     let name = log.file_name().unwrap().to_str().unwrap();
     let mut found = BTreeMap::new();
@@ -35,14 +35,14 @@ fn lines(log: &Path) -> BTreeMap<String, Vec<String>> {
 }
 
 #[test]
-fn whoever_is_killed_each_log_is_rotated_once_and_keeps_its_lines() {
+fn each_log_is_rotated_once_and_keeps_its_lines_despite_kills() {
     let cluster = Cluster::start();
     cluster.leader();
     let logs = cluster.path("logs");
     fs::create_dir(&logs).unwrap();
-    for round in 0..setting("SEQUOR_TEST_ROUNDS", 6) {
+    for round in 0..env_or("SEQUOR_TEST_ROUNDS", 6) {
         let (one, two) = (logs.join(format!("{round}-one.log")), logs.join(format!("{round}-two.log")));
-        let told = logs.join(format!("{round}-told"));
+        let hook_log = logs.join(format!("{round}-told"));
         fs::write(&one, "first\n").unwrap();
         fs::write(&two, "first\n").unwrap();
         let rotate = || {
@@ -50,12 +50,12 @@ fn whoever_is_killed_each_log_is_rotated_once_and_keeps_its_lines() {
             let mut rotate =
                 cluster.command(&["rotate", &name, "--every", "month", "--compress", "--ttl", "1s"]);
             rotate.args((round % 2 == 1).then_some("--copy")).args([&one, &two]);
-            rotate.args(["--", "sh", "-c", &format!("echo \"$SEQUOR_ROTATED\" >> {}", told.display())]);
+            rotate.args(["--", "sh", "-c", &format!("echo \"$SEQUOR_ROTATED\" >> {}", hook_log.display())]);
             rotate.stdout(Stdio::null());
             rotate
         };
         let mut killed = rotate().spawn().unwrap();
-        // From before it has connected to after it is done.
+        // Vary the moment of the kill from before the process connects until after it has finished.
         sleep(Duration::from_millis(round * 37 % 200));
         killed.kill().unwrap();
         killed.wait().unwrap();
@@ -69,13 +69,16 @@ fn whoever_is_killed_each_log_is_rotated_once_and_keeps_its_lines() {
             assert_eq!(found[""], ["second"], "round {round}: {found:?}");
             assert_eq!(found.values().flatten().count(), 2, "round {round}: {found:?}");
         }
-        let told = fs::read_to_string(told).unwrap();
-        assert!([2, 4].contains(&told.lines().count()), "only an interrupted command runs again: {told}");
+        let hook_log = fs::read_to_string(hook_log).unwrap();
+        assert!(
+            [2, 4].contains(&hook_log.lines().count()),
+            "only an interrupted command runs again: {hook_log}"
+        );
     }
 }
 
 #[test]
-fn what_earlier_periods_have_left_is_done_in_the_next_one() {
+fn work_left_by_earlier_periods_is_finished_in_the_next_one() {
     let cluster = Cluster::start();
     cluster.leader();
     let logs = cluster.path("logs");
@@ -90,7 +93,7 @@ fn what_earlier_periods_have_left_is_done_in_the_next_one() {
     let old = fs::File::create(logs.join("1.log-20200101")).unwrap();
     old.set_modified(std::time::SystemTime::UNIX_EPOCH).unwrap();
     drop(old);
-    // Its program has been started anew and has another log, and another period has begun.
+    // The application has restarted with another log file, and a new period has started.
     rotate("2.log", &["--every", "hour", "--max-age", "14d"]);
     let left = fs::read_dir(&logs).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
     let mut left: Vec<_> = left.collect();
@@ -100,9 +103,9 @@ fn what_earlier_periods_have_left_is_done_in_the_next_one() {
         "{left:?}"
     );
 
-    // A command fails until the day is over, and on the next day the new log is empty: its program writes to the old
-    // one.
-    let (log, told) = (cluster.path("shop.log"), cluster.path("told"));
+    // The command fails until the day is over. On the next day the new log is empty, because the application still
+    // writes to the old one.
+    let (log, hook_log) = (cluster.path("shop.log"), cluster.path("told"));
     fs::write(&log, "a line\n").unwrap();
     let rotate = |zone: &str, command: &str| {
         let mut rotate = cluster.command(&["rotate", "shop", "--timezone", zone]);
@@ -110,20 +113,23 @@ fn what_earlier_periods_have_left_is_done_in_the_next_one() {
         rotate.status().unwrap().success()
     };
     let (today, tomorrow) = ("Pacific/Pago_Pago", "Pacific/Kiritimati");
-    let tells = format!("echo \"$SEQUOR_ROTATED\" >> {}", told.display());
+    let hook = format!("echo \"$SEQUOR_ROTATED\" >> {}", hook_log.display());
     assert!(!rotate(today, "exit 1") && !rotate(tomorrow, "exit 1"));
-    assert!(rotate(tomorrow, &tells) && rotate(tomorrow, &tells));
-    let told = fs::read_to_string(told).unwrap();
-    assert!(told.lines().count() == 1 && told.starts_with(&format!("{}-20", log.display())), "{told}");
+    assert!(rotate(tomorrow, &hook) && rotate(tomorrow, &hook));
+    let hook_log = fs::read_to_string(hook_log).unwrap();
+    assert!(
+        hook_log.lines().count() == 1 && hook_log.starts_with(&format!("{}-20", log.display())),
+        "{hook_log}"
+    );
 
-    // A line of a crontab was copied with its name.
+    // Reuse the rotation name for another log file, as when a crontab line is copied.
     let other = cluster.path("other.log");
     fs::write(&other, "a line\n").unwrap();
     let mut copied = cluster.command(&["rotate", "shop", "--timezone", tomorrow]);
-    let refused = copied.arg(&other).output().unwrap();
-    assert_eq!(refused.status.code(), Some(3), "it would count as done: {refused:?}");
+    let rejected = copied.arg(&other).output().unwrap();
+    assert_eq!(rejected.status.code(), Some(3), "the other log would count as rotated: {rejected:?}");
 
-    // Names that differ only in bytes that are not UTF-8.
+    // Use two file names that differ only in bytes that are not UTF-8.
     let in_latin_1 = [b"m\xfcller.log", b"m\xf6ller.log"].map(|name| logs.join(OsStr::from_bytes(name)));
     in_latin_1.iter().for_each(|log| fs::write(log, "a line\n").unwrap());
     let mut rotate = cluster.command(&["rotate", "latin-1"]);
@@ -132,7 +138,7 @@ fn what_earlier_periods_have_left_is_done_in_the_next_one() {
 }
 
 #[test]
-fn an_old_file_stays_for_as_long_as_a_program_writes_to_it() {
+fn old_file_is_kept_while_a_process_writes_to_it() {
     let cluster = Cluster::start();
     cluster.leader();
     let log = cluster.path("app.log");
@@ -142,7 +148,7 @@ fn an_old_file_stays_for_as_long_as_a_program_writes_to_it() {
     let _writer = OpenOptions::new().append(true).open(cluster.path("app.log-20200101")).unwrap();
     let _reader = fs::File::open(cluster.path("app.log-20200103")).unwrap();
     let done = cluster.run(&["rotate", "app", "--compress", "--keep", "2", log.to_str().unwrap()]);
-    assert!(String::from_utf8_lossy(&done.stderr).contains("app.log-20200101 stays as it is"), "{done:?}");
+    assert!(String::from_utf8_lossy(&done.stderr).contains("app.log-20200101 is skipped"), "{done:?}");
     let old: Vec<_> = lines(&log).into_keys().filter(|name| name.starts_with("-2020")).collect();
     assert_eq!(old, ["-20200101", "-20200103.gz"]);
 }

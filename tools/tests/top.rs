@@ -1,4 +1,4 @@
-//! `sequor top`, in a real terminal and without one, while a broker is killed and a group falls behind.
+//! `sequor top`, with and without a terminal, while a broker is killed and a group falls behind.
 
 use std::{
     fs,
@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use crate::cluster::{Cluster, wait_for};
 
-/// A terminal with a shell line in it. It has a server of its own, which ends when this is dropped.
+/// A terminal that runs a shell command. It has its own tmux server, which is killed when this is dropped.
 struct Tmux(PathBuf);
 
 impl Tmux {
@@ -23,8 +23,8 @@ impl Tmux {
         assert!(self.run(&[&["send-keys"], keys].concat()).unwrap().status.success());
     }
 
-    /// Waits for a line that has these words, in this order. The whole screen.
-    fn see(&self, words: &[&str]) -> String {
+    /// Waits for a line that has these words in this order. Returns the whole screen.
+    fn wait_for_line(&self, words: &[&str]) -> String {
         let mut last = String::new();
         wait_for(&format!("{words:?} on the screen"), || {
             let screen = String::from_utf8(self.run(&["capture-pane", "-p"]).unwrap().stdout).unwrap();
@@ -46,7 +46,7 @@ impl Drop for Tmux {
     }
 }
 
-/// Makes a group that nobody runs, and a schedule.
+/// Starts a cluster that has a schedule and a consumer group with no members.
 fn with_group_and_schedule() -> Cluster {
     let cluster = Cluster::start();
     cluster.ok(&["consumer", "run", "billing", "--until-end", "--", "cat"]);
@@ -61,7 +61,7 @@ fn append(cluster: &Cluster, producer: &str, records: usize) {
 }
 
 #[test]
-fn a_terminal_shows_a_killed_leader_and_a_group_that_falls_behind() {
+fn terminal_shows_a_killed_leader_and_a_lagging_group() {
     let mut cluster = with_group_and_schedule();
     let tmux = Tmux(cluster.path("tmux"));
     let (program, context) = (env!("CARGO_BIN_EXE_sequor"), cluster.path("made/context.toml"));
@@ -70,35 +70,35 @@ fn a_terminal_shows_a_killed_leader_and_a_group_that_falls_behind() {
         format!("was=$(stty -g); {top}; echo code $?; [ $(stty -g) = $was ] && echo as before; read line");
     if tmux.run(&["new-session", "-d", "-x", "110", "-y", "30", &line]).is_err() {
         assert!(std::env::var_os("SEQUOR_TEST_ALL").is_none(), "tmux is not installed");
-        return eprintln!("left out: tmux is not installed");
+        return eprintln!("skipped: tmux is not installed");
     }
     let leader = cluster.leader();
     let id = &(leader + 1).to_string();
-    tmux.see(&[id, "leader", env!("CARGO_PKG_VERSION")]);
-    tmux.see(&["billing", "0"]);
-    tmux.see(&["report", "in"]);
+    tmux.wait_for_line(&[id, "leader", env!("CARGO_PKG_VERSION")]);
+    tmux.wait_for_line(&["billing", "0"]);
+    tmux.wait_for_line(&["report", "in"]);
 
     cluster.kill(leader);
     append(&cluster, "first", 700);
-    tmux.see(&[id, "silent"]);
-    tmux.see(&["is", "elected,"]);
-    tmux.see(&["billing", "700"]);
+    tmux.wait_for_line(&[id, "unreachable"]);
+    tmux.wait_for_line(&["was", "elected", "leader"]);
+    tmux.wait_for_line(&["billing", "700"]);
     tmux.press(&["Down", "Tab", "Enter"]);
-    tmux.see(&["group", "billing"]);
+    tmux.wait_for_line(&["group", "billing"]);
     append(&cluster, "second", 800);
-    tmux.see(&["lag,", "at", "most", "1,500"]);
+    tmux.wait_for_line(&["lag,", "at", "most", "1,500"]);
 
     cluster.launch(leader);
     tmux.press(&["Enter", "s"]);
-    tmux.see(&["sorted", "by", "urgency"]);
-    tmux.see(&["Broker", id, "has", "caught", "up:"]);
+    tmux.wait_for_line(&["sorted", "by", "urgency"]);
+    tmux.wait_for_line(&["Broker", id, "has", "caught", "up:"]);
     tmux.press(&["q"]);
-    let screen = tmux.see(&["as", "before"]);
+    let screen = tmux.wait_for_line(&["as", "before"]);
     assert!(screen.contains("code 0") && !screen.contains("billing"), "{screen}");
 }
 
 #[test]
-fn without_a_terminal_it_prints_one_round() {
+fn without_a_terminal_top_prints_one_snapshot() {
     let mut cluster = with_group_and_schedule();
     append(&cluster, "first", 3);
     let program = env!("CARGO_BIN_EXE_sequor");
@@ -111,23 +111,23 @@ fn without_a_terminal_it_prints_one_round() {
     let text = in_lock(&[]);
     assert!(text.contains("a\\u{1b}[2Jb") && !text.contains('\u{1b}'), "{text}");
     assert!(
-        ["leads in term", "billing", "deploy", "report"].iter().all(|word| text.contains(word)),
+        ["is the leader in term", "billing", "deploy", "report"].iter().all(|word| text.contains(word)),
         "{text}"
     );
 
     let round: Value = serde_json::from_str(&in_lock(&["-o", "json"])).unwrap();
-    let leader = &round["brokers"][round["leader"].as_u64().unwrap() as usize - 1]["figures"];
+    let leader = &round["brokers"][round["leader"].as_u64().unwrap() as usize - 1]["metrics"];
     assert_eq!((&leader["version"], &leader["end_offset"]), (&env!("CARGO_PKG_VERSION").into(), &3.into()));
     assert!(leader["reads_per_s"].as_f64() > Some(0.0) && leader["memory"].as_u64() > Some(0), "{leader}");
     assert_eq!(round["groups"]["rows"][0]["lag"], 3);
-    assert!(round["locks"]["rows"][0]["holders"][0]["token"].is_u64(), "{round}");
+    assert!(round["locks"]["rows"][0]["holders"][0]["fencing_token"].is_u64(), "{round}");
     assert!(cluster.status().iter().any(|broker| broker["version"] == env!("CARGO_PKG_VERSION")));
 
     (0..2).for_each(|broker| cluster.kill(broker));
-    let unled = cluster.run(&["top"]);
-    assert_eq!(unled.status.code(), Some(5), "{unled:?}");
+    let leaderless = cluster.run(&["top"]);
+    assert_eq!(leaderless.status.code(), Some(5), "{leaderless:?}");
     assert!(
-        String::from_utf8_lossy(&unled.stdout).starts_with("no broker leads; 1 of 3 answer"),
-        "{unled:?}"
+        String::from_utf8_lossy(&leaderless.stdout).starts_with("no leader; 1 of 3 reachable"),
+        "{leaderless:?}"
     );
 }

@@ -1,100 +1,106 @@
-//! Why the log could not be opened, read or written.
+//! Errors from opening, reading and writing the log.
 
 use std::io;
 
-use crate::{Damage, Index};
+use crate::{CorruptionDetails, Index};
 
-/// Why an entry could not be read.
+/// An error from reading an entry.
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError {
     /// The log does not hold this index.
-    #[error("index {index} is not in the log, which holds {first} to {last}")]
+    #[error("index {index} is not in the log, which holds entries {first} to {last}")]
     OutOfRange {
-        /// What was asked for.
+        /// The requested index.
         index: Index,
         /// First index of the log.
         first: Index,
         /// Last index of the log.
         last: Index,
     },
-    /// The bytes on the disk are not what was written.
-    #[error("{0}; this broker must stop: its log is damaged")]
-    Damaged(#[from] Damage),
-    /// The entry is not in memory, and the caller does not wait for the disk. See [`Log::fetch`](crate::Log::fetch).
-    #[error("what {file} has at byte {position} is not in memory")]
+    /// The bytes on disk differ from what was written.
+    #[error("{0}; this broker must stop because its log is corrupt")]
+    Corrupt(#[from] CorruptionDetails),
+    /// The entry is not in the page cache, and the read is non-blocking. See
+    /// [`Log::prefetch_task`](crate::Log::prefetch_task).
+    #[error("the read would block: the data at byte {position} of {file} is not in the page cache")]
     NotInMemory {
-        /// The segment.
+        /// Name of the segment file.
         file: String,
-        /// Where in it, in bytes from its start.
+        /// Byte offset in the segment.
         position: u64,
     },
-    /// The disk failed.
+    /// Reading the segment failed with an I/O error.
     #[error("could not read {file}")]
     Io {
-        /// The segment.
+        /// Name of the segment file.
         file: String,
-        /// What the disk said.
+        /// The underlying I/O error.
         source: io::Error,
     },
 }
 
-/// Why a log was not opened.
+/// An error from opening a log.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// Bytes that were proven durable have changed. Recovery changed nothing.
+    /// Bytes that were proven durable are corrupt. Recovery did not modify the data directory.
     #[error(
-        "{0}; nothing was changed: keep the directory as it is, and let the other brokers go on without this one"
+        "{0}; nothing was modified: leave the directory unchanged, and let the other brokers continue without this one"
     )]
-    Damaged(#[from] Damage),
-    /// The newest part of the log is gone. This broker has acknowledged what was in it. Recovery changed nothing, and
-    /// [`TruncatedLog`](crate::TruncatedLog) says how to go on.
+    Corrupt(#[from] CorruptionDetails),
+    /// The newest part of the log is missing, although this broker has acknowledged its entries. Recovery did not
+    /// modify the data directory. [`LogRestorer`](crate::LogRestorer) can restore such a log.
     #[error("{0}; the newest part of the log is lost, and this broker had acknowledged it")]
-    EndLost(Damage),
-    /// The identity has no incarnation yet.
-    #[error("broker {broker} has no incarnation: it must be drawn and synced before the log is opened")]
+    EndLost(CorruptionDetails),
+    /// The broker's identity file has no incarnation yet.
+    #[error(
+        "cannot open the log: the identity file of broker {broker} has no incarnation yet; generate and sync \
+         one first"
+    )]
     NoIncarnation {
-        /// The broker.
+        /// Id of the broker.
         broker: u64,
     },
     /// A segment belongs to another cluster.
-    #[error("{file} belongs to another cluster: this directory was mixed with another one")]
+    #[error("{file} belongs to another cluster: files from different data directories were mixed")]
     WrongCluster {
-        /// The segment.
+        /// Name of the segment file.
         file: String,
     },
     /// A segment belongs to another broker, or to an earlier incarnation of this one.
-    #[error("{file} was written under another incarnation: this directory was mixed with another one")]
+    #[error("{file} was written by another incarnation: files from different data directories were mixed")]
     WrongIncarnation {
-        /// The segment.
+        /// Name of the segment file.
         file: String,
     },
-    /// A later version of the program wrote it.
-    #[error("{file} has format {found}, and this version reads {supported}: run the version that wrote it")]
+    /// A segment was written by a newer version of sequor.
+    #[error(
+        "{file} has format {found}, but this version reads format {supported}: run the version that wrote it"
+    )]
     WrongFormat {
-        /// The segment.
+        /// Name of the segment file.
         file: String,
-        /// Its format.
+        /// Format version of the segment.
         found: u16,
-        /// The format of this version.
+        /// Format version that this build supports.
         supported: u16,
     },
-    /// The settings contradict each other.
-    #[error("the settings of the log are not possible: {why}")]
+    /// The settings are invalid.
+    #[error("invalid log settings: {reason}")]
     Settings {
-        /// Which bound is broken.
-        why: String,
+        /// The constraint that is violated.
+        reason: String,
     },
-    /// The disk failed while recovery read.
+    /// A read failed during recovery.
     #[error("could not {operation} {file}")]
     Io {
-        /// What was tried.
+        /// The operation that failed.
         operation: &'static str,
-        /// On which file.
+        /// Name of the file.
         file: String,
-        /// What the disk said.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// The disk failed while recovery wrote or synced.
+    /// A write or sync failed during recovery.
     #[error(transparent)]
     Sync(#[from] SyncError),
 }
@@ -102,10 +108,10 @@ pub enum OpenError {
 impl From<ReadError> for OpenError {
     fn from(error: ReadError) -> Self {
         match error {
-            ReadError::Damaged(damage) => Self::Damaged(damage),
+            ReadError::Corrupt(corruption) => Self::Corrupt(corruption),
             ReadError::Io { file, source } => Self::Io { operation: "read", file, source },
             ReadError::OutOfRange { .. } | ReadError::NotInMemory { .. } => {
-                unreachable!("the fold reads only what it has seen, and waits for it")
+                unreachable!("replay reads only entries that it has seen, and uses blocking reads")
             }
         }
     }
@@ -115,17 +121,15 @@ pub(crate) fn io_error(operation: &'static str, file: &str, source: io::Error) -
     OpenError::Io { operation, file: file.into(), source }
 }
 
-/// An error of the disk. The broker stops and does not retry.
+/// A fatal disk error, such as a failed write or sync. The broker stops and does not retry.
 #[derive(Debug, thiserror::Error)]
-#[error(
-    "could not {operation} {file}: this broker must stop, and may be started again once the disk is sound"
-)]
+#[error("could not {operation} {file}: this broker must stop, and can be restarted once the disk is healthy")]
 pub struct SyncError {
-    /// What was tried.
+    /// The operation that failed.
     pub operation: &'static str,
-    /// On which file.
+    /// Name of the file.
     pub file: String,
-    /// What the disk said.
+    /// The underlying I/O error.
     pub source: io::Error,
 }
 

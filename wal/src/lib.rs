@@ -1,106 +1,131 @@
-//! The log as files: everything that a broker must find again after a crash.
+//! The write-ahead log (WAL) of a broker: all state that must survive a crash, stored as files.
 //!
 //! ```text
 //!  data directory
 //!    LOCK                              held by the process that has the directory open
-//!    identity                          who this broker is                      identity.rs
-//!    checkpoint-00000000000000000000   the state at an index; 0 is the genesis  checkpoint.rs
-//!    vote                              term and vote, two generations of two    vote.rs
-//!    segment-00000000000000000001      blocks of entries, then zeros            segment.rs
-//!    segment-00000000000000000002        block | one write, one sync            block.rs
-//!    …                                     entry | index term chain data        entry.rs
+//!    identity                          cluster id, broker id, incarnation        format/identity_file.rs
+//!    checkpoint-00000000000000000000   the state at an index; 0: initial state   format/checkpoint.rs
+//!    vote                              term and vote: 2 generations, 2 copies    format/vote_file.rs
+//!    segment-00000000000000000001      blocks of entries, then zeros             format/segment.rs
+//!    segment-00000000000000000002        block | one write, one sync             format/block.rs
+//!    …                                     entry | index term chain data         format/entry.rs
 //! ```
 //!
-//! The life of an entry:
+//! | module | contents |
+//! |---|---|
+//! | `log/` | the open log: appends, reads and trimming |
+//! | `format/` | the on-disk formats |
+//! | `recovery/` | crash recovery, and snapshot installation |
+//! | `integrity/` | inspection, scrubs and repair |
+//! | `disk/` | the storage abstraction: a real directory, or an in-memory disk |
+//! | `settings.rs`, `error.rs` | the settings and the errors |
+//! | `fuzz/`, `injected_bugs.rs` | fuzz targets and injected bugs |
 //!
-//! 1. [`Log::append`] puts the entry into the tail, which is in memory.
-//! 2. [`Log::poll_ticket`] packs all entries of the tail into one block and hands it out as a [`Ticket`].
-//! 3. Some thread runs the ticket: one positioned write, then one `fdatasync`.
-//! 4. [`Log::handle_synced`] raises the durable watermark, and the entry leaves the tail. From then on it is
-//!    read through the memory map of its segment, without a copy.
+//! The write path of an entry:
 //!
-//! The log itself never writes, never waits, and never asks a clock. So the same code runs in a broker, and
-//! in a simulator with a disk in memory.
+//! 1. [`Log::append`] adds the entry to the in-memory tail.
+//! 2. [`Log::poll_write`] batches the entries of the tail into one block (group commit) and returns it as a
+//!    [`WriteTask`].
+//! 3. Any thread runs the task: one positioned write, then one `fdatasync`.
+//! 4. [`Log::handle_synced`] advances the durable watermark and removes the entry from the tail. Later reads are
+//!    zero-copy, through the memory map of the segment.
 //!
-//! # What we trust
+//! The log itself never writes, never waits and never reads a clock. The same code therefore runs in a broker and in
+//! the deterministic simulation, which uses an in-memory disk.
 //!
-//! - The disk writes a sector of 512 bytes (or of the configured alignment) whole or not at all. The sectors
-//!   of one write reach the disk in any order and in any subset until `fdatasync` returns. Then all of them
-//!   are on the disk.
-//! - A segment is reserved and synced before its first use. So bytes that were never written read as zeros.
-//!   Mostly, it is also filled with zeros: then a later sync commits only data.
-//! - We do not trust bytes to stay as they were written: a checksum covers every byte that is read. Damage
-//!   below the durable watermark is reported with file, offset, expected and found. It is never cut away.
+//! # Disk fault model
 //!
-//! # Reading without changes
+//! - The disk writes a sector of 512 bytes (or of the configured alignment) atomically. Until `fdatasync` returns, any
+//!   subset of the sectors of a write may have reached the disk, in any order. Afterwards, all of them have.
+//! - A segment is preallocated and synced before its first use, so unwritten bytes read as zeros. It is usually also
+//!   zero-filled, so that later syncs flush only data and no file system metadata.
+//! - Stored bytes can change (bit rot), so a checksum covers every byte that is read. Corruption below the durable
+//!   watermark is reported with the file, the offset, and the expected and found content. It is never truncated away.
+//!   Distinguishing corruption from torn writes, and repairing it from other replicas, are the ideas of protocol-aware
+//!   recovery (Alagappan et al., FAST 2018).
 //!
-//! [`inspect`] reads a directory as recovery does. But it changes nothing, and it does not stop at the first
-//! damage. On a real machine, use it with the disk [`disk::read_only`].
+//! # Read-only inspection
 //!
-//! # What this crate does not do
+//! [`inspect`] reads a directory as recovery does, but changes nothing and does not stop at the first corruption. On a
+//! real file system, use it with the disk in [`disk::read_only`].
 //!
-//! It never retries a write or a sync that failed: the caller must stop. It removes segments only when the caller
-//! has the state after them and says so ([`Log::drop_segments_before`]). [`open_after`] opens such a log again.
+//! # Non-goals
+//!
+//! This crate never retries a failed write or sync: the caller must stop. It deletes segments only on request
+//! ([`Log::drop_segments_before`]), once the caller has a checkpoint that covers them. [`open_trimmed`] reopens such a
+//! trimmed log.
 
-#[doc(hidden)]
-mod integrity;
-mod format;
-pub mod bugs;
 pub mod disk;
 mod error;
+mod format;
 #[cfg(feature = "fuzzing")]
 pub mod fuzz;
+pub mod injected_bugs;
+#[doc(hidden)]
+mod integrity;
 mod log;
 mod recovery;
 mod settings;
 
 use std::fmt;
 
-pub use format::sections;
-pub use recovery::installation;
-pub use self::format::block::Reason;
-pub use log::cache::{Cached, Stale};
-pub use self::format::checkpoint::{Checkpoint, CheckpointError};
-pub use self::integrity::copies::{Sought, copies, seek};
-pub use disk::{Disk, Region, Resource};
-pub use recovery::end::{has_log, lose_end};
-pub use self::format::entry::{ENTRY_HEADER_BYTES, Entry, Index, Kind, Position, Term, chain, chain_start};
+pub use disk::{Disk, FixedSizeFile, OsResource};
 pub use error::{OpenError, ReadError, SyncError};
-pub use log::extent::{Fetch, Wait};
-pub use self::format::extract::{Extract, ExtractError, read_extract};
-pub use log::haste::Haste;
-pub use self::format::identity::{Identity, IdentityError};
-pub use self::integrity::inspection::{FINDINGS_MAX, Findings, InspectError, Inspection, inspect};
-pub use log::{Counters, Log};
-pub use recovery::{Opened, open, open_after, open_with};
-pub use log::removal::Removal;
-pub use self::integrity::repair::{Gap, Repair, RepairError, Source};
-pub use self::integrity::scrub::Scrub;
-pub use self::format::sections::Section;
-pub use settings::Settings;
-pub use self::format::table::Table;
-pub use log::ticket::{Done, Prepared, Spare, SpareOrder, Ticket};
-pub use recovery::truncated::TruncatedLog;
-pub use self::format::vote::{Vote, VoteState, raise_term};
-pub use self::integrity::walk::{Item, Walk, WalkedBlock, WalkedEntry, WalkedFault};
+pub use format::sections_file;
+pub use log::{
+    Log, LogIoCounters,
+    entry_lookup::{PrefetchTask, ReadBlockingPolicy},
+    io_priority::IoPriority,
+    io_task::{PreallocateResult, PreallocateTask, SpareSegment, WriteCompletion, WriteTask},
+    page_cache::{PageCacheEvictionRange, PageCacheTracker},
+    trim::DeleteSegmentsTask,
+};
+pub use recovery::{
+    RecoveredLog,
+    detect_lost_segments::{has_log, mark_end_lost},
+    open, open_trimmed, open_with_table,
+    restore_lost_segments::LogRestorer,
+    snapshot_install,
+};
+pub use settings::LogSettings;
 
-/// Bytes that differ from what was once made durable, or that no broker could have written: where they are,
-/// and what is wrong with them.
+pub use self::{
+    format::{
+        block::BlockKind,
+        checkpoint::{Checkpoint, CheckpointError},
+        entry::{ENTRY_HEADER_BYTES, Entry, EntryId, EntryKind, Index, Term, chain, chain_start},
+        identity_file::{BrokerIdentity, IdentityFileError},
+        sections_file::FileSection,
+        segment_table::SegmentTable,
+        serialized_entries::{SerializeEntriesTask, SerializedEntriesError, deserialize_entries},
+        vote_file::{RecoveredVote, Vote, raise_term},
+    },
+    integrity::{
+        block_iterator::{RawBlock, RawEntry, RawInvalidBlock, RawLogItem, RawLogIter},
+        inspection::{CorruptionFindings, FINDINGS_MAX, InspectError, InspectionReport, inspect},
+        repair::{MissingEntryRange, RepairError, RepairPlan, RepairSource},
+        scrub::Scrubber,
+        serve_repair_requests::{EntryLookupResult, find_entry, read_gap_entries},
+    },
+};
+
+/// The location and description of corrupt data: bytes that differ from what was made durable, or that no broker could
+/// have written.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub struct Damage {
+pub struct CorruptionDetails {
     /// Name of the file in the data directory.
     pub file: String,
-    /// Where in the file, in bytes from its start.
+    /// Byte offset in the file.
     pub offset: u64,
-    /// The bytes that had to be there.
+    /// Description of the expected content.
     pub expected: String,
-    /// The bytes that are there.
+    /// Description of the content that was found instead.
     pub found: String,
 }
 
-impl fmt::Display for Damage {
+impl fmt::Display for CorruptionDetails {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { file, offset, expected, found } = self;
-        write!(f, "{file} is damaged at byte {offset}: expected {expected}, found {found}")
+        write!(f, "{file} is corrupt at byte {offset}: expected {expected}, found {found}")
     }
 }

@@ -1,47 +1,51 @@
-//! Crashes at every write and at every sync, and the log against a plain vector.
+//! Crash tests: inject a failure at every write and every sync, and compare the log with a model (a plain vector).
 //!
-//! A script of appends, cuts, votes, commits and tickets is run once to count what it writes and syncs; then
-//! again and again, each time with the next write or sync failing, followed by a power cut (any subset of the
-//! unsynced sectors stays), a kill (all that was written stays, unsynced), or one after the other. What the
-//! log then shows must be what was synced, or that and the one ticket that was in flight. Nothing else,
-//! nothing less.
+//! A script of appends, truncations, votes, commits and write tasks runs once to count its writes and syncs. It then
+//! runs once for each of them with that operation failing, followed by a power failure (any subset of unsynced sectors
+//! survives), a kill (all writes survive, unsynced), or both. The recovered log must hold exactly what was synced,
+//! optionally plus the one write task that was in flight.
 
-use proptest::prelude::*;
-use sequor_wal::disk::memory::MemoryDisk;
-use sequor_wal::{Entry, Index, Opened, Position, SyncError, Table, Ticket, Vote, open, open_with};
 use std::sync::Arc;
 
-use crate::rig;
-use crate::rig::{Rig, all, entry, known, positions, small};
+use proptest::prelude::*;
+use sequor_wal::{
+    Entry, EntryId, Index, RecoveredLog, SegmentTable, SyncError, Vote, WriteTask, disk::memory::MemoryDisk,
+    open, open_with_table,
+};
+
+use crate::{
+    harness,
+    harness::{Harness, all_entries, entry, known_vote, positions, small_settings},
+};
 
 #[derive(Clone, Debug)]
 enum Step {
-    /// So many entries of so many bytes each.
+    /// Appends `count` entries of `bytes` bytes each.
     Append {
         count: u8,
         bytes: u16,
     },
-    /// Replaces the last entries, as far as they are not committed, in a new term.
+    /// Replaces the last `back` entries in a new term, except for committed ones.
     Replace {
         back: u8,
         count: u8,
         bytes: u16,
     },
-    /// A vote in a new term, for this broker.
+    /// Votes for `candidate` in a new term.
     Vote {
         candidate: u8,
     },
-    /// Everything is committed, or everything that is durable here: a quorum may be ahead of this disk.
+    /// Commits all entries if `ahead` is set (a quorum may be ahead of this disk), and otherwise all durable entries.
     Commit {
         ahead: bool,
     },
     SyncMarker,
-    /// Takes a ticket and writes it.
+    /// Takes a write task and writes it without syncing.
     Write,
-    /// Syncs the ticket that was written.
+    /// Syncs the task that was written.
     Sync,
-    /// Everything that is staged.
-    Settle,
+    /// Writes and syncs everything that is staged.
+    Flush,
 }
 
 fn step() -> impl Strategy<Value = Step> {
@@ -54,55 +58,55 @@ fn step() -> impl Strategy<Value = Step> {
         1 => Just(Step::SyncMarker),
         3 => Just(Step::Write),
         3 => Just(Step::Sync),
-        1 => Just(Step::Settle),
+        1 => Just(Step::Flush),
     ]
 }
 
-/// What the disk may show after a crash.
+/// A state that recovery may return after a crash.
 #[derive(Clone, Debug, Default, PartialEq)]
-struct Shown {
+struct DurableState {
     entries: Vec<Entry>,
     vote: Vote,
 }
 
-/// A log, the vector that it has to equal, and what of both is durable.
-struct World {
-    rig: Rig,
+/// A log under test, a reference model of its contents, and the model's durable state.
+struct ModelCheck {
+    harness: Harness,
     entries: Vec<Entry>,
     term: u64,
-    synced: Shown,
+    synced: DurableState,
     /// The table of sealed segments after each step.
-    tables: Vec<Table>,
-    /// What is shown if the ticket that is out reaches the disk: first its vote, then its block.
-    in_flight: Vec<Shown>,
-    ticket: Option<Ticket>,
+    tables: Vec<SegmentTable>,
+    /// The states that result if the task in flight reaches the disk: first its vote, then its block.
+    in_flight: Vec<DurableState>,
+    task: Option<WriteTask>,
 }
 
-impl World {
+impl ModelCheck {
     fn new(disk: MemoryDisk) -> Self {
-        Self::from(Rig::on(disk, small()).unwrap())
+        Self::from(Harness::open(disk, small_settings()).unwrap())
     }
 
-    fn from(rig: Rig) -> Self {
-        let shown = Shown { entries: all(&rig.log), vote: rig.log.vote() };
-        let term = shown.vote.term.max(shown.entries.last().map_or(0, |entry| entry.term));
+    fn from(harness: Harness) -> Self {
+        let state = DurableState { entries: all_entries(&harness.log), vote: harness.log.vote() };
+        let term = state.vote.term.max(state.entries.last().map_or(0, |entry| entry.term));
         Self {
-            rig,
-            entries: shown.entries.clone(),
+            harness,
+            entries: state.entries.clone(),
             term,
-            synced: shown,
+            synced: state,
             tables: Vec::new(),
             in_flight: Vec::new(),
-            ticket: None,
+            task: None,
         }
     }
 
     fn run(&mut self, script: &[Step]) -> Result<(), SyncError> {
         script.iter().try_for_each(|step| {
-            self.rig.make_spares()?;
+            self.harness.preallocate_spares()?;
             self.step(step)?;
-            self.compare();
-            self.tables.push(self.rig.log.table(Index::MAX));
+            self.assert_matches_model();
+            self.tables.push(self.harness.log.segment_table(Index::MAX));
             Ok(())
         })
     }
@@ -111,23 +115,23 @@ impl World {
         match *step {
             Step::Append { count, bytes } => self.append(self.entries.len(), count, bytes),
             Step::Replace { back, count, bytes } => {
-                let commit = usize::try_from(self.rig.log.commit()).unwrap();
+                let commit = usize::try_from(self.harness.log.commit()).unwrap();
                 self.term += 1;
                 self.append(self.entries.len().saturating_sub(usize::from(back)).max(commit), count, bytes);
             }
             Step::Vote { candidate } => {
                 self.term += 1;
-                self.rig.log.set_vote(Vote { term: self.term, voted_for: u64::from(candidate) });
+                self.harness.log.set_vote(Vote { term: self.term, voted_for: u64::from(candidate) });
             }
-            Step::Commit { ahead: true } => self.rig.log.set_commit(self.rig.log.last_index()),
-            Step::Commit { ahead: false } => self.rig.log.set_commit(self.rig.log.durable()),
-            Step::SyncMarker => self.rig.log.request_sync_marker(),
+            Step::Commit { ahead: true } => self.harness.log.set_commit(self.harness.log.last_index()),
+            Step::Commit { ahead: false } => self.harness.log.set_commit(self.harness.log.durable()),
+            Step::SyncMarker => self.harness.log.request_sync_marker(),
             Step::Write => self.write()?,
             Step::Sync => self.sync()?,
-            Step::Settle => loop {
-                self.rig.make_spares()?;
+            Step::Flush => loop {
+                self.harness.preallocate_spares()?;
                 self.write()?;
-                if self.ticket.is_none() {
+                if self.task.is_none() {
                     break;
                 }
                 self.sync()?;
@@ -138,35 +142,35 @@ impl World {
 
     fn append(&mut self, keep: usize, count: u8, bytes: u16) {
         self.term = self.term.max(1);
-        self.rig.enter(self.term);
+        self.harness.advance_term(self.term);
         self.entries.truncate(keep);
         let first = keep as Index + 1;
         let entries: Vec<Entry> = (0..u64::from(count))
             .map(|n| entry(first + n, self.term, vec![(first + n) as u8 ^ 0x5A; usize::from(bytes)]))
             .collect();
         self.entries.extend_from_slice(&entries);
-        self.rig.log.append(entries).unwrap();
+        self.harness.log.append(entries).unwrap();
     }
 
     fn write(&mut self) -> Result<(), SyncError> {
-        let Some(ticket) = self.rig.log.poll_ticket() else { return Ok(()) };
-        let mut shown = self.synced.clone();
-        if ticket.has_vote() {
-            shown.vote = self.rig.log.vote();
-            self.in_flight.push(shown.clone());
+        let Some(task) = self.harness.log.poll_write() else { return Ok(()) };
+        let mut state = self.synced.clone();
+        if task.has_vote() {
+            state.vote = self.harness.log.vote();
+            self.in_flight.push(state.clone());
         }
-        if let Some((first, last)) = ticket.range() {
+        if let Some((first, last)) = task.range() {
             let (first, last) = (usize::try_from(first).unwrap(), usize::try_from(last).unwrap());
-            shown.entries.truncate(first - 1);
-            shown.entries.extend_from_slice(&self.entries[first - 1..last]);
-        } else if ticket.bytes() > 0 {
-            // A sync marker in a segment of its own may be what hides a cut suffix.
-            shown.entries.truncate(usize::try_from(self.rig.log.durable()).unwrap());
+            state.entries.truncate(first - 1);
+            state.entries.extend_from_slice(&self.entries[first - 1..last]);
+        } else if task.bytes() > 0 {
+            // A sync marker in a new segment may be the block that hides a truncated suffix.
+            state.entries.truncate(usize::try_from(self.harness.log.durable()).unwrap());
         }
-        self.in_flight.push(shown);
+        self.in_flight.push(state);
         let before = self.images();
-        let ticket = self.ticket.insert(ticket);
-        let written = ticket.write();
+        let task = self.task.insert(task);
+        let written = task.write();
         for ((name, before), (_, after)) in before.iter().zip(self.images()) {
             let kept = before.iter().zip(&after).all(|(before, after)| *before == 0 || before == after);
             assert!(kept, "bytes of {name} were overwritten");
@@ -175,22 +179,22 @@ impl World {
     }
 
     fn images(&self) -> Vec<(String, Vec<u8>)> {
-        let names = (1..100).map(rig::segment);
-        names.filter_map(|name| Some((name.clone(), self.rig.disk.image(&name)?))).collect()
+        let names = (1..100).map(harness::segment);
+        names.filter_map(|name| Some((name.clone(), self.harness.disk.image(&name)?))).collect()
     }
 
     fn sync(&mut self) -> Result<(), SyncError> {
-        let Some(ticket) = self.ticket.take() else { return Ok(()) };
-        self.rig.log.handle_synced(ticket.sync()?);
+        let Some(task) = self.task.take() else { return Ok(()) };
+        self.harness.log.handle_synced(task.sync()?);
         self.synced = self.in_flight.pop().unwrap();
         self.in_flight.clear();
         Ok(())
     }
 
-    /// The log in memory is the vector.
-    fn compare(&self) {
-        let log = &self.rig.log;
-        assert_eq!(all(log), self.entries);
+    /// Asserts that the in-memory log equals the model.
+    fn assert_matches_model(&self) {
+        let log = &self.harness.log;
+        assert_eq!(all_entries(log), self.entries);
         assert_eq!(log.last_index(), self.entries.len() as Index);
         for (entry, position) in self.entries.iter().zip(positions(&self.entries)) {
             assert_eq!(log.term(entry.index), Some(entry.term));
@@ -202,8 +206,8 @@ impl World {
         let durable_bytes: usize =
             self.entries.iter().skip(log.durable() as usize).map(Entry::encoded_bytes).sum();
         assert_eq!(log.tail_bytes(), durable_bytes);
-        if self.ticket.is_none() && log.durable_generation() == log.generation() {
-            assert_eq!(self.synced, Shown { entries: self.entries.clone(), vote: log.vote() });
+        if self.task.is_none() && log.durable_generation() == log.generation() {
+            assert_eq!(self.synced, DurableState { entries: self.entries.clone(), vote: log.vote() });
         }
     }
 }
@@ -215,7 +219,7 @@ enum Fault {
 }
 
 #[derive(Clone, Copy, Debug)]
-enum End {
+enum Termination {
     Crash(u64),
     Kill,
     KillThenCrash(u64),
@@ -228,114 +232,119 @@ fn fail(disk: &MemoryDisk, fault: Fault) {
     }
 }
 
-fn end(disk: &MemoryDisk, end: End) {
+fn terminate(disk: &MemoryDisk, end: Termination) {
     match end {
-        End::Crash(seed) => disk.crash(seed),
-        End::Kill => disk.kill(),
-        End::KillThenCrash(seed) => {
+        Termination::Crash(seed) => disk.crash(seed),
+        Termination::Kill => disk.kill(),
+        Termination::KillThenCrash(seed) => {
             disk.kill();
             disk.crash(seed);
         }
     }
 }
 
-/// What a log does after a start.
-const AFTERWARDS: [Step; 7] = [
+/// The script that runs after recovery.
+const AFTER_RECOVERY: [Step; 7] = [
     Step::Append { count: 2, bytes: 300 },
     Step::Vote { candidate: 2 },
-    Step::Settle,
+    Step::Flush,
     Step::Replace { back: 1, count: 3, bytes: 700 },
-    Step::Settle,
+    Step::Flush,
     Step::SyncMarker,
-    Step::Settle,
+    Step::Flush,
 ];
 
-fn with_table(table: &Table, disk: &MemoryDisk) -> Opened {
-    let start = Position::start(&rig::CLUSTER);
+fn with_table(table: &SegmentTable, disk: &MemoryDisk) -> RecoveredLog {
+    let start = EntryId::start(&harness::CLUSTER);
     let disk = Arc::new(disk.clone());
-    open_with(Some(table), start, disk, &rig::identity(), small(), |_, _| {}).unwrap()
+    open_with_table(Some(table), start, disk, &harness::identity(), small_settings(), |_, _| {}).unwrap()
 }
 
-/// Runs the script until the fault strikes, ends the process, and checks what it finds when it starts again.
-fn strike(script: &[Step], fault: Fault, how: End) {
+/// Runs the script until the fault fires, terminates the process, and checks the recovered log.
+fn run_with_fault(script: &[Step], fault: Fault, termination: Termination) {
     let disk = MemoryDisk::new();
-    let mut world = World::new(disk.clone());
+    let mut model = ModelCheck::new(disk.clone());
     fail(&disk, fault);
-    let _struck = world.run(script);
-    let (synced, mut allowed) = (world.synced.clone(), std::mem::take(&mut world.in_flight));
+    let _result = model.run(script);
+    let (synced, mut allowed) = (model.synced.clone(), std::mem::take(&mut model.in_flight));
     allowed.push(synced);
-    let tables = std::mem::take(&mut world.tables);
-    end(&disk, how);
-    drop(world);
+    let tables = std::mem::take(&mut model.tables);
+    terminate(&disk, termination);
+    drop(model);
 
-    // Starting again is hit as well, at its first writes and syncs.
+    // Also inject faults into the first writes and syncs of recovery itself.
     for n in 1..4 {
         for fault in [Fault::Write(n), Fault::Sync(n)] {
             fail(&disk, fault);
-            if let Ok(opened) = open(Arc::new(disk.clone()), &rig::identity(), small()) {
+            if let Ok(opened) = open(Arc::new(disk.clone()), &harness::identity(), small_settings()) {
                 allowed = vec![check(&opened, &allowed)];
             }
             disk.crash(n);
         }
     }
-    let opened = open(Arc::new(disk.clone()), &rig::identity(), small()).unwrap();
-    let shown = check(&opened, &allowed);
+    let opened = open(Arc::new(disk.clone()), &harness::identity(), small_settings()).unwrap();
+    let state = check(&opened, &allowed);
     drop(opened);
 
-    // What was shown once is durable.
+    // A state that recovery returned once must be durable.
     disk.crash(4);
-    check(&open(Arc::new(disk.clone()), &rig::identity(), small()).unwrap(), std::slice::from_ref(&shown));
+    check(
+        &open(Arc::new(disk.clone()), &harness::identity(), small_settings()).unwrap(),
+        std::slice::from_ref(&state),
+    );
 
-    // Whoever has an earlier table finds the same, and goes on in the same way.
-    for table in tables.iter().rev().step_by(5).take(if matches!(how, End::Kill) { 2 } else { 0 }) {
-        let disk = disk.surely_kept();
-        check(&with_table(table, &disk), std::slice::from_ref(&shown));
+    // Recovery with an earlier segment table must return the same state, and the log must stay usable.
+    for table in
+        tables.iter().rev().step_by(5).take(if matches!(termination, Termination::Kill) { 2 } else { 0 })
+    {
+        let disk = disk.durable_copy();
+        check(&with_table(table, &disk), std::slice::from_ref(&state));
         disk.crash(5);
-        let mut world = World::from(Rig::opened(disk.clone(), with_table(table, &disk)));
-        world.run(&AFTERWARDS).unwrap();
-        assert!(world.synced.entries.len() >= shown.entries.len());
-        let synced = world.synced;
+        let mut model = ModelCheck::from(Harness::from_recovered(disk.clone(), with_table(table, &disk)));
+        model.run(&AFTER_RECOVERY).unwrap();
+        assert!(model.synced.entries.len() >= state.entries.len());
+        let synced = model.synced;
         disk.crash(0);
-        check(&open(Arc::new(disk), &rig::identity(), small()).unwrap(), &[synced]);
+        check(&open(Arc::new(disk), &harness::identity(), small_settings()).unwrap(), &[synced]);
     }
 
-    // Life goes on, and what is now written is found by the next start.
-    let mut world = World::new(disk.clone());
-    world.run(&AFTERWARDS).unwrap();
-    assert!(world.synced.entries.len() >= shown.entries.len());
-    let synced = world.synced;
+    // The log accepts new writes, and the next recovery finds them.
+    let mut model = ModelCheck::new(disk.clone());
+    model.run(&AFTER_RECOVERY).unwrap();
+    assert!(model.synced.entries.len() >= state.entries.len());
+    let synced = model.synced;
     disk.crash(0);
-    check(&open(Arc::new(disk), &rig::identity(), small()).unwrap(), &[synced]);
+    check(&open(Arc::new(disk), &harness::identity(), small_settings()).unwrap(), &[synced]);
 }
 
-fn check(opened: &Opened, allowed: &[Shown]) -> Shown {
-    let Opened { log, vote, commit } = opened;
-    let shown = Shown { entries: all(log), vote: known(vote) };
-    assert!(allowed.contains(&shown), "found {shown:?}\nallowed {allowed:?}");
-    assert_eq!(log.vote(), shown.vote);
+fn check(opened: &RecoveredLog, allowed: &[DurableState]) -> DurableState {
+    let RecoveredLog { log, vote, commit } = opened;
+    let state = DurableState { entries: all_entries(log), vote: known_vote(vote) };
+    assert!(allowed.contains(&state), "found {state:?}\nallowed {allowed:?}");
+    assert_eq!(log.vote(), state.vote);
     assert_eq!(log.durable(), log.last_index());
     assert!(*commit <= log.last_index());
     assert_eq!(
         Some(&log.last()),
-        positions(&shown.entries).last().or(Some(&log.position(0).unwrap().unwrap()))
+        positions(&state.entries).last().or(Some(&log.position(0).unwrap().unwrap()))
     );
-    shown
+    state
 }
 
-fn strike_everywhere(script: &[Step], seeds: &[u64]) {
+fn run_with_every_fault(script: &[Step], seeds: &[u64]) {
     let disk = MemoryDisk::new();
-    let mut world = World::new(disk.clone());
+    let mut model = ModelCheck::new(disk.clone());
     let before = disk.total();
-    world.run(script).unwrap();
+    model.run(script).unwrap();
     let after = disk.total();
     let writes = (1..=after.writes - before.writes).map(Fault::Write);
     let syncs = (1..=after.syncs - before.syncs).map(Fault::Sync);
     for fault in writes.chain(syncs).chain([Fault::Sync(u64::MAX)]) {
-        strike(script, fault, End::Kill);
+        run_with_fault(script, fault, Termination::Kill);
         for &seed in seeds {
-            strike(script, fault, End::Crash(seed));
+            run_with_fault(script, fault, Termination::Crash(seed));
         }
-        strike(script, fault, End::KillThenCrash(seeds[0]));
+        run_with_fault(script, fault, Termination::KillThenCrash(seeds[0]));
     }
 }
 
@@ -343,11 +352,11 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 24, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn nothing_synced_is_lost_and_nothing_else_is_shown(
+    fn recovery_returns_exactly_the_synced_state_after_any_fault(
         script in prop::collection::vec(step(), 1..30),
         seed in any::<u64>(),
     ) {
-        strike_everywhere(&script, &[seed, seed ^ 1, seed ^ 2]);
+        run_with_every_fault(&script, &[seed, seed ^ 1, seed ^ 2]);
     }
 }
 
@@ -355,20 +364,20 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 128, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn the_log_is_a_vector(scripts in prop::collection::vec(prop::collection::vec(step(), 1..40), 1..5)) {
+    fn log_matches_the_vector_model_across_restarts(scripts in prop::collection::vec(prop::collection::vec(step(), 1..40), 1..5)) {
         let disk = MemoryDisk::new();
         for script in &scripts {
-            let mut world = World::new(disk.clone());
-            world.run(script).unwrap();
-            world.run(&[Step::Sync, Step::Settle]).unwrap();
-            prop_assert_eq!(&world.synced.entries, &world.entries);
+            let mut model = ModelCheck::new(disk.clone());
+            model.run(script).unwrap();
+            model.run(&[Step::Sync, Step::Flush]).unwrap();
+            prop_assert_eq!(&model.synced.entries, &model.entries);
             disk.kill();
         }
     }
 }
 
 #[test]
-fn a_long_script_survives_many_power_cuts() {
+fn long_script_survives_a_fault_at_every_write_and_sync() {
     let script: Vec<Step> = (0..10)
         .flat_map(|round| {
             [
@@ -381,9 +390,9 @@ fn a_long_script_survives_many_power_cuts() {
                 Step::Sync,
                 Step::Commit { ahead: round % 3 == 2 },
                 Step::SyncMarker,
-                Step::Settle,
+                Step::Flush,
             ]
         })
         .collect();
-    strike_everywhere(&script, &[1, 2]);
+    run_with_every_fault(&script, &[1, 2]);
 }

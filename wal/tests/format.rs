@@ -1,18 +1,18 @@
-//! The bytes of format 1, and that no bytes whatever make `open` panic.
+//! Golden tests for on-disk format 1, and tests that no input makes `open` panic.
 
-use std::fmt::Write as _;
-use std::sync::Arc;
+use std::{fmt::Write as _, sync::Arc};
 
 use bytes::Bytes;
 use proptest::prelude::*;
-use sequor_wal::disk::memory::MemoryDisk;
-use sequor_wal::sections::{File, FileError};
 use sequor_wal::{
-    Checkpoint, Disk, Entry, Haste, Identity, Kind, OpenError, Position, Section, Vote, VoteState,
-    chain_start, open,
+    BrokerIdentity, Checkpoint, Disk, Entry, EntryId, EntryKind, FileSection, IoPriority, OpenError,
+    RecoveredVote, Vote, chain_start,
+    disk::memory::MemoryDisk,
+    open,
+    sections_file::{MultiSectionFile, MultiSectionFileError},
 };
 
-use crate::rig::{CLUSTER, Rig, all, entry, identity, segment, small};
+use crate::harness::{CLUSTER, Harness, all_entries, entry, identity, segment, small_settings};
 
 const GOLDEN: &str = include_str!("golden/format-1.txt");
 
@@ -20,12 +20,12 @@ fn entries() -> Vec<Entry> {
     vec![
         entry(1, 1, ""),
         entry(2, 1, "second"),
-        Entry { index: 3, term: 2, kind: Kind::ConfChange, data: Bytes::from_static(b"members") },
+        Entry { index: 3, term: 2, kind: EntryKind::ConfChange, data: Bytes::from_static(b"members") },
     ]
 }
 
 fn genesis() -> Checkpoint {
-    let section = |id, content: &'static [u8]| Section::new(id, content);
+    let section = |id, content: &'static [u8]| FileSection::new(id, content);
     let sections = vec![section(1, b"broker 1"), section(7, b"")];
     Checkpoint { index: 0, term: 0, chain: chain_start(&CLUSTER), sections }
 }
@@ -33,21 +33,21 @@ fn genesis() -> Checkpoint {
 /// A directory with one file of each kind.
 fn directory() -> MemoryDisk {
     let disk = MemoryDisk::new();
-    Identity::create(&disk, &identity()).unwrap();
-    genesis().save(&disk, &Haste::at_once()).unwrap();
-    let mut rig = Rig::on(disk, small()).unwrap();
-    rig.log.set_vote(Vote { term: 2, voted_for: 3 });
+    BrokerIdentity::create(&disk, &identity()).unwrap();
+    genesis().save(&disk, &IoPriority::high()).unwrap();
+    let mut harness = Harness::open(disk, small_settings()).unwrap();
+    harness.log.set_vote(Vote { term: 2, voted_for: 3 });
     let [one, two, three] = <[Entry; 3]>::try_from(entries()).unwrap();
-    rig.log.append(vec![one, two]).unwrap();
-    rig.settle().unwrap();
-    rig.log.set_commit(1);
-    rig.log.append(vec![three]).unwrap();
-    rig.settle().unwrap();
-    rig.sync_marker();
-    rig.disk
+    harness.log.append(vec![one, two]).unwrap();
+    harness.flush().unwrap();
+    harness.log.set_commit(1);
+    harness.log.append(vec![three]).unwrap();
+    harness.flush().unwrap();
+    harness.sync_marker();
+    harness.disk
 }
 
-/// All files, sixteen bytes a line, lines of zeros left out.
+/// Returns a hex dump of all files, 16 bytes per line, omitting lines of zeros.
 fn dump(disk: &MemoryDisk) -> String {
     let mut text = String::new();
     for name in disk.list().unwrap() {
@@ -63,7 +63,7 @@ fn dump(disk: &MemoryDisk) -> String {
     text
 }
 
-/// The directory that a dump shows.
+/// Rebuilds a directory from its hex dump.
 fn restore(text: &str) -> MemoryDisk {
     let disk = MemoryDisk::new();
     let mut name = "";
@@ -78,7 +78,7 @@ fn restore(text: &str) -> MemoryDisk {
             None => {
                 let (file, bytes) = line.split_once(' ').unwrap();
                 name = file;
-                disk.create(name, bytes.parse().unwrap(), &Haste::at_once()).unwrap();
+                disk.create(name, bytes.parse().unwrap(), &IoPriority::high()).unwrap();
             }
         }
     }
@@ -86,24 +86,24 @@ fn restore(text: &str) -> MemoryDisk {
 }
 
 #[test]
-fn the_bytes_are_those_of_format_1() {
+fn written_bytes_match_the_format_1_golden_file() {
     let dump = dump(&directory());
     assert_eq!(dump, GOLDEN, "\nthis is what is written now:\n{dump}");
 }
 
 #[test]
-fn format_1_is_read_for_ever() {
+fn format_1_stays_readable() {
     let disk = restore(GOLDEN);
-    assert_eq!(Identity::load(&disk).unwrap(), identity());
+    assert_eq!(BrokerIdentity::load(&disk).unwrap(), identity());
     assert_eq!(Checkpoint::load_latest(&disk).unwrap(), Some(genesis()));
-    let opened = open(Arc::new(disk), &identity(), small()).unwrap();
-    assert_eq!(all(&opened.log), entries());
-    assert_eq!(opened.vote, VoteState::Known(Vote { term: 2, voted_for: 3 }));
+    let opened = open(Arc::new(disk), &identity(), small_settings()).unwrap();
+    assert_eq!(all_entries(&opened.log), entries());
+    assert_eq!(opened.vote, RecoveredVote::Known(Vote { term: 2, voted_for: 3 }));
     assert_eq!(opened.commit, 1);
 }
 
 #[test]
-fn the_chain_is_a_crc_over_plain_fields() {
+fn chained_checksum_is_a_crc_over_the_entry_fields() {
     let bytes = |previous: u32, index: u64, term: u64, kind: u8, data: &[u8]| {
         let mut bytes = previous.to_le_bytes().to_vec();
         bytes.extend(index.to_le_bytes());
@@ -112,46 +112,57 @@ fn the_chain_is_a_crc_over_plain_fields() {
         bytes.extend(data);
         crc32fast::hash(&bytes)
     };
-    let start = Position::start(&CLUSTER);
+    let start = EntryId::start(&CLUSTER);
     assert_eq!(start.chain, crc32fast::hash(&CLUSTER));
     let [one, two, three] = <[Entry; 3]>::try_from(entries()).unwrap();
     let first = bytes(start.chain, 1, 1, 1, b"");
     let second = bytes(first, 2, 1, 1, b"second");
     let third = bytes(second, 3, 2, 2, b"members");
-    assert_eq!(start.then(&one).then(&two).then(&three), Position { index: 3, term: 2, chain: third });
+    assert_eq!(
+        start.advance(&one).advance(&two).advance(&three),
+        EntryId { index: 3, term: 2, chain: third }
+    );
 }
 
 #[test]
-fn a_sections_file_says_what_is_wrong_with_it() {
+fn sections_file_reports_corruption_duplicates_and_newer_formats() {
     let disk = MemoryDisk::new();
-    let section = |id, content: &'static [u8]| Section::new(id, content);
-    let file = File { sections: vec![section(1, b"one"), section(2, b"two")] };
-    file.save(&disk, "pins", &Haste::at_once()).unwrap();
-    assert_eq!(File::load(&disk, "pins").unwrap(), Some(file));
-    assert_eq!(File::load(&disk, "absent").unwrap(), None);
+    let section = |id, content: &'static [u8]| FileSection::new(id, content);
+    let file = MultiSectionFile { sections: vec![section(1, b"one"), section(2, b"two")] };
+    file.save(&disk, "pins", &IoPriority::high()).unwrap();
+    assert_eq!(MultiSectionFile::load(&disk, "pins").unwrap(), Some(file));
+    assert_eq!(MultiSectionFile::load(&disk, "absent").unwrap(), None);
 
     disk.flip("pins", 16 + 12 + 3 + 12, 0);
-    let error = File::load(&disk, "pins").unwrap_err().to_string();
-    assert!(error.contains("pins is damaged at byte 31: expected section 2 with checksum"), "{error}");
+    let error = MultiSectionFile::load(&disk, "pins").unwrap_err().to_string();
+    assert!(error.contains("pins is corrupt at byte 31: expected section 2 with checksum"), "{error}");
 
-    let twice = File { sections: vec![section(1, b"one"), section(1, b"two")] };
-    assert!(matches!(twice.save(&disk, "pins", &Haste::at_once()), Err(FileError::Refused { .. })));
+    let twice = MultiSectionFile { sections: vec![section(1, b"one"), section(1, b"two")] };
+    assert!(matches!(
+        twice.save(&disk, "pins", &IoPriority::high()),
+        Err(MultiSectionFileError::Rejected { .. })
+    ));
     disk.flip("pins", 16 + 12 + 3 + 12, 0);
     disk.overwrite("pins", 4, &[2]);
-    assert!(matches!(File::load(&disk, "pins"), Err(FileError::Damaged(damage)) if damage.offset == 4));
-    // All else is as a later version would have written it.
+    assert!(
+        matches!(MultiSectionFile::load(&disk, "pins"), Err(MultiSectionFileError::Corrupt(corruption)) if corruption.offset == 4)
+    );
+    // Fix the checksum, as a newer version would have written it.
     let mut later = disk.image("pins").unwrap();
     let crc_at = later.len() - 4;
     let crc = crc32fast::hash(&later[..crc_at]);
     later[crc_at..].copy_from_slice(&crc.to_le_bytes());
     disk.overwrite("pins", 0, &later);
-    assert!(matches!(File::load(&disk, "pins"), Err(FileError::NewerFormat { found: 2, .. })));
+    assert!(matches!(
+        MultiSectionFile::load(&disk, "pins"),
+        Err(MultiSectionFileError::NewerFormat { found: 2, .. })
+    ));
 }
 
-/// Opens what is there and, if it opens, reads it: nothing but what was appended may come out.
+/// Opens and reads the log. If it opens, it must return only entries that were appended.
 fn open_and_read(disk: &MemoryDisk) -> Result<(), OpenError> {
-    let opened = open(Arc::new(disk.clone()), &identity(), small())?;
-    let (found, written) = (all(&opened.log), entries());
+    let opened = open(Arc::new(disk.clone()), &identity(), small_settings())?;
+    let (found, written) = (all_entries(&opened.log), entries());
     assert!(written.starts_with(&found), "{found:?}");
     Ok(())
 }
@@ -162,20 +173,20 @@ proptest! {
     #[test]
     fn flipped_bits_are_never_served(flips in prop::collection::vec((0..4u64, 0..4096u64, 0..8u8), 1..4)) {
         let disk = restore(GOLDEN);
-        for (place, position, bit) in flips {
-            match place {
+        for (target, position, bit) in flips {
+            match target {
                 0 => disk.flip("vote", position * 4, bit),
                 1 => disk.flip(&segment(2), position, bit),
-                // The blocks, more often than the zeros after them.
+                // Hit the blocks more often than the zeros after them.
                 2 => disk.flip(&segment(1), position, bit),
                 _ => disk.flip(&segment(1), position % 2048, bit),
             }
         }
-        let _refused_or_whole = open_and_read(&disk);
+        let _result = open_and_read(&disk);
     }
 
     #[test]
-    fn any_bytes_are_refused_or_read(
+    fn arbitrary_segment_bytes_are_rejected_or_read_correctly(
         id in 1..5u64,
         position in 0..4096u64,
         bytes in prop::collection::vec(any::<u8>(), 1..600),
@@ -184,17 +195,17 @@ proptest! {
         let disk = restore(GOLDEN);
         let name = segment(id);
         if disk.image(&name).is_none() {
-            disk.create(&name, bytes_of_new_file, &Haste::at_once()).unwrap();
+            disk.create(&name, bytes_of_new_file, &IoPriority::high()).unwrap();
         }
-        let room = disk.image(&name).unwrap().len() as u64;
-        let position = position.min(room);
-        let bytes = &bytes[..bytes.len().min(usize::try_from(room - position).unwrap())];
+        let length = disk.image(&name).unwrap().len() as u64;
+        let position = position.min(length);
+        let bytes = &bytes[..bytes.len().min(usize::try_from(length - position).unwrap())];
         disk.overwrite(&name, position, bytes);
-        let _refused_or_whole = open_and_read(&disk);
+        let _result = open_and_read(&disk);
     }
 
     #[test]
-    fn any_sections_file_is_refused_or_read(
+    fn arbitrary_sections_file_is_rejected_or_read_correctly(
         flips in prop::collection::vec((0..124u64, 0..8u8), 0..3),
         noise in prop::collection::vec(any::<u8>(), 0..64),
         at in 0..124u64,
@@ -202,10 +213,10 @@ proptest! {
         let disk = restore(GOLDEN);
         disk.overwrite("identity", at, &noise[..noise.len().min(124 - usize::try_from(at).unwrap())]);
         flips.iter().for_each(|&(position, bit)| disk.flip("identity", position, bit));
-        if let Ok(read) = Identity::load(&disk) {
+        if let Ok(read) = BrokerIdentity::load(&disk) {
             prop_assert_eq!(read, identity());
         }
         disk.replace("pins", &noise).unwrap();
-        prop_assert!(File::load(&disk, "pins").is_err());
+        prop_assert!(MultiSectionFile::load(&disk, "pins").is_err());
     }
 }

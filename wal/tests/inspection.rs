@@ -1,41 +1,41 @@
-//! What an inspection finds: all that recovery refuses, and not only the first of it; and nothing else.
+//! Tests that an inspection finds everything that recovery rejects, not only the first fault, and nothing else.
 
 use std::sync::Arc;
 
 use proptest::prelude::*;
-use sequor_wal::disk::memory::MemoryDisk;
 use sequor_wal::{
-    Checkpoint, Damage, Disk, Entry, FINDINGS_MAX, Haste, Identity, InspectError, Inspection, Item,
-    OpenError, Reason, Vote, WalkedBlock, WalkedEntry, chain_start, inspect, open,
+    BlockKind, BrokerIdentity, Checkpoint, CorruptionDetails, Disk, Entry, FINDINGS_MAX, InspectError,
+    InspectionReport, IoPriority, OpenError, RawBlock, RawEntry, RawLogItem, Vote, chain_start,
+    disk::memory::MemoryDisk, inspect, open,
 };
 
-use crate::rig::{CLUSTER, Rig, all, entry, identity, positions, segment, small};
+use crate::harness::{CLUSTER, Harness, all_entries, entry, identity, positions, segment, small_settings};
 
-/// Blocks of one small entry take one sector each, and the first begins after the header.
+/// A block with one small entry takes one sector, and the first block follows the segment header.
 const SECTOR: u64 = 512;
 
-/// A directory as a broker has it: also with an identity and a genesis.
-fn rig() -> Rig {
+/// Returns a harness whose directory also has an identity and an initial checkpoint, like a broker's.
+fn new_harness() -> Harness {
     let disk = MemoryDisk::new();
-    genesis().save(&disk, &Haste::at_once()).unwrap();
-    Identity::create(&disk, &identity()).unwrap();
-    Rig::on(disk, small()).unwrap()
+    genesis().save(&disk, &IoPriority::high()).unwrap();
+    BrokerIdentity::create(&disk, &identity()).unwrap();
+    Harness::open(disk, small_settings()).unwrap()
 }
 
 fn genesis() -> Checkpoint {
     Checkpoint { index: 0, term: 0, chain: chain_start(&CLUSTER), sections: Vec::new() }
 }
 
-fn rig_with(entries: u64) -> Rig {
-    let mut rig = rig();
+fn harness_with_entries(entries: u64) -> Harness {
+    let mut harness = new_harness();
     for n in 1..=entries {
-        rig.put(1, format!("entry {n}"));
+        harness.put(1, format!("entry {n}"));
     }
-    rig
+    harness
 }
 
-/// Inspects the directory of a rig, which must not notice it.
-fn inspected(disk: &MemoryDisk) -> Inspection {
+/// Inspects a directory, and asserts that the inspection changes nothing.
+fn inspected(disk: &MemoryDisk) -> InspectionReport {
     let before = (images(disk), disk.total());
     let inspection = inspect(disk).unwrap();
     walk(&inspection);
@@ -47,49 +47,54 @@ fn images(disk: &MemoryDisk) -> Vec<(String, Vec<u8>)> {
     disk.list().unwrap().into_iter().map(|name| (name.clone(), disk.image(&name).unwrap())).collect()
 }
 
-fn places(inspection: &Inspection) -> Vec<(String, u64)> {
-    inspection.findings().listed().iter().map(|damage| (damage.file.clone(), damage.offset)).collect()
+fn finding_locations(inspection: &InspectionReport) -> Vec<(String, u64)> {
+    inspection
+        .findings()
+        .listed()
+        .iter()
+        .map(|corruption| (corruption.file.clone(), corruption.offset))
+        .collect()
 }
 
-fn walk(inspection: &Inspection) -> Vec<Item> {
-    inspection.walk(0).map(Result::unwrap).collect()
+fn walk(inspection: &InspectionReport) -> Vec<RawLogItem> {
+    inspection.iter_raw(0).map(Result::unwrap).collect()
 }
 
-fn blocks(inspection: &Inspection) -> Vec<WalkedBlock> {
-    let block = |item| if let Item::Block(block) = item { Some(block) } else { None };
+fn blocks(inspection: &InspectionReport) -> Vec<RawBlock> {
+    let block = |item| if let RawLogItem::Block(block) = item { Some(block) } else { None };
     walk(inspection).into_iter().filter_map(block).collect()
 }
 
-fn entries(inspection: &Inspection) -> Vec<WalkedEntry> {
-    let entry = |item| if let Item::Entry(entry) = item { Some(entry) } else { None };
+fn entries(inspection: &InspectionReport) -> Vec<RawEntry> {
+    let entry = |item| if let RawLogItem::Entry(entry) = item { Some(entry) } else { None };
     walk(inspection).into_iter().filter_map(entry).collect()
 }
 
-fn visible(inspection: &Inspection) -> Vec<Entry> {
+fn visible(inspection: &InspectionReport) -> Vec<Entry> {
     entries(inspection).into_iter().filter(|entry| !entry.hidden).map(|entry| entry.entry).collect()
 }
 
 #[test]
-fn a_sound_directory_has_no_findings() {
-    let mut rig = rig_with(9);
-    rig.log.set_vote(Vote { term: 1, voted_for: 2 });
-    rig.log.set_commit(8);
-    rig.put(1, "the last");
-    rig.sync_marker();
-    let inspection = inspected(&rig.disk);
+fn valid_directory_has_no_findings() {
+    let mut harness = harness_with_entries(9);
+    harness.log.set_vote(Vote { term: 1, voted_for: 2 });
+    harness.log.set_commit(8);
+    harness.put(1, "the last");
+    harness.sync_marker();
+    let inspection = inspected(&harness.disk);
     assert!(inspection.findings().is_empty(), "{:?}", inspection.findings());
-    assert_eq!(inspection.torn(), None);
+    assert_eq!(inspection.torn_write(), None);
     assert_eq!(inspection.identity(), Some(&identity()));
     assert_eq!(inspection.vote(), Some(Vote { term: 1, voted_for: 2 }));
-    assert_eq!((inspection.last(), inspection.commit()), (rig.log.last(), 8));
+    assert_eq!((inspection.last(), inspection.commit()), (harness.log.last(), 8));
     assert_eq!((inspection.segments(), inspection.spares()), (2, 2));
 }
 
 #[test]
-fn a_directory_that_never_served_has_no_findings() {
+fn never_started_directory_has_no_findings() {
     let disk = MemoryDisk::new();
-    genesis().save(&disk, &Haste::at_once()).unwrap();
-    Identity::create(&disk, &Identity { incarnation: None, ..identity() }).unwrap();
+    genesis().save(&disk, &IoPriority::high()).unwrap();
+    BrokerIdentity::create(&disk, &BrokerIdentity { incarnation: None, ..identity() }).unwrap();
     let inspection = inspected(&disk);
     assert!(inspection.findings().is_empty());
     assert_eq!((inspection.vote(), inspection.last().index, inspection.segments()), (None, 0, 0));
@@ -97,46 +102,50 @@ fn a_directory_that_never_served_has_no_findings() {
 }
 
 #[test]
-fn the_walk_shows_every_block_and_entry_where_it_is() {
-    let mut rig = rig_with(2);
-    rig.log.set_commit(1);
-    rig.enter(2);
-    rig.log.append(vec![entry(3, 2, "three"), entry(4, 2, vec![4; 600])]).unwrap();
-    rig.settle().unwrap();
-    rig.sync_marker();
-    let inspection = inspected(&rig.disk);
-    let told = |block: &WalkedBlock| (block.offset, block.reason, block.entries, block.durable, block.commit);
+fn iterator_yields_every_block_and_entry_with_its_offset() {
+    let mut harness = harness_with_entries(2);
+    harness.log.set_commit(1);
+    harness.advance_term(2);
+    harness.log.append(vec![entry(3, 2, "three"), entry(4, 2, vec![4; 600])]).unwrap();
+    harness.flush().unwrap();
+    harness.sync_marker();
+    let inspection = inspected(&harness.disk);
+    let summary = |block: &RawBlock| (block.offset, block.kind, block.entries, block.durable, block.commit);
     assert_eq!(
-        blocks(&inspection).iter().map(told).collect::<Vec<_>>(),
+        blocks(&inspection).iter().map(summary).collect::<Vec<_>>(),
         [
-            (SECTOR, Reason::First, 1, 0, 0),
-            (2 * SECTOR, Reason::Follows, 1, 1, 0),
-            (3 * SECTOR, Reason::Follows, 2, 2, 1),
-            (5 * SECTOR, Reason::Follows, 0, 4, 1),
+            (SECTOR, BlockKind::First, 1, 0, 0),
+            (2 * SECTOR, BlockKind::Follows, 1, 1, 0),
+            (3 * SECTOR, BlockKind::Follows, 2, 2, 1),
+            (5 * SECTOR, BlockKind::Follows, 0, 4, 1),
         ]
     );
-    let image = rig.image(&segment(1));
+    let image = harness.image(&segment(1));
     for block in blocks(&inspection) {
         let at = usize::try_from(block.offset).unwrap();
         assert_eq!(image[at + 60..at + 64], block.crc.to_le_bytes());
         assert_eq!(&*block.file, segment(1));
         assert!(block.bytes <= 2 * SECTOR);
     }
-    let all = all(&rig.log);
+    let all = all_entries(&harness.log);
     assert_eq!(visible(&inspection), all);
-    for (walked, position) in entries(&inspection).iter().zip(positions(&all)) {
-        assert_eq!((walked.entry.index, walked.chain), (position.index, position.chain));
-        let at = usize::try_from(walked.offset).unwrap();
-        assert_eq!(image[at + 8..at + 16], position.index.to_le_bytes(), "its header is there");
+    for (raw, position) in entries(&inspection).iter().zip(positions(&all)) {
+        assert_eq!((raw.entry.index, raw.chain), (position.index, position.chain));
+        let at = usize::try_from(raw.offset).unwrap();
+        assert_eq!(
+            image[at + 8..at + 16],
+            position.index.to_le_bytes(),
+            "the entry header is at that offset"
+        );
     }
 }
 
 #[test]
-fn the_walk_can_begin_at_a_later_segment() {
-    let rig = rig_with(20);
-    let inspection = inspected(&rig.disk);
-    let first = |from| match inspection.walk(from).next() {
-        Some(Ok(Item::Block(block))) => Some(block.previous.index + 1),
+fn iterator_can_start_at_a_later_segment() {
+    let harness = harness_with_entries(20);
+    let inspection = inspected(&harness.disk);
+    let first = |from| match inspection.iter_raw(from).next() {
+        Some(Ok(RawLogItem::Block(block))) => Some(block.previous.index + 1),
         None => None,
         other => panic!("{other:?}"),
     };
@@ -145,13 +154,14 @@ fn the_walk_can_begin_at_a_later_segment() {
 }
 
 #[test]
-fn what_a_cut_hides_is_marked() {
-    let mut rig = rig_with(5);
-    rig.log.append(vec![entry(4, 2, "another 4")]).unwrap();
-    rig.settle().unwrap();
-    rig.put(2, "another 5");
-    let inspection = inspected(&rig.disk);
-    let told: Vec<_> = entries(&inspection).iter().map(|e| (e.entry.index, e.entry.term, e.hidden)).collect();
+fn truncated_blocks_and_entries_are_marked_hidden() {
+    let mut harness = harness_with_entries(5);
+    harness.log.append(vec![entry(4, 2, "another 4")]).unwrap();
+    harness.flush().unwrap();
+    harness.put(2, "another 5");
+    let inspection = inspected(&harness.disk);
+    let summary: Vec<_> =
+        entries(&inspection).iter().map(|e| (e.entry.index, e.entry.term, e.hidden)).collect();
     let expected = [
         (1, 1, false),
         (2, 1, false),
@@ -161,198 +171,206 @@ fn what_a_cut_hides_is_marked() {
         (4, 2, false),
         (5, 2, false),
     ];
-    assert_eq!(told, expected);
+    assert_eq!(summary, expected);
     let hidden: Vec<_> = blocks(&inspection).iter().map(|block| block.hidden).collect();
-    assert_eq!(hidden, expected.map(|(_, _, hidden)| hidden), "each has a block of its own");
-    assert_eq!(visible(&inspection), all(&rig.log));
+    assert_eq!(hidden, expected.map(|(_, _, hidden)| hidden), "each entry has its own block");
+    assert_eq!(visible(&inspection), all_entries(&harness.log));
 }
 
 #[test]
-fn every_damaged_block_is_a_finding() {
-    let rig = rig_with(30);
+fn every_corrupt_block_is_a_finding() {
+    let harness = harness_with_entries(30);
     for (id, sector) in [(1, 2), (1, 3), (1, 6), (3, 1), (4, 7)] {
-        rig.disk.flip(&segment(id), sector * SECTOR + 80, 3);
+        harness.disk.flip(&segment(id), sector * SECTOR + 80, 3);
     }
-    let inspection = inspected(&rig.disk);
-    // Two that lie side by side are one place without a block.
+    let inspection = inspected(&harness.disk);
+    // Two adjacent corrupt blocks count as one finding.
     let expected = [(1, 2), (1, 6), (3, 1), (4, 7)].map(|(id, sector)| (segment(id), sector * SECTOR));
-    assert_eq!(places(&inspection), expected, "{:?}", inspection.findings());
+    assert_eq!(finding_locations(&inspection), expected, "{:?}", inspection.findings());
     assert_eq!(inspection.findings().count(), 4);
-    assert_eq!(inspection.last().index, 1, "what a start would show before the first of them");
-    assert_eq!(inspection.torn(), None);
-    assert_eq!(entries(&inspection).len(), 25, "all others are still shown");
+    assert_eq!(inspection.last().index, 1, "the last entry before the first finding");
+    assert_eq!(inspection.torn_write(), None);
+    assert_eq!(entries(&inspection).len(), 25, "all other entries are still listed");
 }
 
 #[test]
-fn a_block_that_is_lost_without_a_trace_is_a_finding() {
-    let rig = rig_with(20);
-    rig.disk.overwrite(&segment(2), 7 * SECTOR, &[0; 512]);
-    rig.disk.overwrite(&segment(1), 4 * SECTOR, &[0; 512]);
-    let inspection = inspected(&rig.disk);
-    assert_eq!(places(&inspection), [(segment(1), 4 * SECTOR), (segment(3), SECTOR)]);
+fn zeroed_block_is_a_finding() {
+    let harness = harness_with_entries(20);
+    harness.disk.overwrite(&segment(2), 7 * SECTOR, &[0; 512]);
+    harness.disk.overwrite(&segment(1), 4 * SECTOR, &[0; 512]);
+    let inspection = inspected(&harness.disk);
+    assert_eq!(finding_locations(&inspection), [(segment(1), 4 * SECTOR), (segment(3), SECTOR)]);
     let [first, second] = inspection.findings().listed() else { panic!() };
     assert_eq!(first.found, "zeros");
     assert!(second.found.starts_with("Roll after entry 14 "), "{second}");
 }
 
 #[test]
-fn a_torn_end_is_no_finding() {
-    let mut rig = rig_with(2);
-    rig.log.append(vec![entry(3, 1, vec![7; 1000])]).unwrap();
-    rig.write_only();
-    rig.disk.flip(&segment(1), 3 * SECTOR + 700, 0);
-    let inspection = inspected(&rig.disk);
+fn torn_tail_is_not_a_finding() {
+    let mut harness = harness_with_entries(2);
+    harness.log.append(vec![entry(3, 1, vec![7; 1000])]).unwrap();
+    harness.write_only();
+    harness.disk.flip(&segment(1), 3 * SECTOR + 700, 0);
+    let inspection = inspected(&harness.disk);
     assert!(inspection.findings().is_empty(), "{:?}", inspection.findings());
-    let torn = inspection.torn().unwrap();
+    let torn = inspection.torn_write().unwrap();
     assert_eq!((torn.file.clone(), torn.offset), (segment(1), 3 * SECTOR));
     assert_eq!(inspection.last().index, 2);
 
-    let mut rig = rig.restart().unwrap();
-    rig.put(2, "another entry 3");
-    let inspection = inspected(&rig.disk);
-    assert!(inspection.findings().is_empty() && inspection.torn().is_none(), "the cut hides it");
-    let faults = |item: &Item| matches!(item, Item::Fault(fault) if fault.hidden && !fault.followed);
+    let mut harness = harness.restart().unwrap();
+    harness.put(2, "another entry 3");
+    let inspection = inspected(&harness.disk);
+    assert!(
+        inspection.findings().is_empty() && inspection.torn_write().is_none(),
+        "the truncation hides the torn tail"
+    );
+    let faults = |item: &RawLogItem| matches!(item, RawLogItem::Fault(fault) if fault.hidden && !fault.is_followed_by_valid_block);
     assert_eq!(walk(&inspection).iter().filter(|item| faults(item)).count(), 1);
 }
 
 #[test]
-fn damage_and_a_torn_end_are_told_apart() {
-    let mut rig = rig_with(5);
-    rig.log.append(vec![entry(6, 1, vec![7; 700])]).unwrap();
-    rig.write_only();
-    rig.disk.flip(&segment(1), 2 * SECTOR + 90, 0);
-    rig.disk.flip(&segment(1), 6 * SECTOR + 600, 0);
-    let inspection = inspected(&rig.disk);
-    assert_eq!(places(&inspection), [(segment(1), 2 * SECTOR)]);
-    assert_eq!(inspection.torn().unwrap().offset, 6 * SECTOR);
+fn corruption_and_torn_tail_are_reported_separately() {
+    let mut harness = harness_with_entries(5);
+    harness.log.append(vec![entry(6, 1, vec![7; 700])]).unwrap();
+    harness.write_only();
+    harness.disk.flip(&segment(1), 2 * SECTOR + 90, 0);
+    harness.disk.flip(&segment(1), 6 * SECTOR + 600, 0);
+    let inspection = inspected(&harness.disk);
+    assert_eq!(finding_locations(&inspection), [(segment(1), 2 * SECTOR)]);
+    assert_eq!(inspection.torn_write().unwrap().offset, 6 * SECTOR);
 }
 
 #[test]
-fn a_cut_behind_damage_hides_what_it_hides() {
-    let mut rig = rig_with(12);
-    rig.enter(2);
-    rig.log.append(vec![entry(11, 2, "another 11")]).unwrap();
-    rig.settle().unwrap();
-    rig.disk.flip(&segment(1), 3 * SECTOR + 90, 0);
-    rig.disk.flip(&segment(2), 5 * SECTOR + 90, 0);
-    let inspection = inspected(&rig.disk);
-    assert_eq!(places(&inspection), [(segment(1), 3 * SECTOR)], "entry 12 is hidden");
-    let shown: Vec<_> = visible(&inspection).iter().map(|entry| (entry.index, entry.term)).collect();
-    assert_eq!(shown.last(), Some(&(11, 2)));
-    assert!(!shown.contains(&(11, 1)) && !shown.contains(&(12, 1)));
+fn truncation_after_corruption_still_hides_later_faults() {
+    let mut harness = harness_with_entries(12);
+    harness.advance_term(2);
+    harness.log.append(vec![entry(11, 2, "another 11")]).unwrap();
+    harness.flush().unwrap();
+    harness.disk.flip(&segment(1), 3 * SECTOR + 90, 0);
+    harness.disk.flip(&segment(2), 5 * SECTOR + 90, 0);
+    let inspection = inspected(&harness.disk);
+    assert_eq!(finding_locations(&inspection), [(segment(1), 3 * SECTOR)], "entry 12 is hidden");
+    let visible_ids: Vec<_> = visible(&inspection).iter().map(|entry| (entry.index, entry.term)).collect();
+    assert_eq!(visible_ids.last(), Some(&(11, 2)));
+    assert!(!visible_ids.contains(&(11, 1)) && !visible_ids.contains(&(12, 1)));
 }
 
 #[test]
-fn a_lost_segment_is_one_finding_and_the_others_are_looked_at() {
-    let rig = rig_with(30);
-    rig.disk.remove(&segment(2)).unwrap();
-    rig.disk.flip(&segment(4), 3 * SECTOR + 90, 0);
-    let inspection = inspected(&rig.disk);
-    assert_eq!(places(&inspection), [(segment(2), 0), (segment(4), 3 * SECTOR)]);
+fn missing_segment_is_one_finding_and_later_segments_are_checked() {
+    let harness = harness_with_entries(30);
+    harness.disk.remove(&segment(2)).unwrap();
+    harness.disk.flip(&segment(4), 3 * SECTOR + 90, 0);
+    let inspection = inspected(&harness.disk);
+    assert_eq!(finding_locations(&inspection), [(segment(2), 0), (segment(4), 3 * SECTOR)]);
     assert_eq!(inspection.findings().listed()[0].found, "no file");
     assert_eq!(inspection.last().index, 7);
 }
 
 #[test]
-fn a_segment_of_another_is_a_finding_by_name() {
-    let rig = rig_with(20);
-    let other = Identity { cluster: [9; 16], ..identity() };
+fn segment_of_another_cluster_or_format_is_a_finding() {
+    let harness = harness_with_entries(20);
+    let other = BrokerIdentity { cluster: [9; 16], ..identity() };
     let disk = MemoryDisk::new();
-    let mut log = open(Arc::new(disk.clone()), &other, small()).unwrap().log;
-    while let Some(order) = log.poll_spare() {
-        log.handle_spare(order.run().unwrap());
+    let mut log = open(Arc::new(disk.clone()), &other, small_settings()).unwrap().log;
+    while let Some(task) = log.poll_preallocate() {
+        log.handle_preallocated(task.run().unwrap());
     }
-    rig.disk.overwrite(&segment(2), 0, &disk.image(&segment(2)).unwrap());
-    rig.write_as_later(&segment(3), 7);
-    let inspection = inspected(&rig.disk);
-    assert_eq!(places(&inspection), [(segment(2), 32), (segment(3), 4)]);
+    harness.disk.overwrite(&segment(2), 0, &disk.image(&segment(2)).unwrap());
+    harness.set_segment_format(&segment(3), 7);
+    let inspection = inspected(&harness.disk);
+    assert_eq!(finding_locations(&inspection), [(segment(2), 32), (segment(3), 4)]);
     assert!(inspection.findings().listed()[0].found.contains("another cluster"));
     assert_eq!(inspection.findings().listed()[1].found, "format 7");
 }
 
 #[test]
-fn an_older_copy_of_the_vote_is_a_finding() {
-    let mut rig = rig_with(1);
-    let older = rig.image("vote");
-    rig.put(3, "of a term that it does not know");
-    rig.disk.replace("vote", &older).unwrap();
-    let inspection = inspected(&rig.disk);
-    assert_eq!((places(&inspection), inspection.vote()), (vec![("vote".into(), 0)], None));
+fn stale_vote_file_is_a_finding() {
+    let mut harness = harness_with_entries(1);
+    let older = harness.image("vote");
+    harness.put(3, "of a term that it does not know");
+    harness.disk.replace("vote", &older).unwrap();
+    let inspection = inspected(&harness.disk);
+    assert_eq!((finding_locations(&inspection), inspection.vote()), (vec![("vote".into(), 0)], None));
 }
 
 #[test]
-fn every_bad_copy_of_the_vote_is_a_finding() {
-    let mut rig = rig_with(1);
-    rig.log.set_vote(Vote { term: 3, voted_for: 2 });
-    rig.settle().unwrap();
-    rig.disk.flip("vote", 4096 + 17, 0);
-    rig.disk.flip("vote", 2 * 4096 + 17, 0);
-    let inspection = inspected(&rig.disk);
-    assert_eq!(places(&inspection), [("vote".into(), 4096), ("vote".into(), 8192)]);
-    assert_eq!(inspection.vote(), Some(Vote { term: 3, voted_for: 2 }), "each has a good twin");
-    rig.disk.flip("vote", 3 * 4096 + 17, 0);
-    let inspection = inspected(&rig.disk);
-    assert_eq!((places(&inspection), inspection.vote()), (vec![("vote".into(), 4096)], None));
-    rig.disk.remove("vote").unwrap();
-    assert_eq!(inspected(&rig.disk).findings().listed()[0].found, "no file");
+fn every_invalid_copy_of_the_vote_is_a_finding() {
+    let mut harness = harness_with_entries(1);
+    harness.log.set_vote(Vote { term: 3, voted_for: 2 });
+    harness.flush().unwrap();
+    harness.disk.flip("vote", 4096 + 17, 0);
+    harness.disk.flip("vote", 2 * 4096 + 17, 0);
+    let inspection = inspected(&harness.disk);
+    assert_eq!(finding_locations(&inspection), [("vote".into(), 4096), ("vote".into(), 8192)]);
+    assert_eq!(
+        inspection.vote(),
+        Some(Vote { term: 3, voted_for: 2 }),
+        "each generation still has a valid copy"
+    );
+    harness.disk.flip("vote", 3 * 4096 + 17, 0);
+    let inspection = inspected(&harness.disk);
+    assert_eq!((finding_locations(&inspection), inspection.vote()), (vec![("vote".into(), 4096)], None));
+    harness.disk.remove("vote").unwrap();
+    assert_eq!(inspected(&harness.disk).findings().listed()[0].found, "no file");
 }
 
 #[test]
-fn the_small_files_are_looked_at_and_the_log_without_them() {
-    let rig = rig_with(3);
-    rig.disk.flip("identity", 20, 0);
-    rig.disk.flip("checkpoint-00000000000000000000", 30, 0);
-    rig.disk.flip(&segment(1), 2 * SECTOR + 90, 0);
-    let inspection = inspected(&rig.disk);
-    let files: Vec<_> = places(&inspection).into_iter().map(|(file, _)| file).collect();
+fn log_is_checked_even_if_metadata_files_are_corrupt() {
+    let harness = harness_with_entries(3);
+    harness.disk.flip("identity", 20, 0);
+    harness.disk.flip("checkpoint-00000000000000000000", 30, 0);
+    harness.disk.flip(&segment(1), 2 * SECTOR + 90, 0);
+    let inspection = inspected(&harness.disk);
+    let files: Vec<_> = finding_locations(&inspection).into_iter().map(|(file, _)| file).collect();
     assert_eq!(files, ["identity", "checkpoint-00000000000000000000", &segment(1)]);
     assert!(inspection.identity().is_none());
-    rig.disk.remove("identity").unwrap();
-    rig.disk.remove("checkpoint-00000000000000000000").unwrap();
-    let founds: Vec<_> = inspected(&rig.disk).findings().listed().iter().map(|f| f.found.clone()).collect();
-    assert_eq!(founds[..2], ["no file", "no file"]);
+    harness.disk.remove("identity").unwrap();
+    harness.disk.remove("checkpoint-00000000000000000000").unwrap();
+    let found_texts: Vec<_> =
+        inspected(&harness.disk).findings().listed().iter().map(|f| f.found.clone()).collect();
+    assert_eq!(found_texts[..2], ["no file", "no file"]);
 }
 
 #[test]
-fn a_checkpoint_of_another_history_is_a_finding() {
-    let rig = rig_with(3);
-    let at = rig.log.position(2).unwrap().unwrap();
+fn checkpoint_that_does_not_match_the_log_is_a_finding() {
+    let harness = harness_with_entries(3);
+    let at = harness.log.position(2).unwrap().unwrap();
     let checkpoint = Checkpoint { index: 2, term: at.term, chain: at.chain, sections: Vec::new() };
-    checkpoint.save(&rig.disk, &Haste::at_once()).unwrap();
-    assert!(inspected(&rig.disk).findings().is_empty());
-    Checkpoint { chain: at.chain ^ 1, ..checkpoint }.save(&rig.disk, &Haste::at_once()).unwrap();
-    let inspection = inspected(&rig.disk);
-    assert_eq!(places(&inspection), [("checkpoint-00000000000000000002".into(), 0)]);
+    checkpoint.save(&harness.disk, &IoPriority::high()).unwrap();
+    assert!(inspected(&harness.disk).findings().is_empty());
+    Checkpoint { chain: at.chain ^ 1, ..checkpoint }.save(&harness.disk, &IoPriority::high()).unwrap();
+    let inspection = inspected(&harness.disk);
+    assert_eq!(finding_locations(&inspection), [("checkpoint-00000000000000000002".into(), 0)]);
 }
 
 #[test]
 fn findings_beyond_the_limit_are_counted() {
-    let rig = rig_with(7 * 2 * FINDINGS_MAX as u64);
+    let harness = harness_with_entries(7 * 2 * FINDINGS_MAX as u64);
     let segments = 2 * FINDINGS_MAX as u64;
     for id in 1..=segments {
-        rig.disk.flip(&segment(id), 2 * SECTOR + 90, 0);
-        rig.disk.flip(&segment(id), 5 * SECTOR + 90, 0);
+        harness.disk.flip(&segment(id), 2 * SECTOR + 90, 0);
+        harness.disk.flip(&segment(id), 5 * SECTOR + 90, 0);
     }
-    let inspection = inspected(&rig.disk);
+    let inspection = inspected(&harness.disk);
     assert_eq!(inspection.findings().listed().len(), FINDINGS_MAX);
     assert_eq!(inspection.findings().count(), 2 * segments);
 }
 
-/// What happens to a log before its directory is looked at.
+/// An operation on the log before its directory is inspected.
 #[derive(Clone, Debug)]
 enum Step {
     Put(u16),
     Commit,
-    Cut(u8),
+    Truncate(u8),
     Vote,
     SyncMarker,
     WriteOnly(u16),
     Restart,
 }
 
-/// What happens to its files.
+/// A fault that is injected into the segment files.
 #[derive(Clone, Debug)]
-enum Rot {
+enum DiskFault {
     Flip(prop::sample::Index, prop::sample::Index, u8),
     Sector(prop::sample::Index, prop::sample::Index),
     Remove(prop::sample::Index),
@@ -362,7 +380,7 @@ fn step() -> impl Strategy<Value = Step> {
     prop_oneof![
         8 => (0..1400_u16).prop_map(Step::Put),
         2 => Just(Step::Commit),
-        3 => (1..6_u8).prop_map(Step::Cut),
+        3 => (1..6_u8).prop_map(Step::Truncate),
         1 => Just(Step::Vote),
         2 => Just(Step::SyncMarker),
         1 => (0..1400_u16).prop_map(Step::WriteOnly),
@@ -370,47 +388,47 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-fn rot() -> impl Strategy<Value = Rot> {
+fn disk_fault() -> impl Strategy<Value = DiskFault> {
     let index = any::<prop::sample::Index>;
     prop_oneof![
-        6 => (index(), index(), 0..8_u8).prop_map(|(file, byte, bit)| Rot::Flip(file, byte, bit)),
-        3 => (index(), index()).prop_map(|(file, sector)| Rot::Sector(file, sector)),
-        1 => index().prop_map(Rot::Remove),
+        6 => (index(), index(), 0..8_u8).prop_map(|(file, byte, bit)| DiskFault::Flip(file, byte, bit)),
+        3 => (index(), index()).prop_map(|(file, sector)| DiskFault::Sector(file, sector)),
+        1 => index().prop_map(DiskFault::Remove),
     ]
 }
 
-fn play(mut rig: Rig, steps: &[Step]) -> Rig {
+fn run_steps(mut harness: Harness, steps: &[Step]) -> Harness {
     for (term, step) in (1..).zip(steps) {
-        let next = rig.log.last_index() + 1;
+        let next = harness.log.last_index() + 1;
         match step {
-            Step::Put(bytes) => drop(rig.put(term, vec![term as u8; usize::from(*bytes)])),
-            Step::Commit => rig.log.set_commit(next - 1),
-            Step::Cut(back) => {
-                let index = next.saturating_sub(u64::from(*back)).max(rig.log.commit() + 1);
-                rig.enter(term);
-                rig.log.append(vec![entry(index, term, "instead")]).unwrap();
-                rig.settle().unwrap();
+            Step::Put(bytes) => drop(harness.put(term, vec![term as u8; usize::from(*bytes)])),
+            Step::Commit => harness.log.set_commit(next - 1),
+            Step::Truncate(back) => {
+                let index = next.saturating_sub(u64::from(*back)).max(harness.log.commit() + 1);
+                harness.advance_term(term);
+                harness.log.append(vec![entry(index, term, "instead")]).unwrap();
+                harness.flush().unwrap();
             }
             Step::Vote => {
-                rig.log.set_vote(Vote { term, voted_for: 1 });
-                rig.settle().unwrap();
+                harness.log.set_vote(Vote { term, voted_for: 1 });
+                harness.flush().unwrap();
             }
-            Step::SyncMarker => rig.sync_marker(),
+            Step::SyncMarker => harness.sync_marker(),
             Step::WriteOnly(bytes) => {
-                rig.enter(term);
-                rig.log.append(vec![entry(next, term, vec![9; usize::from(*bytes)])]).unwrap();
-                rig.make_spares().unwrap();
-                rig.write_only();
-                rig.disk.crash(term);
-                rig = Rig::on(rig.disk, small()).unwrap();
+                harness.advance_term(term);
+                harness.log.append(vec![entry(next, term, vec![9; usize::from(*bytes)])]).unwrap();
+                harness.preallocate_spares().unwrap();
+                harness.write_only();
+                harness.disk.crash(term);
+                harness = Harness::open(harness.disk, small_settings()).unwrap();
             }
-            Step::Restart => rig = rig.restart().unwrap(),
+            Step::Restart => harness = harness.restart().unwrap(),
         }
     }
-    rig
+    harness
 }
 
-fn spoil(disk: &MemoryDisk, rot: &Rot) {
+fn apply_fault(disk: &MemoryDisk, fault: &DiskFault) {
     let names: Vec<_> =
         disk.list().unwrap().into_iter().filter(|name| name.starts_with("segment-")).collect();
     if names.is_empty() {
@@ -420,22 +438,22 @@ fn spoil(disk: &MemoryDisk, rot: &Rot) {
         let image = disk.image(name).unwrap();
         image.iter().rposition(|byte| *byte != 0).unwrap_or(0) + 1
     };
-    match rot {
-        Rot::Flip(file, byte, bit) => {
+    match fault {
+        DiskFault::Flip(file, byte, bit) => {
             let name = file.get(&names);
             disk.flip(name, byte.index(used(name)) as u64, *bit);
         }
-        Rot::Sector(file, sector) => {
+        DiskFault::Sector(file, sector) => {
             let name = file.get(&names);
             let sector = sector.index(used(name).div_ceil(512)) as u64;
             let left = disk.image(name).unwrap().len() as u64 - sector * SECTOR;
             disk.overwrite(name, sector * SECTOR, &vec![0; left.min(SECTOR) as usize]);
         }
-        Rot::Remove(file) => disk.remove(file.get(&names).as_str()).unwrap(),
+        DiskFault::Remove(file) => disk.remove(file.get(&names).as_str()).unwrap(),
     }
 }
 
-/// The same files on a disk of their own.
+/// Copies all files to a new disk.
 fn copy(disk: &MemoryDisk) -> MemoryDisk {
     let copy = MemoryDisk::new();
     for (name, image) in images(disk) {
@@ -447,29 +465,29 @@ fn copy(disk: &MemoryDisk) -> MemoryDisk {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(400))]
 
-    /// Whatever was done and whatever rotted: recovery refuses exactly what has findings, and what it refuses first
-    /// is one of them; what it opens is what the walk shows.
+    /// For any operations and faults: recovery fails exactly when there are findings, its error is one of them, and a
+    /// recovered log equals the visible entries of the inspection.
     #[test]
-    fn an_inspection_and_a_recovery_say_the_same(
+    fn inspection_and_recovery_agree(
         steps in prop::collection::vec(step(), 0..40),
-        rots in prop::collection::vec(rot(), 0..4),
+        faults in prop::collection::vec(disk_fault(), 0..4),
     ) {
-        let rig = play(rig(), &steps);
-        rots.iter().for_each(|rot| spoil(&rig.disk, rot));
-        let inspection = inspected(&rig.disk);
-        match open(Arc::new(copy(&rig.disk)), &identity(), small()) {
+        let harness = run_steps(new_harness(), &steps);
+        faults.iter().for_each(|fault| apply_fault(&harness.disk, fault));
+        let inspection = inspected(&harness.disk);
+        match open(Arc::new(copy(&harness.disk)), &identity(), small_settings()) {
             Ok(opened) => {
                 prop_assert!(inspection.findings().is_empty(), "{:?}", inspection.findings());
                 prop_assert_eq!(inspection.last(), opened.log.last());
                 prop_assert_eq!(inspection.commit(), opened.commit);
-                prop_assert_eq!(visible(&inspection), all(&opened.log));
+                prop_assert_eq!(visible(&inspection), all_entries(&opened.log));
             }
-            Err(OpenError::Damaged(damage) | OpenError::EndLost(damage)) => {
-                let found: &[Damage] = inspection.findings().listed();
-                prop_assert!(found.contains(&damage), "{} is not among {:?}", damage, found);
+            Err(OpenError::Corrupt(corruption) | OpenError::EndLost(corruption)) => {
+                let found: &[CorruptionDetails] = inspection.findings().listed();
+                prop_assert!(found.contains(&corruption), "{} is not among {:?}", corruption, found);
             }
             Err(OpenError::WrongFormat { file, .. } | OpenError::WrongCluster { file } | OpenError::WrongIncarnation { file }) => {
-                prop_assert!(places(&inspection).iter().any(|(found, _)| *found == file));
+                prop_assert!(finding_locations(&inspection).iter().any(|(found, _)| *found == file));
             }
             Err(error) => prop_assert!(false, "{}", error),
         }

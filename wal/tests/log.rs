@@ -1,38 +1,37 @@
-//! A log in use: tickets, watermarks, generations, spares.
+//! Tests of an open log: write tasks, watermarks, generations and spare segments.
 
-use sequor_wal::disk::memory::MemoryDisk;
-use sequor_wal::{Position, Settings, Vote, read_extract};
+use sequor_wal::{EntryId, LogSettings, Vote, deserialize_entries, disk::memory::MemoryDisk};
 
-use crate::rig::{CLUSTER, Rig, all, entry, positions, segment, small};
+use crate::harness::{CLUSTER, Harness, all_entries, entry, positions, segment, small_settings};
 
 #[test]
-fn one_ticket_is_out_at_a_time_and_the_next_takes_all_that_gathered() {
-    let mut rig = Rig::new();
-    rig.make_spares().unwrap();
-    rig.log.append(vec![entry(1, 1, "a")]).unwrap();
-    let first = rig.log.poll_ticket().unwrap();
-    rig.log.append(vec![entry(2, 1, "b")]).unwrap();
-    rig.log.append(vec![entry(3, 1, "c")]).unwrap();
-    assert!(rig.log.poll_ticket().is_none());
+fn one_write_is_in_flight_and_the_next_batches_all_staged_entries() {
+    let mut harness = Harness::new();
+    harness.preallocate_spares().unwrap();
+    harness.log.append(vec![entry(1, 1, "a")]).unwrap();
+    let first = harness.log.poll_write().unwrap();
+    harness.log.append(vec![entry(2, 1, "b")]).unwrap();
+    harness.log.append(vec![entry(3, 1, "c")]).unwrap();
+    assert!(harness.log.poll_write().is_none());
     assert_eq!((first.number(), first.range(), first.bytes()), (1, Some((1, 1)), 512));
-    rig.log.handle_synced(first.run().unwrap());
-    assert_eq!((rig.log.durable(), rig.log.last_index()), (1, 3));
-    let second = rig.log.poll_ticket().unwrap();
+    harness.log.handle_synced(first.run().unwrap());
+    assert_eq!((harness.log.durable(), harness.log.last_index()), (1, 3));
+    let second = harness.log.poll_write().unwrap();
     assert_eq!(second.range(), Some((2, 3)));
-    rig.log.handle_synced(second.run().unwrap());
-    assert!(rig.log.poll_ticket().is_none());
+    harness.log.handle_synced(second.run().unwrap());
+    assert!(harness.log.poll_write().is_none());
 }
 
 #[test]
-fn a_ticket_costs_one_write_and_one_sync() {
-    let mut rig = Rig::new();
-    rig.put(1, "first");
-    let before = rig.disk.counters(&segment(1));
-    rig.log.append((2..6).map(|index| entry(index, 1, "some")).collect()).unwrap();
-    rig.settle().unwrap();
-    let after = rig.disk.counters(&segment(1));
+fn write_task_costs_one_write_and_one_sync() {
+    let mut harness = Harness::new();
+    harness.put(1, "first");
+    let before = harness.disk.counters(&segment(1));
+    harness.log.append((2..6).map(|index| entry(index, 1, "some")).collect()).unwrap();
+    harness.flush().unwrap();
+    let after = harness.disk.counters(&segment(1));
     assert_eq!((after.writes - before.writes, after.syncs - before.syncs), (1, 1));
-    let counters = rig.log.counters();
+    let counters = harness.log.counters();
     assert_eq!(
         (counters.blocks, counters.log_syncs, counters.vote_syncs, counters.block_bytes),
         (2, 2, 1, 1024)
@@ -40,250 +39,257 @@ fn a_ticket_costs_one_write_and_one_sync() {
 }
 
 #[test]
-fn a_change_of_commit_alone_costs_nothing() {
-    let mut rig = Rig::new();
-    rig.put(1, "first");
-    rig.log.set_commit(1);
-    assert!(rig.log.poll_ticket().is_none());
+fn advancing_the_commit_index_causes_no_write() {
+    let mut harness = Harness::new();
+    harness.put(1, "first");
+    harness.log.set_commit(1);
+    assert!(harness.log.poll_write().is_none());
 }
 
 #[test]
 fn the_vote_is_synced_before_the_block_is_written() {
-    let mut rig = Rig::new();
-    rig.make_spares().unwrap();
-    rig.log.set_vote(Vote { term: 1, voted_for: 1 });
-    rig.log.append(vec![entry(1, 1, "noop")]).unwrap();
-    let ticket = rig.log.poll_ticket().unwrap();
-    rig.disk.fail_sync(1);
-    assert!(ticket.run().is_err());
-    assert_eq!(&rig.image(&segment(1))[512..516], [0; 4], "the block was not written");
+    let mut harness = Harness::new();
+    harness.preallocate_spares().unwrap();
+    harness.log.set_vote(Vote { term: 1, voted_for: 1 });
+    harness.log.append(vec![entry(1, 1, "noop")]).unwrap();
+    let task = harness.log.poll_write().unwrap();
+    harness.disk.fail_sync(1);
+    assert!(task.run().is_err());
+    assert_eq!(&harness.image(&segment(1))[512..516], [0; 4], "the block was not written");
 }
 
 #[test]
 fn entries_wait_for_a_spare_and_votes_do_not() {
-    let mut rig = Rig::new();
-    rig.log.append(vec![entry(1, 1, "waits")]).unwrap();
-    assert!(rig.log.poll_ticket().is_none());
-    rig.log.set_vote(Vote { term: 1, voted_for: 3 });
-    let ticket = rig.log.poll_ticket().unwrap();
-    assert!(ticket.has_vote() && ticket.range().is_none());
-    rig.log.handle_synced(ticket.run().unwrap());
-    assert_eq!((rig.log.generation(), rig.log.durable_generation()), (2, 0), "the entries came first");
-    rig.settle().unwrap();
-    assert_eq!(rig.log.durable_generation(), 2);
+    let mut harness = Harness::new();
+    harness.log.append(vec![entry(1, 1, "waits")]).unwrap();
+    assert!(harness.log.poll_write().is_none());
+    harness.log.set_vote(Vote { term: 1, voted_for: 3 });
+    let task = harness.log.poll_write().unwrap();
+    assert!(task.has_vote() && task.range().is_none());
+    harness.log.handle_synced(task.run().unwrap());
+    assert_eq!(
+        (harness.log.generation(), harness.log.durable_generation()),
+        (2, 0),
+        "the entries came first"
+    );
+    harness.flush().unwrap();
+    assert_eq!(harness.log.durable_generation(), 2);
 }
 
 #[test]
-fn spares_are_ordered_one_after_another_until_there_are_enough() {
-    let mut rig = Rig::new();
-    let order = rig.log.poll_spare().unwrap();
-    assert!(rig.log.poll_spare().is_none());
-    rig.log.handle_spare(order.run().unwrap());
-    let order = rig.log.poll_spare().unwrap();
-    rig.log.handle_spare(order.run().unwrap());
-    assert!(rig.log.poll_spare().is_none());
-    rig.put(1, "takes one");
-    assert_eq!(rig.segments(), [segment(1), segment(2), segment(3)]);
+fn spares_are_preallocated_one_at_a_time_up_to_the_configured_number() {
+    let mut harness = Harness::new();
+    let task = harness.log.poll_preallocate().unwrap();
+    assert!(harness.log.poll_preallocate().is_none());
+    harness.log.handle_preallocated(task.run().unwrap());
+    let task = harness.log.poll_preallocate().unwrap();
+    harness.log.handle_preallocated(task.run().unwrap());
+    assert!(harness.log.poll_preallocate().is_none());
+    harness.put(1, "takes one");
+    assert_eq!(harness.segments(), [segment(1), segment(2), segment(3)]);
 }
 
 #[test]
-fn a_full_disk_is_a_state_that_ends_when_the_spares_are_ready() {
-    let mut rig = Rig::new();
-    rig.make_spares().unwrap();
-    rig.disk.fill(true);
-    rig.put_without_spares(1, "the first spare becomes the active segment");
-    let try_again = |rig: &mut Rig| {
-        let prepared = rig.log.poll_spare().expect("one is missing").run().unwrap();
-        rig.log.handle_spare(prepared);
+fn disk_full_state_ends_when_all_spares_are_ready() {
+    let mut harness = Harness::new();
+    harness.preallocate_spares().unwrap();
+    harness.disk.set_full(true);
+    harness.put_without_spares(1, "the first spare becomes the active segment");
+    let try_again = |harness: &mut Harness| {
+        let result = harness.log.poll_preallocate().expect("a spare is missing").run().unwrap();
+        harness.log.handle_preallocated(result);
     };
-    assert!(rig.log.lacking().is_none(), "nobody has noticed yet");
-    try_again(&mut rig);
-    assert!(rig.log.lacking().is_some());
-    rig.put_without_spares(1, "there is a reserve");
-    try_again(&mut rig);
-    assert!(rig.log.lacking().is_some());
-    assert_eq!(rig.segments(), [segment(1), segment(2)], "what could not be made left nothing behind");
-    rig.disk.fill(false);
-    try_again(&mut rig);
-    assert!(rig.log.lacking().is_none());
-    let mut rig = rig.restart().unwrap();
-    assert_eq!(rig.log.last_index(), 2);
-    rig.put(1, "and it goes on");
+    assert!(harness.log.exhausted_resource().is_none(), "no preallocation has failed yet");
+    try_again(&mut harness);
+    assert!(harness.log.exhausted_resource().is_some());
+    harness.put_without_spares(1, "there is a reserve");
+    try_again(&mut harness);
+    assert!(harness.log.exhausted_resource().is_some());
+    assert_eq!(harness.segments(), [segment(1), segment(2)], "the failed preallocation left no file");
+    harness.disk.set_full(false);
+    try_again(&mut harness);
+    assert!(harness.log.exhausted_resource().is_none());
+    let mut harness = harness.restart().unwrap();
+    assert_eq!(harness.log.last_index(), 2);
+    harness.put(1, "and it goes on");
 }
 
 #[test]
-fn without_any_segment_votes_go_on_and_entries_wait() {
-    let mut rig = Rig::new();
-    rig.disk.fill(true);
-    let prepared = rig.log.poll_spare().unwrap().run().unwrap();
-    rig.log.handle_spare(prepared);
-    rig.log.append(vec![entry(1, 1, "waits")]).unwrap();
-    assert!(rig.log.poll_ticket().is_none());
-    rig.log.set_vote(Vote { term: 1, voted_for: 2 });
-    let ticket = rig.log.poll_ticket().expect("a vote needs no segment");
-    assert!(ticket.has_vote() && ticket.range().is_none());
-    rig.log.handle_synced(ticket.run().unwrap());
-    assert_eq!(rig.log.durable(), 0);
-    rig.disk.fill(false);
-    rig.settle().unwrap();
-    assert_eq!(rig.log.durable(), 1);
+fn without_a_segment_votes_are_written_and_entries_wait() {
+    let mut harness = Harness::new();
+    harness.disk.set_full(true);
+    let result = harness.log.poll_preallocate().unwrap().run().unwrap();
+    harness.log.handle_preallocated(result);
+    harness.log.append(vec![entry(1, 1, "waits")]).unwrap();
+    assert!(harness.log.poll_write().is_none());
+    harness.log.set_vote(Vote { term: 1, voted_for: 2 });
+    let task = harness.log.poll_write().expect("a vote needs no segment");
+    assert!(task.has_vote() && task.range().is_none());
+    harness.log.handle_synced(task.run().unwrap());
+    assert_eq!(harness.log.durable(), 0);
+    harness.disk.set_full(false);
+    harness.flush().unwrap();
+    assert_eq!(harness.log.durable(), 1);
 }
 
 #[test]
-fn what_was_cut_in_flight_is_hidden_by_the_next_block() {
-    let mut rig = Rig::new();
-    rig.make_spares().unwrap();
-    rig.log.append((1..=3).map(|index| entry(index, 1, "old")).collect()).unwrap();
-    let ticket = rig.write_only();
-    rig.log.append(vec![entry(2, 2, "new")]).unwrap();
-    rig.log.handle_synced(ticket.sync().unwrap());
-    assert_eq!((rig.log.durable(), rig.log.last_index()), (1, 2));
-    assert_eq!(rig.log.durable_generation(), 0, "what replaced the first entries is not durable yet");
-    rig.settle().unwrap();
-    assert_eq!((rig.log.durable(), rig.log.durable_generation()), (2, 2));
-    assert_eq!(all(&rig.restart().unwrap().log), [entry(1, 1, "old"), entry(2, 2, "new")]);
+fn entries_truncated_in_flight_are_hidden_by_the_next_block() {
+    let mut harness = Harness::new();
+    harness.preallocate_spares().unwrap();
+    harness.log.append((1..=3).map(|index| entry(index, 1, "old")).collect()).unwrap();
+    let task = harness.write_only();
+    harness.log.append(vec![entry(2, 2, "new")]).unwrap();
+    harness.log.handle_synced(task.sync().unwrap());
+    assert_eq!((harness.log.durable(), harness.log.last_index()), (1, 2));
+    assert_eq!(harness.log.durable_generation(), 0, "the replacement entries are not durable yet");
+    harness.flush().unwrap();
+    assert_eq!((harness.log.durable(), harness.log.durable_generation()), (2, 2));
+    assert_eq!(all_entries(&harness.restart().unwrap().log), [entry(1, 1, "old"), entry(2, 2, "new")]);
 }
 
 #[test]
-fn what_was_never_written_is_replaced_without_a_new_segment() {
-    let mut rig = Rig::new();
-    rig.put(1, "one");
-    rig.log.append(vec![entry(2, 1, "old"), entry(3, 1, "old")]).unwrap();
-    rig.log.append(vec![entry(2, 2, "new")]).unwrap();
-    rig.settle().unwrap();
-    assert_eq!(&rig.image(&segment(2))[512..516], [0; 4]);
-    assert_eq!(rig.restart().unwrap().log.term(2), Some(2));
+fn unwritten_entries_are_replaced_without_a_new_segment() {
+    let mut harness = Harness::new();
+    harness.put(1, "one");
+    harness.log.append(vec![entry(2, 1, "old"), entry(3, 1, "old")]).unwrap();
+    harness.log.append(vec![entry(2, 2, "new")]).unwrap();
+    harness.flush().unwrap();
+    assert_eq!(&harness.image(&segment(2))[512..516], [0; 4]);
+    assert_eq!(harness.restart().unwrap().log.term(2), Some(2));
 }
 
 #[test]
 #[should_panic(expected = "at or below commit")]
-fn what_is_committed_cannot_be_cut() {
-    let mut rig = Rig::new();
-    rig.put(1, "one");
-    rig.log.set_commit(1);
-    let _panics = rig.log.append(vec![entry(1, 2, "other")]);
+fn truncating_committed_entries_panics() {
+    let mut harness = Harness::new();
+    harness.put(1, "one");
+    harness.log.set_commit(1);
+    let _panics = harness.log.append(vec![entry(1, 2, "other")]);
 }
 
 #[test]
 #[should_panic(expected = "contiguous")]
-fn a_gap_cannot_be_appended() {
-    let _panics = Rig::new().log.append(vec![entry(2, 1, "second")]);
+fn appending_with_a_gap_panics() {
+    let _panics = Harness::new().log.append(vec![entry(2, 1, "second")]);
 }
 
 #[test]
 #[should_panic(expected = "contradicts")]
 fn a_vote_cannot_be_changed_within_its_term() {
-    let mut rig = Rig::new();
-    rig.log.set_vote(Vote { term: 1, voted_for: 1 });
-    rig.log.set_vote(Vote { term: 1, voted_for: 2 });
+    let mut harness = Harness::new();
+    harness.log.set_vote(Vote { term: 1, voted_for: 1 });
+    harness.log.set_vote(Vote { term: 1, voted_for: 2 });
 }
 
 #[test]
-fn the_same_vote_again_is_nothing_new() {
-    let mut rig = Rig::new();
-    rig.log.set_vote(Vote { term: 1, voted_for: 1 });
-    rig.settle().unwrap();
-    let generation = rig.log.generation();
-    rig.log.set_vote(Vote { term: 1, voted_for: 1 });
-    assert_eq!(rig.log.generation(), generation);
-    assert!(rig.log.poll_ticket().is_none());
+fn setting_the_same_vote_again_is_a_no_op() {
+    let mut harness = Harness::new();
+    harness.log.set_vote(Vote { term: 1, voted_for: 1 });
+    harness.flush().unwrap();
+    let generation = harness.log.generation();
+    harness.log.set_vote(Vote { term: 1, voted_for: 1 });
+    assert_eq!(harness.log.generation(), generation);
+    assert!(harness.log.poll_write().is_none());
 }
 
 #[test]
-fn a_sync_marker_is_written_once_and_only_if_it_proves_something() {
-    let mut rig = Rig::new();
-    rig.sync_marker();
-    assert_eq!(rig.log.counters().blocks, 0, "nothing to prove");
-    rig.put(1, "one");
-    rig.sync_marker();
-    rig.sync_marker();
-    assert_eq!(rig.log.counters().blocks, 2);
-    rig.put(1, "two");
-    assert_eq!(rig.log.counters().blocks, 3);
-    let mut rig = rig.restart().unwrap();
-    rig.sync_marker();
-    assert_eq!(rig.log.counters().blocks, 1, "the last block of the life before");
+fn sync_marker_is_written_once_and_only_when_needed() {
+    let mut harness = Harness::new();
+    harness.sync_marker();
+    assert_eq!(harness.log.counters().blocks, 0, "nothing to prove");
+    harness.put(1, "one");
+    harness.sync_marker();
+    harness.sync_marker();
+    assert_eq!(harness.log.counters().blocks, 2);
+    harness.put(1, "two");
+    assert_eq!(harness.log.counters().blocks, 3);
+    let mut harness = harness.restart().unwrap();
+    harness.sync_marker();
+    assert_eq!(harness.log.counters().blocks, 1, "the last block before the restart needs a marker");
 }
 
 #[test]
 fn a_sync_marker_waits_until_nothing_else_is_staged() {
-    let mut rig = Rig::new();
-    rig.put(1, "one");
-    rig.log.request_sync_marker();
-    rig.log.append(vec![entry(2, 1, "two")]).unwrap();
-    rig.settle().unwrap();
-    assert_eq!(rig.log.counters().blocks, 3);
-    rig.disk.flip(&segment(1), 2 * 512 + 70, 0);
-    rig.refused();
+    let mut harness = Harness::new();
+    harness.put(1, "one");
+    harness.log.request_sync_marker();
+    harness.log.append(vec![entry(2, 1, "two")]).unwrap();
+    harness.flush().unwrap();
+    assert_eq!(harness.log.counters().blocks, 3);
+    harness.disk.flip(&segment(1), 2 * 512 + 70, 0);
+    harness.restart_err();
 }
 
 #[test]
-fn blocks_are_bounded_but_for_a_single_entry() {
-    let mut rig = Rig::new();
-    let largest = small().entry_data_bytes_max();
-    rig.log.append(vec![entry(1, 1, "small"), entry(2, 1, vec![1; largest]), entry(3, 1, "small")]).unwrap();
-    rig.settle().unwrap();
-    assert_eq!(rig.log.counters().blocks, 3);
-    assert_eq!(rig.segments().len(), 5, "three in use, two spare");
-    assert_eq!(rig.restart().unwrap().log.entry(2).unwrap().data, vec![1; largest]);
+fn only_a_single_entry_may_exceed_the_block_size_limit() {
+    let mut harness = Harness::new();
+    let largest = small_settings().entry_data_bytes_max();
+    harness
+        .log
+        .append(vec![entry(1, 1, "small"), entry(2, 1, vec![1; largest]), entry(3, 1, "small")])
+        .unwrap();
+    harness.flush().unwrap();
+    assert_eq!(harness.log.counters().blocks, 3);
+    assert_eq!(harness.segments().len(), 5, "three in use, two spare");
+    assert_eq!(harness.restart().unwrap().log.entry(2).unwrap().data, vec![1; largest]);
 }
 
 #[test]
-fn entries_are_handed_out_up_to_a_number_of_bytes_but_at_least_one() {
-    let mut rig = Rig::new();
+fn entries_respects_the_byte_limit_but_returns_at_least_one() {
+    let mut harness = Harness::new();
     for _ in 0..4 {
-        rig.put(1, vec![0; 72]);
+        harness.put(1, vec![0; 72]);
     }
-    rig.log.append(vec![entry(5, 1, vec![0; 72])]).unwrap();
-    let count = |from, to, bytes| rig.log.entries(from, to, bytes).unwrap().len();
+    harness.log.append(vec![entry(5, 1, vec![0; 72])]).unwrap();
+    let count = |from, to, bytes| harness.log.entries(from, to, bytes).unwrap().len();
     assert_eq!(count(1, 6, 300), 3);
     assert_eq!(count(1, 6, 0), 1);
     assert_eq!(count(4, 6, 1000), 2, "across the durable watermark");
     assert_eq!(count(3, 3, 1000), 0);
-    assert!(rig.log.entries(4, 7, 1000).is_err());
+    assert!(harness.log.entries(4, 7, 1000).is_err());
 }
 
 #[test]
-fn entries_are_found_in_any_order() {
-    let settings = Settings { segment_bytes: 64 << 10, block_bytes_max: 20_000, ..small() };
-    let mut rig = Rig::on(MemoryDisk::new(), settings).unwrap();
+fn entries_can_be_read_in_any_order() {
+    let settings = LogSettings { segment_bytes: 64 << 10, block_bytes_max: 20_000, ..small_settings() };
+    let mut harness = Harness::open(MemoryDisk::new(), settings).unwrap();
     let mut last = 0;
     for batch in 1..60 {
         let entries: Vec<_> = (1..=batch % 17 + 1).map(|n| entry(last + n, 1, vec![n as u8; 300])).collect();
         last += entries.len() as u64;
-        rig.log.append(entries).unwrap();
-        rig.settle().unwrap();
+        harness.log.append(entries).unwrap();
+        harness.flush().unwrap();
     }
     let readers = (1..=last).chain((1..=last).rev()).chain((1..=last).map(|n| n * 7919 % last + 1));
     for index in readers {
-        assert_eq!(rig.log.entry(index).unwrap().index, index);
+        assert_eq!(harness.log.entry(index).unwrap().index, index);
     }
-    // Many readers, each at its own place.
+    // Interleave many sequential readers at different positions.
     for index in 1..=last / 12 {
         for reader in 0..12 {
             let at = reader * (last / 12) + index;
-            assert_eq!(rig.log.entry(at).unwrap().index, at);
+            assert_eq!(harness.log.entry(at).unwrap().index, at);
         }
     }
 }
 
 #[test]
-fn an_extract_is_made_while_the_log_goes_on_and_loses_its_beginning() {
-    let mut rig = Rig::new();
-    (1_u8..=12).for_each(|number| _ = rig.put(1, vec![number; 900]));
-    rig.log.set_commit(12);
-    let entries = all(&rig.log);
+fn extract_task_is_unaffected_by_later_appends_and_trims() {
+    let mut harness = Harness::new();
+    (1_u8..=12).for_each(|number| _ = harness.put(1, vec![number; 900]));
+    harness.log.set_commit(12);
+    let entries = all_entries(&harness.log);
     let before = |index: u64| positions(&entries)[usize::try_from(index).unwrap() - 1];
-    // From the first entry on; a part of it; as much as fits, in several segments; and nothing.
-    let orders = [(1, 3, 9000), (5, 6, 9000), (2, 13, 5000), (13, 13, 9000)];
-    let orders = orders.map(|(from, to, bytes_max)| (from, rig.log.extract(from, to, bytes_max)));
-    rig.log.append(vec![entry(13, 1, "not durable yet")]).unwrap();
-    let removal = rig.log.drop_segments_before(9).unwrap().expect("there are several segments");
-    assert!(removal.run().unwrap() > 0);
-    for ((from, order), next) in orders.into_iter().zip([3, 6, 7, 13]) {
-        let (last, reached, extract) = order.run().unwrap();
-        assert_eq!(last, if from == 1 { Position::start(&CLUSTER) } else { before(from - 1) });
+    // Cases: from the first entry, a middle range, a size-limited range across segments, and an empty range.
+    let tasks = [(1, 3, 9000), (5, 6, 9000), (2, 13, 5000), (13, 13, 9000)];
+    let tasks = tasks.map(|(from, to, bytes_max)| (from, harness.log.serialize_task(from, to, bytes_max)));
+    harness.log.append(vec![entry(13, 1, "not durable yet")]).unwrap();
+    let delete_task = harness.log.drop_segments_before(9).unwrap().expect("there are several segments");
+    assert!(delete_task.run().unwrap() > 0);
+    for ((from, task), next) in tasks.into_iter().zip([3, 6, 7, 13]) {
+        let (last, reached, extract) = task.run().unwrap();
+        assert_eq!(last, if from == 1 { EntryId::start(&CLUSTER) } else { before(from - 1) });
         let range = usize::try_from(from).unwrap() - 1..usize::try_from(next).unwrap() - 1;
-        assert_eq!((reached, read_extract(last, &extract).unwrap()), (next, entries[range].to_vec()));
+        assert_eq!((reached, deserialize_entries(last, &extract).unwrap()), (next, entries[range].to_vec()));
     }
 }

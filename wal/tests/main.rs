@@ -1,17 +1,17 @@
-//! The tests of the log as files. One program holds them all: to link one for each file takes minutes.
+//! The integration tests of the WAL. They share one binary, because linking one per file takes minutes.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod crash;
 mod format;
+mod harness;
 mod inspection;
-mod installation;
-mod later_start;
 mod log;
+mod lost_segments;
 mod real_disk;
 mod recovery;
 mod repair;
-mod rig;
 mod scrub;
-mod table;
-mod truncated;
+mod segment_table;
+mod snapshot_install;
+mod trimmed_log;

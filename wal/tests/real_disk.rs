@@ -1,99 +1,105 @@
-//! The same log on the file system of this machine.
+//! Tests of the log on a real file system.
 
-use std::io::ErrorKind;
-use std::os::unix::fs::MetadataExt as _;
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
-
-use bytes::Bytes;
-use sequor_wal::disk::mmap::{MmapDisk, OpenDirError};
-use sequor_wal::disk::read_only::ReadOnlyDisk;
-use sequor_wal::{
-    Checkpoint, Disk, Haste, Identity, IdentityError, Log, Section, Settings, Vote, VoteState, open,
+use std::{
+    io::ErrorKind,
+    os::unix::fs::MetadataExt as _,
+    path::{Path, PathBuf},
+    sync::Arc,
 };
 
-use crate::rig::{all, entry, identity, small};
+use bytes::Bytes;
+use sequor_wal::{
+    BrokerIdentity, Checkpoint, Disk, FileSection, IdentityFileError, IoPriority, Log, LogSettings,
+    RecoveredVote, Vote,
+    disk::{
+        mmap::{MmapDisk, OpenDirError},
+        read_only::ReadOnlyDisk,
+    },
+    open,
+};
 
-fn settle(log: &mut Log) {
+use crate::harness::{all_entries, entry, identity, small_settings};
+
+fn flush(log: &mut Log) {
     loop {
-        while let Some(order) = log.poll_spare() {
-            log.handle_spare(order.run().unwrap());
+        while let Some(task) = log.poll_preallocate() {
+            log.handle_preallocated(task.run().unwrap());
         }
-        let Some(ticket) = log.poll_ticket() else { return };
-        // Tickets are run by another thread.
-        log.handle_synced(std::thread::spawn(move || ticket.run()).join().unwrap().unwrap());
+        let Some(task) = log.poll_write() else { return };
+        // Run the write task on another thread, as the broker does.
+        log.handle_synced(std::thread::spawn(move || task.run()).join().unwrap().unwrap());
     }
 }
 
 #[test]
-fn a_log_is_appended_rolled_cut_and_found_again() {
-    is_appended_rolled_cut_and_found_again(&small());
+fn log_survives_appends_rolls_truncations_and_reopening() {
+    check_append_roll_truncate_reopen(&small_settings());
 }
 
 #[test]
-fn so_is_one_whose_blocks_begin_on_sectors_of_4096_bytes() {
-    let sectors = Settings { segment_bytes: 64 << 10, alignment: 4096, ..small() };
-    is_appended_rolled_cut_and_found_again(&sectors);
+fn log_works_with_4096_byte_alignment() {
+    let sectors = LogSettings { segment_bytes: 64 << 10, alignment: 4096, ..small_settings() };
+    check_append_roll_truncate_reopen(&sectors);
 }
 
-fn is_appended_rolled_cut_and_found_again(settings: &Settings) {
+fn check_append_roll_truncate_reopen(settings: &LogSettings) {
     let directory = tempfile::tempdir().unwrap();
     let mut expected = Vec::new();
-    for life in 0..3_u64 {
+    for round in 0..3_u64 {
         let disk = MmapDisk::open(directory.path()).unwrap();
         let opened = open(Arc::new(disk), &identity(), settings.clone()).unwrap();
         let mut log = opened.log;
-        assert_eq!(all(&log), expected);
-        assert_eq!(opened.vote, VoteState::Known(Vote { term: life, voted_for: life % 2 }));
+        assert_eq!(all_entries(&log), expected);
+        assert_eq!(opened.vote, RecoveredVote::Known(Vote { term: round, voted_for: round % 2 }));
         for _ in 0..20 {
-            let next = entry(log.last_index() + 1, life + 1, vec![life as u8; 700]);
+            let next = entry(log.last_index() + 1, round + 1, vec![round as u8; 700]);
             expected.push(next.clone());
             log.append(vec![next]).unwrap();
-            settle(&mut log);
+            flush(&mut log);
         }
-        let instead = entry(log.last_index() - 2, life + 1, "instead");
+        let replacement = entry(log.last_index() - 2, round + 1, "instead");
         expected.truncate(expected.len() - 3);
-        expected.push(instead.clone());
-        log.append(vec![instead]).unwrap();
-        log.set_vote(Vote { term: life + 1, voted_for: (life + 1) % 2 });
-        settle(&mut log);
-        assert_eq!(all(&log), expected);
+        expected.push(replacement.clone());
+        log.append(vec![replacement]).unwrap();
+        log.set_vote(Vote { term: round + 1, voted_for: (round + 1) % 2 });
+        flush(&mut log);
+        assert_eq!(all_entries(&log), expected);
     }
 }
 
 #[test]
-fn what_makes_room_in_the_page_cache_is_read_as_before() {
+fn evicted_pages_read_back_unchanged() {
     let directory = tempfile::tempdir().unwrap();
     let disk = MmapDisk::open(directory.path()).unwrap();
-    let settings = Settings { segment_bytes: 2 << 20, block_bytes_max: 1 << 20, ..small() };
+    let settings = LogSettings { segment_bytes: 2 << 20, block_bytes_max: 1 << 20, ..small_settings() };
     let mut log = open(Arc::new(disk), &identity(), settings).unwrap().log;
-    log.keep_cached(Some(1 << 20));
+    log.set_page_cache_limit(Some(1 << 20));
     let mut expected = Vec::new();
     for index in 1..=40 {
         let next = entry(index, 1, vec![index as u8; 300_000]);
         expected.push(next.clone());
         log.append(vec![next]).unwrap();
-        settle(&mut log);
-        // Whoever holds a slice of the map keeps it; whoever reads anew gets the same.
+        flush(&mut log);
+        // Both an existing slice of the map and a new read return the same data.
         let held = log.entry(1).unwrap();
-        assert_eq!((held, all(&log)), (expected[0].clone(), expected.clone()));
+        assert_eq!((held, all_entries(&log)), (expected[0].clone(), expected.clone()));
     }
-    assert!(std::fs::read_dir(directory.path()).unwrap().count() > 5, "it has rolled");
+    assert!(std::fs::read_dir(directory.path()).unwrap().count() > 5, "the log has rolled");
     drop(log);
     let again = MmapDisk::open(directory.path()).unwrap();
-    assert_eq!(all(&open(Arc::new(again), &identity(), small()).unwrap().log), expected);
+    assert_eq!(all_entries(&open(Arc::new(again), &identity(), small_settings()).unwrap().log), expected);
 }
 
 #[test]
-fn a_new_file_is_zeros_whatever_its_length() {
+fn new_file_of_any_length_is_all_zeros() {
     let directory = tempfile::tempdir().unwrap();
     let disk = MmapDisk::open(directory.path()).unwrap();
-    for (bytes, haste) in [1, 4096, (1 << 20) - 1, 1 << 20, (5 << 20) + 4097]
+    for (bytes, priority) in [1, 4096, (1 << 20) - 1, 1 << 20, (5 << 20) + 4097]
         .into_iter()
-        .flat_map(|bytes| [(bytes, Haste::at_once()), (bytes, Haste::default())])
+        .flat_map(|bytes| [(bytes, IoPriority::high()), (bytes, IoPriority::default())])
     {
-        let name = format!("file-{bytes}-{}", haste.is_needed());
-        let region = disk.create(&name, bytes, &haste).unwrap();
+        let name = format!("file-{bytes}-{}", priority.is_high());
+        let region = disk.create(&name, bytes, &priority).unwrap();
         let content = region.read(0, usize::try_from(bytes).unwrap()).unwrap();
         assert!(content.len() as u64 == bytes && content.iter().all(|&byte| byte == 0), "{bytes} bytes");
         assert_eq!(disk.open(&name).unwrap().bytes(), bytes);
@@ -101,10 +107,10 @@ fn a_new_file_is_zeros_whatever_its_length() {
 }
 
 #[test]
-fn a_write_at_the_end_fills_its_last_page_with_zeros_and_no_other_does() {
+fn append_at_pads_the_last_page_with_zeros_and_write_at_does_not() {
     let directory = tempfile::tempdir().unwrap();
     let disk = MmapDisk::open(directory.path()).unwrap();
-    let region = disk.create("file", 10_000, &Haste::at_once()).unwrap();
+    let region = disk.create("file", 10_000, &IoPriority::high()).unwrap();
     let full = [Bytes::from(vec![1; 10_000])];
     region.write_at(0, &full).unwrap();
     region.write_at(600, &[Bytes::from(vec![2; 100])]).unwrap();
@@ -114,7 +120,7 @@ fn a_write_at_the_end_fills_its_last_page_with_zeros_and_no_other_does() {
     assert_eq!(region.read(700, 4096 - 700).unwrap(), [0; 4096 - 700][..]);
     assert_eq!(region.read(4096, 1).unwrap(), [1][..]);
     region.append_at(9000, &[Bytes::from(vec![4; 10])]).unwrap();
-    assert_eq!(region.read(9010, 990).unwrap(), [0; 990][..], "as far as the file goes");
+    assert_eq!(region.read(9010, 990).unwrap(), [0; 990][..], "the padding stops at the end of the file");
     assert!(region.append_at(9999, &full).is_err());
     assert!(region.append_at(u64::MAX, &full).is_err());
 }
@@ -123,9 +129,9 @@ fn a_write_at_the_end_fills_its_last_page_with_zeros_and_no_other_does() {
 fn an_entry_is_read_without_a_copy() {
     let directory = tempfile::tempdir().unwrap();
     let disk = MmapDisk::open(directory.path()).unwrap();
-    let mut log = open(Arc::new(disk), &identity(), small()).unwrap().log;
+    let mut log = open(Arc::new(disk), &identity(), small_settings()).unwrap().log;
     log.append(vec![entry(1, 1, "mapped")]).unwrap();
-    settle(&mut log);
+    flush(&mut log);
     let [a, b] = [log.entry(1).unwrap(), log.entry(1).unwrap()];
     assert_eq!(a.data, "mapped");
     assert_eq!(a.data.as_ptr(), b.data.as_ptr());
@@ -134,10 +140,10 @@ fn an_entry_is_read_without_a_copy() {
 }
 
 #[test]
-fn many_chunks_are_one_write_to_the_log() {
+fn vectored_write_accepts_more_chunks_than_iov_max() {
     let directory = tempfile::tempdir().unwrap();
     let disk = MmapDisk::open(directory.path()).unwrap();
-    let region = disk.create("file", 1 << 20, &Haste::at_once()).unwrap();
+    let region = disk.create("file", 1 << 20, &IoPriority::high()).unwrap();
     let chunks: Vec<Bytes> = (0..5000_u32).map(|n| Bytes::from(n.to_le_bytes().to_vec())).collect();
     region.write_at(100, &chunks).unwrap();
     region.sync().unwrap();
@@ -145,18 +151,18 @@ fn many_chunks_are_one_write_to_the_log() {
     assert_eq!(region.read(20_100, 4).unwrap(), [0; 4][..]);
     assert!(region.write_at((1 << 20) - 3, &chunks[..1]).is_err());
     assert!(region.read(1 << 20, 1).is_err());
-    assert!(disk.create("file", 10, &Haste::at_once()).is_err());
+    assert!(disk.create("file", 10, &IoPriority::high()).is_err());
     disk.remove("file").unwrap();
     assert_eq!(region.read(100, 4).unwrap(), chunks[0], "a removed file stays readable");
     assert!(disk.list().unwrap().is_empty());
 }
 
 #[test]
-fn a_directory_is_opened_once() {
+fn directory_lock_is_exclusive() {
     let directory = tempfile::tempdir().unwrap();
     let first = MmapDisk::open(directory.path()).unwrap();
     assert!(matches!(MmapDisk::open(directory.path()), Err(OpenDirError::InUse { .. })));
-    let region = first.create("file", 512, &Haste::at_once()).unwrap();
+    let region = first.create("file", 512, &IoPriority::high()).unwrap();
     drop(first);
     let error = MmapDisk::open(directory.path()).unwrap_err();
     assert!(error.to_string().contains("in use by another process"), "a region holds the lock too: {error}");
@@ -165,25 +171,25 @@ fn a_directory_is_opened_once() {
 }
 
 #[test]
-fn a_file_that_was_deleted_keeps_nothing() {
+fn sync_of_a_deleted_file_fails() {
     let directory = tempfile::tempdir().unwrap();
     let disk = MmapDisk::open(directory.path()).unwrap();
-    let region = disk.create("file", 512, &Haste::at_once()).unwrap();
+    let region = disk.create("file", 512, &IoPriority::high()).unwrap();
     region.sync().unwrap();
     std::fs::remove_file(directory.path().join("file")).unwrap();
     assert!(region.sync().unwrap_err().to_string().contains("deleted"));
 }
 
 #[test]
-fn what_lies_on_a_tmpfs_is_in_memory() {
+fn files_on_tmpfs_count_as_in_memory() {
     let directory = tempfile::tempdir_in("/dev/shm").unwrap();
     let disk = MmapDisk::open(directory.path()).unwrap();
-    let region = disk.create("file", 8192, &Haste::at_once()).unwrap();
-    assert!(region.is_in_memory(0, 8192), "nobody waits for a disk that there is not");
+    let region = disk.create("file", 8192, &IoPriority::high()).unwrap();
+    assert!(region.is_in_memory(0, 8192), "tmpfs has no disk to wait for");
 }
 
 #[test]
-fn a_directory_is_never_created() {
+fn open_does_not_create_a_missing_directory() {
     let directory = tempfile::tempdir().unwrap();
     let error = MmapDisk::open(directory.path().join("absent")).unwrap_err();
     assert!(error.to_string().contains("sequor certs init"));
@@ -194,29 +200,32 @@ fn a_directory_is_never_created() {
 fn identity_and_genesis_are_written_once() {
     let directory = tempfile::tempdir().unwrap();
     let disk = MmapDisk::open(directory.path()).unwrap();
-    assert!(matches!(Identity::load(&disk), Err(IdentityError::NotInitialised)));
-    let mut mine = Identity { incarnation: None, ..identity() };
-    Identity::create(&disk, &mine).unwrap();
-    assert!(matches!(Identity::create(&disk, &mine), Err(IdentityError::Exists { broker: 1 })));
-    assert_eq!(Identity::load(&disk).unwrap(), mine);
-    mine.set_incarnation(&disk, [5; 16]).unwrap();
-    assert_eq!(Identity::load(&disk).unwrap().incarnation, Some([5; 16]));
+    assert!(matches!(BrokerIdentity::load(&disk), Err(IdentityFileError::NotInitialised)));
+    let mut own_identity = BrokerIdentity { incarnation: None, ..identity() };
+    BrokerIdentity::create(&disk, &own_identity).unwrap();
+    assert!(matches!(
+        BrokerIdentity::create(&disk, &own_identity),
+        Err(IdentityFileError::Exists { broker: 1 })
+    ));
+    assert_eq!(BrokerIdentity::load(&disk).unwrap(), own_identity);
+    own_identity.set_incarnation(&disk, [5; 16]).unwrap();
+    assert_eq!(BrokerIdentity::load(&disk).unwrap().incarnation, Some([5; 16]));
 
     assert_eq!(Checkpoint::load_latest(&disk).unwrap(), None);
-    let sections = vec![Section::new(1, Bytes::from_static(b"members"))];
+    let sections = vec![FileSection::new(1, Bytes::from_static(b"members"))];
     let genesis = Checkpoint { index: 0, term: 0, chain: 17, sections };
     let later = Checkpoint { index: 30, term: 2, chain: 99, sections: Vec::new() };
-    genesis.save(&disk, &Haste::at_once()).unwrap();
+    genesis.save(&disk, &IoPriority::high()).unwrap();
     assert_eq!(Checkpoint::load_latest(&disk).unwrap(), Some(genesis));
-    later.save(&disk, &Haste::at_once()).unwrap();
+    later.save(&disk, &IoPriority::high()).unwrap();
     assert_eq!(Checkpoint::load_latest(&disk).unwrap(), Some(later));
 }
 
 #[test]
-fn who_only_looks_keeps_brokers_out_and_changes_nothing() {
+fn read_only_disk_locks_out_brokers_and_changes_nothing() {
     let directory = tempfile::tempdir().unwrap();
     let disk = MmapDisk::open(directory.path()).unwrap();
-    let region = disk.create("file", 4096, &Haste::at_once()).unwrap();
+    let region = disk.create("file", 4096, &IoPriority::high()).unwrap();
     region.write_at(100, &[Bytes::from_static(b"content")]).unwrap();
     region.sync().unwrap();
     disk.replace("small", b"small content").unwrap();
@@ -224,26 +233,27 @@ fn who_only_looks_keeps_brokers_out_and_changes_nothing() {
     drop((disk, region));
 
     let before = fingerprint(directory.path());
-    let looking = ReadOnlyDisk::open(directory.path()).unwrap();
-    let too = ReadOnlyDisk::open(directory.path()).unwrap();
+    let reader = ReadOnlyDisk::open(directory.path()).unwrap();
+    let second_reader = ReadOnlyDisk::open(directory.path()).unwrap();
     assert!(matches!(MmapDisk::open(directory.path()), Err(OpenDirError::InUse { .. })));
-    assert_eq!(looking.list().unwrap(), ["file", "small"]);
-    assert_eq!(too.read("small").unwrap().unwrap(), "small content");
-    assert_eq!(too.read("nothing").unwrap(), None);
-    let region = looking.open("file").unwrap();
+    assert_eq!(reader.list().unwrap(), ["file", "small"]);
+    assert_eq!(second_reader.read("small").unwrap().unwrap(), "small content");
+    assert_eq!(second_reader.read("nothing").unwrap(), None);
+    let region = reader.open("file").unwrap();
     assert_eq!(
         (region.name(), region.bytes(), region.read(100, 7).unwrap()),
         ("file", 4096, "content".into())
     );
     assert!(region.read(4090, 7).is_err());
 
-    let refused = |result: std::io::Result<()>| result.unwrap_err().kind() == ErrorKind::ReadOnlyFilesystem;
-    assert!(refused(region.write_at(0, &[Bytes::from_static(b"x")])));
-    assert!(refused(region.sync()));
-    assert!(refused(looking.create("other", 1, &Haste::at_once()).map(drop)));
-    assert!(refused(looking.replace("small", b"x")));
-    assert!(refused(looking.remove("small")));
-    drop((looking, too));
+    let is_rejected =
+        |result: std::io::Result<()>| result.unwrap_err().kind() == ErrorKind::ReadOnlyFilesystem;
+    assert!(is_rejected(region.write_at(0, &[Bytes::from_static(b"x")])));
+    assert!(is_rejected(region.sync()));
+    assert!(is_rejected(reader.create("other", 1, &IoPriority::high()).map(drop)));
+    assert!(is_rejected(reader.replace("small", b"x")));
+    assert!(is_rejected(reader.remove("small")));
+    drop((reader, second_reader));
     assert!(matches!(MmapDisk::open(directory.path()), Err(OpenDirError::InUse { .. })), "a region is held");
     drop(region);
     assert_eq!(fingerprint(directory.path()), before);
@@ -251,16 +261,19 @@ fn who_only_looks_keeps_brokers_out_and_changes_nothing() {
 }
 
 #[test]
-fn a_copy_without_a_lock_can_be_looked_at_and_gets_none() {
+fn read_only_disk_opens_a_copy_without_creating_a_lock_file() {
     let directory = tempfile::tempdir().unwrap();
-    assert!(matches!(ReadOnlyDisk::open(directory.path().join("nothing")), Err(OpenDirError::Absent { .. })));
+    assert!(matches!(
+        ReadOnlyDisk::open(directory.path().join("nothing")),
+        Err(OpenDirError::NotFound { .. })
+    ));
     std::fs::write(directory.path().join("file"), "content").unwrap();
     let disk = ReadOnlyDisk::open(directory.path()).unwrap();
     assert_eq!(disk.open("file").unwrap().read(0, 7).unwrap(), "content");
     assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 1);
 }
 
-/// Name, length, content and times of all files, and the times of the directory.
+/// Returns the name, timestamps and content of all files and of the directory itself.
 fn fingerprint(directory: &Path) -> Vec<(PathBuf, i64, i64, Vec<u8>)> {
     let times = |path: &Path| {
         let metadata = std::fs::metadata(path).unwrap();

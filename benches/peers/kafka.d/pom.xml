@@ -1,5 +1,5 @@
 <?xml version="1.0" encoding="UTF-8"?>
-<!-- Kafka's broker as a list of jars: `mvn dependency:copy-dependencies` puts them beside each other. -->
+<!-- The Kafka broker as a dependency: `mvn dependency:copy-dependencies` copies all its jars into one directory. -->
 <project xmlns="http://maven.apache.org/POM/4.0.0">
   <modelVersion>4.0.0</modelVersion>
   <groupId>sequor.benches</groupId>

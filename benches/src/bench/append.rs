@@ -1,51 +1,56 @@
-//! `sequor-lab bench append`: measures records a second and latency, over batches, requests in flight, sizes, brokers
-//! and round trips.
+//! `sequor-lab bench append`: measures throughput and latency across batch sizes, requests in flight, record sizes,
+//! cluster sizes and round-trip times.
 //!
 //! ```text
-//!   for each cluster (brokers, round trip)        started; the bench waits until it is at rest
+//!   for each cluster (brokers, round trip)        start it, and wait until it is idle
 //!     for each load (size, in flight or rate, batch)
-//!       session ─► warm-up ─► window: answers count ─► wait for the requests in flight
-//!                             ▲ counters              ▲ counters
+//!       session ─► warm-up ─► measurement window ─► wait for the requests in flight
+//!                             ▲ counters          ▲ counters
 //! ```
 //!
-//! A record counts if it was acknowledged within the window, that is, if a majority has it on stable storage. When the
-//! log of a cluster has grown large, the next load gets a new cluster, so a sweep does not fill the disk.
+//! A record counts if it is acknowledged within the window, which means that a quorum has it on stable storage. Once a
+//! cluster's log has grown large, the next load gets a new cluster, so that a sweep does not fill the disk.
 
 use std::{path::PathBuf, time::Duration};
 
 use clap::ValueHint;
+use sequor_cli::local_cluster::{load_generator::batch, work_dir::WorkDir};
+use sequor_cli_common::{
+    exit_codes::{CliError, CliExitCode, ErrorContext as _},
+    global_flags::GlobalArgs,
+    signals::ShutdownSignalListener,
+    terminal::{buffered_stdout, sanitize::sanitize_path},
+};
 
 use super::{
-    findings::{Findings, Settings},
-    form::Form,
-    limits::Limits,
-    lists::{Point, Pressure, Stage, Sweep, between, round_trip},
-    machine::Machine,
-    meter::Meter,
-    outcome::{self, Outcome},
-    progress::{Progress, say},
-    report::{self, Page},
-    target::{Target, place},
-    trial::{Trial, WARM_UP},
+    append_result::{self, AppendBenchResult},
+    hardware_limits::HardwareLimits,
+    host_info::HostInfo,
+    latency_recorder::LoadMeter,
+    output_format::ResultFormat,
+    parameter_sweep::{ClusterSetup, LoadMode, ParameterSweep, SweepPoint, integer_in_range, parse_rtt},
+    progress_bar::{SweepProgress, print_line},
+    report::{self, HtmlReport},
+    sweep_results::{SweepResults, SweepSettings},
+    target_cluster::{ClusterUnderTest, create_work_dir},
+    warm_up_and_measure::{TrialResult, WARM_UP},
 };
-use sequor_cli_common::{global::Global, exit::{Context as _, Exit, Failure}, interruption::Interruptions, terminal::{output, visible::visible_path}};
-use sequor_cli::local::{load::batch, place::Place};
 
-/// When a log holds more bytes of values than this, the next load gets a new cluster. Bytes.
+/// The amount of record values in the log, in bytes, above which the next measurement starts a new cluster.
 const LOG_BYTES_MAX: u64 = 1 << 30;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-The command starts its own brokers as child processes on this machine. It measures every combination of the lists, \
-one after the other. A batch is the records of one request. Requests are never joined.
+The command starts its own brokers as child processes on this machine, and measures every combination of the lists in \
+turn. A batch is the records of one request. Requests are never coalesced.
 
-By default, the next request leaves when an answer arrives (closed loop). With --rate, a clock decides when requests \
-leave (open loop). Latency then starts at the moment at which the request should have left. Every request that \
-should have left in the window is measured, however late its answer is. Requests that have not left 5 s after the \
-window count as the slowest of all. The output says so if the cluster acknowledged less than 99 % of the rate.
+By default, each response triggers the next request (closed loop). With --rate, requests are sent on a fixed schedule \
+(open loop), and latency is measured from the scheduled time to avoid coordinated omission. Every request that is \
+scheduled in the window is measured, however late its response is. Requests that are still unsent 5 s after the \
+window count as the slowest. A warning is printed if the cluster acknowledged less than 99 % of the rate.
 
-With --rtt, a relay delays all messages between client and brokers, and between the brokers. Heartbeats and election \
-timeouts grow with the round trip. The relay needs no root rights, but it uses CPU time.
+With --rtt, a proxy delays all traffic between the client and the brokers, and among the brokers. Heartbeat intervals \
+and election timeouts grow with the round-trip time. The proxy does not need root, but it uses CPU time.
 
 Missing values are null in JSON and empty in CSV. For example, CPU time and memory are unknown for --existing \
 clusters.
@@ -57,43 +62,43 @@ Examples:
   sequor-lab bench append --rate 1000,20000 --batch 1 --seconds 30 -o json
   sequor-lab --context demo/context.toml bench append --existing --batch 1,100")]
 pub(super) struct AppendArgs {
-    /// Records in a request.
-    #[arg(long, value_name = "LIST", value_delimiter = ',', default_value = "1,10,100,1000", value_parser = between(1..=65_536))]
+    /// Records per request.
+    #[arg(long, value_name = "LIST", value_delimiter = ',', default_value = "1,10,100,1000", value_parser = integer_in_range(1..=65_536))]
     batch: Vec<u64>,
 
     /// Requests in flight (closed loop).
-    #[arg(long, value_name = "LIST", value_delimiter = ',', default_value = "1,16", value_parser = between(1..=4096))]
+    #[arg(long, value_name = "LIST", value_delimiter = ',', default_value = "1,16", value_parser = integer_in_range(1..=4096))]
     in_flight: Vec<u64>,
 
-    /// Records a second, independent of the answers (open loop).
-    #[arg(long, value_name = "LIST", value_delimiter = ',', conflicts_with = "in_flight", value_parser = between(1..=100_000_000))]
+    /// Records per second, sent regardless of responses (open loop).
+    #[arg(long, value_name = "LIST", value_delimiter = ',', conflicts_with = "in_flight", value_parser = integer_in_range(1..=100_000_000))]
     rate: Vec<u64>,
 
-    /// Size of a record's value. Bytes.
-    #[arg(long, value_name = "LIST", value_delimiter = ',', default_value = "256", value_parser = between(0..=900_000))]
+    /// Size of a record's value in bytes.
+    #[arg(long, value_name = "LIST", value_delimiter = ',', default_value = "256", value_parser = integer_in_range(0..=900_000))]
     size: Vec<u64>,
 
     /// Number of brokers.
-    #[arg(long, value_name = "LIST", value_delimiter = ',', default_value = "3", value_parser = between(1..=9))]
+    #[arg(long, value_name = "LIST", value_delimiter = ',', default_value = "3", value_parser = integer_in_range(1..=9))]
     brokers: Vec<u64>,
 
-    /// Round trip between any two programs: 0, 500us, 5ms, up to 2s.
-    #[arg(long, value_name = "LIST", value_delimiter = ',', default_value = "0", value_parser = round_trip)]
+    /// Round-trip time between any two processes: 0, 500us, 5ms, up to 2s.
+    #[arg(long, value_name = "LIST", value_delimiter = ',', default_value = "0", value_parser = parse_rtt)]
     rtt: Vec<Duration>,
 
-    /// How long to measure each combination, after a warm-up. Seconds.
+    /// How long to measure each combination after its warm-up, in seconds.
     #[arg(long, value_name = "S", default_value = "2", value_parser = clap::value_parser!(u64).range(1..=86_400))]
     seconds: u64,
 
-    /// First measure the limits of this machine: disk, QUIC and memory.
+    /// First measure the hardware limits of this machine: disk, QUIC and memory.
     #[arg(long)]
     raw_limits: bool,
 
-    /// Write a report with charts to DIR/index.html. This also measures the limits of the machine.
+    /// Write a report with charts to DIR/index.html. This also measures the hardware limits.
     #[arg(long, value_name = "DIR", value_hint = ValueHint::DirPath)]
     report: Option<PathBuf>,
 
-    /// Measure the running cluster of the context instead. The records stay in its log.
+    /// Measure the running cluster of the current context instead of starting one. The records stay in its log.
     #[arg(long, conflicts_with_all = ["brokers", "rtt", "set"])]
     existing: bool,
 
@@ -102,166 +107,176 @@ pub(super) struct AppendArgs {
     dir: Option<PathBuf>,
 
     /// Set a configuration key of the brokers. Can be repeated.
-    #[arg(long, value_name = "KEY=VALUE", value_parser = sequor_cli::operation::serve::assignment)]
+    #[arg(long, value_name = "KEY=VALUE", value_parser = sequor_cli::admin::serve::parse_assignment)]
     set: Vec<(String, String)>,
 
     /// How to print the results.
     #[arg(short, long, default_value = "table")]
-    output: Form,
+    output: ResultFormat,
 }
 
-pub(super) async fn run(args: AppendArgs, global: &Global) -> Result<(), Failure> {
-    let mut interruptions = Interruptions::listen()?;
-    let mut findings = None;
-    let ended = interruptions.during(find(&args, global, &mut findings)).await;
-    // If something fails late, the earlier results are still printed.
-    if let Some(mut findings) = findings.filter(|findings| ended.is_ok() || !findings.results.is_empty()) {
-        findings.judge(ended.is_ok());
-        let told = tell(&args, &findings);
-        return ended.and(told);
+pub(super) async fn run(args: AppendArgs, global: &GlobalArgs) -> Result<(), CliError> {
+    let mut signals = ShutdownSignalListener::listen()?;
+    let mut sweep_results = None;
+    let result = signals.run_until_signal(run_sweep(&args, global, &mut sweep_results)).await;
+    // Print the results so far even if a later measurement has failed.
+    if let Some(mut sweep_results) =
+        sweep_results.filter(|sweep_results| result.is_ok() || !sweep_results.results.is_empty())
+    {
+        sweep_results.analyze(result.is_ok());
+        let printed = print_results(&args, &sweep_results);
+        return result.and(printed);
     }
-    ended
+    result
 }
 
-fn tell(args: &AppendArgs, findings: &Findings) -> Result<(), Failure> {
-    // Prints the results before anything else can fail.
-    if args.output == Form::Csv {
-        findings.doubts.iter().for_each(|doubt| say(doubt));
+fn print_results(args: &AppendArgs, sweep_results: &SweepResults) -> Result<(), CliError> {
+    // Print the results before writing the report, which may fail.
+    if args.output == ResultFormat::Csv {
+        sweep_results.warnings.iter().for_each(|warning| print_line(warning));
     }
-    output::tell(&match args.output {
-        Form::Table => findings.text(),
-        Form::Json => serde_json::to_string(findings).expect("it has string keys") + "\n",
-        Form::Csv => outcome::csv(&findings.results),
+    buffered_stdout::print_best_effort(&match args.output {
+        ResultFormat::Table => sweep_results.text(),
+        ResultFormat::Json => {
+            serde_json::to_string(sweep_results).expect("the results serialize to JSON") + "\n"
+        }
+        ResultFormat::Csv => append_result::csv(&sweep_results.results),
     })?;
     if let Some(dir) = &args.report {
-        let path = report::write(dir, &Page::of(findings))?;
-        output::tell(&match args.output {
-            Form::Table => format!("\nThe report is {}\n", visible_path(&path)),
-            Form::Json | Form::Csv => String::new(),
+        let path = report::write(dir, &HtmlReport::for_append(sweep_results))?;
+        buffered_stdout::print_best_effort(&match args.output {
+            ResultFormat::Table => format!("\nWrote the report to {}\n", sanitize_path(&path)),
+            ResultFormat::Json | ResultFormat::Csv => String::new(),
         })?;
     }
-    match findings.results.iter().all(|outcome| outcome.requests == 0) {
-        true => Err(Exit::Unreachable.because(
-            "in no window was any request answered: measure for longer (--seconds), or put less on it",
+    match sweep_results.results.iter().all(|outcome| outcome.requests == 0) {
+        true => Err(CliExitCode::Unreachable.because(
+            "no request completed in any window: measure for longer (--seconds), or reduce the load",
         )),
         false => Ok(()),
     }
 }
 
-/// Measures everything. `findings` always holds the results so far.
-async fn find(args: &AppendArgs, global: &Global, findings: &mut Option<Findings>) -> Result<(), Failure> {
-    let (sweep, left_out) = sweep(args)?;
+/// Runs the whole sweep. `sweep_results` holds the results so far at all times, so that they survive an error.
+async fn run_sweep(
+    args: &AppendArgs,
+    global: &GlobalArgs,
+    sweep_results: &mut Option<SweepResults>,
+) -> Result<(), CliError> {
+    let (sweep, skipped) = sweep(args)?;
     args.report.as_deref().map(report::prepare).transpose()?;
-    let place = place(args.dir.as_ref())?;
-    let machine = Machine::read((!args.existing).then(|| place.path()));
-    let mut progress = Progress::new(sweep.count());
-    machine.doubts().iter().chain(&left_out).for_each(|doubt| progress.news(doubt));
+    let work_dir = create_work_dir(args.dir.as_ref())?;
+    let machine = HostInfo::read((!args.existing).then(|| work_dir.path()));
+    let mut progress = SweepProgress::new(sweep.count());
+    machine.warnings().iter().chain(&skipped).for_each(|warning| progress.print(warning));
     let mut limits = None;
     if args.raw_limits || args.report.is_some() {
-        progress.begin("what disk, QUIC and memory can do");
-        let dir = place.path().to_path_buf();
-        let measured = tokio::task::spawn_blocking(move || Limits::measure(&dir)).await;
-        let measured: Result<_, Failure> =
+        progress.start("measuring the limits of disk, QUIC and memory");
+        let dir = work_dir.path().to_path_buf();
+        let measured = tokio::task::spawn_blocking(move || HardwareLimits::measure(&dir)).await;
+        let measured: Result<_, CliError> =
             measured.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()));
         limits = Some(measured?);
     }
-    let settings = Settings {
+    let settings = SweepSettings {
         seconds: args.seconds,
         warm_up_ms: WARM_UP.as_millis() as u64,
         acks: "quorum",
         cluster: if args.existing { "existing" } else { "own" },
         set: args.set.iter().map(|(key, value)| format!("{key}={value}")).collect(),
-        left_out,
+        skipped,
     };
-    let (results, advice, doubts) = Default::default();
-    let Findings { results, .. } =
-        findings.insert(Findings { machine, settings, limits, results, advice, doubts });
-    for stage in &sweep.stages {
-        measure_stage(args, global, &place, (stage, &sweep.points), &mut progress, results).await?;
+    let (results, advice, warnings) = Default::default();
+    let SweepResults { results, .. } =
+        sweep_results.insert(SweepResults { machine, settings, limits, results, advice, warnings });
+    for setup in &sweep.setups {
+        measure_setup(args, global, &work_dir, (setup, &sweep.points), &mut progress, results).await?;
     }
     progress.finish();
     Ok(())
 }
 
-/// The combinations that can be measured, and the reasons against the others.
-fn sweep(args: &AppendArgs) -> Result<(Sweep, Vec<String>), Failure> {
-    let pressures: Vec<_> = match args.rate.is_empty() {
-        true => args.in_flight.iter().copied().map(Pressure::InFlight).collect(),
-        false => args.rate.iter().copied().map(Pressure::Rate).collect(),
+/// Returns the combinations that can be measured, and a reason for each one that is skipped.
+fn sweep(args: &AppendArgs) -> Result<(ParameterSweep, Vec<String>), CliError> {
+    let modes: Vec<_> = match args.rate.is_empty() {
+        true => args.in_flight.iter().copied().map(LoadMode::InFlight).collect(),
+        false => args.rate.iter().copied().map(LoadMode::Rate).collect(),
     };
     // An existing cluster has a fixed size and a fixed round trip.
-    let stages: (&[u64], &[Duration]) =
+    let setups: (&[u64], &[Duration]) =
         if args.existing { (&[1], &[Duration::ZERO]) } else { (&args.brokers, &args.rtt) };
-    let mut sweep = Sweep::new(stages, (&args.size, &args.batch), &pressures);
-    let (mut left_out, mut last) = (Vec::new(), None);
+    let mut sweep = ParameterSweep::new(setups, (&args.size, &args.batch), &modes);
+    let (mut skipped, mut last) = (Vec::new(), None);
     sweep.points.retain(|point| match batch(point.batch, point.size) {
         Ok(_) => true,
         Err(error) => {
-            left_out.push(format!("left out: {error}"));
+            skipped.push(format!("skipped: {error}"));
             last = Some(error);
             false
         }
     });
-    left_out.dedup();
+    skipped.dedup();
     match last {
         Some(error) if sweep.points.is_empty() => {
-            Err(error).context(|| "none of the batches fits a request".to_owned())
+            Err(error).context(|| "every batch is too large for one request".to_owned())
         }
-        _ => Ok((sweep, left_out)),
+        _ => Ok((sweep, skipped)),
     }
 }
 
-/// Measures all loads on clusters of one kind.
-async fn measure_stage(
+/// Runs every load of the sweep on one cluster setup (broker count and round-trip time).
+async fn measure_setup(
     args: &AppendArgs,
-    global: &Global,
-    place: &Place,
-    (stage, points): (&Stage, &[Point]),
-    progress: &mut Progress,
-    results: &mut Vec<Outcome>,
-) -> Result<(), Failure> {
-    let mut target: Option<Target> = None;
-    let mut held = 0;
+    global: &GlobalArgs,
+    work_dir: &WorkDir,
+    (setup, points): (&ClusterSetup, &[SweepPoint]),
+    progress: &mut SweepProgress,
+    results: &mut Vec<AppendBenchResult>,
+) -> Result<(), CliError> {
+    let mut target: Option<ClusterUnderTest> = None;
+    let mut log_bytes = 0;
     for point in points {
-        if held > LOG_BYTES_MAX
+        if log_bytes > LOG_BYTES_MAX
             && !args.existing
             && let Some(full) = target.take()
         {
-            full.end().await;
+            full.shutdown().await;
         }
         let mut at = match target.take() {
             Some(target) => target,
             None => {
-                held = 0;
-                progress.begin("a cluster starts");
-                start(args, global, place, stage, progress).await?
+                log_bytes = 0;
+                progress.start("starting a cluster");
+                start(args, global, work_dir, setup, progress).await?
             }
         };
-        progress.begin(&Outcome::title(point));
+        progress.start(&AppendBenchResult::title(point));
         let length = Duration::from_secs(args.seconds);
-        let trial =
-            Trial::run(&mut at, point, length, progress, |window| Meter::new(window, point.pressure)).await?;
-        let outcome = Outcome::new(&at, point, length, &trial);
-        progress.end(&format!("{}: {}", Outcome::title(point), outcome.line()));
-        held += outcome.records * point.size;
+        let trial = TrialResult::run(&mut at, point, length, progress, |window| {
+            LoadMeter::new(window, point.load_mode)
+        })
+        .await?;
+        let outcome = AppendBenchResult::new(&at, point, length, &trial);
+        progress.end(&format!("{}: {}", AppendBenchResult::title(point), outcome.summary()));
+        log_bytes += outcome.records * point.size;
         results.push(outcome);
         target = Some(at);
     }
     if let Some(target) = target {
-        target.end().await;
+        target.shutdown().await;
     }
     Ok(())
 }
 
 async fn start(
     args: &AppendArgs,
-    global: &Global,
-    place: &Place,
-    stage: &Stage,
-    progress: &Progress,
-) -> Result<Target, Failure> {
+    global: &GlobalArgs,
+    work_dir: &WorkDir,
+    setup: &ClusterSetup,
+    progress: &SweepProgress,
+) -> Result<ClusterUnderTest, CliError> {
     if args.existing {
-        return Target::existing(global).await;
+        return ClusterUnderTest::existing(global).await;
     }
-    Target::start(place, *stage, &args.set, (global, progress)).await
+    ClusterUnderTest::start(work_dir, *setup, &args.set, (global, progress)).await
 }

@@ -4,12 +4,12 @@
 //! ```text
 //!   load    ─ batches, many in flight, all the time ───────────────────────────────►
 //!   probe      one record ────────────────────────────────────► acknowledged
-//!              ▲ SIGKILL to the leader                 │ this long
+//!              ▲ SIGKILL to the leader                 │ failover time
 //! ```
 //!
-//! The clock starts before the signal is sent. The measured record is a new one: a separate client sends it as soon as
-//! the process is gone. That client must notice by itself that the leader is gone, and find the next one. Then the dead
-//! broker is started again. The next kill waits until that broker has caught up, so all brokers are well before each
+//! The failover time is measured from just before SIGKILL is sent. A separate probe client appends a new record as soon
+//! as the leader's process has exited, and must detect the failure and find the new leader on its own. The killed
+//! broker is then restarted, and the next kill waits until it has caught up, so all brokers are healthy before each
 //! kill.
 
 use std::{
@@ -23,6 +23,23 @@ use std::{
 
 use clap::ValueHint;
 use hdrhistogram::Histogram;
+use sequor_cli::local_cluster::{
+    cluster::{LEADER_TIMEOUT, LocalCluster, POLL_INTERVAL, STATUS_TIMEOUT, connect, wait_for_leader},
+    load_generator,
+    work_dir::WorkDir,
+};
+use sequor_cli_common::{
+    cluster_status,
+    exit_codes::{CliError, CliExitCode},
+    global_flags::{GlobalArgs, OutputFormat},
+    signals::ShutdownSignalListener,
+    terminal::{
+        buffered_stdout,
+        humanize::format_count,
+        table::{RowStyle, Table},
+    },
+};
+use sequor_client::{AppendError, Client, Config, Producer, Record, protocol::batch::BatchBuilder};
 use serde::Serialize;
 use tokio::{
     sync::watch,
@@ -30,23 +47,18 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use sequor_client::{AppendError, Client, Config, Producer, Record, protocol::batch::BatchBuilder};
-
-use sequor_cli_common::{global::{Global, Shape}, exit::{Exit, Failure}, interruption::Interruptions, cluster_status, terminal::{output, table::{Table, Tone}, words::count}};
-use sequor_cli::local::{cluster::{ANSWER_TIMEOUT, Cluster, LOOK, PATIENCE, connect, wait_for_leader}, load, place::Place};
-
-/// Significant digits of the histogram.
+/// Number of significant digits of the histogram.
 const DIGITS: u8 = 3;
-/// Longest time that it tells from longer ones. Microseconds.
+/// Largest latency that the histogram can record, in microseconds.
 const LATENCY_US_MAX: u64 = 600_000_000;
-/// Batches that have to be acknowledged before each kill: so many that the load is at its usual speed. Count.
+/// Number of batches that must be acknowledged before each kill, so that the load is at full speed.
 const WARM_BATCHES: u64 = 100;
-/// Size of the brokers' segments: the smallest, so that a start has little to fill with zeros. Bytes.
+/// Segment size in bytes: the smallest allowed, so that a restarted broker has little to preallocate.
 const SEGMENT_BYTES: u64 = 8 << 20;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-The command starts its own brokers, without a relay between them. They use the default election timeout unless you \
+The command starts its own brokers, without a proxy between them. They use the default election timeout unless you \
 set another one. Their segments have 8 MiB, so a killed broker is ready again soon.
 
 Examples:
@@ -54,7 +66,7 @@ Examples:
   sequor-lab bench failover --kills 200 --brokers 5 -o json
   sequor-lab bench failover --set election_ms=500 --set heartbeat_ms=100")]
 pub(super) struct FailoverArgs {
-    /// How often to kill the leader.
+    /// Number of times to kill the leader.
     #[arg(long, value_name = "COUNT", default_value = "50", value_parser = clap::value_parser!(u64).range(1..=100_000))]
     kills: u64,
 
@@ -62,20 +74,20 @@ pub(super) struct FailoverArgs {
     #[arg(long, default_value = "3", value_parser = clap::value_parser!(u64).range(3..=9))]
     brokers: u64,
 
-    /// Records in a batch of the load.
+    /// Records per batch of the background load.
     #[arg(long, default_value = "10", value_parser = clap::value_parser!(u64).range(1..=10_000))]
     batch: u64,
 
-    /// Batches of the load in flight.
+    /// Batches in flight for the background load.
     #[arg(long, default_value = "16", value_parser = clap::value_parser!(u64).range(1..=1024))]
     in_flight: u64,
 
-    /// Size of a record. Bytes.
+    /// Size of a record in bytes.
     #[arg(long, default_value = "128", value_parser = clap::value_parser!(u64).range(0..=64 << 10))]
     size: u64,
 
     /// Set a configuration key of the brokers. Can be repeated.
-    #[arg(long, value_name = "KEY=VALUE", value_parser = sequor_cli::operation::serve::assignment)]
+    #[arg(long, value_name = "KEY=VALUE", value_parser = sequor_cli::admin::serve::parse_assignment)]
     set: Vec<(String, String)>,
 
     /// Create the cluster in this directory, and keep it.
@@ -84,84 +96,86 @@ pub(super) struct FailoverArgs {
 
     /// How to print the results.
     #[arg(short, long, default_value = "table")]
-    output: Shape,
+    output: OutputFormat,
 }
 
-/// What came of it.
+/// The results of the failover benchmark.
 #[derive(Debug, Serialize)]
-struct Measured {
+struct FailoverResults {
     kills: u64,
     brokers: u64,
     batch: u64,
     in_flight: u64,
     size: u64,
-    /// Batches of the load that were acknowledged.
+    /// Number of acknowledged batches of the background load.
     batches: u64,
     p50_ms: f64,
     p90_ms: f64,
     max_ms: f64,
-    /// Each of them, in their order.
+    /// The duration of each failover in milliseconds, in order.
     each_ms: Vec<f64>,
 }
 
-pub(super) async fn run(args: FailoverArgs, global: &Global) -> Result<(), Failure> {
-    let mut interruptions = Interruptions::listen()?;
-    interruptions.during(measure(args, global)).await
+pub(super) async fn run(args: FailoverArgs, global: &GlobalArgs) -> Result<(), CliError> {
+    let mut signals = ShutdownSignalListener::listen()?;
+    signals.run_until_signal(measure(args, global)).await
 }
 
-async fn measure(args: FailoverArgs, global: &Global) -> Result<(), Failure> {
+async fn measure(args: FailoverArgs, global: &GlobalArgs) -> Result<(), CliError> {
     let FailoverArgs { batch, size, .. } = args;
-    let batch = load::batch(batch, size)?;
-    let place = Place::new(args.keep.clone(), "sequor-bench-")?;
-    let addresses = sequor_cli_common::ports::free_addresses(args.brokers as usize)?;
-    let mut cluster = Cluster::make(place.path(), &addresses)?;
+    let batch = load_generator::batch(batch, size)?;
+    let work_dir = WorkDir::new(args.keep.clone(), "sequor-bench-")?;
+    let addresses = sequor_cli_common::free_ports::free_addresses(args.brokers as usize)?;
+    let mut cluster = LocalCluster::create(work_dir.path(), &addresses)?;
     for id in cluster.ids() {
         cluster.set(id, "segment_bytes", SEGMENT_BYTES.to_string());
         args.set.iter().for_each(|(key, value)| cluster.set(id, key, value));
     }
     cluster.launch_all()?;
     let mut config = Config::load(cluster.context())?;
-    config.deadline = global.deadline.get()?;
+    config.request_timeout = global.request_timeout.get()?;
 
-    let watching = connect(&mut cluster, &config).await?;
-    wait_for_leader(&mut cluster, &watching, &config).await?;
-    let load = Load::start(&config, args.in_flight as usize, batch).await?;
-    let probing = Client::connect(&config).await?;
-    let probe = probing.producer("bench/failover/probe").in_flight(1).open().await?;
-    let mut bench = Bench { cluster, config, watching, load, probe, value: vec![b'x'; args.size as usize] };
+    let status_client = connect(&mut cluster, &config).await?;
+    wait_for_leader(&mut cluster, &status_client, &config).await?;
+    let load = BackgroundLoad::start(&config, args.in_flight as usize, batch).await?;
+    let probe_client = Client::connect(&config).await?;
+    let probe = probe_client.producer("bench/failover/probe").in_flight(1).open().await?;
+    let mut bench =
+        FailoverBench { cluster, config, status_client, load, probe, value: vec![b'x'; args.size as usize] };
 
     let mut each = Vec::new();
     for _ in 0..args.kills {
-        each.push(bench.kill().await?);
+        each.push(bench.kill_leader().await?);
     }
     let batches = bench.load.stop().await?;
     report(&args, batches, &each)
 }
 
-/// What is measured, and with what.
-struct Bench {
-    cluster: Cluster,
+/// The cluster under test, and the clients that load and probe it.
+struct FailoverBench {
+    cluster: LocalCluster,
     config: Config,
-    watching: Client,
-    load: Load,
+    status_client: Client,
+    load: BackgroundLoad,
     probe: Producer,
     value: Vec<u8>,
 }
 
-impl Bench {
-    /// Kills the leader; how long it took until something was acknowledged again.
-    async fn kill(&mut self) -> Result<Duration, Failure> {
-        self.load.warm().await?;
-        // The way to this leader is known to the probe, as it is to a client at work.
+impl FailoverBench {
+    /// Kills the leader and returns the time until the next append is acknowledged.
+    async fn kill_leader(&mut self) -> Result<Duration, CliError> {
+        self.load.wait_until_warm().await?;
+        // Make sure that the probe is connected to the current leader, as an active client would be.
         self.append().await?;
-        let leader = wait_for_leader(&mut self.cluster, &self.watching, &self.config).await?;
-        // Before the kill: that waits until the process is gone, and the cluster is without a leader meanwhile.
+        let leader = wait_for_leader(&mut self.cluster, &self.status_client, &self.config).await?;
+        // Start the clock first: `kill` waits for the process to exit, and the cluster already has no leader during
+        // that wait.
         let start = Instant::now();
         self.cluster.kill(leader)?;
         self.append().await?;
         let took = start.elapsed();
         self.cluster.launch(leader)?;
-        self.whole().await?;
+        self.wait_until_caught_up().await?;
         Ok(took)
     }
 
@@ -169,12 +183,13 @@ impl Bench {
         self.probe.append(Record::new(self.value.clone())).await.map(drop)
     }
 
-    /// Waits until every broker has applied what the leader had committed when it was first seen.
-    async fn whole(&mut self) -> Result<(), Failure> {
+    /// Waits until every broker has applied the entries up to the first commit index that the leader reports.
+    async fn wait_until_caught_up(&mut self) -> Result<(), CliError> {
         let (start, mut wanted) = (Instant::now(), None);
         loop {
             self.cluster.check()?;
-            let rows = cluster_status::ask(&self.watching, &self.config.brokers, ANSWER_TIMEOUT).await;
+            let rows =
+                cluster_status::fetch_rows(&self.status_client, &self.config.brokers, STATUS_TIMEOUT).await;
             if let Ok(leader) = cluster_status::leader(&rows) {
                 let commit = rows.iter().find(|row| row.id == leader).and_then(|row| row.commit);
                 let wanted = *wanted.get_or_insert(commit);
@@ -182,68 +197,73 @@ impl Bench {
                     return Ok(());
                 }
             }
-            if start.elapsed() > PATIENCE {
-                let text = format!("the brokers are not all well {} s after a restart", PATIENCE.as_secs());
-                return Err(Exit::Unhealthy.because(text));
+            if start.elapsed() > LEADER_TIMEOUT {
+                let text = format!(
+                    "the brokers have not all caught up {} s after a restart",
+                    LEADER_TIMEOUT.as_secs()
+                );
+                return Err(CliExitCode::Unhealthy.because(text));
             }
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 }
 
-/// Somebody who appends all the time.
-struct Load {
+/// A background task that appends continuously.
+struct BackgroundLoad {
     task: JoinHandle<Result<(), AppendError>>,
     stop: Arc<AtomicBool>,
     batches: watch::Receiver<u64>,
 }
 
-impl Load {
-    async fn start(config: &Config, in_flight: usize, batch: BatchBuilder) -> Result<Self, Failure> {
+impl BackgroundLoad {
+    async fn start(config: &Config, in_flight: usize, batch: BatchBuilder) -> Result<Self, CliError> {
         let client = Client::connect(config).await?;
         let producer = client.producer("bench/failover/load").in_flight(in_flight).open().await?;
         let (acknowledged, batches) = watch::channel(0);
         let stop = Arc::new(AtomicBool::new(false));
         let stopped = Arc::clone(&stop);
         let work = async move {
-            let goes_on = |_| !stopped.load(Ordering::Relaxed);
-            let note = |_| acknowledged.send_modify(|batches| *batches += 1);
-            load::run(&producer, &batch, in_flight, goes_on, note).await
+            let keep_running = |_| !stopped.load(Ordering::Relaxed);
+            let on_ack = |_| acknowledged.send_modify(|batches| *batches += 1);
+            load_generator::run(&producer, &batch, in_flight, keep_running, on_ack).await
         };
         Ok(Self { task: tokio::spawn(work), stop, batches })
     }
 
-    /// Waits until it is at its usual speed.
-    async fn warm(&mut self) -> Result<(), Failure> {
+    /// Waits until the background load has warmed up: `WARM_BATCHES` more batches are acknowledged.
+    async fn wait_until_warm(&mut self) -> Result<(), CliError> {
         let wanted = *self.batches.borrow() + WARM_BATCHES;
-        let warm = timeout(PATIENCE, self.batches.wait_for(|batches| *batches >= wanted)).await;
+        let warm = timeout(LEADER_TIMEOUT, self.batches.wait_for(|batches| *batches >= wanted)).await;
         match warm {
             Ok(Ok(_)) => Ok(()),
-            // It is over: by its error, if it has one.
+            // The load task has failed or stalled.
             Ok(Err(_)) | Err(_) => {
-                let text = format!("no batch of the load is acknowledged for {} s", PATIENCE.as_secs());
-                Err(Exit::Unhealthy.because(text))
+                let text = format!(
+                    "the background load has made too little progress in {} s",
+                    LEADER_TIMEOUT.as_secs()
+                );
+                Err(CliExitCode::Unhealthy.because(text))
             }
         }
     }
 
-    /// Ends it; how many batches were acknowledged.
-    async fn stop(self) -> Result<u64, Failure> {
+    /// Stops the load and returns the number of acknowledged batches.
+    async fn stop(self) -> Result<u64, CliError> {
         self.stop.store(true, Ordering::Relaxed);
         self.task.await.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))?;
         Ok(*self.batches.borrow())
     }
 }
 
-fn report(args: &FailoverArgs, batches: u64, each: &[Duration]) -> Result<(), Failure> {
-    let mut histogram =
-        Histogram::<u64>::new_with_max(LATENCY_US_MAX, DIGITS).expect("the bounds are possible");
+fn report(args: &FailoverArgs, batches: u64, each: &[Duration]) -> Result<(), CliError> {
+    let mut histogram = Histogram::<u64>::new_with_max(LATENCY_US_MAX, DIGITS).expect("the bounds are valid");
     for took in each {
         histogram.saturating_record(u64::try_from(took.as_micros()).unwrap_or(u64::MAX));
     }
     let ms = |us: u64| us as f64 / 1e3;
     let FailoverArgs { kills, brokers, batch, in_flight, size, .. } = *args;
-    let measured = Measured {
+    let results = FailoverResults {
         kills,
         brokers,
         batch,
@@ -255,21 +275,21 @@ fn report(args: &FailoverArgs, batches: u64, each: &[Duration]) -> Result<(), Fa
         max_ms: ms(histogram.max()),
         each_ms: each.iter().map(|took| took.as_secs_f64() * 1e3).collect(),
     };
-    output::tell(&match args.output {
-        Shape::Json => serde_json::to_string(&measured).expect("it has string keys") + "\n",
-        Shape::Table => text(&measured),
+    buffered_stdout::print_best_effort(&match args.output {
+        OutputFormat::Json => serde_json::to_string(&results).expect("the results serialize to JSON") + "\n",
+        OutputFormat::Table => text(&results),
     })
 }
 
-fn text(measured: &Measured) -> String {
-    let Measured { kills, brokers, batch, in_flight, p50_ms, p90_ms, max_ms, .. } = measured;
+fn text(results: &FailoverResults) -> String {
+    let FailoverResults { kills, brokers, batch, in_flight, p50_ms, p90_ms, max_ms, .. } = results;
     let mut table = Table::new(["kills", "brokers", "p50 ms", "p90 ms", "max ms"]);
     let ms = |ms: &f64| format!("{ms:.0}");
-    table.row(Tone::Plain, [kills.to_string(), brokers.to_string(), ms(p50_ms), ms(p90_ms), ms(max_ms)]);
+    table.row(RowStyle::Plain, [kills.to_string(), brokers.to_string(), ms(p50_ms), ms(p90_ms), ms(max_ms)]);
     format!(
         "SIGKILL of the leader to the next acknowledged append, under a load of {} of {} in flight:\n\n{}",
-        count(*in_flight, "batch"),
-        count(*batch, "record"),
+        format_count(*in_flight, "batch"),
+        format_count(*batch, "record"),
         table.text(..),
     )
 }

@@ -1,53 +1,53 @@
 //! `sequor-lab bench`: measures throughput, latency, and the time to recover from a failure.
 //!
-//! | file | noun |
+//! | file | contents |
 //! |---|---|
-//! | `append.rs` | `bench append`: records a second and latency, over everything that can be varied |
-//! | `tail.rs` | `bench tail`: records a second that consumers read |
-//! | `kv.rs` | `bench kv`: keys that are written, read and watched |
-//! | `stall.rs` | `bench stall`: the longest time without an acknowledgement |
-//! | `standstill/` | `bench standstill`: whether the work of some clients holds up everybody else |
-//! | `failover.rs` | `bench failover`: from the death of the leader to the next acknowledgement |
-//! | `lists.rs` | the values and combinations of a sweep |
-//! | `target.rs` | the measured cluster |
-//! | `load.rs`, `pace.rs` | the writer, and its clock in an open loop |
-//! | `trial.rs` | one load on one cluster |
-//! | `meter.rs`, `gauges.rs` | times and counts, and their costs |
-//! | `limits/` | the limits of the machine |
-//! | `outcome.rs`, `advice.rs`, `findings.rs` | the figures of one load, advice, and all of it together |
-//! | `form.rs` | table, JSON or CSV; times and numbers for people |
-//! | `report/` | the same as a page with charts |
-//! | `machine.rs`, `progress.rs` | the machine, and the progress of a run |
+//! | `append.rs` | `bench append`: write throughput and latency across a sweep of parameters |
+//! | `consumer_throughput.rs` | `bench tail`: read throughput of consumers |
+//! | `kv.rs` | `bench kv`: writing, reading and watching keys |
+//! | `write_stall.rs` | `bench stall`: the longest gap between acknowledgements |
+//! | `hol_blocking/` | `bench hol-blocking`: whether expensive requests of some clients block all others |
+//! | `failover.rs` | `bench failover`: the time from a leader's death to the next acknowledgement |
+//! | `parameter_sweep.rs` | the parameters of a sweep, and their combinations |
+//! | `target_cluster.rs` | the cluster under test |
+//! | `load_generator.rs`, `open_loop_schedule.rs` | the load generator, and its schedule in an open loop |
+//! | `warm_up_and_measure.rs` | one run of one load on one cluster |
+//! | `latency_recorder.rs`, `resource_usage.rs` | throughput and latency; resource usage |
+//! | `hardware_limits/` | the hardware limits of the host |
+//! | `append_result.rs`, `sweep_results.rs` | the result of one load; the results of a whole sweep |
+//! | `result_interpretation.rs` | advice and warnings |
+//! | `output_format.rs` | output formats, and human-readable times and numbers |
+//! | `report/` | the HTML report with charts |
+//! | `host_info.rs`, `progress_bar.rs` | a description of the host; progress output |
 //!
-//! Each command starts its own cluster of processes on this machine, so its configuration is known. The output contains
-//! that configuration, so that the measurement can be repeated elsewhere. The client is one thread of this process, and
-//! the relay is another.
+//! Each benchmark starts its own cluster of local processes, so the cluster's configuration is known. The output
+//! includes that configuration, so that the measurement can be reproduced elsewhere. The client runs on one thread of
+//! this process, and the latency-injecting UDP proxy on another.
 
-mod advice;
 mod append;
+mod append_result;
+mod consumer_throughput;
 mod failover;
-mod findings;
-mod form;
-mod gauges;
+mod hardware_limits;
+mod hol_blocking;
+mod host_info;
 mod kv;
-mod limits;
-mod lists;
-mod load;
-mod machine;
-mod meter;
-mod outcome;
-mod pace;
-mod progress;
+mod latency_recorder;
+mod load_generator;
+mod open_loop_schedule;
+mod output_format;
+mod parameter_sweep;
+mod progress_bar;
 mod report;
-mod stall;
-mod standstill;
-mod tail;
-mod target;
-mod trial;
+mod resource_usage;
+mod result_interpretation;
+mod sweep_results;
+mod target_cluster;
+mod warm_up_and_measure;
+mod write_stall;
 
 use clap::Subcommand;
-
-use sequor_cli_common::{global::Global, exit::Failure};
+use sequor_cli_common::{exit_codes::CliError, global_flags::GlobalArgs};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct BenchArgs {
@@ -57,27 +57,28 @@ pub(crate) struct BenchArgs {
 
 #[derive(Debug, Subcommand)]
 enum BenchCommand {
-    /// Measure appends: records a second, latency and cost, over batch sizes, requests in flight and round trips.
+    /// Measure append throughput, latency and resource usage across batch sizes, requests in flight and round-trip
+    /// times.
     Append(append::AppendArgs),
-    /// Measure reads: records a second with several consumers.
-    Tail(tail::TailArgs),
-    /// Measure keys: operations a second, latency, and the memory of the brokers.
+    /// Measure read throughput with several consumers.
+    Tail(consumer_throughput::TailArgs),
+    /// Measure key-value throughput, latency, and the memory use of the brokers.
     Kv(kv::KvArgs),
     /// Append at a steady rate, and find the longest time without an acknowledgement.
-    Stall(stall::StallArgs),
-    /// Let clients cause as much work as they can, and measure what that does to a writer beside them.
-    Standstill(standstill::StandstillArgs),
+    Stall(write_stall::StallArgs),
+    /// Measure head-of-line blocking: how clients with expensive requests affect a concurrent writer.
+    HolBlocking(hol_blocking::HolBlockingArgs),
     /// Kill the leader repeatedly under load, and measure the time until the next acknowledgement.
     Failover(failover::FailoverArgs),
 }
 
-pub(crate) async fn run(args: BenchArgs, global: &Global) -> Result<(), Failure> {
+pub(crate) async fn run(args: BenchArgs, global: &GlobalArgs) -> Result<(), CliError> {
     match args.command {
         BenchCommand::Append(args) => append::run(args, global).await,
-        BenchCommand::Tail(args) => tail::run(args, global).await,
+        BenchCommand::Tail(args) => consumer_throughput::run(args, global).await,
         BenchCommand::Kv(args) => kv::run(args, global).await,
-        BenchCommand::Stall(args) => stall::run(args, global).await,
-        BenchCommand::Standstill(args) => standstill::run(args).await,
+        BenchCommand::Stall(args) => write_stall::run(args, global).await,
+        BenchCommand::HolBlocking(args) => hol_blocking::run(args).await,
         BenchCommand::Failover(args) => failover::run(args, global).await,
     }
 }

@@ -1,51 +1,52 @@
-//! `sequor-lab null-log`: what three copies on three disks cost with nothing else.
+//! `sequor-lab null-log`: a baseline that measures the bare cost of writing three copies to three disks.
 //!
 //! ```text
 //!                    ┌► follower: block, fdatasync ─► "durable up to" ─┐
-//!   client ─► leader ┼► leader:   block, fdatasync ────────────────────┼► two of three have it: "durable up to" ─► client
+//!   client ─► leader ┼► leader:   block, fdatasync ────────────────────┼► a quorum has it: "durable up to" ─► client
 //!                    └► follower: block, fdatasync ─► "durable up to" ─┘
 //! ```
 //!
-//! Four processes, as with sequor: a client, a leader, two followers. The same QUIC
-//! (`sequor_transport::transport`), the same segments (`sequor_wal::disk`): zero-filled ahead by a thread of its
-//! own, two spares, blocks on 512-byte boundaries that never span segments, a roll to the next one, one sync in flight.
-//! The same relay, if there is a delay.
+//! The null log runs four processes, like a sequor cluster: a client, a leader and two followers. It uses sequor's QUIC
+//! settings (`sequor_transport::quic`) and sequor's segments (`sequor_wal::disk`): preallocated by a separate thread,
+//! with two spares, blocks on 512-byte boundaries that never span segments, and one sync in flight.
 //!
-//! And nothing else: no Raft, no frames, no checksums, no numbers, no state, no recovery. Bytes come in, bytes are
-//! stored three times, a count of bytes goes back. Whatever a replicated log does on top makes it slower than this
-//! (only that its segments are made at full speed, while sequor gives way to syncs): the null log is the line that
-//! sequor's figures are a share of. It is not a log that anybody could use.
+//! The null log has no Raft, framing, checksums, sequence numbers, state or recovery, and is not a usable log. It
+//! receives bytes, stores them three times, and returns a byte count. Anything that a real replicated log adds makes it
+//! slower, so the null log is the baseline for sequor's results. One exception: the null log preallocates segments at
+//! full speed, whereas sequor gives priority to syncs.
 //!
-//! | file | noun |
+//! | file | contents |
 //! |---|---|
-//! | `segments.rs` | the segment files, and the thread that fills them with zeros |
-//! | `syncer.rs` | the thread that writes and syncs |
-//! | `wire.rs` | endpoints of QUIC |
-//! | `node.rs` | leader and follower |
-//! | `load.rs` | the client |
-//! | `run.rs` | all four of them, point by point |
+//! | `preallocated_segments.rs` | the segment files, and the thread that preallocates them |
+//! | `writer_thread.rs` | the thread that writes and syncs |
+//! | `quic_endpoints.rs` | QUIC endpoints |
+//! | `node.rs` | the leader and the follower |
+//! | `load_generator.rs` | the client |
+//! | `runner.rs` | starts all four processes and measures each point |
 
-mod load;
+mod load_generator;
 mod node;
-mod run;
-mod segments;
-mod syncer;
-mod wire;
+mod preallocated_segments;
+mod quic_endpoints;
+mod runner;
+mod writer_thread;
 
 use std::{net::SocketAddr, path::PathBuf};
 
 use clap::Subcommand;
+use sequor_cli_common::{
+    exit_codes::{CliError, cannot},
+    signals::ShutdownSignalListener,
+};
 
-use self::run::RunArgs;
-use crate::child::end_with_stdin;
-use sequor_cli_common::{exit::{Failure, cannot}, interruption::Interruptions};
+use self::runner::RunArgs;
+use crate::child_process::exit_on_stdin_eof;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
   sequor-lab null-log run
-  sequor-lab null-log run --point 1x1,1x256,1000x16 --size 128 --seconds 10 -o json
-  sequor-lab null-log run --point 1x1 --rtt-us 5000")]
+  sequor-lab null-log run --point 1x1,1x256,1000x16 --size 128 --seconds 10 -o json")]
 pub(crate) struct NullLogArgs {
     #[command(subcommand)]
     command: Command,
@@ -55,10 +56,10 @@ pub(crate) struct NullLogArgs {
 enum Command {
     /// Start a leader and two followers on loopback, and measure them.
     Run(RunArgs),
-    /// Run a follower, which stores what the leader sends. It ends when its standard input closes.
+    /// Run a follower, which stores what the leader sends. It exits when its standard input closes.
     #[command(hide = true)]
     Follower(NodeArgs),
-    /// Run the leader, which serves the client. It ends when its standard input closes.
+    /// Run the leader, which serves the client. It exits when its standard input closes.
     #[command(hide = true)]
     Leader(NodeArgs),
 }
@@ -74,42 +75,43 @@ struct NodeArgs {
     /// Directory with `cert.der` and `key.der`.
     #[arg(long)]
     certs: PathBuf,
-    /// Size of a segment. Bytes.
+    /// Size of a segment in bytes.
     #[arg(long)]
     segment_bytes: u64,
-    /// Write the same segment again and again.
+    /// Overwrite a single segment repeatedly.
     #[arg(long)]
     in_place: bool,
-    /// Address of a follower, for a leader. Can be repeated.
+    /// Address of a follower (leader only). Can be repeated.
     #[arg(long, value_delimiter = ',')]
     follower: Vec<SocketAddr>,
 }
 
-pub(crate) async fn run(args: NullLogArgs) -> Result<(), Failure> {
+pub(crate) async fn run(args: NullLogArgs) -> Result<(), CliError> {
     match args.command {
         Command::Run(args) => {
-            let mut interruptions = Interruptions::listen()?;
-            // A signal ends what runs, and its logs are removed.
-            interruptions.during(run::run(args)).await
+            let mut signals = ShutdownSignalListener::listen()?;
+            // A signal cancels the run, which removes its logs.
+            signals.run_until_signal(runner::run(args)).await
         }
         Command::Follower(args) => node(args, false).await,
         Command::Leader(args) => node(args, true).await,
     }
 }
 
-async fn node(args: NodeArgs, leads: bool) -> Result<(), Failure> {
-    end_with_stdin();
-    let identity = wire::Identity::load(&args.certs).map_err(cannot("read the certificate"))?;
-    let endpoint = wire::endpoint(args.listen, Some(&identity))?;
+async fn node(args: NodeArgs, is_leader: bool) -> Result<(), CliError> {
+    exit_on_stdin_eof();
+    let identity =
+        quic_endpoints::SelfSignedCert::load(&args.certs).map_err(cannot("read the certificate"))?;
+    let endpoint = quic_endpoints::endpoint(args.listen, Some(&identity))?;
     let segments = match args.in_place {
-        true => segments::Segments::open_in_place(&args.data, args.segment_bytes)?,
-        false => segments::Segments::open(&args.data, args.segment_bytes)?,
+        true => preallocated_segments::SegmentAllocator::open_in_place(&args.data, args.segment_bytes)?,
+        false => preallocated_segments::SegmentAllocator::open(&args.data, args.segment_bytes)?,
     };
-    let durable = syncer::start(segments)?;
+    let writer = writer_thread::start(segments)?;
     println!("ready");
-    let ended = match leads {
-        true => node::lead(&endpoint, durable, &args.follower, &identity).await,
-        false => node::follow(&endpoint, durable).await,
+    let result = match is_leader {
+        true => node::run_leader(&endpoint, writer, &args.follower, &identity).await,
+        false => node::run_follower(&endpoint, writer).await,
     };
-    Ok(ended?)
+    Ok(result?)
 }

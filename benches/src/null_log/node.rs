@@ -1,73 +1,74 @@
-//! Leader and follower: bytes in, bytes stored, a count of bytes out.
+//! The null log's leader and follower: each receives bytes, stores them, and returns a byte count.
 
 use std::{error::Error, net::SocketAddr};
 
 use bytes::Bytes;
 use quinn::{Endpoint, ReadError, ReadExactError, RecvStream, SendStream};
-use sequor_transport::transport::Profile;
+use sequor_transport::quic::QuicEndpointRole;
 use tokio::sync::watch;
 
 use super::{
-    syncer::Durable,
-    wire::{self, Identity},
+    quic_endpoints::{self, SelfSignedCert},
+    writer_thread::LogWriter,
 };
 
-/// Pieces that one read takes, each at most a datagram long. Count.
+/// Maximum number of chunks per read. Each is at most one datagram long.
 const READ_CHUNKS_MAX: usize = 256;
-/// Bytes of a count on the wire.
+/// Size in bytes of an acknowledgement, which is a count of durable bytes.
 pub(crate) const COUNT_BYTES: usize = 8;
 
-/// Stores what the leader sends, and tells it how much is durable.
+/// Runs a follower: stores what the leader sends, and reports how many bytes are durable.
 ///
 /// # Errors
-/// If a connection or the disk fails.
-pub(crate) async fn follow(
+/// Fails if a connection or the disk fails.
+pub(crate) async fn run_follower(
     endpoint: &Endpoint,
-    durable: Durable,
+    writer: LogWriter,
 ) -> Result<(), Box<dyn Error + Send + Sync>> {
-    let leader = endpoint.accept().await.ok_or("nobody connects any more")?.await?;
-    let (told, mut data) = leader.accept_bi().await?;
-    tokio::spawn(tell(told, durable.bytes(), 0));
+    let leader = endpoint.accept().await.ok_or("the endpoint is closed")?.await?;
+    let (acks, mut data) = leader.accept_bi().await?;
+    tokio::spawn(send_acks(acks, writer.durable_bytes(), 0));
     while let Some(chunks) = read(&mut data).await? {
-        chunks.into_iter().for_each(|chunk| durable.store(chunk));
+        chunks.into_iter().for_each(|chunk| writer.store(chunk));
     }
     Ok(())
 }
 
-/// Stores what a client sends, has the followers store it, and tells the client what two of three have. One client
-/// after the other.
+/// Runs the leader: stores what a client sends, replicates it, and reports how many bytes a quorum has stored. Serves
+/// one client at a time.
 ///
 /// # Errors
-/// If a connection or the disk fails.
-pub(crate) async fn lead(
+/// Fails if a connection or the disk fails.
+pub(crate) async fn run_leader(
     endpoint: &Endpoint,
-    durable: Durable,
+    writer: LogWriter,
     followers: &[SocketAddr],
-    identity: &Identity,
+    identity: &SelfSignedCert,
 ) -> Result<(), Box<dyn Error + Send + Sync>> {
     let mut connections = Vec::new();
     let mut streams = Vec::new();
-    let mut counts = vec![durable.bytes()];
+    let mut counts = vec![writer.durable_bytes()];
     for follower in followers {
-        let connection = wire::connect(endpoint, *follower, identity, Profile::Peer).await?;
-        let (data, told) = connection.open_bi().await?;
-        let (count, heard) = watch::channel(0);
-        tokio::spawn(hear(told, count));
+        let connection =
+            quic_endpoints::connect(endpoint, *follower, identity, QuicEndpointRole::Peer).await?;
+        let (data, acks) = connection.open_bi().await?;
+        let (count, acked) = watch::channel(0);
+        tokio::spawn(receive_acks(acks, count));
         connections.push(connection);
         streams.push(data);
-        counts.push(heard);
+        counts.push(acked);
     }
     let (quorum, committed) = watch::channel(0);
     tokio::spawn(commit(counts, quorum));
     let mut stored = 0;
     loop {
-        let client = endpoint.accept().await.ok_or("nobody connects any more")?.await?;
-        let (told, mut data) = client.accept_bi().await?;
-        let teller = tokio::spawn(tell(told, committed.clone(), stored));
+        let client = endpoint.accept().await.ok_or("the endpoint is closed")?.await?;
+        let (acks, mut data) = client.accept_bi().await?;
+        let ack_task = tokio::spawn(send_acks(acks, committed.clone(), stored));
         while let Ok(Some(mut chunks)) = read(&mut data).await {
             stored += chunks.iter().map(|chunk| chunk.len() as u64).sum::<u64>();
-            // The disk first, for it takes longest.
-            chunks.iter().for_each(|chunk| durable.store(chunk.clone()));
+            // Start the local write first, because it takes longest.
+            chunks.iter().for_each(|chunk| writer.store(chunk.clone()));
             for (at, stream) in streams.iter_mut().enumerate() {
                 match at + 1 == followers.len() {
                     true => stream.write_all_chunks(&mut chunks).await?,
@@ -75,11 +76,11 @@ pub(crate) async fn lead(
                 }
             }
         }
-        teller.abort();
+        ack_task.abort();
     }
 }
 
-/// Everything that has arrived; at least one chunk. None at the end.
+/// Reads all chunks that have arrived, waiting for at least one. Returns `None` at the end of the stream.
 async fn read(stream: &mut RecvStream) -> Result<Option<Vec<Bytes>>, ReadError> {
     let mut chunks = vec![Bytes::new(); READ_CHUNKS_MAX];
     let Some(count) = stream.read_chunks(&mut chunks).await? else { return Ok(None) };
@@ -87,8 +88,8 @@ async fn read(stream: &mut RecvStream) -> Result<Option<Vec<Bytes>>, ReadError> 
     Ok(Some(chunks))
 }
 
-/// Sends a count each time it grows, less `base`.
-async fn tell(
+/// Acknowledges durable bytes: sends their count, minus `base`, each time the count grows.
+async fn send_acks(
     mut stream: SendStream,
     mut count: watch::Receiver<u64>,
     base: u64,
@@ -98,12 +99,12 @@ async fn tell(
         if now > base {
             stream.write_all(&(now - base).to_le_bytes()).await?;
         }
-        count.changed().await.map_err(|_| "the log stores nothing more")?;
+        count.changed().await.map_err(|_| "the log writer has stopped")?;
     }
 }
 
-/// Takes the counts of a follower.
-async fn hear(mut stream: RecvStream, count: watch::Sender<u64>) -> Result<(), ReadExactError> {
+/// Receives a follower's counts of durable bytes.
+async fn receive_acks(mut stream: RecvStream, count: watch::Sender<u64>) -> Result<(), ReadExactError> {
     let mut bytes = [0; COUNT_BYTES];
     loop {
         stream.read_exact(&mut bytes).await?;
@@ -111,7 +112,7 @@ async fn hear(mut stream: RecvStream, count: watch::Sender<u64>) -> Result<(), R
     }
 }
 
-/// Keeps the count of bytes that a majority has.
+/// Tracks the number of bytes that a quorum has stored.
 async fn commit(mut counts: Vec<watch::Receiver<u64>>, quorum: watch::Sender<u64>) {
     loop {
         let mut sorted: Vec<u64> = counts.iter_mut().map(|count| *count.borrow_and_update()).collect();

@@ -1,11 +1,12 @@
-//! `sequor-lab simulate`: runs whole clusters in virtual time, injects faults from seeds, and checks every promise.
+//! `sequor-lab simulate`: deterministic simulation of whole clusters, with faults derived from seeds and a check of
+//! every guarantee.
 //!
-//! Seeds are independent of each other, so each processor takes the next one as soon as it has finished the last. The
-//! first seed that breaks a promise ends the run. The command then removes faults from it as long as it still breaks a
-//! promise, and prints the remaining ones.
+//! Seeds are independent, so each worker thread takes the next one as soon as it has finished the last. The first seed
+//! that violates a guarantee ends the run. The command then shrinks that seed by removing faults as long as it still
+//! fails, and prints the remaining faults.
 
-mod crew;
 mod report;
+mod worker_threads;
 
 use std::{
     io::{self, IsTerminal as _},
@@ -21,69 +22,72 @@ use std::{
 
 use clap::{ValueEnum, builder::RangedU64ValueParser};
 use indicatif::{ProgressBar, ProgressStyle};
-use sequor_broker::sim::{self, Violation};
+use sequor_broker::sim::{self, InvariantViolation};
+use sequor_cli_common::{
+    exit_codes::{CliError, CliExitCode},
+    global_flags::{OutputFormat, number},
+    signals::{ShutdownSignal, ShutdownSignalListener},
+    terminal::buffered_stdout,
+};
 use tokio::task::{self, JoinError};
 
 use self::{
-    crew::Ended,
-    report::{Broken, Report},
+    report::{FailingSeed, SimulationReport},
+    worker_threads::SeedResults,
 };
-use sequor_cli_common::{global::{Shape, number}, exit::{Exit, Failure}, interruption::{Interruption, Interruptions}, terminal::output};
 
-/// A run of at least this many seeds must reach every expected state.
-const SEEDS_THAT_REACH_ALL: u64 = 300;
+/// Minimum number of seeds from which a run must cover every expected state.
+const FULL_COVERAGE_SEEDS: u64 = 300;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-For a failure, the command prints the seed and the smallest set of its faults that still causes one. With the same \
-build of the program, a seed gives the same run on every machine.
+On a failure, the command prints the seed and the smallest set of its faults that still causes one. With the same \
+build, a seed reproduces the same run on every machine.
 
 Ctrl-C and SIGTERM end the run early. The command then prints the results so far, and the number of seeds.
 
-Exit code 1: a promise was broken, or a run of 1,000 seeds or more did not reach every expected state.
+Exit code 1: a guarantee was violated, or a run of 300 seeds or more did not reach every expected state.
 
 Examples:
   sequor-lab simulate                          a thousand seeds
   sequor-lab simulate --seeds 100000 --start 1000000
-  sequor-lab simulate --profile loss           disks that lose a file or bring an old one back
+  sequor-lab simulate --profile loss           disks that lose a file or revert it to an old version
   sequor-lab simulate --replay 4711            one seed, with its faults and results
   sequor-lab simulate --seeds 20000 -o json | jq .reached")]
 pub(crate) struct SimulateArgs {
     /// Number of seeds to run.
     #[arg(long, default_value = "1000", value_parser = RangedU64ValueParser::<u64>::new().range(1..), value_name = "N")]
     seeds: u64,
-    /// The first seed. The others follow it.
+    /// The first seed. The others are consecutive.
     #[arg(long, default_value = "0", value_parser = number, value_name = "SEED")]
     start: u64,
-    /// Which faults can happen.
+    /// The fault profile, which selects the faults that can be injected.
     #[arg(long, default_value = "swarm", value_name = "PROFILE")]
-    profile: Profile,
+    profile: FaultProfileArg,
     /// Run only this seed, and print its faults.
     #[arg(long, value_parser = number, value_name = "SEED", conflicts_with_all = ["seeds", "start"])]
     replay: Option<u64>,
     /// Number of seeds to run in parallel. Default: one for each processor.
     #[arg(long, value_name = "N")]
     threads: Option<NonZeroUsize>,
-    /// Do not search for the smallest set of faults that breaks a promise. The search runs the seed about a hundred
-    /// times.
+    /// Do not shrink a failing seed to its smallest set of faults. Shrinking runs the seed about a hundred times.
     #[arg(long)]
     no_shrink: bool,
     /// How to print the results.
     #[arg(short, long, default_value = "table")]
-    output: Shape,
+    output: OutputFormat,
 }
 
-/// Which faults can happen in a run.
+/// A fault profile: the kinds of faults that a simulation can inject.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Profile {
+pub(crate) enum FaultProfileArg {
     /// A random subset of all faults except those of `loss`.
     Swarm,
-    /// One broker loses files, or gets older versions of them back. The brokers must notice every loss that can be
-    /// noticed.
+    /// One broker loses files, or has them reverted to older versions. The brokers must detect every detectable loss.
     Loss,
-    /// Brokers join, leave and replace others, with all faults of `swarm` that leave their disks whole.
+    /// Brokers join, leave and replace others, with all faults of `swarm` that leave their disks intact.
     Members,
-    /// Processors are slow and shared, and clients ask for much at once. Nobody may be elected for that.
+    /// CPUs are slow and shared, and clients send expensive requests. No election may result.
     Busy,
     /// One client also sends requests at the documented limits, with all faults of `swarm`.
     Limits,
@@ -91,116 +95,122 @@ pub(crate) enum Profile {
     Quiet,
 }
 
-impl From<Profile> for sim::Profile {
-    fn from(profile: Profile) -> Self {
+impl From<FaultProfileArg> for sim::FaultProfile {
+    fn from(profile: FaultProfileArg) -> Self {
         match profile {
-            Profile::Swarm => Self::Swarm,
-            Profile::Loss => Self::Loss,
-            Profile::Members => Self::Members,
-            Profile::Busy => Self::Busy,
-            Profile::Limits => Self::Limits,
-            Profile::Quiet => Self::Quiet,
+            FaultProfileArg::Swarm => Self::Swarm,
+            FaultProfileArg::Loss => Self::Loss,
+            FaultProfileArg::Members => Self::Members,
+            FaultProfileArg::Busy => Self::Busy,
+            FaultProfileArg::Limits => Self::Limits,
+            FaultProfileArg::Quiet => Self::Quiet,
         }
     }
 }
 
-/// The command that runs a seed again. `tools/hunt` looks for its beginning.
-fn replay(seed: u64, profile: Profile) -> String {
+/// Returns the command that replays a seed. `tools/scripts/hunt` depends on how this command starts.
+fn replay_command(seed: u64, profile: FaultProfileArg) -> String {
     let profile = match profile {
-        Profile::Swarm => "",
-        Profile::Loss => " --profile loss",
-        Profile::Members => " --profile members",
-        Profile::Busy => " --profile busy",
-        Profile::Limits => " --profile limits",
-        Profile::Quiet => " --profile quiet",
+        FaultProfileArg::Swarm => "",
+        FaultProfileArg::Loss => " --profile loss",
+        FaultProfileArg::Members => " --profile members",
+        FaultProfileArg::Busy => " --profile busy",
+        FaultProfileArg::Limits => " --profile limits",
+        FaultProfileArg::Quiet => " --profile quiet",
     };
     format!("sequor-lab simulate --replay {seed}{profile}")
 }
 
-fn breaks(seed: u64, profile: Profile, what: &str) -> String {
-    format!("seed {seed} breaks a promise: {what}; `{}` shows it again", replay(seed, profile))
+fn violation_message(seed: u64, profile: FaultProfileArg, what: &str) -> String {
+    format!("seed {seed} violates a guarantee: {what}; `{}` reproduces it", replay_command(seed, profile))
 }
 
-pub(crate) async fn run(args: SimulateArgs) -> Result<(), Failure> {
-    let profile: sim::Profile = args.profile.into();
+pub(crate) async fn run(args: SimulateArgs) -> Result<(), CliError> {
+    let profile: sim::FaultProfile = args.profile.into();
     let (start, seeds) = args.replay.map_or((args.start, args.seeds), |seed| (seed, 1));
     let end = start.checked_add(seeds).ok_or_else(|| {
-        Exit::Usage
-            .because(format!("seeds go up to {}: {seeds} of them from {start} on are too many", u64::MAX - 1))
+        CliExitCode::Usage.because(format!(
+            "the seed range overflows: {seeds} seeds starting at {start} are too many, because seeds go up \
+             to {}",
+            u64::MAX - 1
+        ))
     })?;
     let threads = args.threads.or_else(|| thread::available_parallelism().ok()).unwrap_or(NonZeroUsize::MIN);
-    let mut interruptions = Interruptions::listen()?;
+    let mut signals = ShutdownSignalListener::listen()?;
     let bar = progress(seeds);
-    let begun = Instant::now();
-    let (Ended { total, done, broken }, interruption) =
-        play(start..end, profile, threads, &bar, &mut interruptions).await?;
-    let took = begun.elapsed();
+    let started = Instant::now();
+    let (SeedResults { total, passed: done, failure }, interruption) =
+        run_seeds(start..end, profile, threads, &bar, &mut signals).await?;
+    let took = started.elapsed();
     bar.finish_and_clear();
-    let broken = match broken {
-        // The user who interrupts the run does not want to wait for a hundred more runs.
+    let failure = match failure {
+        // Skip shrinking if it is disabled, or if the user has stopped the run with a signal.
         Some((seed, violation)) if args.no_shrink || interruption.is_some() => {
-            Some(Broken::whole(seed, profile, &violation))
+            Some(FailingSeed::unshrunk(seed, profile, &violation))
         }
-        Some((seed, violation)) => Some(shrink(seed, profile, violation, &mut interruptions).await),
+        Some((seed, violation)) => Some(shrink(seed, profile, violation, &mut signals).await),
         None => None,
     };
-    let script = args.replay.map(|seed| sim::script(seed, profile).lines().collect());
-    let report = Report { start, profile, done, took, total, script, broken };
-    output::tell(&match args.output {
-        Shape::Table => report.table(),
-        Shape::Json => report.json(),
+    let script = args.replay.map(|seed| sim::fault_schedule(seed, profile).lines().collect());
+    let report =
+        SimulationReport { start, profile, passed: done, took, total, fault_schedule: script, failure };
+    buffered_stdout::print_best_effort(&match args.output {
+        OutputFormat::Table => report.table(),
+        OutputFormat::Json => report.json(),
     })?;
-    if let Some(Broken { seed, what, .. }) = report.broken {
-        return Err(Exit::Error.because(breaks(seed, args.profile, &what)));
+    if let Some(FailingSeed { seed, violation: what, .. }) = report.failure {
+        return Err(CliExitCode::Error.because(violation_message(seed, args.profile, &what)));
     }
-    let missing: Vec<_> = report.total.reached.missing(profile).collect();
-    if done >= SEEDS_THAT_REACH_ALL && !missing.is_empty() {
-        return Err(Exit::Error.because(format!(
-            "in {done} seeds never met: {}; the simulator no longer attacks what it should",
+    let missing: Vec<_> = report.total.coverage.missing(profile).collect();
+    if done >= FULL_COVERAGE_SEEDS && !missing.is_empty() {
+        return Err(CliExitCode::Error.because(format!(
+            "the simulator has lost coverage: {done} seeds never reached these states: {}",
             missing.join(", ")
         )));
     }
     Ok(interruption.map_or(Ok(()), Err)?)
 }
 
-/// Runs the seeds until a signal arrives. After a second signal, it no longer waits for the seeds that have begun.
-async fn play(
+/// Runs the seeds until they are done or a signal arrives. After a second signal, returns without waiting for the seeds
+/// in progress.
+async fn run_seeds(
     seeds: Range<u64>,
-    profile: sim::Profile,
+    profile: sim::FaultProfile,
     threads: NonZeroUsize,
     bar: &ProgressBar,
-    interruptions: &mut Interruptions,
-) -> Result<(Ended, Option<Interruption>), Interruption> {
+    signals: &mut ShutdownSignalListener,
+) -> Result<(SeedResults, Option<ShutdownSignal>), ShutdownSignal> {
     let stop = Arc::new(AtomicBool::new(false));
     let mut running = task::spawn_blocking({
         let (bar, stop) = (bar.clone(), Arc::clone(&stop));
-        move || crew::run(seeds, profile, threads, &bar, &stop)
+        move || worker_threads::run(seeds, profile, threads, &bar, &stop)
     });
-    let ended = |ended: Result<_, JoinError>| ended.expect("a seed that panics is one that breaks a promise");
+    let ended =
+        |ended: Result<_, JoinError>| ended.expect("a panic in a seed is caught and reported as a violation");
     tokio::select! {
         all = &mut running => Ok((ended(all), None)),
-        interruption = interruptions.next() => {
+        interruption = signals.next() => {
             stop.store(true, Ordering::Relaxed);
             tokio::select! {
                 some = running => Ok((ended(some), Some(interruption))),
-                again = interruptions.next() => Err(again),
+                again = signals.next() => Err(again),
             }
         }
     }
 }
 
-/// The smallest set of faults that breaks a promise in this seed, or all of its faults if a signal interrupts the
-/// search.
+/// Returns the smallest set of the seed's faults that still violates a guarantee, or all of its faults if a signal
+/// interrupts the search.
 async fn shrink(
     seed: u64,
-    profile: sim::Profile,
-    violation: Violation,
-    interruptions: &mut Interruptions,
-) -> Broken {
-    let whole = Broken::whole(seed, profile, &violation);
+    profile: sim::FaultProfile,
+    violation: InvariantViolation,
+    signals: &mut ShutdownSignalListener,
+) -> FailingSeed {
+    let unshrunk = FailingSeed::unshrunk(seed, profile, &violation);
     tokio::select! {
-        shrunk = task::spawn_blocking(move || Broken::shrunk(seed, profile, &violation)) => shrunk.unwrap_or(whole),
-        _ = interruptions.next() => whole,
+        shrunk = task::spawn_blocking(move || FailingSeed::shrunk(seed, profile, &violation)) => shrunk.unwrap_or(unshrunk),
+        _ = signals.next() => unshrunk,
     }
 }
 
@@ -209,7 +219,7 @@ fn progress(seeds: u64) -> ProgressBar {
         return ProgressBar::hidden();
     }
     let template = "{bar:30} {human_pos} of {human_len} seeds, {per_sec}, {eta} left";
-    let style = ProgressStyle::with_template(template).expect("the template is sound");
+    let style = ProgressStyle::with_template(template).expect("the template is valid");
     ProgressBar::new(seeds).with_style(style)
 }
 
@@ -221,12 +231,12 @@ mod tests {
     use crate::{Cli, Command};
 
     #[test]
-    fn a_broken_promise_names_the_command_that_shows_it_again() {
-        for profile in Profile::value_variants() {
-            let said = breaks(4711, *profile, "a lost; b");
-            // As `tools/hunt` takes it apart.
-            let (what, hint) = said.rsplit_once("; `").unwrap();
-            assert_eq!(what, "seed 4711 breaks a promise: a lost; b");
+    fn violation_message_contains_a_valid_replay_command() {
+        for profile in FaultProfileArg::value_variants() {
+            let message = violation_message(4711, *profile, "a lost; b");
+            // Split the message the way `tools/scripts/hunt` does.
+            let (what, hint) = message.rsplit_once("; `").unwrap();
+            assert_eq!(what, "seed 4711 violates a guarantee: a lost; b");
             let (command, _) = hint.split_once('`').unwrap();
             let Command::Simulate(again) = Cli::try_parse_from(command.split(' ')).unwrap().command else {
                 panic!("{command}");

@@ -1,75 +1,83 @@
-//! What a simulation came to, for people and for programs.
+//! The report of a simulation run, as text or JSON.
 
 use std::{collections::BTreeMap, panic, time::Duration};
 
-use sequor_broker::sim::{self, Profile, Summary, Violation};
+use sequor_broker::sim::{self, FaultProfile, InvariantViolation, SimulationSummary};
+use sequor_cli_common::terminal::{
+    humanize::{format_count, format_thousands},
+    table::{RowStyle, Table},
+};
 use serde::Serialize;
 
-use sequor_cli_common::terminal::{table::{Table, Tone}, words::{count, grouped}};
-
-/// See the file's header.
+/// The results of a simulation run: totals, state coverage, and the failing seed if there is one.
 #[derive(Debug)]
-pub(super) struct Report {
+pub(super) struct SimulationReport {
     pub(super) start: u64,
-    pub(super) profile: Profile,
-    /// Seeds that broke nothing.
-    pub(super) done: u64,
+    pub(super) profile: FaultProfile,
+    /// Number of seeds that passed.
+    pub(super) passed: u64,
     pub(super) took: Duration,
-    pub(super) total: Summary,
-    /// The faults of the one seed that was asked for.
-    pub(super) script: Option<Vec<String>>,
-    pub(super) broken: Option<Broken>,
+    pub(super) total: SimulationSummary,
+    /// The fault schedule of the seed given with `--replay`.
+    pub(super) fault_schedule: Option<Vec<String>>,
+    pub(super) failure: Option<FailingSeed>,
 }
 
-/// A seed that breaks a promise.
+/// A seed that violates a guarantee.
 #[derive(Debug, Serialize)]
-pub(super) struct Broken {
+pub(super) struct FailingSeed {
     pub(super) seed: u64,
-    /// What it breaks with all of its faults.
-    pub(super) what: String,
-    /// The fewest faults that still break a promise.
+    /// The violation that occurs with all of the seed's faults.
+    pub(super) violation: String,
+    /// The smallest set of faults that still violates a guarantee.
     script: Vec<String>,
-    /// Nobody looked for fewer.
-    is_whole: bool,
-    /// What those break.
-    still: String,
+    /// Whether shrinking was skipped, so that `script` has all faults.
+    is_unshrunk: bool,
+    /// The violation that occurs with the faults in `script`.
+    shrunk_violation: String,
 }
 
-impl Broken {
-    /// A seed that breaks a promise, with the fewest of its faults that do. Takes many runs of it.
-    pub(super) fn shrunk(seed: u64, profile: Profile, violation: &Violation) -> Self {
-        let what = violation.to_string();
-        // If it was a panic, it has been told once, with its place; from now on it is expected.
-        let tell = panic::take_hook();
+impl FailingSeed {
+    /// Shrinks a failing seed to the smallest set of faults that still fails. This runs the seed many times.
+    pub(super) fn shrunk(seed: u64, profile: FaultProfile, violation: &InvariantViolation) -> Self {
+        let description = violation.to_string();
+        // If the violation is a panic, its location has already been printed once. Silence the repeats.
+        let hook = panic::take_hook();
         panic::set_hook(Box::new(|_| {}));
         let shrunk = sim::shrink(seed, profile);
-        panic::set_hook(tell);
+        panic::set_hook(hook);
         match shrunk {
             Ok((script, still)) => {
                 let (script, still) = (script.lines().collect(), still.to_string());
-                Self { seed, what, script, is_whole: false, still }
+                Self { seed, violation: description, script, is_unshrunk: false, shrunk_violation: still }
             }
-            // A run is a function of its seed. If it were not, that would be the first thing to know.
+            // The seed did not fail again, so the simulation is not deterministic. Report that.
             Err(_) => Self {
                 seed,
-                still: "nothing the second time".to_owned(),
-                what,
+                shrunk_violation: "none: the failure did not reproduce".to_owned(),
+                violation: description,
                 script: Vec::new(),
-                is_whole: false,
+                is_unshrunk: false,
             },
         }
     }
 
-    /// A seed that breaks a promise, with all of its faults.
-    pub(super) fn whole(seed: u64, profile: Profile, violation: &Violation) -> Self {
-        let what = violation.to_string();
-        let script = sim::script(seed, profile).lines().collect();
-        Self { seed, still: what.clone(), what, script, is_whole: true }
+    /// Describes a failing seed with all of its faults.
+    pub(super) fn unshrunk(seed: u64, profile: FaultProfile, violation: &InvariantViolation) -> Self {
+        let description = violation.to_string();
+        let script = sim::fault_schedule(seed, profile).lines().collect();
+        Self {
+            seed,
+            shrunk_violation: description.clone(),
+            violation: description,
+            script,
+            is_unshrunk: true,
+        }
     }
 }
 
 #[derive(Serialize)]
-struct Json<'a> {
+struct ReportJson<'a> {
     start: u64,
     seeds: u64,
     seconds: f64,
@@ -82,71 +90,74 @@ struct Json<'a> {
     reached: BTreeMap<&'static str, u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     script: &'a Option<Vec<String>>,
-    broken: &'a Option<Broken>,
+    failure: &'a Option<FailingSeed>,
 }
 
-impl Report {
+impl SimulationReport {
     fn seeds_per_s(&self) -> f64 {
-        self.done as f64 / self.took.as_secs_f64().max(f64::EPSILON)
+        self.passed as f64 / self.took.as_secs_f64().max(f64::EPSILON)
     }
 
     fn simulated(&self) -> Duration {
-        Duration::from_micros(self.total.rest_us)
+        Duration::from_micros(self.total.quiescent_us)
     }
 
     pub(super) fn json(&self) -> String {
-        let json = Json {
+        let json = ReportJson {
             start: self.start,
-            seeds: self.done,
+            seeds: self.passed,
             seconds: self.took.as_secs_f64(),
             seeds_per_s: self.seeds_per_s(),
             simulated_s: self.simulated().as_secs_f64(),
             events: self.total.events,
             acknowledged_batches: self.total.acknowledged,
             delivered_records: self.total.delivered,
-            deaths: self.total.deaths,
-            reached: self.total.reached.iter().collect(),
-            script: &self.script,
-            broken: &self.broken,
+            deaths: self.total.crashes,
+            reached: self.total.coverage.iter().collect(),
+            script: &self.fault_schedule,
+            failure: &self.failure,
         };
-        serde_json::to_string(&json).expect("a report has string keys") + "\n"
+        serde_json::to_string(&json).expect("the report serializes to JSON") + "\n"
     }
 
     pub(super) fn table(&self) -> String {
         let mut text = String::new();
-        if let Some(script) = &self.script {
-            text += "What goes wrong:\n\n";
+        if let Some(script) = &self.fault_schedule {
+            text += "Faults:\n\n";
             text.extend(script.iter().map(|line| format!("{line}\n")));
             text += "\n";
         }
-        text += &self.reached();
+        text += &self.coverage_table();
         text += &format!(
-            "\n{} without a broken promise in {:.1} s ({:.1} seeds/s): {} of virtual time, {} acknowledged, {} delivered, \
+            "\n{} without a violation in {:.1} s ({:.1} seeds/s): {} of virtual time, {} acknowledged, {} delivered, \
              {} of brokers\n",
-            count(self.done, "seed"),
+            format_count(self.passed, "seed"),
             self.took.as_secs_f64(),
             self.seeds_per_s(),
             humantime::format_duration(Duration::from_secs(self.simulated().as_secs())),
-            count(self.total.acknowledged, "batch"),
-            count(self.total.delivered, "record"),
-            count(self.total.deaths, "death"),
+            format_count(self.total.acknowledged, "batch"),
+            format_count(self.total.delivered, "record"),
+            format_count(self.total.crashes, "death"),
         );
-        if let Some(Broken { seed, script, is_whole, still, .. }) = &self.broken {
-            let which = if *is_whole { "What goes wrong in it" } else { "The fewest of its faults that do" };
-            text += &format!("\nSeed {seed} breaks a promise. {which}:\n\n");
+        if let Some(FailingSeed { seed, script, is_unshrunk: is_whole, shrunk_violation: still, .. }) =
+            &self.failure
+        {
+            let which =
+                if *is_whole { "All of its faults" } else { "The smallest set of faults that still fails" };
+            text += &format!("\nSeed {seed} violates a guarantee. {which}:\n\n");
             text.extend(script.iter().map(|line| format!("{line}\n")));
-            text += &format!("\nThey break this one: {still}\n");
+            text += &format!("\nViolation with these faults: {still}\n");
         }
         text
     }
 
-    fn reached(&self) -> String {
+    fn coverage_table(&self) -> String {
         let mut table = Table::new(["state", "times"]);
-        for (state, times) in self.total.reached.iter() {
-            table.row(Tone::Plain, [state.to_owned(), grouped(times)]);
+        for (state, times) in self.total.coverage.iter() {
+            table.row(RowStyle::Plain, [state.to_owned(), format_thousands(times)]);
         }
-        for state in self.total.reached.missing(self.profile) {
-            table.row(Tone::Bad, [state.to_owned(), "never".to_owned()]);
+        for state in self.total.coverage.missing(self.profile) {
+            table.row(RowStyle::Bad, [state.to_owned(), "never".to_owned()]);
         }
         table.text(1..)
     }
@@ -157,32 +168,34 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_broken_promise_is_told_with_the_fewest_faults() {
-        let broken = Broken {
+    fn violation_is_reported_with_the_shrunk_faults() {
+        let broken = FailingSeed {
             seed: 17,
-            what: "a record was lost".to_owned(),
-            script: vec!["1.000 s  Die".to_owned()],
-            is_whole: false,
-            still: "a record was doubled".to_owned(),
+            violation: "a record was lost".to_owned(),
+            script: vec!["1.000 s  Crash".to_owned()],
+            is_unshrunk: false,
+            shrunk_violation: "a record was duplicated".to_owned(),
         };
         let took = Duration::from_secs(2);
-        let report = Report {
+        let report = SimulationReport {
             start: 10,
-            profile: Profile::Swarm,
-            done: 7,
+            profile: FaultProfile::Swarm,
+            passed: 7,
             took,
-            total: Summary::default(),
-            script: None,
-            broken: Some(broken),
+            total: SimulationSummary::default(),
+            fault_schedule: None,
+            failure: Some(broken),
         };
         let table = report.table();
         assert!(table.contains("acked") && table.contains("never"), "{table}");
-        assert!(table.contains("7 seeds without a broken promise in 2.0 s (3.5 seeds/s)"), "{table}");
+        assert!(table.contains("7 seeds without a violation in 2.0 s (3.5 seeds/s)"), "{table}");
         assert!(
-            table.ends_with("do:\n\n1.000 s  Die\n\nThey break this one: a record was doubled\n"),
+            table.ends_with(
+                "still fails:\n\n1.000 s  Crash\n\nViolation with these faults: a record was duplicated\n"
+            ),
             "{table}"
         );
         let json: serde_json::Value = serde_json::from_str(&report.json()).unwrap();
-        assert_eq!(json["broken"]["script"], serde_json::json!(["1.000 s  Die"]));
+        assert_eq!(json["failure"]["script"], serde_json::json!(["1.000 s  Crash"]));
     }
 }

@@ -1,149 +1,156 @@
-//! `sequor-lab torture`: attacks real processes under load, and checks that every promise was kept.
+//! `sequor-lab torture`: a chaos test that injects faults into real processes under load, and checks every guarantee.
 //!
 //! ```text
-//!   writers, readers ─► relay ─► brokers: processes        nemesis: kills, stops, cuts, loses
+//!   writers, readers ─► proxy ─► broker processes          nemesis: kills, pauses, partitions, packet loss
 //!        │                                                        │
-//!        └───────────────► history, a file ◄──────────────────────┘ ─► checker ─► verdict
+//!        └───────────────► history file ◄─────────────────────────┘ ─► checker ─► report
 //!   disks of the stopped brokers ─┘
 //! ```
 //!
-//! | file | noun |
+//! | file | contents |
 //! |---|---|
-//! | `args.rs`, `faults.rs` | the flags; the faults, by name |
-//! | `nemesis.rs` | the attacker: one fault after the other |
-//! | `arena.rs` | the cluster under attack |
-//! | `disks.rs` | disks that can lose their power, and be full |
-//! | `writer.rs`, `content.rs` | the writers, and the records that they write |
-//! | `reader.rs` | readers of the log, and requests for its end |
-//! | `keeper.rs` | clients that write, read and watch keys |
-//! | `attack.rs`, `progress.rs` | one run, and its progress |
-//! | `allowance.rs`, `goal.rs` | how much is written between two faults, and when the run ends |
-//! | `history.rs` | the file of all events |
-//! | `survey.rs` | the content of each broker's disk at the end |
-//! | `vigil.rs` | the wait for tasks that end by themselves |
-//! | `footprint.rs` | files, threads and memory of a broker's process |
+//! | `args.rs`, `fault_kinds.rs` | the flags; the kinds of faults |
+//! | `nemesis.rs` | the nemesis, which injects one fault at a time |
+//! | `cluster.rs` | the cluster under test |
+//! | `disk_images.rs` | disks that can lose power or fill up |
+//! | `writer_workload.rs`, `record_generator.rs` | the writers, and the records that they write |
+//! | `reader_workload.rs` | readers of the log and of its end offset |
+//! | `kv_workload.rs` | clients that write, read and watch keys |
+//! | `runner.rs`, `progress_bar.rs` | one run, and its progress output |
+//! | `rate_limit.rs`, `stop_conditions.rs` | the write rate limit, and the conditions that end the run |
+//! | `history.rs` | the file that records all events |
+//! | `log_scan.rs` | reads each broker's log from disk at the end |
+//! | `wait_for_clients.rs` | waits for the clients to finish |
+//! | `leak_detection.rs` | leak checks on a broker's files, threads and memory |
 //! | `report.rs` | the report |
 //!
-//! One seed decides the faults, their order, and which datagrams are lost. But processes and machines keep their own
-//! time: the same seed gives the same attack, not the same run. The simulator checks what must be the same every time.
-//! The torture checks the parts that the simulator replaces: sockets, threads, files and the kernel.
+//! One seed determines the faults, their order, and which datagrams are lost. Real processes are not deterministic,
+//! though: the same seed gives the same faults, but not the same run. The deterministic simulation gives reproducible
+//! runs, and the chaos test covers the parts that the simulation replaces: sockets, threads, files and the kernel.
 
-mod allowance;
-mod arena;
 mod args;
-mod attack;
-mod content;
-mod disks;
-mod faults;
-mod footprint;
-mod goal;
+mod cluster;
+mod disk_images;
+mod fault_kinds;
 mod history;
-mod keeper;
+mod kv_workload;
+mod leak_detection;
+mod log_scan;
 mod nemesis;
-mod progress;
-mod reader;
+mod progress_bar;
+mod rate_limit;
+mod reader_workload;
+mod record_generator;
 mod report;
-mod survey;
-mod vigil;
-mod writer;
+mod runner;
+mod stop_conditions;
+mod wait_for_clients;
+mod writer_workload;
 
 use std::{collections::BTreeMap, path::Path};
 
+use sequor_cli::local_cluster::work_dir::WorkDir;
+use sequor_cli_common::{
+    exit_codes::{CliError, CliExitCode},
+    global_flags::{GlobalArgs, OutputFormat},
+    signals::ShutdownSignalListener,
+    terminal::{buffered_stdout, sanitize::sanitize_path},
+};
+
 pub(crate) use self::args::TortureArgs;
 use self::{
-    attack::Attack,
-    faults::{Chosen, Fault},
-    progress::complain,
-    report::Report,
+    fault_kinds::{Fault, FaultSelection},
+    progress_bar::print_line,
+    report::ChaosTestReport,
+    runner::ChaosTest,
 };
-use sequor_cli_common::{global::{Global, Shape}, exit::{Exit, Failure}, interruption::Interruptions, terminal::{output, visible::visible_path}};
-use sequor_cli::local::place::Place;
 
-/// Name of the history in the directory of a run.
+/// File name of the history in the run's directory.
 const HISTORY: &str = "history.ndjson";
 
-pub(crate) async fn run(args: TortureArgs, global: &Global) -> Result<(), Failure> {
+pub(crate) async fn run(args: TortureArgs, global: &GlobalArgs) -> Result<(), CliError> {
     if let Some(path) = &args.check {
         let verdict = history::check(path)?;
-        return tell(&Report::new(None, &verdict), args.output);
+        return print_report(&ChaosTestReport::new(None, &verdict), args.output);
     }
-    if args.kills.is_some() && !asked(&args.faults).contains(&Fault::Leader) {
-        return Err(Exit::Usage.because("--kills counts the fault `leader`: name it in --faults too"));
+    if args.kills.is_some() && !requested_faults(&args.faults).contains(&Fault::Leader) {
+        return Err(CliExitCode::Usage.because("--kills needs the fault `leader`: add it to --faults"));
     }
-    let mut interruptions = Interruptions::listen()?;
+    let mut signals = ShutdownSignalListener::listen()?;
     // A signal drops an unfinished run, which stops and removes its cluster.
-    interruptions.during(play(args, global)).await
+    signals.run_until_signal(run_test(args, global)).await
 }
 
-fn tell(report: &Report<'_>, shape: Shape) -> Result<(), Failure> {
-    output::tell(&match shape {
-        Shape::Table => report.text(),
-        Shape::Json => report.json(),
+fn print_report(report: &ChaosTestReport<'_>, format: OutputFormat) -> Result<(), CliError> {
+    buffered_stdout::print_best_effort(&match format {
+        OutputFormat::Table => report.text(),
+        OutputFormat::Json => report.json(),
     })?;
     report.verdict()
 }
 
-async fn play(args: TortureArgs, global: &Global) -> Result<(), Failure> {
-    let (faults, skipped) = chosen(&args.faults);
+async fn run_test(args: TortureArgs, global: &GlobalArgs) -> Result<(), CliError> {
+    let (faults, skipped) = available_faults(&args.faults);
     if faults.is_empty() {
-        let each: Vec<_> = skipped.iter().map(|(fault, why)| format!("`{fault}`: {why}")).collect();
-        return Err(Exit::Usage.because(format!(
-            "nothing would go wrong, as none of the faults of --faults can be had here ({}): provide that, or name another \
-             fault",
+        let each: Vec<_> = skipped.iter().map(|(fault, reason)| format!("`{fault}`: {reason}")).collect();
+        return Err(CliExitCode::Usage.because(format!(
+            "none of the faults in --faults is available on this machine ({}): meet the requirement, or choose \
+             another fault",
             each.join("; ")
         )));
     }
-    let place = Place::new(args.keep.clone(), "sequor-torture-")?;
-    let path = args.history.clone().unwrap_or_else(|| place.path().join(HISTORY));
-    let outcome = match Attack::prepare(&args, global, (faults, skipped), &place, &path).await {
-        Ok(attack) => play_and_judge(attack, &path, args.output).await,
+    let work_dir = WorkDir::new(args.keep.clone(), "sequor-torture-")?;
+    let path = args.history.clone().unwrap_or_else(|| work_dir.path().join(HISTORY));
+    let outcome = match ChaosTest::prepare(&args, global, (faults, skipped), &work_dir, &path).await {
+        Ok(test) => run_and_check(test, &path, args.output).await,
         Err(failure) => Err(failure),
     };
     if outcome.is_err() {
-        let dir = place.keep();
+        let dir = work_dir.keep();
         let history = match path.exists() {
-            true => format!(", and its history {}", visible_path(&path)),
+            true => format!(", and its history {}", sanitize_path(&path)),
             false => String::new(),
         };
-        complain(&format!("kept: {}{history}", visible_path(&dir)));
+        print_line(&format!("kept: {}{history}", sanitize_path(&dir)));
     }
     outcome
 }
 
-async fn play_and_judge(attack: Attack, history: &Path, shape: Shape) -> Result<(), Failure> {
-    match attack.play().await {
-        Ok(done) => tell(&Report::new(Some(&done), &history::check(history)?), shape),
+async fn run_and_check(test: ChaosTest, history: &Path, format: OutputFormat) -> Result<(), CliError> {
+    match test.run().await {
+        Ok(summary) => print_report(&ChaosTestReport::new(Some(&summary), &history::check(history)?), format),
         Err(failure) => {
-            tell_contradiction(history);
+            report_partial_violation(history);
             Err(failure)
         }
     }
 }
 
-/// If a run fails, the history may also show a broken promise, which matters more.
-fn tell_contradiction(history: &Path) {
-    // Without a history, the failure itself is all there is to report.
-    if let Ok(Some(violation)) = history::contradiction(history) {
-        complain(&format!("a promise was broken before it ended: {violation}"));
+/// Reports any violation in the history of a run that failed early. A violation matters more than the run's own error.
+fn report_partial_violation(history: &Path) {
+    // If there is no history, only the failure itself is reported.
+    if let Ok(Some(violation)) = history::check_partial(history) {
+        print_line(&format!("a guarantee was violated before the run failed: {violation}"));
     }
 }
 
-/// The given faults.
-fn asked(faults: &[Chosen]) -> Vec<Fault> {
-    let mut asked: Vec<_> = faults.iter().flat_map(|chosen| chosen.0.iter().copied()).collect();
+/// Returns the faults that the flags request, or the defaults, without duplicates.
+fn requested_faults(faults: &[FaultSelection]) -> Vec<Fault> {
+    let mut requested: Vec<_> = faults.iter().flat_map(|chosen| chosen.0.iter().copied()).collect();
     if faults.is_empty() {
-        asked.extend(Fault::USUAL);
+        requested.extend(Fault::DEFAULTS);
     }
-    asked.sort_unstable();
-    asked.dedup();
-    asked
+    requested.sort_unstable();
+    requested.dedup();
+    requested
 }
 
-/// The given faults that can happen here, and the reasons against the others. Trying them takes a moment.
-fn chosen(faults: &[Chosen]) -> (Vec<Fault>, BTreeMap<String, String>) {
-    let mut wanted = asked(faults);
-    let missing = wanted.iter().filter_map(|fault| Some((*fault, fault.missing()?)));
+/// Splits the requested faults into those available on this machine and those that are skipped, with reasons. Probing
+/// takes a moment.
+fn available_faults(faults: &[FaultSelection]) -> (Vec<Fault>, BTreeMap<String, String>) {
+    let mut wanted = requested_faults(faults);
+    let missing = wanted.iter().filter_map(|fault| Some((*fault, fault.missing_requirement()?)));
     let skipped: BTreeMap<_, _> = missing.collect();
     wanted.retain(|fault| !skipped.contains_key(fault));
-    (wanted, skipped.into_iter().map(|(fault, why)| (fault.to_string(), why)).collect())
+    (wanted, skipped.into_iter().map(|(fault, reason)| (fault.to_string(), reason)).collect())
 }

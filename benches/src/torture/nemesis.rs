@@ -1,7 +1,7 @@
-//! The attacker: it causes one random fault after the other.
+//! The nemesis, which injects one random fault at a time.
 //!
-//! It repairs every fault before the next one, and the cluster must then recover. This finds clusters that do not come
-//! back. In a quarter of its turns nothing happens. Often it attacks processes while the network is bad.
+//! The nemesis heals each fault before it injects the next, and the cluster must then recover, which exposes liveness
+//! bugs. A quarter of the rounds have no fault. Process faults are often combined with a degraded network.
 
 use std::{
     collections::BTreeMap,
@@ -13,270 +13,270 @@ use std::{
 use rand::RngExt as _;
 use rand_chacha::ChaCha8Rng;
 use rustix::process::Signal;
+use sequor_cli::local_cluster::cluster::POLL_INTERVAL;
+use sequor_cli_common::exit_codes::{CliError, CliExitCode, cannot};
+use sequor_client::protocol::BrokerId;
 use tokio::{process::Command, time::sleep};
 
-use sequor_client::protocol::BrokerId;
+use super::{cluster::ChaosCluster, disk_images::BrokerDisks, fault_kinds::Fault};
+use crate::network_emulator::{LinkConditions, LinkEnd};
 
-use super::{arena::Arena, disks::Disks, faults::Fault};
-use crate::relay::{Conditions, End};
-use sequor_cli_common::exit::{Exit, Failure, cannot};
-use sequor_cli::local::cluster::LOOK;
-
-/// How long things last. Milliseconds.
+/// Range of the duration of a fault-free round, in milliseconds. The following ranges are the durations of faults.
 const QUIET_MS: std::ops::Range<u64> = 100..1_500;
-const DEATH_MS: std::ops::Range<u64> = 0..400;
+const DOWNTIME_MS: std::ops::Range<u64> = 0..400;
 const PAUSE_MS: std::ops::Range<u64> = 50..3_000;
 const NETWORK_MS: std::ops::Range<u64> = 300..3_000;
-const STANDSTILL_MS: std::ops::Range<u64> = 0..300;
+const POWER_FREEZE_MS: std::ops::Range<u64> = 0..300;
 const FULL_MS: std::ops::Range<u64> = 0..3_000;
-/// Longest time without an acknowledgement before the attacker gives up. A broker notices that its disk is full when it
-/// has filled its segment. On a slow machine that takes long.
+/// How long the disk-full fault waits without any acknowledgement before it gives up. A broker notices a full disk only
+/// once it has filled its segment, which takes long on a slow machine.
 const FULL_TIMEOUT: Duration = Duration::from_secs(30);
-/// What may be written each time that it is looked whether somebody has. Records.
+/// Number of records that the writers may write between two checks for a full disk.
 const FULL_GRANT: u64 = 1_000;
-/// Longest wait until a broker has noticed that a sync failed: a sync has to come first.
+/// Timeout for a broker to exit after fsync failures are injected. It includes the wait for the broker's next fsync.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(20);
-/// The line that a broker has to say then.
-const SYNC_WORD: &str = "Input/output error";
+/// The text that the broker must log after a failed fsync.
+const SYNC_ERROR_TEXT: &str = "Input/output error";
 
-/// How often each thing happened.
+/// Injects faults, and keeps statistics about them.
 #[derive(Debug, Default)]
 pub(super) struct Nemesis {
-    pub(super) done: BTreeMap<Fault, u64>,
-    /// The longest time from when nothing was wrong any more until all brokers were well.
-    pub(super) slowest: Duration,
+    pub(super) counts: BTreeMap<Fault, u64>,
+    /// The longest time from healing a fault until all brokers had recovered.
+    pub(super) slowest_recovery: Duration,
 }
 
 impl Nemesis {
-    /// Makes one thing go wrong, and good again.
+    /// Injects one fault, heals it, and waits for the cluster to recover.
     ///
     /// # Errors
-    /// If the cluster does not become well, or something did not do what it must.
-    pub(super) async fn strike(
+    /// Fails if the cluster does not recover, or if a broker does not react to the fault as it must.
+    pub(super) async fn inject(
         &mut self,
-        arena: &mut Arena,
+        chaos: &mut ChaosCluster,
         fault: Fault,
         bad_network: bool,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), CliError> {
         if bad_network {
-            let bad = bad(arena);
-            arena.relay.set_all(bad);
-            arena.note(format!("the network becomes bad: {bad:?}"));
+            let bad = degraded_conditions(chaos);
+            chaos.proxy.set_all(bad);
+            chaos.record_fault(format!("the network is degraded: {bad:?}"));
         }
         match fault {
             Fault::Leader => {
-                let leader = arena.leader().await?;
-                kill(arena, &[leader]).await?;
+                let leader = chaos.leader().await?;
+                kill(chaos, &[leader]).await?;
             }
             Fault::Broker => {
-                let broker = arena.any();
-                kill(arena, &[broker]).await?;
+                let broker = chaos.random_broker();
+                kill(chaos, &[broker]).await?;
             }
             Fault::Cluster => {
-                let all = arena.shuffled();
-                kill(arena, &all).await?;
+                let all = chaos.shuffled_brokers();
+                kill(chaos, &all).await?;
             }
-            Fault::Pause => pause(arena).await?,
+            Fault::Pause => pause(chaos).await?,
             Fault::Restart => {
-                let broker = arena.any();
-                arena.note(format!("SIGTERM to broker {broker}"));
-                arena.stop_one(broker).await?;
-                arena.cluster.launch(broker)?;
+                let broker = chaos.random_broker();
+                chaos.record_fault(format!("SIGTERM to broker {broker}"));
+                chaos.stop_one(broker).await?;
+                chaos.cluster.launch(broker)?;
             }
-            Fault::Partition => partition(arena).await?,
-            Fault::OneWay => one_way(arena).await?,
+            Fault::Partition => partition(chaos).await?,
+            Fault::OneWay => one_way(chaos).await?,
             Fault::Network => {
-                let (bad, time) = (bad(arena), arena.time(NETWORK_MS));
-                arena.relay.set_all(bad);
-                arena.note(format!("the network is bad for {time:?}: {bad:?}"));
+                let (bad, time) = (degraded_conditions(chaos), chaos.random_duration(NETWORK_MS));
+                chaos.proxy.set_all(bad);
+                chaos.record_fault(format!("the network is degraded for {time:?}: {bad:?}"));
                 sleep(time).await;
             }
-            Fault::Power => power(arena).await?,
+            Fault::Power => power(chaos).await?,
             Fault::Full => {
-                if !full(arena).await? {
-                    arena.note("too little was written for anybody to notice");
-                    return arena.heal().await;
+                if !fill_disks(chaos).await? {
+                    chaos.record_fault("too little was written for a broker to notice the full disk");
+                    return chaos.heal().await;
                 }
             }
-            Fault::Sync => sync(arena).await?,
+            Fault::Sync => fail_fsync(chaos).await?,
         }
-        *self.done.entry(fault).or_default() += 1;
-        arena.note(format!("{fault} is over"));
+        *self.counts.entry(fault).or_default() += 1;
+        chaos.record_fault(format!("{fault} is over"));
         let healed = Instant::now();
-        arena.heal().await?;
-        self.slowest = self.slowest.max(healed.elapsed());
+        chaos.heal().await?;
+        self.slowest_recovery = self.slowest_recovery.max(healed.elapsed());
         Ok(())
     }
 
-    /// Does nothing for a while.
-    pub(super) async fn rest(&self, arena: &mut Arena) -> Result<(), Failure> {
-        let time = arena.time(QUIET_MS);
+    /// Runs a round without any fault.
+    pub(super) async fn quiet_round(&self, chaos: &mut ChaosCluster) -> Result<(), CliError> {
+        let time = chaos.random_duration(QUIET_MS);
         sleep(time).await;
-        // Nothing is wrong: something has to be written.
-        arena.acknowledged(1, 1).await
+        // Without a fault, writes must make progress.
+        chaos.wait_for_acks(1, 1).await
     }
 }
 
-/// Kills brokers at once and starts them again one after the other.
-async fn kill(arena: &mut Arena, brokers: &[BrokerId]) -> Result<(), Failure> {
-    arena.note(format!("SIGKILL to {}", list(brokers)));
-    arena.cluster.kill_all(brokers)?;
+/// Kills brokers simultaneously, and restarts them one at a time.
+async fn kill(chaos: &mut ChaosCluster, brokers: &[BrokerId]) -> Result<(), CliError> {
+    chaos.record_fault(format!("SIGKILL to {}", list(brokers)));
+    chaos.cluster.kill_all(brokers)?;
     for broker in brokers {
-        let time = arena.time(DEATH_MS);
+        let time = chaos.random_duration(DOWNTIME_MS);
         sleep(time).await;
-        arena.cluster.launch(*broker)?;
+        chaos.cluster.launch(*broker)?;
     }
     Ok(())
 }
 
-async fn pause(arena: &mut Arena) -> Result<(), Failure> {
-    let broker = if arena.rng.random_ratio(1, 2) { arena.leader().await? } else { arena.any() };
-    let time = arena.time(PAUSE_MS);
-    arena.note(format!("SIGSTOP to broker {broker} for {time:?}"));
-    arena.cluster.signal(broker, Signal::STOP)?;
+async fn pause(chaos: &mut ChaosCluster) -> Result<(), CliError> {
+    let broker = if chaos.rng.random_ratio(1, 2) { chaos.leader().await? } else { chaos.random_broker() };
+    let time = chaos.random_duration(PAUSE_MS);
+    chaos.record_fault(format!("SIGSTOP to broker {broker} for {time:?}"));
+    chaos.cluster.signal(broker, Signal::STOP)?;
     sleep(time).await;
-    arena.cluster.signal(broker, Signal::CONT)?;
+    chaos.cluster.signal(broker, Signal::CONT)?;
     Ok(())
 }
 
-/// An island of at least one broker and less than all.
-async fn partition(arena: &mut Arena) -> Result<(), Failure> {
-    let mut brokers = arena.shuffled();
-    if arena.rng.random_ratio(1, 2) {
-        // The leader alone is the island that matters most.
-        let leader = arena.leader().await?;
+/// Partitions at least one broker, but not all, from the rest.
+async fn partition(chaos: &mut ChaosCluster) -> Result<(), CliError> {
+    let mut brokers = chaos.shuffled_brokers();
+    if chaos.rng.random_ratio(1, 2) {
+        // Isolating the leader is the most important case.
+        let leader = chaos.leader().await?;
         brokers = vec![leader];
     } else {
-        let most = brokers.len() - 1;
-        brokers.truncate(arena.rng.random_range(1..=most));
+        let max = brokers.len() - 1;
+        brokers.truncate(chaos.rng.random_range(1..=max));
     }
-    let (with_clients, time) = (arena.rng.random_ratio(1, 3), arena.time(NETWORK_MS));
-    let clients = if with_clients { "nobody" } else { "clients alone" };
-    arena.note(format!("{} heard by {clients} for {time:?}", list(&brokers)));
+    let (with_clients, time) = (chaos.rng.random_ratio(1, 3), chaos.random_duration(NETWORK_MS));
+    let cut_from = if with_clients { "the other brokers and the clients" } else { "the other brokers" };
+    chaos.record_fault(format!("{} partitioned from {cut_from} for {time:?}", list(&brokers)));
     let others: Vec<_> =
-        arena.brokers().into_iter().filter(|id| !brokers.contains(id)).map(End::Broker).collect();
-    let others: Vec<_> = others.into_iter().chain(with_clients.then_some(End::Clients)).collect();
-    for broker in brokers.into_iter().map(End::Broker) {
+        chaos.brokers().into_iter().filter(|id| !brokers.contains(id)).map(LinkEnd::Broker).collect();
+    let others: Vec<_> = others.into_iter().chain(with_clients.then_some(LinkEnd::Clients)).collect();
+    for broker in brokers.into_iter().map(LinkEnd::Broker) {
         for other in &others {
-            arena.relay.set(broker, *other, Conditions::CUT);
-            arena.relay.set(*other, broker, Conditions::CUT);
+            chaos.proxy.set(broker, *other, LinkConditions::CUT);
+            chaos.proxy.set(*other, broker, LinkConditions::CUT);
         }
     }
     sleep(time).await;
     Ok(())
 }
 
-/// Some links of one broker, in one direction.
-async fn one_way(arena: &mut Arena) -> Result<(), Failure> {
-    let broker = if arena.rng.random_ratio(1, 2) { arena.leader().await? } else { arena.any() };
-    let (speaks, time) = (arena.rng.random_ratio(1, 2), arena.time(NETWORK_MS));
+/// Cuts some links of one broker in one direction.
+async fn one_way(chaos: &mut ChaosCluster) -> Result<(), CliError> {
+    let broker = if chaos.rng.random_ratio(1, 2) { chaos.leader().await? } else { chaos.random_broker() };
+    let (outbound, time) = (chaos.rng.random_ratio(1, 2), chaos.random_duration(NETWORK_MS));
     let others =
-        arena.brokers().into_iter().filter(|id| *id != broker).map(End::Broker).chain([End::Clients]);
-    let deaf = some(&mut arena.rng, others.collect());
-    let direction = if speaks { "reaches" } else { "hears" };
-    arena.note(format!("broker {broker} {direction} none of {deaf:?} for {time:?}"));
-    for other in deaf {
-        let (from, to) = if speaks { (End::Broker(broker), other) } else { (other, End::Broker(broker)) };
-        arena.relay.set(from, to, Conditions::CUT);
+        chaos.brokers().into_iter().filter(|id| *id != broker).map(LinkEnd::Broker).chain([LinkEnd::Clients]);
+    let unreachable = random_subset(&mut chaos.rng, others.collect());
+    let direction = if outbound { "reaches" } else { "receives from" };
+    chaos.record_fault(format!("broker {broker} {direction} none of {unreachable:?} for {time:?}"));
+    for other in unreachable {
+        let (from, to) =
+            if outbound { (LinkEnd::Broker(broker), other) } else { (other, LinkEnd::Broker(broker)) };
+        chaos.proxy.set(from, to, LinkConditions::CUT);
     }
     sleep(time).await;
     Ok(())
 }
 
-/// Some of them, by lot: at least one, each choice as likely as the others. There must be one, and at most 32.
-fn some(rng: &mut ChaCha8Rng, all: Vec<End>) -> Vec<End> {
+/// Returns a uniformly random non-empty subset. `all` must have 1 to 32 elements.
+fn random_subset(rng: &mut ChaCha8Rng, all: Vec<LinkEnd>) -> Vec<LinkEnd> {
     let chosen = rng.random_range(1..1u64 << all.len());
     all.into_iter().enumerate().filter(|(at, _)| chosen >> at & 1 == 1).map(|(_, one)| one).collect()
 }
 
-/// Conditions under which a cluster has to work, badly.
-fn bad(arena: &mut Arena) -> Conditions {
-    let rng = &mut arena.rng;
-    Conditions {
+/// Returns random network conditions under which a cluster must still make progress.
+fn degraded_conditions(chaos: &mut ChaosCluster) -> LinkConditions {
+    let rng = &mut chaos.rng;
+    LinkConditions {
         delay: Duration::from_micros(rng.random_range(0..20_000)),
         jitter: Duration::from_micros(rng.random_range(0..20_000)),
         lost: rng.random_range(0..100),
-        doubled: rng.random_range(0..50),
+        duplicated: rng.random_range(0..50),
         reordered: rng.random_range(0..100),
-        held_back: Duration::from_micros(rng.random_range(100..20_000)),
+        reorder_delay: Duration::from_micros(rng.random_range(100..20_000)),
         cut: false,
     }
 }
 
-/// Cuts the power of one broker, or of all of them: each goes on from what was on its disk at that moment.
-async fn power(arena: &mut Arena) -> Result<(), Failure> {
-    let all = arena.shuffled();
-    let brokers = if arena.rng.random_ratio(1, 2) { all } else { all[..1].to_vec() };
-    arena.note(format!("power cut of {}", list(&brokers)));
+/// Simulates a power loss on one broker or on all. Each restarts from what was on its disk at that instant.
+async fn power(chaos: &mut ChaosCluster) -> Result<(), CliError> {
+    let all = chaos.shuffled_brokers();
+    let brokers = if chaos.rng.random_ratio(1, 2) { all } else { all[..1].to_vec() };
+    chaos.record_fault(format!("power cut of {}", list(&brokers)));
     for broker in &brokers {
-        arena.cluster.signal(*broker, Signal::STOP)?;
+        chaos.cluster.signal(*broker, Signal::STOP)?;
     }
-    let time = arena.time(STANDSTILL_MS);
-    let images = copied(arena, &brokers, time).await?;
-    arena.cluster.kill_all(&brokers)?;
-    if let Some(disks) = &mut arena.disks {
+    let time = chaos.random_duration(POWER_FREEZE_MS);
+    let images = copy_disks(chaos, &brokers, time).await?;
+    chaos.cluster.kill_all(&brokers)?;
+    if let Some(disks) = &mut chaos.disks {
         disks.restore(&brokers, images).await?;
     }
     for broker in brokers {
-        arena.cluster.launch(broker)?;
+        chaos.cluster.launch(broker)?;
     }
     Ok(())
 }
 
-async fn copied(
-    arena: &mut Arena,
+async fn copy_disks(
+    chaos: &mut ChaosCluster,
     brokers: &[BrokerId],
-    standstill: Duration,
-) -> Result<Vec<std::path::PathBuf>, Failure> {
-    sleep(standstill).await;
-    match &mut arena.disks {
-        Some(disks) => Disks::copy(disks, &in_order(brokers)).await,
+    freeze: Duration,
+) -> Result<Vec<std::path::PathBuf>, CliError> {
+    sleep(freeze).await;
+    match &mut chaos.disks {
+        Some(disks) => BrokerDisks::copy(disks, &in_order(brokers)).await,
         None => Ok(Vec::new()),
     }
 }
 
-/// As disks are kept.
+/// Sorts brokers by ID, which is the order of their disks.
 fn in_order(brokers: &[BrokerId]) -> Vec<BrokerId> {
     let mut brokers = brokers.to_vec();
     brokers.sort_unstable();
     brokers
 }
 
-/// Takes all room from the disk of the leader, or from all, until somebody says that it is full, and then for a while.
-/// Whether somebody did.
-async fn full(arena: &mut Arena) -> Result<bool, Failure> {
-    let leader = arena.leader().await?;
-    let brokers = if arena.rng.random_ratio(1, 2) { arena.brokers() } else { vec![leader] };
-    let time = arena.time(FULL_MS);
-    let Some(disks) = &arena.disks else { return Ok(false) };
-    arena.note(format!("the disks of {} are full", list(&brokers)));
+/// Fills the disk of the leader, or of all brokers, and keeps it full until a while after a broker reports a full disk.
+/// Returns whether any broker reported one.
+async fn fill_disks(chaos: &mut ChaosCluster) -> Result<bool, CliError> {
+    let leader = chaos.leader().await?;
+    let brokers = if chaos.rng.random_ratio(1, 2) { chaos.brokers() } else { vec![leader] };
+    let time = chaos.random_duration(FULL_MS);
+    let Some(disks) = &chaos.disks else { return Ok(false) };
+    chaos.record_fault(format!("the disks of {} are full", list(&brokers)));
     disks.fill(&brokers)?;
-    let acknowledged = |arena: &Arena| arena.desk.acknowledged.load(Ordering::Relaxed);
-    let (mut noticed, mut written, mut since) = (false, acknowledged(arena), Instant::now());
+    let acknowledged = |chaos: &ChaosCluster| chaos.shared.acknowledged.load(Ordering::Relaxed);
+    let (mut noticed, mut written, mut since) = (false, acknowledged(chaos), Instant::now());
     while !noticed && since.elapsed() < FULL_TIMEOUT {
-        if acknowledged(arena) > written {
-            (written, since) = (acknowledged(arena), Instant::now());
+        if acknowledged(chaos) > written {
+            (written, since) = (acknowledged(chaos), Instant::now());
         }
-        arena.cluster.check()?;
-        arena.desk.allowance.grant(FULL_GRANT);
-        noticed = arena.is_full(&brokers).await;
-        sleep(LOOK).await;
+        chaos.cluster.check()?;
+        chaos.shared.limiter.grant(FULL_GRANT);
+        noticed = chaos.is_full(&brokers).await;
+        sleep(POLL_INTERVAL).await;
     }
     if noticed {
-        arena.note(format!("noticed; for {time:?} more"));
+        chaos.record_fault(format!("a broker reported a full disk; it stays full for another {time:?}"));
         sleep(time).await;
     }
-    if let Some(disks) = &arena.disks {
-        disks.empty()?;
+    if let Some(disks) = &chaos.disks {
+        disks.remove_fillers()?;
     }
     Ok(noticed)
 }
 
-/// Lets the next sync of a broker fail: it has to end at once, with the reason as its last word.
-async fn sync(arena: &mut Arena) -> Result<(), Failure> {
-    let id = arena.any();
-    let Some(process) = arena.cluster.process(id) else { return Ok(()) };
-    arena.note(format!("a sync of broker {id} fails"));
+/// Makes the next fsync of a broker fail. The broker must exit at once, and log the reason.
+async fn fail_fsync(chaos: &mut ChaosCluster) -> Result<(), CliError> {
+    let id = chaos.random_broker();
+    let Some(process) = chaos.cluster.pid(id) else { return Ok(()) };
+    chaos.record_fault(format!("a sync of broker {id} fails"));
     let mut strace = Command::new("strace")
         .args(["-f", "-qq", "-e", "trace=fdatasync", "-e", "inject=fdatasync:error=EIO", "-p"])
         .arg(process.to_string())
@@ -286,28 +286,28 @@ async fn sync(arena: &mut Arena) -> Result<(), Failure> {
         .kill_on_drop(true)
         .spawn()
         .map_err(cannot("run strace"))?;
-    let ended = arena.cluster.ended(id, SYNC_TIMEOUT).await?;
+    let ended = chaos.cluster.wait_for_exit(id, SYNC_TIMEOUT).await?;
     if ended.is_none()
         && let Ok(Some(status)) = strace.try_wait()
     {
-        return Err(Exit::Error.because(format!(
-            "strace was to let a sync of broker {id} fail, and ended before it did ({status}): may it trace that process?"
+        return Err(CliExitCode::Error.because(format!(
+            "strace exited ({status}) before it could fail a sync of broker {id}: check that it has ptrace permission"
         )));
     }
-    // It ends with what it traces; if that goes on, it must not go on failing.
+    // strace exits with its tracee. If the broker is still running, stop injecting failures.
     let _ended = strace.kill().await;
-    let last = arena.cluster.last_lines(id);
-    let wrong = |did: &str| {
-        let text = format!("a sync of broker {id} failed, and {did}; its log ends with:\n{last}");
-        Err(Exit::Error.because(text))
+    let last = chaos.cluster.last_lines(id);
+    let misbehaved = |behaviour: &str| {
+        let text = format!("a sync of broker {id} failed, and {behaviour}; its log ends with:\n{last}");
+        Err(CliExitCode::Error.because(text))
     };
     match ended {
-        None => return wrong("it went on"),
-        Some(status) if status.success() => return wrong("it ended with code 0"),
-        Some(_) if !last.contains(SYNC_WORD) => return wrong("it did not say so"),
+        None => return misbehaved("the broker kept running"),
+        Some(status) if status.success() => return misbehaved("the broker exited with code 0"),
+        Some(_) if !last.contains(SYNC_ERROR_TEXT) => return misbehaved("the broker did not log the error"),
         Some(_) => {}
     }
-    arena.cluster.launch(id)?;
+    chaos.cluster.launch(id)?;
     Ok(())
 }
 
@@ -324,15 +324,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn some_links_are_never_none() {
-        let all = || vec![End::Broker(BrokerId(2)), End::Broker(BrokerId(3)), End::Clients];
+    fn random_subset_is_never_empty() {
+        let all = || vec![LinkEnd::Broker(BrokerId(2)), LinkEnd::Broker(BrokerId(3)), LinkEnd::Clients];
         let mut rng = ChaCha8Rng::seed_from_u64(0);
         let mut lengths = [0; 4];
         for _ in 0..1000 {
-            lengths[some(&mut rng, all()).len()] += 1;
+            lengths[random_subset(&mut rng, all()).len()] += 1;
         }
         assert_eq!(lengths[0], 0);
         assert!(lengths[1..].iter().all(|times| *times > 50), "{lengths:?}");
-        assert_eq!(some(&mut rng, vec![End::Clients]), [End::Clients]);
+        assert_eq!(random_subset(&mut rng, vec![LinkEnd::Clients]), [LinkEnd::Clients]);
     }
 }

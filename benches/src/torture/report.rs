@@ -1,147 +1,173 @@
-//! What a torture tells at its end: what was done, what was seen, and what was broken.
+//! The final report of a chaos test: the injected faults, the history's statistics, and any violations.
 
 use std::{collections::BTreeMap, time::Duration};
 
+use sequor_broker::consistency_check::{HistoryCheckResult, HistoryStats};
+use sequor_cli_common::{
+    exit_codes::{CliError, CliExitCode},
+    terminal::humanize::{format_count, format_thousands, time},
+};
 use serde::Serialize;
 
-use sequor_broker::history::{Seen, Verdict};
+use super::leak_detection::ProcessResourceUsage;
+use crate::network_emulator::TrafficStats;
 
-use super::footprint::Footprint;
-use crate::relay::Traffic;
-use sequor_cli_common::{exit::{Exit, Failure}, terminal::words::{count, grouped, time}};
+/// Width of the label column in characters.
+const LABEL_WIDTH: usize = 16;
 
-/// Width of the left column. Characters.
-const TOPIC_WIDTH: usize = 16;
-
-/// What was done.
+/// A summary of a run: its parameters, faults and resource usage.
 #[derive(Debug, Serialize)]
-pub(super) struct Done {
+pub(super) struct RunSummary {
     pub(super) seed: u64,
     pub(super) brokers: usize,
     pub(super) producers: u64,
-    /// Until the last fault was over.
+    /// Duration of the run until the last fault was healed.
     pub(super) seconds: f64,
-    /// How often each thing went wrong.
+    /// Number of times that each fault was injected.
     pub(super) faults: BTreeMap<String, u64>,
-    /// What was asked for and could not be had, and why.
+    /// The requested faults that were unavailable, with the reasons.
     pub(super) skipped: BTreeMap<String, String>,
-    /// Clients that crashed.
+    /// Number of client crashes.
     pub(super) client_crashes: u64,
-    /// From when nothing was wrong any more until all brokers were well, at worst.
-    pub(super) slowest_healing_ms: u128,
-    /// The most of each that the process of one broker held when all was well; none where the system does not say.
-    pub(super) footprint: Option<Footprint>,
-    pub(super) relay: Traffic,
+    /// The longest time from healing a fault until all brokers had recovered, in milliseconds.
+    pub(super) slowest_recovery_ms: u128,
+    /// The peak resource usage of any broker while the cluster was healthy. `None` without `/proc`.
+    pub(super) footprint: Option<ProcessResourceUsage>,
+    pub(super) relay: TrafficStats,
 }
 
-/// All of it.
+/// The run's summary and the checker's results.
 #[derive(Debug, Serialize)]
-pub(super) struct Report<'a> {
-    /// None if only a history was checked.
+pub(super) struct ChaosTestReport<'a> {
+    /// The summary of the run. `None` if only a history file was checked.
     #[serde(flatten)]
-    pub(super) done: Option<&'a Done>,
-    pub(super) history: Seen,
+    pub(super) done: Option<&'a RunSummary>,
+    pub(super) history: HistoryStats,
     pub(super) violations: u64,
     pub(super) holds: bool,
-    pub(super) listed: Vec<String>,
+    pub(super) violation_messages: Vec<String>,
 }
 
-impl<'a> Report<'a> {
-    pub(super) fn new(done: Option<&'a Done>, verdict: &Verdict) -> Self {
+impl<'a> ChaosTestReport<'a> {
+    pub(super) fn new(summary: Option<&'a RunSummary>, verdict: &HistoryCheckResult) -> Self {
         let listed = verdict.violations.iter().map(ToString::to_string).collect();
-        Self { done, history: verdict.seen, violations: verdict.broken, holds: verdict.holds(), listed }
+        Self {
+            done: summary,
+            history: verdict.stats,
+            violations: verdict.violation_count,
+            holds: verdict.is_ok(),
+            violation_messages: listed,
+        }
     }
 
-    /// One object.
+    /// Formats the report as one JSON object.
     pub(super) fn json(&self) -> String {
-        serde_json::to_string(self).expect("it has string keys") + "\n"
+        serde_json::to_string(self).expect("the report serializes to JSON") + "\n"
     }
 
-    /// For people.
+    /// Formats the report as text.
     pub(super) fn text(&self) -> String {
         let mut text = String::new();
-        let mut say = |topic: &str, what: String| text += &format!("  {topic:TOPIC_WIDTH$}  {what}\n");
-        if let Some(done) = self.done {
-            say_done(done, &mut say);
+        let mut row = |label: &str, what: String| text += &format!("  {label:LABEL_WIDTH$}  {what}\n");
+        if let Some(summary) = self.done {
+            write_summary(summary, &mut row);
         }
-        say_seen(&self.history, &mut say);
-        for violation in &self.listed {
-            say("", violation.clone());
+        write_history_stats(&self.history, &mut row);
+        for violation in &self.violation_messages {
+            row("", violation.clone());
         }
         let verdict = match self.holds {
-            true => "0 lost, 0 doubled, order kept: every promise was kept".to_owned(),
-            false => format!("{} violations", grouped(self.violations)),
+            true => "0 lost, 0 duplicated, order preserved: every guarantee held".to_owned(),
+            false => format!("{} violations", format_thousands(self.violations)),
         };
-        say("verdict", verdict);
+        row("verdict", verdict);
         text
     }
 
-    /// Whether all promises were kept.
+    /// Converts the report into the command's result.
     ///
     /// # Errors
-    /// If one was not.
-    pub(super) fn verdict(&self) -> Result<(), Failure> {
-        match self.listed.first() {
+    /// Fails if a guarantee was violated.
+    pub(super) fn verdict(&self) -> Result<(), CliError> {
+        match self.violation_messages.first() {
             None => Ok(()),
-            Some(first) => {
-                Err(Exit::Error.because(format!("{} violations; the first: {first}", self.violations)))
-            }
+            Some(first) => Err(CliExitCode::Error
+                .because(format!("the checker found {} violations; the first: {first}", self.violations))),
         }
     }
 }
 
-fn say_done(done: &Done, say: &mut impl FnMut(&str, String)) {
-    let Done { seed, brokers, producers, .. } = done;
-    say("cluster", format!("{brokers} brokers, {producers} producers, seed {seed}"));
-    say("time", time(Duration::from_secs_f64(done.seconds)));
-    for (fault, times) in &done.faults {
-        say("fault", format!("{fault} {} times", grouped(*times)));
+fn write_summary(summary: &RunSummary, row: &mut impl FnMut(&str, String)) {
+    let RunSummary { seed, brokers, producers, .. } = summary;
+    row("cluster", format!("{brokers} brokers, {producers} producers, seed {seed}"));
+    row("time", time(Duration::from_secs_f64(summary.seconds)));
+    for (fault, times) in &summary.faults {
+        row("fault", format!("{fault} {} times", format_thousands(*times)));
     }
-    for (fault, why) in &done.skipped {
-        say("skipped", format!("{fault}: {why}"));
+    for (fault, reason) in &summary.skipped {
+        row("skipped", format!("{fault}: {reason}"));
     }
-    say("clients", format!("crashed {} times", grouped(done.client_crashes)));
-    say("healing", format!("{} ms at most", done.slowest_healing_ms));
-    if let Some(footprint) = &done.footprint {
-        say("each broker", footprint.to_string());
+    row("clients", format!("crashed {} times", format_thousands(summary.client_crashes)));
+    row("recovery", format!("{} ms at most", summary.slowest_recovery_ms));
+    if let Some(footprint) = &summary.footprint {
+        row("each broker", footprint.to_string());
     }
-    let Traffic { received, lost, doubled, reordered, .. } = done.relay;
-    let [received, lost, doubled, reordered] = [received, lost, doubled, reordered].map(grouped);
-    say("network", format!("{received} datagrams; {lost} lost, {doubled} doubled, {reordered} reordered"));
+    let TrafficStats { received, lost, duplicated: doubled, reordered, .. } = summary.relay;
+    let [received, lost, doubled, reordered] = [received, lost, doubled, reordered].map(format_thousands);
+    row("network", format!("{received} datagrams; {lost} lost, {doubled} duplicated, {reordered} reordered"));
 }
 
-fn say_seen(seen: &Seen, say: &mut impl FnMut(&str, String)) {
-    let Seen { requests, written, duplicates, known, refused, unknown, records, .. } = *seen;
-    let [requests, written, duplicates] = [requests, written, duplicates].map(grouped);
-    let [known, refused, unknown] = [known, refused, unknown].map(grouped);
-    say("requests", format!("{requests}: {written} acknowledged, {refused} refused, {unknown} unknown"));
-    say("", format!("{duplicates} of them recognised as written before, {known} more called written"));
-    say("acknowledged", format!("{} records", grouped(records)));
-    say("log", format!("{} records, read from the disks of {} brokers", grouped(seen.held), seen.logs));
+fn write_history_stats(seen: &HistoryStats, row: &mut impl FnMut(&str, String)) {
+    let HistoryStats {
+        requests,
+        written,
+        duplicates,
+        already_written: known,
+        rejected,
+        unknown,
+        records,
+        ..
+    } = *seen;
+    let [requests, written, duplicates] = [requests, written, duplicates].map(format_thousands);
+    let [known, rejected, unknown] = [known, rejected, unknown].map(format_thousands);
+    row("requests", format!("{requests}: {written} acknowledged, {rejected} rejected, {unknown} unknown"));
+    row(
+        "",
+        format!("{duplicates} of them were duplicates, and {known} more were reported as already committed"),
+    );
+    row("acknowledged", format!("{} records", format_thousands(records)));
+    row(
+        "log",
+        format!(
+            "{} records, read from the disks of {} brokers",
+            format_thousands(seen.log_records),
+            seen.logs
+        ),
+    );
     if seen.incomparable > 0 {
-        let batches = count(seen.incomparable, "batch");
-        say("not compared", format!("{batches} of it: nobody handed records over that are cut as they are"));
+        let batches = format_count(seen.incomparable, "batch");
+        row("not compared", format!("{batches} of it: no writer sent a batch with the same boundaries"));
     }
-    say("readers", format!("were given {} records", grouped(seen.read)));
-    say("ends", format!("{} answers", grouped(seen.ends)));
-    say("keys", format!("{} answers", grouped(seen.keys)));
+    row("readers", format!("received {} records", format_thousands(seen.read)));
+    row("end offsets", format!("{} responses", format_thousands(seen.ends)));
+    row("keys", format!("{} responses", format_thousands(seen.keys)));
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn verdict(seen: Seen) -> Verdict {
-        Verdict { seen, violations: Vec::new(), broken: 0 }
+    fn verdict(seen: HistoryStats) -> HistoryCheckResult {
+        HistoryCheckResult { stats: seen, violations: Vec::new(), violation_count: 0 }
     }
 
     #[test]
-    fn what_could_not_be_compared_is_said() {
-        let said = |incomparable| {
-            let verdict = verdict(Seen { incomparable, ..Seen::default() });
-            Report::new(None, &verdict).text()
+    fn uncompared_batches_are_reported() {
+        let text_for = |incomparable| {
+            let verdict = verdict(HistoryStats { incomparable, ..HistoryStats::default() });
+            ChaosTestReport::new(None, &verdict).text()
         };
-        assert!(!said(0).contains("not compared"), "{}", said(0));
-        assert!(said(1234).contains("  not compared      1,234 batches of it: "), "{}", said(1234));
+        assert!(!text_for(0).contains("not compared"), "{}", text_for(0));
+        assert!(text_for(1234).contains("  not compared      1,234 batches of it: "), "{}", text_for(1234));
     }
 }

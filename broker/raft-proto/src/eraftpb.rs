@@ -1,40 +1,40 @@
-//! The messages. The accessors are those that `raft` and the broker call. Generated code would have five for each
-//! field.
+//! The Raft message types. Only the accessors that `raft` and the broker call are defined; generated code would have
+//! five for each field.
 
-#![allow(missing_docs)] // of accessors, and of names that only raft's own documentation explains
+#![allow(missing_docs)] // accessors, and fields that the `raft` crate documents
 
 use std::sync::LazyLock;
 
 use bytes::Bytes;
 
-/// An entry of the log.
+/// A Raft log entry.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Entry {
-    /// Who reads the data: the state machine, or raft itself.
+    /// Whether the data is for the state machine or for Raft itself.
     pub entry_type: EntryType,
-    /// The term of the leader that wrote it.
+    /// The term of the leader that appended the entry.
     pub term: u64,
-    /// Where it is in the log.
+    /// The index of the entry in the log.
     pub index: u64,
-    /// What is to be applied.
+    /// The command or membership change to apply.
     pub data: Bytes,
-    /// What its proposer wants to find beside it.
+    /// Opaque data that the proposer attached.
     pub context: Bytes,
 }
 
-/// Who reads an entry.
+/// The type of an entry's payload.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum EntryType {
-    /// The state machine.
+    /// A command for the state machine.
     #[default]
     EntryNormal,
-    /// Raft: a [`ConfChange`].
+    /// A membership change, encoded as a [`ConfChange`].
     EntryConfChange,
-    /// Raft: a [`ConfChangeV2`].
+    /// A membership change, encoded as a [`ConfChangeV2`].
     EntryConfChangeV2,
 }
 
-/// A message between two members, or of a member to itself.
+/// A Raft message between two members, or a local message of one member.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Message {
     pub msg_type: MessageType,
@@ -55,7 +55,7 @@ pub struct Message {
     pub priority: i64,
 }
 
-/// What a message is about.
+/// The type of a [`Message`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum MessageType {
     #[default]
@@ -80,111 +80,112 @@ pub enum MessageType {
     MsgRequestPreVoteResponse,
 }
 
-/// A state machine in the place of the entries that led to it.
+/// A snapshot of the state machine, which replaces the entries up to its index.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Snapshot {
-    /// The state machine.
+    /// The serialized state machine.
     pub data: Bytes,
-    /// Where in the log it stands.
+    /// The position of the snapshot in the log.
     pub metadata: SnapshotMetadata,
 }
 
-/// Where in the log a snapshot stands.
+/// The log position and membership of a snapshot.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct SnapshotMetadata {
-    /// The members at that point.
+    /// The membership as of the last included entry.
     pub conf_state: ConfState,
-    /// The last entry that is in it.
+    /// The index of the last entry that the snapshot includes.
     pub index: u64,
-    /// That entry's term.
+    /// The term of the last entry that the snapshot includes.
     pub term: u64,
 }
 
-/// What a member must not forget when it restarts.
+/// The Raft state that a member must persist across restarts.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct HardState {
-    /// The newest term it has seen.
+    /// The latest term that the member has seen.
     pub term: u64,
-    /// Whom it voted for in that term, or 0.
+    /// The id of the candidate that the member voted for in the current term, or 0.
     pub vote: u64,
-    /// The last entry that it knows to be committed.
+    /// The highest index that the member knows to be committed.
     pub commit: u64,
 }
 
-/// The members, by role.
+/// The cluster membership, by role.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ConfState {
-    /// Those whose majority decides.
+    /// The voters, a majority of which forms a quorum.
     pub voters: Vec<u64>,
-    /// Those who follow without a vote.
+    /// The members that replicate the log but do not vote.
     pub learners: Vec<u64>,
-    /// The voters before the change that is under way. A majority of them has to agree, too.
+    /// In a joint configuration, the voters of the old configuration. A majority of them must agree too.
     pub voters_outgoing: Vec<u64>,
-    /// Those who become learners when that change ends.
+    /// The voters that become learners when the joint configuration ends.
     pub learners_next: Vec<u64>,
-    /// Whether raft ends the change by itself.
+    /// Whether Raft leaves the joint configuration automatically.
     pub auto_leave: bool,
 }
 
-/// A change of one member, in the old form.
+/// A change of a single member, in the v1 format.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ConfChange {
-    /// What becomes of the member.
+    /// The type of change.
     pub change_type: ConfChangeType,
-    /// The member.
+    /// The id of the affected member.
     pub node_id: u64,
-    /// What its proposer wants to find beside it.
+    /// Opaque data that the proposer attached.
     pub context: Bytes,
-    /// A number that its proposer gave it.
+    /// An id that the proposer chose.
     pub id: u64,
 }
 
-/// A change of any number of members at once.
+/// An atomic change of any number of members.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ConfChangeV2 {
-    /// Whether it goes through a joint configuration.
+    /// Whether the change uses joint consensus.
     pub transition: ConfChangeTransition,
-    /// Its steps.
+    /// The changes of the individual members.
     pub changes: Vec<ConfChangeSingle>,
-    /// What its proposer wants to find beside it.
+    /// Opaque data that the proposer attached.
     pub context: Bytes,
 }
 
-/// One step of a change.
+/// The change of one member within a [`ConfChangeV2`].
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ConfChangeSingle {
-    /// What becomes of the member.
+    /// The type of change.
     pub change_type: ConfChangeType,
-    /// The member.
+    /// The id of the affected member.
     pub node_id: u64,
 }
 
-/// What becomes of a member.
+/// The type of a membership change.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum ConfChangeType {
-    /// A voter.
+    /// Makes the member a voter.
     #[default]
     AddNode,
-    /// It goes.
+    /// Removes the member.
     RemoveNode,
-    /// A learner.
+    /// Makes the member a learner.
     AddLearnerNode,
 }
 
-/// Whether a change goes through a joint configuration, in which the old and the new voters have to agree.
+/// Whether a change uses joint consensus, in which majorities of both the old and the new voters must agree (Ongaro and
+/// Ousterhout 2014, section 6).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum ConfChangeTransition {
-    /// If it has more than one step.
+    /// Uses joint consensus only if more than one member changes.
     #[default]
     Auto,
-    /// Yes, and raft ends it.
+    /// Always uses joint consensus, which Raft leaves automatically.
     Implicit,
-    /// Yes, and the proposer ends it.
+    /// Always uses joint consensus, which the application must leave explicitly.
     Explicit,
 }
 
 impl Message {
-    /// Its snapshot, or an empty one.
+    /// Returns the message's snapshot, or an empty snapshot if it has none.
     pub fn get_snapshot(&self) -> &Snapshot {
         static EMPTY: LazyLock<Snapshot> = LazyLock::new(Snapshot::default);
         self.snapshot.as_deref().unwrap_or(&EMPTY)
@@ -200,13 +201,13 @@ impl Message {
 }
 
 impl Snapshot {
-    /// Whether there is none: the first entry has index 1.
+    /// Returns whether this is the empty snapshot, whose index is 0.
     pub fn is_empty(&self) -> bool {
         self.metadata.index == 0
     }
 }
 
-/// One accessor: a copy of the field, a view of it, the field to be changed, a new value for it, or what was in it.
+/// Defines one accessor, which copies, borrows, mutably borrows, sets or takes a field.
 macro_rules! accessor {
     ($name:ident copies $field:ident: $type:ty) => {
         pub fn $name(&self) -> $type {

@@ -1,30 +1,29 @@
-//! The messages of the `raft` crate as plain structs, in the place of the crate that generates them from protobuf.
+//! A drop-in replacement for the `raft-proto` crate, with plain structs instead of code generated from protobuf.
 //!
-//! Sequor has its own codec for them (`core/replica/peer.rs` of the broker), so nobody needs protobuf, its code
-//! generator, or a `protoc` that runs only on some machines. The workspace puts this crate in by `[patch.crates-io]`.
-//! Names and modules are those of the original, as far as `raft` and the broker use them: the broker compiles with
-//! either.
+//! Sequor has its own codec for these messages (`core/replica/peer_protocol.rs` in the broker), so the build needs
+//! neither protobuf, its code generator, nor a `protoc` binary that runs only on some platforms. The workspace
+//! substitutes this crate with `[patch.crates-io]`. Names and modules match the original as far as `raft` and the
+//! broker use them, so the broker compiles with either.
 
+mod encoded_size;
 pub mod eraftpb;
-mod sizes;
 
-use std::borrow::Cow;
-use std::collections::BTreeSet;
+use std::{borrow::Cow, collections::BTreeSet};
 
 use eraftpb::{ConfChange, ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2, ConfState};
 
-/// What `raft` hands on to its users.
+/// The types that `raft` re-exports to its users.
 pub mod prelude {
     pub use crate::eraftpb::*;
 }
 
-/// One step of a change of the members.
+/// Creates a membership change for a single node.
 #[must_use]
 pub fn new_conf_change_single(node_id: u64, change_type: ConfChangeType) -> ConfChangeSingle {
     ConfChangeSingle { change_type, node_id }
 }
 
-/// Whether both have the same members in the same roles, in whatever order.
+/// Returns whether both configurations have the same members in the same roles, in any order.
 #[must_use]
 pub fn conf_state_eq(one: &ConfState, other: &ConfState) -> bool {
     let roles = |state: &ConfState| {
@@ -34,15 +33,15 @@ pub fn conf_state_eq(one: &ConfState, other: &ConfState) -> bool {
     one.auto_leave == other.auto_leave && roles(one) == roles(other)
 }
 
-/// A change of the members, in the old form (one step) or the new one (many).
+/// A membership change in either the v1 format (one node) or the v2 format (any number of nodes).
 pub trait ConfChangeI {
-    /// This change in the new form.
+    /// Converts the change to the v2 format.
     fn into_v2(self) -> ConfChangeV2;
 
-    /// The same, without taking it.
+    /// Returns the change in the v2 format, without consuming it.
     fn as_v2(&self) -> Cow<'_, ConfChangeV2>;
 
-    /// This change, if it has the old form.
+    /// Returns the change if it is in the v1 format.
     fn as_v1(&self) -> Option<&ConfChange>;
 }
 
@@ -76,9 +75,9 @@ impl ConfChangeI for ConfChangeV2 {
 }
 
 impl ConfChangeV2 {
-    /// Whether the change goes through a joint configuration, and if so, whether raft leaves that by itself.
+    /// Returns `Some(auto_leave)` if the change uses joint consensus, and `None` otherwise.
     ///
-    /// A single step needs none, unless somebody asks for it.
+    /// A change of a single node does not use joint consensus unless `transition` requests it.
     #[must_use]
     pub fn enter_joint(&self) -> Option<bool> {
         match self.transition {
@@ -88,7 +87,7 @@ impl ConfChangeV2 {
         }
     }
 
-    /// Whether the change only ends a joint configuration.
+    /// Returns whether the change only leaves a joint configuration.
     #[must_use]
     pub fn leave_joint(&self) -> bool {
         self.transition == ConfChangeTransition::Auto && self.changes.is_empty()

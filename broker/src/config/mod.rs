@@ -4,35 +4,36 @@
 //! There are four sources. For each key, the first source that sets it wins: **flag, environment, file,
 //! default**.
 //!
-//! | key in the file | environment | default | |
+//! | key in the file | environment | default | meaning |
 //! |---|---|---|---|
-//! | `data` | `SEQUOR_DATA` | none, required | data directory that `certs init` made |
+//! | `data` | `SEQUOR_DATA` | none, required | data directory, as created by `certs init` |
 //! | `listen` | `SEQUOR_LISTEN` | none, required | UDP address for clients and peers, `host:port` |
-//! | `tls.ca_peers` | `SEQUOR_TLS_CA_PEERS` | none, required | PEM: the authority that signs brokers |
-//! | `tls.ca_clients` | `SEQUOR_TLS_CA_CLIENTS` | none, required | PEM: the authority that signs clients |
+//! | `tls.ca_peers` | `SEQUOR_TLS_CA_PEERS` | none, required | PEM: the CA that signs brokers |
+//! | `tls.ca_clients` | `SEQUOR_TLS_CA_CLIENTS` | none, required | PEM: the CA that signs clients |
 //! | `tls.cert` | `SEQUOR_TLS_CERT` | none, required | PEM: this broker's certificate, then its intermediates |
 //! | `tls.key` | `SEQUOR_TLS_KEY` | none, required | PEM: its private key |
-//! | `tick_ms` | `SEQUOR_TICK_MS` | 10 | time between two steps of the broker's timers |
-//! | `heartbeat_ms` | `SEQUOR_HEARTBEAT_MS` | 30 | time between two heartbeats of a leader |
-//! | `election_ms` | `SEQUOR_ELECTION_MS` | 150 | shortest silence that starts an election; the longest is twice that |
-//! | `segment_bytes` | `SEQUOR_SEGMENT_BYTES` | 64 MiB | size of one file of the log |
-//! | `mtu` | `SEQUOR_MTU` | 6500 | largest UDP payload that path discovery may try, bytes |
-//! | `connections_max` | `SEQUOR_CONNECTIONS_MAX` | 1000 | clients connected at once; 8 more can be administrators |
-//! | `http` | `SEQUOR_HTTP` | none: off | TCP address of `/metrics`, `/livez` and `/readyz`, `ip:port`; open to whoever reaches it |
-//! | `checkpoint_entries` | `SEQUOR_CHECKPOINT_ENTRIES` | 100,000 | entries of the log between two checkpoints: the most that a start has to apply |
-//! | `scrub_minutes` | `SEQUOR_SCRUB_MINUTES` | 1440 | time between two checks of everything on the disk for damage; 0: the next one begins at once |
+//! | `tick_ms` | `SEQUOR_TICK_MS` | 10 | resolution of the broker's timers |
+//! | `heartbeat_ms` | `SEQUOR_HEARTBEAT_MS` | 30 | interval between the leader's heartbeats |
+//! | `election_ms` | `SEQUOR_ELECTION_MS` | 150 | minimum election timeout; the maximum is twice that |
+//! | `segment_bytes` | `SEQUOR_SEGMENT_BYTES` | 64 MiB | size of one log segment |
+//! | `mtu` | `SEQUOR_MTU` | 6500 | largest UDP payload that path MTU discovery may probe, in bytes |
+//! | `connections_max` | `SEQUOR_CONNECTIONS_MAX` | 1000 | maximum connected clients; administrators get 8 more |
+//! | `http` | `SEQUOR_HTTP` | none: off | TCP `ip:port` of `/metrics`, `/livez` and `/readyz`; unauthenticated |
+//! | `checkpoint_entries` | `SEQUOR_CHECKPOINT_ENTRIES` | 100,000 | entries between checkpoints; bounds the replay |
+//! | `scrub_minutes` | `SEQUOR_SCRUB_MINUTES` | 1440 | interval between checksum scans of all data; 0: continuous |
 //! | `keep_bytes` | `SEQUOR_KEEP_BYTES` | all | trim records once the log is larger than this |
 //! | `keep_hours` | `SEQUOR_KEEP_HOURS` | all | trim records that are older than this |
 //!
-//! The leader trims by its own `keep_bytes` and `keep_hours`, so give all brokers the same.
+//! The leader trims according to its own `keep_bytes` and `keep_hours`, so set the same values on all brokers.
 //!
-//! To get the name in the environment, write `SEQUOR_` and then the key in capitals, with `_` for `.`. A
-//! relative path in the file is relative to the directory of the file. A relative path in the environment or
-//! in a flag is relative to the working directory. In the file, write the plain keys above `[tls]`, because
-//! TOML assigns everything below a table's header to that table.
+//! A key's environment variable is `SEQUOR_` followed by the key in upper case, with `_` for `.`. A relative path in
+//! the file is relative to the directory of the file. A relative path in the environment or in a flag is relative to
+//! the working directory. In the file, write the top-level keys above `[tls]`, because TOML assigns everything below a
+//! table's header to that table.
 //!
-//! Settings that could change the *result* of the replicated state (the members, the limits of the state) are
-//! not here. They are in the genesis and in the log, so a typo cannot make two brokers disagree about them.
+//! Settings that affect the replicated state (the members and the limits) are not part of this per-broker
+//! configuration. They are in the initial cluster configuration and in the log, so a typo cannot make two brokers
+//! disagree about them.
 
 use std::{
     fs,
@@ -46,40 +47,40 @@ use sequor_transport::address::Address;
 use serde::Deserialize;
 use thiserror::Error;
 
-/// Prefix of every name in the environment.
+/// Prefix of all environment variables that configure a broker.
 const ENV_PREFIX: &str = "SEQUOR_";
-/// Largest configuration file that is read. Bytes.
+/// Maximum size of a configuration file, in bytes.
 const FILE_BYTES_MAX: u64 = 1 << 20;
-/// Default size of a segment. Bytes.
+/// Default size of a segment, in bytes.
 pub(crate) const SEGMENT_BYTES: u64 = 64 << 20;
-/// Smallest segment: two blocks of the largest size. Bytes.
+/// Minimum size of a segment, in bytes: two blocks of the maximum size.
 const SEGMENT_BYTES_MIN: u64 = 8 << 20;
-/// Largest segment that the log can address. Bytes.
+/// Maximum size of a segment that the log can address, in bytes.
 const SEGMENT_BYTES_MAX: u64 = 1 << 30;
-/// The size of a segment is a multiple of this. Bytes.
+/// The size of a segment must be a multiple of this number of bytes.
 const SEGMENT_BYTES_STEP: u64 = 4096;
-/// The smallest UDP payload that every QUIC path must carry. Bytes.
+/// The smallest UDP payload that every QUIC path must support, in bytes.
 const MTU_MIN: u16 = 1200;
-/// Above this, ten segments of one offloaded send no longer fit into one UDP send, and are lost without an
-/// error. Bytes.
+/// Maximum `mtu`, in bytes. Above it, a GSO (segmentation offload) send of ten datagrams exceeds the maximum UDP
+/// payload size, and is dropped silently.
 const MTU_MAX: u16 = 6550;
-/// Longest tick. With a longer one, a leader could look dead between two heartbeats. Milliseconds.
+/// Maximum `tick_ms`. With a longer tick, a leader could look dead between two heartbeats.
 const TICK_MS_MAX: u64 = 1_000;
-/// Highest allowed `election_ms`. Milliseconds.
+/// Maximum `election_ms`.
 const ELECTION_MS_MAX: u64 = 60_000;
-/// A follower has to miss this many heartbeats in a row before it may call an election. Count.
+/// Minimum number of consecutive heartbeats that a follower must miss before it starts an election.
 const HEARTBEATS_PER_ELECTION_MIN: u64 = 3;
-/// Highest allowed `connections_max`. Count.
+/// Maximum `connections_max`.
 const CONNECTIONS_MAX: u32 = 100_000;
 /// The default of `connections_max`.
 const CONNECTIONS_DEFAULT: u32 = 1000;
-/// Highest allowed `checkpoint_entries`. Count.
+/// Maximum `checkpoint_entries`.
 const CHECKPOINT_ENTRIES_MAX: u64 = 1 << 40;
 
-/// Highest allowed `scrub_minutes`: a year.
+/// Maximum `scrub_minutes`: one year.
 const SCRUB_MINUTES_MAX: u64 = 525_600;
 
-/// The configuration of one broker, complete and checked.
+/// The complete, validated configuration of one broker.
 ///
 /// Invariants, checked by [`Config::resolve`]:
 /// - `heartbeat_ms` and `election_ms` are multiples of `tick_ms`, and none of them is zero;
@@ -94,47 +95,47 @@ pub struct Config {
     pub listen: Address,
     /// Certificates and keys.
     pub tls: TlsFiles,
-    /// Time between two steps of the timers. Milliseconds.
+    /// Resolution of the broker's timers, in milliseconds.
     pub tick_ms: u64,
-    /// Time between two heartbeats of a leader. Milliseconds.
+    /// Interval between the leader's heartbeats, in milliseconds.
     pub heartbeat_ms: u64,
-    /// Shortest silence of a leader that starts an election. Milliseconds.
+    /// Minimum election timeout, in milliseconds.
     pub election_ms: u64,
-    /// Size of one file of the log. Bytes.
+    /// Size of one log segment, in bytes.
     pub segment_bytes: u64,
-    /// Largest UDP payload that path discovery may try. Bytes.
+    /// Largest UDP payload that path MTU discovery may probe, in bytes.
     pub mtu: u16,
-    /// Most clients that may be connected at once. Count.
+    /// Maximum number of connected clients.
     pub connections_max: u32,
-    /// Entries of the log between two checkpoints. Count.
+    /// Number of log entries between two checkpoints.
     pub checkpoint_entries: u64,
-    /// Keep at least so much of the newest log, and trim older records. Bytes.
+    /// Size-based retention: keeps at least this many bytes of the newest log, and trims older records.
     pub keep_bytes: Option<u64>,
-    /// Keep records that are younger than this, and trim older ones. Hours.
+    /// Time-based retention: trims records that are older than this many hours.
     pub keep_hours: Option<u64>,
-    /// TCP address of the metrics and of the answers for monitors. None: there is no such server.
+    /// TCP address of the HTTP server for metrics and health checks. `None` disables the server.
     pub http: Option<SocketAddr>,
-    /// Time between two checks of the whole log for damage. Minutes.
+    /// Interval between two scrubs of the whole log, in minutes.
     pub scrub_minutes: u64,
 }
 
-/// The files with the certificates and the key.
+/// The paths of a broker's TLS certificates and private key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TlsFiles {
-    /// Certificates of the authority that signs brokers.
+    /// Certificates of the CA that signs brokers.
     pub ca_peers: PathBuf,
-    /// Certificates of the authority that signs clients.
+    /// Certificates of the CA that signs clients.
     pub ca_clients: PathBuf,
     /// This broker's certificate, followed by its intermediates.
     pub cert: PathBuf,
-    /// The private key of that certificate.
+    /// The private key of this broker's certificate.
     pub key: PathBuf,
 }
 
-/// One source of configuration. Each key may be set or not.
+/// The values from one source of configuration: the flags, the environment, or the file. Every key is optional.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-pub struct Layer {
+pub struct PartialConfig {
     /// See [`Config::data`].
     pub data: Option<PathBuf>,
     /// See [`Config::listen`].
@@ -162,13 +163,13 @@ pub struct Layer {
     /// See [`Config::scrub_minutes`].
     pub scrub_minutes: Option<u64>,
     /// See [`Config::tls`].
-    pub tls: TlsLayer,
+    pub tls: PartialTlsConfig,
 }
 
-/// The keys of a [`Layer`] below `[tls]`.
+/// The keys of a [`PartialConfig`] below `[tls]`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-pub struct TlsLayer {
+pub struct PartialTlsConfig {
     /// See [`TlsFiles::ca_peers`].
     pub ca_peers: Option<PathBuf>,
     /// See [`TlsFiles::ca_clients`].
@@ -179,7 +180,7 @@ pub struct TlsLayer {
     pub key: Option<PathBuf>,
 }
 
-/// All keys, as they are written in the file.
+/// All configuration keys, as they are written in the configuration file.
 pub const KEYS: [&str; 17] = [
     "data",
     "listen",
@@ -200,31 +201,33 @@ pub const KEYS: [&str; 17] = [
     "scrub_minutes",
 ];
 
-/// Why the configuration cannot be used.
+/// An error from loading or validating a broker's configuration.
 #[derive(Debug, Error)]
 pub enum ConfigError {
-    /// The file cannot be read.
+    /// The configuration file cannot be read.
     #[error("cannot read the broker's configuration {}", .path.display())]
     Read {
-        /// The file.
+        /// The path of the configuration file.
         path: PathBuf,
-        /// What the system said.
+        /// The operating system's error.
         source: std::io::Error,
     },
-    /// The file is too large to be a configuration.
-    #[error("{} is {found} bytes, a broker's configuration has at most {FILE_BYTES_MAX}: is it the right file?", .path.display())]
+    /// The configuration file exceeds the maximum size.
+    #[error("{} has {found} bytes, but a broker's configuration may have at most {FILE_BYTES_MAX}: is it the right \
+         file?", .path.display())]
     TooLarge {
-        /// The file.
+        /// The path of the configuration file.
         path: PathBuf,
-        /// Its size, in bytes.
+        /// The size of the file, in bytes.
         found: u64,
     },
-    /// The file is not TOML, or it has an unknown key or an invalid value. The source names the line.
-    #[error("{} is not a broker's configuration", .path.display())]
+    /// The configuration file is not valid TOML, or has an unknown key or an invalid value. The source error names the
+    /// line.
+    #[error("{} is not a valid broker configuration", .path.display())]
     File {
-        /// The file.
+        /// The path of the configuration file.
         path: PathBuf,
-        /// What is wrong, and on which line.
+        /// The parse error, with its line.
         source: Box<toml::de::Error>,
     },
     /// A variable in the environment has a value that is invalid for its key.
@@ -232,45 +235,50 @@ pub enum ConfigError {
     Environment {
         /// The name of the variable.
         variable: String,
-        /// Its value.
+        /// The value of the variable.
         value: String,
-        /// What is wrong.
+        /// The reason why the value is invalid.
         reason: String,
     },
     /// A key without a default is not set anywhere.
     #[error("`{key}` is not set: give it in the configuration file, or as {}", variable(.key))]
     Missing {
-        /// The key.
+        /// The missing configuration key.
         key: &'static str,
     },
-    /// A value is outside its limits, or two values do not fit together.
-    #[error("configuration: {0}")]
-    Relation(String),
+    /// A value is out of range, or two values are inconsistent.
+    #[error("invalid configuration: {0}")]
+    Invalid(String),
 }
 
 impl Config {
-    /// Reads the file `path`, applies `environment` over it and `flags` over both, and checks the result.
+    /// Reads the file `path`, overrides it with `environment` and then with `flags`, and validates the result.
     ///
-    /// `environment` is the result of [`std::env::vars_os`], or a test's own list. Names of other programs
-    /// are ignored.
+    /// `environment` is the result of [`std::env::vars_os`], or a test's own list. Unrelated variables are ignored.
     ///
     /// # Errors
     ///
-    /// See [`ConfigError`]. Each error names the file, the variable or the key that is wrong.
+    /// Returns a [`ConfigError`] if the file cannot be read or parsed, a required key is missing, or a value is
+    /// invalid. Each error names the offending file, variable or key.
     pub fn load(
         path: &Path,
         environment: impl IntoIterator<Item = (std::ffi::OsString, std::ffi::OsString)>,
-        flags: Layer,
+        flags: PartialConfig,
     ) -> Result<Self, ConfigError> {
-        Self::resolve(flags.over(Layer::from_environment(environment)?).over(Layer::from_file(path)?))
+        Self::resolve(
+            flags
+                .with_fallback(PartialConfig::from_environment(environment)?)
+                .with_fallback(PartialConfig::from_file(path)?),
+        )
     }
 
-    /// Fills the missing keys of a layer with the defaults, and checks the result.
+    /// Fills the missing keys of a layer with the defaults, and validates the result.
     ///
     /// # Errors
     ///
-    /// [`ConfigError::Missing`] or [`ConfigError::Relation`].
-    pub fn resolve(layer: Layer) -> Result<Self, ConfigError> {
+    /// Returns [`ConfigError::Missing`] if a required key is not set, and [`ConfigError::Invalid`] if a value is out of
+    /// range or inconsistent with another.
+    pub fn resolve(layer: PartialConfig) -> Result<Self, ConfigError> {
         let missing = |key| ConfigError::Missing { key };
         let config = Self {
             data: layer.data.ok_or(missing("data"))?,
@@ -297,40 +305,40 @@ impl Config {
         Ok(config)
     }
 
-    /// [`Config::tick_ms`] as a duration.
+    /// Returns [`Config::tick_ms`] as a duration.
     #[must_use]
     pub fn tick(&self) -> Duration {
         Duration::from_millis(self.tick_ms)
     }
 
-    /// [`Config::election_ms`] as a duration.
+    /// Returns [`Config::election_ms`] as a duration.
     #[must_use]
     pub fn election(&self) -> Duration {
         Duration::from_millis(self.election_ms)
     }
 
-    /// [`Config::scrub_minutes`] as a duration.
+    /// Returns [`Config::scrub_minutes`] as a duration.
     #[must_use]
-    pub fn scrub_every(&self) -> Duration {
+    pub fn scrub_interval(&self) -> Duration {
         Duration::from_secs(self.scrub_minutes * 60)
     }
 
     fn check(&self) -> Result<(), ConfigError> {
-        within("tick_ms", self.tick_ms, 1, TICK_MS_MAX)?;
-        within("election_ms", self.election_ms, 1, ELECTION_MS_MAX)?;
-        within("heartbeat_ms", self.heartbeat_ms, self.tick_ms, ELECTION_MS_MAX)?;
-        within("segment_bytes", self.segment_bytes, SEGMENT_BYTES_MIN, SEGMENT_BYTES_MAX)?;
-        within("mtu", u64::from(self.mtu), u64::from(MTU_MIN), u64::from(MTU_MAX))?;
-        within("connections_max", u64::from(self.connections_max), 1, u64::from(CONNECTIONS_MAX))?;
-        within("checkpoint_entries", self.checkpoint_entries, 1, CHECKPOINT_ENTRIES_MAX)?;
-        within("scrub_minutes", self.scrub_minutes, 0, SCRUB_MINUTES_MAX)?;
-        multiple("heartbeat_ms", self.heartbeat_ms, "tick_ms", self.tick_ms)?;
-        multiple("election_ms", self.election_ms, "tick_ms", self.tick_ms)?;
-        multiple("segment_bytes", self.segment_bytes, "the page size", SEGMENT_BYTES_STEP)?;
+        check_range("tick_ms", self.tick_ms, 1, TICK_MS_MAX)?;
+        check_range("election_ms", self.election_ms, 1, ELECTION_MS_MAX)?;
+        check_range("heartbeat_ms", self.heartbeat_ms, self.tick_ms, ELECTION_MS_MAX)?;
+        check_range("segment_bytes", self.segment_bytes, SEGMENT_BYTES_MIN, SEGMENT_BYTES_MAX)?;
+        check_range("mtu", u64::from(self.mtu), u64::from(MTU_MIN), u64::from(MTU_MAX))?;
+        check_range("connections_max", u64::from(self.connections_max), 1, u64::from(CONNECTIONS_MAX))?;
+        check_range("checkpoint_entries", self.checkpoint_entries, 1, CHECKPOINT_ENTRIES_MAX)?;
+        check_range("scrub_minutes", self.scrub_minutes, 0, SCRUB_MINUTES_MAX)?;
+        check_multiple("heartbeat_ms", self.heartbeat_ms, "tick_ms", self.tick_ms)?;
+        check_multiple("election_ms", self.election_ms, "tick_ms", self.tick_ms)?;
+        check_multiple("segment_bytes", self.segment_bytes, "the page size", SEGMENT_BYTES_STEP)?;
         if self.election_ms < HEARTBEATS_PER_ELECTION_MIN * self.heartbeat_ms {
-            return Err(ConfigError::Relation(format!(
-                "election_ms is {}, it has to be at least {HEARTBEATS_PER_ELECTION_MIN} times heartbeat_ms, which is {}: \
-                 else one lost packet is an election",
+            return Err(ConfigError::Invalid(format!(
+                "election_ms is {}, but must be at least {HEARTBEATS_PER_ELECTION_MIN} times heartbeat_ms, which \
+                 is {}: otherwise one lost packet triggers an election",
                 self.election_ms, self.heartbeat_ms
             )));
         }
@@ -338,12 +346,13 @@ impl Config {
     }
 }
 
-impl Layer {
-    /// Reads a file. Relative paths in the file become relative to the directory of the file.
+impl PartialConfig {
+    /// Reads a configuration file. Relative paths in it are resolved against the file's directory.
     ///
     /// # Errors
     ///
-    /// [`ConfigError::Read`], [`ConfigError::TooLarge`], [`ConfigError::File`].
+    /// Returns [`ConfigError::Read`] if the file cannot be read, [`ConfigError::TooLarge`] if it exceeds 1 MiB, and
+    /// [`ConfigError::File`] if it is not valid TOML or has an unknown key or an invalid value.
     pub fn from_file(path: &Path) -> Result<Self, ConfigError> {
         let read = |source| ConfigError::Read { path: path.to_path_buf(), source };
         let found = fs::metadata(path).map_err(read)?.len();
@@ -365,7 +374,7 @@ impl Layer {
     ///
     /// # Errors
     ///
-    /// [`ConfigError::Environment`].
+    /// Returns [`ConfigError::Environment`] if a value is not UTF-8 or is invalid for its key.
     pub fn from_environment(
         environment: impl IntoIterator<Item = (std::ffi::OsString, std::ffi::OsString)>,
     ) -> Result<Self, ConfigError> {
@@ -375,24 +384,25 @@ impl Layer {
             else {
                 continue;
             };
-            let wrong = |reason: &str| ConfigError::Environment {
+            let invalid = |reason: &str| ConfigError::Environment {
                 variable: variable(key),
                 value: value.to_string_lossy().into_owned(),
                 reason: reason.to_owned(),
             };
-            // A value from a file ends with a line feed. With it, `data` would be another directory.
+            // Trim whitespace: a variable that was set from a file may end with a newline, which would change a path
+            // such as `data`.
             match value.to_str().map(str::trim_ascii) {
                 Some("") => {}
-                Some(text) => layer.set(key, text).map_err(|reason| wrong(&reason))?,
-                None => return Err(wrong("is not UTF-8")),
+                Some(text) => layer.set(key, text).map_err(|reason| invalid(&reason))?,
+                None => return Err(invalid("is not UTF-8")),
             }
         }
         Ok(layer)
     }
 
-    /// Combines two layers: a key of this layer wins, and `below` fills the missing ones.
+    /// Merges two configuration layers. Keys that are set in `self` take precedence over those in `below`.
     #[must_use]
-    pub fn over(self, below: Self) -> Self {
+    pub fn with_fallback(self, below: Self) -> Self {
         Self {
             data: self.data.or(below.data),
             listen: self.listen.or(below.listen),
@@ -407,7 +417,7 @@ impl Layer {
             keep_hours: self.keep_hours.or(below.keep_hours),
             http: self.http.or(below.http),
             scrub_minutes: self.scrub_minutes.or(below.scrub_minutes),
-            tls: TlsLayer {
+            tls: PartialTlsConfig {
                 ca_peers: self.tls.ca_peers.or(below.tls.ca_peers),
                 ca_clients: self.tls.ca_clients.or(below.tls.ca_clients),
                 cert: self.tls.cert.or(below.tls.cert),
@@ -420,7 +430,7 @@ impl Layer {
     ///
     /// # Errors
     ///
-    /// A plain sentence: why the value is invalid, or that there is no such key.
+    /// Returns a message if the key is unknown or the value is invalid for it.
     pub fn set(&mut self, key: &str, value: &str) -> Result<(), String> {
         match key {
             "data" => self.data = Some(value.into()),
@@ -455,7 +465,7 @@ impl Layer {
     }
 }
 
-/// The name of the environment variable for a key.
+/// Returns the name of the environment variable for a key.
 #[must_use]
 pub fn variable(key: &str) -> String {
     format!("{ENV_PREFIX}{}", key.replace('.', "_").to_ascii_uppercase())
@@ -465,18 +475,18 @@ fn parse<T: FromStr>(value: &str, wanted: &str) -> Result<T, String> {
     value.parse().map_err(|_| format!("is not {wanted}"))
 }
 
-fn within(key: &str, found: u64, least: u64, most: u64) -> Result<(), ConfigError> {
-    if (least..=most).contains(&found) {
+fn check_range(key: &str, found: u64, min: u64, max: u64) -> Result<(), ConfigError> {
+    if (min..=max).contains(&found) {
         return Ok(());
     }
-    Err(ConfigError::Relation(format!("{key} is {found}, it has to be between {least} and {most}")))
+    Err(ConfigError::Invalid(format!("{key} is {found}, but must be between {min} and {max}")))
 }
 
-fn multiple(key: &str, found: u64, of: &str, step: u64) -> Result<(), ConfigError> {
+fn check_multiple(key: &str, found: u64, of: &str, step: u64) -> Result<(), ConfigError> {
     if found.is_multiple_of(step) {
         return Ok(());
     }
-    Err(ConfigError::Relation(format!("{key} is {found}, it has to be a multiple of {of}, which is {step}")))
+    Err(ConfigError::Invalid(format!("{key} is {found}, but must be a multiple of {of}, which is {step}")))
 }
 
 #[cfg(test)]

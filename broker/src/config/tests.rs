@@ -1,4 +1,4 @@
-//! Tests how the layers combine, which values fit together, and what the errors say.
+//! Tests the precedence of configuration sources, the validation of values, and the error messages.
 
 use std::{error::Error as _, ffi::OsString};
 
@@ -16,12 +16,16 @@ const FILE: &str = r#"
     key = "broker-1.key"
 "#;
 
-/// A file, an environment, and the words that the error must contain.
+/// A test case: the configuration file's text, the environment variables, and the words that the error must contain.
 type Case<'a> = (String, &'a [(&'a str, &'a str)], &'a [&'a str]);
 
 /// Loads `text` from a file in its own directory. Also returns the directory, so that tests can compare
 /// paths.
-fn load(text: &str, environment: &[(&str, &str)], flags: Layer) -> (PathBuf, Result<Config, ConfigError>) {
+fn load(
+    text: &str,
+    environment: &[(&str, &str)],
+    flags: PartialConfig,
+) -> (PathBuf, Result<Config, ConfigError>) {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("broker.toml");
     fs::write(&path, text).unwrap();
@@ -29,15 +33,15 @@ fn load(text: &str, environment: &[(&str, &str)], flags: Layer) -> (PathBuf, Res
     (directory.path().to_path_buf(), Config::load(&path, environment, flags))
 }
 
-/// The message of an error and of its causes, as a log shows them.
-fn complaint(text: &str, environment: &[(&str, &str)]) -> String {
-    let error = load(text, environment, Layer::default()).1.unwrap_err();
+/// Returns the message of the load error and its source, as a log shows them.
+fn error_message(text: &str, environment: &[(&str, &str)]) -> String {
+    let error = load(text, environment, PartialConfig::default()).1.unwrap_err();
     error.source().map_or_else(|| error.to_string(), |source| format!("{error}: {source}"))
 }
 
 #[test]
 fn paths_of_the_file_are_relative_to_the_file() {
-    let (directory, config) = load(FILE, &[], Layer::default());
+    let (directory, config) = load(FILE, &[], PartialConfig::default());
     let config = config.unwrap();
     assert_eq!(config.data, directory.join("broker-1"));
     assert_eq!(config.tls.cert, directory.join("broker-1.pem"));
@@ -45,10 +49,10 @@ fn paths_of_the_file_are_relative_to_the_file() {
 }
 
 #[test]
-fn the_upper_layer_wins_key_by_key() {
+fn flags_override_environment_and_file_per_key() {
     let environment =
         [("SEQUOR_ELECTION_MS", "600"), ("SEQUOR_TICK_MS", "5"), ("SEQUOR_TLS_KEY", "other.key")];
-    let flags = Layer { tick_ms: Some(15), heartbeat_ms: Some(60), ..Layer::default() };
+    let flags = PartialConfig { tick_ms: Some(15), heartbeat_ms: Some(60), ..PartialConfig::default() };
     let config = load(FILE, &environment, flags).1.unwrap();
     let got = (config.tick_ms, config.heartbeat_ms, config.election_ms, config.segment_bytes);
     assert_eq!(got, (15, 60, 600, 64 << 20), "flag over environment over file over default");
@@ -60,14 +64,14 @@ fn the_upper_layer_wins_key_by_key() {
 }
 
 #[test]
-fn variables_that_are_empty_or_of_others_are_skipped() {
+fn empty_and_unrelated_variables_are_ignored() {
     let environment = [("SEQUOR_ELECTION_MS", ""), ("SEQUOR_CONTEXT", "x.toml"), ("PATH", "/bin")];
-    assert_eq!(load(FILE, &environment, Layer::default()).1.unwrap().election_ms, 300);
+    assert_eq!(load(FILE, &environment, PartialConfig::default()).1.unwrap().election_ms, 300);
 }
 
 #[test]
 fn every_key_has_a_variable_and_can_be_set() {
-    let mut layer = Layer::default();
+    let mut layer = PartialConfig::default();
     for key in KEYS {
         let value = if ["listen", "http"].contains(&key) { "[::1]:7400" } else { "1200" };
         layer.set(key, value).unwrap();
@@ -77,7 +81,7 @@ fn every_key_has_a_variable_and_can_be_set() {
 }
 
 #[test]
-fn what_is_wrong_is_named() {
+fn errors_name_the_invalid_key_and_value() {
     let with = |line: &str| format!("{line}\n{FILE}");
     let cases: [Case<'_>; 11] = [
         (String::new(), &[], &["`data` is not set", "SEQUOR_DATA"]),
@@ -93,15 +97,15 @@ fn what_is_wrong_is_named() {
         (with("mtu = 9000"), &[], &["mtu is 9000", "6550"]),
     ];
     for (text, environment, words) in cases {
-        let said = complaint(&text, environment);
+        let message = error_message(&text, environment);
         for word in words {
-            assert!(said.contains(word), "{word:?} is not in {said:?}");
+            assert!(message.contains(word), "{word:?} is not in {message:?}");
         }
     }
 }
 
 #[test]
-fn a_missing_file_is_named() {
-    let error = Layer::from_file(Path::new("/nowhere/broker.toml")).unwrap_err();
+fn error_names_a_missing_file() {
+    let error = PartialConfig::from_file(Path::new("/nowhere/broker.toml")).unwrap_err();
     assert!(error.to_string().contains("/nowhere/broker.toml"), "{error}");
 }

@@ -1,450 +1,498 @@
-//! The core: it makes all decisions of a broker, and does no I/O.
+//! The broker's sans-io core: it makes all decisions and does no I/O.
+//!
+//! Replication follows Raft (Ongaro and Ousterhout 2014), with ReadIndex for linearizable reads (Ongaro 2014, section
+//! 6.4).
 //!
 //! # The life of an append
 //!
-//! 1. The driver hands a client's request to [`Core::handle_request`]. The core checks its bytes and queues it.
-//! 2. [`Core::pass`] decides all queued requests, in their order, against a draft of the head state
-//!    (`leader/admission.rs`). Their writes become **one** raft entry, which already holds their offsets
-//!    (`sequor_state::effect`). Each request then waits for the index and term of that entry (`leader/waiting.rs`). A
-//!    batch that is already written is recognised here (`judge_append` in `sequor_state::append`). It is answered, and
-//!    not written again.
-//! 3. Raft wants the entry stored and sent (`replica/node.rs`). The core stages it in the log. The messages to the
-//!    followers leave at once, by [`Core::poll_peer`]. [`Core::poll_ticket`] gives the driver a ticket, which writes
-//!    and syncs the entry.
-//! 4. The driver runs the ticket and returns it by [`Core::handle_synced`]. The followers do the same. Their
-//!    acknowledgements arrive by [`Core::handle_peer`]. When a majority has the entry on stable storage, raft commits
-//!    it.
-//! 5. The leader knew the result when it proposed the entry. So the answer can leave now, by [`Core::poll_reply`].
-//! 6. Every broker applies the entry: it decides the entry again, compares the stamps, and changes its state
-//!    (`applied/state.rs`). From now on, readers can receive the records.
+//! 1. The driver passes a client's request to [`BrokerCore::handle_request`]. The core validates and queues it.
+//! 2. [`BrokerCore::run_iteration`] evaluates all queued requests in order, against a draft copy of the leader's
+//!    speculative state (`leader/admission.rs`). Their writes become **one** Raft entry (group commit), which already
+//!    contains their offsets (`sequor_state::entry_effects`). Each request then waits for that entry's index and term
+//!    (`leader/pending_responses.rs`). A duplicate batch is detected here (`evaluate_append` in
+//!    `sequor_state::append`): it gets a response and is not written again.
+//! 3. Raft asks for the entry to be stored and replicated (`replica/raft_node/`). The core stages it in the log. The
+//!    messages to the followers are available immediately from [`BrokerCore::poll_peer`].
+//!    [`BrokerCore::poll_write_task`] gives the driver a task that writes and fsyncs the entry.
+//! 4. The driver runs the task and passes its result to [`BrokerCore::handle_synced`]. The followers do the same, and
+//!    their acknowledgements arrive through [`BrokerCore::handle_peer`]. Raft commits the entry once it is durable on a
+//!    quorum.
+//! 5. The leader computed the result when it proposed the entry, so the response is now available from
+//!    [`BrokerCore::poll_reply`].
+//! 6. Every broker applies the entry: it re-evaluates the entry, checks that its results match the leader's, and
+//!    updates its state machine (`applied_state/indexed_state_machine.rs`). Readers can now receive the records.
 //!
-//! # Four values
+//! # Components
 //!
-//! | | |
+//! | type | responsibility |
 //! |---|---|
-//! | `Replica` | raft, the log, the disk and the peers: which entries are committed |
-//! | `State` | what is applied, and where the log holds it |
-//! | `Leader` | there only while this broker leads: the state after everything that it has proposed |
-//! | `Reads` | whoever reads, and what waits for the disk |
+//! | `Replica` | Raft, the log, the disk and the peers: determines which entries are committed |
+//! | `AppliedState` | the applied state machine, and indexes into the log |
+//! | `LeaderState` | exists only on the leader: the speculative state after all proposed entries |
+//! | `ReadService` | read requests, subscriptions and pending disk reads |
 //!
-//! None of them can change another one. [`Core`] lets them work together.
+//! No component can modify another. [`BrokerCore`] coordinates them.
 //!
-//! # Events
+//! # Driving the core
 //!
-//! The driver hands in events by `handle_*`, and calls `pass`. Then it takes out the resulting work by `poll_*`,
-//! until there is no more. Time is an argument, and all randomness comes from a seed. Two drivers run the core: `io`
-//! on a real machine, and `sim` in a simulated world.
+//! The driver submits events with the `handle_*` methods and runs one event-loop iteration. It then drains the core's
+//! outputs with the `poll_*` methods. Time is an argument, and all randomness comes from a seed. There are two drivers:
+//! `io` on a real machine, and `sim` for deterministic simulation.
 //!
-//! # When it stops
+//! # Halting
 //!
-//! After some faults a broker must not go on: this state cannot reproduce an entry, the disk returns other bytes than
-//! were written, or the log has lost entries that the broker had acknowledged. The core then *halts*. It answers
-//! nobody any more, and [`Core::halted`] says why. A panic in an operation before its commit does not stop the broker
-//! (`panics.rs`).
+//! A broker must not continue after certain faults: its state cannot reproduce an entry's results, the disk returns
+//! corrupt data, or the log has lost entries that the broker acknowledged. The core then *halts*: it stops responding,
+//! and [`BrokerCore::halted`] returns the reason. A panic in an operation before its commit does not stop the broker
+//! (`panic_counts.rs`).
 
-pub mod applied;
-mod clients;
-mod events;
-mod figures;
-mod follower;
-mod halt;
-mod idle;
+pub mod applied_state;
+mod client_principals;
+mod driver_interface;
+mod follower_reads;
+mod halt_reason;
+mod idle_detection;
 mod leader;
-mod limits;
-mod panics;
+mod panic_counts;
+mod rate_limit;
 mod reads;
 mod replica;
 mod settings;
+mod stats;
 mod status;
 pub mod time;
 
-use std::cell::Cell;
-use std::collections::VecDeque;
-use std::fmt::Debug;
-use std::sync::Arc;
+use std::{cell::Cell, collections::VecDeque, fmt::Debug, sync::Arc};
 
-use sequor_protocol::{BrokerId, Counters, LeaderChanged, Offset, Refusal, Response};
-use sequor_state::cluster::access::Asker;
-use sequor_state::cluster::members::Members;
-use sequor_state::keys::kv::Kv;
-use sequor_state::machine::Machine;
-use sequor_state::work::Meter;
+pub use sequor_protocol::BrokerReadiness;
+use sequor_protocol::{BrokerCounters, BrokerId, LeaderChanged, Offset, Rejection, Response};
+pub use sequor_state::checkpoint::StateDecodeError;
+use sequor_state::{
+    cluster::{authorization::Principal, members::ClusterMembership},
+    cpu_cost::CostMeter,
+    keys::kv::KvView,
+    state_machine::StateMachine,
+};
 use sequor_wal::{Index, Log};
 
-use self::applied::retention::Retention;
-use self::applied::state::{Applied, State};
-use self::clients::Clients;
-use self::figures::Requests;
-use self::leader::head::Leader;
-use self::leader::queue::Queue;
-use self::leader::waiting::Waiting;
-use self::limits::{Accounts, check_connections};
-use self::panics::Panics;
-use self::reads::Reads;
-use self::replica::{Replica, Work, from_raft};
-use self::time::Time;
-
-pub use self::applied::retention::CHECKPOINTS_KEPT;
-pub use self::applied::start::{Needs, SaveError, Start};
-pub use self::clients::{Caller, ClientId, StreamId};
-pub use self::figures::{Surroundings, Traffic};
-pub use self::halt::Halt;
-pub use self::panics::PanicReport;
-pub use self::reads::{CopyDone, CopyJob, DELIVERIES_AHEAD_MAX, Read, Reading, Subscription};
-pub use self::replica::loss::Loss;
-pub use self::replica::lost_vote::{LostVote, Standing};
-pub use self::replica::peer::{
-    Lane, PEER_HELLO_BYTES_MAX, PEER_MESSAGE_BYTES_MAX, PEER_VERSIONS, PeerError, PeerHello, PeerMessage,
+use self::{
+    applied_state::{
+        indexed_state_machine::{AppliedState, AppliedView},
+        retention::RetentionTracker,
+    },
+    client_principals::ClientRegistry,
+    leader::{leader_state::LeaderState, pending_responses::PendingResponses, request_queue::RequestQueue},
+    panic_counts::CaughtPanics,
+    rate_limit::{RateLimiter, check_connections},
+    reads::ReadService,
+    replica::{RaftOutput, Replica, from_raft},
+    stats::RequestCounters,
+    time::MonotonicTime,
 };
-pub use self::replica::resource;
-pub use self::settings::{Keep, Settings, Timing};
+pub use self::{
+    applied_state::{
+        initial_state::{CoreStartupState, LogRetentionBounds, SaveCheckpointError},
+        retention::CHECKPOINTS_KEPT,
+    },
+    client_principals::{ClientId, RequestOrigin, StreamId},
+    halt_reason::HaltReason,
+    panic_counts::PanicReport,
+    reads::{
+        BackupReadResult, BackupReadTask, DELIVERIES_AHEAD_MAX, DiskReadCompletion, DiskReadTask,
+        Subscription,
+    },
+    replica::{
+        data_loss_estimate::DataLossEstimate,
+        lost_vote_recovery::{RaftStateReport, VoteRecovery},
+        peer_protocol::{
+            PEER_HELLO_BYTES_MAX, PEER_MESSAGE_BYTES_MAX, PEER_VERSIONS, PeerDecodeError, PeerHello,
+            PeerMessage, PeerStreamKind,
+        },
+        to_protocol_resource,
+    },
+    settings::{CoreSettings, RaftTiming, RetentionPolicy},
+    stats::{IoDriverStats, SocketStats},
+};
 #[cfg(feature = "sim")]
-pub(crate) use self::{leader::queue::Task, panics::INJECTED, reads::Question};
-pub use sequor_protocol::Readiness;
-pub use sequor_state::checkpoint::StateError;
+pub(crate) use self::{
+    leader::request_queue::DecodedRequest, panic_counts::INJECTED_PANIC_MESSAGE, reads::ReadRequest,
+};
 
-/// After so much work a pass ends, and the driver can hand in events again. An entry ends there, too, so this also
-/// bounds the work of a follower that applies it. The unit is the step of [`sequor_state::work`].
-const EFFORT_PER_PASS_MAX: usize = 1 << 16;
-/// The effort for an entry. Count.
-const EFFORT_PER_ENTRY: usize = 64;
-/// The effort for each KiB of an entry, and for each write to a key. Count.
-const EFFORT_PER_WRITE: usize = 16;
+/// The CPU budget of one event-loop iteration, in the units of [`sequor_state::cpu_cost`]. Once it is used up, the
+/// iteration ends so that the driver can submit events again. The leader also stops adding requests to the entry that
+/// it is building, which bounds a follower's cost of applying that entry.
+const WORK_PER_ITERATION_MAX: usize = 1 << 16;
+/// CPU cost charged per entry, in work units.
+const WORK_PER_ENTRY: usize = 64;
+/// CPU cost charged per KiB of an entry, and per write to a key, in work units.
+const WORK_PER_WRITE: usize = 16;
 
-/// An answer to a client.
+/// A response addressed to a client.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Reply {
-    /// The client's request that it answers.
-    pub caller: Caller,
-    /// The answer itself.
+pub struct OutgoingResponse {
+    /// The request that this responds to.
+    pub caller: RequestOrigin,
+    /// The response.
     pub response: Response,
 }
 
-/// Hears what the core does next. So the driver can measure how long it takes: the core itself has no clock.
-pub trait Observer: Debug + Send + Sync {
-    /// The core begins with something: with the name of a request, or of other work. Never with what a client wrote.
-    fn does(&self, what: &'static str);
+/// A callback that the core calls whenever it starts a request or an internal operation, so that the driver can time
+/// it. The core has no clock.
+pub trait OperationStartCallback: Debug + Send + Sync {
+    /// Called when a request or an internal operation starts. `what` is its name, and never contains client data.
+    fn on_operation_start(&self, what: &'static str);
 }
 
-/// The core of a broker. See the module's header.
+/// The sans-io core of a broker: Raft replication, request evaluation, the state machine and reads.
+///
+/// The driver submits events with the `handle_*` methods, calls [`BrokerCore::run_iteration`], and drains the core's
+/// outputs with the `poll_*` methods.
 ///
 /// Invariants:
-/// 1. `head`, if there is one, is `state` plus the entries behind it up to `head.index`. This broker has proposed all
-///    of them in `head.term`, and leads that term.
-/// 2. An answer leaves only when what it says is committed, or when something that began after the request arrived
-///    has proven leadership. Early answers and stale reads are exceptions, because their clients ask for less.
+/// 1. The speculative state, if there is one, is `state` plus the later entries up to its index. This broker proposed
+///    all of them in the current term, in which it is the leader.
+/// 2. A response is sent only once its content is committed, or once an entry or ReadIndex round that started after the
+///    request arrived has confirmed leadership. Early acknowledgements and stale reads are exempt, because their
+///    clients asked for weaker guarantees.
 #[derive(Debug)]
-pub struct Core {
-    settings: Settings,
+pub struct BrokerCore {
+    settings: CoreSettings,
     replica: Replica,
-    state: State,
-    /// There while this broker leads.
-    leading: Option<Leader>,
-    reads: Reads,
-    clients: Clients,
-    accounts: Accounts,
-    queue: Queue,
-    waiting: Waiting,
-    /// The leader that this follower has asked for the commit index, and when it asks again.
-    asking: Option<(LeaderChanged, Time)>,
-    replies: VecDeque<Reply>,
-    retention: Retention,
-    /// How much this pass has worked, in looks at a key.
-    effort: Cell<usize>,
-    counters: Counters,
-    requests: Requests,
-    panics: Panics,
+    state: AppliedState,
+    /// The leader-only state. `None` unless this broker is the leader.
+    leader_state: Option<LeaderState>,
+    reads: ReadService,
+    clients: ClientRegistry,
+    rate_limiter: RateLimiter,
+    queue: RequestQueue,
+    pending_responses: PendingResponses,
+    /// The leader to which this follower has sent a ReadIndex request, and when to retry.
+    read_index_request: Option<(LeaderChanged, MonotonicTime)>,
+    responses: VecDeque<OutgoingResponse>,
+    retention: RetentionTracker,
+    /// The CPU cost, in work units, incurred in the current event-loop iteration.
+    work_units: Cell<usize>,
+    counters: BrokerCounters,
+    request_counters: RequestCounters,
+    panics: CaughtPanics,
     #[cfg(feature = "sim")]
-    injected_panics: panics::InjectedPanics,
-    /// When this core was made.
-    begun: Time,
-    traffic: Traffic,
-    surroundings: Surroundings,
-    /// The leader that clients were last told of.
-    told: Option<LeaderChanged>,
-    /// The members that clients were last told of.
-    told_members: Arc<Members>,
-    halt: Option<Halt>,
-    observer: Option<Arc<dyn Observer>>,
+    injected_panics: panic_counts::InjectedPanics,
+    /// When this core was created.
+    started_at: MonotonicTime,
+    socket_stats: SocketStats,
+    host_stats: IoDriverStats,
+    /// The leader that was last announced to clients.
+    announced_leader: Option<LeaderChanged>,
+    /// The members that were last announced to clients.
+    announced_members: Arc<ClusterMembership>,
+    halt: Option<HaltReason>,
+    operation_callback: Option<Arc<dyn OperationStartCallback>>,
 }
 
-impl Core {
-    /// A core over a recovered log. Everything up to `commit` was already known to be committed. The core goes on
-    /// from `start`.
+impl BrokerCore {
+    /// Creates a core from a recovered log and the state `start`. The entries up to `commit` are known to be committed.
     ///
     /// # Panics
-    /// If `start` does not [fit](Start::fits) the log.
+    /// Panics if `start` does not [match](CoreStartupState::matches_log) the log.
     #[must_use]
-    pub fn new(settings: Settings, start: Start, log: Log, commit: Index, now: Time) -> Self {
-        assert!(start.fits(&log), "the log does not hold the entry after which the state holds");
-        let state = State::new(start, log.first_index(), settings.level);
+    pub fn new(
+        settings: CoreSettings,
+        start: CoreStartupState,
+        log: Log,
+        commit: Index,
+        now: MonotonicTime,
+    ) -> Self {
+        assert!(start.matches_log(&log), "the log does not contain the last entry of the start state");
+        let state = AppliedState::new(start, log.first_index(), settings.feature_level);
         let members = Arc::clone(state.machine().members());
         Self {
             replica: Replica::new(&settings, log, state.machine(), (state.index(), commit), now),
             state,
-            leading: None,
-            reads: Reads::new(settings.lineage),
-            clients: Clients::default(),
-            accounts: Accounts::default(),
-            queue: Queue::default(),
-            waiting: Waiting::default(),
-            asking: None,
-            replies: VecDeque::new(),
-            retention: Retention::default(),
-            effort: Cell::new(0),
-            counters: Counters::default(),
-            requests: Requests::default(),
-            panics: Panics::default(),
+            leader_state: None,
+            reads: ReadService::new(settings.timeline),
+            clients: ClientRegistry::default(),
+            rate_limiter: RateLimiter::default(),
+            queue: RequestQueue::default(),
+            pending_responses: PendingResponses::default(),
+            read_index_request: None,
+            responses: VecDeque::new(),
+            retention: RetentionTracker::default(),
+            work_units: Cell::new(0),
+            counters: BrokerCounters::default(),
+            request_counters: RequestCounters::default(),
+            panics: CaughtPanics::default(),
             #[cfg(feature = "sim")]
-            injected_panics: panics::InjectedPanics::default(),
-            begun: now,
-            traffic: Traffic::default(),
-            surroundings: Surroundings::default(),
-            told: None,
-            told_members: members,
+            injected_panics: panic_counts::InjectedPanics::default(),
+            started_at: now,
+            socket_stats: SocketStats::default(),
+            host_stats: IoDriverStats::default(),
+            announced_leader: None,
+            announced_members: members,
             halt: None,
-            observer: None,
+            operation_callback: None,
             settings,
         }
     }
 
-    /// Somebody with this name in its certificate has connected, to ask for itself or for another client. The default
-    /// [`ClientId`] is the administrator.
+    /// Registers a connection whose certificate has the name `certificate`, optionally impersonating another principal.
+    /// The default [`ClientId`] is the administrator.
     ///
     /// # Errors
-    /// [`Refusal::AtLimit`] if it has too many connections.
-    pub fn meet(&mut self, certificate: &str, impersonates: Option<&str>) -> Result<ClientId, Refusal> {
-        let asker = Asker::new(certificate, impersonates);
-        check_connections(&self.clients, self.state.machine().kv().access(), &asker)?;
-        Ok(self.clients.meet(asker))
+    ///
+    /// Returns [`Rejection::QuotaExceeded`] if the principal has reached its connection limit.
+    pub fn register_client(
+        &mut self,
+        certificate: &str,
+        impersonates: Option<&str>,
+    ) -> Result<ClientId, Rejection> {
+        let principal = Principal::new(certificate, impersonates);
+        check_connections(&self.clients, self.state.machine().kv().acl(), &principal)?;
+        Ok(self.clients.register(principal))
     }
 
-    /// Counts a request of so many bytes. The driver calls this before it reads the request.
+    /// Charges a request of `bytes` bytes to the client's rate limits. The driver calls this before it decodes the
+    /// request.
     ///
     /// # Errors
-    /// [`Refusal::AtLimit`]. The request does not count then.
-    pub fn charge(&mut self, now: Time, client: ClientId, bytes: usize) -> Result<(), Refusal> {
-        let Some(asker) = self.clients.asker(client) else { return Ok(()) };
-        self.accounts.charge(now, self.state.machine().kv().access(), asker, bytes)
+    ///
+    /// Returns [`Rejection::QuotaExceeded`] if the client has exceeded a rate limit. The request is then not charged.
+    pub fn charge_request(
+        &mut self,
+        now: MonotonicTime,
+        client: ClientId,
+        bytes: usize,
+    ) -> Result<(), Rejection> {
+        let Some(principal) = self.clients.restricted_principal(client) else { return Ok(()) };
+        self.rate_limiter.charge(now, self.state.machine().kv().acl(), principal, bytes)
     }
 
-    /// Whether somebody with this name in its certificate may do everything, as far as this broker knows.
+    /// Returns whether the principal with this certificate name is an administrator, according to this broker's applied
+    /// state.
     #[must_use]
     pub fn is_administrator(&self, certificate: &str) -> bool {
-        self.state.machine().kv().access().is_administrator(certificate)
+        self.state.machine().kv().acl().is_administrator(certificate)
     }
 
-    /// A client has left. What it still waits for is refused.
-    pub fn leave(&mut self, client: ClientId) {
-        self.clients.leave(client);
+    /// Unregisters a client that has disconnected. Its pending requests are rejected.
+    pub fn unregister_client(&mut self, client: ClientId) {
+        self.clients.unregister(client);
     }
 
-    /// True if the last pass left work behind. The driver should look for new events, and then call [`Core::pass`]
-    /// again.
+    /// Returns whether the last event-loop iteration ended before everything was processed. If so, the driver should
+    /// check for new events and then call [`BrokerCore::run_iteration`] again.
     #[must_use]
-    pub fn wants_pass(&self) -> bool {
+    pub fn needs_iteration(&self) -> bool {
         self.halt.is_none() && (self.replica.has_work() || self.budget_exhausted())
     }
 
-    /// True if this pass has worked enough: the cluster waits for this broker's heartbeats.
+    /// Returns whether this event-loop iteration has used up its CPU budget. Running longer would delay heartbeats.
     fn budget_exhausted(&self) -> bool {
-        self.effort.get() >= EFFORT_PER_PASS_MAX
+        self.work_units.get() >= WORK_PER_ITERATION_MAX
     }
 
-    /// Works on everything that the driver has handed in. A pass ends after a limited effort, so that the driver can
-    /// hand in events again after a few milliseconds. Only a single request may take longer. `wall_ms` is the wall
-    /// clock of this machine, in milliseconds since 1970: see [`Clock`](sequor_protocol::Clock).
-    pub fn pass(&mut self, now: Time, wall_ms: u64) {
-        self.pass_with(now, wall_ms, &|_| true);
+    /// Runs one event-loop iteration, which processes the events that the driver has submitted. The CPU budget limits
+    /// an iteration to a few milliseconds, unless a single request takes longer. `wall_ms` is this machine's wall clock
+    /// in milliseconds since the Unix epoch: see [`ClockStatus`](sequor_protocol::ClockStatus).
+    pub fn run_iteration(&mut self, now: MonotonicTime, wall_ms: u64) {
+        self.run_iteration_with(now, wall_ms, &|_| true);
     }
 
-    /// As [`Core::pass`]. The answer of a transaction can be a thousand times as large as its request. So transactions
-    /// wait while their stream has no room for an answer.
-    pub fn pass_with(&mut self, now: Time, wall_ms: u64, has_room: &dyn Fn(StreamId) -> bool) {
-        if sequor_wal::bugs::is_planted("expiry-by-wall-clock") {
-            self.replica.clock_mut().follow(wall_ms, now);
+    /// Like [`BrokerCore::run_iteration`], with backpressure: a transaction waits while `has_capacity` reports that its
+    /// stream cannot take a response. A response can be a thousand times as large as its request.
+    pub fn run_iteration_with(
+        &mut self,
+        now: MonotonicTime,
+        wall_ms: u64,
+        has_capacity: &dyn Fn(StreamId) -> bool,
+    ) {
+        if sequor_wal::injected_bugs::is_injected("expiry-by-wall-clock") {
+            self.replica.clock_mut().sync_to_leader(wall_ms, now);
         }
-        self.effort.set(0);
+        self.work_units.set(0);
         let members = self.state.machine().members();
-        self.replica.agree_on_time(now, i64::try_from(wall_ms).unwrap_or(i64::MAX), members.voters());
-        self.replica.mind_the_disk(now, members);
-        self.replica.mind_the_room(now, members);
+        self.replica.update_wall_clock(now, i64::try_from(wall_ms).unwrap_or(i64::MAX), members.voters());
+        self.replica.check_disk_stall(now, members);
+        self.replica.check_disk_space(now, members);
         self.advance(now);
         if self.halt.is_none() {
-            self.admit(now, has_room);
-            // What a leader has just decided leaves in any case. Everything else can wait for the next pass.
-            if self.leads() || !self.budget_exhausted() {
+            self.admit(now, has_capacity);
+            // A leader always sends the entries that it has just proposed, even if it is over budget. A follower can
+            // wait for the next iteration.
+            if self.is_leader() || !self.budget_exhausted() {
                 self.advance(now);
             }
         }
         if self.halt.is_none() {
-            let ready = self.waiting.ready(self.state.index());
-            self.give(ready);
+            let ready = self.pending_responses.take_confirmed(self.state.index());
+            self.dispatch(ready);
         }
     }
 
-    /// True while this broker leads.
+    /// Returns whether this broker is the leader.
     #[must_use]
-    pub fn leads(&self) -> bool {
-        self.replica.leads()
+    pub fn is_leader(&self) -> bool {
+        self.replica.is_leader()
     }
 
-    /// The current leader, if known.
+    /// Returns the current leader, if known.
     #[must_use]
     pub fn leader(&self) -> Option<BrokerId> {
         self.replica.leader()
     }
 
-    /// One past the last offset that is committed and applied here.
+    /// Returns the end offset of the records that are committed and applied on this broker.
     #[must_use]
     pub fn end(&self) -> Offset {
         self.state.machine().end()
     }
 
-    /// The log.
+    /// Returns the log.
     #[must_use]
     pub fn log(&self) -> &Log {
         self.replica.log()
     }
 
-    /// The state up to [`Core::applied_index`].
+    /// Returns the state machine as of [`BrokerCore::applied_index`].
     #[must_use]
-    pub fn state(&self) -> &Machine {
+    pub fn state(&self) -> &StateMachine {
         self.state.machine()
     }
 
-    /// Raft index of the last applied entry.
+    /// Returns the index of the last applied entry.
     #[must_use]
     pub fn applied_index(&self) -> Index {
         self.state.index()
     }
 
-    /// Log time now, in milliseconds.
+    /// Returns the current log time in milliseconds.
     #[must_use]
-    pub fn log_time_ms(&self, now: Time) -> u64 {
+    pub fn log_time_ms(&self, now: MonotonicTime) -> u64 {
         self.replica.log_time_ms(now)
     }
 
-    /// Raft index of the last entry that is known to be committed.
+    /// Returns the index of the last entry that is known to be committed.
     #[must_use]
-    pub fn commit(&self) -> Index {
-        self.replica.commit()
+    pub fn commit_index(&self) -> Index {
+        self.replica.commit_index()
     }
 
-    /// Why this core has halted, if it has. The driver must then stop the broker.
+    /// Returns the reason why this core has halted, if it has. The driver must then stop the broker.
     #[must_use]
-    pub fn halted(&self) -> Option<&Halt> {
+    pub fn halted(&self) -> Option<&HaltReason> {
         self.halt.as_ref()
     }
 
-    fn halt(&mut self, halt: Halt) {
+    fn halt(&mut self, halt: HaltReason) {
         self.halt.get_or_insert(halt);
     }
 
-    /// Tells an observer of all work from now on.
-    pub fn observe_with(&mut self, observer: Arc<dyn Observer>) {
-        self.observer = Some(observer);
+    /// Sets the callback that is called whenever a request or an internal operation starts.
+    pub fn set_operation_callback(&mut self, observer: Arc<dyn OperationStartCallback>) {
+        self.operation_callback = Some(observer);
     }
 
-    fn does(&self, what: &'static str) {
-        if let Some(observer) = &self.observer {
-            observer.does(what);
+    fn report_operation_start(&self, what: &'static str) {
+        if let Some(observer) = &self.operation_callback {
+            observer.on_operation_start(what);
         }
     }
 
-    /// Does the work that raft has, until there is no more, or until this pass has worked enough: at least one piece.
-    fn advance(&mut self, now: Time) {
-        self.settle(now);
+    /// Processes Raft's pending output (`Ready` batches) until none is left or the CPU budget is used up. Always
+    /// processes at least one batch.
+    fn advance(&mut self, now: MonotonicTime) {
+        self.on_persisted(now);
         while self.halt.is_none() {
-            self.notice_leadership(now);
-            self.does("replicating entries");
+            self.update_leadership(now);
+            self.report_operation_start("replicating entries");
             let work = match self.replica.next_work() {
                 Ok(Some(work)) => work,
                 Ok(None) => break,
-                Err(error) => return self.halt(Halt::Log(error)),
+                Err(error) => return self.halt(HaltReason::Log(error)),
             };
-            if let Err(halt) = self.carry_out(now, work) {
+            if let Err(halt) = self.process_raft_work(now, work) {
                 return self.halt(halt);
             }
-            self.settle(now);
+            self.on_persisted(now);
             if self.budget_exhausted() {
                 break;
             }
         }
     }
 
-    /// Tells raft what has become durable, and sends the messages that waited for it.
-    fn settle(&mut self, now: Time) {
+    /// Notifies Raft of what has become durable, and sends the messages and early acknowledgements that waited for it.
+    fn on_persisted(&mut self, now: MonotonicTime) {
         if self.halt.is_some() {
             return;
         }
-        self.give_early_answers();
-        if let Err(halt) = self.replica.settle(now) {
+        self.send_early_acks();
+        if let Err(halt) = self.replica.on_persisted(now) {
             self.halt(halt);
         }
     }
 
-    fn carry_out(&mut self, now: Time, work: Work) -> Result<(), Halt> {
+    fn process_raft_work(&mut self, now: MonotonicTime, work: RaftOutput) -> Result<(), HaltReason> {
         self.replica.send(now, work.messages)?;
-        self.give_committed_answers();
-        for (number, commit) in work.reads {
-            self.waiting.proven(number, commit);
+        self.send_committed_responses();
+        for (round, commit) in work.read_states {
+            self.pending_responses.confirm_round(round, commit);
         }
         if !work.committed.is_empty() {
-            self.does("applying entries");
+            self.report_operation_start("applying entries");
         }
         for entry in work.committed {
             self.apply(now, &from_raft(&entry))?;
         }
-        self.replica.applied(self.state.index());
+        self.replica.set_applied(self.state.index());
         Ok(())
     }
 
-    /// Applies one committed entry, and answers the requests that waited for it.
-    fn apply(&mut self, now: Time, entry: &sequor_wal::Entry) -> Result<(), Halt> {
+    /// Applies one committed entry, and releases the reads that waited for it.
+    fn apply(&mut self, now: MonotonicTime, entry: &sequor_wal::Entry) -> Result<(), HaltReason> {
         let (index, members) = (entry.index, Arc::clone(self.state.machine().members()));
-        let keys = self.take_keys(index);
+        let keys = self.take_speculative_kv(index);
         let (is_new, mut writes) = (keys.is_none(), 0);
-        let (effort, meter) = (self.effort.get(), Meter::start());
+        let (work_before, meter) = (self.work_units.get(), CostMeter::start());
         self.state.apply(entry, keys, |effect| {
-            writes += if is_new { effect.writes() } else { 0 };
-            if let Some(change) = effect.change_of_keys() {
-                self.reads.note(&change, index);
+            writes += if is_new { effect.key_write_count() } else { 0 };
+            if let Some(change) = effect.key_changes() {
+                self.reads.notify_watchers(&change, index);
             }
         })?;
-        // A new leader has applied all earlier entries. So its clock goes on from the latest time in the log.
-        self.replica.clock_mut().pass(self.state.machine().log_time_ms(), now);
-        self.works(EFFORT_PER_ENTRY + (entry.data.len() / 1024 + writes) * EFFORT_PER_WRITE);
-        self.charge_measured(effort, meter);
+        // Advance the log time clock with each applied entry, so that it continues from the latest log time if this
+        // broker becomes the leader.
+        self.replica.clock_mut().observe_entry(self.state.machine().log_time_ms(), now);
+        self.charge_work(WORK_PER_ENTRY + (entry.data.len() / 1024 + writes) * WORK_PER_WRITE);
+        self.charge_measured(work_before, meter);
         #[cfg(sequor_bugs)]
-        if sequor_wal::bugs::is_planted("producers-lost-at-restart")
-            && index == self.replica.found_committed()
+        if sequor_wal::injected_bugs::is_injected("producers-lost-at-restart")
+            && index == self.replica.commit_at_startup()
         {
-            self.state.forget_producers();
+            self.state.clear_producers();
         }
-        self.check_head();
-        let questions = self.waiting.applied(index);
-        self.give(questions);
-        // Who is removed by this entry has applied it, too, before it stops.
-        self.follow_members(index, &members)
+        self.check_speculative_state();
+        let reads = self.pending_responses.take_applied(index);
+        self.dispatch(reads);
+        // A broker applies the entry that removes it from the cluster, and only then halts.
+        self.apply_membership(index, &members)
     }
 
-    fn applied(&self) -> Applied<'_> {
-        Applied { state: &self.state, replica: &self.replica, effort: &self.effort }
+    fn applied(&self) -> AppliedView<'_> {
+        AppliedView { state: &self.state, replica: &self.replica, work_units: &self.work_units }
     }
 
-    /// Counts work of this pass, in looks at a key.
-    fn works(&self, effort: usize) {
-        self.effort.set(self.effort.get() + effort);
+    /// Charges CPU cost, in work units, to the budget of the current event-loop iteration.
+    fn charge_work(&self, units: usize) {
+        self.work_units.set(self.work_units.get() + units);
     }
 
-    /// Counts the work that `meter` has measured since the effort was `before`, unless more was charged for it already.
-    fn charge_measured(&self, before: usize, meter: Meter) {
-        self.effort.set(self.effort.get().max(before + meter.steps() as usize));
+    /// Raises this iteration's CPU cost to at least `before` plus the cost that `meter` measured. `before` is the
+    /// iteration's cost when the meter started.
+    fn charge_measured(&self, before: usize, meter: CostMeter) {
+        self.work_units.set(self.work_units.get().max(before + meter.units() as usize));
     }
 
-    /// Makes the next `count` operations with this name panic, after they have changed the leader's draft. The name is
-    /// that of a request that writes, or `LeaseExpiry` or `Retention`.
+    /// Makes the next `count` operations with this name panic after they have modified the leader's draft. The name is
+    /// that of a write request, `LeaseExpiry` or `Retention`.
     #[cfg(feature = "sim")]
     pub fn inject_panics(&mut self, operation: &'static str, count: u32) {
         self.injected_panics.set(operation, count);
@@ -455,20 +503,24 @@ impl Core {
         self.injected_panics.trigger(_operation);
     }
 
-    /// The keys after an entry that this leader has proposed. Admission has already computed them. So the leader
-    /// computes them only once, and holds them in memory only once.
-    fn take_keys(&mut self, index: Index) -> Option<Kv> {
-        let head = self.leading.as_mut()?.head.as_mut()?;
-        head.keys.pop_front_if(|(proposed, _)| *proposed == index).map(|(_, keys)| keys)
+    /// Returns the key-value view after an entry that this leader proposed. Reusing the view from evaluation avoids
+    /// computing and storing it twice.
+    fn take_speculative_kv(&mut self, index: Index) -> Option<KvView> {
+        let head = self.leader_state.as_mut()?.speculative.as_mut()?;
+        head.kv_views.pop_front_if(|(proposed, _)| *proposed == index).map(|(_, keys)| keys)
     }
 
-    /// Checks invariant 1: when all proposed entries are applied, the head state equals the applied state. Only
-    /// builds with assertions do this, because it hashes the whole state.
-    fn check_head(&self) {
+    /// Checks that the speculative state equals the applied state once all proposed entries are applied (invariant 1 of
+    /// `BrokerCore`). Runs only in debug builds, because it hashes the whole state.
+    fn check_speculative_state(&self) {
         if cfg!(debug_assertions)
-            && let Some(head) = self.head().filter(|head| head.index == self.state.index())
+            && let Some(head) = self.speculative().filter(|head| head.index == self.state.index())
         {
-            assert_eq!(head.machine.hash(), self.state.machine().hash(), "head and applied state differ");
+            assert_eq!(
+                head.machine.hash(),
+                self.state.machine().hash(),
+                "speculative and applied state differ"
+            );
         }
     }
 }

@@ -1,68 +1,76 @@
-//! What a broker says about itself: its status, and its greetings to clients and to peers.
+//! Builds a broker's status, and its handshake messages for clients and peers.
 
-use std::cmp::Reverse;
-use std::sync::Arc;
+use std::{cmp::Reverse, sync::Arc};
 
-use sequor_protocol::limits::{CLIENT_NAME_BYTES_MAX, STATUS_QUOTAS_MAX};
-use sequor_protocol::{self as wire, Activity, BrokerHealth, Clock, Counters, Member, Offset, OperationPanics, ServerHello, Status, Usage};
-use sequor_state::machine::Machine;
+use sequor_protocol::{
+    self as wire, BrokerActivityStats, BrokerCounters, BrokerHealth, BrokerStatus, ClockStatus, Member,
+    Offset, OperationPanicCount, ResourceUsage, ServerHello,
+    limits::{CLIENT_NAME_BYTES_MAX, STATUS_QUOTAS_MAX},
+};
+use sequor_state::state_machine::StateMachine;
 
-use super::figures::{Requests, Surroundings, Traffic};
-use super::{Core, PEER_VERSIONS, PeerHello, time::Time};
+use super::{
+    BrokerCore, PEER_VERSIONS, PeerHello,
+    stats::{IoDriverStats, RequestCounters, SocketStats},
+    time::MonotonicTime,
+};
 
-impl Core {
-    /// Takes the current counters of the broker's socket. [`Core::status`] reports them.
-    pub fn handle_traffic(&mut self, traffic: Traffic) {
-        self.traffic = traffic;
+impl BrokerCore {
+    /// Updates the socket counters that [`BrokerCore::status`] reports.
+    pub fn set_socket_stats(&mut self, traffic: SocketStats) {
+        self.socket_stats = traffic;
     }
 
-    /// Takes what is known of the machine. [`Core::health`] reports it.
-    pub fn handle_surroundings(&mut self, surroundings: Surroundings) {
-        self.surroundings = surroundings;
+    /// Updates the host statistics that [`BrokerCore::health`] reports.
+    pub fn set_host_stats(&mut self, host_status: IoDriverStats) {
+        self.host_stats = host_status;
     }
 
-    /// Says whether this broker takes part in writes, and names what could soon stop it.
+    /// Returns this broker's readiness, and the conditions that could soon stop it.
     #[must_use]
     pub fn health(&self) -> BrokerHealth {
-        let Surroundings { room, certificates, callers, checkpoint_error, .. } = self.surroundings.clone();
-        let (readiness, usage, panics) = (self.readiness(), self.fullest_usage(), self.panics.counts());
-        let (log_kept_by, clock) = (self.retention.log_kept_by(self.applied()), self.clock());
+        let IoDriverStats { disk_space, certificates, connections: callers, checkpoint_error, .. } =
+            self.host_stats.clone();
+        let (readiness, usage, panics) = (self.readiness(), self.highest_usage(), self.panics.counts());
+        let (log_kept_by, clock) = (self.retention.retention_reason(self.applied()), self.clock());
         BrokerHealth {
             readiness,
-            room,
+            disk_space,
             certificates,
             usage,
-            log_kept_by,
+            retention_reason: log_kept_by,
             clock,
-            callers,
+            connections: callers,
             panics,
             checkpoint_error,
         }
     }
 
-    /// What this broker runs, and how much it is asked.
-    pub(super) fn activity(&self, now: Time) -> Activity {
-        let Surroundings { memory, syncs, commits, .. } = self.surroundings;
-        let Requests { writes, reads, fenced } = self.requests;
+    /// Returns this broker's version, uptime and load.
+    pub(super) fn activity(&self, now: MonotonicTime) -> BrokerActivityStats {
+        let IoDriverStats { memory, fsync_latency: syncs, commit_latency: commits, .. } = self.host_stats;
+        let RequestCounters { writes, reads, fenced } = self.request_counters;
         let version = env!("CARGO_PKG_VERSION").to_owned();
-        let uptime_ms = now.since(self.begun) / 1000;
-        Activity { version, uptime_ms, memory, writes, reads, fenced, syncs, commits }
+        let uptime_ms = now.since(self.started_at) / 1000;
+        BrokerActivityStats { version, uptime_ms, memory, writes, reads, fenced, syncs, commits }
     }
 
-    /// The time of day on which the brokers agree, and how the clock of this machine differs from it.
+    /// Returns the wall-clock time that the brokers agree on, and the offset of this machine's clock from it.
     #[must_use]
-    pub fn clock(&self) -> Clock {
+    pub fn clock(&self) -> ClockStatus {
         self.replica.wall_clock()
     }
 
-    /// The usage of the cluster's limits, and of the quotas that are closest to their limits. A status has no pages.
-    fn fullest_usage(&self) -> Vec<Usage> {
+    /// Returns the usage of the cluster's limits, and of the quotas that are closest to their limits. The list is
+    /// capped because a status is not paginated.
+    fn highest_usage(&self) -> Vec<ResourceUsage> {
         let all = self.state.machine().usage().into_iter();
         let (mut of_clients, mut usage): (Vec<_>, Vec<_>) = all.partition(|usage| usage.client.is_some());
-        let per_mille = |usage: &Usage| u128::from(usage.count) * 1000 / u128::from(usage.limit.max(1));
+        let per_mille =
+            |usage: &ResourceUsage| u128::from(usage.count) * 1000 / u128::from(usage.limit.max(1));
         of_clients.sort_by_key(|usage| Reverse(per_mille(usage)));
         for mut of_client in of_clients.into_iter().take(STATUS_QUOTAS_MAX) {
-            // The name in the key of a rule can be longer than that of any client.
+            // The name in an ACL's key can exceed the maximum length of a client name.
             of_client
                 .client
                 .iter_mut()
@@ -72,82 +80,83 @@ impl Core {
         usage
     }
 
-    /// The panics that this broker has contained since its start, by operation.
+    /// Returns the number of panics caught since the broker started, by operation.
     #[must_use]
-    pub fn panics(&self) -> Vec<OperationPanics> {
+    pub fn panics(&self) -> Vec<OperationPanicCount> {
         self.panics.counts()
     }
 
-    /// The applied state, and the log time. Another thread can read it: the copy shares its memory with the core.
+    /// Returns a copy of the applied state machine, and the current log time. The copy shares memory with the core, and
+    /// another thread can read it.
     #[must_use]
-    pub fn state_now(&self) -> (Machine, u64) {
+    pub fn state_and_log_time(&self) -> (StateMachine, u64) {
         (self.state.machine().clone(), self.replica.log_time_ms(self.replica.next_tick()))
     }
 
-    /// The status of this broker, as it sees itself.
+    /// Returns this broker's Raft status and counters.
     #[must_use]
-    pub fn status(&self) -> Status {
+    pub fn status(&self) -> BrokerStatus {
         let log = self.replica.log().counters();
-        Status {
+        BrokerStatus {
             id: self.settings.broker,
             role: self.replica.role(),
             term: self.replica.term(),
             leader: self.leader(),
             last_index: self.replica.next_index() - 1,
-            commit: self.replica.commit(),
+            commit: self.replica.commit_index(),
             applied: self.state.index(),
             end: self.end(),
-            lacking: self.lacking(),
-            counters: Counters {
+            exhausted: self.exhausted_resource(),
+            counters: BrokerCounters {
                 log_syncs: log.log_syncs,
                 vote_syncs: log.vote_syncs,
                 blocks: log.blocks,
                 block_bytes: log.block_bytes,
-                sends: self.traffic.sends,
-                datagrams_sent: self.traffic.datagrams_sent,
-                bytes_sent: self.traffic.bytes_sent,
-                receives: self.traffic.receives,
-                datagrams_received: self.traffic.datagrams_received,
-                bytes_received: self.traffic.bytes_received,
+                sends: self.socket_stats.sends,
+                datagrams_sent: self.socket_stats.datagrams_sent,
+                bytes_sent: self.socket_stats.bytes_sent,
+                receives: self.socket_stats.receives,
+                datagrams_received: self.socket_stats.datagrams_received,
+                bytes_received: self.socket_stats.bytes_received,
                 ..self.counters
             },
         }
     }
 
-    /// The first offset that clients can read. Those before it were trimmed.
+    /// Returns the first offset that clients can read. Earlier records were trimmed.
     #[must_use]
     pub fn first_offset(&self) -> Offset {
         self.state.machine().first()
     }
 
-    /// The members, if they have changed since the last call. The driver tells all connected clients.
+    /// Returns the members if they have changed since the last call. The driver notifies all connected clients.
     pub fn poll_members(&mut self) -> Option<Vec<Member>> {
         let members = self.state.machine().members();
-        if Arc::ptr_eq(members, &self.told_members) {
+        if Arc::ptr_eq(members, &self.announced_members) {
             return None;
         }
-        self.told_members = Arc::clone(members);
+        self.announced_members = Arc::clone(members);
         Some(self.members())
     }
 
-    /// The brokers that clients can ask. None as long as this broker is so new that it does not find itself among them:
-    /// those that it knows were the first ones, and may be gone.
+    /// Returns the brokers that clients can connect to. On a new broker, the list is empty until it has applied the
+    /// entry that adds it to the cluster, because its membership is outdated until then.
     fn members(&self) -> Vec<Member> {
         let members = self.state.machine().members();
         if members.get(self.settings.broker).is_none() {
             return Vec::new();
         }
-        let members = members.iter().map(|seated| &seated.member);
+        let members = members.iter().map(|entry| &entry.member);
         members.map(|member| Member { id: member.id, address: member.address.clone() }).collect()
     }
 
-    /// The greeting of this broker to a client.
+    /// Returns the handshake message for a client.
     #[must_use]
     pub fn hello(&self) -> ServerHello {
         ServerHello {
             version: wire::VERSION,
             cluster: self.settings.cluster,
-            lineage: self.settings.lineage,
+            timeline: self.settings.timeline,
             broker: self.settings.broker,
             incarnation: self.settings.incarnation,
             level: self.state.machine().level(),
@@ -159,18 +168,18 @@ impl Core {
         }
     }
 
-    /// The greeting of this broker to a peer. `life` stands for the current run of its process.
+    /// Returns the handshake message for a peer. `boot_id` identifies the current run of this process.
     #[must_use]
-    pub fn peer_hello(&self, life: u64) -> PeerHello {
+    pub fn peer_hello(&self, boot_id: u64) -> PeerHello {
         let last = self.replica.log().last();
         PeerHello {
             versions: PEER_VERSIONS,
             cluster: self.settings.cluster,
-            lineage: self.settings.lineage,
+            timeline: self.settings.timeline,
             broker: self.settings.broker,
             incarnation: self.settings.incarnation,
-            life,
-            level: self.settings.level,
+            boot_id,
+            level: self.settings.feature_level,
             first_index: self.replica.log().first_index(),
             last: (last.index, last.term, last.chain),
         }

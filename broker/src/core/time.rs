@@ -1,26 +1,26 @@
-//! Time is an argument: the core never asks a clock.
+//! Monotonic time and log time. Time is an argument: the core never reads a clock.
 
 use std::ops::{Add, Sub};
 
-/// A moment on the driver's monotonic clock, in microseconds since a start that the driver chose.
+/// An instant on the driver's monotonic clock, in microseconds since an origin that the driver chose.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Time(pub u64);
+pub struct MonotonicTime(pub u64);
 
-impl Time {
-    /// The moment `ms` milliseconds after the start.
+impl MonotonicTime {
+    /// Returns the instant `ms` milliseconds after the origin.
     #[must_use]
     pub const fn from_ms(ms: u64) -> Self {
         Self(ms * 1000)
     }
 
-    /// Microseconds from `earlier` to `self`; 0 if `earlier` is later.
+    /// Returns the microseconds from `earlier` to `self`, or 0 if `earlier` is later.
     #[must_use]
     pub fn since(self, earlier: Self) -> u64 {
         self.0.saturating_sub(earlier.0)
     }
 }
 
-impl Add<u64> for Time {
+impl Add<u64> for MonotonicTime {
     type Output = Self;
 
     fn add(self, micros: u64) -> Self {
@@ -28,7 +28,7 @@ impl Add<u64> for Time {
     }
 }
 
-impl Sub for Time {
+impl Sub for MonotonicTime {
     type Output = u64;
 
     fn sub(self, earlier: Self) -> u64 {
@@ -36,70 +36,78 @@ impl Sub for Time {
     }
 }
 
-/// A broker that does not lead counts less time than its own clock shows: it leaves out one part in this many. If its
-/// clock runs fast, the broker must not end sessions early when it is elected.
-const CAUTION: u64 = 8;
+/// The safety margin for clock drift: a follower advances log time more slowly than its own clock, by one part in this
+/// number. A follower with a fast clock then does not expire sessions early once it is elected.
+const DRIFT_MARGIN_DIVISOR: u64 = 8;
 
-/// Log time: the only clock of the state machine, in milliseconds. It never falls from one entry to the next.
+/// Tracks log time, the only clock of the state machine, in milliseconds. Log time never decreases from one entry to
+/// the next.
 ///
-/// The leader stamps log time into every entry and every heartbeat. The other brokers remember the last value that
-/// they heard, and add the time that has passed since on their own monotonic clock. So a new leader goes on from
-/// there, and nobody asks a wall clock.
+/// The leader puts the log time into every entry and heartbeat. Followers keep the last value that they received, and
+/// add the time elapsed since on their own monotonic clock. A new leader continues from there, so no wall clock is
+/// involved.
 ///
-/// The others follow the leader's clock down as well as up. Otherwise a broker whose clock runs fast would be minutes
-/// ahead after a day, and would end every short session when it is elected.
+/// Followers adjust to the leader's clock in both directions. Otherwise a broker with a fast clock would be minutes
+/// ahead after a day, and would expire every short session once it is elected.
 ///
-/// Log time stands still while no broker runs that remembers it. So leases can live longer, but never shorter.
+/// Log time stops while no running broker tracks it. Leases can therefore last longer than their TTL, but never
+/// shorter.
 #[derive(Clone, Copy, Debug)]
 pub struct LogClock {
-    heard_ms: u64,
-    at: Time,
-    /// The latest log time in the log. The clock never shows less.
+    base_ms: u64,
+    base_at: MonotonicTime,
+    /// The log time of the latest entry, which is a lower bound for the clock.
     floor_ms: u64,
-    /// True while this broker leads, and the others follow its clock.
-    leads: bool,
+    /// Whether this broker is the leader, whose clock the others follow.
+    is_leader: bool,
 }
 
 impl LogClock {
-    /// A clock that shows `heard_ms` at `now`.
+    /// Creates a clock that reads `base_ms` at `now`.
     #[must_use]
-    pub fn new(heard_ms: u64, now: Time) -> Self {
-        Self { heard_ms, at: now, floor_ms: heard_ms, leads: false }
+    pub fn new(base_ms: u64, now: MonotonicTime) -> Self {
+        Self { base_ms, base_at: now, floor_ms: base_ms, is_leader: false }
     }
 
-    /// Log time now, in milliseconds.
+    /// Returns the current log time in milliseconds.
     #[must_use]
-    pub fn read(&self, now: Time) -> u64 {
-        let elapsed_ms = now.since(self.at) / 1000;
-        let counted_ms = if self.leads { elapsed_ms } else { elapsed_ms - elapsed_ms / CAUTION };
-        self.heard_ms.saturating_add(counted_ms)
+    pub fn read(&self, now: MonotonicTime) -> u64 {
+        let elapsed_ms = now.since(self.base_at) / 1000;
+        let counted_ms =
+            if self.is_leader { elapsed_ms } else { elapsed_ms - elapsed_ms / DRIFT_MARGIN_DIVISOR };
+        self.base_ms.saturating_add(counted_ms)
     }
 
-    /// Notes that this broker begins to lead, or that it no longer leads.
-    pub fn lead(&mut self, leads: bool, now: Time) {
-        let hour_ms = if sequor_wal::bugs::is_planted("expiry-at-election") && leads { 3_600_000 } else { 0 };
-        (self.heard_ms, self.at, self.leads) = (self.read(now) + hour_ms, now, leads);
+    /// Records that this broker has gained or lost leadership.
+    pub fn set_leader(&mut self, is_leader: bool, now: MonotonicTime) {
+        let hour_ms = if sequor_wal::injected_bugs::is_injected("expiry-at-election") && is_leader {
+            3_600_000
+        } else {
+            0
+        };
+        (self.base_ms, self.base_at, self.is_leader) = (self.read(now) + hour_ms, now, is_leader);
     }
 
-    /// Sets the clock to the leader's, but never below the time of an entry.
-    pub fn follow(&mut self, ms: u64, now: Time) {
-        if sequor_wal::bugs::is_planted("clock-never-falls") && ms < self.read(now) {
+    /// Sets the clock to the leader's log time, but never below the latest log time in the log.
+    pub fn sync_to_leader(&mut self, ms: u64, now: MonotonicTime) {
+        if sequor_wal::injected_bugs::is_injected("clock-never-falls") && ms < self.read(now) {
             return;
         }
-        (self.heard_ms, self.at) = (ms.max(self.floor_ms), now);
+        (self.base_ms, self.base_at) = (ms.max(self.floor_ms), now);
     }
 
-    /// Counts so many of the coming microseconds without caution, as if the leader's heartbeats had told of them.
-    pub fn count_in_full(&mut self, micros: u64) {
+    /// Advances the clock at full speed for the next `micros` microseconds, without the safety margin for drift, as if
+    /// the leader's heartbeats had confirmed that time.
+    pub fn advance_without_margin(&mut self, micros: u64) {
         let ms = micros / 1000;
-        (self.heard_ms, self.at) = (self.heard_ms + ms, self.at + ms * 1000);
+        (self.base_ms, self.base_at) = (self.base_ms + ms, self.base_at + ms * 1000);
     }
 
-    /// Notes the log time of an entry.
-    pub fn pass(&mut self, ms: u64, now: Time) {
+    /// Advances the clock to at least the log time of an entry.
+    pub fn observe_entry(&mut self, ms: u64, now: MonotonicTime) {
         self.floor_ms = self.floor_ms.max(ms);
         if ms > self.read(now) {
-            (self.heard_ms, self.at) = (ms, now);
+            (self.base_ms, self.base_at) = (ms, now);
         }
     }
 }
@@ -109,19 +117,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn log_time_goes_on_with_own_time_and_never_falls() {
-        let mut clock = LogClock::new(500, Time::from_ms(10));
-        clock.lead(true, Time::from_ms(10));
-        assert_eq!(clock.read(Time::from_ms(40)), 530);
-        clock.follow(520, Time::from_ms(40));
-        assert_eq!(clock.read(Time::from_ms(40)), 520, "it ran too fast");
-        clock.follow(400, Time::from_ms(40));
-        assert_eq!(clock.read(Time::from_ms(40)), 500, "never below what stands in the log");
-        clock.pass(900, Time::from_ms(50));
-        clock.follow(800, Time::from_ms(60));
-        assert_eq!(clock.read(Time::from_ms(70)), 910);
-        assert_eq!(clock.read(Time::from_ms(5)), 900, "a monotonic clock that fell counts as no time");
-        clock.lead(false, Time::from_ms(70));
-        assert_eq!(clock.read(Time::from_ms(150)), 910 + 70, "for who only follows, less time passes");
+    fn log_clock_follows_the_leader_but_never_drops_below_the_log() {
+        let mut clock = LogClock::new(500, MonotonicTime::from_ms(10));
+        clock.set_leader(true, MonotonicTime::from_ms(10));
+        assert_eq!(clock.read(MonotonicTime::from_ms(40)), 530);
+        clock.sync_to_leader(520, MonotonicTime::from_ms(40));
+        assert_eq!(clock.read(MonotonicTime::from_ms(40)), 520, "a fast clock is set back");
+        clock.sync_to_leader(400, MonotonicTime::from_ms(40));
+        assert_eq!(clock.read(MonotonicTime::from_ms(40)), 500, "never below the latest log time in the log");
+        clock.observe_entry(900, MonotonicTime::from_ms(50));
+        clock.sync_to_leader(800, MonotonicTime::from_ms(60));
+        assert_eq!(clock.read(MonotonicTime::from_ms(70)), 910);
+        assert_eq!(
+            clock.read(MonotonicTime::from_ms(5)),
+            900,
+            "a monotonic clock that went back counts as no elapsed time"
+        );
+        clock.set_leader(false, MonotonicTime::from_ms(70));
+        assert_eq!(
+            clock.read(MonotonicTime::from_ms(150)),
+            910 + 70,
+            "a follower subtracts the drift margin"
+        );
     }
 }

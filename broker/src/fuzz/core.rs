@@ -1,111 +1,127 @@
-//! A broker that is sent messages which no peer should send, at moments at which none should come.
+//! Fuzzes the core with messages that no correct peer would send, at arbitrary moments.
 //!
 //! ```text
-//! input    op …          one byte; bits 3 to 7 say how much
-//!   0  a message of broker 2      1  of broker 3      each with its length in front (u16), sealed and addressed
-//!   2  time passes                3  a client appends          4  a client asks
-//!   5  a connection breaks        6  broker 2 gives its vote   7  broker 3 acknowledges all
+//! input    op …          one byte; bits 0 to 2 select the op, bits 3 to 7 are its argument
+//!   0  a message from broker 2    1  from broker 3    each length-prefixed (u16); checksum and addresses are fixed up
+//!   2  time passes                3  a client appends          4  a client reads, or opens a producer
+//!   5  a connection breaks        6  broker 2 grants its vote  7  broker 3 acknowledges all entries
 //! ```
 //!
-//! Peers are authenticated, so this is more than is promised: not one of them is trusted not to be broken. A broker may
-//! stop, with a reason; it must not panic, and must not lose or change what it has committed.
+//! Peers are authenticated, but this fuzz target goes beyond the guarantees and assumes that any peer may be faulty.
+//! The broker may halt with a reason, but must not panic, and must not lose or change committed entries.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 use raft::eraftpb::{Message, MessageType};
-use sequor_protocol::{Acks, Append, BrokerId, ClusterId, Context, Epoch, GetEnd, GetStatus, Incarnation, Instance, Lineage, ListProducers, Open, ProducerId, Request, RequestId, Sequence, batch::BatchBuilder};
-use sequor_state::cluster::genesis::{Genesis, Member, Settings as Shared};
-use sequor_wal::{Entry, Identity, Opened, Ticket, disk::memory::MemoryDisk};
+use sequor_protocol::{
+    Acks, AppendRequest, BrokerId, ClusterId, Epoch, GetEndRequest, GetStatusRequest, Incarnation, Instance,
+    ListProducersRequest, OpenProducerRequest, ProducerId, Request, RequestId, RequestMetadata, Sequence,
+    Timeline, batch::BatchBuilder,
+};
+use sequor_state::cluster::initial_state::{ClusterWideSettings, InitialClusterConfig, Member};
+use sequor_wal::{BrokerIdentity, Entry, RecoveredLog, WriteTask, disk::memory::MemoryDisk};
 
-use super::peer::seal;
-use crate::core::{Caller, Core, PeerMessage, Settings, Start, StreamId, Timing, time::Time};
+use super::peer_messages::fix_up;
+use crate::core::{
+    BrokerCore, CoreSettings, CoreStartupState, PeerMessage, RaftTiming, RequestOrigin, StreamId,
+    time::MonotonicTime,
+};
 
 const CLUSTER: [u8; 16] = [7; 16];
 const OPS_MAX: usize = 200;
 const TICK_US: u64 = 10_000;
-/// Passes that one event may want.
-const PASSES_MAX: usize = 10_000;
+/// Maximum number of event-loop iterations that one event may cause.
+const ITERATIONS_MAX: usize = 10_000;
 
-/// A cluster of three.
-pub(super) fn genesis() -> Genesis {
+/// Returns the initial configuration of a three-broker cluster.
+pub(super) fn initial_config() -> InitialClusterConfig {
     let member = |id: u8| Member {
         id: BrokerId(id.into()),
         address: format!("broker-{id}:7400"),
         certificate: [id; 32],
     };
-    Genesis::new((1..=3).map(member).collect(), Shared::default()).expect("three members are a cluster")
+    InitialClusterConfig::new((1..=3).map(member).collect(), ClusterWideSettings::default())
+        .expect("three members are a cluster")
 }
 
-struct World {
-    core: Core,
-    now: Time,
+struct CoreHarness {
+    core: BrokerCore,
+    now: MonotonicTime,
     requests: u64,
-    next: u64,
-    /// What was committed, as it was read when it was.
+    next_sequence: u64,
+    /// The committed entries, as they were first read.
     committed: Vec<Entry>,
 }
 
-/// See the module's header.
+/// Runs the input as a sequence of peer messages, client requests and ticks against one broker's core. Panics if a
+/// committed entry is lost or changed.
 pub fn core(data: &[u8]) {
-    let mut world = World { core: start(), now: Time(0), requests: 0, next: 0, committed: Vec::new() };
+    let mut harness = CoreHarness {
+        core: start(),
+        now: MonotonicTime(0),
+        requests: 0,
+        next_sequence: 0,
+        committed: Vec::new(),
+    };
     let mut rest = data;
     for _ in 0..OPS_MAX {
         let Some((&op, after)) = rest.split_first() else { break };
-        rest = world.step(op, after);
-        if !world.work() {
+        rest = harness.step(op, after);
+        if !harness.run_until_idle() {
             break;
         }
-        world.judge();
+        harness.check_invariants();
     }
 }
 
-fn start() -> Core {
+fn start() -> BrokerCore {
     let disk = MemoryDisk::new();
-    let identity = Identity { cluster: CLUSTER, lineage: [8; 16], broker: 1, incarnation: Some([1; 16]) };
+    let identity =
+        BrokerIdentity { cluster: CLUSTER, timeline: [8; 16], broker: 1, incarnation: Some([1; 16]) };
     let sizes =
-        sequor_wal::Settings { segment_bytes: 64 << 10, spares: 1, ..sequor_wal::Settings::default() };
+        sequor_wal::LogSettings { segment_bytes: 64 << 10, spares: 1, ..sequor_wal::LogSettings::default() };
     let opened = sequor_wal::open(Arc::new(disk), &identity, sizes);
-    let Opened { log, commit, .. } = opened.expect("the disk is empty");
-    let settings = Settings {
-        keep: Default::default(),
+    let RecoveredLog { log, commit, .. } = opened.expect("the disk is empty");
+    let settings = CoreSettings {
+        retention: Default::default(),
         cluster: ClusterId(CLUSTER),
-        lineage: Lineage([8; 16]),
+        timeline: Timeline([8; 16]),
         broker: BrokerId(1),
         incarnation: Incarnation([1; 16]),
         tick_us: TICK_US,
-        timing: Timing { heartbeat_ticks: 3, election_ticks: 15 },
-        level: sequor_state::effect::LEVEL,
+        timing: RaftTiming { heartbeat_ticks: 3, election_ticks: 15 },
+        feature_level: sequor_state::entry_effects::FEATURE_LEVEL,
         seed: 1,
     };
-    let start = Start::genesis(settings.cluster, &genesis());
-    Core::new(settings, start, log, commit, Time(0))
+    let start = CoreStartupState::initial(settings.cluster, &initial_config());
+    BrokerCore::new(settings, start, log, commit, MonotonicTime(0))
 }
 
-impl World {
-    /// Lets one thing happen; what is left of the input.
+impl CoreHarness {
+    /// Executes one op. Returns the rest of the input.
     fn step<'a>(&mut self, op: u8, rest: &'a [u8]) -> &'a [u8] {
-        let how = u64::from(op >> 3);
+        let argument = u64::from(op >> 3);
         match op & 7 {
             from @ (0 | 1) => return self.message(u64::from(from) + 2, rest),
             2 => {
-                for _ in 0..=how {
+                for _ in 0..=argument {
                     self.now = self.now + TICK_US;
                     self.core.handle_tick(self.now);
                 }
             }
-            3 => self.ask(append(self.next + how / 8)),
-            4 => self.ask(question(how)),
-            5 => self.core.handle_peer_lost(BrokerId(2 + how % 2)),
+            3 => self.send_request(append(self.next_sequence + argument / 8)),
+            4 => self.send_request(read_request(argument)),
+            5 => self.core.handle_peer_lost(BrokerId(2 + argument % 2)),
             6 => {
                 let kinds = [MessageType::MsgRequestPreVoteResponse, MessageType::MsgRequestVoteResponse];
-                let term = self.core.status().term + (how + 1) % 2;
-                self.send(2, forged(kinds[(how % 2) as usize], term));
+                let term = self.core.status().term + (argument + 1) % 2;
+                self.send(2, forged(kinds[(argument % 2) as usize], term));
             }
             _ => {
                 let status = self.core.status();
                 let mut message = forged(MessageType::MsgAppendResponse, status.term);
-                message.index = status.last_index.saturating_sub(how % 4);
+                message.index = status.last_index.saturating_sub(argument % 4);
                 self.send(3, message);
             }
         }
@@ -116,7 +132,7 @@ impl World {
         let Some((length, rest)) = rest.split_first_chunk::<2>() else { return &[] };
         let (message, rest) = rest.split_at(usize::from(u16::from_le_bytes(*length)).min(rest.len()));
         let mut message = message.to_vec();
-        seal(&mut message);
+        fix_up(&mut message);
         if let Ok(mut message) = PeerMessage::decode(Bytes::from(message)) {
             (message.raft.to, message.raft.from) = (1, from);
             self.core.handle_peer(self.now, BrokerId(from), message);
@@ -126,30 +142,32 @@ impl World {
 
     fn send(&mut self, from: u64, mut raft: Message) {
         (raft.to, raft.from) = (1, from);
-        let message = PeerMessage { raft, chain: 0, log_time_ms: 0, wall_ms: 0, level: 1, held_up_ms: 0 };
+        let message =
+            PeerMessage { raft, chain: 0, log_time_ms: 0, wall_ms: 0, level: 1, scheduling_delay_ms: 0 };
         self.core.handle_peer(self.now, BrokerId(from), message);
     }
 
-    fn ask(&mut self, request: Request) {
+    fn send_request(&mut self, request: Request) {
         self.requests += 1;
-        let caller = Caller { stream: StreamId(1), id: RequestId(self.requests), ..Caller::default() };
-        let context = Context { deadline_ms: 1000, ..Context::default() };
+        let caller =
+            RequestOrigin { stream: StreamId(1), id: RequestId(self.requests), ..RequestOrigin::default() };
+        let context = RequestMetadata { timeout_ms: 1000, ..RequestMetadata::default() };
         self.core.handle_request(self.now, caller, &context, request);
     }
 
-    /// Lets the broker work until it wants nothing more. False if it has stopped.
-    fn work(&mut self) -> bool {
-        for passes in 0.. {
-            assert!(passes < PASSES_MAX, "there is no end to its work");
-            self.core.pass(self.now, 0);
+    /// Runs the core until it is idle. Returns `false` if it has halted.
+    fn run_until_idle(&mut self) -> bool {
+        for iterations in 0.. {
+            assert!(iterations < ITERATIONS_MAX, "the core never becomes idle");
+            self.core.run_iteration(self.now, 0);
             while self.core.poll_peer().is_some() || self.core.poll_reply().is_some() {}
-            while let Some(order) = self.core.poll_spare(self.now) {
-                self.core.handle_spare(self.now, order.run().expect("this disk does not fail"));
+            while let Some(task) = self.core.poll_preallocate(self.now) {
+                self.core.handle_preallocated(self.now, task.run().expect("this disk does not fail"));
             }
-            let ticket = self.core.poll_ticket(self.now);
-            if let Some(done) = ticket.as_ref().map(Ticket::run) {
+            let write_task = self.core.poll_write_task(self.now);
+            if let Some(done) = write_task.as_ref().map(WriteTask::run) {
                 self.core.handle_synced(self.now, done.expect("this disk does not fail"));
-            } else if !self.core.wants_pass() {
+            } else if !self.core.needs_iteration() {
                 break;
             }
         }
@@ -159,20 +177,20 @@ impl World {
         self.core.halted().is_none()
     }
 
-    /// What is committed stays as it was.
-    fn judge(&mut self) {
+    /// Checks that committed entries are neither lost nor changed.
+    fn check_invariants(&mut self) {
         let log = self.core.log();
         let known = self.committed.len() as u64;
-        assert!(self.core.applied_index() >= known, "what is applied stays applied");
+        assert!(self.core.applied_index() >= known, "the applied index never decreases");
         assert!(log.last_index() >= self.core.applied_index());
         if let Some(last) = self.committed.last() {
-            assert_eq!(log.entry(known).as_ref().ok(), Some(last), "what is committed stays as it was");
+            assert_eq!(log.entry(known).as_ref().ok(), Some(last), "a committed entry never changes");
         }
         let new = log.entries(known + 1, self.core.applied_index() + 1, u64::MAX);
-        self.committed.extend(new.expect("what is applied can be read"));
-        let written = self.core.state().producers().show("name").map_or(0, |producer| producer.next.0);
-        assert!(written >= self.next, "numbers never fall");
-        self.next = written;
+        self.committed.extend(new.expect("applied entries are readable"));
+        let written = self.core.state().producers().describe("name").map_or(0, |producer| producer.next.0);
+        assert!(written >= self.next_sequence, "the next sequence number never decreases");
+        self.next_sequence = written;
     }
 }
 
@@ -188,16 +206,18 @@ fn append(first: u64) -> Request {
         builder.push_value(None, &[at; 20], 0).expect("two small records fit");
     }
     let batch = builder.seal(ProducerId(1), Epoch(1), Sequence(first));
-    Request::Append(Append { acks: Acks::Quorum, settled: Sequence(0), batch })
+    Request::Append(AppendRequest { acks: Acks::Quorum, first_unacked: Sequence(0), batch })
 }
 
-fn question(how: u64) -> Request {
-    match how % 4 {
-        0 => Request::GetEnd(GetEnd::now()),
-        1 => Request::ListProducers(ListProducers { from: "name".into(), limit: 1 }),
-        2 => Request::GetStatus(GetStatus),
-        _ => {
-            Request::Open(Open { name: "name".into(), instance: Instance([9; 16]), expected_epoch: Epoch(0) })
-        }
+fn read_request(argument: u64) -> Request {
+    match argument % 4 {
+        0 => Request::GetEnd(GetEndRequest::now()),
+        1 => Request::ListProducers(ListProducersRequest { from: "name".into(), limit: 1 }),
+        2 => Request::GetStatus(GetStatusRequest),
+        _ => Request::OpenProducer(OpenProducerRequest {
+            name: "name".into(),
+            instance: Instance([9; 16]),
+            expected_epoch: Epoch(0),
+        }),
     }
 }

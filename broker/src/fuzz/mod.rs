@@ -1,44 +1,44 @@
-//! Bytes from peers and disks that nobody vouches for: one entry point for each thing that this crate reads.
+//! Fuzz entry points: one for each kind of untrusted input that this crate reads from peers and disks.
 //!
-//! The fuzz targets in `tools/fuzz` call these, and so does the test that replays their corpus (`broker/tests/corpus`).
-//! Each takes any bytes and returns, or panics because something that must always hold does not. None of this is part
-//! of a normal build.
+//! The fuzz targets in `tools/fuzz` call these entry points, and so does the test that replays their corpus
+//! (`broker/tests/fuzz_corpus`). Each accepts arbitrary bytes, and panics if an invariant is violated. This module is
+//! not part of a normal build.
 //!
-//! A checksum stops nearly every input that chance makes, long before the code behind it. So the input is read twice:
-//! as it is, and *sealed*, with lengths and checksums made to fit.
+//! A checksum rejects nearly every random input before it reaches the interesting code. So each input is read twice: as
+//! it is, and with its lengths and checksums fixed up.
 //!
-//! | target | file | |
+//! | target | file | input |
 //! |---|---|---|
-//! | `broker_peer_message` | `peer.rs` | a message of a peer |
-//! | `broker_peer_stream` | `io/fuzz.rs` | a peer's stream: its hello, its lanes |
-//! | `broker_core` | `core.rs` | what a broker makes of messages that no peer should send |
-//! | `broker_effects` | `effects.rs` | the data of an entry, and what the state makes of it |
-//! | `broker_limits` | `limits/` | valid requests at the limits, with checkpoints, trims, backups and restarts |
-//! | `broker_sections` | `sections.rs`, `io/fuzz.rs` | the genesis; the pins of the peers |
+//! | `broker_peer_message` | `peer_messages.rs` | one peer message |
+//! | `broker_peer_stream` | `io/fuzz.rs` | a peer's streams: its hello, then its urgent and bulk messages |
+//! | `broker_core` | `core.rs` | messages to the core that no correct peer would send |
+//! | `broker_effects` | `entry_effects.rs` | entry data, applied to the state machine |
+//! | `broker_limits` | `request_limits/` | requests at the limits, with checkpoints, trims, backups and restarts |
+//! | `broker_sections` | `metadata_files.rs`, `io/fuzz.rs` | the initial configuration; pinned peer incarnations |
 //! | `broker_config` | here | the configuration file |
 
 mod core;
-mod effects;
-mod limits;
-mod peer;
-mod sections;
+mod entry_effects;
+mod metadata_files;
+mod peer_messages;
+mod request_limits;
 
 use std::path::Path;
 
-pub use self::core::core;
-pub use crate::io::fuzz::peer_stream;
-pub use effects::effects;
-pub use limits::limits;
-pub use peer::peer_message;
-pub use sections::sections;
+pub use entry_effects::effects;
+pub use metadata_files::sections;
+pub use peer_messages::peer_message;
+pub use request_limits::limits;
 
-use crate::config::{Config, Layer};
+pub use self::core::core;
+use crate::config::{Config, PartialConfig};
+pub use crate::io::fuzz::peer_stream;
 
 /// The name of a target, and its entry point.
-pub type Target = (&'static str, fn(&[u8]));
+pub type BrokerFuzzTarget = (&'static str, fn(&[u8]));
 
-/// All of them.
-pub const TARGETS: &[Target] = &[
+/// All fuzz targets of this crate.
+pub const TARGETS: &[BrokerFuzzTarget] = &[
     ("broker_peer_message", peer_message),
     ("broker_peer_stream", peer_stream),
     ("broker_core", core),
@@ -48,10 +48,11 @@ pub const TARGETS: &[Target] = &[
     ("broker_config", config),
 ];
 
-/// A configuration file. What is taken is within its bounds; what is refused has a message.
+/// Fuzzes the configuration parser. An accepted configuration must be within its bounds, and an error must have a
+/// message.
 pub fn config(data: &[u8]) {
     let text = String::from_utf8_lossy(data);
-    let layer = match Layer::parse(Path::new("folder/broker.toml"), &text) {
+    let layer = match PartialConfig::parse(Path::new("folder/broker.toml"), &text) {
         Ok(layer) => layer,
         Err(error) => return assert!(error.to_string().contains("broker.toml"), "{error}"),
     };

@@ -1,84 +1,84 @@
-//! Why a broker does not start, or stops.
+//! Errors that prevent a broker from starting, or make it stop.
 
 use std::{io, net::SocketAddr, path::PathBuf};
 
-use sequor_transport::address::Address;
 use sequor_protocol::BrokerId;
+use sequor_transport::address::Address;
 use sequor_wal::{
-    CheckpointError, Damage, IdentityError, Index, OpenError, SyncError, disk::mmap::OpenDirError,
-    sections::FileError,
+    CheckpointError, CorruptionDetails, IdentityFileError, Index, OpenError, SyncError,
+    disk::mmap::OpenDirError, sections_file::MultiSectionFileError,
 };
 use thiserror::Error;
 
-use super::{PinError, TlsError};
-use crate::core::{LostVote, StateError};
+use super::{IncarnationPinError, TlsError};
+use crate::core::{StateDecodeError, VoteRecovery};
 
-/// Why a broker cannot serve from a data directory.
+/// The reason why a broker cannot serve from a data directory.
 #[derive(Debug, Error)]
 #[non_exhaustive]
-pub enum DataError {
+pub enum DataDirError {
     /// The identity of the broker cannot be read or written.
     #[error(transparent)]
-    Identity(#[from] IdentityError),
+    Identity(#[from] IdentityFileError),
     /// The checkpoint cannot be read.
     #[error(transparent)]
     Checkpoint(#[from] CheckpointError),
     /// The directory has no checkpoint.
     #[error(
-        "it has neither a checkpoint nor a log. If its disk was lost, put a new broker in its place: `sequor member \
-         replace`"
+        "the data directory has neither a checkpoint nor a log. If the disk was lost, replace the broker with \
+         `sequor member replace`"
     )]
-    NoGenesis,
-    /// No state can be read, or only one that does not go with the log.
-    #[error("no state of the cluster can be read: {0}")]
-    StateLost(String),
+    NoCheckpoint,
+    /// No checkpoint can be read, or none that matches the log.
+    #[error("no usable checkpoint: {0}")]
+    NoUsableCheckpoint(String),
     /// The directory cannot be listed.
-    #[error("cannot list the files")]
+    #[error("cannot list the files of the data directory")]
     List(#[source] io::Error),
     /// The state in the checkpoint is invalid.
-    #[error("the state of the cluster cannot be read")]
-    State(#[from] StateError),
-    /// The log does not hold the entry after which the state holds.
+    #[error("cannot decode the state machine in the checkpoint")]
+    State(#[from] StateDecodeError),
+    /// The log does not contain the entry at which the checkpoint was taken.
     #[error(
-        "the state of the cluster holds after entry {index}, and the log does not have that entry: keep the directory as \
-         it is, and let the other brokers go on without this one"
+        "the checkpoint was taken at entry {index}, but the log does not contain that entry: leave the directory \
+             unchanged, and let the other brokers continue without this one"
     )]
-    OtherState {
-        /// The index of that entry.
+    CheckpointMismatch {
+        /// The index of the checkpoint.
         index: Index,
     },
-    /// The pins of the peers cannot be read.
+    /// The file that records the peers' incarnations cannot be read.
     #[error(transparent)]
-    Pins(#[from] PinError),
+    Pins(#[from] IncarnationPinError),
     /// The log cannot be opened.
     #[error(transparent)]
     Log(#[from] OpenError),
-    /// This broker has lost data that it had acknowledged, or was removed from the cluster.
-    #[error("this broker must not run again: {why}")]
-    Barred {
-        /// The fault that the broker met before it stopped.
-        why: String,
+    /// The directory has a do-not-start marker: the broker lost acknowledged data, or was removed from the cluster.
+    #[error("this broker must not run again: {reason}")]
+    MarkedDoNotStart {
+        /// The fault that made the broker stop.
+        reason: String,
     },
-    /// One of the small files in the directory cannot be read or written.
+    /// One of the small metadata files in the directory cannot be read or written.
     #[error(transparent)]
-    Bar(#[from] FileError),
-    /// The record of this broker's vote is lost.
+    MetadataFile(#[from] MultiSectionFileError),
+    /// The persisted vote of this broker is corrupt.
     #[error(
-        "the vote of broker {broker} is damaged: it could vote twice in one term, and does not start before all other \
-         members have told it their terms"
+        "the vote file of broker {broker} is corrupt: to avoid voting twice in one term, it does not start until all \
+             other members have reported their terms"
     )]
-    VoteDamaged {
+    VoteCorrupt {
         /// This broker.
         broker: BrokerId,
-        /// The damage in the vote file.
+        /// The corruption in the vote file.
         #[source]
-        damage: Damage,
-        /// What this broker knows without its vote.
-        lost_vote: Box<LostVote>,
+        damage: CorruptionDetails,
+        /// The state needed to recover the vote from the peers.
+        lost_vote: Box<VoteRecovery>,
     },
 }
 
-/// Why a broker did not start, or had to stop.
+/// The reason why a broker did not start, or had to stop.
 #[derive(Debug, Error)]
 #[non_exhaustive]
 pub enum ServeError {
@@ -88,70 +88,72 @@ pub enum ServeError {
     /// The data directory is open, but the broker cannot serve from it.
     #[error("cannot serve from the data directory {}", .dir.display())]
     Data {
-        /// The directory.
+        /// The path of the data directory.
         dir: PathBuf,
-        /// What is wrong with it.
-        source: DataError,
+        /// The problem with the directory.
+        source: DataDirError,
     },
     /// The certificates cannot be used.
     #[error(transparent)]
     Tls(#[from] TlsError),
-    /// The operating system gives no random bytes.
-    #[error("the operating system gives no random bytes")]
+    /// The operating system's random number generator failed.
+    #[error("cannot get random bytes from the operating system")]
     NoRandomness,
     /// The socket cannot be bound.
     #[error("cannot listen on {address}")]
     Bind {
-        /// The address.
+        /// The address that could not be bound.
         address: Address,
-        /// What the system says.
+        /// The operating system's error.
         source: io::Error,
     },
-    /// The monitors' address cannot be bound.
-    #[error("cannot answer monitors by HTTP on {address} (`http`)")]
+    /// The HTTP address for metrics and health checks cannot be bound.
+    #[error("cannot listen for HTTP monitoring requests on {address} (setting `http`)")]
     Http {
-        /// The address.
+        /// The address that could not be bound.
         address: SocketAddr,
-        /// What the system says.
+        /// The operating system's error.
         source: io::Error,
     },
-    /// A thread, the runtime or the signal handlers could not be made.
+    /// A thread, the runtime or the signal handlers could not be created.
     #[error("cannot start the broker's {what}")]
     System {
-        /// Which of them.
+        /// The component that could not be created.
         what: &'static str,
-        /// What the system says.
+        /// The operating system's error.
         source: io::Error,
     },
-    /// The core met a fault after which the broker must not go on.
-    #[error("the broker has stopped: {why}")]
+    /// The core detected a fault after which the broker must not continue.
+    #[error("the broker has stopped: {reason}")]
     Halted {
         /// The fault, with its causes.
-        why: String,
+        reason: String,
     },
-    /// The broker is too far behind to follow.
-    #[error("the log of this broker ends before that of its leader, broker {leader}, begins")]
-    Behind {
+    /// The broker is too far behind to catch up from the leader's log, and needs a snapshot.
+    #[error(
+        "this broker needs a snapshot: its log ends before the first entry of the leader, broker {leader}"
+    )]
+    NeedsSnapshot {
         /// The leader.
         leader: BrokerId,
     },
-    /// The log is damaged, at least in one place.
+    /// The log is corrupt in one or more places.
     #[error("the broker has stopped: {}", .0[0])]
-    Damaged(Vec<Damage>),
-    /// This broker is damaged, and the others could not help.
-    #[error("{what}; it cannot be repaired: {why}")]
-    Unrepaired {
-        /// The damage.
+    Corrupt(Vec<CorruptionDetails>),
+    /// The broker's data is corrupt, and could not be repaired from its peers.
+    #[error("{what}; it cannot be repaired: {reason}")]
+    RepairFailed {
+        /// A description of the corruption.
         what: String,
-        /// Why it stays.
-        why: String,
+        /// The reason why the repair failed.
+        reason: String,
     },
-    /// A write or a sync failed, in a process that runs more than this broker.
-    #[error("the disk of this broker failed; what it had not acknowledged is not acknowledged")]
+    /// A write or an fsync failed in an embedded broker, which returns the error instead of terminating the process.
+    #[error("the disk of this broker failed; pending writes were not acknowledged")]
     Disk(#[from] SyncError),
     /// A task panicked, which is a bug in this program.
     #[error(
-        "the broker has stopped: a part of it panicked, see above; what it had acknowledged is safe on disk"
+        "the broker has stopped because a task panicked (see above); all acknowledged writes are safe on disk"
     )]
     Panicked,
 }

@@ -10,40 +10,43 @@ use std::{
 use bytes::Bytes;
 use quinn::ReadError;
 use sequor_protocol::{BrokerId, Incarnation};
-use sequor_wal::{Disk, sections::File};
+use sequor_wal::{Disk, sections_file::MultiSectionFile};
 
-use super::peers::{peer_stream::{Messages, Source, framed}, pins::Pins};
+use super::peers::{
+    peer_incarnations::IncarnationPins,
+    stream_framing::{ByteSource, MessageReader, framed},
+};
 use crate::core::{PEER_HELLO_BYTES_MAX, PEER_MESSAGE_BYTES_MAX, PeerHello, PeerMessage};
 
-pub(super) struct Pieces(pub(super) VecDeque<Bytes>);
+pub(super) struct ChunkSource(pub(super) VecDeque<Bytes>);
 
-impl Source for Pieces {
+impl ByteSource for ChunkSource {
     async fn chunk(&mut self) -> Result<Option<Bytes>, ReadError> {
         Ok(self.0.pop_front())
     }
 }
 
-/// Runs a future that never waits.
-pub(super) fn now<T>(future: impl Future<Output = T>) -> T {
+/// Runs a future that is always ready.
+pub(super) fn poll_ready<T>(future: impl Future<Output = T>) -> T {
     match pin!(future).poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(value) => value,
-        Poll::Pending => panic!("a list of pieces never makes anybody wait"),
+        Poll::Pending => panic!("an in-memory list of chunks is always ready"),
     }
 }
 
-/// The messages of a stream, and whether it ended correctly; otherwise the text of the error.
-type Carried = (Vec<Bytes>, Result<(), String>);
+/// The messages of a stream, and `Ok` if it ended cleanly or else the error text.
+type StreamContents = (Vec<Bytes>, Result<(), String>);
 
-/// Reads the input as a peer's stream: once as a hello, once as a lane. The first byte decides how the rest
-/// is split into chunks.
+/// Parses the input as a peer's stream: once as a handshake message, and once as a stream of Raft messages. The first
+/// byte decides how the rest is split into chunks.
 pub fn peer_stream(data: &[u8]) {
-    let Some((&step, stream)) = data.split_first() else { return };
+    let Some((&chunk_size, stream)) = data.split_first() else { return };
     for limit in [PEER_HELLO_BYTES_MAX, PEER_MESSAGE_BYTES_MAX] {
-        let whole = now(read(stream, stream.len().max(1), limit));
+        let whole = poll_ready(read(stream, stream.len().max(1), limit));
         assert_eq!(
-            now(read(stream, usize::from(step) + 1, limit)),
+            poll_ready(read(stream, usize::from(chunk_size) + 1, limit)),
             whole,
-            "it makes no difference how the bytes arrive"
+            "the result does not depend on chunk boundaries"
         );
         let (messages, end) = whole;
         let mut rest = stream.get(1..).unwrap_or_default();
@@ -51,16 +54,16 @@ pub fn peer_stream(data: &[u8]) {
             let bytes;
             (bytes, rest) = rest.split_at(4 + message.len());
             assert_eq!(framed(vec![message.clone()]).concat(), bytes);
-            judge_hello(&message);
+            check_hello_round_trip(&message);
             let _either = PeerMessage::decode(message);
         }
         assert_eq!(end.is_ok(), rest.is_empty());
     }
 }
 
-async fn read(stream: &[u8], step: usize, limit: usize) -> Carried {
-    let pieces = stream.chunks(step).map(Bytes::copy_from_slice).collect();
-    let mut reader = Messages::new(Pieces(pieces), limit);
+async fn read(stream: &[u8], chunk_size: usize, limit: usize) -> StreamContents {
+    let chunks = stream.chunks(chunk_size).map(Bytes::copy_from_slice).collect();
+    let mut reader = MessageReader::new(ChunkSource(chunks), limit);
     let mut messages = Vec::new();
     let end = async {
         reader.first_byte().await?;
@@ -69,38 +72,40 @@ async fn read(stream: &[u8], step: usize, limit: usize) -> Carried {
         }
         Ok(())
     };
-    let end: Result<(), super::peers::peer_stream::PeerStreamError> = end.await;
+    let end: Result<(), super::peers::stream_framing::PeerStreamError> = end.await;
     (messages, end.map_err(|error| error.to_string()))
 }
 
-fn judge_hello(bytes: &[u8]) {
+fn check_hello_round_trip(bytes: &[u8]) {
     if let Ok(hello) = PeerHello::decode(bytes) {
         let again = hello.encode();
-        assert!(again.len() <= bytes.len(), "the usual form is the shortest");
+        assert!(again.len() <= bytes.len(), "the canonical encoding is the shortest");
         assert_eq!(PeerHello::decode(&again), Ok(hello));
     }
 }
 
-/// Reads a file with the pins of the peers.
+/// Fuzzes the parser of the file with the peers' pinned incarnations.
 pub(crate) fn pins(disk: Arc<dyn Disk>) {
-    let mut pins = match Pins::load(Arc::clone(&disk)) {
+    let mut pins = match IncarnationPins::load(Arc::clone(&disk)) {
         Ok(pins) => pins,
         Err(error) => return assert!(!error.to_string().is_empty()),
     };
-    let met = File::load(&*disk, "pins").expect("it was just read").unwrap_or_default().sections;
-    for section in &met {
+    let sections =
+        MultiSectionFile::load(&*disk, "pins").expect("it was just read").unwrap_or_default().sections;
+    for section in &sections {
         let content = section.content();
         let (peer, incarnation) = content.split_at(8);
         let peer = BrokerId(u64::from_le_bytes(peer.try_into().expect("eight bytes")));
         let known = Incarnation(incarnation.try_into().expect("a pin has 24 bytes"));
-        pins.check(peer, known).expect("a peer comes back under the incarnation it is known by");
-        pins.check(peer, Incarnation(known.0.map(|byte| !byte))).expect_err("and under no other");
+        pins.check(peer, known).expect("a peer with its pinned incarnation is accepted");
+        pins.check(peer, Incarnation(known.0.map(|byte| !byte)))
+            .expect_err("a peer with another incarnation is rejected");
     }
-    if met.len() < 1000 {
+    if sections.len() < 1000 {
         let (peer, known) = (BrokerId(u64::MAX), Incarnation([5; 16]));
         if pins.check(peer, known).is_ok() {
-            let mut again = Pins::load(disk).expect("it was just written");
-            again.check(peer, known).expect("a pin is on the disk before it counts");
+            let mut again = IncarnationPins::load(disk).expect("it was just written");
+            again.check(peer, known).expect("a pin is durable before it takes effect");
         }
     }
 }

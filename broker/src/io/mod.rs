@@ -1,64 +1,52 @@
-//! The driver layer: runs one broker on a real machine, with sockets, files, threads and a clock.
+//! The I/O layer: runs one broker on a real machine, with sockets, files, threads and a clock.
 //!
 //! ```text
 //!  thread 1, one runtime                                                     thread 2     thread 3
-//!  ┌───────────────────────────────────────────────────────────────────┐
-//!  │ listener ─► session ─► requests ──┐            ┌─► exchange ─► QUIC│
+//!  ┌─────────────────────────────────────────────────────────────────────┐
+//!  │ listener ─► client ─► requests ───┐            ┌─► responses ─► QUIC│
 //!  │          └► peer inbox ───────────┼─► driver ──┼─► peer link ─► QUIC│
-//!  │                                   │   (core)   ├─► ticket ─────────┼─► syncer
-//!  │             subscription ◄────────┘            └─► spare ──────────┼──────────────► filler
-//!  └───────────────────────────────────────────────────────────────────┘
+//!  │                                   │   (core)   ├─► write task ──────┼─► syncer
+//!  │             subscription ◄────────┘            └─► preallocate ─────┼──────────────► preallocator
+//!  └─────────────────────────────────────────────────────────────────────┘
 //! ```
 //!
-//! Input, output *and* the core share one thread. So on the way to an acknowledgement, only the sync moves to
-//! another thread, because only the sync blocks. The drawing leaves out the other workers: see `worker.rs`. This layer
-//! makes no decision that the core could make. It only handles how bytes come in, how they go out, and how many of them
-//! are held.
+//! Network I/O and the core share one thread. On the write path only the fsync runs on another thread, because only the
+//! fsync blocks. The diagram omits the other background threads: see `worker_thread.rs`. The I/O layer makes no
+//! decision that the core could make. It only moves bytes in and out, and limits how many are buffered.
 //!
-//! | file | what it holds |
+//! | module | contents |
 //! |---|---|
-//! | `host.rs` | whoever runs the broker: gives it a socket, observes it, decides what a broken disk ends |
-//! | `signals.rs`, `service.rs` | the signals to the process, and the messages to a service manager |
-//! | `growth.rs` | how large the broker's log can become |
-//! | `opening.rs` | from a configuration to a broker that can run |
-//! | `driver.rs` | the loop |
-//! | `passes.rs` | how long the loop takes, and for what |
-//! | `checkpoints.rs` | the state on the disk, so that a start need not apply the whole log |
-//! | `scrubs.rs` | finds damage in what a broker has not read for long |
-//! | `repair.rs`, `recovering.rs`, `repair_requests.rs` | mends damage with the help of the peers, while the broker does not serve |
-//! | `error.rs`, `causes.rs` | why a broker does not start, or stops; an error as one line of the log |
-//! | `broker.rs` | what all tasks of a broker share |
-//! | `listener.rs`, `door.rs` | who may connect, and in which role; who was turned away |
-//! | `client_connection.rs`, `requests.rs`, `exchange.rs`, `subscription.rs`, `client_stream.rs` | one client, and its streams |
-//! | `peer_link.rs`, `peer_inbox.rs`, `peer_hello.rs`, `peer_stream.rs` | connections to a peer and from it |
-//! | `peers.rs` | the links, which follow the members |
-//! | `pins.rs` | which data directory belongs to each peer |
-//! | `bar.rs` | marks a data directory that must not be used any more |
-//! | `reach.rs` | whether the brokers can reach each other's addresses |
-//! | `socket.rs`, `counted_socket.rs` | the one socket, and counts of its traffic |
-//! | `worker.rs` | the threads that may block |
-//! | `tls.rs`, `reset.rs` | who may connect in which role; how a restart ends old connections |
-//! | `credentials.rs` | takes new certificates while the broker serves |
-//! | `monitor.rs`, `monitor/`, `spread.rs`, `certificate.rs` | what monitors are told: metrics, readiness, room, certificates |
-//! | `limits.rs` | every limit, with its unit |
+//! | `startup.rs`, `event_loop.rs` | startup, from a configuration to a runnable broker; the event loop |
+//! | `host_environment.rs` | the environment of a broker: provides its socket, observes it, and handles disk failures |
+//! | `shared_broker_state.rs`, `worker_thread.rs` | state shared by all tasks of a broker; threads for blocking work |
+//! | `net/` | the UDP socket, and the listener that accepts or rejects connections |
+//! | `tls/` | authentication and roles; reloading of certificates |
+//! | `clients/` | client connections and their streams |
+//! | `peers/` | outgoing and incoming peer connections |
+//! | `storage/` | checkpoints, scrubs, and repair from peers |
+//! | `monitor/` | metrics and health checks |
+//! | `process/` | signals, and notifications to a service manager |
+//! | `error.rs`, `error_chain.rs` | startup and runtime errors; formatting an error chain as one line |
+//! | `limits.rs` | all timeouts and limits of this layer |
+//! | `fuzz.rs` | fuzz entry points |
 
-pub mod process;
-mod storage;
-mod net;
 mod clients;
-mod broker;
-mod causes;
-mod driver;
 mod error;
+mod error_chain;
+mod event_loop;
 #[cfg(feature = "fuzzing")]
 pub(crate) mod fuzz;
-pub(crate) mod host;
+pub(crate) mod host_environment;
 mod limits;
 mod monitor;
-mod opening;
+mod net;
 mod peers;
+pub mod process;
+mod shared_broker_state;
+mod startup;
+mod storage;
 pub mod tls;
-mod worker;
+mod worker_thread;
 
 use std::{
     cell::Cell,
@@ -69,49 +57,71 @@ use std::{
     time::Instant,
 };
 
-pub use sequor_transport::close::Close;
+pub use sequor_transport::close_codes::CloseCode;
 use sequor_wal::disk::mmap::OpenDirError;
 use tokio::{task::LocalSet, time::sleep};
 
-use self::{driver::Driver, host::{Host, Process, new_runtime}, monitor::Monitor, peers::Peers, storage::repair::Fault, process::signals::Signals};
-pub use self::{error::{DataError, ServeError}, monitor::{http::{Answer, serve as serve_http}, metrics::Families}, peers::pins::{PINS, PinError, read_pins}, tls::TlsError};
+pub use self::{
+    error::{DataDirError, ServeError},
+    monitor::{
+        http::{HttpResponse, serve as serve_http},
+        metrics::MetricsBuilder,
+    },
+    peers::peer_incarnations::{IncarnationPinError, PINS_FILE, read_pins},
+    tls::TlsError,
+};
+use self::{
+    event_loop::BrokerEventLoop,
+    host_environment::{HostEnvironment, StandaloneEnvironment, new_runtime},
+    monitor::MonitorHandle,
+    peers::PeerConnections,
+    process::signals::SignalBridge,
+    storage::repair::RepairableFault,
+};
 use crate::config::Config;
 
 /// The `tracing` targets that warn only when a state changes. A log filter must not drop their repeated warnings.
-pub const STATE_LOG_TARGETS: &[&str] =
-    &[module_path!(), driver::LOG_TARGET, peers::peer_link::LOG_TARGET, self::storage::repair::LOG_TARGET, self::storage::scrubs::LOG_TARGET];
+pub const STATE_LOG_TARGETS: &[&str] = &[
+    module_path!(),
+    event_loop::LOG_TARGET,
+    peers::outbound_connection::LOG_TARGET,
+    self::storage::repair::LOG_TARGET,
+    self::storage::background_scrub::LOG_TARGET,
+];
 /// The `tracing` targets that log each rejected connection at the level `info`. A log filter should rate-limit them.
 pub const CONNECTION_LOG_TARGETS: &[&str] = &[self::net::listener::LOG_TARGET];
 
-/// Runs a broker in this thread, as the only task of this process. Signals end the broker (`signals.rs`), and
-/// it reports to the service manager (`service.rs`).
+/// Runs a standalone broker on the current thread until a signal stops it (`process/signals.rs`). The broker reports
+/// its state to the service manager (`process/systemd_notify.rs`).
 ///
-/// An error of the disk ends the process at once, with exit code 1.
+/// A disk error terminates the process immediately, with exit code 1.
 ///
 /// # Errors
 ///
-/// See [`ServeError`].
+/// Returns a [`ServeError`] if the broker cannot start (its data directory, certificates or addresses are unusable), or
+/// if it has to stop (it halts, panics, or has corruption that its peers cannot repair).
 pub fn run(config: &Config) -> Result<(), ServeError> {
-    let signals = Signals::take().map_err(|source| ServeError::System { what: "signal handlers", source })?;
-    let host = Rc::new(Process::new(signals.serves, signals.hangups));
-    self::storage::growth::tell(config);
+    let signals =
+        SignalBridge::install().map_err(|source| ServeError::System { what: "signal handlers", source })?;
+    let host = Rc::new(StandaloneEnvironment::new(signals.is_serving, signals.hangups));
+    self::storage::log_capacity_message::log_capacity(config);
     let stop = Box::pin(async {
         if signals.stop.await.is_err() {
-            // Nobody is left who could tell the broker to stop.
+            // The signal handler is gone, so no stop request can arrive.
             pending::<()>().await;
         }
     });
     new_runtime()?.block_on(run_on(host, config, stop))
 }
 
-/// Runs a broker on the current runtime until `stop` completes. When this future is done or dropped, all
-/// tasks of the broker have ended, and its threads have finished their current work.
+/// Runs a broker on the current runtime until `stop` completes. When this future completes or is dropped, all tasks of
+/// the broker have ended, and its background threads have finished their current operation.
 ///
 /// # Errors
 ///
-/// See [`ServeError`].
+/// Returns a [`ServeError`] if the broker cannot start or has to stop.
 pub(crate) async fn run_on(
-    host: Rc<dyn Host>,
+    host: Rc<dyn HostEnvironment>,
     config: &Config,
     stop: Pin<Box<dyn Future<Output = ()> + '_>>,
 ) -> Result<(), ServeError> {
@@ -121,52 +131,58 @@ pub(crate) async fn run_on(
         has_stopped.set(true);
     });
     let mut monitor = None;
-    let mut repaired: Option<Fault> = None;
-    // What an earlier life of this broker had open takes a moment to be free, also after a kill.
-    let (mut free_by, mut is_told) = (Instant::now() + limits::FREE_TIMEOUT, false);
+    let mut repaired: Option<RepairableFault> = None;
+    // A previous process of this broker takes a moment to release its files and sockets, even after a kill.
+    let (mut retry_deadline, mut has_logged) = (Instant::now() + limits::STARTUP_RETRY_TIMEOUT, false);
     loop {
         let served = serve(Rc::clone(&host), config, &mut monitor, stop.as_mut());
-        let ended = LocalSet::new().run_until(served).await;
-        let Err(error) = &ended else { return ended };
+        let result = LocalSet::new().run_until(served).await;
+        let Err(error) = &result else { return result };
         if has_stopped.get() {
-            return ended;
+            return result;
         }
-        if error.may_pass(config) && Instant::now() < free_by {
-            if !std::mem::replace(&mut is_told, true) {
-                let (why, most_s) = (causes::with_causes(error), limits::FREE_TIMEOUT.as_secs());
-                tracing::warn!(why, most_s, "this broker waits a moment, for that may be about to end");
+        if error.may_be_transient(config) && Instant::now() < retry_deadline {
+            if !std::mem::replace(&mut has_logged, true) {
+                let (error, timeout_s) =
+                    (error_chain::with_causes(error), limits::STARTUP_RETRY_TIMEOUT.as_secs());
+                tracing::warn!(
+                    error,
+                    timeout_s,
+                    "startup failed with an error that may be transient; retrying"
+                );
             }
             tokio::select! {
                 () = stop.as_mut() => return Ok(()),
-                () = sleep(limits::REOPEN_PAUSE) => continue,
+                () = sleep(limits::REOPEN_BACKOFF) => continue,
             }
         }
-        let fault = error.fault().filter(|fault| fault.may_recur() || repaired.as_ref() != Some(fault));
-        let (Some(fault), Some(monitor)) = (fault, &monitor) else { return ended };
-        let what = causes::with_causes(error);
-        tracing::warn!(what, "this broker repairs itself with the help of the others, and then goes on");
-        let mended = LocalSet::new();
-        let mended = mended.run_until(async {
+        let fault =
+            error.repairable_fault().filter(|fault| fault.may_recur() || repaired.as_ref() != Some(fault));
+        let (Some(fault), Some(monitor)) = (fault, &monitor) else { return result };
+        let what = error_chain::with_causes(error);
+        tracing::warn!(what, "repairing this broker from its peers; it will resume serving afterwards");
+        let repair_result = LocalSet::new();
+        let repair_result = repair_result.run_until(async {
             tokio::select! {
-                mended = self::storage::repair::repair(config, &*host, monitor, &fault) => Some(mended),
+                repair_result = self::storage::repair::repair(config, &*host, monitor, &fault) => Some(repair_result),
                 () = stop.as_mut() => None,
             }
         });
-        match mended.await {
+        match repair_result.await {
             None => return Ok(()),
             Some(Ok(())) => {
-                (repaired, free_by) = (Some(fault), Instant::now() + limits::REOPEN_TIMEOUT);
+                (repaired, retry_deadline) = (Some(fault), Instant::now() + limits::REOPEN_TIMEOUT);
             }
             Some(Err(failure)) => {
-                return Err(ServeError::Unrepaired { what, why: causes::with_causes(&failure) });
+                return Err(ServeError::RepairFailed { what, reason: error_chain::with_causes(&failure) });
             }
         }
-        monitor.say(monitor::READING);
+        monitor.set_activity(monitor::READING_LOG);
     }
 }
 
 impl ServeError {
-    /// Whether somebody else has the directory or an address: perhaps an earlier life of this broker.
+    /// Returns whether another process, perhaps a previous run of this broker, holds the directory or an address.
     fn is_in_use(&self) -> bool {
         match self {
             Self::Directory(OpenDirError::InUse { .. }) => true,
@@ -177,39 +193,47 @@ impl ServeError {
         }
     }
 
-    /// Whether the same start may succeed a moment later. Who copies new certificates is not done at once.
-    fn may_pass(&self, config: &Config) -> bool {
-        self.is_in_use() || matches!(self, Self::Tls(_)) && tls::credentials::are_changing(&config.tls)
+    /// Returns whether startup may succeed if retried shortly: another process still holds a resource, or the
+    /// certificate files have just changed and may be only partly replaced.
+    fn may_be_transient(&self, config: &Config) -> bool {
+        self.is_in_use() || matches!(self, Self::Tls(_)) && tls::credentials::recently_changed(&config.tls)
     }
 }
 
 async fn serve(
-    host: Rc<dyn Host>,
+    host: Rc<dyn HostEnvironment>,
     config: &Config,
-    monitor: &mut Option<Monitor>,
+    monitor: &mut Option<MonitorHandle>,
     stop: Pin<&mut impl Future<Output = ()>>,
 ) -> Result<(), ServeError> {
     let monitor = match monitor {
         Some(monitor) => monitor,
-        none => none.insert(Monitor::start(&config.data, config.http)?),
+        none => none.insert(MonitorHandle::start(&config.data, config.http)?),
     };
-    let (broker, checkpoints) = opening::open(config, &*host)?;
-    let renewal = host.renewal();
-    let peers = Peers::of(&broker);
-    let driver =
-        Driver::new(Rc::clone(&broker), Rc::clone(&peers), host, checkpoints, monitor, config.scrub_every());
+    let (broker, checkpoints) = startup::open(config, &*host)?;
+    let renewal = host.reload_signal();
+    let peers = PeerConnections::start(&broker);
+    let driver = BrokerEventLoop::new(
+        Rc::clone(&broker),
+        Rc::clone(&peers),
+        host,
+        checkpoints,
+        monitor,
+        config.scrub_interval(),
+    );
     let driver = driver.map_err(|source| ServeError::System { what: "threads", source })?;
     broker.spawn(self::net::listener::listen(Rc::clone(&broker), peers));
-    broker.spawn(tls::credentials::follow(broker.network().credentials.clone(), renewal));
-    if let Some(known_at) = broker.known_at() {
-        broker.spawn(peers::reach::warn_if_elsewhere(broker.network().listens_on, known_at));
+    broker.spawn(tls::credentials::reload_on_change(broker.network().credentials.clone(), renewal));
+    if let Some(advertised) = broker.advertised_address() {
+        broker
+            .spawn(peers::connectivity::warn_on_address_mismatch(broker.network().local_address, advertised));
     }
-    tracing::info!(address = %broker.network().listens_on, data = %config.data.display(), "serving");
-    let ended = driver.run(stop).await;
-    if matches!(ended, Err(ServeError::Damaged(_) | ServeError::Behind { .. })) {
-        // The process goes on, and needs the socket again.
-        broker.close_door();
-        broker.network().close(Close::Stopping, b"this broker starts again").await;
+    tracing::info!(address = %broker.network().local_address, data = %config.data.display(), "serving");
+    let result = driver.run(stop).await;
+    if matches!(result, Err(ServeError::Corrupt(_) | ServeError::NeedsSnapshot { .. })) {
+        // Stop accepting connections, because the process keeps running and will bind the socket again.
+        broker.stop_accepting();
+        broker.network().close(CloseCode::Stopping, b"this broker is restarting").await;
     }
-    ended
+    result
 }

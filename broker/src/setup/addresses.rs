@@ -1,8 +1,8 @@
-//! The addresses of the brokers in a new cluster. The caller gives either one address for each broker, or
-//! only the first one. In the second case, the other brokers use the ports that follow.
+//! The addresses of the brokers in a new cluster. The caller gives either one address for each broker, or only the
+//! first address, in which case the other brokers use the ports that follow.
 //!
-//! The addresses go into the genesis. Clients and other brokers connect to them for the whole life of the
-//! cluster. So this module checks every address before anything is created.
+//! The addresses go into the initial cluster configuration. Clients and other brokers connect to them for the whole
+//! life of the cluster. So this module checks every address before anything is created.
 
 use std::{
     collections::HashSet,
@@ -12,12 +12,12 @@ use std::{
 use sequor_transport::address::{self, Address};
 use thiserror::Error;
 
-/// Why the given addresses cannot be used.
+/// The reason why the addresses for a new cluster cannot be used.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum AddressError {
     /// The number of addresses is neither 1 nor the number of brokers.
     #[error(
-        "for {brokers} broker{}, give one address{}; {found} were given",
+        "wrong number of addresses: for {brokers} broker{}, give one address{}; {found} were given",
         if *.brokers == 1 { "" } else { "s" },
         if *.brokers == 1 { String::new() } else { format!(", or {brokers}") }
     )]
@@ -29,7 +29,8 @@ pub enum AddressError {
     },
     /// The first port is 0, or there are not enough ports after it.
     #[error(
-        "{first} leaves no ports for {brokers} broker{}: choose a port from 1 to {}",
+        "the base port in {first} is out of range for {brokers} broker{}: brokers use consecutive ports from the \
+         base port, so choose a port from 1 to {}",
         if *.brokers == 1 { "" } else { "s" },
         65_536 - .brokers
     )]
@@ -39,42 +40,44 @@ pub enum AddressError {
         /// The number of brokers.
         brokers: u64,
     },
-    /// Nobody can connect to this address.
+    /// The address is unspecified, multicast or broadcast, so it cannot be connected to.
     #[error(
-        "{address} is no address to connect to, and it is where clients and the other brokers would connect to: give \
-         one of the machine's own, such as 10.0.0.1:7400. `listen` in a broker's file may be 0.0.0.0 or [::]"
+        "{address} is not an address that clients and other brokers can connect to: give one of the machine's own \
+         addresses, such as 10.0.0.1:7400. `listen` in a broker's configuration may be 0.0.0.0 or [::]"
     )]
-    NoPlace {
-        /// The address.
+    NotUnicast {
+        /// The invalid address.
         address: Address,
     },
-    /// An address of a link does not say of which one.
+    /// A link-local address has no interface index.
     #[error(
-        "{address} is an address of a link, and names no interface: add its number, which `ip link` shows, as in \
+        "{address} is a link-local address without an interface: add the index that `ip link` shows, as in \
          [fe80::1%2]:7400"
     )]
     NoInterface {
-        /// The address.
+        /// The link-local address.
         address: Address,
     },
     /// Two brokers have the same address.
     #[error("{address} is given twice: each broker needs an address of its own")]
-    Twice {
-        /// The address.
+    Duplicate {
+        /// The duplicate address.
         address: Address,
     },
 }
 
-/// Returns one address for each broker. All are different, and others can connect to them. If only one
-/// address is given, the other brokers use the ports that follow.
+/// Returns one distinct, connectable address for each broker. If only one address is given, the other brokers use the
+/// ports that follow.
 ///
 /// # Errors
 ///
-/// See [`AddressError`].
+/// Returns an [`AddressError`] if an address is not unicast, is link-local without an interface, is given twice or has
+/// no usable port, or if the number of addresses is neither 1 nor `brokers`.
 pub fn addresses(listen: &[Address], brokers: u64) -> Result<Vec<Address>, AddressError> {
-    let is_nowhere = |address: &&Address| address.ip().is_some_and(|ip| !is_place(ip.ip().to_canonical()));
-    if let Some(address) = listen.iter().find(is_nowhere) {
-        return Err(AddressError::NoPlace { address: address.clone() });
+    let is_not_unicast =
+        |address: &&Address| address.ip().is_some_and(|ip| !is_unicast(ip.ip().to_canonical()));
+    if let Some(address) = listen.iter().find(is_not_unicast) {
+        return Err(AddressError::NotUnicast { address: address.clone() });
     }
     let lacks_interface = |address: &&Address| match address.ip() {
         Some(SocketAddr::V6(ip)) => ip.ip().is_unicast_link_local() && ip.scope_id() == 0,
@@ -83,16 +86,16 @@ pub fn addresses(listen: &[Address], brokers: u64) -> Result<Vec<Address>, Addre
     if let Some(address) = listen.iter().find(lacks_interface) {
         return Err(AddressError::NoInterface { address: address.clone() });
     }
-    let addresses = one_for_each(listen, brokers)?;
+    let addresses = address_per_broker(listen, brokers)?;
     let mut seen = HashSet::new();
     match addresses.iter().find(|address| !seen.insert(canonical(address))) {
-        Some(address) => Err(AddressError::Twice { address: address.clone() }),
+        Some(address) => Err(AddressError::Duplicate { address: address.clone() }),
         None => Ok(addresses),
     }
 }
 
-/// Whether this is the address of a single machine.
-fn is_place(ip: IpAddr) -> bool {
+/// Returns whether this is the address of a single machine.
+fn is_unicast(ip: IpAddr) -> bool {
     !ip.is_unspecified() && !ip.is_multicast() && ip != Ipv4Addr::BROADCAST
 }
 
@@ -104,7 +107,7 @@ fn canonical(address: &Address) -> Address {
     }
 }
 
-fn one_for_each(listen: &[Address], brokers: u64) -> Result<Vec<Address>, AddressError> {
+fn address_per_broker(listen: &[Address], brokers: u64) -> Result<Vec<Address>, AddressError> {
     let count = usize::try_from(brokers).unwrap_or(usize::MAX);
     match listen {
         [first] => {
@@ -125,7 +128,7 @@ fn one_for_each(listen: &[Address], brokers: u64) -> Result<Vec<Address>, Addres
 mod tests {
     use super::*;
 
-    fn of(list: &str, brokers: u64) -> Result<Vec<Address>, AddressError> {
+    fn addresses_of(list: &str, brokers: u64) -> Result<Vec<Address>, AddressError> {
         addresses(&parse(list), brokers)
     }
 
@@ -134,38 +137,53 @@ mod tests {
     }
 
     #[test]
-    fn ports_follow_the_first_or_are_all_given() {
-        assert_eq!(of("127.0.0.1:7400", 3).unwrap(), parse("127.0.0.1:7400,127.0.0.1:7401,127.0.0.1:7402"));
-        assert_eq!(of("db1.example:7400", 2).unwrap(), parse("db1.example:7400,db1.example:7401"));
-        assert_eq!(of("[::1]:9,127.0.0.1:9", 2).unwrap(), parse("[::1]:9,127.0.0.1:9"));
-        assert_eq!(of("[fe80::1%2]:7595", 2).unwrap(), parse("[fe80::1%2]:7595,[fe80::1%2]:7596"));
-        assert!(matches!(of("[fe80::1]:7595", 2), Err(AddressError::NoInterface { .. })));
-        assert_eq!(of("127.0.0.1:65535", 1).unwrap(), parse("127.0.0.1:65535"));
-        assert!(matches!(of("127.0.0.1:65534", 3), Err(AddressError::Ports { .. })));
-        assert!(matches!(of("127.0.0.1:0", 1), Err(AddressError::Ports { .. })));
-        assert!(matches!(of("127.0.0.1:1,127.0.0.1:0", 2), Err(AddressError::Ports { brokers: 1, .. })));
-        assert!(matches!(of("127.0.0.1:1,127.0.0.1:2", 3), Err(AddressError::Count { found: 2, .. })));
+    fn ports_are_consecutive_unless_all_addresses_are_given() {
+        assert_eq!(
+            addresses_of("127.0.0.1:7400", 3).unwrap(),
+            parse("127.0.0.1:7400,127.0.0.1:7401,127.0.0.1:7402")
+        );
+        assert_eq!(addresses_of("db1.example:7400", 2).unwrap(), parse("db1.example:7400,db1.example:7401"));
+        assert_eq!(addresses_of("[::1]:9,127.0.0.1:9", 2).unwrap(), parse("[::1]:9,127.0.0.1:9"));
+        assert_eq!(addresses_of("[fe80::1%2]:7595", 2).unwrap(), parse("[fe80::1%2]:7595,[fe80::1%2]:7596"));
+        assert!(matches!(addresses_of("[fe80::1]:7595", 2), Err(AddressError::NoInterface { .. })));
+        assert_eq!(addresses_of("127.0.0.1:65535", 1).unwrap(), parse("127.0.0.1:65535"));
+        assert!(matches!(addresses_of("127.0.0.1:65534", 3), Err(AddressError::Ports { .. })));
+        assert!(matches!(addresses_of("127.0.0.1:0", 1), Err(AddressError::Ports { .. })));
+        assert!(matches!(
+            addresses_of("127.0.0.1:1,127.0.0.1:0", 2),
+            Err(AddressError::Ports { brokers: 1, .. })
+        ));
+        assert!(matches!(
+            addresses_of("127.0.0.1:1,127.0.0.1:2", 3),
+            Err(AddressError::Count { found: 2, .. })
+        ));
     }
 
     #[test]
-    fn an_address_is_a_place_and_each_broker_has_its_own() {
-        for nowhere in
+    fn addresses_must_be_unicast_and_distinct() {
+        for address in
             ["0.0.0.0:7400", "[::]:7400", "[::ffff:0.0.0.0]:7400", "224.0.0.1:7400", "255.255.255.255:7400"]
         {
-            assert!(matches!(of(nowhere, 3), Err(AddressError::NoPlace { .. })), "{nowhere}");
+            assert!(matches!(addresses_of(address, 3), Err(AddressError::NotUnicast { .. })), "{address}");
         }
         for twice in
             ["10.0.0.1:7400,10.0.0.1:7400", "10.0.0.1:7400,[::ffff:10.0.0.1]:7400", "db1:7400,DB1:7400"]
         {
-            let refused = of(twice, 2).unwrap_err();
-            assert!(matches!(refused, AddressError::Twice { .. }), "{refused}");
+            let rejected = addresses_of(twice, 2).unwrap_err();
+            assert!(matches!(rejected, AddressError::Duplicate { .. }), "{rejected}");
         }
     }
 
     #[test]
-    fn the_number_of_addresses_reads_well() {
-        let told = |list, brokers| of(list, brokers).unwrap_err().to_string();
-        assert_eq!(told("127.0.0.1:1,127.0.0.1:2", 3), "for 3 brokers, give one address, or 3; 2 were given");
-        assert_eq!(told("127.0.0.1:1,127.0.0.1:2", 1), "for 1 broker, give one address; 2 were given");
+    fn count_error_message_uses_correct_plurals() {
+        let message = |list, brokers| addresses_of(list, brokers).unwrap_err().to_string();
+        assert_eq!(
+            message("127.0.0.1:1,127.0.0.1:2", 3),
+            "wrong number of addresses: for 3 brokers, give one address, or 3; 2 were given"
+        );
+        assert_eq!(
+            message("127.0.0.1:1,127.0.0.1:2", 1),
+            "wrong number of addresses: for 1 broker, give one address; 2 were given"
+        );
     }
 }

@@ -1,62 +1,62 @@
-//! Why the setup of a cluster fails.
+//! Errors of the cluster setup.
 
 use std::{io, path::PathBuf};
 
-use sequor_transport::context_file::ConfigError;
-use sequor_state::cluster::genesis::GenesisError;
-use sequor_wal::{CheckpointError, IdentityError, disk::mmap::OpenDirError};
+use sequor_state::cluster::initial_state::InitialConfigError;
+use sequor_transport::context_file::ContextFileError;
+use sequor_wal::{CheckpointError, IdentityFileError, disk::mmap::OpenDirError};
 use thiserror::Error;
 
-use super::texts::CONTEXT;
+use super::config_templates::CONTEXT;
 use crate::io::TlsError;
 
-/// Why a cluster cannot be made, found or changed in a directory.
+/// An error from creating, opening or changing a cluster directory.
 #[derive(Debug, Error)]
 #[non_exhaustive]
 pub enum SetupError {
     /// The directory is not empty.
-    #[error("{} is not empty: a new cluster overwrites nothing. Name another directory", .dir.display())]
+    #[error("{} is not empty, and a new cluster never overwrites files: choose another directory", .dir.display())]
     NotEmpty {
-        /// The directory.
+        /// The path of the non-empty directory.
         dir: PathBuf,
     },
-    /// The directory is not empty, but holds no complete cluster.
+    /// The directory is not empty, but contains no complete cluster.
     #[error(
-        "{} is not empty and has no {CONTEXT}: it is no cluster's directory. Name another directory, or remove what is in \
-         this one if nothing of it is needed", .dir.display()
+        "{} is not empty and has no {CONTEXT}, so it is not a cluster directory: choose another directory, or empty \
+         this one if its contents are not needed", .dir.display()
     )]
     NoCluster {
-        /// The directory.
+        /// The path of the non-empty directory.
         dir: PathBuf,
     },
-    /// The cluster is being made, or its maker was interrupted.
+    /// The cluster is still being created, or its creation was interrupted.
     #[error(
-        "the cluster in {} is not finished: if the command that makes it was interrupted, run that command again",
+        "the cluster in {} is incomplete: if the command that creates it was interrupted, run that command again",
         .dir.display()
     )]
     Unfinished {
-        /// The directory.
+        /// The path of the cluster directory.
         dir: PathBuf,
     },
-    /// Another process makes a cluster in the directory.
-    #[error("another command makes a cluster in {} now: wait for it, or name another directory", .dir.display())]
+    /// Another process is creating a cluster in the directory.
+    #[error("another command is creating a cluster in {}: wait for it, or choose another directory", .dir.display())]
     Busy {
-        /// The directory.
+        /// The path of the cluster directory.
         dir: PathBuf,
     },
-    /// Something else lies beside what an interrupted command has left.
+    /// The directory contains unrelated files next to a partly created cluster.
     #[error(
-        "an interrupted command has left a part of a cluster here, which is to be removed, but {} does not belong to it: \
-         move that elsewhere, and run the command again", .path.display()
+        "cannot delete the partial cluster that an interrupted command left, because {} is not part of it: move that \
+         file or directory elsewhere, and run the command again", .path.display()
     )]
-    Foreign {
-        /// What does not belong to it.
+    UnrelatedFile {
+        /// The unrelated file or directory.
         path: PathBuf,
     },
-    /// The directory holds no cluster.
-    #[error("there is no cluster in {}: `sequor certs init` makes one", .dir.display())]
-    NotThere {
-        /// The directory.
+    /// The directory contains no cluster.
+    #[error("there is no cluster in {}: create one with `sequor certs init`", .dir.display())]
+    NotFound {
+        /// The path of the directory that was searched.
         dir: PathBuf,
     },
     /// The directory cannot be read.
@@ -64,114 +64,119 @@ pub enum SetupError {
     Read {
         /// The file or directory that could not be read.
         path: PathBuf,
-        /// What the system says.
+        /// The operating system's error.
         source: io::Error,
     },
     /// The context file in the directory is invalid.
     #[error("the cluster in {} cannot be used", .dir.display())]
     Context {
-        /// The directory.
+        /// The path of the cluster directory.
         dir: PathBuf,
-        /// What is wrong with the file.
-        source: ConfigError,
+        /// The problem with the file.
+        source: ContextFileError,
     },
-    /// The operating system gives no random numbers.
-    #[error("the system gives no random numbers for the cluster's id")]
+    /// The operating system's random number generator failed.
+    #[error("cannot get random bytes from the operating system for the cluster id")]
     Random,
-    /// A certificate could not be made.
-    #[error("cannot make a certificate")]
+    /// A certificate could not be created.
+    #[error("cannot create a certificate")]
     Certificate(#[from] rcgen::Error),
     /// The given brokers cannot form a cluster.
-    #[error("these brokers make no cluster")]
-    Genesis(#[from] GenesisError),
+    #[error("the given brokers cannot form a cluster")]
+    InitialConfig(#[from] InitialConfigError),
     /// A data directory could not be opened.
-    #[error("cannot make a data directory")]
+    #[error("cannot create a data directory")]
     Disk(#[from] OpenDirError),
-    /// The genesis could not be written.
-    #[error("cannot write the genesis")]
+    /// The initial checkpoint could not be written.
+    #[error("cannot write the initial checkpoint")]
     Checkpoint(#[from] CheckpointError),
-    /// The identity could not be written.
+    /// A broker's identity file could not be written.
     #[error("cannot write a broker's identity")]
-    Identity(#[from] IdentityError),
-    /// The private key of an authority is needed, but its file is missing.
-    #[error("cannot sign without the authority's private key: put it back to {} for the time being", .path.display())]
-    NoAuthority {
-        /// Where the key should be.
+    Identity(#[from] IdentityFileError),
+    /// The private key of a CA is needed, but its file cannot be read.
+    #[error("cannot sign without the CA's private key: temporarily restore it to {}", .path.display())]
+    MissingCaKey {
+        /// The expected path of the key.
         path: PathBuf,
-        /// What the system says.
+        /// The operating system's error.
         source: io::Error,
     },
-    /// The peers or clients would refuse a certificate signed with this key.
+    /// The key does not belong to this cluster's CA, so certificates signed with it would be rejected.
     #[error(
-        "the key in {} is not that of an authority that `certs init` made for this cluster: sign with what made it",
+        "the key in {} does not belong to a CA that `certs init` created for this cluster: sign with the tool \
+         that created the CA",
         .path.display()
     )]
-    OtherAuthority {
-        /// Where the key is.
+    CaKeyMismatch {
+        /// The path of the key.
         path: PathBuf,
-        /// What is wrong with the signed certificate.
+        /// The verification error of the signed certificate.
         source: TlsError,
     },
-    /// The file of an authority cannot be read.
+    /// A CA certificate file cannot be read.
     #[error(transparent)]
-    Authority(TlsError),
-    /// No change of the authority is under way.
+    InvalidCaFile(TlsError),
+    /// No CA rotation is in progress.
     #[error(
-        "no change of ca-{authority}.pem is under way: it is finished, or it was never begun. If you have not done all three \
-         rounds, begin with `sequor certs rotate-authority DIR trust`"
+        "no rotation of ca-{ca}.pem is in progress: it has finished, or was never started. If you have not run all \
+         three rounds, start with `sequor certs rotate-ca DIR trust`"
     )]
-    NoChange {
-        /// The name of the authority in its files.
-        authority: &'static str,
+    NoRotation {
+        /// The name of the CA as it appears in file names: the `X` in `ca-X.pem`.
+        ca: &'static str,
     },
-    /// Another round of the change of authority comes first.
+    /// The rounds of a CA rotation were run out of order.
     #[error(
-        "ca-{authority}.pem is at another round of its change: `{next}` comes next. Without a round, `sequor certs \
-         rotate-authority` says how far it is"
+        "this round of the rotation of ca-{ca}.pem is out of order: `{next}` comes next. Run `sequor certs \
+         rotate-ca` without a round to see the progress"
     )]
-    OtherRound {
-        /// The name of the authority in its files.
-        authority: &'static str,
+    WrongRound {
+        /// The name of the CA as it appears in file names: the `X` in `ca-X.pem`.
+        ca: &'static str,
         /// The round that comes next.
         next: &'static str,
     },
-    /// A broker has run on the directory that another one is to begin with.
+    /// A broker has already run on the bootstrap directory, so it must not be copied.
     #[error(
-        "broker {broker} has run on {}, so no other data directory can begin with a copy of it: there would be two brokers with \
-         one identity. If its data belong elsewhere, stop it and move the directory", .dir.display()
+        "broker {broker} has already run on {}, so it cannot be the bootstrap directory: a copy would give two brokers \
+         the same identity. To relocate its data, stop the broker and move the directory", .dir.display()
     )]
-    HasRun {
-        /// The directory.
+    AlreadyUsed {
+        /// The path of the bootstrap directory.
         dir: PathBuf,
-        /// The broker.
+        /// The ID of the broker that has run on the directory.
         broker: u64,
     },
-    /// The directory for a new broker holds something else.
+    /// The directory for a new broker already exists with different contents.
     #[error(
-        "{} is there already, and is not for this broker: remove it if no broker was started with it", .dir.display()
+        "cannot create the new broker's directory: {} already exists and was not created for this broker. Delete it \
+         if no broker was started with it", .dir.display()
     )]
-    OtherNewcomer {
-        /// The directory.
+    MemberDirConflict {
+        /// The path of the conflicting directory.
         dir: PathBuf,
     },
     /// There is no certificate with this name.
-    #[error("there is no certificate of {name:?} in {}; there are those of {}", .dir.display(), .known.join(", "))]
-    Unknown {
-        /// The name.
+    #[error(
+        "there is no certificate for {name:?} in {}; there are certificates for {}",
+        .dir.display(), .known.join(", ")
+    )]
+    UnknownName {
+        /// The unknown certificate name.
         name: String,
         /// The directory that was searched.
         dir: PathBuf,
-        /// The names that exist.
+        /// The certificate names that exist.
         known: Vec<String>,
     },
-    /// The name is invalid, or another file already uses it.
+    /// The name for a new client is invalid, or another file already uses it.
     #[error(
-        "no client can be made that is called {name:?}: take letters, digits, `-` and `_`, and a name that no file in {} has; \
-         `sequor certs renew` makes new certificates for clients that are there",
+        "cannot create a client named {name:?}: the name is invalid or taken. Use letters, digits, `-` and `_`, and \
+         a name that no file in {} has. To renew the certificate of an existing client, use `sequor certs renew`",
         .dir.display()
     )]
-    ClientName {
-        /// The name.
+    InvalidClientName {
+        /// The rejected client name.
         name: String,
         /// The directory for the new files.
         dir: PathBuf,
@@ -179,9 +184,9 @@ pub enum SetupError {
     /// A file could not be written.
     #[error("cannot write {}", .path.display())]
     Write {
-        /// The file.
+        /// The path of the file that could not be written.
         path: PathBuf,
-        /// The error of the system.
+        /// The operating system's error.
         source: io::Error,
     },
 }

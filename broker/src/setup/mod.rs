@@ -1,43 +1,44 @@
-//! The setup of a new cluster: makes one directory with everything that its brokers and clients need.
+//! Cluster setup: creates one directory with everything that the brokers and clients of a new cluster need.
 //!
 //! ```text
 //! DIR/ca-peers.pem, .key       signs brokers; the key is needed again only to renew their certificates
 //!     ca-clients.pem, .key     signs clients; the key is needed again only to add one, or to renew its certificate
 //!     broker-1.toml            configuration of broker 1
 //!     broker-1.pem, .key       its certificate
-//!     broker-1/                its data directory: identity, and the genesis as the checkpoint at index 0
+//!     broker-1/                its data directory: identity, and the initial configuration (checkpoint 0)
 //!     …                        the same for every other broker
 //!     client.pem, .key         a client's certificate
 //!     context.toml             how a client reaches the cluster
 //! ```
 //!
-//! A broker never creates its own data directory: an empty disk must not look like a broker that has not
-//! voted yet. So this module writes the identity of each broker, once. `sequor certs init`, `sequor dev`,
-//! `sequor quickstart` and the clusters of `testing` all use this module.
+//! A broker never creates its own data directory, because a broker that has lost its disk would then be mistaken for a
+//! new one that has never voted. So this module writes the identity of each broker, once. `sequor certs init`,
+//! `sequor dev`, `sequor quickstart` and the clusters of `testing` all use this module.
 //!
-//! | file | what it does |
+//! | file | contents |
 //! |---|---|
-//! | `addresses.rs` | chooses the addresses of the brokers |
-//! | `site.rs` | the directory while a cluster is being made in it: whoever is killed leaves nothing that a broker takes for whole |
-//! | `authority.rs` | signs certificates |
+//! | `addresses.rs` | assigns and validates the addresses of the brokers |
+//! | `staging_dir.rs` | crash-safe creation: a broker never mistakes a partly written cluster for a complete one |
+//! | `ca.rs` | the CAs, which sign certificates |
 //! | `certificates.rs` | renews certificates, and adds clients |
-//! | `data.rs` | makes a broker's data directory, or copies it to where the broker runs |
-//! | `newcomer.rs` | makes the files of a broker that joins a cluster |
-//! | `rotation.rs` | changes an authority, in three rounds |
-//! | `restored.rs`, `remains.rs` | makes a cluster from what is left of another one: a backup, or one broker's directory |
-//! | `texts.rs` | writes the configuration files of brokers and clients |
+//! | `data_dir.rs` | creates a broker's data directory, or copies it to where the broker runs |
+//! | `new_member.rs` | creates the files of a broker that joins a cluster |
+//! | `ca_rotation.rs` | rotates a CA, in three rounds |
+//! | `restore.rs`, `restore_source.rs` | restores a cluster from a backup, or from one broker's data directory |
+//! | `config_templates.rs` | templates for the configuration files of brokers and clients |
+//! | `error.rs` | the errors |
 
 mod addresses;
-pub(crate) mod authority;
+pub(crate) mod ca;
+mod ca_rotation;
 mod certificates;
-pub(crate) mod data;
+pub(crate) mod config_templates;
+pub(crate) mod data_dir;
 mod error;
-mod newcomer;
-mod remains;
-mod restored;
-mod rotation;
-mod site;
-pub(crate) mod texts;
+mod new_member;
+mod restore;
+mod restore_source;
+mod staging_dir;
 
 use std::{
     fs::OpenOptions,
@@ -46,26 +47,34 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use sequor_transport::{address::Address, crypto};
-use sequor_transport::context_file::Context;
-use sequor_protocol::{ADMINISTRATOR, BrokerId, ClusterId, Lineage};
-use sequor_state::cluster::genesis::{Genesis, GenesisError, Member, Settings};
-use sequor_wal::Identity;
+use sequor_protocol::{ADMINISTRATOR, BrokerId, ClusterId, Timeline};
+use sequor_state::cluster::initial_state::{
+    ClusterWideSettings, InitialClusterConfig, InitialConfigError, Member,
+};
+use sequor_transport::{address::Address, context_file::ClusterContext, crypto};
+use sequor_wal::BrokerIdentity;
 
-pub use self::addresses::{AddressError, addresses};
-use self::authority::{Authority, Certified};
-pub use self::authority::{Kind, Validity};
-pub use self::data::begin as begin_data;
-pub use self::error::SetupError;
-pub use self::newcomer::Newcomer;
-pub use self::remains::{BackupFile, Remains, RemainsError, Survivor, SurvivorError};
-pub use self::restored::{RestoreError, Restored};
-pub use self::rotation::Round;
-use self::site::{Begins, Site};
-pub use self::site::{check_finished, remains_of_another};
-use self::texts::{CLIENT, CONTEXT};
+pub use self::{
+    addresses::{AddressError, addresses},
+    ca::{CaKind, CertificateValidity},
+    ca_rotation::CaRotationPhase,
+    data_dir::bootstrap as bootstrap_data,
+    error::SetupError,
+    new_member::NewMemberDir,
+    restore::{RestoreError, RestoreSummary},
+    restore_source::{
+        BackupFile, RestoreSource, RestoreSourceError, SurvivingDataDir, SurvivingDataDirError,
+    },
+    staging_dir::{check_finished, has_unfinished_cluster},
+};
+use self::{
+    ca::{CertificateAuthority, IssuedCertificate},
+    config_templates::{CLIENT, CONTEXT},
+    staging_dir::{InitialClusterData, StagingDir},
+};
 
-/// A directory that holds a cluster. The module's header lists its files.
+/// A directory with the files of a cluster: its two CAs, a configuration, certificate and data directory for each
+/// broker, and a client's certificate and context file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClusterDir {
     path: PathBuf,
@@ -74,90 +83,110 @@ pub struct ClusterDir {
 }
 
 impl ClusterDir {
-    /// Makes a cluster in `path`, with one broker for each address. The broker ids count from 1. Creates the
-    /// directory if necessary. Everything is synced to disk before this returns.
+    /// Creates a cluster in `path`, with one broker for each address. Broker IDs start at 1. Creates the directory if
+    /// necessary. Everything is fsynced before this returns.
     ///
     /// # Errors
     ///
-    /// [`SetupError::NotEmpty`], or an error while making or writing a file. Then nothing is left of the cluster.
+    /// Returns [`SetupError::NotEmpty`] if the directory has other contents, [`SetupError::Busy`] if another process is
+    /// creating a cluster in it, and another variant if a file cannot be created. The partial cluster is then deleted.
     pub fn create<A: Clone + Into<Address>>(path: &Path, addresses: &[A]) -> Result<Self, SetupError> {
-        Self::create_for(path, addresses, Validity::default())
+        Self::create_with_validity(path, addresses, CertificateValidity::default())
     }
 
-    /// As [`ClusterDir::create`], with certificates that are valid for so many days, or for ever.
+    /// Like [`ClusterDir::create`], but with the given certificate validity.
     ///
     /// # Errors
     ///
-    /// As [`ClusterDir::create`].
-    pub fn create_for<A>(path: &Path, addresses: &[A], valid: Validity) -> Result<Self, SetupError>
+    /// Fails in the same cases as [`ClusterDir::create`].
+    pub fn create_with_validity<A>(
+        path: &Path,
+        addresses: &[A],
+        validity: CertificateValidity,
+    ) -> Result<Self, SetupError>
     where
         A: Clone + Into<Address>,
     {
-        Self::create_with(path, addresses, valid, Begins::Empty, |genesis, directories| {
-            directories.iter().try_for_each(|(dir, identity)| data::create(dir, identity, genesis))
-        })
+        Self::create_with(
+            path,
+            addresses,
+            validity,
+            InitialClusterData::Empty,
+            |initial_config, directories| {
+                directories
+                    .iter()
+                    .try_for_each(|(dir, identity)| data_dir::create(dir, identity, initial_config))
+            },
+        )
     }
 
-    /// The same, for a cluster that may begin with data. `fill` makes the data directories, of which it gets the paths
-    /// and the identities.
+    /// Creates a cluster that may start with data. `fill` creates the data directories, given their paths and
+    /// identities.
     fn create_with<A, E>(
         path: &Path,
         addresses: &[A],
-        valid: Validity,
-        begins: Begins,
-        fill: impl FnOnce(&Genesis, &[(PathBuf, Identity)]) -> Result<(), E>,
+        validity: CertificateValidity,
+        origin: InitialClusterData,
+        fill: impl FnOnce(&InitialClusterConfig, &[(PathBuf, BrokerIdentity)]) -> Result<(), E>,
     ) -> Result<Self, E>
     where
         A: Clone + Into<Address>,
         E: From<SetupError>,
     {
-        let site = Site::claim(path, begins)?;
-        let make = || {
-            let (cluster, lineage) = (ClusterId(random()?), Lineage(random()?));
+        let staging = StagingDir::claim(path, origin)?;
+        let build = || {
+            let (cluster, timeline) = (ClusterId(random()?), Timeline(random()?));
             let brokers: Vec<_> =
                 (1..).map(BrokerId).zip(addresses.iter().cloned().map(Into::into)).collect();
-            let (genesis, directories) = write_files(path, cluster, lineage, &brokers, valid)?;
-            fill(&genesis, &directories)?;
-            write(&path.join(CONTEXT), &texts::context(cluster, &brokers, CLIENT), Readers::Everybody)?;
+            let (initial_config, directories) = write_files(path, cluster, timeline, &brokers, validity)?;
+            fill(&initial_config, &directories)?;
+            write(
+                &path.join(CONTEXT),
+                &config_templates::context(cluster, &brokers, CLIENT),
+                FileReadAccess::Everybody,
+            )?;
             Ok(Self { path: path.to_path_buf(), cluster, brokers })
         };
-        match make() {
-            Ok(made) => {
-                site.finish()?;
-                Ok(made)
+        match build() {
+            Ok(cluster_dir) => {
+                staging.finish()?;
+                Ok(cluster_dir)
             }
             Err(error) => {
-                site.abandon();
+                staging.abandon();
                 Err(error)
             }
         }
     }
 
-    /// Finds the existing cluster in `path`. `None` if the directory does not exist or is empty, or if somebody was
-    /// interrupted who made a cluster without data: [`ClusterDir::create`] begins again there.
+    /// Looks for an existing cluster in `path`. Returns `None` if the directory is missing or empty, or if the creation
+    /// of an empty cluster was interrupted there; [`ClusterDir::create`] then starts over.
     ///
     /// # Errors
     ///
-    /// [`SetupError::NoCluster`] if the directory holds something else. [`SetupError::Unfinished`] if a cluster was to
-    /// be restored there. [`SetupError::Read`] or [`SetupError::Context`] if the cluster cannot be used.
+    /// Returns [`SetupError::NoCluster`] if the directory contains something else, [`SetupError::Unfinished`] if a
+    /// restore into it was interrupted, [`SetupError::Read`] if it cannot be read, and [`SetupError::Context`] if its
+    /// context file is invalid.
     pub fn find(path: &Path) -> Result<Option<Self>, SetupError> {
-        match site::unfinished(path) {
-            Some(Begins::Empty) => return Ok(None),
-            Some(Begins::Restored) => return Err(SetupError::Unfinished { dir: path.to_path_buf() }),
+        match staging_dir::read_marker(path) {
+            Some(InitialClusterData::Empty) => return Ok(None),
+            Some(InitialClusterData::Restored) => {
+                return Err(SetupError::Unfinished { dir: path.to_path_buf() });
+            }
             None => {}
         }
         let context = path.join(CONTEXT);
         if !context.exists() {
-            return if site::is_empty(path)? {
+            return if staging_dir::is_empty(path)? {
                 Ok(None)
             } else {
                 Err(SetupError::NoCluster { dir: path.to_path_buf() })
             };
         }
-        let config = Context::load(&context)
+        let config = ClusterContext::load(&context)
             .map_err(|source| SetupError::Context { dir: path.to_path_buf(), source })?;
         let address = |member: &sequor_protocol::Member| {
-            (member.id, member.address.parse().expect("a context file has sound addresses"))
+            (member.id, member.address.parse().expect("a loaded context file has valid addresses"))
         };
         let mut brokers: Vec<_> = config.brokers.iter().map(address).collect();
         brokers.sort_unstable();
@@ -168,104 +197,108 @@ impl ClusterDir {
     ///
     /// # Errors
     ///
-    /// As [`ClusterDir::find`], and [`SetupError::NotThere`].
+    /// Returns [`SetupError::NotFound`] if there is no cluster, and otherwise fails like [`ClusterDir::find`].
     pub fn open(path: &Path) -> Result<Self, SetupError> {
-        Self::find(path)?.ok_or_else(|| SetupError::NotThere { dir: path.to_path_buf() })
+        Self::find(path)?.ok_or_else(|| SetupError::NotFound { dir: path.to_path_buf() })
     }
 
-    /// The directory.
+    /// Returns the path of the directory.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// The cluster's id.
+    /// Returns the cluster ID.
     #[must_use]
     pub fn cluster(&self) -> ClusterId {
         self.cluster
     }
 
-    /// The brokers in ascending order of their ids, each with its address.
+    /// Returns the brokers and their addresses, in ascending order of ID.
     #[must_use]
     pub fn brokers(&self) -> &[(BrokerId, Address)] {
         &self.brokers
     }
 
-    /// The path of a broker's configuration file.
+    /// Returns the path of a broker's configuration file.
     #[must_use]
     pub fn config(&self, id: BrokerId) -> PathBuf {
-        config(&self.path, id)
+        config_path(&self.path, id)
     }
 
-    /// The path of the context file.
+    /// Returns the path of the context file.
     #[must_use]
     pub fn context(&self) -> PathBuf {
         self.path.join(CONTEXT)
     }
 }
 
-/// Writes the certificates and the configuration of all brokers and of the first client. Returns the genesis, and for
-/// each broker the path of its data directory and its identity.
+/// Writes the certificates and the configuration of all brokers and of the first client. Returns the initial cluster
+/// configuration, and for each broker the path of its data directory and its identity.
 fn write_files(
     path: &Path,
     cluster: ClusterId,
-    lineage: Lineage,
+    timeline: Timeline,
     brokers: &[(BrokerId, Address)],
-    valid: Validity,
-) -> Result<(Genesis, Vec<(PathBuf, Identity)>), SetupError> {
-    let (peers, clients) = (Authority::peers(cluster)?, Authority::clients(cluster)?);
-    let certified = brokers
+    validity: CertificateValidity,
+) -> Result<(InitialClusterConfig, Vec<(PathBuf, BrokerIdentity)>), SetupError> {
+    let (peers, clients) = (CertificateAuthority::peers(cluster)?, CertificateAuthority::clients(cluster)?);
+    let issued = brokers
         .iter()
-        .map(|(id, _)| peers.certify_broker(*id, valid.brokers))
+        .map(|(id, _)| peers.certify_broker(*id, validity.brokers))
         .collect::<Result<Vec<_>, _>>()?;
-    let genesis = genesis(brokers, &certified)?;
+    let initial_config = build_initial_config(brokers, &issued)?;
     for (name, authority) in [("ca-peers", &peers), ("ca-clients", &clients)] {
-        write(&path.join(format!("{name}.pem")), &authority.certificate_pem(), Readers::Everybody)?;
-        write(&path.join(format!("{name}.key")), &authority.key_pem(), Readers::Owner)?;
+        write(&path.join(format!("{name}.pem")), &authority.certificate_pem(), FileReadAccess::Everybody)?;
+        write(&path.join(format!("{name}.key")), &authority.key_pem(), FileReadAccess::Owner)?;
     }
-    write_certified(path, CLIENT, &clients.certify_client(ADMINISTRATOR, valid.clients)?)?;
+    write_certificate_and_key(path, CLIENT, &clients.certify_client(ADMINISTRATOR, validity.clients)?)?;
     let mut directories = Vec::new();
-    for ((id, address), certified) in brokers.iter().zip(&certified) {
-        write_certified(path, &format!("broker-{id}"), certified)?;
-        write(&config(path, *id), &texts::broker(*id, address), Readers::Everybody)?;
-        let identity = Identity { cluster: cluster.0, lineage: lineage.0, broker: id.0, incarnation: None };
-        directories.push((data(path, *id), identity));
+    for ((id, address), issued) in brokers.iter().zip(&issued) {
+        write_certificate_and_key(path, &format!("broker-{id}"), issued)?;
+        write(&config_path(path, *id), &config_templates::broker(*id, address), FileReadAccess::Everybody)?;
+        let identity =
+            BrokerIdentity { cluster: cluster.0, timeline: timeline.0, broker: id.0, incarnation: None };
+        directories.push((data_dir_path(path, *id), identity));
     }
-    Ok((genesis, directories))
+    Ok((initial_config, directories))
 }
 
-fn config(dir: &Path, id: BrokerId) -> PathBuf {
+fn config_path(dir: &Path, id: BrokerId) -> PathBuf {
     dir.join(format!("broker-{id}.toml"))
 }
 
-fn data(dir: &Path, id: BrokerId) -> PathBuf {
+fn data_dir_path(dir: &Path, id: BrokerId) -> PathBuf {
     dir.join(format!("broker-{id}"))
 }
 
-fn genesis(brokers: &[(BrokerId, Address)], certified: &[Certified]) -> Result<Genesis, GenesisError> {
-    let members = brokers.iter().zip(certified).map(|((id, address), certified)| Member {
+fn build_initial_config(
+    brokers: &[(BrokerId, Address)],
+    issued: &[IssuedCertificate],
+) -> Result<InitialClusterConfig, InitialConfigError> {
+    let members = brokers.iter().zip(issued).map(|((id, address), issued)| Member {
         id: *id,
         address: address.to_string(),
-        certificate: certified.fingerprint().0,
+        certificate: issued.fingerprint().0,
     });
-    Genesis::new(members.collect(), Settings::default())
+    InitialClusterConfig::new(members.collect(), ClusterWideSettings::default())
 }
 
-fn write_certified(dir: &Path, name: &str, certified: &Certified) -> Result<(), SetupError> {
-    write(&dir.join(format!("{name}.pem")), &certified.certificate_pem(), Readers::Everybody)?;
-    write(&dir.join(format!("{name}.key")), &certified.key_pem(), Readers::Owner)
+fn write_certificate_and_key(dir: &Path, name: &str, issued: &IssuedCertificate) -> Result<(), SetupError> {
+    write(&dir.join(format!("{name}.pem")), &issued.certificate_pem(), FileReadAccess::Everybody)?;
+    write(&dir.join(format!("{name}.key")), &issued.key_pem(), FileReadAccess::Owner)
 }
 
-/// Who may read a file.
+/// The read permissions of a new file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Readers {
+enum FileReadAccess {
     Owner,
     Everybody,
 }
 
-/// Writes a new file. At no moment can more users read it than `readers` allows.
-fn write(path: &Path, content: &str, readers: Readers) -> Result<(), SetupError> {
-    let mode = if readers == Readers::Owner { 0o600 } else { 0o644 };
+/// Writes and fsyncs a new file. The file never has wider permissions than `readers` allows.
+fn write(path: &Path, content: &str, readers: FileReadAccess) -> Result<(), SetupError> {
+    let mode = if readers == FileReadAccess::Owner { 0o600 } else { 0o644 };
     let written =
         OpenOptions::new().write(true).create_new(true).mode(mode).open(path).and_then(|mut file| {
             file.write_all(content.as_bytes())?;
@@ -292,31 +325,32 @@ mod tests {
     }
 
     #[test]
-    fn what_was_made_is_found_again() {
+    fn created_cluster_is_found_again() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("new");
         assert_eq!(ClusterDir::find(&path).unwrap(), None);
-        let made = ClusterDir::create(&path, &parse("127.0.0.1:7400,[::1]:7401")).unwrap();
-        assert_eq!(ClusterDir::find(&path).unwrap(), Some(made.clone()));
-        for (id, address) in made.brokers() {
-            let config = config::Config::load(&made.config(*id), [], config::Layer::default()).unwrap();
-            assert_eq!((&config.listen, config.data), (address, data(&path, *id)));
+        let cluster_dir = ClusterDir::create(&path, &parse("127.0.0.1:7400,[::1]:7401")).unwrap();
+        assert_eq!(ClusterDir::find(&path).unwrap(), Some(cluster_dir.clone()));
+        for (id, address) in cluster_dir.brokers() {
+            let config =
+                config::Config::load(&cluster_dir.config(*id), [], config::PartialConfig::default()).unwrap();
+            assert_eq!((&config.listen, config.data), (address, data_dir_path(&path, *id)));
         }
     }
 
     #[test]
-    fn a_directory_with_something_else_is_refused_and_left_alone() {
+    fn non_empty_directory_is_rejected_and_left_unchanged() {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("precious"), "x").unwrap();
-        let refused = ClusterDir::create(dir.path(), &parse("127.0.0.1:7400")).unwrap_err();
-        assert!(matches!(refused, SetupError::NotEmpty { .. }), "{refused}");
-        let refused = ClusterDir::find(dir.path()).unwrap_err();
-        assert!(matches!(refused, SetupError::NoCluster { .. }), "{refused}");
+        let rejected = ClusterDir::create(dir.path(), &parse("127.0.0.1:7400")).unwrap_err();
+        assert!(matches!(rejected, SetupError::NotEmpty { .. }), "{rejected}");
+        let rejected = ClusterDir::find(dir.path()).unwrap_err();
+        assert!(matches!(rejected, SetupError::NoCluster { .. }), "{rejected}");
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
     }
 
     #[test]
-    fn a_new_disk_is_empty() {
+    fn directory_with_only_lost_and_found_counts_as_empty() {
         let disk = tempfile::tempdir().unwrap();
         fs::create_dir(disk.path().join("lost+found")).unwrap();
         assert_eq!(ClusterDir::find(disk.path()).unwrap(), None);
@@ -325,32 +359,33 @@ mod tests {
     }
 
     #[test]
-    fn a_broker_with_a_name_takes_all_that_comes_to_its_port() {
+    fn broker_with_a_host_name_listens_on_all_addresses() {
         let dir = tempfile::tempdir().unwrap();
         let names = parse("db1.example:7400,localhost:7401");
-        let made = ClusterDir::create(&dir.path().join("new"), &names).unwrap();
-        let reached: Vec<_> = made.brokers().iter().map(|(_, address)| address.clone()).collect();
+        let cluster_dir = ClusterDir::create(&dir.path().join("new"), &names).unwrap();
+        let reached: Vec<_> = cluster_dir.brokers().iter().map(|(_, address)| address.clone()).collect();
         assert_eq!(reached, names);
-        assert_eq!(ClusterDir::find(made.path()).unwrap(), Some(made.clone()));
+        assert_eq!(ClusterDir::find(cluster_dir.path()).unwrap(), Some(cluster_dir.clone()));
         for (id, listen) in [(1, "[::]:7400"), (2, "127.0.0.1:7401")] {
-            let config = config::Config::load(&made.config(BrokerId(id)), [], config::Layer::default());
+            let config =
+                config::Config::load(&cluster_dir.config(BrokerId(id)), [], config::PartialConfig::default());
             assert_eq!(config.unwrap().listen.to_string(), listen);
         }
     }
 
     #[test]
-    fn private_keys_are_for_their_owner_alone() {
+    fn private_keys_are_readable_only_by_their_owner() {
         let dir = tempfile::tempdir().unwrap();
-        let made =
+        let cluster_dir =
             ClusterDir::create(&dir.path().join("new"), &parse("127.0.0.1:7400,127.0.0.1:7401")).unwrap();
         let mut keys = 0;
-        for entry in fs::read_dir(made.path()).unwrap() {
+        for entry in fs::read_dir(cluster_dir.path()).unwrap() {
             let path = entry.unwrap().path();
             let mode = fs::metadata(&path).unwrap().permissions().mode() & 0o777;
             let private = path.is_dir() || path.extension().is_some_and(|extension| extension == "key");
             assert_eq!(mode & 0o077 == 0, private, "{} has mode {mode:o}", path.display());
             keys += usize::from(private && path.is_file());
         }
-        assert_eq!(keys, 5, "two authorities, two brokers, one client");
+        assert_eq!(keys, 5, "two CAs, two brokers, one client");
     }
 }

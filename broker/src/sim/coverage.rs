@@ -1,36 +1,36 @@
-//! Coverage: which states a run has reached, and how often. If the simulator never reaches a rare path, it
-//! proves nothing about that path.
+//! Coverage counters: which states a run has reached, and how often. They reveal rare code paths that the simulator
+//! never tests.
 //!
-//! When a part of the simulator sees something interesting, it notes that under a name. Each profile has a
-//! list of expected names below. At the end, a run of many seeds fails if it has missed one of them.
+//! Each part of the simulator counts interesting states under a name. Each profile has a list of expected names below.
+//! A run of many seeds fails if it misses one of them.
 
 use std::collections::BTreeMap;
 
-use sequor_client::core::{Event as News, Failure, Fate};
-use sequor_protocol::{Refusal, Resolved, Response};
-use sequor_state::ops::Effect;
+use sequor_client::core::{BatchOutcome, ClientCoreEvent, NotAppliedError};
+use sequor_protocol::{Rejection, ResolveResponse, Response};
+use sequor_state::ops::EntryEffect;
 
-use super::faults::Profile;
+use super::faults::FaultProfile;
 
-/// The states that a run of a thousand seeds must reach at least once each.
-const fn expected(profile: Profile) -> &'static [&'static str] {
+/// Returns the states that a thousand seeds of this profile must together reach at least once each.
+const fn expected(profile: FaultProfile) -> &'static [&'static str] {
     match profile {
-        Profile::Quiet => QUIET,
-        Profile::Swarm => SWARM,
-        Profile::Loss => LOSS,
-        Profile::Members => MEMBERS,
-        Profile::Busy => BUSY,
-        Profile::Limits => LIMITS,
+        FaultProfile::Quiet => QUIET,
+        FaultProfile::Swarm => SWARM,
+        FaultProfile::Loss => LOSS,
+        FaultProfile::Members => MEMBERS,
+        FaultProfile::Busy => BUSY,
+        FaultProfile::Limits => LIMITS,
     }
 }
 
-const QUIET: &[&str] = &["acked", "elected", "told who leads", "wrote Append"];
+const QUIET: &[&str] = &["acked", "elected", "announced the leader", "wrote Append"];
 
 const BUSY: &[&str] = &[
     "acked",
-    "busy for longer than a heartbeat",
+    "busy for longer than a heartbeat interval",
     "elected",
-    "fault: processor shared",
+    "fault: CPU starved",
     "five brokers",
     "fault: retry storm",
     "wrote Append",
@@ -40,9 +40,9 @@ const BUSY: &[&str] = &[
 const LIMITS: &[&str] = &[
     "acked",
     "elected",
-    "fault: all die",
-    "panic contained",
-    "restarted from a written state",
+    "fault: all brokers crashed",
+    "panic caught",
+    "restarted from a checkpoint",
     "wrote Commit",
     "wrote EndSession",
     "wrote Trim",
@@ -51,18 +51,18 @@ const LIMITS: &[&str] = &[
 const MEMBERS: &[&str] = &[
     "acked",
     "elected",
-    "fault: all die",
-    "fault: isolated",
-    "fault: one dies",
+    "fault: all brokers crashed",
+    "fault: broker isolated",
+    "fault: broker crashed",
     "leadership transferred",
     "member added",
     "member added to replace another",
     "member promoted",
     "member removed",
-    "removed while it was away",
-    "restarted from a written state",
-    "stopped because it was removed",
-    "told of other members",
+    "received a removal notice",
+    "restarted from a checkpoint",
+    "stopped after removal",
+    "announced a membership change",
     "wrote Append",
 ];
 
@@ -70,103 +70,103 @@ const LOSS: &[&str] = &[
     "acked",
     "elected",
     "five brokers",
-    "got the newest segments back",
-    "interrupted while it got its log back",
-    "no start: a segment is as it was",
-    "no start: a segment is gone",
-    "no start: the identity is gone",
-    "no start: the newest segments are gone",
-    "no start: the vote is as it was",
-    "no start: the vote is gone",
-    "nobody knows: entries and votes are gone",
-    "nobody knows: entries are gone",
-    "nothing lost: a segment is as it was",
-    "nothing lost: a spare is gone",
-    "nothing lost: all spares are gone",
-    "nothing lost: everything is as it was",
-    "nothing lost: the identity is as it was",
-    "nothing lost: the vote is as it was",
+    "recovered the log tail",
+    "crashed during log tail recovery",
+    "start failed: stale segment",
+    "start failed: missing segment",
+    "start failed: missing identity file",
+    "start failed: missing newest segments",
+    "start failed: stale vote file",
+    "start failed: missing vote file",
+    "undetected loss: entries and votes",
+    "undetected loss: entries",
+    "nothing lost: stale segment",
+    "nothing lost: missing preallocated segment",
+    "nothing lost: all preallocated segments missing",
+    "nothing lost: stale directory",
+    "nothing lost: stale identity file",
+    "nothing lost: stale vote file",
     "fault: files lost",
-    "fault: paused",
+    "fault: broker paused",
     "power cut",
     "process killed",
-    "stopped: a leader knew of more",
+    "stopped after detecting data loss",
     "wrote Append",
 ];
 
 const SWARM: &[&str] = &[
     "acked",
-    "a condition did not hold",
-    "a transaction was carried out before",
-    "a watcher started over",
-    "accepted early",
+    "a compare failed",
+    "duplicate transaction",
+    "watch restarted from a snapshot",
+    "accepted before commit",
     "all disks slow",
-    "answered as a duplicate",
-    "answered as scattered",
-    "broker hung up on garbage",
-    "conflict cut the log",
-    "cut by the library",
+    "duplicate append",
+    "append with several offset ranges",
+    "broker closed the connection on garbage",
+    "log truncated on conflict",
+    "batch split by the client",
     "disk error",
     "disk full",
-    "disk rotten",
-    "disks asked themselves",
+    "fault: bit rot",
+    "durability checked on disk",
     "elected",
-    "fault: all die",
+    "fault: all brokers crashed",
     "fault: all disks hung",
-    "fault: client cut off",
-    "fault: client frozen, and followed",
+    "fault: client partitioned",
+    "fault: zombie producer",
     "fault: client replaced",
     "fault: client paused",
-    "fault: client reset",
-    "fault: client's clock jumped",
-    "fault: clock jumped",
-    "fault: connection of peers broken",
+    "fault: client connections reset",
+    "fault: client clock jumped",
+    "fault: broker clock jumped",
+    "fault: peer connection broken",
     "fault: disk filled",
     "fault: disk hung",
-    "fault: disk to fail",
+    "fault: disk error scheduled",
     "fault: garbage sent",
-    "fault: isolated",
+    "fault: broker isolated",
     "fault: link cut",
-    "fault: name retired",
-    "fault: one dies",
-    "fault: paused",
+    "fault: producer retired",
+    "fault: broker crashed",
+    "fault: broker paused",
     "fault: retry storm",
-    "fault: told to stop",
+    "fault: graceful shutdown",
     "five brokers",
-    "found damage and refused to start",
-    "found no damage in rot",
-    "handed over",
-    "lost between client and broker",
+    "detected corruption and did not start",
+    "bit rot was harmless",
+    "leadership transfer on shutdown",
+    "client message lost",
     "most disks slow",
     "network changed",
     "one broker",
     "peer queue full",
     "power cut",
     "process killed",
-    "read what was not in memory",
-    "refused: already committed",
-    "refused: deadline passed",
-    "refused: fenced",
-    "refused: full",
-    "refused: not leader",
-    "refused: outcome unknown",
-    "refused: partly committed",
-    "refused: retired",
-    "refused: sealed",
-    "refused: sequence gap",
-    "refused: session expired",
-    "refused: unavailable",
+    "cold read from disk",
+    "rejected: already committed",
+    "rejected: deadline passed",
+    "rejected: fenced",
+    "rejected: resource exhausted",
+    "rejected: not leader",
+    "rejected: outcome unknown",
+    "rejected: partly committed",
+    "rejected: retired",
+    "rejected: aborted",
+    "rejected: sequence gap",
+    "rejected: session expired",
+    "rejected: unavailable",
     "resolved",
-    "resolved as sealed",
-    "restarted from a written state",
-    "rot: a bit",
-    "rot: a sector of any file",
-    "rot: an older vote",
-    "rot: another sector",
-    "rot: zeros",
-    "told that it is fenced",
-    "told who leads",
-    "unknown to its caller",
+    "resolved as aborted",
+    "restarted from a checkpoint",
+    "bit rot: flipped bit",
+    "bit rot: sector from any file",
+    "bit rot: older vote",
+    "bit rot: sector from the same file",
+    "bit rot: zeroed sector",
+    "producer fenced",
+    "announced the leader",
+    "outcome unknown to the client",
     "unsynced entries lost",
     "wrote Append",
     "wrote Commit",
@@ -177,88 +177,98 @@ const SWARM: &[&str] = &[
     "wrote Resolve",
 ];
 
-/// How often each state was reached.
+/// Counts how often a simulation reached each named state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Reached(BTreeMap<&'static str, u64>);
+pub struct StateCoverageCounters(BTreeMap<&'static str, u64>);
 
-impl Reached {
-    /// Counts a state.
-    pub(super) fn note(&mut self, what: &'static str) {
-        *self.0.entry(what).or_default() += 1;
+impl StateCoverageCounters {
+    /// Increments the counter of a state.
+    pub(super) fn record(&mut self, state: &'static str) {
+        *self.0.entry(state).or_default() += 1;
     }
 
     /// Adds the counts of another run.
     pub fn add(&mut self, other: &Self) {
-        for (what, often) in &other.0 {
-            *self.0.entry(what).or_default() += often;
+        for (state, count) in &other.0 {
+            *self.0.entry(state).or_default() += count;
         }
     }
 
-    /// The states that a thousand seeds of this profile should reach, but that this run has missed.
-    pub fn missing(&self, profile: Profile) -> impl Iterator<Item = &'static str> {
-        expected(profile).iter().copied().filter(|what| !self.0.contains_key(what))
+    /// Returns the states that a thousand seeds of this profile should reach, but that this run has missed.
+    pub fn missing(&self, profile: FaultProfile) -> impl Iterator<Item = &'static str> {
+        expected(profile).iter().copied().filter(|state| !self.0.contains_key(state))
     }
 
-    /// All reached states with their counts.
+    /// Returns all reached states with their counts.
     pub fn iter(&self) -> impl Iterator<Item = (&'static str, u64)> {
-        self.0.iter().map(|(what, often)| (*what, *often))
+        self.0.iter().map(|(state, count)| (*state, *count))
     }
 
-    /// Notes the kind of an answer to a client.
-    pub(super) fn note_response(&mut self, response: &Response) {
+    /// Counts the kind of a response to a client.
+    pub(super) fn record_response(&mut self, response: &Response) {
         match response {
-            Response::Appended(appended) if !appended.rest.is_empty() => self.note("answered as scattered"),
-            Response::Appended(appended) if appended.duplicate => self.note("answered as a duplicate"),
-            Response::Accepted(_) => self.note("accepted early"),
-            Response::Refused(refusal) => self.note_refusal(refusal),
+            Response::Append(appended) if !appended.rest.is_empty() => {
+                self.record("append with several offset ranges");
+            }
+            Response::Append(appended) if appended.duplicate => self.record("duplicate append"),
+            Response::Accepted(_) => self.record("accepted before commit"),
+            Response::Rejected(rejection) => self.record_rejection(rejection),
             _ => {}
         }
     }
 
-    fn note_refusal(&mut self, refusal: &Refusal) {
-        self.note(match refusal {
-            Refusal::NotLeader { .. } => "refused: not leader",
-            Refusal::Unavailable => "refused: unavailable",
-            Refusal::OutcomeUnknown => "refused: outcome unknown",
-            Refusal::DeadlinePassed { .. } => "refused: deadline passed",
-            Refusal::Fenced { .. } => "refused: fenced",
-            Refusal::SequenceGap { .. } => "refused: sequence gap",
-            Refusal::AlreadyCommitted { .. } => "refused: already committed",
-            Refusal::PartlyCommitted { .. } => "refused: partly committed",
-            Refusal::Sealed { .. } => "refused: sealed",
-            Refusal::Retired => "refused: retired",
-            Refusal::SessionExpired => "refused: session expired",
-            Refusal::Full { .. } => "refused: full",
-            _ => "refused otherwise",
+    fn record_rejection(&mut self, rejection: &Rejection) {
+        self.record(match rejection {
+            Rejection::NotLeader { .. } => "rejected: not leader",
+            Rejection::Unavailable => "rejected: unavailable",
+            Rejection::OutcomeUnknown => "rejected: outcome unknown",
+            Rejection::DeadlinePassed { .. } => "rejected: deadline passed",
+            Rejection::Fenced { .. } => "rejected: fenced",
+            Rejection::SequenceGap { .. } => "rejected: sequence gap",
+            Rejection::AlreadyCommitted { .. } => "rejected: already committed",
+            Rejection::PartlyCommitted { .. } => "rejected: partly committed",
+            Rejection::Aborted { .. } => "rejected: aborted",
+            Rejection::Retired => "rejected: retired",
+            Rejection::SessionExpired => "rejected: session expired",
+            Rejection::ResourceExhausted { .. } => "rejected: resource exhausted",
+            _ => "rejected: other",
         });
     }
 
-    /// Notes what the client library tells its client.
-    pub(super) fn note_news(&mut self, news: &News) {
-        match news {
-            News::Concluded { fate, .. } => self.note_fate(fate),
-            News::Changes { changes, .. } if changes.begins => self.note("a watcher started over"),
-            News::Answered { response: Response::Resolved(Resolved::Sealed), .. } => {
-                self.note("resolved as sealed");
+    /// Counts an event of the client library.
+    pub(super) fn record_client_event(&mut self, event: &ClientCoreEvent) {
+        match event {
+            ClientCoreEvent::WriteFinished { outcome, .. } => self.record_outcome(outcome),
+            ClientCoreEvent::Changes { changes, .. } if changes.starts_snapshot => {
+                self.record("watch restarted from a snapshot");
             }
-            News::Answered { response: Response::Resolved(_), .. } => self.note("resolved"),
+            ClientCoreEvent::CallSucceeded {
+                response: Response::Resolve(ResolveResponse::Aborted), ..
+            } => {
+                self.record("resolved as aborted");
+            }
+            ClientCoreEvent::CallSucceeded { response: Response::Resolve(_), .. } => self.record("resolved"),
             _ => {}
         }
     }
 
-    fn note_fate(&mut self, fate: &Fate) {
-        match fate {
-            Fate::Written(_) => self.note("acked"),
-            Fate::Unknown { .. } => self.note("unknown to its caller"),
-            Fate::Transacted(done) if done.duplicate => self.note("a transaction was carried out before"),
-            Fate::Transacted(done) if done.unmet.is_some() => self.note("a condition did not hold"),
-            Fate::Failed(Failure::Refused(Refusal::Fenced { .. })) => self.note("told that it is fenced"),
+    fn record_outcome(&mut self, outcome: &BatchOutcome) {
+        match outcome {
+            BatchOutcome::Written(_) => self.record("acked"),
+            BatchOutcome::Unknown { .. } => self.record("outcome unknown to the client"),
+            BatchOutcome::TxnCommitted(done) if done.duplicate => self.record("duplicate transaction"),
+            BatchOutcome::TxnCommitted(done) if done.failed_compare.is_some() => {
+                self.record("a compare failed");
+            }
+            BatchOutcome::Failed(NotAppliedError::Rejected(Rejection::Fenced { .. })) => {
+                self.record("producer fenced");
+            }
             _ => {}
         }
     }
 
-    /// Notes the kind of an effect in the log.
-    pub(super) fn note_effect(&mut self, effect: &Effect) {
-        self.note(effect.written());
+    /// Counts the kind of an effect in the log.
+    pub(super) fn record_effect(&mut self, effect: &EntryEffect) {
+        self.record(effect.coverage_label());
     }
 }

@@ -1,56 +1,43 @@
-//! The simulator: runs a whole cluster in one thread, in virtual time. One seed decides all faults, and
-//! independent judges check the cluster.
+//! The deterministic simulator: runs a whole cluster in one thread, in virtual time. One seed determines all faults,
+//! and independent checkers verify the cluster.
 //!
-//! | file | what it holds |
+//! | module | contents |
 //! |---|---|
-//! | `world.rs` | the queue of events, and the run from start to rest |
-//! | `machine.rs` | a clock, a disk, and the broker on them |
-//! | `clock.rs` | clocks that drift and jump |
-//! | `files.rs`, `lost.rs` | the files of a broker, and how one can be lost |
-//! | `rot.rs` | damage to bytes that a disk had confirmed |
-//! | `behind.rs` | a broker that is too far behind gets a new log |
-//! | `recall.rs` | a broker that has lost its vote asks the others for their terms |
-//! | `loss.rs` | files that are lost or replaced by older ones, and who must notice |
-//! | `cluster.rs` | the brokers: when each works, which messages reach it, which faults hit it |
-//! | `client.rs` | a client that writes and reads, with the library's own decisions |
-//! | `questions.rs` | the questions that a client asks beside its work |
-//! | `crowd.rs` | the clients: when each works, and which messages reach it |
-//! | `connection.rs` | the connections between clients and brokers |
-//! | `network.rs` | the network: delays, losses, doubled and reordered messages, full queues, cuts |
-//! | `faults.rs` | what goes wrong, and when |
-//! | `operator.rs` | lets brokers join, leave and replace others |
-//! | `roll.rs` | who belongs to the cluster, according to the log |
-//! | `judge.rs` | the promises among brokers, checked after each step |
-//! | `recorder.rs` | what clients are told, recorded for the checker of histories |
-//! | `answers.rs` | checks the answers of brokers against the log |
-//! | `lifetimes.rs` | checks the lifetimes of sessions against the time of the world |
+//! | `world.rs` | the event queue, and a run from start to quiescence |
+//! | `brokers/` | the brokers, each on a simulated machine with a clock and a disk |
+//! | `client/` | clients that write and read with the real client core, and record their results |
+//! | `network/` | connections, and delay, loss, duplication, reordering, full queues and partitions |
+//! | `faults/` | the fault schedule, bit rot, and lost files |
+//! | `checks/` | checkers for the invariants among brokers, their responses, and session lifetimes |
+//! | `membership_change_workload.rs` | adds, removes and replaces brokers |
 //! | `coverage.rs` | which states were reached, and how often |
-//! | `embedded.rs` | a world without clients of its own, for programs outside of the simulator |
-//! | `quiet.rs` | skips periods in which only heartbeats happen, in an embedded world |
-//! | `chance.rs` | random draws from the seed |
+//! | `embedded_cluster.rs` | a simulated cluster without built-in clients, for external programs |
+//! | `skip_idle_time.rs` | skips periods with only heartbeats, in an embedded cluster |
+//! | `random.rs` | random draws from the seed |
 //!
-//! The brokers and the clients are the real ones: [`core`](crate::core) and `sequor_client::core`. They
-//! exchange the same bytes as on a real network, and use the real log on a disk in memory. The simulator does
-//! not test the code that moves bytes: sockets, threads and files.
+//! The brokers and the clients are the real ones: [`core`](crate::core) and `sequor_client::core`. They exchange the
+//! same bytes as on a real network, and use the real log on an in-memory disk. The simulator does not test the I/O
+//! layer: sockets, threads and files.
 //!
-//! A failed run prints its seed. The same seed gives the same run, event by event; [`Summary::trace`] proves
-//! it.
+//! A failed run prints its seed. The same seed reproduces the run, event by event, which [`SimulationSummary::trace`]
+//! verifies.
 
-mod checks;
 mod brokers;
-mod chance;
+mod checks;
 mod client;
 mod coverage;
 #[cfg(feature = "virtual")]
-pub(crate) mod embedded;
+pub(crate) mod embedded_cluster;
 mod faults;
+mod membership_change_workload;
 mod network;
-mod operator;
+mod random;
 #[cfg(feature = "virtual")]
-mod quiet;
+mod skip_idle_time;
 mod world;
 
-pub use coverage::Reached;
-pub use faults::{Profile, Script};
-pub use self::checks::judge::Violation;
-pub use world::{Summary, replay, run, script, shrink};
+pub use coverage::StateCoverageCounters;
+pub use faults::{FaultProfile, FaultSchedule};
+pub use world::{SimulationSummary, fault_schedule, replay, run, shrink};
+
+pub use self::checks::invariants::InvariantViolation;

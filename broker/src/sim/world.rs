@@ -1,421 +1,450 @@
-//! The world: a cluster and its clients in one thread, driven by one queue of events in the order of virtual
-//! time.
+//! The simulated world: a cluster and its clients in one thread, driven by one event queue in order of virtual time.
 //!
-//! Everything that takes time in reality is an event here: the arrival of a message, a write, a sync, a tick.
-//! If two events have the same microsecond, the seed decides which one comes first. So a run depends only on
-//! its seed and on its script of faults. The [trace](Summary::trace) of a run proves that.
+//! Everything that takes time in a real cluster is a simulation event: the arrival of a message, a write, a sync, a
+//! tick. The seed breaks ties between events in the same microsecond. A run therefore depends only on its seed and its
+//! fault schedule, which its [trace](SimulationSummary::trace) verifies.
 
-use std::collections::BTreeMap;
-use std::panic::{self, AssertUnwindSafe};
+use std::{
+    collections::BTreeMap,
+    panic::{self, AssertUnwindSafe},
+};
 
 use bytes::Bytes;
-use rand_chacha::ChaCha8Rng;
-use rand_chacha::rand_core::{Rng, SeedableRng};
-use sequor_protocol::{BrokerId, Status};
-use sequor_state::cluster::genesis::{Genesis, Member};
-use sequor_state::work::Meter;
+use rand_chacha::{
+    ChaCha8Rng,
+    rand_core::{Rng, SeedableRng},
+};
+use sequor_protocol::{BrokerId, BrokerStatus};
+use sequor_state::{
+    cluster::initial_state::{InitialClusterConfig, Member},
+    cpu_cost::CostMeter,
+};
 
-use super::checks::answers::Answers;
-use super::chance::within;
-use super::client::Client;
-use super::brokers::clock::Clock;
-use super::network::connection::{Connections, End, ToBroker, ToClient};
-use super::coverage::Reached;
-use super::faults::{self, Fault, Profile, Script};
-use super::checks::judge::{Judge, Violation, violated};
-use super::checks::lifetimes::Lifetimes;
-use super::faults::loss::Losses;
-use super::brokers::machine::{Build, ELECTION_TIMEOUT_US, LINEAGE, Machine};
-use super::network::{Network, Weather};
-use super::operator::{NEWCOMERS, Operator};
-use super::client::recorder::{Recorder, entries};
-use crate::core::Core;
-use crate::core::time::Time;
+use super::{
+    brokers::{
+        clock::SimClock,
+        machine::{ELECTION_TIMEOUT_US, MachineConfig, SimMachine, TIMELINE},
+    },
+    checks::{
+        invariants::{InvariantChecker, InvariantViolation, violated},
+        response_checker::ResponseChecker,
+        session_expiry::SessionExpiryChecker,
+    },
+    client::{
+        SimClient,
+        history_recorder::{HistoryRecorder, entries},
+    },
+    coverage::StateCoverageCounters,
+    faults::{self, Fault, FaultProfile, FaultSchedule, file_loss::FileLossTracker},
+    membership_change_workload::{NEW_BROKERS, SimOperator},
+    network::{
+        NetworkConditions, SimNetwork,
+        connection::{ClientEnd, Connections, MessageToBroker, MessageToClient},
+    },
+    random::within,
+};
+use crate::core::{BrokerCore, time::MonotonicTime};
 
-/// Faults happen until this time. After that, the cluster must come to rest.
-const FAULTS_UNTIL: Time = Time::from_ms(60_000);
-/// The same time in the profile [`Profile::Limits`], in which each second costs far more to simulate.
-const LIMITS_FAULTS_UNTIL: Time = Time::from_ms(15_000);
-/// Entries between two checkpoints in that profile. Its states are large.
+/// The end of the fault phase. After this time, the cluster must become quiescent.
+const FAULT_PHASE_END: MonotonicTime = MonotonicTime::from_ms(60_000);
+/// The end of the fault phase in [`FaultProfile::Limits`], where each second costs far more to simulate.
+const LIMITS_FAULT_PHASE_END: MonotonicTime = MonotonicTime::from_ms(15_000);
+/// Number of entries between two checkpoints in [`FaultProfile::Limits`], whose states are large.
 const LIMITS_CHECKPOINT_ENTRIES: u64 = 200;
-/// Most time after the last fault until the cluster must work well again.
-pub(super) const WELL_WITHIN_US: u64 = 10 * ELECTION_TIMEOUT_US;
-/// The same limit for worlds in which syncs take longer than an election timeout: ten elections, with twice
-/// four syncs each.
-const SLOWLY_WELL_WITHIN_US: u64 = 25_000_000;
-/// How many worlds have only slow disks, and how many have a majority of slow disks. Per thousand.
-const ALL_SLOW_PER_MILLE: u64 = 40;
-const MOST_SLOW_PER_MILLE: u64 = 40;
-/// In the profile [`Profile::Busy`], nobody may be elected from this time on. Until then, the brokers can find out how
-/// slow their processors are.
-const STEADY_FROM: Time = Time::from_ms(15_000);
-/// Most messages on their way from one broker to another. The limit is low, so that runs really reach it.
-/// Count.
+/// Time after the last fault within which the cluster must be healthy again, in microseconds.
+pub(super) const RECOVERY_TIMEOUT_US: u64 = 10 * ELECTION_TIMEOUT_US;
+/// The recovery timeout that replaces `RECOVERY_TIMEOUT_US` if an fsync takes longer than an election timeout. It
+/// allows for ten elections with eight fsyncs each.
+const SLOW_DISKS_RECOVERY_TIMEOUT_US: u64 = 25_000_000;
+/// Share of runs, per mille, in which all disks are slow.
+const ALL_DISKS_SLOW_PER_MILLE: u64 = 40;
+const MOST_DISKS_SLOW_PER_MILLE: u64 = 40;
+/// In [`FaultProfile::Busy`], an election after this time is a violation. The time before it is a warm-up, in which the
+/// brokers measure how slow their CPUs are.
+const STABLE_LEADER_FROM: MonotonicTime = MonotonicTime::from_ms(15_000);
+/// Maximum number of messages in flight from one broker to another. It is low, so that runs actually reach it.
 const PEER_QUEUE_MAX: usize = 32;
-/// Most events in a run. This is more than a hundred times the average.
+/// Maximum number of events in a run: more than a hundred times the average.
 const EVENTS_MAX: u64 = 50_000_000;
-/// The cluster must be at rest this long after the last fault. Microseconds.
-const REST_WITHIN_US: u64 = 50_000_000;
+/// Time after the last fault within which the cluster must be quiescent, in microseconds.
+const QUIESCENCE_TIMEOUT_US: u64 = 50_000_000;
 
 /// An event of the simulated world.
 #[derive(Debug)]
-pub(super) enum Event {
-    Tick { broker: u64, life: u64 },
-    Pass { broker: u64, life: u64 },
-    Written { broker: u64, life: u64 },
-    Synced { broker: u64, life: u64 },
-    Spares { broker: u64, life: u64 },
+pub(super) enum SimEvent {
+    Tick { broker: u64, boot: u64 },
+    LoopIteration { broker: u64, boot: u64 },
+    Written { broker: u64, boot: u64 },
+    Synced { broker: u64, boot: u64 },
+    BackgroundTasks { broker: u64, boot: u64 },
     Datagram { from: u64, to: u64, bytes: Bytes },
     PeerLost { broker: u64, peer: u64 },
-    ToBroker { connection: u64, what: ToBroker },
-    ToClient { connection: u64, what: ToClient },
+    ToBroker { connection: u64, message: MessageToBroker },
+    ToClient { connection: u64, message: MessageToClient },
     Wake { client: usize },
     Fault(Fault),
-    // The operator looks after the cluster.
-    Operate,
-    // A peer tells the broker that it was removed from the cluster.
-    Dismissed { broker: u64, life: u64 },
+    // The operator takes its next action.
+    RunOperator,
+    // A peer notifies the broker that it was removed from the cluster.
+    Removed { broker: u64, boot: u64 },
     Start { broker: u64 },
-    // The next piece of the leader's log reaches a broker that was too far behind.
-    Receive { broker: u64, leader: u64, life: u64 },
-    Resume { broker: u64, life: u64 },
-    // A broker has to wait for a shared processor again.
-    Wait { broker: u64, wait_us: u64, until: Time },
-    Drain { broker: u64, life: u64, down_us: Option<u64> },
-    Stop { broker: u64, life: u64, down_us: Option<u64> },
-    // Time to start a broker whose disk has lost something.
-    ComeBack { broker: u64 },
-    // Time for a broker that has lost its vote to ask the others.
-    Recall { broker: u64 },
-    // Time for a broker that has lost its newest segments to ask the others.
-    Regain { broker: u64 },
-    // By this time, its leader must have told the broker that it has lost entries.
-    Told { broker: u64 },
+    // The next chunk of the leader's snapshot reaches a broker that was too far behind.
+    SnapshotChunk { broker: u64, leader: u64, boot: u64 },
+    Resume { broker: u64, boot: u64 },
+    // A CPU-starved broker has to wait for its next time slice.
+    WaitForCpu { broker: u64, wait_us: u64, until: MonotonicTime },
+    Drain { broker: u64, boot: u64, down_us: Option<u64> },
+    Stop { broker: u64, boot: u64, down_us: Option<u64> },
+    // A broker whose disk has lost data tries to rejoin.
+    Rejoin { broker: u64 },
+    // A broker that has lost its vote queries its peers.
+    RecoverVote { broker: u64 },
+    // A broker that has lost its newest segments queries its peers.
+    RecoverLogTail { broker: u64 },
+    // The deadline by which the leader must have notified the broker of its lost entries.
+    CheckLossDetected { broker: u64 },
 }
 
-/// The results of a run.
+/// The statistics and the trace checksum of a simulation run.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Summary {
-    /// Number of events.
+pub struct SimulationSummary {
+    /// Number of simulation events that were processed.
     pub events: u64,
-    /// Batches that clients know to be written.
+    /// Number of batches that were acknowledged to clients.
     pub acknowledged: u64,
-    /// Records that readers received.
+    /// Number of records that readers received.
     pub delivered: u64,
-    /// Batches that the last leaders recognised as already written.
+    /// Number of duplicate batches that the brokers detected. Each broker counts only since its last restart.
     pub duplicates: u64,
-    /// Deaths of brokers.
-    pub deaths: u64,
-    /// Virtual time until the cluster was at rest. Microseconds.
-    pub rest_us: u64,
+    /// Number of broker crashes.
+    pub crashes: u64,
+    /// Virtual time until the cluster was quiescent, in microseconds.
+    pub quiescent_us: u64,
     /// Checksum of everything that happened: the time of each event, the number of random draws before it,
     /// and every byte that arrived.
     pub trace: u32,
-    /// The states that the run has reached.
-    pub reached: Reached,
+    /// Coverage counters: the states that the run has reached.
+    pub coverage: StateCoverageCounters,
 }
 
-impl Summary {
+impl SimulationSummary {
     /// Adds the results of another run, except its trace.
     pub fn add(&mut self, other: &Self) {
         self.events += other.events;
         self.acknowledged += other.acknowledged;
         self.delivered += other.delivered;
         self.duplicates += other.duplicates;
-        self.deaths += other.deaths;
-        self.rest_us += other.rest_us;
-        self.reached.add(&other.reached);
+        self.crashes += other.crashes;
+        self.quiescent_us += other.quiescent_us;
+        self.coverage.add(&other.coverage);
     }
 }
 
-/// The simulated world. See the module's header.
+/// The whole state of a simulation: machines, clients, network, event queue and checkers.
 #[derive(Debug)]
-pub(super) struct World {
-    pub(super) now: Time,
+pub(super) struct SimWorld {
+    pub(super) now: MonotonicTime,
     pub(super) random: ChaCha8Rng,
-    pub(super) events: BTreeMap<(Time, u64), Event>,
-    ties: u64,
-    pub(super) machines: Vec<Machine>,
-    pub(super) clients: Vec<Client>,
+    pub(super) events: BTreeMap<(MonotonicTime, u64), SimEvent>,
+    tie_breaker: u64,
+    pub(super) machines: Vec<SimMachine>,
+    pub(super) clients: Vec<SimClient>,
     pub(super) connections: Connections,
-    pub(super) network: Network,
-    pub(super) judge: Judge,
-    /// Faults happen until this time.
-    pub(super) faults_until: Time,
-    /// From this time on, nobody has a reason to elect another leader.
-    steady_from: Option<Time>,
-    pub(super) recorder: Recorder,
-    pub(super) answers: Answers,
-    pub(super) lifetimes: Lifetimes,
-    pub(super) reached: Reached,
-    pub(super) losses: Losses,
-    pub(super) operator: Operator,
-    /// Events that wait for frozen brokers, in their order.
-    pub(super) held: BTreeMap<u64, Vec<Event>>,
-    /// Events that wait for frozen clients.
-    held_for_clients: BTreeMap<usize, Vec<Event>>,
+    pub(super) network: SimNetwork,
+    pub(super) checker: InvariantChecker,
+    /// The end of the fault phase.
+    pub(super) fault_phase_end: MonotonicTime,
+    /// The time after which an election is a violation.
+    stable_leader_from: Option<MonotonicTime>,
+    pub(super) recorder: HistoryRecorder,
+    pub(super) response_checker: ResponseChecker,
+    pub(super) session_expiry: SessionExpiryChecker,
+    pub(super) coverage: StateCoverageCounters,
+    pub(super) losses: FileLossTracker,
+    pub(super) operator: SimOperator,
+    /// Events that are queued for paused brokers, in order.
+    pub(super) deferred: BTreeMap<u64, Vec<SimEvent>>,
+    /// Events that are queued for frozen clients.
+    deferred_for_clients: BTreeMap<usize, Vec<SimEvent>>,
     pub(super) trace: crc32fast::Hasher,
-    /// Most events in this world. A world with more would never come to rest.
+    /// Maximum number of events. A run that exceeds it is considered livelocked.
     events_max: u64,
-    pub(super) summary: Summary,
-    /// Measures the work of the broker that runs now.
-    pub(super) meter: Meter,
+    pub(super) summary: SimulationSummary,
+    /// Counts the work units of the broker that is currently running.
+    pub(super) meter: CostMeter,
 }
 
-/// Runs the world of a seed to its end, and judges it.
+/// Runs the simulation for a seed to its end, and checks all invariants.
 ///
 /// # Errors
-/// The first promise that was broken.
-pub fn run(seed: u64, profile: Profile) -> Result<Summary, Violation> {
-    let (world, script) = World::new(seed, profile);
-    world.run_caught(script)
+/// Returns the first violation. A panic of a broker or a client counts as a violation.
+pub fn run(seed: u64, profile: FaultProfile) -> Result<SimulationSummary, InvariantViolation> {
+    let (world, schedule) = SimWorld::new(seed, profile);
+    world.run_catching_panics(schedule)
 }
 
-/// The script of faults for a seed.
+/// Returns the fault schedule for a seed.
 #[must_use]
-pub fn script(seed: u64, profile: Profile) -> Script {
-    World::new(seed, profile).1
+pub fn fault_schedule(seed: u64, profile: FaultProfile) -> FaultSchedule {
+    SimWorld::new(seed, profile).1
 }
 
-/// Runs the world of a seed with another script of faults.
+/// Runs the simulation for a seed with the given fault schedule instead of its own.
 ///
 /// # Errors
-/// The first promise that was broken.
-pub fn replay(seed: u64, profile: Profile, script: Script) -> Result<Summary, Violation> {
-    World::new(seed, profile).0.run_caught(script)
+/// Returns the first violation. A panic of a broker or a client counts as a violation.
+pub fn replay(
+    seed: u64,
+    profile: FaultProfile,
+    schedule: FaultSchedule,
+) -> Result<SimulationSummary, InvariantViolation> {
+    SimWorld::new(seed, profile).0.run_catching_panics(schedule)
 }
 
-/// Looks for a smaller script that still breaks a promise. It removes faults from the script of the seed:
-/// first halves, at last single faults. Returns the remaining script and the promise that it breaks.
+/// Minimizes the fault schedule of a failing seed. Removes groups of consecutive faults, from half the schedule down to
+/// single faults, as long as the simulation still fails. Returns the remaining schedule and its violation.
 ///
 /// # Errors
-/// If the seed breaks no promise.
-pub fn shrink(seed: u64, profile: Profile) -> Result<(Script, Violation), Summary> {
-    let mut least = script(seed, profile);
-    let mut violation = match replay(seed, profile, least.clone()) {
+/// Returns the summary of the run if the seed does not fail.
+pub fn shrink(
+    seed: u64,
+    profile: FaultProfile,
+) -> Result<(FaultSchedule, InvariantViolation), SimulationSummary> {
+    let mut smallest = fault_schedule(seed, profile);
+    let mut violation = match replay(seed, profile, smallest.clone()) {
         Ok(summary) => return Err(summary),
         Err(violation) => violation,
     };
-    let mut size = least.len().div_ceil(2);
+    let mut size = smallest.len().div_ceil(2);
     while size > 0 {
-        let (before, mut at) = (least.len(), 0);
-        while at < least.len() {
-            let shorter = least.without(at..(at + size).min(least.len()));
+        let (before, mut at) = (smallest.len(), 0);
+        while at < smallest.len() {
+            let shorter = smallest.without(at..(at + size).min(smallest.len()));
             match replay(seed, profile, shorter.clone()) {
-                Err(still) => (least, violation) = (shorter, still),
+                Err(error) => (smallest, violation) = (shorter, error),
                 Ok(_) => at += size,
             }
         }
-        // After a removal, another round may remove faults that were necessary before.
-        if size > 1 || least.len() == before {
+        // Repeat until nothing changes: removing one fault can make other faults unnecessary.
+        if size > 1 || smallest.len() == before {
             size /= 2;
         }
     }
-    Ok((least, violation))
+    Ok((smallest, violation))
 }
 
-impl World {
-    fn new(seed: u64, profile: Profile) -> (Self, Script) {
+impl SimWorld {
+    fn new(seed: u64, profile: FaultProfile) -> (Self, FaultSchedule) {
         let mut random = ChaCha8Rng::seed_from_u64(seed);
         let brokers = match (profile, within(&mut random, (1, 100))) {
-            (Profile::Quiet, _) | (_, 31..) => 3,
+            (FaultProfile::Quiet, _) | (_, 31..) => 3,
             (_, 6..=30) => 5,
-            (Profile::Loss, _) => 3,
+            (FaultProfile::Loss, _) => 3,
             _ => 1,
         };
-        let genesis = genesis(brokers);
-        let newcomers = if profile == Profile::Members { NEWCOMERS } else { 0 };
-        let build =
-            if matches!(profile, Profile::Busy | Profile::Limits) { Build::LARGE } else { Build::SMALL };
-        let mut machine = |id| Machine::new(id, &genesis, build, Clock::draw(&mut random));
-        let mut machines: Vec<Machine> = (1..=brokers + newcomers).map(&mut machine).collect();
-        machines.iter_mut().for_each(|machine| machine.is_stranger = machine.id > brokers);
-        // What the profile `Loss` says of lost files holds for a whole log. And a checkpoint would hide most faults of a
-        // recovery, because it tells how long the log has to be.
-        if profile == Profile::Loss || profile == Profile::Swarm && seed % 4 == 3 {
-            machines.iter_mut().for_each(|machine| machine.checkpoint_every = None);
+        let initial = initial_config(brokers);
+        let new_brokers = if profile == FaultProfile::Members { NEW_BROKERS } else { 0 };
+        let config = if matches!(profile, FaultProfile::Busy | FaultProfile::Limits) {
+            MachineConfig::LARGE
+        } else {
+            MachineConfig::SMALL
+        };
+        let mut machine = |id| SimMachine::new(id, &initial, config, SimClock::draw(&mut random));
+        let mut machines: Vec<SimMachine> = (1..=brokers + new_brokers).map(&mut machine).collect();
+        machines.iter_mut().for_each(|machine| machine.awaits_join = machine.id > brokers);
+        // Disable checkpoints in these runs. The expectations of `FaultProfile::Loss` assume an untrimmed log. A
+        // checkpoint would also mask most recovery bugs, because it records how long the log must be.
+        if profile == FaultProfile::Loss || profile == FaultProfile::Swarm && seed % 4 == 3 {
+            machines.iter_mut().for_each(|machine| machine.checkpoint_interval = None);
         }
-        if profile == Profile::Swarm {
+        if profile == FaultProfile::Swarm {
             let slow = match within(&mut random, (1, 1000)) {
-                ..=ALL_SLOW_PER_MILLE => machines.len(),
-                draw if draw <= ALL_SLOW_PER_MILLE + MOST_SLOW_PER_MILLE => machines.len() / 2 + 1,
+                ..=ALL_DISKS_SLOW_PER_MILLE => machines.len(),
+                draw if draw <= ALL_DISKS_SLOW_PER_MILLE + MOST_DISKS_SLOW_PER_MILLE => {
+                    machines.len() / 2 + 1
+                }
                 _ => 0,
             };
-            machines[..slow].iter_mut().for_each(|machine| machine.is_slow = true);
+            machines[..slow].iter_mut().for_each(|machine| machine.has_slow_disk = true);
         }
-        let mut clients = Client::crowd(&(1..=brokers).collect::<Vec<_>>(), &mut random);
-        if profile == Profile::Busy {
-            machines.iter_mut().for_each(|machine| machine.is_slow_to_compute = true);
-            clients.iter_mut().for_each(|client| client.asks_for_much = true);
+        let mut clients = SimClient::initial_clients(&(1..=brokers).collect::<Vec<_>>(), &mut random);
+        if profile == FaultProfile::Busy {
+            machines.iter_mut().for_each(|machine| machine.has_slow_cpu = true);
+            clients.iter_mut().for_each(|client| client.sends_large_requests = true);
         }
-        if profile == Profile::Limits {
+        if profile == FaultProfile::Limits {
             machines
                 .iter_mut()
-                .for_each(|machine| machine.checkpoint_every = Some(LIMITS_CHECKPOINT_ENTRIES));
+                .for_each(|machine| machine.checkpoint_interval = Some(LIMITS_CHECKPOINT_ENTRIES));
             clients[0].probe_limits();
         }
-        let targets = brokers + newcomers;
-        let faults_until = if profile == Profile::Limits { LIMITS_FAULTS_UNTIL } else { FAULTS_UNTIL };
-        let script = faults::schedule(&mut random, profile, targets, clients.len(), faults_until);
-        let losses = Losses::new(profile);
-        let network = Network::new(Weather::CALM, Some(PEER_QUEUE_MAX));
+        let targets = brokers + new_brokers;
+        let fault_phase_end =
+            if profile == FaultProfile::Limits { LIMITS_FAULT_PHASE_END } else { FAULT_PHASE_END };
+        let schedule = faults::schedule(&mut random, profile, targets, clients.len(), fault_phase_end);
+        let losses = FileLossTracker::new(profile);
+        let network = SimNetwork::new(NetworkConditions::HEALTHY, Some(PEER_QUEUE_MAX));
         let mut world = Self {
             clients,
             losses,
             network,
-            faults_until,
+            fault_phase_end,
             events_max: EVENTS_MAX,
             ..Self::empty(machines, random)
         };
-        if profile == Profile::Members {
-            world.judge.follow_members(&genesis);
-            world.at(Time::from_ms(1_000), Event::Operate);
+        if profile == FaultProfile::Members {
+            world.checker.track_membership(&initial);
+            world.schedule_at(MonotonicTime::from_ms(1_000), SimEvent::RunOperator);
         }
-        world.steady_from = (profile == Profile::Busy).then_some(STEADY_FROM);
-        (world, script)
+        world.stable_leader_from = (profile == FaultProfile::Busy).then_some(STABLE_LEADER_FROM);
+        (world, schedule)
     }
 
-    /// A new world with these machines and no clients.
-    pub(super) fn empty(machines: Vec<Machine>, random: ChaCha8Rng) -> Self {
+    /// Creates a world with these machines and no clients.
+    pub(super) fn empty(machines: Vec<SimMachine>, random: ChaCha8Rng) -> Self {
         Self {
-            now: Time(0),
+            now: MonotonicTime(0),
             random,
             events: BTreeMap::new(),
-            ties: 0,
+            tie_breaker: 0,
             machines,
             clients: Vec::new(),
             connections: Connections::default(),
-            network: Network::new(Weather::CALM, None),
-            judge: Judge::default(),
-            faults_until: FAULTS_UNTIL,
-            steady_from: None,
-            recorder: Recorder::default(),
-            answers: Answers::default(),
-            lifetimes: Lifetimes::default(),
-            reached: Reached::default(),
-            losses: Losses::default(),
-            operator: Operator::default(),
-            held: BTreeMap::new(),
-            held_for_clients: BTreeMap::new(),
+            network: SimNetwork::new(NetworkConditions::HEALTHY, None),
+            checker: InvariantChecker::default(),
+            fault_phase_end: FAULT_PHASE_END,
+            stable_leader_from: None,
+            recorder: HistoryRecorder::default(),
+            response_checker: ResponseChecker::default(),
+            session_expiry: SessionExpiryChecker::default(),
+            coverage: StateCoverageCounters::default(),
+            losses: FileLossTracker::default(),
+            operator: SimOperator::default(),
+            deferred: BTreeMap::new(),
+            deferred_for_clients: BTreeMap::new(),
             trace: crc32fast::Hasher::new(),
             events_max: u64::MAX,
-            summary: Summary::default(),
-            meter: Meter::start(),
+            summary: SimulationSummary::default(),
+            meter: CostMeter::start(),
         }
     }
 
-    /// Runs the world to its end. A panic of a broker or a client counts as a broken promise, so the report
+    /// Runs the world to its end. Converts a panic of a broker or a client into a violation, so that the report
     /// includes the seed.
-    fn run_caught(self, script: Script) -> Result<Summary, Violation> {
-        // Nobody looks at the world after a panic, so its state does not matter.
-        panic::catch_unwind(AssertUnwindSafe(|| self.run(script))).unwrap_or_else(|payload| {
+    fn run_catching_panics(self, schedule: FaultSchedule) -> Result<SimulationSummary, InvariantViolation> {
+        // The world is dropped after a panic, so its state does not matter.
+        panic::catch_unwind(AssertUnwindSafe(|| self.run(schedule))).unwrap_or_else(|payload| {
             let text = payload.downcast_ref::<String>().map(String::as_str);
-            let why = text.or_else(|| payload.downcast_ref::<&str>().copied()).unwrap_or("without a word");
-            Err(Violation(format!("somebody panicked: {why}")))
+            let message = text.or_else(|| payload.downcast_ref::<&str>().copied()).unwrap_or("no message");
+            Err(InvariantViolation(format!("a broker or client panicked: {message}")))
         })
     }
 
-    fn run(mut self, script: Script) -> Result<Summary, Violation> {
+    fn run(mut self, schedule: FaultSchedule) -> Result<SimulationSummary, InvariantViolation> {
         match self.brokers().end() {
-            1 => self.reached.note("one broker"),
-            5 => self.reached.note("five brokers"),
+            1 => self.coverage.record("one broker"),
+            5 => self.coverage.record("five brokers"),
             _ => {}
         }
-        let slow = self.machines.iter().filter(|machine| machine.is_slow).count();
-        let well_within_us = if slow > 0 { SLOWLY_WELL_WITHIN_US } else { WELL_WITHIN_US };
+        let slow = self.machines.iter().filter(|machine| machine.has_slow_disk).count();
+        let healthy_within_us = if slow > 0 { SLOW_DISKS_RECOVERY_TIMEOUT_US } else { RECOVERY_TIMEOUT_US };
         if slow > 0 {
-            self.reached.note(if slow == self.machines.len() { "all disks slow" } else { "most disks slow" });
+            self.coverage.record(if slow == self.machines.len() {
+                "all disks slow"
+            } else {
+                "most disks slow"
+            });
         }
         for broker in self.brokers() {
-            self.at(Time(0), Event::Start { broker });
+            self.schedule_at(MonotonicTime(0), SimEvent::Start { broker });
         }
         for client in 0..self.clients.len() {
-            self.begin_client(client)?;
+            self.start_client(client)?;
         }
-        for (at, fault) in script.0 {
-            self.at(at, Event::Fault(fault));
+        for (at, fault) in schedule.0 {
+            self.schedule_at(at, SimEvent::Fault(fault));
         }
-        if let Some(from) = self.steady_from {
-            self.turn(from)?;
-            self.judge.forbid_elections();
+        if let Some(from) = self.stable_leader_from {
+            self.run_until(from)?;
+            self.checker.forbid_elections();
         }
-        self.turn(self.faults_until)?;
-        self.calm_down()?;
+        self.run_until(self.fault_phase_end)?;
+        self.clear_faults()?;
         let committed = self.statuses().map(|status| status.commit).max().unwrap_or_default();
-        while self.now < self.faults_until + well_within_us {
-            self.turn_and_help()?;
+        while self.now < self.fault_phase_end + healthy_within_us {
+            self.run_recovery_slice()?;
         }
-        let is_settled = |id| self.losses.is_settled(id, self.faults_until) && self.is_member(id);
+        let is_settled = |id| self.losses.is_stable_since(id, self.fault_phase_end) && self.is_member(id);
         let settled = self.machines.iter().filter(|machine| is_settled(machine.id));
         let cores: Vec<_> = settled.filter_map(|machine| machine.core.as_ref()).collect();
-        self.judge.is_well(&cores, committed)?;
-        if !self.clients.iter().any(Client::has_written) {
-            let clients: Vec<_> = self.clients.iter().map(Client::state).collect();
-            return Err(Violation(format!(
+        self.checker.check_healthy(&cores, committed)?;
+        if !self.clients.iter().any(SimClient::has_written) {
+            let clients: Vec<_> = self.clients.iter().map(SimClient::describe_state).collect();
+            return Err(InvariantViolation(format!(
                 "nothing was written in the ten election timeouts after the last fault: {clients:?}, members {:?}",
-                self.judge.members()
+                self.checker.members()
             )));
         }
-        self.turn_until_rest()?;
-        self.conclude()
+        self.run_until_quiescent()?;
+        self.run_final_checks()
     }
 
-    /// The ids of all brokers.
+    /// Returns the IDs of all brokers.
     pub(super) fn brokers(&self) -> std::ops::RangeInclusive<u64> {
         1..=self.machines.len() as u64
     }
 
     /// Schedules an event at a time.
-    pub(super) fn at(&mut self, at: Time, event: Event) {
-        // The tie-break for events of the same time is random but unique: the upper half is drawn, the lower
-        // half is a count.
-        self.ties += 1;
-        let tie = (self.random.next_u64() << 32) | self.ties;
+    pub(super) fn schedule_at(&mut self, at: MonotonicTime, event: SimEvent) {
+        // The tie-breaker for simultaneous events is random but unique: the upper half is random, the lower half is a
+        // counter.
+        self.tie_breaker += 1;
+        let tie = (self.random.next_u64() << 32) | self.tie_breaker;
         self.events.insert((at.max(self.now), tie), event);
     }
 
-    /// Schedules an event after this many microseconds.
-    pub(super) fn after(&mut self, micros: u64, event: Event) {
-        self.at(self.now + micros, event);
+    /// Schedules an event `micros` microseconds from now.
+    pub(super) fn schedule_after(&mut self, micros: u64, event: SimEvent) {
+        self.schedule_at(self.now + micros, event);
     }
 
-    /// Removes these events from the queue.
-    pub(super) fn forget_events(&mut self, which: impl Fn(&Event) -> bool) {
-        self.events.retain(|_, event| !which(event));
+    /// Removes the events that match `predicate` from the queue.
+    pub(super) fn cancel_events(&mut self, predicate: impl Fn(&SimEvent) -> bool) {
+        self.events.retain(|_, event| !predicate(event));
     }
 
-    /// Runs all events that are due up to this time.
-    pub(super) fn turn(&mut self, until: Time) -> Result<(), Violation> {
+    /// Runs all events that are due up to `until`.
+    pub(super) fn run_until(&mut self, until: MonotonicTime) -> Result<(), InvariantViolation> {
         while let Some((&(at, _), _)) = self.events.first_key_value().filter(|((at, _), _)| *at <= until) {
             if self.summary.events == self.events_max {
                 return violated(format!(
-                    "the world turns for ever, {} s after its beginning",
+                    "the event limit was reached after {} s of virtual time: the run is livelocked",
                     at.0 / 1_000_000
                 ));
             }
             self.now = at;
             let Some((_, event)) = self.events.pop_first() else { break };
-            self.happen(event)?;
+            self.handle_event(event)?;
         }
         self.now = self.now.max(until);
         Ok(())
     }
 
-    /// Ends all faults: every link works, every disk works and has room, and no broker or client is frozen.
-    fn calm_down(&mut self) -> Result<(), Violation> {
+    /// Ends all faults: every link works, every disk works and has free space, and no broker or client is paused.
+    fn clear_faults(&mut self) -> Result<(), InvariantViolation> {
         self.network.heal();
-        self.network.weather = Weather::CALM;
+        self.network.conditions = NetworkConditions::HEALTHY;
         for machine in &mut self.machines {
-            machine.calm_down();
+            machine.clear_faults();
         }
-        self.forget_events(|event| {
+        self.cancel_events(|event| {
             matches!(
                 event,
-                Event::Fault(_)
-                    | Event::Operate
-                    | Event::Drain { .. }
-                    | Event::Stop { .. }
-                    | Event::Wait { .. }
+                SimEvent::Fault(_)
+                    | SimEvent::RunOperator
+                    | SimEvent::Drain { .. }
+                    | SimEvent::Stop { .. }
+                    | SimEvent::WaitForCpu { .. }
             )
         });
         for broker in self.brokers() {
@@ -423,210 +452,226 @@ impl World {
             self.resume(broker)?;
         }
         for client in 0..self.clients.len() {
-            self.clients[client].calm_down(self.now);
-            self.at(self.now, Event::Wake { client });
+            self.clients[client].end_faults(self.now);
+            self.schedule_at(self.now, SimEvent::Wake { client });
         }
         Ok(())
     }
 
-    fn turn_until_rest(&mut self) -> Result<(), Violation> {
-        while !self.is_at_rest() {
-            if self.now >= self.faults_until + REST_WITHIN_US {
-                let clients: Vec<String> = self.clients.iter().map(Client::state).collect();
-                return Err(Violation(format!(
-                    "{} s after the last fault the world is not at rest: {clients:?}, brokers {:?}",
-                    REST_WITHIN_US / 1_000_000,
+    fn run_until_quiescent(&mut self) -> Result<(), InvariantViolation> {
+        while !self.is_quiescent() {
+            if self.now >= self.fault_phase_end + QUIESCENCE_TIMEOUT_US {
+                let clients: Vec<String> = self.clients.iter().map(SimClient::describe_state).collect();
+                return Err(InvariantViolation(format!(
+                    "the world is not quiescent {} s after the last fault: {clients:?}, brokers {:?}",
+                    QUIESCENCE_TIMEOUT_US / 1_000_000,
                     self.statuses().collect::<Vec<_>>()
                 )));
             }
-            self.turn_and_help()?;
+            self.run_recovery_slice()?;
         }
         Ok(())
     }
 
-    /// After the last fault, a change of the members may still end, and a client may know only those who left.
-    fn turn_and_help(&mut self) -> Result<(), Violation> {
-        self.help_lost_clients()?;
-        self.turn(self.now + 50_000)
+    /// Runs for 50 ms. First restarts stranded clients, because a membership change may still complete after the last
+    /// fault and leave a client that knows only removed brokers.
+    fn run_recovery_slice(&mut self) -> Result<(), InvariantViolation> {
+        self.restart_stranded_clients()?;
+        self.run_until(self.now + 50_000)
     }
 
-    /// The status of each running broker.
-    pub(super) fn statuses(&self) -> impl Iterator<Item = Status> {
-        self.cores().map(Core::status)
+    /// Returns the status of each running member.
+    pub(super) fn statuses(&self) -> impl Iterator<Item = BrokerStatus> {
+        self.cores().map(BrokerCore::status)
     }
 
-    /// The running brokers that belong to the cluster.
-    fn cores(&self) -> impl Iterator<Item = &Core> {
+    /// Returns the cores of the running members.
+    fn cores(&self) -> impl Iterator<Item = &BrokerCore> {
         let members = self.machines.iter().filter(|machine| self.is_member(machine.id));
         members.filter_map(|machine| machine.core.as_ref())
     }
 
-    /// Whether all clients have finished their work, and all brokers have applied everything that any broker
-    /// knows to be committed.
-    fn is_at_rest(&self) -> bool {
+    /// Returns whether all clients have completed their workloads, and all brokers have applied every entry that any
+    /// broker knows to be committed.
+    fn is_quiescent(&self) -> bool {
         let commit = self.statuses().map(|status| status.commit).max().unwrap_or_default();
         let end = self.statuses().map(|status| status.end).max().unwrap_or_default();
         let newest = self.cores().map(|core| core.state().kv().revision()).max().unwrap_or_default();
         let members = self.machines.iter().filter(|machine| self.is_member(machine.id));
-        let run = members.into_iter().all(|machine| machine.core.is_some() || machine.lost);
-        run && self.losses.are_told()
+        let all_running = members.into_iter().all(|machine| machine.core.is_some() || machine.halted);
+        all_running
+            && self.losses.all_detected()
             && self.statuses().all(|status| status.applied == commit)
             && self.clients.iter().all(|client| client.is_done(end, newest))
     }
 
-    fn conclude(mut self) -> Result<Summary, Violation> {
+    fn run_final_checks(mut self) -> Result<SimulationSummary, InvariantViolation> {
         self.check_removed()?;
         let members = self.machines.iter().filter(|machine| {
-            self.judge.members().is_none_or(|members| members.get(BrokerId(machine.id)).is_some())
+            self.checker.members().is_none_or(|members| members.get(BrokerId(machine.id)).is_some())
         });
-        let cores: Vec<&Core> = members.filter_map(|machine| machine.core.as_ref()).collect();
-        self.judge.check_states(&cores)?;
-        let archive = self.judge.archive();
+        let cores: Vec<&BrokerCore> = members.filter_map(|machine| machine.core.as_ref()).collect();
+        self.checker.check_states(&cores)?;
+        let archive = self.checker.archive();
         if let Some(core) = cores.first() {
-            let genesis = sequor_state::machine::Machine::new(core.state().genesis());
-            self.lifetimes.judge(entries(core, archive), self.now)?;
-            let folded = self.answers.judge(genesis, LINEAGE, entries(core, archive))?;
-            if folded.hash() != core.state().hash() {
-                return violated("a state that was written down and read goes another way".into());
+            let initial = sequor_state::state_machine::StateMachine::new(core.state().initial_config());
+            self.session_expiry.check(entries(core, archive), self.now)?;
+            let replayed = self.response_checker.check(initial, TIMELINE, entries(core, archive))?;
+            if replayed.hash() != core.state().hash() {
+                return violated(
+                    "the broker's state differs from a replay of the log: restoring a checkpoint changed it"
+                        .into(),
+                );
             }
         }
-        let seen = self.recorder.conclude(&cores, archive, &mut self.reached)?;
+        let stats = self.recorder.finish(&cores, archive, &mut self.coverage)?;
         self.summary.duplicates = cores.iter().map(|core| core.status().counters.duplicates).sum();
-        self.summary.acknowledged = seen.written;
-        self.summary.delivered = seen.read;
-        self.summary.rest_us = self.now.0;
+        self.summary.acknowledged = stats.written;
+        self.summary.delivered = stats.read;
+        self.summary.quiescent_us = self.now.0;
         self.summary.trace = self.trace.finalize();
-        self.summary.reached = self.reached;
+        self.summary.coverage = self.coverage;
         Ok(self.summary)
     }
 
-    /// Checks that nobody runs who was removed and can reach a member.
-    fn check_removed(&self) -> Result<(), Violation> {
+    /// Checks that every removed broker that knows a current member has stopped.
+    fn check_removed(&self) -> Result<(), InvariantViolation> {
         let removed = self.machines.iter().filter(|machine| !self.is_member(machine.id));
         for machine in removed {
             let Some(core) = &machine.core else { continue };
             let mut known = core.state().members().iter().map(|member| member.member.id.0);
             if known.any(|id| id != machine.id && self.is_member(id)) {
-                return violated(format!("broker {} was removed, and still runs", machine.id));
+                return violated(format!("broker {} was removed, but is still running", machine.id));
             }
         }
         Ok(())
     }
 
-    fn happen(&mut self, event: Event) -> Result<(), Violation> {
+    fn handle_event(&mut self, event: SimEvent) -> Result<(), InvariantViolation> {
         self.summary.events += 1;
         self.trace.update(&self.now.0.to_le_bytes());
         self.trace.update(&self.random.get_word_pos().to_le_bytes());
         match &event {
-            Event::Datagram { bytes, .. }
-            | Event::ToBroker { what: ToBroker::Frame(bytes) | ToBroker::Garbage(bytes), .. }
-            | Event::ToClient { what: ToClient::Frame(bytes), .. } => self.trace.update(bytes),
+            SimEvent::Datagram { bytes, .. }
+            | SimEvent::ToBroker {
+                message: MessageToBroker::Frame(bytes) | MessageToBroker::Garbage(bytes),
+                ..
+            }
+            | SimEvent::ToClient { message: MessageToClient::Frame(bytes), .. } => self.trace.update(bytes),
             _ => {}
         }
-        if let Event::ToClient { connection, .. } = event {
+        if let SimEvent::ToClient { connection, .. } = event {
             match self.end_of(connection) {
-                Some(&End::Client { number, .. }) => self.thaw(number)?,
+                Some(&ClientEnd::Client { number, .. }) => self.thaw(number)?,
                 #[cfg(feature = "virtual")]
-                Some(End::Program(_)) => {}
+                Some(ClientEnd::Program(_)) => {}
                 None => return Ok(()),
             }
         }
-        match self.hold_if_frozen(event) {
+        match self.defer_if_paused(event) {
             Some(event) => self.dispatch(event),
             None => Ok(()),
         }
     }
 
-    pub(super) fn dispatch(&mut self, event: Event) -> Result<(), Violation> {
+    pub(super) fn dispatch(&mut self, event: SimEvent) -> Result<(), InvariantViolation> {
         match event {
-            Event::Tick { broker, life } => self.tick(broker, life),
-            Event::Pass { broker, life } => self.pass(broker, life),
-            Event::Written { broker, life } => self.written(broker, life),
-            Event::Synced { broker, life } => self.synced(broker, life),
-            Event::Spares { broker, life } => self.spares(broker, life),
-            Event::Datagram { from, to, bytes } => self.datagram(from, to, bytes),
-            Event::PeerLost { broker, peer } => self.peer_lost(broker, peer),
-            Event::ToBroker { connection, what } => self.arrive_at_broker(connection, what),
-            Event::ToClient { connection, what } => self.arrive_at_client(connection, what),
-            Event::Wake { client } => {
+            SimEvent::Tick { broker, boot } => self.tick(broker, boot),
+            SimEvent::LoopIteration { broker, boot } => self.run_iteration(broker, boot),
+            SimEvent::Written { broker, boot } => self.handle_written(broker, boot),
+            SimEvent::Synced { broker, boot } => self.handle_synced(broker, boot),
+            SimEvent::BackgroundTasks { broker, boot } => self.handle_background_tasks(broker, boot),
+            SimEvent::Datagram { from, to, bytes } => self.handle_datagram(from, to, bytes),
+            SimEvent::PeerLost { broker, peer } => self.peer_lost(broker, peer),
+            SimEvent::ToBroker { connection, message } => self.arrive_at_broker(connection, message),
+            SimEvent::ToClient { connection, message } => self.arrive_at_client(connection, message),
+            SimEvent::Wake { client } => {
                 self.thaw(client)?;
                 self.wake(client)
             }
-            Event::Fault(fault) => self.strike(fault),
-            Event::Operate => self.operate(),
-            Event::Dismissed { broker, life } => self.dismissed(broker, life),
-            Event::Start { broker } => self.start(broker),
-            Event::Receive { broker, leader, life } => self.receive(broker, leader, life),
-            Event::Resume { broker, life } if self.machine(broker).life == life => self.resume(broker),
-            Event::Resume { .. } => Ok(()),
-            Event::Wait { broker, wait_us, until } => {
-                self.wait_for_turn(broker, wait_us, until);
+            SimEvent::Fault(fault) => self.inject(fault),
+            SimEvent::RunOperator => self.run_operator(),
+            SimEvent::Removed { broker, boot } => self.handle_removal_notice(broker, boot),
+            SimEvent::Start { broker } => self.start(broker),
+            SimEvent::SnapshotChunk { broker, leader, boot } => {
+                self.receive_snapshot_chunk(broker, leader, boot)
+            }
+            SimEvent::Resume { broker, boot } if self.machine(broker).boot == boot => self.resume(broker),
+            SimEvent::Resume { .. } => Ok(()),
+            SimEvent::WaitForCpu { broker, wait_us, until } => {
+                self.starve_cpu(broker, wait_us, until);
                 Ok(())
             }
-            Event::Drain { broker, life, down_us } => self.drain(broker, life, down_us),
-            Event::Stop { broker, life, down_us } => self.stop(broker, life, down_us),
-            Event::ComeBack { broker } => self.come_back(broker),
-            Event::Recall { broker } => self.recall(broker),
-            Event::Regain { broker } if self.machine(broker).lost => self.regain(broker),
-            Event::Regain { .. } => Ok(()),
-            Event::Told { broker } => self.must_be_told(broker),
+            SimEvent::Drain { broker, boot, down_us } => self.drain(broker, boot, down_us),
+            SimEvent::Stop { broker, boot, down_us } => self.stop(broker, boot, down_us),
+            SimEvent::Rejoin { broker } => self.try_rejoin(broker),
+            SimEvent::RecoverVote { broker } => self.recover_vote(broker),
+            SimEvent::RecoverLogTail { broker } if self.machine(broker).halted => {
+                self.recover_log_tail(broker)
+            }
+            SimEvent::RecoverLogTail { .. } => Ok(()),
+            SimEvent::CheckLossDetected { broker } => self.check_loss_detected(broker),
         }
     }
 
-    /// Wakes a frozen client. It first gets the events that came in the meantime.
-    fn thaw(&mut self, client: usize) -> Result<(), Violation> {
+    /// If a client is no longer frozen, delivers the events that were queued for it.
+    fn thaw(&mut self, client: usize) -> Result<(), InvariantViolation> {
         if self.frozen_until(client).is_some() {
             return Ok(());
         }
-        for event in self.held_for_clients.remove(&client).unwrap_or_default() {
+        for event in self.deferred_for_clients.remove(&client).unwrap_or_default() {
             self.dispatch(event)?;
         }
         Ok(())
     }
 
-    /// If the target of an event is frozen, keeps the event until the target wakes.
-    fn hold_if_frozen(&mut self, event: Event) -> Option<Event> {
+    /// Queues the event if its target is paused or frozen. Otherwise returns the event.
+    fn defer_if_paused(&mut self, event: SimEvent) -> Option<SimEvent> {
         let broker = match &event {
-            Event::Tick { broker, .. }
-            | Event::Pass { broker, .. }
-            | Event::Written { broker, .. }
-            | Event::Synced { broker, .. }
-            | Event::Spares { broker, .. }
-            | Event::PeerLost { broker, .. }
-            | Event::Dismissed { broker, .. }
-            | Event::Drain { broker, .. } => *broker,
-            Event::Datagram { to, .. } => *to,
-            Event::ToBroker { connection, .. } => match self.connections.broker_of(*connection) {
+            SimEvent::Tick { broker, .. }
+            | SimEvent::LoopIteration { broker, .. }
+            | SimEvent::Written { broker, .. }
+            | SimEvent::Synced { broker, .. }
+            | SimEvent::BackgroundTasks { broker, .. }
+            | SimEvent::PeerLost { broker, .. }
+            | SimEvent::Removed { broker, .. }
+            | SimEvent::Drain { broker, .. } => *broker,
+            SimEvent::Datagram { to, .. } => *to,
+            SimEvent::ToBroker { connection, .. } => match self.connections.broker_of(*connection) {
                 Some(broker) => broker,
                 None => return Some(event),
             },
-            Event::ToClient { connection, .. } => {
+            SimEvent::ToClient { connection, .. } => {
                 let number = match self.end_of(*connection)? {
-                    End::Client { number, .. } => *number,
+                    ClientEnd::Client { number, .. } => *number,
                     #[cfg(feature = "virtual")]
-                    End::Program(_) => return Some(event),
+                    ClientEnd::Program(_) => return Some(event),
                 };
                 let Some(until) = self.frozen_until(number) else { return Some(event) };
-                self.held_for_clients.entry(number).or_default().push(event);
-                self.at(until, Event::Wake { client: number });
+                self.deferred_for_clients.entry(number).or_default().push(event);
+                self.schedule_at(until, SimEvent::Wake { client: number });
                 return None;
             }
             _ => return Some(event),
         };
         if self.machine(broker).paused {
-            self.held.entry(broker).or_default().push(event);
+            self.deferred.entry(broker).or_default().push(event);
             return None;
         }
         Some(event)
     }
 }
 
-/// The genesis of a cluster with this number of brokers.
-pub(super) fn genesis(brokers: u64) -> Genesis {
+/// Returns the initial members and settings of a cluster with this number of brokers.
+pub(super) fn initial_config(brokers: u64) -> InitialClusterConfig {
     let members = (1..=brokers).map(|id| Member {
         id: BrokerId(id),
         address: format!("broker-{id}:7400"),
         certificate: [u8::try_from(id).expect("there are few brokers"); 32],
     });
-    Genesis::new(members.collect(), sequor_state::cluster::genesis::Settings::default()).expect("it is sound")
+    InitialClusterConfig::new(
+        members.collect(),
+        sequor_state::cluster::initial_state::ClusterWideSettings::default(),
+    )
+    .expect("the genesis is valid")
 }

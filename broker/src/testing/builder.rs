@@ -1,4 +1,4 @@
-//! The settings of an embedded cluster, before it starts.
+//! The builder for an in-process test cluster.
 
 use std::{
     net::{Ipv4Addr, SocketAddr, UdpSocket},
@@ -8,45 +8,45 @@ use std::{
 
 use rustix::fs::statvfs;
 use sequor_client::Address;
-use sequor_transport::transport;
 use sequor_protocol::BrokerId;
+use sequor_transport::quic;
 use tempfile::TempDir;
 
 use super::{cluster::Cluster, error::ClusterError};
 use crate::{
-    config::{self, Config, Layer},
-    setup::{ClusterDir, addresses, texts::listens_on},
+    config::{self, Config, PartialConfig},
+    setup::{ClusterDir, addresses, config_templates::listen_address},
 };
 
-/// Default number of brokers: the smallest cluster that survives the loss of one. Count.
-const BROKERS: u64 = 3;
-/// Default for the longest wait for any operation of a cluster.
-const DEADLINE: Duration = Duration::from_secs(30);
+/// Default number of brokers: the smallest cluster that survives the loss of one.
+const DEFAULT_BROKERS: u64 = 3;
+/// Default timeout for every operation of a cluster.
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Size of a segment in a test cluster. It is the smallest possible, because a broker fills its segments with
-/// zeros before it uses them. Bytes.
+/// Segment size of a test cluster, in bytes. It is the minimum, because a broker fills its segments with zeros before
+/// it uses them.
 const SEGMENT_BYTES: u64 = 8 << 20;
-/// Timers of a test cluster. They are slower than the normal defaults, because many brokers and other tests
-/// share one machine. An unplanned change of leader would surprise the test. Milliseconds.
+/// Heartbeat interval of a test cluster, in milliseconds. Like the election timeout, it is longer than the default,
+/// because many brokers and other tests share one machine, and a spurious election would disturb the test.
 const HEARTBEAT_MS: u64 = 50;
 const ELECTION_MS: u64 = 500;
 
-/// The settings of a cluster. See [`Cluster::builder`].
+/// Configures and starts a [`Cluster`]. Create one with [`Cluster::builder`].
 #[derive(Clone, Debug)]
 #[must_use = "nothing happens before `start`"]
-pub struct Builder {
+pub struct ClusterBuilder {
     brokers: Option<u64>,
     data: Option<PathBuf>,
     listen: Option<Address>,
     http: Option<SocketAddr>,
-    settings: Layer,
-    defaults: Layer,
-    deadline: Duration,
+    settings: PartialConfig,
+    defaults: PartialConfig,
+    timeout: Duration,
 }
 
-/// A cluster whose files exist, but which does not run yet.
+/// A cluster whose files exist, but which is not running yet.
 #[derive(Debug)]
-pub(super) struct Plan {
+pub(super) struct PreparedCluster {
     /// Removes the files of a temporary cluster when it is dropped.
     pub(super) temporary: Option<TempDir>,
     pub(super) dir: ClusterDir,
@@ -54,16 +54,16 @@ pub(super) struct Plan {
     /// Bound sockets of a new cluster, in the order of its brokers. They keep the ports reserved.
     pub(super) sockets: Vec<UdpSocket>,
     pub(super) client: sequor_client::Config,
-    pub(super) deadline: Duration,
+    pub(super) timeout: Duration,
 }
 
-impl Builder {
+impl ClusterBuilder {
     pub(super) fn new() -> Self {
-        let settings = Layer {
+        let settings = PartialConfig {
             segment_bytes: Some(SEGMENT_BYTES),
             heartbeat_ms: Some(HEARTBEAT_MS),
             election_ms: Some(ELECTION_MS),
-            ..Layer::default()
+            ..PartialConfig::default()
         };
         Self {
             brokers: None,
@@ -71,88 +71,94 @@ impl Builder {
             listen: None,
             http: None,
             settings,
-            defaults: Layer::default(),
-            deadline: DEADLINE,
+            defaults: PartialConfig::default(),
+            timeout: DEFAULT_TIMEOUT,
         }
     }
 
-    /// The number of brokers. Default: 3, or the number in the existing directory. A cluster of 1 starts
-    /// faster, but has no replicas.
+    /// Sets the number of brokers. Default: 3, or the number in the existing directory. A cluster of 1 starts faster,
+    /// but has no replication.
     pub fn brokers(mut self, brokers: u64) -> Self {
         self.brokers = Some(brokers);
         self
     }
 
-    /// A directory for the cluster's files, which are kept. If the directory holds a cluster, that cluster is
-    /// used again. If it is empty or missing, a new cluster is made. Default: a temporary directory, which is
-    /// removed with the cluster.
+    /// Stores the cluster's files in `dir`, and keeps them afterwards. An existing cluster in the directory is reused.
+    /// If the directory is empty or missing, a new cluster is created. Default: a temporary directory, which is deleted
+    /// when the cluster is dropped.
     pub fn data(mut self, dir: impl Into<PathBuf>) -> Self {
         self.data = Some(dir.into());
         self
     }
 
-    /// The address of the first broker; the others use the ports that follow. Default: free ports of
+    /// Sets the address of the first broker. The other brokers use the following ports. Default: free ports of
     /// 127.0.0.1, or the addresses in the existing directory.
     pub fn listen(mut self, first: impl Into<Address>) -> Self {
         self.listen = Some(first.into());
         self
     }
 
-    /// The TCP address at which the first broker answers monitors; the others use the ports that follow. With port
-    /// 0, each takes a free one. Default: they answer none.
+    /// Sets the TCP address of the first broker's HTTP monitoring endpoint. The other brokers use the following ports.
+    /// With port 0, each broker picks a free port. Default: no HTTP endpoint.
     pub fn http(mut self, first: SocketAddr) -> Self {
         self.http = Some(first);
         self
     }
 
-    /// Settings that override the configuration files of the brokers, key by key. Default: segments of 8 MiB,
-    /// a heartbeat every 50 ms, elections after 500 ms. [`Layer::default`] overrides nothing, so the brokers
-    /// run as with `sequor serve`.
-    pub fn settings(mut self, settings: Layer) -> Self {
+    /// Overrides the configuration files of the brokers, key by key. Default: segments of 8 MiB, a heartbeat every 50
+    /// ms, and an election timeout of 500 ms. [`PartialConfig::default`] overrides nothing, so the brokers run as with
+    /// `sequor serve`.
+    pub fn settings(mut self, settings: PartialConfig) -> Self {
         self.settings = settings;
         self
     }
 
-    /// Values for the keys that neither the settings nor the configuration files set.
-    pub fn defaults(mut self, defaults: Layer) -> Self {
+    /// Sets fallback values for the configuration keys that are in neither the settings nor the configuration files.
+    pub fn defaults(mut self, defaults: PartialConfig) -> Self {
         self.defaults = defaults;
         self
     }
 
-    /// Longest wait for any operation of the cluster. Default: 30 s.
-    pub fn deadline(mut self, deadline: Duration) -> Self {
-        self.deadline = deadline;
+    /// Sets the timeout for every operation of the cluster. Default: 30 s.
+    pub fn timeout(mut self, timeout: Duration) -> Self {
+        self.timeout = timeout;
         self
     }
 
-    /// Makes or opens the cluster, and starts all its brokers. The brokers then elect a leader by themselves.
-    /// [`Cluster::leader`] waits for it; a client waits for it too.
+    /// Creates or opens the cluster, starts all its brokers, and waits until they have recovered their logs. The
+    /// brokers then elect a leader. [`Cluster::leader`] and clients both wait for the election.
     ///
     /// # Errors
     ///
-    /// [`ClusterError`]. If the directory of a broker is in use, this is [`ClusterError::Broker`]. After an
-    /// error, no broker is left running.
+    /// After an error, no broker is left running.
+    ///
+    /// - [`ClusterError::Broker`] if a broker fails to start, for example because its directory is in use.
+    /// - [`ClusterError::Listen`] if an address cannot be bound.
+    /// - [`ClusterError::InsufficientSpace`] if the disk has too little space for a new cluster.
+    /// - [`ClusterError::SettingsMismatch`] if the directory holds a cluster with another size or address.
+    /// - [`ClusterError::Timeout`] if the brokers do not start within the timeout.
+    /// - Another [`ClusterError`] if the files cannot be created or read, or the configuration is invalid.
     pub async fn start(self) -> Result<Cluster, ClusterError> {
-        Cluster::run(self.plan()?).await
+        Cluster::run(self.prepare()?).await
     }
 
-    fn plan(self) -> Result<Plan, ClusterError> {
+    fn prepare(self) -> Result<PreparedCluster, ClusterError> {
         let (temporary, path) = match &self.data {
             Some(path) => (None, path.clone()),
             None => {
-                let made = tempfile::Builder::new().prefix("sequor-testing-").tempdir();
-                let made = made.map_err(ClusterError::Temporary)?;
-                let path = made.path().to_path_buf();
-                (Some(made), path)
+                let temp_dir = tempfile::Builder::new().prefix("sequor-testing-").tempdir();
+                let temp_dir = temp_dir.map_err(ClusterError::TempDir)?;
+                let path = temp_dir.path().to_path_buf();
+                (Some(temp_dir), path)
             }
         };
         let (dir, sockets) = match ClusterDir::find(&path)? {
             Some(dir) => {
-                self.compare(&dir)?;
+                self.check_matches(&dir)?;
                 (dir, Vec::new())
             }
             None => {
-                self.look_for_room(&path)?;
+                self.check_disk_space(&path)?;
                 let sockets = self.bind()?;
                 let addresses = sockets.iter().map(|(address, _)| address.clone()).collect::<Vec<_>>();
                 let sockets = sockets.into_iter().map(|(_, socket)| socket).collect();
@@ -160,45 +166,49 @@ impl Builder {
             }
         };
         let config = |(id, _): &(BrokerId, Address)| {
-            let http = self.http.map(|first| http_of(first, *id));
-            let own = Layer { http, ..Layer::default() };
-            let config = Layer::from_file(&dir.config(*id)).and_then(|file| {
-                Config::resolve(own.over(self.settings.clone()).over(file).over(self.defaults.clone()))
+            let http = self.http.map(|first| http_address(first, *id));
+            let own = PartialConfig { http, ..PartialConfig::default() };
+            let config = PartialConfig::from_file(&dir.config(*id)).and_then(|file| {
+                Config::resolve(
+                    own.with_fallback(self.settings.clone())
+                        .with_fallback(file)
+                        .with_fallback(self.defaults.clone()),
+                )
             });
             config.map(|config| (*id, config)).map_err(|source| ClusterError::Config { id: *id, source })
         };
         let configs = dir.brokers().iter().map(config).collect::<Result<_, _>>()?;
         let client = sequor_client::Config::load(dir.context())?;
-        Ok(Plan { temporary, dir, configs, sockets, client, deadline: self.deadline })
+        Ok(PreparedCluster { temporary, dir, configs, sockets, client, timeout: self.timeout })
     }
 
-    /// Checks that the existing cluster has the settings that the caller asked for.
-    fn compare(&self, dir: &ClusterDir) -> Result<(), ClusterError> {
-        let other = |found: String, asked: String| {
-            Err(ClusterError::Other { dir: dir.path().to_path_buf(), found, asked })
+    /// Checks that the existing cluster has the requested size and address.
+    fn check_matches(&self, dir: &ClusterDir) -> Result<(), ClusterError> {
+        let mismatch = |found: String, requested: String| {
+            Err(ClusterError::SettingsMismatch { dir: dir.path().to_path_buf(), found, requested })
         };
         let count = dir.brokers().len();
-        if let Some(asked) = self.brokers.filter(|asked| usize::try_from(*asked) != Ok(count)) {
+        if let Some(requested) = self.brokers.filter(|requested| usize::try_from(*requested) != Ok(count)) {
             let brokers = |count: u64| format!("{count} broker{}", if count == 1 { "" } else { "s" });
-            return other(brokers(count as u64), brokers(asked));
+            return mismatch(brokers(count as u64), brokers(requested));
         }
         let first = dir.brokers().first().map(|(_, address)| address);
-        if let (Some(asked), Some(first)) = (&self.listen, first)
-            && asked != first
+        if let (Some(requested), Some(first)) = (&self.listen, first)
+            && requested != first
         {
-            return other(format!("its first broker on {first}"), asked.to_string());
+            return mismatch(format!("its first broker on {first}"), requested.to_string());
         }
         Ok(())
     }
 
-    /// Checks that there is room for a new cluster. Without room, the cluster would start and elect a leader,
-    /// but refuse all writes.
-    fn look_for_room(&self, path: &Path) -> Result<(), ClusterError> {
+    /// Checks that the disk has space for a new cluster. Otherwise the cluster would start and elect a leader, but
+    /// reject all writes.
+    fn check_disk_space(&self, path: &Path) -> Result<(), ClusterError> {
         let segment_bytes = self.settings.segment_bytes.or(self.defaults.segment_bytes);
         let segment_bytes = segment_bytes.unwrap_or(config::SEGMENT_BYTES);
-        // One segment in use, and the spares.
-        let segments = 1 + sequor_wal::Settings::default().spares as u64;
-        let needed = self.brokers.unwrap_or(BROKERS) * segments * segment_bytes;
+        // The active segment, and the preallocated ones.
+        let segments = 1 + sequor_wal::LogSettings::default().spares as u64;
+        let needed = self.brokers.unwrap_or(DEFAULT_BROKERS) * segments * segment_bytes;
         // The directory may not exist yet, so look at its nearest existing parent.
         let found = path.ancestors().find_map(|path| {
             let path = if path.as_os_str().is_empty() { Path::new(".") } else { path };
@@ -206,7 +216,7 @@ impl Builder {
         });
         match found.map(|disk| disk.f_bavail * disk.f_frsize) {
             Some(free) if free < needed => {
-                Err(ClusterError::NoRoom { dir: path.to_path_buf(), needed, free })
+                Err(ClusterError::InsufficientSpace { dir: path.to_path_buf(), needed, free })
             }
             _ => Ok(()),
         }
@@ -214,26 +224,26 @@ impl Builder {
 
     /// Binds the sockets of a new cluster. All are bound at the same time, so that their ports differ.
     fn bind(&self) -> Result<Vec<(Address, UdpSocket)>, ClusterError> {
-        let brokers = self.brokers.unwrap_or(BROKERS);
-        let asked = match &self.listen {
+        let brokers = self.brokers.unwrap_or(DEFAULT_BROKERS);
+        let requested = match &self.listen {
             Some(first) => addresses(std::slice::from_ref(first), brokers)?,
             None => (0..brokers).map(|_| SocketAddr::from((Ipv4Addr::LOCALHOST, 0)).into()).collect(),
         };
         let bind = |address: Address| {
-            let socket = transport::socket(listens_on(&address));
+            let socket = quic::socket(listen_address(&address));
             match socket.and_then(|socket| Ok((socket.local_addr()?.port(), socket))) {
                 Ok((port, socket)) => Ok((address.with_port(port), socket)),
                 Err(source) => Err(ClusterError::Listen { address, source }),
             }
         };
-        asked.into_iter().map(bind).collect()
+        requested.into_iter().map(bind).collect()
     }
 }
 
-/// Where this broker answers monitors, if the first one does at `first`.
-fn http_of(first: SocketAddr, id: BrokerId) -> SocketAddr {
+/// Returns the HTTP address of broker `id`, given that of the first broker.
+fn http_address(first: SocketAddr, id: BrokerId) -> SocketAddr {
     let after = u16::try_from(id.0 - 1).unwrap_or(u16::MAX);
-    // Port 0 stands for any free one. Where the ports end, the brokers find theirs taken, and say so.
+    // Port 0 selects any free port. A port above 65535 saturates, so the brokers report that it is in use.
     let port = if first.port() == 0 { 0 } else { first.port().saturating_add(after) };
     let mut address = first;
     address.set_port(port);

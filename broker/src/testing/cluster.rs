@@ -1,4 +1,4 @@
-//! An embedded cluster: starts and stops its brokers, injects faults, and shows the status of each broker.
+//! An in-process test cluster: starts and stops its brokers, injects faults, and reports the status of each broker.
 
 use std::{
     collections::BTreeMap,
@@ -7,57 +7,56 @@ use std::{
     time::{Duration, Instant},
 };
 
-use sequor_protocol::{BrokerId, Status};
+use sequor_protocol::{BrokerId, BrokerStatus};
 use tempfile::TempDir;
 use tokio::time::timeout;
 
 use super::{
-    board::{self, Board, State, States},
-    builder::{Builder, Plan},
+    broker_statuses::{self, BrokerState, BrokerStateMap, BrokerStates},
+    broker_thread::{BrokerThread, BrokerThreadConfig, StopMode},
+    builder::{ClusterBuilder, PreparedCluster},
     error::ClusterError,
-    network::Network,
-    seat::{End, Seat, Start},
+    network_faults::TestClusterNetwork,
 };
 use crate::{config::Config, setup::ClusterDir};
 
-/// Longest wait for all threads to end when a cluster is dropped. A thread that is still busy after that,
-/// because its disk does not answer, is left running.
+/// Timeout for all threads to exit when a cluster is dropped. A thread that is still blocked on its disk after that is
+/// left running.
 const DROP_TIMEOUT: Duration = Duration::from_secs(10);
-/// Longest wait for a thread that has already reported its end.
+/// Timeout for joining a thread that has already reported its exit.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A whole cluster in this process. The [module](super) explains it and has an example.
+/// A cluster of real brokers in this process, for tests. The [module documentation](super) has an example.
 ///
-/// All methods take `&self`, so one task can inject faults while another task appends. Call the methods in a
-/// tokio runtime of either flavour, with time enabled. Dropping the cluster kills its running brokers, waits
-/// for their threads, and removes its files. The files stay if you chose their directory.
+/// All methods take `&self`, so one task can inject faults while another task appends. Call the methods in a tokio
+/// runtime of either flavour, with time enabled. Dropping the cluster kills its running brokers, waits for their
+/// threads, and deletes its files. The files stay if you chose their directory.
 ///
 /// # Invariants
 ///
-/// - Only one thread at a time uses a data directory: a broker is started again only after its previous
-///   thread has ended.
-/// - A new cluster keeps the ports of its brokers for as long as it lives, so that nobody takes the one of a stopped
-///   broker.
+/// - Only one thread at a time uses a data directory: a broker is restarted only after its previous thread has exited.
+/// - A new cluster keeps its brokers' ports bound until it is dropped, so that no other process can take the port of a
+///   stopped broker.
 #[derive(Debug)]
 pub struct Cluster {
-    seats: Mutex<BTreeMap<BrokerId, Slot>>,
-    /// The sockets that keep the ports. Empty if the cluster was there before: each broker then binds its own.
+    threads: Mutex<BTreeMap<BrokerId, BrokerThreadSlot>>,
+    /// The sockets that reserve the ports. Empty for a reused cluster, whose brokers bind their own sockets.
     sockets: BTreeMap<BrokerId, Arc<UdpSocket>>,
     configs: BTreeMap<BrokerId, Config>,
-    network: Arc<Network>,
-    board: Arc<Board>,
+    network: Arc<TestClusterNetwork>,
+    status_map: Arc<BrokerStateMap>,
     dir: ClusterDir,
     client: sequor_client::Config,
-    deadline: Duration,
-    /// Dropped after the threads have ended.
+    wait_timeout: Duration,
+    /// The temporary directory, if any. It is deleted after the broker threads have exited.
     _temporary: Option<TempDir>,
 }
 
-/// Whether a broker has a thread.
+/// Holds the thread of a broker, if it has one.
 #[derive(Debug)]
-enum Slot {
+enum BrokerThreadSlot {
     /// The broker has a thread, which may have ended by itself.
-    Taken(Seat),
+    Taken(BrokerThread),
     /// The broker has no thread.
     Free,
 }
@@ -67,78 +66,81 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// See [`Builder::start`].
+    /// Fails if the files cannot be created, or a broker does not start: see [`ClusterBuilder::start`].
     pub async fn start(brokers: u64) -> Result<Self, ClusterError> {
         Self::builder().brokers(brokers).start().await
     }
 
-    /// Configures a cluster that differs from the default.
-    pub fn builder() -> Builder {
-        Builder::new()
+    /// Returns a builder for a cluster with custom settings.
+    pub fn builder() -> ClusterBuilder {
+        ClusterBuilder::new()
     }
 
-    pub(super) async fn run(plan: Plan) -> Result<Self, ClusterError> {
-        let Plan { temporary, dir, configs, sockets, client, deadline } = plan;
+    pub(super) async fn run(plan: PreparedCluster) -> Result<Self, ClusterError> {
+        let PreparedCluster { temporary, dir, configs, sockets, client, timeout: wait_timeout } = plan;
         let configs: BTreeMap<_, _> = configs.into_iter().collect();
         let cluster = Self {
-            seats: Mutex::default(),
+            threads: Mutex::default(),
             sockets: configs.keys().copied().zip(sockets.into_iter().map(Arc::new)).collect(),
             configs,
-            network: Arc::new(Network::new(dir.brokers())),
-            board: Arc::default(),
+            network: Arc::new(TestClusterNetwork::new(dir.brokers())),
+            status_map: Arc::default(),
             dir,
             client,
-            deadline,
+            wait_timeout,
             _temporary: temporary,
         };
         for id in cluster.configs.keys() {
-            let seat = cluster.seat(*id)?;
-            cluster.seats().insert(*id, Slot::Taken(seat));
+            let thread = cluster.spawn_broker(*id)?;
+            cluster.threads().insert(*id, BrokerThreadSlot::Taken(thread));
         }
-        cluster.serving(&cluster.brokers()).await?;
+        cluster.wait_until_serving(&cluster.brokers()).await?;
         Ok(cluster)
     }
 
-    /// The configuration for a client of this cluster. You may change its deadline and limits.
+    /// Returns the configuration for a client of this cluster. You may change its timeout and limits.
     #[must_use]
     pub fn client_config(&self) -> sequor_client::Config {
         self.client.clone()
     }
 
-    /// The ids of all brokers in ascending order from 1, running or not.
+    /// Returns the ids of all brokers, running or not, in ascending order from 1.
     #[must_use]
     pub fn brokers(&self) -> Vec<BrokerId> {
         self.configs.keys().copied().collect()
     }
 
-    /// The directory with the cluster's files. It includes `context.toml`, with which the command `sequor`
-    /// can use the cluster too.
+    /// Returns the directory with the cluster's files. It includes `context.toml`, with which the `sequor` command can
+    /// use the cluster too.
     #[must_use]
     pub fn dir(&self) -> &ClusterDir {
         &self.dir
     }
 
-    /// The status that a broker reported after its last pass. `None` while the broker is down or reads its
-    /// log. Does not use the network.
+    /// Returns the status that a broker reported after its last event-loop iteration, or `None` while the broker is
+    /// down or recovering its log. Does not use the network.
     #[must_use]
-    pub fn status(&self, id: BrokerId) -> Option<Status> {
-        match self.board.state(id) {
-            Some(State::Serving(status, _)) => Some(*status),
+    pub fn status(&self, id: BrokerId) -> Option<BrokerStatus> {
+        match self.status_map.state(id) {
+            Some(BrokerState::Serving(status, _)) => Some(*status),
             _ => None,
         }
     }
 
-    /// Waits for a broker that leads and that a majority follows. It ignores a paused leader, and a leader
-    /// that a partition has cut off but that has not noticed it yet.
+    /// Waits for a leader that a quorum follows, and returns its id. Ignores a paused leader, and a partitioned leader
+    /// that has not stepped down yet.
     ///
     /// # Errors
     ///
-    /// [`ClusterError::Deadline`], or [`ClusterError::Broker`] if a broker ended by itself.
+    /// Returns [`ClusterError::Timeout`] if the cluster's timeout expires, or [`ClusterError::Broker`] if a broker has
+    /// failed.
     pub async fn leader(&self) -> Result<BrokerId, ClusterError> {
-        self.find("a leader", |statuses| {
+        self.wait_for_statuses("a leader", |statuses| {
             let awake = statuses.iter().filter(|(id, _)| !self.is_paused(**id));
             let awake = awake.map(|(id, status)| (*id, status.clone())).collect();
-            board::leader(&awake, self.configs.len(), |one, other| self.network.connects(one, other))
+            broker_statuses::leader(&awake, self.configs.len(), |one, other| {
+                self.network.are_connected(one, other)
+            })
         })
         .await
     }
@@ -148,299 +150,306 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// As [`Cluster::leader`]. Also [`ClusterError::Full`], at once, if the log of a broker cannot grow.
+    /// Fails like [`Cluster::leader`]. Also returns [`ClusterError::Full`] immediately if the log of a broker cannot
+    /// grow.
     pub async fn ready(&self) -> Result<BrokerId, ClusterError> {
-        let ready = |states: &States| match (board::failure(states), board::readiness(states)) {
+        let ready = |states: &BrokerStates| match (
+            broker_statuses::failure(states),
+            broker_statuses::readiness(states),
+        ) {
             (Some((id, source)), _) => Some(Err(ClusterError::Broker { id, source })),
-            (None, Err((id, lacking))) => Some(Err(ClusterError::Full { id, lacking })),
+            (None, Err((id, lacking))) => Some(Err(ClusterError::Full { id, resource: lacking })),
             (None, Ok(are_ready)) => are_ready.then_some(Ok(())),
         };
-        self.wait("the cluster to take writes", ready).await?;
+        self.wait("the cluster to accept writes", ready).await?;
         self.leader().await
     }
 
-    /// Waits until the statuses of the brokers fulfil a condition, for example that one of them has applied
-    /// the log up to some offset. The error names the condition by the text `what`.
+    /// Waits until the statuses of the brokers satisfy `condition`, for example that one of them has applied the log up
+    /// to some offset. `what` describes the condition in the timeout error.
     ///
     /// # Errors
     ///
-    /// As [`Cluster::leader`].
+    /// Returns [`ClusterError::Timeout`] if the cluster's timeout expires, or [`ClusterError::Broker`] if a broker has
+    /// failed.
     pub async fn wait_until(
         &self,
         what: &str,
-        mut condition: impl FnMut(&BTreeMap<BrokerId, Status>) -> bool,
+        mut condition: impl FnMut(&BTreeMap<BrokerId, BrokerStatus>) -> bool,
     ) -> Result<(), ClusterError> {
-        self.find(what, |statuses| condition(statuses).then_some(())).await
+        self.wait_for_statuses(what, |statuses| condition(statuses).then_some(())).await
     }
 
-    /// Waits, without a deadline, until a broker ends although nobody told it to. Returns which broker, and
-    /// why.
+    /// Waits, without a timeout, until a broker fails. Returns [`ClusterError::Broker`] with the broker and the cause.
     pub async fn failure(&self) -> ClusterError {
-        let mut turns = self.board.turns();
+        let mut lifecycle = self.status_map.watch_lifecycle();
         loop {
-            let failure = board::failure(&self.board.watch().borrow());
+            let failure = broker_statuses::failure(&self.status_map.watch().borrow());
             if let Some((id, source)) = failure {
                 return ClusterError::Broker { id, source };
             }
-            turns.changed().await.expect("the board is this cluster's own");
+            lifecycle.changed().await.expect("the cluster owns the status map");
         }
     }
 
-    /// Ends a broker at once, as SIGKILL does. The broker tells nobody and writes nothing more; only the disk
-    /// operation in progress is finished. A stopped broker stays down.
+    /// Kills a broker, as SIGKILL does. The broker notifies no peer or client and writes nothing more; only the disk
+    /// operation in progress completes. Has no effect on a stopped broker.
     ///
     /// # Errors
     ///
-    /// [`ClusterError::NoSuchBroker`]; [`ClusterError::Broker`] if the broker had already ended by itself;
-    /// [`ClusterError::Deadline`].
+    /// Returns [`ClusterError::NoSuchBroker`] for an unknown id, [`ClusterError::Broker`] if the broker had already
+    /// failed, or [`ClusterError::Timeout`] if it does not exit within the timeout.
     pub async fn kill(&self, id: BrokerId) -> Result<(), ClusterError> {
-        self.end(id, End::Die).await
+        self.stop_broker(id, StopMode::Kill).await
     }
 
-    /// Ends a broker as SIGTERM does: it hands leadership over, answers what it can, syncs, and tells its
-    /// clients and peers. A stopped broker stays down.
+    /// Shuts a broker down gracefully, as SIGTERM does: it transfers leadership, completes the requests that it can,
+    /// syncs, and notifies its clients and peers. Has no effect on a stopped broker.
     ///
     /// # Errors
     ///
-    /// As [`Cluster::kill`].
+    /// Returns [`ClusterError::NoSuchBroker`] for an unknown id, [`ClusterError::Broker`] if the broker had already
+    /// failed, or [`ClusterError::Timeout`] if it does not exit within the timeout.
     pub async fn terminate(&self, id: BrokerId) -> Result<(), ClusterError> {
-        self.end(id, End::Stop).await
+        self.stop_broker(id, StopMode::Graceful).await
     }
 
-    /// Starts a stopped broker again, with its old directory and port. Waits until it has read its log.
+    /// Restarts a stopped broker with its old directory and port, and waits until it has recovered its log.
     ///
     /// # Errors
     ///
-    /// [`ClusterError::NoSuchBroker`]; [`ClusterError::Running`]; [`ClusterError::Broker`] if the broker does
-    /// not start.
+    /// Returns [`ClusterError::NoSuchBroker`] for an unknown id, [`ClusterError::Running`] if the broker is running, or
+    /// [`ClusterError::Broker`] if it fails to start.
     pub async fn restart(&self, id: BrokerId) -> Result<(), ClusterError> {
-        self.clear(id)?;
+        self.reap(id)?;
         {
-            let mut seats = self.seats();
-            let slot = seats.get_mut(&id).ok_or_else(|| self.no_such_broker(id))?;
-            if matches!(slot, Slot::Taken(_)) {
+            let mut threads = self.threads();
+            let slot = threads.get_mut(&id).ok_or_else(|| self.no_such_broker(id))?;
+            if matches!(slot, BrokerThreadSlot::Taken(_)) {
                 return Err(ClusterError::Running { id });
             }
-            // What was sent to the dead broker is lost.
+            // Discard the datagrams that were sent to the stopped broker.
             if let Some(socket) = self.sockets.get(&id) {
                 while socket.recv(&mut [0]).is_ok() {}
             }
-            *slot = Slot::Taken(self.seat(id)?);
+            *slot = BrokerThreadSlot::Taken(self.spawn_broker(id)?);
         }
-        self.serving(&[id]).await
+        self.wait_until_serving(&[id]).await
     }
 
-    /// Pauses a broker as SIGSTOP does, and waits until its thread blocks. Datagrams for the broker wait in
-    /// its socket, as long as there is room.
+    /// Pauses a broker as SIGSTOP does, and waits until its thread blocks. Datagrams for the broker queue up in its
+    /// socket until the buffer is full.
     ///
     /// # Errors
     ///
-    /// [`ClusterError::NoSuchBroker`], [`ClusterError::NotRunning`] or [`ClusterError::Deadline`].
+    /// Returns [`ClusterError::NoSuchBroker`] for an unknown id, [`ClusterError::NotRunning`] if the broker is stopped,
+    /// or [`ClusterError::Timeout`] if it does not pause within the timeout.
     pub async fn pause(&self, id: BrokerId) -> Result<(), ClusterError> {
-        let stands = self.running(id, Seat::pause)?;
-        match timeout(self.deadline, stands).await {
+        let paused = self.with_running(id, BrokerThread::pause)?;
+        match timeout(self.wait_timeout, paused).await {
             Ok(Ok(())) => Ok(()),
             Ok(Err(_)) => Err(ClusterError::NotRunning { id }),
-            Err(_) => Err(self.too_late(&format!("broker {id} to stand still"))),
+            Err(_) => Err(self.timeout_error(&format!("broker {id} to pause"))),
         }
     }
 
-    /// Lets a paused broker go on. Has no effect on a broker that is not paused.
+    /// Resumes a paused broker. Has no effect on a broker that is not paused.
     ///
     /// # Errors
     ///
-    /// [`ClusterError::NoSuchBroker`] or [`ClusterError::NotRunning`].
+    /// Returns [`ClusterError::NoSuchBroker`] for an unknown id, or [`ClusterError::NotRunning`] if the broker is
+    /// stopped.
     pub fn resume(&self, id: BrokerId) -> Result<(), ClusterError> {
-        self.running(id, Seat::resume)
+        self.with_running(id, BrokerThread::resume)
     }
 
-    /// Cuts these brokers off from all others. Clients can still reach both sides. A new partition replaces
-    /// the previous one. It lasts until [`Cluster::heal`], also through restarts.
+    /// Partitions these brokers from all others. Clients can still reach both sides. A new partition replaces the
+    /// previous one. It lasts until [`Cluster::heal`], even across restarts.
     ///
     /// # Errors
     ///
-    /// [`ClusterError::NoSuchBroker`].
-    pub fn partition(&self, island: &[BrokerId]) -> Result<(), ClusterError> {
-        if let Some(stranger) = island.iter().find(|id| !self.configs.contains_key(id)) {
-            return Err(self.no_such_broker(*stranger));
+    /// Returns [`ClusterError::NoSuchBroker`] for an unknown id.
+    pub fn partition(&self, brokers: &[BrokerId]) -> Result<(), ClusterError> {
+        if let Some(unknown_id) = brokers.iter().find(|id| !self.configs.contains_key(id)) {
+            return Err(self.no_such_broker(*unknown_id));
         }
-        self.network.set_island(island);
+        self.network.set_partition(brokers);
         Ok(())
     }
 
-    /// Ends the partition. Lost datagrams stay lost, but QUIC and Raft send their content again.
+    /// Ends the partition. QUIC and Raft retransmit the contents of the dropped datagrams.
     pub fn heal(&self) {
-        self.network.set_island(&[]);
+        self.network.set_partition(&[]);
     }
 
-    /// Sets whether everything that this broker sends to clients is lost. The requests of clients still
-    /// arrive, and the broker still executes them.
+    /// Sets whether all datagrams from this broker to clients are dropped. Client requests still arrive, and the broker
+    /// still executes them.
     ///
-    /// QUIC resends data until it is acknowledged. So a lost answer arrives late, once `lost` is false again.
-    /// The answer never arrives if the broker is killed first, or if the client gives up the connection. A
-    /// client does that after [`IDLE_TIMEOUT`](transport::IDLE_TIMEOUT).
+    /// QUIC retransmits data until it is acknowledged, so a dropped response arrives late, once `enabled` is false
+    /// again. The response never arrives if the broker is killed first, or if the client closes the connection, which
+    /// it does after the QUIC idle timeout.
     ///
     /// # Errors
     ///
-    /// [`ClusterError::NoSuchBroker`].
-    pub fn drop_replies(&self, id: BrokerId, lost: bool) -> Result<(), ClusterError> {
+    /// Returns [`ClusterError::NoSuchBroker`] for an unknown id.
+    pub fn drop_replies(&self, id: BrokerId, enabled: bool) -> Result<(), ClusterError> {
         if !self.configs.contains_key(&id) {
             return Err(self.no_such_broker(id));
         }
-        self.network.set_muted(id, lost);
+        self.network.set_muted(id, enabled);
         Ok(())
     }
 
-    /// Stops all brokers at the same time, as SIGTERM does, and waits for them.
+    /// Shuts all brokers down at the same time, as SIGTERM does, and waits for them.
     ///
     /// # Errors
     ///
-    /// [`ClusterError::Broker`] if a broker had ended by itself. [`ClusterError::Deadline`] if a broker does
-    /// not end in time; the cluster is then killed.
+    /// Returns [`ClusterError::Broker`] if a broker had failed. Returns [`ClusterError::Timeout`] if a broker does not
+    /// exit within the timeout; the cluster is then killed.
     pub async fn stop(self) -> Result<(), ClusterError> {
-        for slot in self.seats().values() {
-            if let Slot::Taken(seat) = slot {
-                seat.end(End::Stop);
+        for slot in self.threads().values() {
+            if let BrokerThreadSlot::Taken(thread) = slot {
+                thread.signal_stop(StopMode::Graceful);
             }
         }
         let mut outcome = Ok(());
         for id in self.brokers() {
-            outcome = outcome.and(self.ended(id).await);
+            outcome = outcome.and(self.wait_for_exit(id).await);
         }
         outcome
     }
 
-    async fn end(&self, id: BrokerId, how: End) -> Result<(), ClusterError> {
+    async fn stop_broker(&self, id: BrokerId, mode: StopMode) -> Result<(), ClusterError> {
         if !self.configs.contains_key(&id) {
             return Err(self.no_such_broker(id));
         }
-        if let Some(Slot::Taken(seat)) = self.seats().get(&id) {
-            seat.end(how);
+        if let Some(BrokerThreadSlot::Taken(thread)) = self.threads().get(&id) {
+            thread.signal_stop(mode);
         }
-        self.ended(id).await
+        self.wait_for_exit(id).await
     }
 
-    /// Waits until a broker that was told to end has ended, and then frees its slot.
-    async fn ended(&self, id: BrokerId) -> Result<(), ClusterError> {
-        let how = |states: &States| match states.get(&id) {
-            Some(State::Ended(ended)) => Some(Ok(ended.clone())),
-            Some(State::Opening | State::Serving(..)) => None,
+    /// Waits until a stopping broker has exited, and then frees its slot.
+    async fn wait_for_exit(&self, id: BrokerId) -> Result<(), ClusterError> {
+        let exit_result = |states: &BrokerStates| match states.get(&id) {
+            Some(BrokerState::Exited(ended)) => Some(Ok(ended.clone())),
+            Some(BrokerState::Opening | BrokerState::Serving(..)) => None,
             None => Some(Ok(Ok(()))),
         };
-        let ended = self.wait(&format!("broker {id} to end"), how).await?;
-        self.clear(id)?;
+        let ended = self.wait(&format!("broker {id} to exit"), exit_result).await?;
+        self.reap(id)?;
         ended.map_err(|source| ClusterError::Broker { id, source })
     }
 
-    /// Waits until these brokers serve.
-    async fn serving(&self, ids: &[BrokerId]) -> Result<(), ClusterError> {
+    /// Waits until these brokers are serving requests.
+    async fn wait_until_serving(&self, ids: &[BrokerId]) -> Result<(), ClusterError> {
         let all = |statuses: &BTreeMap<_, _>| ids.iter().all(|id| statuses.contains_key(id)).then_some(());
-        self.find("brokers to read their logs", all).await
+        self.wait_for_statuses("brokers to recover their logs", all).await
     }
 
-    /// Waits until `look` finds something in the states of the brokers. Fails if a broker has failed.
-    async fn find<T>(
+    /// Waits until `check` returns a value for the statuses of the brokers. Fails if a broker has failed.
+    async fn wait_for_statuses<T>(
         &self,
         what: &str,
-        mut look: impl FnMut(&BTreeMap<BrokerId, Status>) -> Option<T>,
+        mut check: impl FnMut(&BTreeMap<BrokerId, BrokerStatus>) -> Option<T>,
     ) -> Result<T, ClusterError> {
-        let look = |states: &States| match board::failure(states) {
+        let check = |states: &BrokerStates| match broker_statuses::failure(states) {
             Some((id, source)) => Some(Err(ClusterError::Broker { id, source })),
-            None => look(&board::statuses(states)).map(Ok),
+            None => check(&broker_statuses::statuses(states)).map(Ok),
         };
-        self.wait(what, look).await
+        self.wait(what, check).await
     }
 
     async fn wait<T>(
         &self,
         what: &str,
-        mut look: impl FnMut(&States) -> Option<Result<T, ClusterError>>,
+        mut check: impl FnMut(&BrokerStates) -> Option<Result<T, ClusterError>>,
     ) -> Result<T, ClusterError> {
-        let mut watched = self.board.watch();
+        let mut receiver = self.status_map.watch();
         let found = async {
             loop {
-                // Copy the states, because the caller may take other locks while it looks at them.
-                let states = watched.borrow_and_update().clone();
-                if let Some(found) = look(&states) {
+                // Copy the states, because the callback may take other locks.
+                let states = receiver.borrow_and_update().clone();
+                if let Some(found) = check(&states) {
                     return found;
                 }
-                watched.changed().await.expect("the board is this cluster's own");
+                receiver.changed().await.expect("the cluster owns the status map");
             }
         };
-        timeout(self.deadline, found).await.unwrap_or_else(|_| Err(self.too_late(what)))
+        timeout(self.wait_timeout, found).await.unwrap_or_else(|_| Err(self.timeout_error(what)))
     }
 
     /// Starts a thread for a broker.
-    fn seat(&self, id: BrokerId) -> Result<Seat, ClusterError> {
-        let start = Start {
+    fn spawn_broker(&self, id: BrokerId) -> Result<BrokerThread, ClusterError> {
+        let start = BrokerThreadConfig {
             id,
             config: self.configs[&id].clone(),
             network: Arc::clone(&self.network),
-            board: Arc::clone(&self.board),
+            status_map: Arc::clone(&self.status_map),
             socket: self.sockets.get(&id).cloned(),
         };
-        Seat::start(start).map_err(|source| ClusterError::Thread { id, source })
+        BrokerThread::start(start).map_err(|source| ClusterError::Thread { id, source })
     }
 
-    /// If the thread of a broker has ended, frees its slot.
-    fn clear(&self, id: BrokerId) -> Result<(), ClusterError> {
-        let mut seats = self.seats();
-        let slot = seats.get_mut(&id).ok_or_else(|| self.no_such_broker(id))?;
-        if !matches!(self.board.state(id), Some(State::Ended(_))) {
+    /// Joins the thread of a broker and frees its slot, if the thread has exited.
+    fn reap(&self, id: BrokerId) -> Result<(), ClusterError> {
+        let mut threads = self.threads();
+        let slot = threads.get_mut(&id).ok_or_else(|| self.no_such_broker(id))?;
+        if !matches!(self.status_map.state(id), Some(BrokerState::Exited(_))) {
             return Ok(());
         }
-        if let Slot::Taken(seat) = std::mem::replace(slot, Slot::Free)
-            && seat.join(JOIN_TIMEOUT).is_err()
+        if let BrokerThreadSlot::Taken(thread) = std::mem::replace(slot, BrokerThreadSlot::Free)
+            && thread.join(JOIN_TIMEOUT).is_err()
         {
-            return Err(self.too_late(&format!("the thread of broker {id} to end")));
+            return Err(self.timeout_error(&format!("the thread of broker {id} to exit")));
         }
-        self.board.clear(id);
+        self.status_map.clear(id);
         Ok(())
     }
 
-    fn running<T>(&self, id: BrokerId, act: impl FnOnce(&Seat) -> T) -> Result<T, ClusterError> {
-        match self.seats().get(&id) {
-            Some(Slot::Taken(seat)) => Ok(act(seat)),
-            Some(Slot::Free) => Err(ClusterError::NotRunning { id }),
+    fn with_running<T>(&self, id: BrokerId, act: impl FnOnce(&BrokerThread) -> T) -> Result<T, ClusterError> {
+        match self.threads().get(&id) {
+            Some(BrokerThreadSlot::Taken(thread)) => Ok(act(thread)),
+            Some(BrokerThreadSlot::Free) => Err(ClusterError::NotRunning { id }),
             None => Err(self.no_such_broker(id)),
         }
     }
 
     fn is_paused(&self, id: BrokerId) -> bool {
-        matches!(self.seats().get(&id), Some(Slot::Taken(seat)) if seat.is_paused())
+        matches!(self.threads().get(&id), Some(BrokerThreadSlot::Taken(thread)) if thread.is_paused())
     }
 
     fn no_such_broker(&self, id: BrokerId) -> ClusterError {
         ClusterError::NoSuchBroker { id, count: self.configs.len() }
     }
 
-    fn too_late(&self, what: &str) -> ClusterError {
-        let said = board::describe(&self.board.watch().borrow());
-        ClusterError::Deadline { what: what.to_owned(), waited: self.deadline, said }
+    fn timeout_error(&self, what: &str) -> ClusterError {
+        let states = broker_statuses::describe(&self.status_map.watch().borrow());
+        ClusterError::Timeout { what: what.to_owned(), waited: self.wait_timeout, states }
     }
 
-    fn seats(&self) -> MutexGuard<'_, BTreeMap<BrokerId, Slot>> {
-        self.seats.lock().unwrap_or_else(PoisonError::into_inner)
+    fn threads(&self) -> MutexGuard<'_, BTreeMap<BrokerId, BrokerThreadSlot>> {
+        self.threads.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Drop for Cluster {
     fn drop(&mut self) {
-        let seats = std::mem::take(&mut *self.seats());
-        let running: Vec<_> = seats
+        let threads = std::mem::take(&mut *self.threads());
+        let running: Vec<_> = threads
             .into_iter()
             .filter_map(|(id, slot)| match slot {
-                Slot::Taken(seat) => Some((id, seat)),
-                Slot::Free => None,
+                BrokerThreadSlot::Taken(thread) => Some((id, thread)),
+                BrokerThreadSlot::Free => None,
             })
             .collect();
-        for (_, seat) in &running {
-            seat.end(End::Die);
+        for (_, thread) in &running {
+            thread.signal_stop(StopMode::Kill);
         }
         let until = Instant::now() + DROP_TIMEOUT;
-        for (id, seat) in running {
-            if seat.join(until.saturating_duration_since(Instant::now())).is_err() {
-                tracing::error!(broker = %id, "its thread does not end: its disk may not answer");
+        for (id, thread) in running {
+            if thread.join(until.saturating_duration_since(Instant::now())).is_err() {
+                tracing::error!(broker = %id, "the broker thread did not exit: its disk may be hanging");
             }
         }
     }

@@ -1,5 +1,4 @@
-//! A cluster inside your own tests: real brokers, real QUIC with mutual TLS, real files, and faults on
-//! demand.
+//! An in-process cluster for your tests, with fault injection. It uses real brokers, QUIC with mutual TLS, and files.
 //!
 //! ```
 //! use sequor_broker::testing::Cluster;
@@ -36,19 +35,18 @@
 //!
 //! # How it works
 //!
-//! Each broker has its own thread and its own runtime, and runs the same code as `sequor serve`. The brokers
-//! talk over the network of the machine, on free ports of 127.0.0.1. The directory of a cluster is temporary,
-//! its segments are small, and its timers are slower than by default (see [`Builder::settings`]). Two
-//! clusters share nothing, so tests with one cluster each can run at the same time. Three brokers take 72 MiB
-//! of disk, and have a leader within about a second.
+//! Each broker has its own thread and runtime, and runs the same code as `sequor serve`. The brokers communicate over
+//! free ports of 127.0.0.1. The directory of a cluster is temporary, its segments are small, and its timeouts are
+//! longer than the defaults (see [`ClusterBuilder::settings`]). Clusters share nothing, so tests with one cluster each
+//! can run in parallel. Three brokers need 72 MiB of disk space, and elect a leader within about a second.
 //!
 //! | method | like | effect |
 //! |---|---|---|
 //! | [`kill`], [`restart`] | SIGKILL | the broker stops at once; after the restart it recovers what it had written |
-//! | [`terminate`] | SIGTERM | the broker hands leadership over |
-//! | [`pause`], [`resume`] | SIGSTOP | the broker wakes up after the other brokers have gone on without it |
-//! | [`partition`], [`heal`] | a broken switch | both sides run on alone; only a side with a majority can write |
-//! | [`drop_replies`] | a bad network | the broker writes the record, but its answer is lost |
+//! | [`terminate`] | SIGTERM | the broker transfers leadership and shuts down |
+//! | [`pause`], [`resume`] | SIGSTOP | the broker freezes while the other brokers continue without it |
+//! | [`partition`], [`heal`] | a broken switch | both sides keep running; only a side with a quorum can write |
+//! | [`drop_replies`] | a bad network | the broker writes the record, but its response is lost |
 //!
 //! [`kill`]: Cluster::kill
 //! [`restart`]: Cluster::restart
@@ -59,32 +57,32 @@
 //! [`heal`]: Cluster::heal
 //! [`drop_replies`]: Cluster::drop_replies
 //!
-//! # What it cannot do
+//! # Limitations
 //!
-//! A thread cannot lose its power. So the files keep data that was written but not yet synced, as after the
-//! death of a process. A run also takes real time, and no two runs are the same. For power failures and
-//! repeatable runs, use `simulate` (feature `virtual`): a cluster in memory, in virtual time, from a seed.
+//! Power failures cannot be injected: the files keep data that was written but not synced, as after a process crash. A
+//! run also takes real time, and is not reproducible. For power failures and reproducible runs, use `simulate` (feature
+//! `virtual`), a deterministic simulation of a cluster in memory and in virtual time.
 //!
-//! | file | what it holds |
+//! | file | contents |
 //! |---|---|
 //! | `builder.rs` | the settings of a cluster |
 //! | `cluster.rs` | the running cluster |
-//! | `seat.rs` | one broker in its thread |
-//! | `board.rs` | the states of the brokers |
-//! | `network.rs`, `socket.rs` | which datagrams are lost |
+//! | `broker_thread.rs` | one broker in its thread |
+//! | `broker_statuses.rs` | the status of each broker |
+//! | `network_faults.rs`, `lossy_udp_socket.rs` | the rules for dropping datagrams |
 //! | `error.rs` | the errors |
 //! | `simulation/` | the simulated cluster: in memory, in virtual time |
 
-mod board;
+mod broker_statuses;
+mod broker_thread;
 mod builder;
 mod cluster;
 mod error;
-mod network;
-mod seat;
+mod lossy_udp_socket;
+mod network_faults;
 #[cfg(feature = "virtual")]
 pub mod simulation;
-mod socket;
 
 #[cfg(feature = "virtual")]
-pub use self::simulation::{SimulatedCluster, SimulatedProcess, Simulation, Weather, simulate};
-pub use self::{builder::Builder, cluster::Cluster, error::ClusterError};
+pub use self::simulation::{NetworkProfile, SimulatedCluster, SimulatedProcess, SimulationBuilder, simulate};
+pub use self::{builder::ClusterBuilder, cluster::Cluster, error::ClusterError};

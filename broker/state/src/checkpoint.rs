@@ -1,55 +1,58 @@
-//! The state as bytes: the sections of a checkpoint.
+//! Encodes the state machine as the sections of a checkpoint, and decodes it.
 //!
 //! ```text
 //! section          content (postcard)
-//! 1  members       the first ones, as in the genesis
-//! 2  settings      as in the genesis
-//! 3  counters      Counters: feature level, log time, first and end of the log, newest token, hash of the whole state
-//! 4  producers     each with its window and its sealed intervals
+//! 1  members       the initial members, as in the initial configuration
+//! 2  settings      as in the initial configuration
+//! 3  counters      Counters: feature level, log time, first and end offset, newest fencing token, state hash
+//! 4  producers     each with its window and its aborted ranges
 //! 5  sessions      each with its deadline
-//! 7  keys          the key-value view, and behind it its blocks; values of more than a few bytes stay in the log
-//! 8  guards        scopes, and the token that a client needs to write there
-//! 9  seats         the present members, each with its part
-//! 10 once          transactions without a producer that may still be repeated
+//! 7  keys          the key-value view, followed by its blocks; values of more than a few bytes stay in the log
+//! 8  fences        scopes, and the fencing token that a client needs to write there
+//! 9  roles         the current members, each with its role
+//! 10 idempotency   idempotency keys of transactions that may still be retried
 //! 12 groups        consumer groups, and the records that were counted for them; only if there is a group
 //! ```
 //!
-//! The state before the first entry has only the sections 1 and 2.
+//! The state before the first entry has only sections 1 and 2.
 //!
-//! The state keeps a hash of itself, which every change updates. The reader of a checkpoint computes the hash again
-//! from the items, and compares the two. This finds a change that forgot to update the hash, and it finds a damaged
-//! section. A broker reads each checkpoint back before it relies on it.
+//! The state maintains a hash of itself, which every change updates incrementally. Decoding a checkpoint recomputes the
+//! hash from the items and compares the two. This detects both a corrupt section and a change that failed to update the
+//! hash. A broker reads each checkpoint back before it relies on it.
 
 use bytes::Bytes;
 use sequor_protocol::{Offset, Token};
-use sequor_wal::Section;
+use sequor_wal::FileSection;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use super::machine::Machine;
-use super::tally::Tally;
-use crate::append::groups::Groups;
-use crate::append::producers::Producers;
-use crate::cluster::genesis::{Genesis, GenesisError, MEMBERS, SETTINGS, read, read_first, section};
-use crate::cluster::members::Members;
-use crate::keys::guards::Guards;
-use crate::keys::kv::Kv;
-use crate::leases::idempotency::IdempotencyKeys;
-use crate::leases::sessions::Sessions;
-use crate::panics::{self, Panic};
+use super::{state_hash::StateHash, state_machine::StateMachine};
+use crate::{
+    append::{consumer_group_lag::ConsumerGroupTable, producer_table::ProducerTable},
+    catch_panic::{self, CaughtPanic},
+    cluster::{
+        initial_state::{
+            InitialClusterConfig, InitialConfigError, MEMBERS, SETTINGS, decode_section,
+            decode_section_prefix, encode_section,
+        },
+        members::ClusterMembership,
+    },
+    keys::{fences::FenceTable, kv::KvView},
+    leases::{sessions::SessionTable, txn_deduplication::IdempotencyKeys},
+};
 
 const COUNTERS: u32 = 3;
 const PRODUCERS: u32 = 4;
 const SESSIONS: u32 = 5;
-/// `start.rs` uses the numbers 6 and 11.
+/// The id of the key-value section. Ids 6 and 11 are used by the broker, in `core/applied_state/initial_state.rs`.
 const KEYS: u32 = 7;
-const GUARDS: u32 = 8;
-const SEATS: u32 = 9;
-const ONCE: u32 = 10;
+const FENCES: u32 = 8;
+const ROLES: u32 = 9;
+const IDEMPOTENCY_KEYS: u32 = 10;
 const GROUPS: u32 = 12;
 
 #[derive(Debug, Serialize, Deserialize)]
-struct Counters {
+struct CheckpointCounters {
     level: u16,
     log_time_ms: u64,
     first: Offset,
@@ -58,121 +61,134 @@ struct Counters {
     hash: u64,
 }
 
-/// Why a state cannot be read.
+/// An error from decoding the state machine from a checkpoint.
 #[derive(Debug, PartialEq, Eq, Error)]
-pub enum StateError {
+pub enum StateDecodeError {
     /// A section is missing, unknown, malformed, or of a newer version.
     #[error(transparent)]
-    Section(#[from] GenesisError),
-    /// The hash of the items is not the expected one.
-    #[error("the state has the hash {expected:#018x}, and its items give {found:#018x}")]
-    Hash {
-        /// The hash that the state kept, or that the checkpoint holds.
+    Section(#[from] InitialConfigError),
+    /// The recomputed hash differs from the stored one.
+    #[error(
+        "the state machine does not match its stored hash: expected {expected:#018x}, computed {found:#018x}"
+    )]
+    HashMismatch {
+        /// The hash that the state maintained, or that the checkpoint stores.
         expected: u64,
-        /// The hash of the items.
+        /// The hash that was recomputed from the items.
         found: u64,
     },
-    /// The code that builds the state has panicked.
+    /// Decoding panicked.
     #[error(transparent)]
-    Panic(#[from] Panic),
+    Panic(#[from] CaughtPanic),
 }
 
-impl Machine {
-    /// The sections of this state. The blocks of the keys are not copied: together they can have hundreds of megabytes.
+impl StateMachine {
+    /// Encodes the state as checkpoint sections. The key blocks, which can total hundreds of megabytes, are shared and
+    /// not copied.
     #[must_use]
-    pub fn encode(&self) -> Vec<Section> {
-        let (producers, sessions) = (self.producers.images(), self.sessions.images());
-        let ((keys, blocks), guards, once) = (self.kv.image(), self.guards.images(), self.once.images());
-        let Self { level, log_time_ms, first, end, tokens, .. } = *self;
-        let counters = Counters { level, log_time_ms, first, end, tokens, hash: self.hash() };
+    pub fn encode(&self) -> Vec<FileSection> {
+        let (producers, sessions) = (self.producers.to_checkpoint(), self.sessions.to_checkpoint());
+        let ((keys, blocks), fences, idempotency_keys) =
+            (self.kv.to_checkpoint(), self.fences.to_checkpoint(), self.idempotency_keys.to_checkpoint());
+        let Self { level, log_time_ms, first, end, id_counter: tokens, .. } = *self;
+        let counters = CheckpointCounters { level, log_time_ms, first, end, tokens, hash: self.hash() };
         let sections = [
-            (MEMBERS, section(&self.genesis.members())),
-            (SETTINGS, section(self.genesis.settings())),
-            (COUNTERS, section(&counters)),
-            (PRODUCERS, section(&producers)),
-            (SESSIONS, section(&sessions)),
-            (KEYS, section(&keys)),
-            (GUARDS, section(&guards)),
-            (SEATS, section(&*self.members)),
-            (ONCE, section(&once)),
+            (MEMBERS, encode_section(&self.initial_config.members())),
+            (SETTINGS, encode_section(self.initial_config.settings())),
+            (COUNTERS, encode_section(&counters)),
+            (PRODUCERS, encode_section(&producers)),
+            (SESSIONS, encode_section(&sessions)),
+            (KEYS, encode_section(&keys)),
+            (FENCES, encode_section(&fences)),
+            (ROLES, encode_section(&*self.members)),
+            (IDEMPOTENCY_KEYS, encode_section(&idempotency_keys)),
         ];
-        let mut sections = sections.map(|(id, content)| Section::new(id, content)).to_vec();
-        let keys = sections.iter_mut().find(|section| section.id == KEYS).expect("it is one of these");
-        keys.pieces.extend(blocks);
-        sections
-            .extend((!self.groups.is_empty()).then(|| Section::new(GROUPS, section(&self.groups.image()))));
+        let mut sections = sections.map(|(id, content)| FileSection::new(id, content)).to_vec();
+        let keys =
+            sections.iter_mut().find(|section| section.id == KEYS).expect("the keys section was just added");
+        keys.chunks.extend(blocks);
+        sections.extend(
+            (!self.groups.is_empty())
+                .then(|| FileSection::new(GROUPS, encode_section(&self.groups.to_checkpoint()))),
+        );
         sections
     }
 
-    /// Reads a state. The sections of a genesis give the state before the first entry.
+    /// Decodes a state from checkpoint sections. The sections of an initial configuration decode to the state before
+    /// the first entry.
     ///
     /// # Errors
-    /// See [`StateError`].
-    pub fn decode(sections: impl IntoIterator<Item = (u32, Bytes)>) -> Result<Self, StateError> {
-        panics::catch(|| Self::from_sections(sections))?
+    /// Returns [`StateDecodeError::Section`] if a section is missing, unknown, malformed or of a newer version,
+    /// [`StateDecodeError::HashMismatch`] if the content does not match the stored hash, and
+    /// [`StateDecodeError::Panic`] if decoding panics.
+    pub fn decode(sections: impl IntoIterator<Item = (u32, Bytes)>) -> Result<Self, StateDecodeError> {
+        catch_panic::catch(|| Self::from_sections(sections))?
     }
 
-    fn from_sections(sections: impl IntoIterator<Item = (u32, Bytes)>) -> Result<Self, StateError> {
-        let (mut genesis, mut counters, mut seats, mut once) = (Vec::new(), None, None, None);
-        let (mut producers, mut sessions, mut keys, mut guards) = (None, None, None, None);
-        let mut groups = Groups::default();
+    fn from_sections(sections: impl IntoIterator<Item = (u32, Bytes)>) -> Result<Self, StateDecodeError> {
+        let (mut initial, mut counters, mut roles, mut idempotency_keys) = (Vec::new(), None, None, None);
+        let (mut producers, mut sessions, mut keys, mut fences) = (None, None, None, None);
+        let mut groups = ConsumerGroupTable::default();
         for (id, content) in sections {
             match id {
-                COUNTERS => counters = Some(read::<Counters>(id, &content)?),
-                PRODUCERS => producers = Some(read(id, &content)?),
-                SESSIONS => sessions = Some(read(id, &content)?),
+                COUNTERS => counters = Some(decode_section::<CheckpointCounters>(id, &content)?),
+                PRODUCERS => producers = Some(decode_section(id, &content)?),
+                SESSIONS => sessions = Some(decode_section(id, &content)?),
                 KEYS => {
-                    let (image, blocks) = read_first(id, &content)?;
-                    let kv = Kv::from_image(image, content.slice_ref(blocks));
-                    keys = Some(kv.ok_or(GenesisError::Malformed { id })?);
+                    let (checkpoint, blocks) = decode_section_prefix(id, &content)?;
+                    let kv = KvView::from_checkpoint(checkpoint, content.slice_ref(blocks));
+                    keys = Some(kv.ok_or(InitialConfigError::Malformed { id })?);
                 }
-                GUARDS => guards = Some(read(id, &content)?),
-                SEATS => seats = Some(read::<Members>(id, &content)?),
-                ONCE => once = Some(read(id, &content)?),
-                GROUPS => groups = Groups::from_image(read(id, &content)?),
-                _ => genesis.push((id, content)),
+                FENCES => fences = Some(decode_section(id, &content)?),
+                ROLES => roles = Some(decode_section::<ClusterMembership>(id, &content)?),
+                IDEMPOTENCY_KEYS => idempotency_keys = Some(decode_section(id, &content)?),
+                GROUPS => groups = ConsumerGroupTable::from_checkpoint(decode_section(id, &content)?),
+                _ => initial.push((id, content)),
             }
         }
-        let mut genesis = Self::new(&Genesis::decode(genesis)?);
-        let Some(counters) = counters else { return Ok(genesis) };
-        let Counters { level, log_time_ms, first, end, tokens, hash } = counters;
-        genesis.set_members(seats.ok_or(GenesisError::Missing { id: SEATS })?);
-        let producers = producers.ok_or(GenesisError::Missing { id: PRODUCERS })?;
-        let sessions = sessions.ok_or(GenesisError::Missing { id: SESSIONS })?;
-        let kv = keys.ok_or(GenesisError::Missing { id: KEYS })?;
-        let guards = Guards::from_images(guards.ok_or(GenesisError::Missing { id: GUARDS })?);
-        let (producers, sessions) = (Producers::from_images(producers), Sessions::from_images(sessions));
-        let once = IdempotencyKeys::from_images(once.ok_or(GenesisError::Missing { id: ONCE })?);
+        let mut initial = Self::new(&InitialClusterConfig::decode(initial)?);
+        let Some(counters) = counters else { return Ok(initial) };
+        let CheckpointCounters { level, log_time_ms, first, end, tokens, hash } = counters;
+        initial.set_members(roles.ok_or(InitialConfigError::Missing { id: ROLES })?);
+        let producers = producers.ok_or(InitialConfigError::Missing { id: PRODUCERS })?;
+        let sessions = sessions.ok_or(InitialConfigError::Missing { id: SESSIONS })?;
+        let kv = keys.ok_or(InitialConfigError::Missing { id: KEYS })?;
+        let fences = FenceTable::from_checkpoint(fences.ok_or(InitialConfigError::Missing { id: FENCES })?);
+        let (producers, sessions) =
+            (ProducerTable::from_checkpoint(producers), SessionTable::from_checkpoint(sessions));
+        let idempotency_keys = IdempotencyKeys::from_checkpoint(
+            idempotency_keys.ok_or(InitialConfigError::Missing { id: IDEMPOTENCY_KEYS })?,
+        );
         let state = Self {
             level,
             log_time_ms,
             first,
             end,
-            tokens,
+            id_counter: tokens,
             producers,
             sessions,
             kv,
-            guards,
+            fences,
             groups,
-            once,
-            ..genesis
+            idempotency_keys,
+            ..initial
         };
         let found = state.hash();
-        if found == hash { Ok(state) } else { Err(StateError::Hash { expected: hash, found }) }
+        if found == hash { Ok(state) } else { Err(StateDecodeError::HashMismatch { expected: hash, found }) }
     }
 
-    /// The hash of the whole state. Two brokers that have applied the same entries have equal hashes.
+    /// Returns the hash of the whole state. Two brokers that have applied the same entries have equal hashes.
     #[must_use]
     pub fn hash(&self) -> u64 {
-        let Tally(producers) = self.producers.tally();
-        let Tally(sessions) = self.sessions.tally();
-        let (Tally(keys), Tally(guards)) = (self.kv.tally(), self.guards.tally());
-        let (Tally(genesis), Tally(members)) = (self.genesis_tally, self.members_tally);
-        let Tally(once) = self.once.tally();
-        let numbers = [self.log_time_ms, self.first.0, self.end.0, self.tokens.0, self.level.into()];
-        let Tally(log) = Tally::of(numbers);
-        Tally::of([genesis, members, log, producers, sessions, keys, guards, once])
+        let StateHash(producers) = self.producers.state_hash();
+        let StateHash(sessions) = self.sessions.state_hash();
+        let (StateHash(keys), StateHash(fences)) = (self.kv.state_hash(), self.fences.state_hash());
+        let (StateHash(initial), StateHash(members)) = (self.initial_config_hash, self.members_hash);
+        let StateHash(idempotency_keys) = self.idempotency_keys.state_hash();
+        let numbers = [self.log_time_ms, self.first.0, self.end.0, self.id_counter.0, self.level.into()];
+        let StateHash(log) = StateHash::of(numbers);
+        StateHash::of([initial, members, log, producers, sessions, keys, fences, idempotency_keys])
             .0
-            .wrapping_add(self.groups.tally().0)
+            .wrapping_add(self.groups.state_hash().0)
     }
 }

@@ -1,33 +1,34 @@
-//! The state machine: what the entries of the log mean. It knows no raft, no file and no clock.
+//! The replicated state machine, which defines the meaning of log entries. It is deterministic and independent of Raft,
+//! files and clocks.
 //!
 //! ```text
-//!   a request ──► Machine::decide ──► an effect ──► the log ──► Machine::apply ──► the answer
+//!   request ──► StateMachine::evaluate ──► effect ──► log ──► StateMachine::apply ──► response
 //! ```
 //!
-//! | | |
+//! | module | content |
 //! |---|---|
-//! | [`machine`] | the state, and these two steps |
-//! | [`ops`] | what each operation does: one file each, and their list |
-//! | [`effect`] | the bytes of an entry |
-//! | [`checkpoint`] | the bytes of the state, and its hash |
-//! | [`append`] | the numbers of producers, and the lag of groups |
-//! | [`keys`] | versions of keys, transactions, guards |
-//! | [`leases`] | what ends with time: sessions, and idempotency keys |
-//! | [`cluster`] | members, settings, and the rules of clients |
-//! | [`work`] | counts the work that all of this takes |
-//! | [`panics`] | turns a panic into an error |
+//! | [`state_machine`] | the state, with evaluation and apply |
+//! | [`ops`] | the list of operations, and one file for each |
+//! | [`entry_effects`] | the encoding of an entry |
+//! | [`checkpoint`] | the encoding of the state, and its hash |
+//! | [`append`] | sequence numbers of producers, and the lag of consumer groups |
+//! | [`keys`] | versioned keys, transactions, fences |
+//! | [`leases`] | state that expires: sessions and idempotency keys |
+//! | [`cluster`] | members, settings, ACLs and quotas |
+//! | [`cpu_cost`] | counts the CPU cost of these modules |
+//! | [`catch_panic`] | converts a panic into an error |
 //!
-//! A broker runs it. A tool that reads a log needs nothing else to know what that means.
+//! Every broker runs this state machine. A tool that reads a log needs only this crate to interpret it.
 
 pub mod append;
+pub mod catch_panic;
 pub mod checkpoint;
 pub mod cluster;
-pub mod effect;
+pub mod cpu_cost;
+pub mod entry_effects;
 pub mod keys;
 pub mod leases;
-pub mod machine;
 pub mod ops;
-mod page;
-pub mod panics;
-mod tally;
-pub mod work;
+mod pagination;
+mod state_hash;
+pub mod state_machine;

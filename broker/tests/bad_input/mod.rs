@@ -1,34 +1,34 @@
-//! Bad input gets a clear answer and costs nothing: one table for each way in that a broker itself guards. The command
-//! line and the configuration files have theirs in `tools/tests/bad_input.rs`.
+//! Invalid input gets a clear error and leaks no resources. There is one table of cases for each input that a broker
+//! validates. The command line and the configuration files are tested in `tools/tests/bad_input.rs`.
 //!
-//! After every case a good client appends one record and reads it back, at the very next offset: the broker serves, it
-//! has lost nothing, and nothing bad has become a record. Few clients may be connected at once, so that a place that a
-//! refused one keeps is missed by a later one.
+//! After every test case, a well-behaved client appends one record and reads it back at the very next offset. That
+//! proves that the broker still serves, has lost nothing, and has not stored the invalid input. The connection limit is
+//! low, so that a slot leaked by a rejected client makes a later case fail.
 //!
-//! A clock that is set back is in `tests/wall_clock.rs`, since no test may set the clock of the machine. What a
-//! client's clock does is one of the cases here.
+//! Broker clocks that jump back are tested in `tests/wall_clock.rs`, because no test may set the system clock. Client
+//! clocks are among the cases here.
 
 mod certificates;
-mod disk;
-mod flood;
-mod good;
-mod peer;
+mod data_dir;
+mod datagram_flood;
+mod health_probe;
+mod invalid_frames;
+mod invalid_peer_messages;
 mod requests;
-mod silence;
-mod streams;
+mod stalled_handshakes;
 
 use std::fs;
 
-use sequor_broker::{config::Layer, testing::Cluster};
+use sequor_broker::{config::PartialConfig, testing::Cluster};
 
-/// Clients that may be connected at once: fewer than there are cases in any table. Count.
+/// Maximum number of client connections. It is lower than the number of cases in any table.
 const CONNECTIONS_MAX: u32 = 6;
-/// What bytes that lie about their length may make this process reserve: far below what they claim, far above what the
-/// tests beside this one need. Every test that sends such a claim compares before and after: the peak never falls, and
-/// only the first one that raises it can see that. Bytes.
+/// Maximum virtual memory, in bytes, that a false length field may make this process reserve: far below the claimed
+/// length, and far above what concurrent tests need. Every test that sends such a length compares the peak before and
+/// after, because the peak never falls and only the first test to raise it would notice.
 const RESERVED_BYTES_MAX: u64 = 3 << 30;
 
-/// The numbers of `sequor_broker::io::Close`, as the other end of a connection sees them.
+/// The codes of `sequor_broker::io::CloseCode`, as the other end of a connection sees them.
 const DONE: u64 = 0;
 const WRONG_ROLE: u64 = 2;
 const HELLO: u64 = 3;
@@ -38,18 +38,18 @@ const TOO_SLOW: u64 = 6;
 const OTHER_INCARNATION: u64 = 8;
 
 async fn start(brokers: u64) -> Cluster {
-    let settings = Layer {
+    let settings = PartialConfig {
         segment_bytes: Some(8 << 20),
         heartbeat_ms: Some(50),
         election_ms: Some(500),
         connections_max: Some(CONNECTIONS_MAX),
-        ..Layer::default()
+        ..PartialConfig::default()
     };
     Cluster::builder().brokers(brokers).settings(settings).start().await.unwrap()
 }
 
-/// What this process has ever had reserved. Bytes.
-fn reserved_ever() -> u64 {
+/// Returns the peak virtual memory of this process, in bytes.
+fn peak_virtual_bytes() -> u64 {
     let status = fs::read_to_string("/proc/self/status").unwrap();
     let line = status.lines().find(|line| line.starts_with("VmPeak:")).unwrap();
     line.split_whitespace().nth(1).unwrap().parse::<u64>().unwrap() << 10

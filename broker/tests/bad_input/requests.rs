@@ -1,27 +1,29 @@
-//! Requests that can be read and may not be carried out: each has an answer that names what is wrong with it.
+//! Requests that can be decoded but are invalid. Each gets a rejection that names the problem.
 
-use sequor_client::protocol::{
-    Acks, Append, Epoch, Feature, Field, GetEnd, Instance, Offset, Open, ProducerId, Refusal, Request,
-    Response, Sequence, StreamKind, Subscribe,
-    batch::BatchBuilder,
-    limits::{BATCH_BYTES_MAX, KEY_BYTES_MAX},
+use sequor_client::{
+    AppendError, CallError, Record,
+    protocol::{
+        Acks, AppendRequest, Epoch, GetEndRequest, Instance, InvalidRequestPart, Offset, OpenProducerRequest,
+        ProducerId, ProtocolFeature, Rejection, Request, Response, Sequence, StreamKind, SubscribeRequest,
+        batch::BatchBuilder,
+        limits::{BATCH_BYTES_MAX, KEY_BYTES_MAX},
+    },
 };
-use sequor_client::{AppendError, CallError, Record};
 
-use super::{good::Good, start};
+use super::{health_probe::Canary, start};
 use crate::{
-    one_cluster::in_time,
-    wire::{Stream, greeted, request, with_header},
+    harness::run_with_timeout,
+    raw_client::{Stream, connect_with_hello, request, with_header},
 };
 
-/// A sound batch of one record.
+/// Returns a valid batch with one record.
 pub(crate) fn batch(id: ProducerId) -> Vec<u8> {
     let mut builder = BatchBuilder::new();
     builder.push_value(None, b"never to be seen", 0).unwrap();
     builder.seal(id, Epoch(1), Sequence(0)).to_vec()
 }
 
-/// Changes a batch, and makes its checksum right again.
+/// Changes a batch, and recomputes its checksum.
 fn changed(mut batch: Vec<u8>, change: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
     change(&mut batch);
     let mut hasher = crc32fast::Hasher::new();
@@ -31,15 +33,15 @@ fn changed(mut batch: Vec<u8>, change: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
     batch
 }
 
-fn append_of(batch: Vec<u8>) -> Append {
-    Append { acks: Acks::Quorum, settled: Sequence(0), batch: batch.into() }
+fn append_of(batch: Vec<u8>) -> AppendRequest {
+    AppendRequest { acks: Acks::Quorum, first_unacked: Sequence(0), batch: batch.into() }
 }
 
 pub(crate) fn append(batch: Vec<u8>) -> Vec<u8> {
     request(7, &Request::Append(append_of(batch)))
 }
 
-/// An append whose batch is longer than any frame that this library would write.
+/// Returns an append whose batch exceeds the limit, which the client library would not encode.
 fn oversized_append(id: ProducerId) -> Vec<u8> {
     let mut frame = append(batch(id));
     let more = BATCH_BYTES_MAX + 1 - batch(id).len();
@@ -48,227 +50,259 @@ fn oversized_append(id: ProducerId) -> Vec<u8> {
     with_header(frame, |header| header[..4].copy_from_slice(&length.to_le_bytes()))
 }
 
-/// Takes the last byte of the last record away.
-fn cut_off(batch: &mut Vec<u8>) {
+/// Removes the last byte of the last record.
+fn truncate_last_record(batch: &mut Vec<u8>) {
     batch.pop();
     let length = u32::try_from(batch.len()).unwrap();
     batch[8..12].copy_from_slice(&length.to_le_bytes());
 }
 
-/// A name that this library does not write: it begins with a zero.
+/// Returns an open request for a name that starts with a zero byte, which the client library would not encode.
 fn reserved_name() -> Vec<u8> {
-    let open = Open { name: "!locks".into(), instance: Instance([2; 16]), expected_epoch: Epoch(0) };
-    let mut frame = request(7, &Request::Open(open));
+    let open =
+        OpenProducerRequest { name: "!locks".into(), instance: Instance([2; 16]), expected_epoch: Epoch(0) };
+    let mut frame = request(7, &Request::OpenProducer(open));
     let at = frame.iter().position(|byte| *byte == b'!').unwrap();
     frame[at] = 0;
     with_header(frame, |_| ())
 }
 
-/// Requests that can be read, and are refused by name: what is sent, and the answer.
-fn refused_requests(id: ProducerId) -> Vec<(&'static str, Vec<u8>, Refusal)> {
-    let unsupported = |what| Refusal::Unsupported { what };
-    let malformed = |what| Refusal::Malformed { what };
-    let sound = || batch(id);
+/// Returns the invalid requests: a name, the bytes, and the expected rejection.
+fn rejected_requests(id: ProducerId) -> Vec<(&'static str, Vec<u8>, Rejection)> {
+    let unsupported = |what| Rejection::Unsupported { what };
+    let malformed = |what| Rejection::Malformed { what };
+    let valid = || batch(id);
     let corrupt = {
-        let mut bytes = sound();
+        let mut bytes = valid();
         *bytes.last_mut().unwrap() ^= 1;
         bytes
     };
-    let says = u32::from_le_bytes(corrupt[4..8].try_into().unwrap());
-    let gives = u32::from_le_bytes(changed(corrupt.clone(), |_| ())[4..8].try_into().unwrap());
+    let claimed = u32::from_le_bytes(corrupt[4..8].try_into().unwrap());
+    let actual = u32::from_le_bytes(changed(corrupt.clone(), |_| ())[4..8].try_into().unwrap());
     let limit = BATCH_BYTES_MAX as u64;
     vec![
         (
             "a batch over its limit",
             oversized_append(id),
-            Refusal::TooLarge { what: Field::Batch, found: limit + 1, limit },
+            Rejection::TooLarge { what: InvalidRequestPart::Batch, found: limit + 1, limit },
         ),
         (
             "more records than a batch may have",
-            append(changed(sound(), |b| b[12..16].copy_from_slice(&65_537_u32.to_le_bytes()))),
-            Refusal::TooLarge { what: Field::Records, found: 65_537, limit: 65_536 },
+            append(changed(valid(), |b| b[12..16].copy_from_slice(&65_537_u32.to_le_bytes()))),
+            Rejection::TooLarge { what: InvalidRequestPart::Records, found: 65_537, limit: 65_536 },
         ),
-        ("no records", append(changed(sound(), |b| b[12..16].fill(0))), malformed(Field::Records)),
+        (
+            "no records",
+            append(changed(valid(), |b| b[12..16].fill(0))),
+            malformed(InvalidRequestPart::Records),
+        ),
         (
             "an unknown flag of a record",
-            append(changed(sound(), |b| b[64] = 0xff)),
-            unsupported(Feature::Flags(0xff)),
+            append(changed(valid(), |b| b[64] = 0xff)),
+            unsupported(ProtocolFeature::Flags(0xff)),
         ),
-        ("a record that ends early", append(changed(sound(), cut_off)), malformed(Field::Records)),
-        ("a digest of other records", append(changed(sound(), |b| b[48] ^= 1)), malformed(Field::Digest)),
-        ("an empty batch", append(Vec::new()), malformed(Field::Batch)),
-        ("a batch that is cut off", append(sound()[..70].to_vec()), malformed(Field::Batch)),
+        (
+            "a record that ends early",
+            append(changed(valid(), truncate_last_record)),
+            malformed(InvalidRequestPart::Records),
+        ),
+        (
+            "a digest of other records",
+            append(changed(valid(), |b| b[48] ^= 1)),
+            malformed(InvalidRequestPart::Digest),
+        ),
+        ("an empty batch", append(Vec::new()), malformed(InvalidRequestPart::Batch)),
+        ("a batch that is cut off", append(valid()[..70].to_vec()), malformed(InvalidRequestPart::Batch)),
         (
             "a bad checksum of a batch",
             append(corrupt),
-            Refusal::BadChecksum { what: Field::Batch, expected: says, found: gives },
+            Rejection::BadChecksum { what: InvalidRequestPart::Batch, expected: claimed, found: actual },
         ),
         (
             "an unknown batch format",
-            append(changed(sound(), |b| b[0] = 9)),
-            unsupported(Feature::BatchFormat(9)),
+            append(changed(valid(), |b| b[0] = 9)),
+            unsupported(ProtocolFeature::BatchFormat(9)),
         ),
         (
             "an unknown flag of a batch",
-            append(changed(sound(), |b| b[1] |= 0x80)),
-            unsupported(Feature::Flags(0x80)),
+            append(changed(valid(), |b| b[1] |= 0x80)),
+            unsupported(ProtocolFeature::Flags(0x80)),
         ),
-        ("an unknown codec", append(changed(sound(), |b| b[2] = 77)), unsupported(Feature::Codec(77))),
-        ("an unknown digest", append(changed(sound(), |b| b[3] = 5)), unsupported(Feature::DigestHash(5))),
+        (
+            "an unknown codec",
+            append(changed(valid(), |b| b[2] = 77)),
+            unsupported(ProtocolFeature::Codec(77)),
+        ),
+        (
+            "an unknown digest",
+            append(changed(valid(), |b| b[3] = 5)),
+            unsupported(ProtocolFeature::DigestHash(5)),
+        ),
         (
             "an unknown kind of request",
-            with_header(append(sound()), |header| header[4..6].copy_from_slice(&0x7abc_u16.to_le_bytes())),
-            unsupported(Feature::Kind(0x7abc)),
+            with_header(append(valid()), |header| header[4..6].copy_from_slice(&0x7abc_u16.to_le_bytes())),
+            unsupported(ProtocolFeature::Kind(0x7abc)),
         ),
         (
-            "an answer instead of a request",
-            with_header(request(7, &Request::GetEnd(GetEnd::now())), |header| {
+            "a response instead of a request",
+            with_header(request(7, &Request::GetEnd(GetEndRequest::now())), |header| {
                 header[4..6].copy_from_slice(&0x8014_u16.to_le_bytes());
             }),
-            unsupported(Feature::Kind(0x8014)),
+            unsupported(ProtocolFeature::Kind(0x8014)),
         ),
         (
             "a subscription among requests",
-            request(7, &Request::Subscribe(Subscribe::all(Offset(0)))),
-            unsupported(Feature::Stream(StreamKind::Requests as u8)),
+            request(7, &Request::Subscribe(SubscribeRequest::all(Offset(0)))),
+            unsupported(ProtocolFeature::Stream(StreamKind::Requests as u8)),
         ),
         (
-            "an append of a producer that nobody opened",
+            "an append of a producer that was never opened",
             append(batch(ProducerId(999))),
-            Refusal::UnknownProducer,
+            Rejection::UnknownProducer,
         ),
         (
             "a sequence far ahead",
-            append(changed(sound(), |b| b[32] = 5)),
-            Refusal::SequenceGap { expected: Sequence(0), found: Sequence(5) },
+            append(changed(valid(), |b| b[32] = 5)),
+            Rejection::SequenceGap { expected: Sequence(0), found: Sequence(5) },
         ),
-        ("a reserved name", reserved_name(), malformed(Field::Name)),
+        ("a reserved name", reserved_name(), malformed(InvalidRequestPart::Name)),
     ]
 }
 
 #[test]
-fn requests_of_a_client() {
-    in_time(async {
+fn invalid_requests_are_rejected_with_a_specific_error() {
+    run_with_timeout(async {
         let cluster = start(1).await;
         let leader = cluster.leader().await.unwrap();
-        let mut good = Good::new(&cluster).await;
-        let (connection, _control, _) = greeted(&cluster, leader).await;
+        let mut canary = Canary::new(&cluster).await;
+        let (connection, _control, _) = connect_with_hello(&cluster, leader).await;
         let mut stream = Stream::open(&connection, StreamKind::Requests as u8).await;
-        let open = Open { name: "bad".into(), instance: Instance([1; 16]), expected_epoch: Epoch(0) };
-        stream.write(&request(1, &Request::Open(open))).await;
-        let Response::Opened(opened) = stream.response().await else { panic!("not opened") };
-        for (case, bytes, refusal) in refused_requests(opened.id) {
+        let open =
+            OpenProducerRequest { name: "bad".into(), instance: Instance([1; 16]), expected_epoch: Epoch(0) };
+        stream.write(&request(1, &Request::OpenProducer(open))).await;
+        let Response::OpenProducer(opened) = stream.response().await else { panic!("not opened") };
+        for (case, bytes, rejection) in rejected_requests(opened.id) {
             stream.write(&bytes).await;
-            assert_eq!(stream.response().await, Response::Refused(refusal), "{case}");
-            good.is_served_after(case).await;
+            assert_eq!(stream.response().await, Response::Rejected(rejection), "{case}");
+            canary.assert_served_after(case).await;
         }
-        good.has_lost_nothing().await;
+        canary.assert_nothing_lost().await;
         cluster.stop().await.unwrap();
     });
 }
 
 #[test]
-fn offsets_that_are_not_there() {
-    in_time(async {
+fn subscription_beyond_the_end_offset_is_rejected() {
+    run_with_timeout(async {
         let cluster = start(1).await;
         let leader = cluster.leader().await.unwrap();
-        let mut good = Good::new(&cluster).await;
-        let (connection, _control, _) = greeted(&cluster, leader).await;
-        for asked in [1, 1 << 40, u64::MAX].map(Offset) {
+        let mut canary = Canary::new(&cluster).await;
+        let (connection, _control, _) = connect_with_hello(&cluster, leader).await;
+        for requested in [1, 1 << 40, u64::MAX].map(Offset) {
             let mut stream = Stream::open(&connection, StreamKind::Subscription as u8).await;
-            stream.write(&request(1, &Request::Subscribe(Subscribe::all(asked)))).await;
-            let Response::Refused(refusal) = stream.response().await else { panic!("{asked} is not there") };
-            let (first, end) = (Offset(0), Offset(good.end));
-            assert_eq!(refusal, Refusal::OffsetOutOfRange { asked, first, end });
+            stream.write(&request(1, &Request::Subscribe(SubscribeRequest::all(requested)))).await;
+            let Response::Rejected(rejection) = stream.response().await else {
+                panic!("{requested} is not there")
+            };
+            let (first, end) = (Offset(0), Offset(canary.end));
+            assert_eq!(rejection, Rejection::OffsetOutOfRange { requested, first, end });
             assert_eq!(
-                refusal.to_string(),
-                format!("offset {asked} is out of range: the log holds 0 up to, not including, {end}")
+                rejection.to_string(),
+                format!(
+                    "offset {requested} is out of range: the log starts at offset 0, and its end offset is {end}"
+                )
             );
-            good.is_served_after("an offset beyond the end").await;
+            canary.assert_served_after("an offset beyond the end").await;
         }
-        good.has_lost_nothing().await;
+        canary.assert_nothing_lost().await;
         cluster.stop().await.unwrap();
     });
 }
 
 #[test]
-fn records_that_the_library_refuses_and_clocks_that_go_back() {
-    in_time(async {
+fn library_rejects_oversized_records_and_accepts_any_timestamp() {
+    run_with_timeout(async {
         let cluster = start(1).await;
-        let mut good = Good::new(&cluster).await;
+        let mut canary = Canary::new(&cluster).await;
         let long = vec![0; KEY_BYTES_MAX + 1];
         let limits = [
-            (Record::new("x").with_key(long.clone()), "key is 65537 bytes, the limit is 65536"),
+            (Record::new("x").with_key(long.clone()), "key is 65537 bytes, but the limit is 65536"),
             (Record::new(vec![0; BATCH_BYTES_MAX]), "batch is "),
         ];
-        for (record, said) in limits {
-            let refused = good.producer.append(record).await.unwrap_err();
-            let AppendError::Record(refusal) = &refused else { panic!("{refused:?}") };
-            assert!(matches!(refusal, Refusal::TooLarge { .. }), "{refusal:?}");
-            assert!(refusal.to_string().starts_with(said), "{refusal}");
-            good.is_served_after(said).await;
+        for (record, expected) in limits {
+            let rejected = canary.producer.append(record).await.unwrap_err();
+            let AppendError::Record(rejection) = &rejected else { panic!("{rejected:?}") };
+            assert!(matches!(rejection, Rejection::TooLarge { .. }), "{rejection:?}");
+            assert!(rejection.to_string().starts_with(expected), "{rejection}");
+            canary.assert_served_after(expected).await;
         }
-        let refused = good.producer.send_batch(BatchBuilder::new()).await.unwrap_err();
-        assert!(matches!(refused, AppendError::Empty), "{refused:?}");
-        good.is_served_after("an empty batch").await;
+        let rejected = canary.producer.send_batch(BatchBuilder::new()).await.unwrap_err();
+        assert!(matches!(rejected, AppendError::Empty), "{rejected:?}");
+        canary.assert_served_after("an empty batch").await;
 
-        // A clock that jumps forth and back, and before 1970, further than one batch can say.
+        // The client's clock jumps forwards and backwards, even before 1970, by more than one batch can encode.
         for timestamp in [i64::MAX, -1, i64::MIN, 1_700_000_000_000] {
             let record = Record::new("timed").with_timestamp(timestamp);
-            let receipt = good.producer.append(record).await.unwrap();
-            let mut tail = good.client.tail(receipt.first_offset).await.unwrap();
+            let receipt = canary.producer.append(record).await.unwrap();
+            let mut tail = canary.client.tail(receipt.first_offset).await.unwrap();
             assert_eq!(tail.next().await.unwrap().record.timestamp, timestamp);
-            good.end += 1;
+            canary.end += 1;
         }
-        good.has_lost_nothing().await;
+        canary.assert_nothing_lost().await;
         cluster.stop().await.unwrap();
     });
 }
 
 #[test]
-fn brokers_that_do_not_lead_and_a_leader_without_a_majority() {
-    in_time(async {
+fn followers_redirect_and_a_leader_without_quorum_times_out() {
+    run_with_timeout(async {
         let cluster = start(3).await;
         let leader = cluster.leader().await.unwrap();
         let others: Vec<_> = cluster.brokers().into_iter().filter(|id| *id != leader).collect();
-        let mut good = Good::new(&cluster).await;
-        let (connection, _control, _) = greeted(&cluster, others[0]).await;
-        let refusal = Refusal::NotLeader { leader: Some(leader) };
-        assert_eq!(refusal.to_string(), format!("this broker does not lead; broker {leader} does"));
-        for (kind, asked) in [
-            (StreamKind::Requests, Request::GetEnd(GetEnd::now())),
+        let mut canary = Canary::new(&cluster).await;
+        let (connection, _control, _) = connect_with_hello(&cluster, others[0]).await;
+        let rejection = Rejection::NotLeader { leader: Some(leader) };
+        assert_eq!(
+            rejection.to_string(),
+            format!("this broker is not the leader; the leader is broker {leader}")
+        );
+        for (kind, query) in [
+            (StreamKind::Requests, Request::GetEnd(GetEndRequest::now())),
             (StreamKind::Requests, Request::Append(append_of(batch(ProducerId(1))))),
-            (StreamKind::Subscription, Request::Subscribe(Subscribe::all(Offset(0)))),
+            (StreamKind::Subscription, Request::Subscribe(SubscribeRequest::all(Offset(0)))),
         ] {
             let mut stream = Stream::open(&connection, kind as u8).await;
-            stream.write(&request(1, &asked)).await;
-            assert_eq!(stream.response().await, Response::Refused(refusal.clone()), "{asked:?}");
-            good.is_served_after("a question to a follower").await;
+            stream.write(&request(1, &query)).await;
+            assert_eq!(stream.response().await, Response::Rejected(rejection.clone()), "{query:?}");
+            canary.assert_served_after("a request to a follower").await;
         }
 
         let mut config = cluster.client_config();
-        config.deadline = std::time::Duration::from_secs(2);
-        let hasty = sequor_client::Client::connect(&config).await.unwrap();
-        let producer = hasty.producer("hasty").open().await.unwrap();
+        config.request_timeout = std::time::Duration::from_secs(2);
+        let impatient = sequor_client::Client::connect(&config).await.unwrap();
+        let producer = impatient.producer("hasty").open().await.unwrap();
         for id in &others {
             cluster.kill(*id).await.unwrap();
         }
         let unknown = producer.append(Record::new("perhaps")).await.unwrap_err();
         assert!(unknown.outcome().is_unknown(), "{unknown:?}");
-        assert!(unknown.to_string().starts_with("it is not known whether the batch is written"), "{unknown}");
-        let unanswered = hasty.end().await.unwrap_err();
-        assert!(matches!(unanswered, CallError::Unanswered { .. }), "{unanswered:?}");
+        assert!(
+            unknown.to_string().starts_with("the outcome is unknown: the batch may have been written"),
+            "{unknown}"
+        );
+        let unanswered = impatient.end().await.unwrap_err();
+        assert!(matches!(unanswered, CallError::TimedOut { .. }), "{unanswered:?}");
         for id in &others {
             cluster.restart(*id).await.unwrap();
         }
-        // Whatever became of it, the number tells, and it is written once at most.
-        let producer = good.client.producer("hasty").open().await.unwrap();
-        good.end += producer.opened().next.0;
-        if producer.opened().next == Sequence(1) {
-            good.skip_one().await;
+        // The next sequence number resolves the outcome. The record is written at most once.
+        let producer = canary.client.producer("hasty").open().await.unwrap();
+        canary.end += producer.initial_state().next.0;
+        if producer.initial_state().next == Sequence(1) {
+            canary.skip_one().await;
         }
-        good.is_served_after("no majority").await;
-        good.has_lost_nothing().await;
+        canary.assert_served_after("no quorum").await;
+        canary.assert_nothing_lost().await;
         cluster.stop().await.unwrap();
     });
 }

@@ -1,42 +1,44 @@
-//! What a commit costs, in counts and not in time: a machine that is busy changes nothing about them.
+//! Measures the cost of a commit in counts instead of time, so that the load of the machine has no effect.
 //!
-//! Three brokers in memory run a closed loop: so many requests are in flight, and each answer lets the next one go. All
-//! is in lock step and from fixed seeds, so the counts are the same on every machine:
+//! Three in-memory brokers run a closed loop: a fixed number of requests is in flight, and each response releases the
+//! next request. Everything runs in lock step with fixed seeds, so the counts are the same on every machine:
 //!
-//! | what | why it matters |
+//! | metric | why it matters |
 //! |---|---|
-//! | entries, syncs, blocks per cycle | a sync is what a commit waits for: one per broker and cycle, however many requests. One more begins each segment, which is 16 times as large on a real disk |
-//! | peer messages per cycle | each is at least a datagram, and packets are the bill of small batches |
-//! | bytes in the log, and to peers, per payload byte | what the envelopes weigh |
-//! | allocations per request | what the core does for each, on the leader and on a follower, and what leaves as bytes |
+//! | entries, syncs, blocks per cycle | a commit waits for one sync per broker and cycle, for any number of requests |
+//! | peer messages per cycle | each is at least one datagram, and packets dominate the cost of small batches |
+//! | bytes in the log, and to peers, per payload byte | the overhead of the headers |
+//! | allocations per request | the work of the core on the leader and on a follower, including encoding |
 //!
-//! `FIGURES` holds what they are. Who makes one worse by more than 3 % sees this test fail; who makes one better, too,
-//! and writes the better figure down, so that it stays.
+//! Each new segment adds one sync, but real segments are 16 times as large.
+//!
+//! `BASELINES` holds the baselines. The test fails if a metric changes by more than 3% in either direction. After an
+//! improvement, update the baseline to lock it in.
 
 #![allow(clippy::unwrap_used, reason = "a test that fails may panic")]
 
-mod closed_loop;
-#[path = "../trio/mod.rs"]
-mod trio;
+mod closed_loop_workload;
+#[path = "../manual_cluster/mod.rs"]
+mod manual_cluster;
 
-use self::closed_loop::{Costs, Load, measure};
+use self::closed_loop_workload::{Costs, Load, measure};
 
-/// How far a count may be from its figure. Parts of it.
+/// Allowed relative deviation of a metric from its baseline.
 const TOLERANCE: f64 = 0.03;
 
-/// What is known of one load.
-struct Figures {
+/// The expected costs of one workload.
+struct Baseline {
     load: Load,
     costs: Costs,
 }
 
-/// Appends of `batch` records of 128 bytes, `in_flight` of them.
+/// Returns a workload with `in_flight` appends of `batch` records of 128 bytes.
 const fn load(batch: usize, in_flight: usize) -> Load {
     Load { batch: Some(batch), in_flight, value_bytes: 128 }
 }
 
-const FIGURES: [Figures; 5] = [
-    Figures {
+const BASELINES: [Baseline; 5] = [
+    Baseline {
         load: load(1, 1),
         costs: Costs {
             entries: 1.0,
@@ -51,7 +53,7 @@ const FIGURES: [Figures; 5] = [
             allocations_follower: 14.107,
         },
     },
-    Figures {
+    Baseline {
         load: load(1, 256),
         costs: Costs {
             entries: 1.0,
@@ -66,7 +68,7 @@ const FIGURES: [Figures; 5] = [
             allocations_follower: 0.056,
         },
     },
-    Figures {
+    Baseline {
         load: load(100, 16),
         costs: Costs {
             entries: 1.0,
@@ -81,7 +83,7 @@ const FIGURES: [Figures; 5] = [
             allocations_follower: 0.901,
         },
     },
-    Figures {
+    Baseline {
         load: load(1000, 4),
         costs: Costs {
             entries: 1.0,
@@ -96,7 +98,7 @@ const FIGURES: [Figures; 5] = [
             allocations_follower: 3.825,
         },
     },
-    Figures {
+    Baseline {
         load: Load { batch: None, in_flight: 256, value_bytes: 256 },
         costs: Costs {
             entries: 1.0,
@@ -114,36 +116,36 @@ const FIGURES: [Figures; 5] = [
 ];
 
 #[test]
-fn a_commit_costs_what_it_did() {
-    let mut wrong = Vec::new();
-    for Figures { load, costs } in &FIGURES {
+fn commit_costs_match_the_baselines() {
+    let mut deviations = Vec::new();
+    for Baseline { load, costs } in &BASELINES {
         let found = measure(*load);
         println!("{load:?}\n{found:#?}");
-        for ((name, known), (_, found)) in costs.each().into_iter().zip(found.each()) {
+        for ((name, baseline), (_, found)) in costs.named_values().into_iter().zip(found.named_values()) {
             let what = load.batch.map_or_else(|| "a key".to_owned(), |batch| format!("{batch} records"));
             let at = format!("{what} x {}: {name}", load.in_flight);
-            if found > known * (1.0 + TOLERANCE) {
-                wrong.push(format!("{at} is worse: {found:.3} instead of {known:.3}"));
-            } else if found < known * (1.0 - TOLERANCE) {
-                wrong.push(format!(
-                    "{at} is better: lower the figure in tests/costs/main.rs from {known:.3} to {found:.3}"
+            if found > baseline * (1.0 + TOLERANCE) {
+                deviations.push(format!("{at} is worse: {found:.3} instead of {baseline:.3}"));
+            } else if found < baseline * (1.0 - TOLERANCE) {
+                deviations.push(format!(
+                    "{at} is better: lower the baseline in tests/costs/main.rs from {baseline:.3} to {found:.3}"
                 ));
             }
         }
     }
-    assert!(wrong.is_empty(), "\n{}\n", wrong.join("\n"));
+    assert!(deviations.is_empty(), "\n{}\n", deviations.join("\n"));
 }
 
 #[test]
-fn the_same_load_costs_the_same_again() {
+fn measurements_are_deterministic() {
     assert_eq!(measure(load(1, 16)), measure(load(1, 16)));
 }
 
 #[test]
 fn the_costs_of_a_cycle_do_not_grow_with_the_log() {
-    // Twice as many cycles before it is looked at: what is kept about the past must not be paid for in each.
-    let (early, late) = (measure(load(4, 8)), closed_loop::measure_after(load(4, 8), 2000));
-    for ((name, early), (_, late)) in early.each().into_iter().zip(late.each()) {
+    // Compare with a much longer warm-up: state about earlier cycles must not add to the cost of each cycle.
+    let (early, late) = (measure(load(4, 8)), closed_loop_workload::measure_after(load(4, 8), 2000));
+    for ((name, early), (_, late)) in early.named_values().into_iter().zip(late.named_values()) {
         assert!((late - early).abs() <= early * 0.05, "{name}: {early:.3} at first, {late:.3} later");
     }
 }

@@ -1,4 +1,4 @@
-//! The file of a backup.
+//! The backup file format.
 //!
 //! ```text
 //!   0       4        6      8
@@ -10,15 +10,15 @@
 //!   | u32  | u32    | u32 |           |
 //!
 //!   kind  content
-//!   1     About, as postcard: the first part
-//!   2     the next piece of the state, as the broker has it on its disk
-//!   3     the next entries of the log, as they lie there
+//!   1     backup metadata, encoded with postcard: the first part
+//!   2     the next chunk of the checkpoint, as stored on the broker's disk
+//!   3     the next log entries, as stored on the broker's disk
 //!   4     empty: the last part. Nothing follows
 //! ```
 //!
-//! All numbers are little endian. The checksum of a part is the CRC32 of the checksum before it, of kind, length and
-//! content; that of the first part begins with the eight bytes of the file's header. So a part that is changed, lost or
-//! at another place is found, and so is a file that ends early.
+//! All integers are little endian. Checksums are chained: a part's checksum is the CRC32 of the previous checksum and
+//! the part's kind, length and content. The chain starts with the CRC32 of the eight-byte file header. The reader
+//! therefore detects modified, missing and reordered parts, as well as a truncated file.
 
 use std::io::{self, Read};
 
@@ -26,116 +26,123 @@ use bytes::{BufMut as _, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use crate::{ClusterId, End, limits::{BODY_BYTES_MAX, ENTRY_BYTES_MAX}};
+use crate::{
+    ClusterId, LogBounds,
+    limits::{BODY_BYTES_MAX, ENTRY_BYTES_MAX},
+};
 
 const MAGIC: u32 = u32::from_le_bytes(*b"sqBK");
 const FORMAT: u16 = 1;
 const HEADER_BYTES: usize = 8;
 const PART_HEADER_BYTES: usize = 12;
-/// Largest part: what one answer of a broker can hold. Bytes.
+/// Maximum size of a part in bytes: the most that one broker response can hold.
 const PART_BYTES_MAX: usize = ENTRY_BYTES_MAX + BODY_BYTES_MAX;
 
-const ABOUT: u32 = 1;
+const METADATA: u32 = 1;
 const STATE: u32 = 2;
 const LOG: u32 = 3;
 const END: u32 = 4;
 
-/// What a backup holds.
+/// The metadata of a backup: its cluster, start time, offset range and checkpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct About {
-    /// The cluster that it was made of.
+pub struct BackupMetadata {
+    /// The cluster that was backed up.
     pub cluster: ClusterId,
-    /// When it was begun. Milliseconds since 1970, by the clock of the client.
-    pub begun_ms: u64,
-    /// The records and the newest revision of the keys that it holds, and the history to which they belong.
-    pub holds: End,
-    /// The last entry that its state includes.
-    pub state: u64,
-    /// Size of that state. Bytes.
+    /// When the backup started, in milliseconds since the Unix epoch, by the client's clock.
+    pub started_ms: u64,
+    /// The range of offsets and the latest revision in the backup, and their timeline.
+    pub extent: LogBounds,
+    /// The index of the last entry that the checkpoint includes.
+    pub state_index: u64,
+    /// Size of the checkpoint in bytes.
     pub state_bytes: u64,
-    /// The entry before its log: index, term and chained checksum.
-    pub before: (u64, u64, u32),
-    /// The last entry of its log.
-    pub last: u64,
+    /// The index, term and chained checksum of the entry that precedes the backed-up log.
+    pub prev_entry: (u64, u64, u32),
+    /// The index of the last entry of the backed-up log.
+    pub last_index: u64,
 }
 
-/// A part of the file that follows [`About`].
+/// A section of the backup file that follows the [`BackupMetadata`]: a checkpoint chunk or log entries.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Part {
-    /// The next piece of the state.
+pub enum BackupFilePart {
+    /// The next chunk of the checkpoint.
     State(Bytes),
     /// The next entries of the log.
     Log(Bytes),
 }
 
-/// Why a backup cannot be read.
+/// An error from reading a backup file.
 #[derive(Debug, Error)]
-pub enum FileError {
-    /// It begins with other bytes.
-    #[error("this is no backup: it does not begin as one. If it is compressed, unpack it first")]
-    NoBackup,
-    /// A later version wrote it.
-    #[error("the backup has format {found}, and this version reads {FORMAT}: use the version that wrote it")]
+pub enum BackupFileError {
+    /// The file does not start with the backup header.
+    #[error(
+        "this is not a backup: the file header is missing. If the file is compressed, decompress it first"
+    )]
+    NotABackup,
+    /// The file has a format version that this build does not support.
+    #[error(
+        "the backup has format {found}, but this version reads format {FORMAT}: use the version that wrote it"
+    )]
     NewerFormat {
-        /// Its format.
+        /// The format version of the file.
         found: u16,
     },
-    /// It ends before its last part.
-    #[error("the backup is not whole: it ends at byte {at}")]
-    Torn {
-        /// Its length.
+    /// The file ends before its last part.
+    #[error("the backup is truncated: it ends at byte {at}")]
+    Truncated {
+        /// Length of the file in bytes.
         at: u64,
     },
-    /// Bytes have changed.
-    #[error("the backup is damaged: the part that begins at byte {at} is not as it was written")]
-    Damaged {
-        /// Where the part begins.
+    /// A part is malformed or fails its checksum.
+    #[error("the backup is corrupt: the part at byte {at} is invalid")]
+    Corrupt {
+        /// The byte position at which the part starts.
         at: u64,
     },
-    /// The file system failed.
+    /// An I/O error occurred.
     #[error("cannot read the backup at byte {at}")]
     Io {
-        /// The position.
+        /// The byte position of the failed read.
         at: u64,
-        /// What the system says.
+        /// The underlying error.
         source: io::Error,
     },
 }
 
-/// Makes the bytes of the file, one part after the other.
+/// Encodes a backup file, one part at a time.
 #[derive(Debug)]
-pub struct Writer {
+pub struct BackupFileWriter {
     crc: u32,
 }
 
-impl Writer {
-    /// The beginning of the file.
-    pub fn begin(about: &About) -> (Self, Bytes) {
+impl BackupFileWriter {
+    /// Returns a writer and the start of the file: the header and the metadata part.
+    pub fn start(metadata: &BackupMetadata) -> (Self, Bytes) {
         let mut file = BytesMut::new();
         file.put_u32_le(MAGIC);
         file.put_u16_le(FORMAT);
         file.put_u16_le(0);
         let mut writer = Self { crc: crc32fast::hash(&file) };
-        let about = postcard::to_stdvec(about).expect("numbers always have a postcard form");
-        file.extend_from_slice(&writer.part(ABOUT, &about));
+        let metadata = postcard::to_stdvec(metadata).expect("integers always serialize with postcard");
+        file.extend_from_slice(&writer.part(METADATA, &metadata));
         (writer, file.freeze())
     }
 
     /// Encodes the next part.
-    pub fn add(&mut self, part: &Part) -> Bytes {
+    pub fn add(&mut self, part: &BackupFilePart) -> Bytes {
         match part {
-            Part::State(piece) => self.part(STATE, piece),
-            Part::Log(entries) => self.part(LOG, entries),
+            BackupFilePart::State(chunk) => self.part(STATE, chunk),
+            BackupFilePart::Log(entries) => self.part(LOG, entries),
         }
     }
 
-    /// The end of the file.
+    /// Returns the part that ends the file.
     pub fn end(&mut self) -> Bytes {
         self.part(END, &[])
     }
 
     fn part(&mut self, kind: u32, content: &[u8]) -> Bytes {
-        assert!(content.len() <= PART_BYTES_MAX, "no broker sends so much at once");
+        assert!(content.len() <= PART_BYTES_MAX, "a part never exceeds the size of a broker response");
         let length = content.len() as u32;
         self.crc = checksum(self.crc, kind, length, content);
         let mut part = BytesMut::with_capacity(PART_HEADER_BYTES + content.len());
@@ -147,121 +154,129 @@ impl Writer {
     }
 }
 
-fn checksum(before: u32, kind: u32, length: u32, content: &[u8]) -> u32 {
+fn checksum(prev_crc: u32, kind: u32, length: u32, content: &[u8]) -> u32 {
     let mut crc = crc32fast::Hasher::new();
-    [before, kind, length].iter().for_each(|number| crc.update(&number.to_le_bytes()));
+    [prev_crc, kind, length].iter().for_each(|number| crc.update(&number.to_le_bytes()));
     crc.update(content);
     crc.finalize()
 }
 
-/// A whole file.
+/// Encodes a complete backup file.
 #[must_use]
-pub fn write_parts(about: &About, parts: &[Part]) -> Vec<u8> {
-    let (mut writer, begin) = Writer::begin(about);
+pub fn write_parts(metadata: &BackupMetadata, parts: &[BackupFilePart]) -> Vec<u8> {
+    let (mut writer, begin) = BackupFileWriter::start(metadata);
     let parts: Vec<Bytes> = parts.iter().map(|part| writer.add(part)).collect();
     [vec![begin], parts, vec![writer.end()]].concat().concat()
 }
 
-/// Reads the file, one part after the other, and verifies each.
+/// Reads a backup file one part at a time, and verifies each checksum.
 #[derive(Debug)]
-pub struct Reader<R> {
-    parts: Parts<R>,
-    about: About,
-    is_over: bool,
+pub struct BackupFileReader<R> {
+    parts: BackupPartReader<R>,
+    metadata: BackupMetadata,
+    is_finished: bool,
 }
 
 #[derive(Debug)]
-struct Parts<R> {
-    from: R,
-    at: u64,
-    /// The checksum of the part before.
+struct BackupPartReader<R> {
+    reader: R,
+    position: u64,
+    /// The checksum of the previous part.
     crc: u32,
 }
 
-impl<R: Read> Reader<R> {
-    /// Reads the beginning.
+impl<R: Read> BackupFileReader<R> {
+    /// Reads the file header and the backup metadata.
     ///
     /// # Errors
-    /// [`FileError`].
-    pub fn open(mut from: R) -> Result<Self, FileError> {
+    ///
+    /// - [`BackupFileError::NotABackup`] if the file does not start with the backup header.
+    /// - [`BackupFileError::NewerFormat`] if this build does not support the file's format version.
+    /// - [`BackupFileError::Truncated`] or [`BackupFileError::Corrupt`] if the metadata is truncated or corrupt.
+    /// - [`BackupFileError::Io`] if reading from `from` fails.
+    pub fn open(mut from: R) -> Result<Self, BackupFileError> {
         let mut header = [0; HEADER_BYTES];
-        let read = read_up_to(&mut from, &mut header).map_err(|source| FileError::Io { at: 0, source })?;
+        let read =
+            read_up_to(&mut from, &mut header).map_err(|source| BackupFileError::Io { at: 0, source })?;
         if read < HEADER_BYTES || u32_at(&header, 0) != MAGIC {
-            return Err(FileError::NoBackup);
+            return Err(BackupFileError::NotABackup);
         }
         let found = u16::from_le_bytes([header[4], header[5]]);
         if found != FORMAT {
-            return Err(FileError::NewerFormat { found });
+            return Err(BackupFileError::NewerFormat { found });
         }
         let at = HEADER_BYTES as u64;
-        let mut parts = Parts { from, at, crc: crc32fast::hash(&header) };
+        let mut parts = BackupPartReader { reader: from, position: at, crc: crc32fast::hash(&header) };
         let (kind, content) = parts.next()?;
         match postcard::take_from_bytes(&content) {
-            Ok((about, [])) if kind == ABOUT => Ok(Self { parts, about, is_over: false }),
-            _ => Err(FileError::Damaged { at }),
+            Ok((metadata, [])) if kind == METADATA => Ok(Self { parts, metadata, is_finished: false }),
+            _ => Err(BackupFileError::Corrupt { at }),
         }
     }
 
-    /// What the backup holds.
-    pub fn about(&self) -> &About {
-        &self.about
+    /// Returns the backup's metadata.
+    pub fn metadata(&self) -> &BackupMetadata {
+        &self.metadata
     }
 
-    /// How much was read. Bytes.
-    pub fn at(&self) -> u64 {
-        self.parts.at
+    /// Returns the number of bytes read so far.
+    pub fn position(&self) -> u64 {
+        self.parts.position
     }
 
-    /// The next part. None at the end of the file.
+    /// Returns the next part, or `None` at the end of the file.
     ///
     /// # Errors
-    /// [`FileError`].
+    ///
+    /// - [`BackupFileError::Truncated`] if the file ends before its last part.
+    /// - [`BackupFileError::Corrupt`] if a part is malformed or fails its checksum, or if bytes follow the last part.
+    /// - [`BackupFileError::Io`] if the underlying reader fails.
     #[allow(clippy::should_implement_trait, reason = "an iterator has no errors of its own")]
-    pub fn next(&mut self) -> Result<Option<Part>, FileError> {
-        if self.is_over {
+    pub fn next(&mut self) -> Result<Option<BackupFilePart>, BackupFileError> {
+        if self.is_finished {
             return Ok(None);
         }
-        let at = self.parts.at;
+        let at = self.parts.position;
         match self.parts.next()? {
-            (STATE, content) => Ok(Some(Part::State(content))),
-            (LOG, content) => Ok(Some(Part::Log(content))),
+            (STATE, content) => Ok(Some(BackupFilePart::State(content))),
+            (LOG, content) => Ok(Some(BackupFilePart::Log(content))),
             (END, content) if content.is_empty() => {
-                self.is_over = true;
-                let at = self.parts.at;
-                match read_up_to(&mut self.parts.from, &mut [0]) {
+                self.is_finished = true;
+                let at = self.parts.position;
+                match read_up_to(&mut self.parts.reader, &mut [0]) {
                     Ok(0) => Ok(None),
-                    Ok(_) => Err(FileError::Damaged { at }),
-                    Err(source) => Err(FileError::Io { at, source }),
+                    Ok(_) => Err(BackupFileError::Corrupt { at }),
+                    Err(source) => Err(BackupFileError::Io { at, source }),
                 }
             }
-            _ => Err(FileError::Damaged { at }),
+            _ => Err(BackupFileError::Corrupt { at }),
         }
     }
 }
 
-impl<R: Read> Parts<R> {
-    fn next(&mut self) -> Result<(u32, Bytes), FileError> {
-        let begin = self.at;
+impl<R: Read> BackupPartReader<R> {
+    fn next(&mut self) -> Result<(u32, Bytes), BackupFileError> {
+        let begin = self.position;
         let mut header = [0; PART_HEADER_BYTES];
         self.fill(&mut header)?;
         let (kind, length, crc) = (u32_at(&header, 0), u32_at(&header, 4), u32_at(&header, 8));
         if length as usize > PART_BYTES_MAX {
-            return Err(FileError::Damaged { at: begin });
+            return Err(BackupFileError::Corrupt { at: begin });
         }
         let mut content = vec![0; length as usize];
         self.fill(&mut content)?;
         if checksum(self.crc, kind, length, &content) != crc {
-            return Err(FileError::Damaged { at: begin });
+            return Err(BackupFileError::Corrupt { at: begin });
         }
         self.crc = crc;
         Ok((kind, content.into()))
     }
 
-    fn fill(&mut self, into: &mut [u8]) -> Result<(), FileError> {
-        let read =
-            read_up_to(&mut self.from, into).map_err(|source| FileError::Io { at: self.at, source })?;
-        self.at += read as u64;
-        if read < into.len() { Err(FileError::Torn { at: self.at }) } else { Ok(()) }
+    fn fill(&mut self, into: &mut [u8]) -> Result<(), BackupFileError> {
+        let read = read_up_to(&mut self.reader, into)
+            .map_err(|source| BackupFileError::Io { at: self.position, source })?;
+        self.position += read as u64;
+        if read < into.len() { Err(BackupFileError::Truncated { at: self.position }) } else { Ok(()) }
     }
 }
 
@@ -269,7 +284,7 @@ fn u32_at(header: &[u8], at: usize) -> u32 {
     u32::from_le_bytes([header[at], header[at + 1], header[at + 2], header[at + 3]])
 }
 
-/// Fills `into`, or as much of it as there is. Returns how many bytes that is.
+/// Reads until `into` is full or the input ends. Returns the number of bytes read.
 fn read_up_to(from: &mut impl Read, into: &mut [u8]) -> io::Result<usize> {
     let mut filled = 0;
     while filled < into.len() {
@@ -286,48 +301,49 @@ fn read_up_to(from: &mut impl Read, into: &mut [u8]) -> io::Result<usize> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Lineage, Offset, Revision};
+    use crate::{Offset, Revision, Timeline};
 
-    fn about() -> About {
+    fn metadata() -> BackupMetadata {
         let (first, end, revision) = (Offset(10), Offset(908), Revision(9));
-        About {
+        BackupMetadata {
             cluster: ClusterId([7; 16]),
-            begun_ms: 1_800_000_000_000,
-            holds: End { first, end, revision, lineage: Lineage([0x11; 16]) },
-            state: 1000,
+            started_ms: 1_800_000_000_000,
+            extent: LogBounds { first, end, revision, timeline: Timeline([0x11; 16]) },
+            state_index: 1000,
             state_bytes: 5,
-            before: (900, 3, 0x1234_5678),
-            last: 1100,
+            prev_entry: (900, 3, 0x1234_5678),
+            last_index: 1100,
         }
     }
 
-    fn parts() -> Vec<Part> {
+    fn parts() -> Vec<BackupFilePart> {
         vec![
-            Part::State(Bytes::from_static(b"state")),
-            Part::Log(Bytes::from_static(b"some entries")),
-            Part::Log(Bytes::from_static(b"more")),
+            BackupFilePart::State(Bytes::from_static(b"state")),
+            BackupFilePart::Log(Bytes::from_static(b"some entries")),
+            BackupFilePart::Log(Bytes::from_static(b"more")),
         ]
     }
 
     fn file() -> Vec<u8> {
-        write_parts(&about(), &parts())
+        write_parts(&metadata(), &parts())
     }
 
-    fn read(file: &[u8]) -> Result<(About, Vec<Part>), FileError> {
-        let mut reader = Reader::open(file)?;
+    fn read(file: &[u8]) -> Result<(BackupMetadata, Vec<BackupFilePart>), BackupFileError> {
+        let mut reader = BackupFileReader::open(file)?;
         let mut parts = Vec::new();
         while let Some(part) = reader.next()? {
             parts.push(part);
         }
-        Ok((*reader.about(), parts))
+        Ok((*reader.metadata(), parts))
     }
 
     #[test]
-    fn what_was_written_is_read() {
-        assert_eq!(read(&file()).unwrap(), (about(), parts()));
+    fn backup_file_round_trips() {
+        assert_eq!(read(&file()).unwrap(), (metadata(), parts()));
     }
 
-    /// Backups lie in archives for years. A new format may change these bytes; a build must never do so by accident.
+    /// Pins the backup file format. Backups are archived for years, so only a new format version may change these
+    /// bytes.
     #[test]
     fn golden_bytes() {
         let file = file();
@@ -336,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn each_changed_byte_is_found_and_so_is_a_lost_end() {
+    fn detects_every_modified_byte_and_every_truncation() {
         let file = file();
         for at in 0..file.len() {
             let mut changed = file.clone();
@@ -345,16 +361,16 @@ mod tests {
             assert!(read(&file[..at]).is_err(), "cut at {at}");
         }
         assert!(
-            matches!(read(&file[..file.len() - 1]), Err(FileError::Torn { at }) if at == file.len() as u64 - 1)
+            matches!(read(&file[..file.len() - 1]), Err(BackupFileError::Truncated { at }) if at == file.len() as u64 - 1)
         );
-        assert!(matches!(read(&[&file[..], b"x"].concat()), Err(FileError::Damaged { .. })));
+        assert!(matches!(read(&[&file[..], b"x"].concat()), Err(BackupFileError::Corrupt { .. })));
     }
 
     #[test]
-    fn a_part_at_another_place_is_found() {
-        let (mut writer, begin) = Writer::begin(&about());
+    fn detects_reordered_parts() {
+        let (mut writer, begin) = BackupFileWriter::start(&metadata());
         let [state, one, other] = [&parts()[0], &parts()[1], &parts()[2]].map(|part| writer.add(part));
         let swapped = [begin, state, other, one, writer.end()].concat();
-        assert!(matches!(read(&swapped), Err(FileError::Damaged { .. })));
+        assert!(matches!(read(&swapped), Err(BackupFileError::Corrupt { .. })));
     }
 }

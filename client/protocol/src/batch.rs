@@ -1,28 +1,28 @@
-//! A batch: the records of one request, in the producer's bytes.
+//! A batch: the records of one append, as encoded by the producer.
 //!
-//! It is made once, by [`BatchBuilder`], and from then on stored, replicated and delivered verbatim: the consumer
-//! verifies the checksum that the producer computed. All numbers are little-endian.
+//! [`BatchBuilder`] encodes a batch once. It is then stored, replicated and delivered verbatim, so the consumer
+//! verifies the checksum that the producer computed. All integers are little-endian.
 //!
 //! ```text
 //!    0  format u8 = 1      1  flags u8          2  codec u8          3  digest hash u8
 //!    4  crc u32            CRC-32 of everything but these four bytes
 //!    8  length u32         of the whole batch, header included
-//!   12  count u32          records, at least 1
+//!   12  count u32          number of records, at least 1
 //!   16  producer u64
 //!   24  epoch u64
-//!   32  first sequence u64 of the first record; the others follow without gap
-//!   40  base timestamp i64 milliseconds since 1970
-//!   48  digest [16]        of the records, uncompressed
-//!   64  records            `record.rs` draws one; packed as `codec.rs` says
+//!   32  first sequence u64 of the first record; the others follow without gaps
+//!   40  base timestamp i64 milliseconds since the Unix epoch
+//!   48  digest [16]        of the uncompressed records
+//!   64  records            see `record.rs`; compressed as described in `compression.rs`
 //!       timestamps         count x i32: milliseconds to add to the base; only with flag TIMESTAMPS
 //! ```
 //!
-//! The timestamps come last and outside the digest. So a builder appends records to one buffer and nothing is moved
-//! when the batch is sealed; and the same records, sent again by a process that reads its clock anew, have the same
-//! digest: that is how a broker tells a repetition from a sequence used twice.
+//! The timestamps come last and are not covered by the digest. A builder can therefore append records to one buffer,
+//! and nothing moves when the batch is sealed. Also, the same records have the same digest when a restarted process
+//! resends them with new timestamps. This lets a broker distinguish a duplicate from a reused sequence number.
 //!
-//! What may come later has its place: other codecs, other digests, other formats. A reader refuses what it does not
-//! know by name.
+//! The header has fields for future codecs, digests and formats. A reader rejects unknown values and names them in the
+//! error.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use thiserror::Error;
@@ -30,12 +30,13 @@ use xxhash_rust::xxh3::xxh3_128;
 
 pub use super::record::{Header, Record, RecordRef};
 use super::{
-    Codec, Epoch, Feature, Field, ProducerId, Refusal, Sequence, codec,
+    CompressionCodec, Epoch, InvalidRequestPart, ProducerId, ProtocolFeature, Rejection, Sequence,
+    compression,
     limits::{BATCH_BYTES_MAX, BATCH_RECORDS_MAX},
-    record::{Parts, Shape},
+    record::{RecordLayout, RecordParts},
 };
 
-/// Length of the header. Bytes.
+/// Length of the batch header in bytes.
 pub const HEADER_BYTES: usize = 64;
 
 const FORMAT: u8 = 1;
@@ -43,131 +44,136 @@ const FLAG_TIMESTAMPS: u8 = 1;
 const DIGEST_XXH3_128: u8 = 1;
 const DELTA_BYTES: usize = 4;
 
-const CODEC_AT: usize = 2;
-const CRC_AT: usize = 4;
-const LENGTH_AT: usize = 8;
-const COUNT_AT: usize = 12;
-const PRODUCER_AT: usize = 16;
-const EPOCH_AT: usize = 24;
-const SEQUENCE_AT: usize = 32;
-const TIMESTAMP_AT: usize = 40;
-const DIGEST_AT: usize = 48;
+const CODEC_OFFSET: usize = 2;
+const CRC_OFFSET: usize = 4;
+const LENGTH_OFFSET: usize = 8;
+const COUNT_OFFSET: usize = 12;
+const PRODUCER_OFFSET: usize = 16;
+const EPOCH_OFFSET: usize = 24;
+const SEQUENCE_OFFSET: usize = 32;
+const TIMESTAMP_OFFSET: usize = 40;
+const DIGEST_OFFSET: usize = 48;
 
-/// A batch whose header is sound and whose checksum fits.
+/// A batch with a valid header and checksum.
 ///
 /// Invariants, established by [`Batch::parse`]:
-/// - `bytes.len()` is the length in the header, at most [`BATCH_BYTES_MAX`];
-/// - there is at least one record and at most [`BATCH_RECORDS_MAX`], and the last one has a sequence;
-/// - the timestamps, if any, fit behind the records;
-/// - the checksum fits.
+/// - `bytes.len()` equals the length in the header, and is at most [`BATCH_BYTES_MAX`];
+/// - there are 1 to [`BATCH_RECORDS_MAX`] records, and their sequence numbers do not overflow;
+/// - the timestamps, if any, fit after the records;
+/// - the checksum matches.
 ///
-/// The records themselves are looked at by [`Batch::records`], [`Batch::contents`] and [`Batch::check_records`] only,
-/// and only where they are not packed: [`Batch::unpacked`] comes first.
+/// Only [`Batch::records`], [`Batch::contents`] and [`Batch::check_records`] parse the records. They need an
+/// uncompressed batch: call [`Batch::decompressed`] first.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Batch {
     bytes: Bytes,
 }
 
 impl Batch {
-    /// Takes bytes for a batch if header, length and checksum are right: one pass over the bytes, no allocation.
+    /// Parses a batch and validates its header, length and checksum. Reads the bytes once and does not allocate.
     ///
     /// # Errors
     ///
-    /// [`Refusal::TooLarge`], [`Refusal::Unsupported`], [`Refusal::Malformed`] or [`Refusal::BadChecksum`].
-    pub fn parse(bytes: Bytes) -> Result<Self, Refusal> {
-        let batch = Self::trusted(bytes)?;
-        let (expected, found) = (u32_at(&batch.bytes, CRC_AT), checksum(&batch.bytes));
+    /// Returns [`Rejection::TooLarge`] if the batch exceeds the size or record limit, [`Rejection::Unsupported`] for an
+    /// unknown format, flag, codec or digest, [`Rejection::Malformed`] if the header is inconsistent, and
+    /// [`Rejection::BadChecksum`] if the checksum does not match.
+    pub fn parse(bytes: Bytes) -> Result<Self, Rejection> {
+        let batch = Self::parse_trusted(bytes)?;
+        let (expected, found) = (u32_at(&batch.bytes, CRC_OFFSET), checksum(&batch.bytes));
         if expected != found {
-            return Err(Refusal::BadChecksum { what: Field::Batch, expected, found });
+            return Err(Rejection::BadChecksum { what: InvalidRequestPart::Batch, expected, found });
         }
         Ok(batch)
     }
 
-    /// As [`Batch::parse`], but without the pass over the bytes: for a batch out of a log that has verified it.
+    /// Parses a batch without verifying its checksum. Use it for a batch that the log has already verified.
     ///
     /// # Errors
     ///
-    /// [`Refusal::TooLarge`], [`Refusal::Unsupported`] or [`Refusal::Malformed`].
-    pub fn trusted(bytes: Bytes) -> Result<Self, Refusal> {
+    /// Fails like [`Batch::parse`], but never returns [`Rejection::BadChecksum`].
+    pub fn parse_trusted(bytes: Bytes) -> Result<Self, Rejection> {
         let len = bytes.len();
         if len > BATCH_BYTES_MAX {
-            return Err(too_large(Field::Batch, len, BATCH_BYTES_MAX));
+            return Err(too_large(InvalidRequestPart::Batch, len, BATCH_BYTES_MAX));
         }
         if len < HEADER_BYTES {
-            return Err(Refusal::Malformed { what: Field::Batch });
+            return Err(Rejection::Malformed { what: InvalidRequestPart::Batch });
         }
         check_versions(&bytes)?;
-        if u32_at(&bytes, LENGTH_AT) as usize != len {
-            return Err(Refusal::Malformed { what: Field::Batch });
+        if u32_at(&bytes, LENGTH_OFFSET) as usize != len {
+            return Err(Rejection::Malformed { what: InvalidRequestPart::Batch });
         }
         let batch = Self { bytes };
         batch.check_count()?;
         Ok(batch)
     }
 
-    fn check_count(&self) -> Result<(), Refusal> {
+    fn check_count(&self) -> Result<(), Rejection> {
         let count = self.count() as usize;
         if count > BATCH_RECORDS_MAX {
-            return Err(too_large(Field::Records, count, BATCH_RECORDS_MAX));
+            return Err(too_large(InvalidRequestPart::Records, count, BATCH_RECORDS_MAX));
         }
-        // The smallest record is one byte; packed ones have a length at least.
-        let least = self.column_bytes() + if self.is_packed() { codec::LENGTH_BYTES } else { count };
-        let room = self.bytes.len() - HEADER_BYTES;
-        if count == 0 || least > room || self.first_sequence().0.checked_add(count as u64).is_none() {
-            return Err(Refusal::Malformed { what: Field::Records });
+        // The smallest record takes one byte. Compressed records take at least their length prefix.
+        let min_bytes =
+            self.timestamps_bytes() + if self.is_compressed() { compression::LENGTH_BYTES } else { count };
+        let available = self.bytes.len() - HEADER_BYTES;
+        if count == 0 || min_bytes > available || self.first_sequence().0.checked_add(count as u64).is_none()
+        {
+            return Err(Rejection::Malformed { what: InvalidRequestPart::Records });
         }
         Ok(())
     }
 
-    /// The batch, byte for byte.
+    /// Returns the encoded batch.
     #[must_use]
     pub fn bytes(&self) -> &Bytes {
         &self.bytes
     }
 
-    /// Whether its records are packed.
+    /// Returns whether the records are compressed.
     #[must_use]
-    pub fn is_packed(&self) -> bool {
-        self.bytes[CODEC_AT] != Codec::None as u8
+    pub fn is_compressed(&self) -> bool {
+        self.bytes[CODEC_OFFSET] != CompressionCodec::None as u8
     }
 
-    /// The same batch with records that can be read: itself, if they are not packed.
+    /// Returns the batch with its records decompressed. An uncompressed batch is returned as is.
     ///
     /// # Errors
     ///
-    /// [`Refusal::Malformed`] or [`Refusal::TooLarge`] if the records cannot be unpacked.
-    pub fn unpacked(&self) -> Result<Self, Refusal> {
-        if !self.is_packed() {
+    /// Returns [`Rejection::Malformed`] if the compressed data is corrupt, and [`Rejection::TooLarge`] if the
+    /// decompressed batch exceeds [`BATCH_BYTES_MAX`].
+    pub fn decompressed(&self) -> Result<Self, Rejection> {
+        if !self.is_compressed() {
             return Ok(self.clone());
         }
-        let records = codec::unpack(&self.bytes[HEADER_BYTES..self.records_end()])?;
-        let column = &self.bytes[self.records_end()..];
-        let length = HEADER_BYTES + records.len() + column.len();
+        let records = compression::decompress(&self.bytes[HEADER_BYTES..self.records_end()])?;
+        let timestamps = &self.bytes[self.records_end()..];
+        let length = HEADER_BYTES + records.len() + timestamps.len();
         let mut bytes = BytesMut::with_capacity(length);
         bytes.put_slice(&self.bytes[..HEADER_BYTES]);
         bytes.put_slice(&records);
-        bytes.put_slice(column);
-        bytes[CODEC_AT] = Codec::None as u8;
-        bytes[LENGTH_AT..COUNT_AT].copy_from_slice(&(length as u32).to_le_bytes());
-        stamp_checksum(&mut bytes);
-        Self::trusted(bytes.freeze())
+        bytes.put_slice(timestamps);
+        bytes[CODEC_OFFSET] = CompressionCodec::None as u8;
+        bytes[LENGTH_OFFSET..COUNT_OFFSET].copy_from_slice(&(length as u32).to_le_bytes());
+        write_checksum(&mut bytes);
+        Self::parse_trusted(bytes.freeze())
     }
 
-    /// Whether a record has a place and a key that are wanted. The batch must be unpacked. This looks at nothing but keys,
-    /// because a broker does it for millions of records.
-    pub(crate) fn has_key(&self, is_wanted: impl Fn(u32, Option<&[u8]>) -> bool) -> Result<bool, Refusal> {
+    /// Returns whether `is_wanted` accepts the index and key of any record. The batch must be uncompressed. Only the
+    /// keys are read, because a broker calls this for millions of records.
+    pub(crate) fn has_key(&self, is_wanted: impl Fn(u32, Option<&[u8]>) -> bool) -> Result<bool, Rejection> {
         let (records, mut at) = (&self.bytes[..self.records_end()], HEADER_BYTES);
-        for place in 0..self.count() {
-            let shape = Shape::read(records, at)?;
-            if is_wanted(place, shape.key(records)) {
+        for index in 0..self.count() {
+            let layout = RecordLayout::read(records, at)?;
+            if is_wanted(index, layout.key(records)) {
                 return Ok(true);
             }
-            at = shape.end;
+            at = layout.end;
         }
         Ok(false)
     }
 
-    /// The batch, byte for byte.
+    /// Consumes the batch and returns its encoded bytes.
     #[must_use]
     pub fn into_bytes(self) -> Bytes {
         self.bytes
@@ -176,218 +182,220 @@ impl Batch {
     /// Number of records.
     #[must_use]
     pub fn count(&self) -> u32 {
-        u32_at(&self.bytes, COUNT_AT)
+        u32_at(&self.bytes, COUNT_OFFSET)
     }
 
-    /// Who made it.
+    /// Returns the id of the producer that created the batch.
     #[must_use]
     pub fn producer(&self) -> ProducerId {
-        ProducerId(u64_at(&self.bytes, PRODUCER_AT))
+        ProducerId(u64_at(&self.bytes, PRODUCER_OFFSET))
     }
 
-    /// The incarnation of the producer that sent it.
+    /// Returns the epoch of the producer that sent the batch.
     #[must_use]
     pub fn epoch(&self) -> Epoch {
-        Epoch(u64_at(&self.bytes, EPOCH_AT))
+        Epoch(u64_at(&self.bytes, EPOCH_OFFSET))
     }
 
-    /// Sequence of the first record.
+    /// Returns the sequence number of the first record.
     #[must_use]
     pub fn first_sequence(&self) -> Sequence {
-        Sequence(u64_at(&self.bytes, SEQUENCE_AT))
+        Sequence(u64_at(&self.bytes, SEQUENCE_OFFSET))
     }
 
-    /// One past the sequence of the last record.
+    /// Returns the sequence number after the last record.
     #[must_use]
     pub fn end_sequence(&self) -> Sequence {
         self.first_sequence().plus(self.count().into())
     }
 
-    /// Timestamp that the records' own are relative to. Milliseconds since 1970.
+    /// Returns the timestamp to which the record timestamps are relative, in milliseconds since the Unix epoch.
     #[must_use]
     pub fn base_timestamp(&self) -> i64 {
-        i64::from_le_bytes(array_at(&self.bytes, TIMESTAMP_AT))
+        i64::from_le_bytes(array_at(&self.bytes, TIMESTAMP_OFFSET))
     }
 
-    /// XXH3-128 of the records, as the producer gave it. See [`Batch::verify_digest`].
+    /// Returns the XXH3-128 digest of the records, as stored by the producer. See [`Batch::verify_digest`].
     #[must_use]
     pub fn digest(&self) -> [u8; 16] {
-        array_at(&self.bytes, DIGEST_AT)
+        array_at(&self.bytes, DIGEST_OFFSET)
     }
 
-    /// The records as the digest covers them.
+    /// Returns the encoded records, without the header and the timestamps.
     #[must_use]
     pub fn records_bytes(&self) -> Bytes {
         self.bytes.slice(HEADER_BYTES..self.records_end())
     }
 
-    /// The records in order, as slices of the batch. Ends after the first that cannot be read. Packed ones are refused.
+    /// Iterates over the records without copying them. The iterator ends after the first error. A compressed batch
+    /// yields an error.
     #[must_use]
-    pub fn records(&self) -> Records<'_> {
-        let unread = self.check_codec().err();
-        Records { batch: self, at: HEADER_BYTES, read: 0, failed: false, unread }
+    pub fn records(&self) -> BatchRecordIter<'_> {
+        let error = self.check_codec().err();
+        BatchRecordIter { batch: self, position: HEADER_BYTES, records_read: 0, failed: false, error }
     }
 
-    /// The content of each record in order: its bytes as `record.rs` draws them. Equal contents have equal bytes. Ends
-    /// after the first that cannot be read. Packed ones are refused.
-    pub fn contents(&self) -> impl Iterator<Item = Result<&[u8], Refusal>> {
+    /// Iterates over the encoded bytes of each record (see `record.rs`). Equal records have equal bytes. The iterator
+    /// ends after the first error. A compressed batch yields an error.
+    pub fn contents(&self) -> impl Iterator<Item = Result<&[u8], Rejection>> {
         let records = &self.bytes[..self.records_end()];
         let (mut at, codec) = (Some(HEADER_BYTES), self.check_codec());
         (0..self.count()).map_while(move |_| {
             let from = at?;
-            if let Err(packed) = &codec {
+            if let Err(error) = &codec {
                 at = None;
-                return Some(Err(packed.clone()));
+                return Some(Err(error.clone()));
             }
-            let shape = Shape::read(records, from);
-            at = shape.as_ref().ok().map(|shape| shape.end);
-            Some(shape.map(|shape| &records[from..shape.end]))
+            let layout = RecordLayout::read(records, from);
+            at = layout.as_ref().ok().map(|layout| layout.end);
+            Some(layout.map(|layout| &records[from..layout.end]))
         })
     }
 
-    /// Walks all records without copying any and checks that they fill their place exactly.
+    /// Checks, without copying, that all records can be parsed and that no bytes are left over.
     ///
     /// # Errors
     ///
-    /// The refusal that the first bad record earns.
-    pub fn check_records(&self) -> Result<(), Refusal> {
+    /// Returns the rejection for the first invalid record, or [`Rejection::Unsupported`] if the batch is compressed.
+    pub fn check_records(&self) -> Result<(), Rejection> {
         self.check_codec()?;
         let end = self.records_end();
         let mut at = HEADER_BYTES;
         for _ in 0..self.count() {
-            at = Shape::read(&self.bytes[..end], at)?.end;
+            at = RecordLayout::read(&self.bytes[..end], at)?.end;
         }
-        if at == end { Ok(()) } else { Err(Refusal::Malformed { what: Field::Records }) }
+        if at == end { Ok(()) } else { Err(Rejection::Malformed { what: InvalidRequestPart::Records }) }
     }
 
-    /// Computes the digest of the records and compares.
+    /// Recomputes the digest of the records and compares it with the header.
     ///
     /// # Errors
     ///
-    /// [`Refusal::Malformed`] with [`Field::Digest`] if the records are not what the digest says.
-    pub fn verify_digest(&self) -> Result<(), Refusal> {
+    /// Returns [`Rejection::Malformed`] with [`InvalidRequestPart::Digest`] if the digests differ, and
+    /// [`Rejection::Unsupported`] if the batch is compressed.
+    pub fn verify_digest(&self) -> Result<(), Rejection> {
         self.check_codec()?;
         if digest(&self.bytes[HEADER_BYTES..self.records_end()]) == self.digest() {
             return Ok(());
         }
-        Err(Refusal::Malformed { what: Field::Digest })
+        Err(Rejection::Malformed { what: InvalidRequestPart::Digest })
     }
 
-    /// The same batch under another epoch: what a client may send that keeps its batches and opens the name again.
-    /// Everything that identifies the content stays: producer, sequences, digest.
+    /// Returns the batch with another epoch, so that a client can resend it after reopening the producer. The producer
+    /// id, sequence numbers and digest are unchanged.
     #[must_use]
-    pub fn restamp(self, epoch: Epoch) -> Self {
+    pub fn with_epoch(self, epoch: Epoch) -> Self {
         let mut bytes = self.bytes.try_into_mut().unwrap_or_else(|shared| BytesMut::from(&shared[..]));
-        bytes[EPOCH_AT..][..8].copy_from_slice(&epoch.0.to_le_bytes());
-        stamp_checksum(&mut bytes);
+        bytes[EPOCH_OFFSET..][..8].copy_from_slice(&epoch.0.to_le_bytes());
+        write_checksum(&mut bytes);
         Self { bytes: bytes.freeze() }
     }
 
-    fn check_codec(&self) -> Result<(), Refusal> {
-        if self.is_packed() {
-            return Err(Refusal::Unsupported { what: Feature::Codec(self.bytes[CODEC_AT]) });
+    fn check_codec(&self) -> Result<(), Rejection> {
+        if self.is_compressed() {
+            return Err(Rejection::Unsupported { what: ProtocolFeature::Codec(self.bytes[CODEC_OFFSET]) });
         }
         Ok(())
     }
 
     fn timestamp(&self, index: u32) -> i64 {
-        if self.column_bytes() == 0 {
+        if self.timestamps_bytes() == 0 {
             return self.base_timestamp();
         }
         let at = self.records_end() + index as usize * DELTA_BYTES;
         self.base_timestamp().saturating_add(i32::from_le_bytes(array_at(&self.bytes, at)).into())
     }
 
-    fn column_bytes(&self) -> usize {
+    fn timestamps_bytes(&self) -> usize {
         if self.bytes[1] & FLAG_TIMESTAMPS == 0 { 0 } else { self.count() as usize * DELTA_BYTES }
     }
 
     fn records_end(&self) -> usize {
-        self.bytes.len() - self.column_bytes()
+        self.bytes.len() - self.timestamps_bytes()
     }
 }
 
-/// What the first four bytes say must be known here.
-fn check_versions(bytes: &[u8]) -> Result<(), Refusal> {
+/// Checks that the format, flags, codec and digest hash in the first four bytes are supported.
+fn check_versions(bytes: &[u8]) -> Result<(), Rejection> {
     let what = match (bytes[0], bytes[1], bytes[2], bytes[3]) {
-        (format, ..) if format != FORMAT => Feature::BatchFormat(format),
-        (_, flags, ..) if flags & !FLAG_TIMESTAMPS != 0 => Feature::Flags(flags.into()),
-        (_, _, codec, _) if Codec::try_from(codec).is_err() => Feature::Codec(codec),
-        (.., hash) if hash != DIGEST_XXH3_128 => Feature::DigestHash(hash),
+        (format, ..) if format != FORMAT => ProtocolFeature::BatchFormat(format),
+        (_, flags, ..) if flags & !FLAG_TIMESTAMPS != 0 => ProtocolFeature::Flags(flags.into()),
+        (_, _, codec, _) if CompressionCodec::try_from(codec).is_err() => ProtocolFeature::Codec(codec),
+        (.., hash) if hash != DIGEST_XXH3_128 => ProtocolFeature::DigestHash(hash),
         _ => return Ok(()),
     };
-    Err(Refusal::Unsupported { what })
+    Err(Rejection::Unsupported { what })
 }
 
-/// The records of a [`Batch`], in order.
+/// An iterator over the records of a [`Batch`].
 #[derive(Debug)]
-pub struct Records<'a> {
+pub struct BatchRecordIter<'a> {
     batch: &'a Batch,
-    at: usize,
-    read: u32,
+    position: usize,
+    records_read: u32,
     failed: bool,
-    /// Why nothing can be read.
-    unread: Option<Refusal>,
+    /// The error to yield if the records cannot be read at all.
+    error: Option<Rejection>,
 }
 
-impl<'a> Records<'a> {
-    /// The same records, borrowed from the batch.
-    pub fn borrowed(mut self) -> impl Iterator<Item = Result<RecordRef<'a>, Refusal>> {
+impl<'a> BatchRecordIter<'a> {
+    /// Converts this into an iterator over records that borrow from the batch.
+    pub fn borrowed(mut self) -> impl Iterator<Item = Result<RecordRef<'a>, Rejection>> {
         let bytes = &self.batch.bytes;
         std::iter::from_fn(move || {
-            self.next_shape().map(|next| next.map(|(shape, timestamp)| shape.borrowed(bytes, timestamp)))
+            self.next_layout().map(|next| next.map(|(layout, timestamp)| layout.borrowed(bytes, timestamp)))
         })
     }
 
-    /// Where the parts of the next record lie, and its timestamp.
-    fn next_shape(&mut self) -> Option<Result<(Shape, i64), Refusal>> {
+    /// Returns the layout and the timestamp of the next record.
+    fn next_layout(&mut self) -> Option<Result<(RecordLayout, i64), Rejection>> {
         let end = self.batch.records_end();
         if self.failed {
             return None;
         }
-        if let Some(refusal) = self.unread.take() {
+        if let Some(rejection) = self.error.take() {
             self.failed = true;
-            return Some(Err(refusal));
+            return Some(Err(rejection));
         }
-        if self.read == self.batch.count() {
-            self.failed = self.at != end;
-            return self.failed.then_some(Err(Refusal::Malformed { what: Field::Records }));
+        if self.records_read == self.batch.count() {
+            self.failed = self.position != end;
+            return self.failed.then_some(Err(Rejection::Malformed { what: InvalidRequestPart::Records }));
         }
-        let shape = Shape::read(&self.batch.bytes[..end], self.at);
-        self.failed = shape.is_err();
-        Some(shape.map(|shape| {
-            let timestamp = self.batch.timestamp(self.read);
-            self.at = shape.end;
-            self.read += 1;
-            (shape, timestamp)
+        let layout = RecordLayout::read(&self.batch.bytes[..end], self.position);
+        self.failed = layout.is_err();
+        Some(layout.map(|layout| {
+            let timestamp = self.batch.timestamp(self.records_read);
+            self.position = layout.end;
+            self.records_read += 1;
+            (layout, timestamp)
         }))
     }
 }
 
-impl Iterator for Records<'_> {
-    type Item = Result<Record, Refusal>;
+impl Iterator for BatchRecordIter<'_> {
+    type Item = Result<Record, Rejection>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        let next = self.next_shape()?;
-        Some(next.map(|(shape, timestamp)| shape.record(&self.batch.bytes, timestamp)))
+        let next = self.next_layout()?;
+        Some(next.map(|(layout, timestamp)| layout.record(&self.batch.bytes, timestamp)))
     }
 }
 
-/// Why a [`BatchBuilder`] did not take a record.
+/// The reason why a [`BatchBuilder`] did not accept a record.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-pub enum PushError {
-    /// The record is sound but has no place in this batch: seal it and begin the next one.
-    #[error("the batch is full; the record belongs into the next one")]
+pub enum BatchPushError {
+    /// The record is valid but does not fit in this batch. Seal the batch and start a new one.
+    #[error("the batch is full; add the record to a new batch")]
     Full,
-    /// The record breaks a limit by itself: no batch can take it.
-    #[error("the record fits into no batch")]
-    Record(#[source] Refusal),
+    /// The record exceeds a limit on its own, so it fits in no batch.
+    #[error("the record is too large for any batch")]
+    Record(#[source] Rejection),
 }
 
-/// Gathers records into the bytes of one batch.
+/// Encodes records into a batch.
 ///
-/// Invariants: `buffer` begins with room for the header; `deltas` is empty as long as all records have the base
-/// timestamp, else it has one entry per record; what `seal` will make is never larger than `bytes_max`.
+/// Invariants: `buffer` starts with space for the header. `deltas` is empty while all records have the base timestamp,
+/// and otherwise has one entry per record. The sealed batch never exceeds `bytes_max`.
 #[derive(Clone, Debug)]
 pub struct BatchBuilder {
     buffer: BytesMut,
@@ -396,7 +404,7 @@ pub struct BatchBuilder {
     base_timestamp: i64,
     records_max: usize,
     bytes_max: usize,
-    codec: Codec,
+    codec: CompressionCodec,
 }
 
 impl Default for BatchBuilder {
@@ -406,14 +414,14 @@ impl Default for BatchBuilder {
 }
 
 impl BatchBuilder {
-    /// An empty batch with the limits of the protocol.
+    /// Creates an empty batch with the limits of the protocol.
     #[must_use]
     pub fn new() -> Self {
         Self::with_limits(BATCH_RECORDS_MAX, BATCH_BYTES_MAX)
     }
 
-    /// An empty batch that is full at `records_max` records or when it would take more than `bytes_max` bytes.
-    /// What exceeds the limits of the protocol is lowered to them; one record is always possible.
+    /// Creates an empty batch that holds at most `records_max` records and `bytes_max` bytes. Larger values are lowered
+    /// to the limits of the protocol. The first record is exempt from `bytes_max`.
     #[must_use]
     pub fn with_limits(records_max: usize, bytes_max: usize) -> Self {
         Self {
@@ -423,13 +431,14 @@ impl BatchBuilder {
             base_timestamp: 0,
             records_max: records_max.clamp(1, BATCH_RECORDS_MAX),
             bytes_max: bytes_max.min(BATCH_BYTES_MAX),
-            codec: Codec::None,
+            codec: CompressionCodec::None,
         }
     }
 
-    /// Packs the records when the batch is sealed, if that makes it smaller. The limits count them as they are.
+    /// Compresses the records when the batch is sealed, if that makes it smaller. The limits apply to the uncompressed
+    /// size.
     #[must_use]
-    pub fn packed(mut self, codec: Codec) -> Self {
+    pub fn with_codec(mut self, codec: CompressionCodec) -> Self {
         self.codec = codec;
         self
     }
@@ -438,32 +447,39 @@ impl BatchBuilder {
     ///
     /// # Errors
     ///
-    /// [`PushError`]; the builder is unchanged then.
-    pub fn push(&mut self, record: &Record) -> Result<(), PushError> {
+    /// Returns [`BatchPushError::Full`] if the record needs a new batch, and [`BatchPushError::Record`] if it fits in
+    /// no batch. The builder is then unchanged.
+    pub fn push(&mut self, record: &Record) -> Result<(), BatchPushError> {
         self.push_parts(record.parts(), record.timestamp)
     }
 
-    /// Adds a record that has a value and perhaps a key, from borrowed bytes.
+    /// Adds a record with a value and an optional key, from borrowed bytes.
     ///
     /// # Errors
     ///
-    /// [`PushError`]; the builder is unchanged then.
-    pub fn push_value(&mut self, key: Option<&[u8]>, value: &[u8], timestamp: i64) -> Result<(), PushError> {
-        self.push_parts(Parts { key, headers: &[], value: Some(value) }, timestamp)
+    /// Returns [`BatchPushError::Full`] if the record needs a new batch, and [`BatchPushError::Record`] if it fits in
+    /// no batch. The builder is then unchanged.
+    pub fn push_value(
+        &mut self,
+        key: Option<&[u8]>,
+        value: &[u8],
+        timestamp: i64,
+    ) -> Result<(), BatchPushError> {
+        self.push_parts(RecordParts { key, headers: &[], value: Some(value) }, timestamp)
     }
 
-    fn push_parts(&mut self, parts: Parts<'_>, timestamp: i64) -> Result<(), PushError> {
-        let len = parts.encoded_len().map_err(PushError::Record)?;
+    fn push_parts(&mut self, parts: RecordParts<'_>, timestamp: i64) -> Result<(), BatchPushError> {
+        let len = parts.encoded_len().map_err(BatchPushError::Record)?;
         if HEADER_BYTES + len > BATCH_BYTES_MAX {
-            let refusal = too_large(Field::Batch, HEADER_BYTES + len, BATCH_BYTES_MAX);
-            return Err(PushError::Record(refusal));
+            let rejection = too_large(InvalidRequestPart::Batch, HEADER_BYTES + len, BATCH_BYTES_MAX);
+            return Err(BatchPushError::Record(rejection));
         }
         let base = if self.count == 0 { timestamp } else { self.base_timestamp };
         let delta = timestamp.checked_sub(base).and_then(|delta| i32::try_from(delta).ok());
-        let delta = delta.ok_or(PushError::Full)?;
+        let delta = delta.ok_or(BatchPushError::Full)?;
         if self.count == self.records_max || (self.count > 0 && self.bytes_with(len, delta) > self.bytes_max)
         {
-            return Err(PushError::Full);
+            return Err(BatchPushError::Full);
         }
         parts.encode(&mut self.buffer);
         if delta != 0 || !self.deltas.is_empty() {
@@ -477,8 +493,9 @@ impl BatchBuilder {
 
     /// Size of the sealed batch if a record of `len` bytes and this delta were added.
     fn bytes_with(&self, len: usize, delta: i32) -> usize {
-        let column = if delta == 0 && self.deltas.is_empty() { 0 } else { (self.count + 1) * DELTA_BYTES };
-        self.buffer.len() + len + column
+        let timestamps =
+            if delta == 0 && self.deltas.is_empty() { 0 } else { (self.count + 1) * DELTA_BYTES };
+        self.buffer.len() + len + timestamps
     }
 
     /// Number of records so far.
@@ -487,40 +504,41 @@ impl BatchBuilder {
         self.count
     }
 
-    /// Whether it holds no record.
+    /// Returns whether the batch has no records.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.count == 0
     }
 
-    /// Size that the batch would have if it were sealed now. Bytes.
+    /// Returns the uncompressed size in bytes that the batch would have if it were sealed now.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.buffer.len() + self.deltas.len() * DELTA_BYTES
     }
 
-    /// Packs the records in place, if that is wanted and makes them smaller.
-    fn pack(&mut self) -> Codec {
-        let packed = match self.codec {
-            Codec::None => None,
-            Codec::Lz4 => codec::pack(&self.buffer[HEADER_BYTES..]),
+    /// Compresses the records in place, if a codec is set and the result is smaller. Returns the codec that was used.
+    fn compress(&mut self) -> CompressionCodec {
+        let compressed = match self.codec {
+            CompressionCodec::None => None,
+            CompressionCodec::Lz4 => compression::compress(&self.buffer[HEADER_BYTES..]),
         };
-        let Some(packed) = packed else { return Codec::None };
+        let Some(packed) = compressed else { return CompressionCodec::None };
         self.buffer.truncate(HEADER_BYTES);
         self.buffer.extend_from_slice(&packed);
         self.codec
     }
 
-    /// Makes the batch: the bytes that [`Batch::parse`] takes. Nothing is moved, unless it is packed.
+    /// Finishes the batch, and returns the bytes that [`Batch::parse`] accepts. The records are not copied unless they
+    /// are compressed.
     ///
     /// # Panics
     ///
-    /// If it holds no record: an empty batch has no bytes.
+    /// Panics if the batch has no records.
     #[must_use]
     pub fn seal(mut self, producer: ProducerId, epoch: Epoch, first_sequence: Sequence) -> Bytes {
         assert!(!self.is_empty(), "a batch holds at least one record");
         let content = digest(&self.buffer[HEADER_BYTES..]);
-        let codec = self.pack();
+        let codec = self.compress();
         for delta in &self.deltas {
             self.buffer.put_i32_le(*delta);
         }
@@ -536,7 +554,7 @@ impl BatchBuilder {
         header.put_u64_le(first_sequence.0);
         header.put_i64_le(self.base_timestamp);
         header.put_slice(&content);
-        stamp_checksum(&mut self.buffer);
+        write_checksum(&mut self.buffer);
         self.buffer.freeze()
     }
 }
@@ -547,18 +565,18 @@ fn digest(records: &[u8]) -> [u8; 16] {
 
 fn checksum(batch: &[u8]) -> u32 {
     let mut hasher = crc32fast::Hasher::new();
-    hasher.update(&batch[..CRC_AT]);
-    hasher.update(&batch[LENGTH_AT..]);
+    hasher.update(&batch[..CRC_OFFSET]);
+    hasher.update(&batch[LENGTH_OFFSET..]);
     hasher.finalize()
 }
 
-fn stamp_checksum(batch: &mut [u8]) {
+fn write_checksum(batch: &mut [u8]) {
     let crc = checksum(batch);
-    batch[CRC_AT..LENGTH_AT].copy_from_slice(&crc.to_le_bytes());
+    batch[CRC_OFFSET..LENGTH_OFFSET].copy_from_slice(&crc.to_le_bytes());
 }
 
-fn too_large(what: Field, found: usize, limit: usize) -> Refusal {
-    Refusal::TooLarge { what, found: found as u64, limit: limit as u64 }
+fn too_large(what: InvalidRequestPart, found: usize, limit: usize) -> Rejection {
+    Rejection::TooLarge { what, found: found as u64, limit: limit as u64 }
 }
 
 fn array_at<const N: usize>(bytes: &[u8], at: usize) -> [u8; N] {

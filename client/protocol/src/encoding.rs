@@ -1,15 +1,15 @@
-//! A value as bytes, and back: postcard, without maps and references.
+//! Helpers that encode and decode values with postcard. Maps and references are not supported.
 
 use bytes::{BufMut as _, BytesMut};
 use postcard::ser_flavors::{Flavor, Size};
 use serde::{Serialize, de::DeserializeOwned};
 
-use super::{Field, Refusal};
+use super::{InvalidRequestPart, Rejection};
 
-/// Where postcard writes to.
-struct Into<'a>(&'a mut BytesMut);
+/// A postcard output that appends to a buffer.
+struct BufferWriter<'a>(&'a mut BytesMut);
 
-impl Flavor for Into<'_> {
+impl Flavor for BufferWriter<'_> {
     type Output = ();
 
     fn try_push(&mut self, byte: u8) -> postcard::Result<()> {
@@ -27,41 +27,40 @@ impl Flavor for Into<'_> {
     }
 }
 
-/// Why postcard cannot fail here: it does not know what to do with a map or a sequence of unknown length, and nothing
-/// else can go wrong.
-pub(super) const HAS_A_FORM: &str = "a message without maps and references always has a postcard form";
+/// The `expect` message for serialization. Postcard fails only on maps and sequences of unknown length.
+pub(super) const ALWAYS_SERIALIZES: &str = "a message without maps and references always serializes";
 
-/// Puts the bytes of a value behind those that are there.
+/// Appends the encoded value to `into`.
 ///
 /// # Panics
 ///
-/// If it holds a map, or a sequence of unknown length.
+/// Panics if the value contains a map or a sequence of unknown length.
 pub fn put<T: Serialize>(value: &T, into: &mut BytesMut) {
-    postcard::serialize_with_flavor(value, Into(into)).expect(HAS_A_FORM);
+    postcard::serialize_with_flavor(value, BufferWriter(into)).expect(ALWAYS_SERIALIZES);
 }
 
-/// How many bytes [`put`] puts.
+/// Returns the number of bytes that [`put`] would append.
 ///
 /// # Panics
 ///
-/// As [`put`].
+/// Panics if the value contains a map or a sequence of unknown length, like [`put`].
 pub fn size_of<T: Serialize>(value: &T) -> usize {
-    postcard::serialize_with_flavor(value, Size::default()).expect(HAS_A_FORM)
+    postcard::serialize_with_flavor(value, Size::default()).expect(ALWAYS_SERIALIZES)
 }
 
-/// Reads a value that [`put`] has put: all of the bytes, and no byte more.
+/// Decodes a value that [`put`] encoded. The value must use all of `bytes`.
 ///
 /// # Errors
 ///
-/// [`Refusal::Malformed`].
-pub fn exactly<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Refusal> {
+/// Returns [`Rejection::Malformed`] if decoding fails or bytes are left over.
+pub fn decode_exact<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Rejection> {
     match postcard::take_from_bytes(bytes) {
         Ok((value, [])) => Ok(value),
-        _ => Err(Refusal::Malformed { what: Field::Body }),
+        _ => Err(Rejection::Malformed { what: InvalidRequestPart::Body }),
     }
 }
 
-/// What is known of it; there may be more.
-pub(super) fn at_least<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
+/// Decodes a value, and ignores trailing bytes that a newer version may have added.
+pub(super) fn decode_prefix<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
     postcard::from_bytes(bytes).ok()
 }

@@ -1,8 +1,9 @@
-//! Why a request was refused: a closed list, the same on the wire, in the library and in the documents.
+//! The reasons for which a broker rejects a request. The same list is used on the wire, in the library and in the
+//! documentation.
 //!
-//! A refusal speaks of **one attempt**. But for [`Refusal::OutcomeUnknown`] it says that this attempt wrote nothing and
-//! never will; it does not say that an earlier attempt of the same number wrote nothing. [`Refusal::class`] says what a
-//! client may do next.
+//! A rejection applies to **one attempt**. Except for [`Rejection::OutcomeUnknown`], it guarantees that this attempt
+//! wrote nothing and never will. An earlier attempt with the same sequence number may still have been written.
+//! [`Rejection::class`] says what a client may do next.
 
 use std::time::Duration;
 
@@ -10,330 +11,360 @@ use bytes::{Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use super::encoding::{at_least, put};
 use super::{
-    BrokerId, Epoch, Limited, Lineage, Offset, ProducerId, Resource, Revision, Scope, Sequence, Token,
+    BrokerId, Epoch, FenceScope, LimitedResourceKind, Offset, ProducerId, Revision, SegmentResourceKind,
+    Sequence, Timeline, Token,
+    encoding::{decode_prefix, put},
 };
 
-/// What a client may do about a [`Refusal`].
+/// Whether and how a client may retry after a [`Rejection`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Class {
-    /// Ask another broker: this one does not lead.
-    Elsewhere,
-    /// Ask again, here, after a pause.
-    Later,
-    /// Asking again gives the same answer.
-    Final,
-    /// This attempt may or may not have happened. Send the same number again to learn which.
+pub enum RetryClass {
+    /// Retry at another broker, because this one cannot serve the request.
+    OtherBroker,
+    /// Retry at the same broker after a backoff.
+    Backoff,
+    /// Do not retry: the response would be the same.
+    Permanent,
+    /// This attempt may or may not have been applied. Retry with the same sequence number to find out.
     Unknown,
 }
 
-/// Why a broker did not do what one request asked.
+/// The error response of a broker.
+///
+/// A rejection applies to one attempt. Except for [`Rejection::OutcomeUnknown`], that attempt changed nothing.
+/// [`Rejection::class`] says whether to retry.
 #[derive(Clone, Debug, PartialEq, Eq, Error, Serialize, Deserialize)]
 #[non_exhaustive]
-pub enum Refusal {
-    /// Another broker leads, or none does.
-    #[error("this broker does not lead{}", .leader.map_or(String::from("; no leader is known"), |id| format!("; broker {id} does")))]
+pub enum Rejection {
+    /// This broker is not the leader.
+    #[error(
+        "this broker is not the leader{}",
+        .leader.map_or(String::from("; no leader is known"), |id| format!("; the leader is broker {id}"))
+    )]
     NotLeader {
-        /// Who leads, if this broker knows.
+        /// The current leader, if this broker knows it.
         leader: Option<BrokerId>,
     },
-    /// The leader did not take it: it is handing over, just lost its place, or its disk does not answer.
+    /// The leader did not accept the request: it is transferring leadership, has just lost it, or its disk is
+    /// unresponsive.
     #[error("the leader is not ready yet")]
     Unavailable,
-    /// A queue is full. Nothing was taken.
+    /// A queue in the broker is full. The request was not accepted.
     #[error("the broker is busy: a queue of {limit_bytes} bytes is full")]
     Busy {
-        /// The limit that was met, in bytes.
+        /// The capacity of the queue in bytes.
         limit_bytes: u64,
     },
-    /// The request was taken, then the broker lost the leadership: it may or may not have happened.
+    /// The broker accepted the request and then lost leadership. The request may or may not have been applied.
     #[error("the leader lost its leadership before the outcome was known")]
     OutcomeUnknown,
-    /// The deadline of the request passed before it was taken. It will not happen.
-    #[error("the deadline passed before the request was taken")]
+    /// The request's deadline passed before the broker accepted it. It will not be applied.
+    #[error("the deadline passed before the broker accepted the request")]
     DeadlinePassed {
-        /// Log time at that moment. Milliseconds.
+        /// The log time of the rejection, in milliseconds.
         log_time_ms: u64,
     },
-    /// The producer was opened by somebody else since.
-    #[error("producer is fenced: epoch {by} replaced this one, and its next sequence is {next}")]
+    /// Another client has opened the producer with a newer epoch.
+    #[error("the producer is fenced by the newer epoch {by}, whose next sequence number is {next}")]
     Fenced {
-        /// The epoch that holds the name now.
+        /// The current epoch of the producer.
         by: Epoch,
         /// End offset of the log when that epoch was granted.
         at: Offset,
-        /// The sequence that comes next in the producer's stream.
+        /// The producer's next sequence number.
         next: Sequence,
     },
-    /// Numbers before this batch are missing; or a seal reaches further than a window can.
-    #[error("sequence gap: the producer's next sequence is {expected}, and {found} was asked for")]
+    /// The batch starts after the producer's next sequence number, or an abort spans more sequence numbers than can be
+    /// in flight.
+    #[error("sequence gap: expected sequence number {expected}, but got {found}")]
     SequenceGap {
-        /// The only sequence that can be written next.
+        /// The producer's next sequence number.
         expected: Sequence,
-        /// Where the batch begins, or the seal ends.
+        /// The first sequence number of the batch, or the end of the abort.
         found: Sequence,
     },
-    /// These numbers are taken by other content.
-    #[error("sequence {first} was written before with other content, at offset {offset}")]
+    /// These sequence numbers were already written with different content.
+    #[error("sequence number {first} was already written with different content, at offset {offset}")]
     SequenceReused {
-        /// First number that is taken: of the batch, or, if it was cut otherwise, of the first record that differs.
+        /// The first conflicting sequence number: the start of the batch or, if the batch boundaries differ, the first
+        /// record that differs.
         first: Sequence,
-        /// Where it lies.
+        /// The offset of the existing record.
         offset: Offset,
     },
-    /// These numbers were written, longer ago than the broker remembers one by one.
-    #[error("sequences up to {next} were written before and are no longer remembered one by one")]
+    /// The batch is a duplicate, but so old that the broker no longer has its offset, or the digest to compare its
+    /// content with.
+    #[error(
+        "sequence numbers before {next} are already committed, and too old for the broker to compare their content"
+    )]
     AlreadyCommitted {
-        /// The sequence that comes next.
+        /// The producer's next sequence number.
         next: Sequence,
     },
-    /// The first part of these numbers is written; the batch was cut in another way before.
-    #[error("the batch was cut in another way before: written up to, not including, sequence {up_to}")]
+    /// The first sequence numbers of the batch were already committed in a batch with different boundaries.
+    #[error("the batch overlaps an earlier batch: sequence numbers before {up_to} are already committed")]
     PartlyCommitted {
-        /// The first number that is not written.
+        /// The first sequence number that is not committed.
         up_to: Sequence,
     },
-    /// These numbers were given up by a seal. They can never be written.
-    #[error("sequences {first} up to, not including, {end} were sealed: they can never be written")]
-    Sealed {
-        /// First number of the interval.
+    /// These sequence numbers were aborted, and can never be written.
+    #[error(
+        "sequence numbers from {first} up to, but not including, {end} were aborted and can never be written"
+    )]
+    Aborted {
+        /// The first aborted sequence number.
         first: Sequence,
-        /// One past its last number.
+        /// The end of the aborted range (exclusive).
         end: Sequence,
     },
-    /// The producer's name was retired. It can never write again.
+    /// The producer name was retired, and can never be written to again.
     #[error(
-        "the producer's name was retired: nothing can be written under it any more. Give only what is not \
-         written yet to a new name"
+        "the producer is retired and accepts no more writes; use a new producer name, and send only the records \
+         that are not yet written"
     )]
     Retired,
-    /// The session that the producer belonged to has ended.
-    #[error("the session, or lease, has ended")]
+    /// The producer's session has expired or was revoked.
+    #[error("the session or lease has expired or was revoked")]
     SessionExpired,
     /// No producer of this name or id was ever opened.
     #[error("no such producer")]
     UnknownProducer,
-    /// The state holds as many of something as it can.
-    #[error("there are {limit} {of}, and can be no more: {}", .of.way_out())]
+    /// The cluster has reached its limit for a kind of resource.
+    #[error("the limit of {limit} {of} is reached: {}", .of.advice())]
     TooMany {
-        /// What there are too many of.
-        of: Limited,
-        /// The limit, in count.
+        /// The kind of resource.
+        of: LimitedResourceKind,
+        /// The maximum count.
         limit: u64,
     },
-    /// No record has this offset (yet, or any more).
-    #[error("offset {asked} is out of range: the log holds {first} up to, not including, {end}")]
+    /// The offset is trimmed or beyond the end of the log.
+    #[error(
+        "offset {requested} is out of range: the log starts at offset {first}, and its end offset is {end}"
+    )]
     OffsetOutOfRange {
-        /// What was asked for.
-        asked: Offset,
+        /// The requested offset.
+        requested: Offset,
         /// First offset of the log.
         first: Offset,
-        /// One past the last offset.
+        /// End offset of the log (exclusive).
         end: Offset,
     },
-    /// Something is larger than its limit.
-    #[error("{what} is {found}{}, the limit is {limit}{}", .what.unit(), .what.advice())]
+    /// A part of the request exceeds its limit.
+    #[error("{what} is {found}{}, but the limit is {limit}{}", .what.unit(), .what.advice())]
     TooLarge {
-        /// What it is.
-        what: Field,
-        /// Its size in bytes; for records, headers and tokens their count, for a deadline milliseconds.
+        /// The part that is too large.
+        what: InvalidRequestPart,
+        /// The size of that part of the request: a count for records, headers and fencing tokens, milliseconds for a
+        /// time, and otherwise bytes.
         found: u64,
-        /// The limit in the same unit.
+        /// The limit, in the same unit as `found`.
         limit: u64,
     },
-    /// A checksum does not fit its bytes.
-    #[error("bad checksum: {what} says {expected:#010x}, its bytes give {found:#010x}")]
+    /// A checksum does not match the data.
+    #[error("checksum mismatch in {what}: expected {expected:#010x}, computed {found:#010x}")]
     BadChecksum {
-        /// What it is.
-        what: Field,
+        /// The part that is corrupt.
+        what: InvalidRequestPart,
         /// The checksum that was sent.
         expected: u32,
-        /// The checksum of what arrived.
+        /// The checksum of the received bytes.
         found: u32,
     },
-    /// Bytes that cannot be what they claim to be.
+    /// A part of the request cannot be decoded or is invalid.
     #[error("malformed {what}")]
     Malformed {
-        /// What could not be read.
-        what: Field,
+        /// The part that is malformed.
+        what: InvalidRequestPart,
     },
-    /// A part of the protocol that this broker does not have.
+    /// The request uses a protocol feature that this broker does not support.
     #[error("not supported by this broker: {what}")]
     Unsupported {
-        /// What it is.
-        what: Feature,
+        /// The unsupported feature.
+        what: ProtocolFeature,
     },
-    /// The request belongs to another history of this cluster.
-    #[error("the cluster's lineage is {found}, the request belongs to {expected}")]
-    OtherLineage {
-        /// What the request carries.
-        expected: Lineage,
-        /// What the cluster has.
-        found: Lineage,
+    /// The request belongs to another timeline, for example from before a restore.
+    #[error(
+        "timeline mismatch: the cluster is on timeline {found}, but the request is for timeline {expected}"
+    )]
+    TimelineMismatch {
+        /// The timeline in the request.
+        expected: Timeline,
+        /// The timeline of the cluster.
+        found: Timeline,
     },
-    /// The client knows a later state than this broker does.
-    #[error("this broker is behind what the session has already seen")]
-    Behind,
-    /// The broker cannot read what it stored. It is about to stop.
+    /// The client has already seen a newer state than this broker has applied.
+    #[error("this broker has not caught up with the state that the client has already seen")]
+    ReplicaBehind,
+    /// The broker cannot read its own log, and is about to stop.
     #[error("the broker cannot read its log at offset {at}")]
     LogUnreadable {
-        /// The position.
+        /// The offset at which the read failed.
         at: Offset,
     },
-    /// The producer has sealed too many intervals that do not touch.
-    #[error("the producer has {limit} sealed intervals, and can have no more")]
-    SealsFull {
-        /// The limit, in intervals.
+    /// The producer has too many disjoint ranges of aborted sequence numbers.
+    #[error("the producer has reached the limit of {limit} aborted sequence number ranges")]
+    TooManyAborts {
+        /// The maximum number of ranges.
         limit: u64,
     },
-    /// The answer is larger than an answer can be, and will be the next time. A transaction has written nothing.
-    #[error("the answer has {found} bytes, and {limit} are possible: ask for less at a time")]
-    AnswerTooLarge {
-        /// Its size. Bytes.
+    /// The response exceeds the size limit, so a retry would fail too. If the request was a transaction, it wrote
+    /// nothing.
+    #[error("the response would be {found} bytes, but the limit is {limit}: request less data at a time")]
+    ResponseTooLarge {
+        /// The size of the response in bytes.
         found: u64,
-        /// The limit. Bytes.
+        /// The limit in bytes.
         limit: u64,
     },
-    /// A session asks to live shorter or longer than it may.
-    #[error(
-        "a lease or session lives {least} to {most} ms when nobody keeps it alive; {found} ms were asked for"
-    )]
+    /// The requested TTL of a session or lease is out of range.
+    #[error("the TTL of a lease or session must be between {min} and {max} ms, but is {found} ms")]
     TtlOutOfRange {
-        /// What was asked for. Milliseconds.
+        /// The requested TTL in milliseconds.
         found: u64,
-        /// The shortest. Milliseconds.
-        least: u64,
-        /// The longest. Milliseconds.
-        most: u64,
+        /// The minimum TTL in milliseconds.
+        min: u64,
+        /// The maximum TTL in milliseconds.
+        max: u64,
     },
-    /// The leader has too little of something for another segment of its log. Nothing was written; it goes on by itself
-    /// when there is enough.
-    #[error("the leading broker takes no writes, for its log cannot grow by {segment_bytes} bytes: {}", .lacking.shortage())]
-    Full {
-        /// What it has too little of.
-        lacking: Resource,
-        /// By how much its log has to be able to grow, in bytes.
+    /// The leader lacks a resource to allocate another log segment. Nothing was written. The leader accepts writes
+    /// again as soon as the resource is available.
+    #[error(
+        "the leader cannot accept writes, because its log cannot grow by {segment_bytes} bytes: {}",
+        .resource.exhaustion_message()
+    )]
+    ResourceExhausted {
+        /// The exhausted resource.
+        resource: SegmentResourceKind,
+        /// The size of the segment that the leader needs, in bytes.
         segment_bytes: u64,
     },
-    /// A transaction would write a key twice.
+    /// A transaction writes the same key twice.
     #[error("the transaction writes the key {} twice", String::from_utf8_lossy(.key))]
-    KeyTwice {
-        /// The key.
+    DuplicateKey {
+        /// The key that the transaction writes twice.
         key: Bytes,
     },
-    /// The revision is older than what is remembered.
-    #[error("revision {asked} is compacted: the oldest that can be read is {oldest}")]
+    /// The requested revision has been compacted.
+    #[error("revision {requested} has been compacted; the oldest readable revision is {oldest}")]
     Compacted {
-        /// What was asked for.
-        asked: Revision,
-        /// The oldest one that can be read.
+        /// The requested revision.
+        requested: Revision,
+        /// The oldest readable revision.
         oldest: Revision,
     },
-    /// There is no such revision yet.
-    #[error("there is no revision {asked} yet: the newest is {newest}")]
+    /// The requested revision does not exist yet.
+    #[error("revision {requested} is a future revision; the current revision is {newest}")]
     FutureRevision {
-        /// What was asked for.
-        asked: Revision,
-        /// The newest one.
+        /// The requested revision.
+        requested: Revision,
+        /// The current revision.
         newest: Revision,
     },
-    /// Nothing can end with a session that is over, or never began.
-    #[error("there is no lease {lease}: it has ended, or nobody has ever had it")]
+    /// The lease has ended, or never existed.
+    #[error("lease {lease} not found: it has expired, was revoked, or never existed")]
     NoSuchLease {
-        /// The lease.
+        /// The id of the lease that was not found.
         lease: ProducerId,
     },
-    /// Somebody else may write there, and the request does not carry his token.
-    #[error("only who has the lock writes {scope}: it takes token {token}{}", if *.is_held { "" } else { ", whose lease has ended. Take the lock, or remove the guard (`sequor guard`)" })]
-    Guarded {
-        /// What is guarded.
-        scope: Scope,
-        /// The token that it takes.
+    /// The request writes to a fenced scope without a valid fencing token.
+    #[error(
+        "a fence protects {scope}: writes need fencing token {token}{}",
+        if *.is_held {
+            ""
+        } else {
+            ", whose lease has ended. Acquire the lock, or remove the fence (`sequor fence remove`)"
+        }
+    )]
+    FencingTokenRequired {
+        /// The fenced scope.
+        scope: FenceScope,
+        /// The fencing token that the fence requires.
         token: Token,
-        /// Whether the lease of its holder lives.
+        /// Whether the lease of the fence's holder is alive.
         is_held: bool,
     },
-    /// A part of what is to be guarded is guarded already, or more than that.
-    #[error("{scope} cannot be guarded: there is a guard on {by}")]
-    GuardOverlaps {
-        /// What was to be guarded.
-        scope: Scope,
-        /// The one that is there already.
-        by: Scope,
+    /// The scope of a new fence overlaps an existing fence.
+    #[error("cannot fence {scope}: it overlaps the existing fence on {by}")]
+    FenceOverlaps {
+        /// The scope of the new fence.
+        scope: FenceScope,
+        /// The scope of the existing fence.
+        by: FenceScope,
     },
-    /// The members of the cluster cannot be changed so.
-    #[error("broker {member} {why}")]
-    Member {
-        /// The broker that was to change.
+    /// A membership change was rejected.
+    #[error("broker {member} {reason}")]
+    MembershipChange {
+        /// The broker that the change applies to.
         member: BrokerId,
-        /// What speaks against it.
-        why: Objection,
+        /// The reason for the rejection.
+        reason: MembershipError,
     },
-    /// No rule allows it to this client.
-    #[error("{}", not_allowed(.client, .lacks))]
-    NotAllowed {
+    /// The client's ACL does not allow the request.
+    #[error("{}", permission_denied_message(.client, .missing_rule))]
+    PermissionDenied {
         /// The name in the client's certificate.
         client: String,
-        /// The rule that would allow it.
-        lacks: String,
+        /// The ACL rule that would allow the request.
+        missing_rule: String,
     },
-    /// Somebody asks for an administrator.
+    /// The client tried to impersonate an administrator.
     #[error(
-        "{client} is an administrator, and nobody else may ask in that name: give the program a name of its own"
+        "{client} is an administrator and cannot be impersonated: give the application its own principal name"
     )]
-    Administrator {
-        /// The administrator.
+    CannotImpersonateAdmin {
+        /// The name of the administrator.
         client: String,
     },
-    /// The client has as much as it may, or asks for more than it may.
-    #[error("{client} is at its limit, `{limit}`: try again in {after_ms} ms")]
-    AtLimit {
+    /// The client has exceeded a rate limit or count quota.
+    #[error("{client} has exceeded its quota `{limit}`: retry in {retry_after_ms} ms")]
+    QuotaExceeded {
         /// The client's name.
         client: String,
-        /// The rule that says so.
+        /// The ACL rule that defines the quota.
         limit: String,
-        /// When it is worth to try again. Milliseconds.
-        after_ms: u64,
+        /// How long to wait before a retry, in milliseconds.
+        retry_after_ms: u64,
     },
-    /// The keys that the client may write would take more than they may.
+    /// The write would exceed the client's storage quota for keys.
     #[error(
-        "nothing was written: the keys that {client} may write would take {bytes} bytes, and the rule `{limit}` allows no \
-         more. Delete some, or ask an administrator for `sequor access grant {client} 'limit keys:…'` with more"
+        "nothing was written: the keys that {client} may write would use {bytes} bytes, which exceeds the quota \
+         `{limit}`. Delete keys, or ask an administrator to raise the quota with `sequor access grant {client} \
+         'limit keys:…'`"
     )]
-    NoRoom {
+    StorageQuotaExceeded {
         /// The client's name.
         client: String,
-        /// The rule that says so.
+        /// The ACL rule that defines the quota.
         limit: String,
-        /// What they would take: keys and values. Bytes.
+        /// The size that the keys and values would have, in bytes.
         bytes: u64,
     },
-    /// A step adds to a key that is no counter, or the sum would be none.
-    #[error("nothing was written: {}", no_counter(.key, *.found))]
-    NoCounter {
-        /// The key.
+    /// An add op targets a key that is not a counter, or the sum would be out of range.
+    #[error("nothing was written: {}", invalid_counter_message(.key, *.found))]
+    InvalidCounter {
+        /// The key that the add op targets.
         key: Bytes,
-        /// Its value, if that is a number.
+        /// The current value, if it is a number.
         found: Option<u64>,
     },
-    /// The name of a producer cannot be forgotten: a consumer group finds records by it.
+    /// A producer name cannot be deleted, because a consumer group filters records by it.
     #[error(
-        "the consumer group {group} still has to process records of {producer}, from offset {offset} on, and finds \
-         them by that name. Let it process them, or delete it first: `sequor consumer delete {group}`"
+        "the consumer group {group} filters by the producer name {producer}, and has unprocessed records from \
+         offset {offset} on. Let the group process them, or delete it first: `sequor consumer delete {group}`"
     )]
-    Unprocessed {
-        /// The group.
+    ProducerInUse {
+        /// The consumer group that filters by the producer name.
         group: String,
         /// The producer's name.
         producer: String,
         /// The group has processed the records before this offset.
         offset: Offset,
     },
-    /// A lease with the chosen number lives.
-    #[error("there is a lease {lease} already")]
+    /// A live lease already has the requested id.
+    #[error("lease {lease} already exists")]
     LeaseExists {
-        /// The number.
+        /// The lease id.
         lease: ProducerId,
     },
     /// A bug in the broker made this operation panic. The attempt has changed nothing, and the broker keeps running.
@@ -342,223 +373,238 @@ pub enum Refusal {
          of the broker has the details: please report them"
     )]
     Internal {
-        /// The name of the operation, such as `Transact`.
+        /// The name of the operation, such as `Txn`.
         operation: String,
     },
-    /// Something that only a later version can say. It stays the last of this list: the others are numbered by their
-    /// place.
+    /// A rejection that only a newer protocol version knows. This variant must stay last, because the others are
+    /// numbered by their position.
     #[error("{text}")]
     #[serde(skip)]
-    Later {
-        /// What may be done about it.
-        class: Class,
-        /// Its place in the list of the version that says it.
+    Unrecognized {
+        /// Whether and how the client may retry.
+        class: RetryClass,
+        /// The variant index in the broker's protocol version.
         code: u32,
-        /// The broker's words.
+        /// The broker's error message.
         text: String,
     },
 }
 
-impl Refusal {
-    /// What a client may do about it.
+impl Rejection {
+    /// Returns whether and how a client may retry.
     #[must_use]
-    pub fn class(&self) -> Class {
+    pub fn class(&self) -> RetryClass {
         match self {
-            Self::NotLeader { .. } | Self::Behind | Self::LogUnreadable { .. } => Class::Elsewhere,
-            Self::Unavailable | Self::Busy { .. } | Self::Full { .. } | Self::AtLimit { .. } => Class::Later,
-            Self::TooMany { of: Limited::BulkDeletions, .. } => Class::Later,
-            Self::OutcomeUnknown => Class::Unknown,
-            Self::Member { why, .. } => why.class(),
-            Self::Later { class, .. } => *class,
+            Self::NotLeader { .. } | Self::ReplicaBehind | Self::LogUnreadable { .. } => {
+                RetryClass::OtherBroker
+            }
+            Self::Unavailable
+            | Self::Busy { .. }
+            | Self::ResourceExhausted { .. }
+            | Self::QuotaExceeded { .. } => RetryClass::Backoff,
+            Self::TooMany { of: LimitedResourceKind::BulkDeletions, .. } => RetryClass::Backoff,
+            Self::OutcomeUnknown => RetryClass::Unknown,
+            Self::MembershipChange { reason, .. } => reason.class(),
+            Self::Unrecognized { class, .. } => *class,
             Self::DeadlinePassed { .. }
             | Self::Fenced { .. }
             | Self::SequenceGap { .. }
             | Self::SequenceReused { .. }
             | Self::AlreadyCommitted { .. }
             | Self::PartlyCommitted { .. }
-            | Self::Sealed { .. }
+            | Self::Aborted { .. }
             | Self::Retired
             | Self::SessionExpired
             | Self::UnknownProducer
             | Self::TooMany { .. }
-            | Self::SealsFull { .. }
-            | Self::AnswerTooLarge { .. }
+            | Self::TooManyAborts { .. }
+            | Self::ResponseTooLarge { .. }
             | Self::TtlOutOfRange { .. }
-            | Self::KeyTwice { .. }
+            | Self::DuplicateKey { .. }
             | Self::Compacted { .. }
             | Self::FutureRevision { .. }
             | Self::NoSuchLease { .. }
-            | Self::Guarded { .. }
-            | Self::GuardOverlaps { .. }
-            | Self::Unprocessed { .. }
+            | Self::FencingTokenRequired { .. }
+            | Self::FenceOverlaps { .. }
+            | Self::ProducerInUse { .. }
             | Self::LeaseExists { .. }
             | Self::OffsetOutOfRange { .. }
             | Self::TooLarge { .. }
             | Self::BadChecksum { .. }
             | Self::Malformed { .. }
             | Self::Unsupported { .. }
-            | Self::NotAllowed { .. }
-            | Self::Administrator { .. }
-            | Self::NoRoom { .. }
-            | Self::NoCounter { .. }
+            | Self::PermissionDenied { .. }
+            | Self::CannotImpersonateAdmin { .. }
+            | Self::StorageQuotaExceeded { .. }
+            | Self::InvalidCounter { .. }
             | Self::Internal { .. }
-            | Self::OtherLineage { .. } => Class::Final,
+            | Self::TimelineMismatch { .. } => RetryClass::Permanent,
         }
     }
 }
 
-impl Refusal {
-    /// How long to wait before the request is sent again, if the broker says that.
+impl Rejection {
+    /// Returns how long to wait before a retry, if the broker specified a delay.
     #[must_use]
-    pub fn pause(&self) -> Option<Duration> {
-        if let Self::AtLimit { after_ms, .. } = self { Some(Duration::from_millis(*after_ms)) } else { None }
+    pub fn retry_after(&self) -> Option<Duration> {
+        if let Self::QuotaExceeded { retry_after_ms: after_ms, .. } = self {
+            Some(Duration::from_millis(*after_ms))
+        } else {
+            None
+        }
     }
 }
 
-fn not_allowed(client: &str, lacks: &str) -> String {
+fn permission_denied_message(client: &str, missing_rule: &str) -> String {
     if client.is_empty() {
-        return "the client's certificate has no common name, or several: no rule can belong to it".into();
+        return "permission denied: the client's certificate must have exactly one common name".into();
     }
-    let narrower = if lacks.ends_with(" *") { ", or with a name instead of `*`" } else { "" };
+    let narrower = if missing_rule.ends_with(" *") { ", or with a name instead of `*`" } else { "" };
     format!(
-        "{client} may not do this without the rule `{lacks}`: ask an administrator for \
-         `sequor access grant {client} '{lacks}'`{narrower}"
+        "permission denied: {client} needs the ACL rule `{missing_rule}`. Ask an administrator to run `sequor \
+         access grant {client} '{missing_rule}'`{narrower}"
     )
 }
 
-fn no_counter(key: &[u8], found: Option<u64>) -> String {
+fn invalid_counter_message(key: &[u8], found: Option<u64>) -> String {
     let key = key.escape_ascii();
     match found {
-        Some(found) => format!("the counter {key} is {found}, and has to stay between 0 and {}", u64::MAX),
+        Some(found) => format!("the counter {key} is {found}, and must stay between 0 and {}", u64::MAX),
         None => {
-            format!("the key {key} is no counter: its value has to be decimal digits, without a line feed")
+            format!("the key {key} is not a counter: its value must be decimal digits, without a newline")
         }
     }
 }
 
-/// What speaks against a change of the members.
+/// The reason why a membership change was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
-pub enum Objection {
+pub enum MembershipError {
     /// No member has this id.
-    Unknown,
-    /// A broker with this id, or a later one, was there before.
-    Used {
+    UnknownMember,
+    /// The id is not higher than every id that the cluster has used.
+    IdAlreadyUsed {
         /// The highest id that was ever used.
         newest: BrokerId,
     },
     /// Another member has this id, address or certificate.
-    Taken {
-        /// That member.
+    Conflict {
+        /// The conflicting member.
         by: BrokerId,
     },
-    /// There are as many members as there may be.
-    Full {
-        /// The limit, in members.
+    /// The cluster has the maximum number of members.
+    TooManyMembers {
+        /// The maximum number of members.
         limit: u64,
     },
-    /// Nobody would be left to vote.
+    /// The change would remove the last voter.
     LastVoter,
-    /// It is no voter.
-    NoVoter,
-    /// The change before this one is not finished.
-    Changing,
-    /// The leader has not heard of it lately.
-    Silent,
-    /// It does not have the log yet.
-    Behind {
-        /// How many entries it lacks.
-        lacks: u64,
+    /// The member is not a voter, so it cannot become the leader.
+    NotVoter,
+    /// The previous membership change is still in progress.
+    ChangeInProgress,
+    /// The leader has not received a message from the member recently.
+    Unreachable,
+    /// The member has not caught up with the log.
+    Lagging {
+        /// Number of entries by which the member is behind.
+        lag: u64,
     },
-    /// After the change, the voters that the leader hears of would be no majority. Nothing could be written any more,
-    /// and the change could not be undone.
-    NoMajority {
-        /// How many voters the leader would hear of, itself included.
-        heard: u64,
-        /// How many voters there would be.
+    /// After the change, the reachable voters would not form a quorum. The cluster could then neither accept writes nor
+    /// undo the change.
+    NoQuorum {
+        /// Number of voters that the leader could reach after the change, including itself.
+        reachable: u64,
+        /// Number of voters after the change.
         voters: u64,
     },
 }
 
-impl Objection {
-    fn class(self) -> Class {
+impl MembershipError {
+    fn class(self) -> RetryClass {
         match self {
-            Self::Changing | Self::Silent | Self::Behind { .. } | Self::NoMajority { .. } => Class::Later,
-            Self::Unknown
-            | Self::Used { .. }
-            | Self::Taken { .. }
-            | Self::Full { .. }
+            Self::ChangeInProgress | Self::Unreachable | Self::Lagging { .. } | Self::NoQuorum { .. } => {
+                RetryClass::Backoff
+            }
+            Self::UnknownMember
+            | Self::IdAlreadyUsed { .. }
+            | Self::Conflict { .. }
+            | Self::TooManyMembers { .. }
             | Self::LastVoter
-            | Self::NoVoter => Class::Final,
+            | Self::NotVoter => RetryClass::Permanent,
         }
     }
 }
 
-impl std::fmt::Display for Objection {
+impl std::fmt::Display for MembershipError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Self::Unknown => f.write_str("is not a member of this cluster"),
-            Self::Used { newest } => {
-                write!(f, "cannot be added: no id is used twice, and the ids up to {newest} were used")
+            Self::UnknownMember => f.write_str("is not a member of this cluster"),
+            Self::IdAlreadyUsed { newest } => {
+                write!(f, "cannot be added: ids are never reused, and the ids up to {newest} have been used")
             }
-            Self::Taken { by } => {
+            Self::Conflict { by } => {
                 write!(f, "cannot be added: broker {by} has the same id, address or certificate")
             }
-            Self::Full { limit } => write!(f, "cannot be added: a cluster has at most {limit} members"),
+            Self::TooManyMembers { limit } => {
+                write!(f, "cannot be added: a cluster has at most {limit} members")
+            }
             Self::LastVoter => f.write_str("is the only voter, and cannot leave"),
-            Self::NoVoter => f.write_str("is no voter, and cannot lead"),
-            Self::Changing => f.write_str("has to wait: another change of the members is not finished"),
-            Self::Silent => f.write_str("does not answer the leader: is it running?"),
-            Self::Behind { lacks } => write!(f, "lacks {lacks} entries of the log"),
-            Self::NoMajority { heard, voters } => write!(
+            Self::NotVoter => f.write_str("is not a voter, and cannot become the leader"),
+            Self::ChangeInProgress => {
+                f.write_str("cannot be changed yet: another membership change is in progress")
+            }
+            Self::Unreachable => f.write_str("does not respond to the leader: is it running?"),
+            Self::Lagging { lag } => write!(f, "is {lag} log entries behind the leader"),
+            Self::NoQuorum { reachable, voters } => write!(
                 f,
-                "cannot be changed now: only {heard} of the {voters} voters would be connected afterwards, and \
-                 nothing could be written any more. Start the others first"
+                "cannot be changed now: only {reachable} of the {voters} voters would be connected afterwards, which \
+                 is not a quorum. Start the other voters first"
             ),
         }
     }
 }
 
-/// The bytes of a refusal: its class and its text, which everybody understands, then its code and its fields.
-impl Refusal {
-    pub(super) fn put(&self, body: &mut BytesMut) {
+/// The wire format of a rejection: its class and message, which every version can decode, then its code and fields.
+impl Rejection {
+    pub(super) fn encode(&self, body: &mut BytesMut) {
         put(&(self.class(), self.to_string()), body);
         match self {
-            Self::Later { code, .. } => put(code, body),
+            Self::Unrecognized { code, .. } => put(code, body),
             known => put(known, body),
         }
     }
 
-    pub(super) fn read(body: &[u8]) -> Option<Self> {
-        let ((class, text), rest) = postcard::take_from_bytes::<(Class, String)>(body).ok()?;
-        let later = || Some(Self::Later { class, text, code: at_least(rest)? });
-        at_least(rest).or_else(later)
+    pub(super) fn decode(body: &[u8]) -> Option<Self> {
+        let ((class, text), rest) = postcard::take_from_bytes::<(RetryClass, String)>(body).ok()?;
+        let unrecognized = || Some(Self::Unrecognized { class, text, code: decode_prefix(rest)? });
+        decode_prefix(rest).or_else(unrecognized)
     }
 }
 
-impl Resource {
-    /// What is wrong with a broker that has too little of it, and what helps.
+impl SegmentResourceKind {
+    /// Describes the exhaustion of this resource, and how to fix it.
     #[must_use]
-    pub fn shortage(self) -> &'static str {
+    pub fn exhaustion_message(self) -> &'static str {
         match self {
             Self::Disk => "its disk is full",
-            Self::Files => "it may open no more files; raise its limit (ulimit -n, LimitNOFILE=)",
+            Self::Files => "it has reached its open file limit; raise the limit (ulimit -n, LimitNOFILE=)",
             Self::Memory => {
-                "it may map no more memory; raise its limit (ulimit -v, LimitAS=, vm.max_map_count)"
+                "it has reached its memory mapping limit; raise the limit (ulimit -v, LimitAS=, vm.max_map_count)"
             }
         }
     }
 }
 
-/// The part of a request that a [`Refusal`] speaks of.
+/// The part of a request that is too large, corrupt or malformed, as named in a [`Rejection`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
-pub enum Field {
+pub enum InvalidRequestPart {
     /// A frame's header.
     FrameHeader,
-    /// A frame's control part.
+    /// A frame's body.
     Body,
-    /// A hello.
+    /// A handshake message.
     Hello,
     /// A batch as a whole.
     Batch,
@@ -578,34 +624,35 @@ pub enum Field {
     Digest,
     /// A transaction.
     Transaction,
-    /// A revision where none can be.
+    /// A revision in a read that must not have one.
     Revision,
-    /// How long old versions of keys can be read. Milliseconds.
+    /// The retention time of old key versions, in milliseconds.
     History,
-    /// What a guard covers.
+    /// The scope of a fence.
     Scope,
-    /// A step that guards something, in a transaction that puts no key.
-    Guard,
-    /// The keys that end with one lease.
+    /// A fence op in a transaction that puts no key.
+    Fence,
+    /// The keys that are attached to one lease.
     LeaseKeys,
     /// The sessions to keep alive.
     Sessions,
     /// The id or the address of a member.
     Member,
-    /// The work of a transaction: see [`TRANSACTION_STEPS_MAX`](super::limits::TRANSACTION_STEPS_MAX).
-    Looks,
+    /// The CPU budget of a transaction. See [`TRANSACTION_WORK_UNITS_MAX`](super::limits::TRANSACTION_WORK_UNITS_MAX).
+    WorkUnits,
     /// The result of a step of a job.
     StepResult,
-    /// A transaction that writes to the audit.
+    /// A transaction that writes to the audit log.
     Audit,
     /// The bulk deletions of one transaction.
     BulkDeletions,
-    /// The fencing tokens that a client carries without knowing their scopes. Only the client library reports this.
+    /// The fencing tokens that a client sends without knowing their scopes. Only the client library reports this.
     UnscopedTokens,
 }
 
-impl Field {
-    /// What follows its size in [`Refusal::TooLarge`]. Nothing for a count, or if the field has several limits.
+impl InvalidRequestPart {
+    /// Returns the unit that follows the size in the message of [`Rejection::TooLarge`]. It is empty for a count, or if
+    /// this part has several limits.
     fn unit(self) -> &'static str {
         match self {
             Self::Body
@@ -617,23 +664,23 @@ impl Field {
             | Self::LeaseKeys
             | Self::StepResult => " bytes",
             Self::Deadline | Self::History => " ms",
-            Self::Looks => " steps or more",
+            Self::WorkUnits => " work units or more",
             _ => "",
         }
     }
 
-    /// What to do about [`Refusal::TooLarge`].
+    /// Returns the advice that ends the message of [`Rejection::TooLarge`].
     fn advice(self) -> &'static str {
         match self {
-            Self::Tokens => ": write to fewer guarded scopes",
-            Self::Looks => ": read, compare or delete less at a time",
+            Self::Tokens => ": write to fewer fenced scopes",
+            Self::WorkUnits => ": read, compare or delete less at a time",
             Self::BulkDeletions => ": split the transaction",
             _ => "",
         }
     }
 }
 
-impl std::fmt::Display for Field {
+impl std::fmt::Display for InvalidRequestPart {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
             Self::FrameHeader => "frame header",
@@ -650,24 +697,24 @@ impl std::fmt::Display for Field {
             Self::Digest => "content digest",
             Self::Transaction => "transaction",
             Self::Revision => "revision",
-            Self::Scope => "scope: keys that begin with the byte 0 cannot be guarded",
-            Self::Guard => "transaction: to guard something, it has to put a key",
-            Self::LeaseKeys => "the size of the keys of one lease",
+            Self::Scope => "scope: keys that start with a zero byte cannot be fenced",
+            Self::Fence => "transaction: to set or remove a fence, it must also put a key",
+            Self::LeaseKeys => "the total size of the keys attached to one lease",
             Self::Sessions => "list of sessions",
             Self::Member => "id or address of a member",
             Self::StepResult => "the result of a step",
-            Self::Audit => "transaction: only the brokers write to the audit",
-            Self::Looks => "the work of the transaction",
-            Self::BulkDeletions => "the number of deleted intervals with more than 1024 keys",
-            Self::History => "the time for which old versions are kept",
+            Self::Audit => "transaction: only the brokers can write to the audit log",
+            Self::WorkUnits => "the work of the transaction",
+            Self::BulkDeletions => "the number of deleted ranges with more than 1024 keys",
+            Self::History => "the retention time of old key versions",
         })
     }
 }
 
-/// Parts of the protocol that have a place in its bytes before every broker has a meaning for them.
+/// A protocol feature that a broker may not support, as named in [`Rejection::Unsupported`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
-pub enum Feature {
+pub enum ProtocolFeature {
     /// A protocol version.
     Version(u16),
     /// A kind of frame.
@@ -676,19 +723,19 @@ pub enum Feature {
     Stream(u8),
     /// A batch format.
     BatchFormat(u8),
-    /// Flags that are not known.
+    /// Unknown flag bits.
     Flags(u16),
     /// A compression codec.
     Codec(u8),
     /// A digest hash.
     DigestHash(u8),
-    /// What lies in a stretch of the log.
-    Place(u32),
-    /// Something that only a part of the cluster's brokers knows yet.
+    /// A kind of item in a chunk of the log.
+    LogItemKind(u32),
+    /// A feature level that not all brokers support yet.
     Level(u16),
 }
 
-impl std::fmt::Display for Feature {
+impl std::fmt::Display for ProtocolFeature {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Version(v) => write!(f, "protocol version {v}"),
@@ -699,9 +746,9 @@ impl std::fmt::Display for Feature {
             Self::Codec(c) => write!(f, "compression codec {c}"),
             Self::DigestHash(h) => write!(f, "digest hash {h}"),
             Self::Level(level) => {
-                write!(f, "what needs feature level {level}, before all brokers are upgraded to it")
+                write!(f, "an operation that needs feature level {level}; upgrade all brokers first")
             }
-            Self::Place(kind) => write!(f, "kind {kind} of what lies in the log"),
+            Self::LogItemKind(kind) => write!(f, "log item kind {kind}"),
         }
     }
 }

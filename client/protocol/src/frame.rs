@@ -1,75 +1,78 @@
-//! Requests and answers as bytes on a stream.
+//! Framing of requests and responses on a stream.
 //!
 //! ```text
 //!    0  length u32      bytes of the frame after this field: 18 + body + payload
-//!    4  kind u16        what it is: the number of an operation (`ops/mod.rs`), with the highest bit set in an answer
-//!    6  request id u64  chosen by who asks, carried back by the answer; 0 in a hello
+//!    4  kind u16        the opcode (`ops/mod.rs`), with the highest bit set in a response
+//!    6  request id u64  chosen by the client, echoed in the response; 0 in a hello
 //!   14  body length u32
 //!   18  crc u32         CRC-32 of bytes 0 to 17 and the body
-//!   22  body            postcard; a request's body begins with the length of its context, and the context
-//!       payload         raw: one batch (Append), or the batches of a Delivery, each in its place (`placed.rs`)
+//!   22  body            postcard; a request's body starts with the length of its context, and the context
+//!       payload         raw: one batch (Append), or a Delivery's batches with their offsets (`stored_batch.rs`)
 //! ```
 //!
-//! Numbers in the header are little-endian. The checksum leaves the payload out because a batch brings its own, which
-//! covers it from producer to consumer; so a megabyte is summed up once where it is judged and not again here.
+//! Integers in the header are little-endian. The checksum excludes the payload, because a batch has its own end-to-end
+//! checksum. A large batch is therefore checksummed only once, when it is validated.
 //!
-//! Two kinds of failure are kept apart. A [`FrameError`] means that the stream cannot be followed any further: nobody
-//! knows where the next frame begins. A [`Refusal`] speaks of one frame that is whole but not acceptable: it is
-//! answered, and the stream goes on. A kind that is not known is of the second sort.
+//! There are two kinds of failure. After a [`FrameError`], the start of the next frame is unknown, so the stream is
+//! unusable. A [`Rejection`] applies to one complete but invalid frame, such as a frame of an unknown kind: the broker
+//! responds, and the stream continues.
 //!
-//! `body.rs` tells what is in the bodies, and how they may grow.
+//! `frame_body.rs` describes the bodies and how they may evolve.
 
 use std::collections::VecDeque;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use thiserror::Error;
 
-pub use super::body::{
+pub use super::frame_body::{
     encode_client_hello, encode_request, encode_response, encode_server_hello, put_response,
 };
 use super::{
-    Field, Refusal, RequestId,
-    limits::{BATCH_BYTES_MAX, BODY_BYTES_MAX, DELIVERY_BYTES_MAX, KV_BYTES_MAX, within},
-    ops::{ANSWER, Append, CHANGES, CopyPiece, DELIVERY, Known as _, Range, Transact},
+    InvalidRequestPart, Rejection, RequestId,
+    limits::{BATCH_BYTES_MAX, BODY_BYTES_MAX, DELIVERY_BYTES_MAX, KV_BYTES_MAX, check_limit},
+    ops::{
+        AppendRequest, BackupChunkRequest, CHANGES, DELIVERY, RESPONSE_BIT, RangeRequest, RpcDescriptor as _,
+        TxnRequest,
+    },
 };
 
-/// Length of a frame's header. Bytes.
+/// Length of a frame's header in bytes.
 pub const HEADER_BYTES: usize = 22;
-/// The part of the header that the length field counts. Bytes.
+/// Number of header bytes that the length field includes.
 const COUNTED_HEADER_BYTES: usize = HEADER_BYTES - 4;
 const PAYLOAD_BYTES_MAX: usize =
     if BATCH_BYTES_MAX > DELIVERY_BYTES_MAX { BATCH_BYTES_MAX } else { DELIVERY_BYTES_MAX };
-/// Largest frame. Bytes.
+/// Maximum size of a frame in bytes.
 pub const FRAME_BYTES_MAX: usize = HEADER_BYTES + BODY_BYTES_MAX + PAYLOAD_BYTES_MAX;
 
-/// The number of a [`ClientHello`](super::ClientHello).
+/// The frame kind of a [`ClientHello`](super::ClientHello).
 pub const CLIENT_HELLO: u16 = 1;
-/// The number of a [`ServerHello`](super::ServerHello).
-pub const SERVER_HELLO: u16 = ANSWER | 1;
+/// The frame kind of a [`ServerHello`](super::ServerHello).
+pub const SERVER_HELLO: u16 = RESPONSE_BIT | 1;
 
 /// One frame, ready to be written. Batches and large values are not copied.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Frame {
     /// The header, and the body unless it has large values.
     pub head: Bytes,
-    /// The rest, in pieces: a body with large values, and the payload. Empty for most kinds.
+    /// The chunks that follow `head`: the body if it has large values, and the payload. Empty for most frame kinds.
     pub payload: Vec<Bytes>,
 }
 
 impl Frame {
-    /// Its whole length. Bytes.
+    /// Returns the total length of the frame in bytes.
     #[must_use]
     pub fn len(&self) -> usize {
         self.head.len() + self.payload.iter().map(Bytes::len).sum::<usize>()
     }
 
-    /// Never: a frame has at least its header.
+    /// Returns false, because a frame always has a header.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         false
     }
 
-    /// What to write, in order.
+    /// Returns the chunks to write, in order.
     pub fn into_chunks(self) -> impl Iterator<Item = Bytes> {
         std::iter::once(self.head).chain(self.payload)
     }
@@ -79,29 +82,29 @@ impl Frame {
         id: RequestId,
         payload: Vec<Bytes>,
         body: impl FnOnce(&mut BytesMut),
-    ) -> Result<Self, Refusal> {
-        let mut head = BytesMut::with_capacity(HEAD_BYTES_USUAL);
+    ) -> Result<Self, Rejection> {
+        let mut head = BytesMut::with_capacity(HEAD_BYTES_TYPICAL);
         put_head(&mut head, kind, id, payload.iter().map(Bytes::len).sum(), body)?;
         Ok(Self { head: head.freeze(), payload })
     }
 }
 
-/// Room for the head of nearly any frame. Bytes.
-const HEAD_BYTES_USUAL: usize = 128;
+/// Initial capacity for the header and body, in bytes. It is enough for most frames.
+const HEAD_BYTES_TYPICAL: usize = 128;
 
-/// The header of a frame whose body has these pieces.
+/// Builds the header of a frame whose body consists of these chunks.
 ///
 /// # Errors
-/// [`Refusal::TooLarge`].
+/// Returns [`Rejection::TooLarge`] if the body or the payload exceeds the limit for `kind`.
 pub(super) fn header<'a>(
     kind: u16,
     id: RequestId,
     body: impl Iterator<Item = &'a [u8]> + Clone,
     payload_bytes: usize,
-) -> Result<[u8; HEADER_BYTES], Refusal> {
+) -> Result<[u8; HEADER_BYTES], Rejection> {
     let body_bytes = body.clone().map(<[u8]>::len).sum();
-    within(Field::Body, body_bytes, body_bytes_max(kind))?;
-    within(Field::Batch, payload_bytes, payload_bytes_max(kind))?;
+    check_limit(InvalidRequestPart::Body, body_bytes, body_bytes_max(kind))?;
+    check_limit(InvalidRequestPart::Batch, payload_bytes, payload_bytes_max(kind))?;
     let mut header = [0; HEADER_BYTES];
     let (counted, mut crc) = header.split_at_mut(COUNTED_HEADER_BYTES);
     let mut fields = &mut *counted;
@@ -113,183 +116,186 @@ pub(super) fn header<'a>(
     Ok(header)
 }
 
-/// Puts the head of a frame behind what is there: its header, and the body that `body` writes.
+/// Appends a frame's header and the body that `body` writes to `into`.
 ///
 /// # Errors
-/// [`Refusal::TooLarge`]; nothing is put there then.
+/// Returns [`Rejection::TooLarge`] if the body or the payload exceeds the limit for `kind`. Nothing is appended then.
 pub(super) fn put_head(
     into: &mut BytesMut,
     kind: u16,
     id: RequestId,
     payload_bytes: usize,
     body: impl FnOnce(&mut BytesMut),
-) -> Result<(), Refusal> {
-    let begin = into.len();
+) -> Result<(), Rejection> {
+    let start = into.len();
     into.put_bytes(0, HEADER_BYTES);
     body(into);
-    let header = header(kind, id, std::iter::once(&into[begin + HEADER_BYTES..]), payload_bytes);
+    let header = header(kind, id, std::iter::once(&into[start + HEADER_BYTES..]), payload_bytes);
     match header {
-        Ok(header) => into[begin..begin + HEADER_BYTES].copy_from_slice(&header),
-        Err(_) => into.truncate(begin),
+        Ok(header) => into[start..start + HEADER_BYTES].copy_from_slice(&header),
+        Err(_) => into.truncate(start),
     }
     header.map(drop)
 }
 
-/// Largest piece that is copied to lie beside others. Bytes.
-pub(super) const GATHERED_BYTES_MAX: usize = 4 << 10;
-/// Small pieces lie in memory of this size, as long as they fit. Bytes.
-const SMALL_BYTES: usize = 8 << 10;
+/// Maximum size in bytes of a chunk that is copied into a shared buffer.
+pub(super) const COALESCE_BYTES_MAX: usize = 4 << 10;
+/// Size in bytes of the shared buffer for small chunks.
+const COALESCE_BUFFER_BYTES: usize = 8 << 10;
 
-/// Frames as the chunks to write. Small pieces are copied side by side into one chunk: what sends them walks its chunks
-/// for each packet, and a thousand small requests in flight would be thousands of them. Large ones are not copied.
+/// A write buffer for frames that coalesces small chunks and does not copy large ones.
+///
+/// The transport iterates over its chunks for each packet. Without coalescing, a thousand small requests in flight
+/// would be thousands of chunks.
 #[derive(Debug, Default)]
-pub struct Chunks {
-    done: Vec<Bytes>,
-    /// Their size.
-    done_bytes: usize,
-    pub(super) small: BytesMut,
+pub struct WriteBuffer {
+    chunks: Vec<Bytes>,
+    /// Total size of `chunks` in bytes.
+    chunks_bytes: usize,
+    pub(super) coalesced: BytesMut,
 }
 
-impl Chunks {
-    /// Puts a piece behind those that are there.
-    pub fn push(&mut self, piece: Bytes) {
-        if piece.len() <= GATHERED_BYTES_MAX {
-            self.small.extend_from_slice(&piece);
+impl WriteBuffer {
+    /// Appends a chunk. Small chunks are copied into the shared buffer.
+    pub fn push(&mut self, chunk: Bytes) {
+        if chunk.len() <= COALESCE_BYTES_MAX {
+            self.coalesced.extend_from_slice(&chunk);
         } else {
-            self.end_small();
-            self.put(piece);
+            self.flush_coalesced();
+            self.put(chunk);
         }
     }
 
     fn put(&mut self, chunk: Bytes) {
-        self.done_bytes += chunk.len();
-        self.done.push(chunk);
+        self.chunks_bytes += chunk.len();
+        self.chunks.push(chunk);
     }
 
-    fn end_small(&mut self) {
-        if !self.small.is_empty() {
-            let small = self.small.split().freeze();
+    fn flush_coalesced(&mut self) {
+        if !self.coalesced.is_empty() {
+            let small = self.coalesced.split().freeze();
             self.put(small);
         }
     }
 
-    /// The size of all chunks. Bytes.
+    /// Returns the total size of all chunks in bytes.
     #[must_use]
     pub fn len(&self) -> usize {
-        self.done_bytes + self.small.len()
+        self.chunks_bytes + self.coalesced.len()
     }
 
-    /// Whether there is none.
+    /// Returns whether the buffer is empty.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// Takes all chunks. Keeps the rest of the memory for later pieces.
+    /// Removes and returns all chunks. Keeps the unused capacity for later chunks.
     pub fn take(&mut self) -> Vec<Bytes> {
-        self.end_small();
-        if self.small.capacity() == 0 {
-            self.small.reserve(SMALL_BYTES);
+        self.flush_coalesced();
+        if self.coalesced.capacity() == 0 {
+            self.coalesced.reserve(COALESCE_BUFFER_BYTES);
         }
-        self.done_bytes = 0;
-        std::mem::take(&mut self.done)
+        self.chunks_bytes = 0;
+        std::mem::take(&mut self.chunks)
     }
 }
 
-/// Frames as [`Chunks`].
-pub fn gather(frames: impl Iterator<Item = Frame>) -> Vec<Bytes> {
-    let mut chunks = Chunks::default();
-    frames.flat_map(Frame::into_chunks).for_each(|piece| chunks.push(piece));
-    chunks.end_small();
-    chunks.done
+/// Converts frames into chunks, and coalesces the small ones as [`WriteBuffer`] does.
+pub fn coalesce(frames: impl Iterator<Item = Frame>) -> Vec<Bytes> {
+    let mut chunks = WriteBuffer::default();
+    frames.flat_map(Frame::into_chunks).for_each(|chunk| chunks.push(chunk));
+    chunks.flush_coalesced();
+    chunks.chunks
 }
 
-/// Values are part of the body, and so are the pieces of a backup.
+/// Returns the body limit for a frame kind. It is higher for kinds whose body contains values or backup chunks.
 fn body_bytes_max(kind: u16) -> usize {
-    match kind & !ANSWER {
+    match kind & !RESPONSE_BIT {
         _ if kind == CHANGES => KV_BYTES_MAX + BODY_BYTES_MAX,
-        Transact::NUMBER | Range::NUMBER | CopyPiece::NUMBER => KV_BYTES_MAX + BODY_BYTES_MAX,
+        TxnRequest::OPCODE | RangeRequest::OPCODE | BackupChunkRequest::OPCODE => {
+            KV_BYTES_MAX + BODY_BYTES_MAX
+        }
         _ => BODY_BYTES_MAX,
     }
 }
 
 pub(super) fn payload_bytes_max(kind: u16) -> usize {
     match kind {
-        Append::NUMBER => BATCH_BYTES_MAX,
+        AppendRequest::OPCODE => BATCH_BYTES_MAX,
         DELIVERY => DELIVERY_BYTES_MAX,
         _ => 0,
     }
 }
 
-/// Why a stream cannot be followed any further. Close it; what was in flight on it is unknown.
+/// An error that makes a stream unusable. Close the stream. The outcome of its in-flight requests is unknown.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum FrameError {
     /// The lengths in a frame's header contradict each other.
-    #[error("frame header claims {length} bytes with a body of {body}")]
+    #[error("inconsistent frame header: the frame has {length} bytes, but its body has {body}")]
     Lengths {
-        /// What the length field says, in bytes.
+        /// The frame length in the header, in bytes.
         length: usize,
-        /// What the field for the body says, in bytes.
+        /// The body length in the header, in bytes.
         body: usize,
     },
-    /// A frame claims more bytes than any frame may have.
-    #[error("{what} is {found} bytes, the limit is {limit}")]
+    /// A length in the frame header exceeds its limit.
+    #[error("{what} is {found} bytes, but the limit is {limit}")]
     TooLarge {
-        /// What it is.
-        what: Field,
-        /// Its size, in bytes.
+        /// The part that is too large.
+        what: InvalidRequestPart,
+        /// The size in bytes that the frame header specifies.
         found: usize,
         /// The limit, in bytes.
         limit: usize,
     },
-    /// The checksum of header and body does not fit.
-    #[error("bad checksum of frame header and body: it says {expected:#010x}, the bytes give {found:#010x}")]
+    /// The checksum of the header and body does not match.
+    #[error("frame checksum mismatch: expected {expected:#010x}, computed {found:#010x}")]
     BadChecksum {
         /// The checksum that was sent.
         expected: u32,
-        /// The checksum of what arrived.
+        /// The checksum of the received bytes.
         found: u32,
     },
-    /// An answer that cannot be read, or that nobody may send here.
-    #[error("frame of kind {kind:#06x} is not an answer that can be read")]
-    Answer {
+    /// A response cannot be decoded, or is not valid on this stream.
+    #[error("cannot decode the frame of kind {kind:#06x} as a response")]
+    InvalidResponse {
         /// The frame's kind.
         kind: u16,
     },
 }
 
-/// Cuts a stream of bytes into frames, however the bytes arrive.
+/// Splits a byte stream into frames, regardless of how the bytes are chunked.
 ///
-/// Invariants: a length is compared with its limit before it is believed, and the checksum before the payload is
-/// waited for; what is held is at most one frame and the chunks pushed since the last `next`; after an error it
-/// stays in error.
+/// Invariants: a length is checked against its limit before it is used, and the checksum is verified before the payload
+/// is buffered. The decoder holds at most one frame and the chunks pushed since the last `next`. Errors are permanent.
 #[derive(Debug, Default)]
-pub struct Decoder {
+pub struct FrameDecoder {
     chunks: VecDeque<Bytes>,
     buffered: usize,
-    head: Option<Head>,
-    failed: Option<FrameError>,
+    head: Option<PartialFrame>,
+    error: Option<FrameError>,
 }
 
 #[derive(Debug)]
-struct Head {
+struct PartialFrame {
     kind: u16,
     id: RequestId,
-    body: usize,
-    payload: usize,
+    body_bytes: usize,
+    payload_bytes: usize,
     crc: u32,
-    bytes: [u8; COUNTED_HEADER_BYTES],
-    checked: Option<Bytes>,
+    header: [u8; COUNTED_HEADER_BYTES],
+    verified_body: Option<Bytes>,
 }
 
-impl Decoder {
-    /// A decoder at the beginning of a frame.
+impl FrameDecoder {
+    /// Creates a decoder that is at the start of a frame.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Takes the next bytes of the stream. Call [`Decoder::next`] until it returns none before the next push.
+    /// Adds the next bytes of the stream. Call [`FrameDecoder::next`] until it returns `None` before the next push.
     pub fn push(&mut self, chunk: Bytes) {
         if !chunk.is_empty() {
             self.buffered += chunk.len();
@@ -297,25 +303,28 @@ impl Decoder {
         }
     }
 
-    /// The next whole frame; none if more bytes are needed. A payload that lies in one chunk is not copied.
+    /// Returns the next complete frame, or `None` if more bytes are needed. A payload within one chunk is not copied.
     ///
     /// # Errors
     ///
-    /// [`FrameError`]: the stream is of no further use.
-    #[allow(clippy::should_implement_trait, reason = "an iterator ends; this one waits for bytes")]
+    /// Returns a [`FrameError`] if a header is invalid or a checksum does not match. The stream is then unusable.
+    #[allow(
+        clippy::should_implement_trait,
+        reason = "unlike in an iterator, `None` means that more bytes are needed"
+    )]
     pub fn next(&mut self) -> Result<Option<RawFrame>, FrameError> {
-        if let Some(error) = &self.failed {
+        if let Some(error) = &self.error {
             return Err(error.clone());
         }
         let next = self.advance();
         if let Err(error) = &next {
-            self.failed = Some(error.clone());
+            self.error = Some(error.clone());
             self.chunks.clear();
         }
         next
     }
 
-    /// Whether the stream may end here: it holds no part of a frame.
+    /// Returns whether no partial frame is buffered, so that the stream may end here.
     #[must_use]
     pub fn is_between_frames(&self) -> bool {
         self.head.is_none() && self.buffered == 0
@@ -324,22 +333,22 @@ impl Decoder {
     fn advance(&mut self) -> Result<Option<RawFrame>, FrameError> {
         if self.head.is_none() {
             let Some(header) = self.take_header() else { return Ok(None) };
-            self.head = Some(Head::read(&header)?);
+            self.head = Some(PartialFrame::read(&header)?);
         }
-        let head = self.head.as_ref().expect("read just now or before");
-        if head.checked.is_none() {
-            let len = head.body;
+        let head = self.head.as_ref().expect("the header has been read");
+        if head.verified_body.is_none() {
+            let len = head.body_bytes;
             let Some(body) = self.take(len) else { return Ok(None) };
             self.head.as_mut().expect("as above").check(body)?;
         }
-        let len = self.head.as_ref().expect("as above").payload;
+        let len = self.head.as_ref().expect("as above").payload_bytes;
         let Some(payload) = self.take(len) else { return Ok(None) };
-        let Head { kind, id, checked, .. } = self.head.take().expect("as above");
+        let PartialFrame { kind, id, verified_body: checked, .. } = self.head.take().expect("as above");
         let body = checked.expect("checked before the payload is taken");
         Ok(Some(RawFrame { kind, id, body, payload }))
     }
 
-    /// The next header once it is there.
+    /// Removes and returns the next header, if it is fully buffered.
     fn take_header(&mut self) -> Option<[u8; HEADER_BYTES]> {
         if self.buffered < HEADER_BYTES {
             return None;
@@ -347,7 +356,7 @@ impl Decoder {
         self.buffered -= HEADER_BYTES;
         let (mut header, mut filled) = ([0; HEADER_BYTES], 0);
         while filled < HEADER_BYTES {
-            let chunk = self.chunks.front_mut().expect("what is buffered lies in chunks");
+            let chunk = self.chunks.front_mut().expect("`buffered` counts the bytes in `chunks`");
             let bytes = chunk.len().min(HEADER_BYTES - filled);
             chunk.copy_to_slice(&mut header[filled..filled + bytes]);
             filled += bytes;
@@ -358,7 +367,7 @@ impl Decoder {
         Some(header)
     }
 
-    /// The next `len` bytes once they are there: a slice if they lie in one chunk, else a copy.
+    /// Removes and returns the next `len` bytes, if they are buffered. Copies them only if they span several chunks.
     fn take(&mut self, len: usize) -> Option<Bytes> {
         if self.buffered < len {
             return None;
@@ -367,7 +376,7 @@ impl Decoder {
         if len == 0 {
             return Some(Bytes::new());
         }
-        let first = self.chunks.front_mut().expect("what is buffered lies in chunks");
+        let first = self.chunks.front_mut().expect("`buffered` counts the bytes in `chunks`");
         if first.len() > len {
             return Some(first.split_to(len));
         }
@@ -376,7 +385,7 @@ impl Decoder {
         }
         let mut joined = BytesMut::with_capacity(len);
         while joined.len() < len {
-            let chunk = self.chunks.front_mut().expect("what is buffered lies in chunks");
+            let chunk = self.chunks.front_mut().expect("`buffered` counts the bytes in `chunks`");
             joined.put(chunk.split_to(chunk.len().min(len - joined.len())));
             if chunk.is_empty() {
                 self.chunks.pop_front();
@@ -386,7 +395,7 @@ impl Decoder {
     }
 }
 
-impl Head {
+impl PartialFrame {
     fn read(bytes: &[u8; HEADER_BYTES]) -> Result<Self, FrameError> {
         let counted = *bytes.first_chunk().expect("the header is longer");
         let mut fields = &bytes[..];
@@ -395,51 +404,59 @@ impl Head {
         let (body, crc) = (fields.get_u32_le() as usize, fields.get_u32_le());
         let limit = FRAME_BYTES_MAX - 4;
         if length > limit {
-            return Err(FrameError::TooLarge { what: Field::FrameHeader, found: length, limit });
+            return Err(FrameError::TooLarge { what: InvalidRequestPart::FrameHeader, found: length, limit });
         }
         let limit = body_bytes_max(kind);
         if body > limit {
-            return Err(FrameError::TooLarge { what: Field::Body, found: body, limit });
+            return Err(FrameError::TooLarge { what: InvalidRequestPart::Body, found: body, limit });
         }
         let payload = length.checked_sub(COUNTED_HEADER_BYTES + body);
         let payload = payload.ok_or(FrameError::Lengths { length, body })?;
         if payload > PAYLOAD_BYTES_MAX {
             return Err(FrameError::TooLarge {
-                what: Field::Batch,
+                what: InvalidRequestPart::Batch,
                 found: payload,
                 limit: PAYLOAD_BYTES_MAX,
             });
         }
-        Ok(Self { kind, id, body, payload, crc, bytes: counted, checked: None })
+        Ok(Self {
+            kind,
+            id,
+            body_bytes: body,
+            payload_bytes: payload,
+            crc,
+            header: counted,
+            verified_body: None,
+        })
     }
 
     fn check(&mut self, body: Bytes) -> Result<(), FrameError> {
-        let (expected, found) = (self.crc, checksum(&self.bytes, std::iter::once(&body[..])));
+        let (expected, found) = (self.crc, checksum(&self.header, std::iter::once(&body[..])));
         if expected != found {
             return Err(FrameError::BadChecksum { expected, found });
         }
-        self.checked = Some(body);
+        self.verified_body = Some(body);
         Ok(())
     }
 }
 
-/// A frame that arrived whole; what it means is not looked at yet.
+/// A complete frame whose body has not been decoded yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RawFrame {
-    /// The number of its `Kind`, which need not be one that is known here.
+    /// The frame kind. It may be unknown to this version.
     pub kind: u16,
-    /// The request it is, or answers.
+    /// The id of the request, or of the request that this frame responds to.
     pub id: RequestId,
-    /// The body.
+    /// The frame's postcard-encoded body.
     pub body: Bytes,
-    /// The payload.
+    /// The frame's raw payload: the batches that follow the body.
     pub payload: Bytes,
 }
 
 fn checksum<'a>(header: &[u8], body: impl Iterator<Item = &'a [u8]>) -> u32 {
     let mut hasher = crc32fast::Hasher::new();
     hasher.update(header);
-    body.for_each(|piece| hasher.update(piece));
+    body.for_each(|chunk| hasher.update(chunk));
     hasher.finalize()
 }
 
@@ -448,16 +465,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn small_pieces_are_put_side_by_side_and_large_ones_are_not_copied() {
+    fn small_chunks_are_coalesced_and_large_chunks_are_not_copied() {
         let (small, most, large) =
-            ([1; 10], [2; GATHERED_BYTES_MAX], Bytes::from(vec![3; GATHERED_BYTES_MAX + 1]));
+            ([1; 10], [2; COALESCE_BYTES_MAX], Bytes::from(vec![3; COALESCE_BYTES_MAX + 1]));
         let head = |byte: u8| Bytes::from(vec![byte; 3]);
         let frames = [
             Frame { head: head(4), payload: vec![small.to_vec().into(), most.to_vec().into()] },
             Frame { head: head(5), payload: vec![large.clone()] },
             Frame { head: head(6), payload: vec![] },
         ];
-        let chunks = gather(frames.into_iter());
+        let chunks = coalesce(frames.into_iter());
         let first = [&[4; 3][..], &small, &most, &[5; 3]].concat();
         assert_eq!(chunks, [first.into(), large.clone(), head(6)]);
         assert_eq!(chunks[1].as_ptr(), large.as_ptr());

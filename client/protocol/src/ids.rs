@@ -1,10 +1,10 @@
-//! The field's integers, each its own type, so that an offset is never handed over as a sequence.
+//! Newtypes for the protocol's integers and ids, so that an offset cannot be passed as a sequence number.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::array;
+use super::byte_array_serde;
 
 macro_rules! number {
     ($(#[$doc:meta])* $name:ident) => {
@@ -20,7 +20,8 @@ macro_rules! number {
         }
 
         impl $name {
-            /// The number `by` places further on. Saturates: no counter of the system can reach the end of a u64.
+            /// Returns this number plus `by`. The addition saturates, although no counter in the system can reach
+            /// `u64::MAX`.
             #[must_use]
             pub fn plus(self, by: u64) -> Self {
                 Self(self.0.saturating_add(by))
@@ -34,7 +35,7 @@ macro_rules! id {
         $(#[$doc])*
         #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
         #[serde(transparent)]
-        pub struct $name(#[serde(with = "array")] pub [u8; 16]);
+        pub struct $name(#[serde(with = "byte_array_serde")] pub [u8; 16]);
 
         impl fmt::Display for $name {
             fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -51,56 +52,59 @@ macro_rules! id {
 }
 
 number! {
-    /// Position of a record among all records of the log: dense from 0.
+    /// The position of a record in the log. Offsets start at 0 and have no gaps.
     Offset
 }
 number! {
-    /// Position of a record in its producer's own stream: contiguous from 0, going on across epochs.
+    /// The position of a record among the records of its producer. Sequence numbers start at 0, are contiguous, and
+    /// continue across epochs.
     Sequence
 }
 number! {
-    /// Incarnation of a producer. 0 means "never opened"; the first `open` grants 1.
+    /// The epoch of a producer, which increases each time the producer is opened. 0 means never opened. The first open
+    /// grants 1.
     Epoch
 }
 number! {
-    /// The number that stands for a producer's name in batches. Drawn from the token counter when the name is new.
+    /// The numeric id of a producer or session, used in batches instead of the name. It is allocated from the token
+    /// counter.
     ProducerId
 }
 number! {
-    /// Fencing token: the revision that granted it. So a later grant has a higher one, and none is ever used twice.
+    /// A fencing token: the revision that granted it. A later grant has a higher token, and tokens are never reused.
     Token
 }
 number! {
-    /// Number of the key-value view: +1 per transaction that changes it.
+    /// A revision of the key-value view. It increases by one with each transaction that changes keys.
     Revision
 }
 number! {
-    /// A broker of the cluster. Never reused for another disk.
+    /// The id of a broker. It is never reused for another data directory.
     BrokerId
 }
 number! {
-    /// Chosen by a client, unique on one stream, carried back by the answer.
+    /// The id of a request. The client chooses it, it is unique on a stream, and the response echoes it.
     RequestId
 }
 
 impl RequestId {
-    /// Of what answers no request: a hello, and what a broker says unasked.
+    /// The id of frames that belong to no request: hellos and unsolicited messages from a broker.
     pub const NONE: Self = Self(0);
 }
 
 id! {
-    /// Names a cluster. Drawn once, by `certs init`.
+    /// Identifies a cluster. `certs init` generates it once.
     ClusterId
 }
 id! {
-    /// Names one history of a cluster. Offsets, tokens and cursors mean something only within it.
-    Lineage
+    /// Identifies one history of a cluster. Offsets, fencing tokens and cursors are only valid within their timeline.
+    Timeline
 }
 id! {
-    /// Names one life of a broker's data directory. Drawn at the first `serve`.
+    /// Identifies one data directory of a broker. The first `serve` generates it.
     Incarnation
 }
 id! {
-    /// Names one opener of a producer: repeating an `open` with the same instance is harmless.
+    /// Identifies the client instance that opens a producer. An open request with the same instance is idempotent.
     Instance
 }

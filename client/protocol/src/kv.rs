@@ -1,48 +1,48 @@
-//! Keys, what is known of them, and how some of them are chosen.
+//! Keys, key-value pairs and range queries.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Field, ProducerId, Ranged, Refusal, Revision,
-    limits::{KV_KEY_BYTES_MAX, within},
+    InvalidRequestPart, ProducerId, RangeResponse, Rejection, Revision,
+    limits::{KV_KEY_BYTES_MAX, check_limit},
 };
 
-/// Which keys are meant. Keys are bytes, ordered as such.
+/// A single key or a range of keys. Keys are byte strings in lexicographic order.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub enum Keys {
-    /// This one.
+pub enum KeyRange {
+    /// A single key.
     One(Bytes),
-    /// All from `from` on.
+    /// A half-open range of keys.
     Between {
-        /// The first one that is meant.
+        /// The start of the range (inclusive).
         from: Bytes,
-        /// The first one after them that is not; none if there is no end.
+        /// The end of the range (exclusive), or `None` if it is unbounded.
         until: Option<Bytes>,
     },
 }
 
-impl Keys {
-    /// One key.
+impl KeyRange {
+    /// Selects a single key.
     #[must_use]
     pub fn one(key: impl Into<Bytes>) -> Self {
         Self::One(key.into())
     }
 
-    /// All keys, but for those that begin with the byte 0: locks and positions of groups are kept there.
+    /// Selects all keys except the reserved keys, which start with a zero byte and hold locks and group offsets.
     #[must_use]
     pub fn all() -> Self {
         Self::Between { from: Bytes::from_static(&[1]), until: None }
     }
 
-    /// All keys that begin like this. Without a beginning, [`Keys::all`].
+    /// Selects all keys with this prefix. An empty prefix is the same as [`KeyRange::all`].
     #[must_use]
     pub fn prefix(prefix: impl Into<Bytes>) -> Self {
         let from = prefix.into();
         if from.is_empty() {
             return Self::all();
         }
-        // The first key after them: the last byte that can be raised is raised, and what follows it goes.
+        // Compute the end of the range: increment the last byte below 0xff, and drop the bytes after it.
         let kept = from.iter().rposition(|byte| *byte < u8::MAX);
         let until = kept.map(|last| {
             let mut until = from[..=last].to_vec();
@@ -52,13 +52,13 @@ impl Keys {
         Self::Between { from, until }
     }
 
-    /// The keys from `from` on up to, not including, `until`.
+    /// Selects the keys from `from` (inclusive) to `until` (exclusive).
     #[must_use]
     pub fn between(from: impl Into<Bytes>, until: impl Into<Bytes>) -> Self {
         Self::Between { from: from.into(), until: Some(until.into()) }
     }
 
-    /// Whether a key is among them.
+    /// Returns whether `key` is selected.
     #[must_use]
     pub fn contains(&self, key: &[u8]) -> bool {
         match self {
@@ -69,30 +69,30 @@ impl Keys {
         }
     }
 
-    /// Those that are also among others; none if there can be none.
+    /// Returns the intersection with `others`, or `None` if it is empty.
     #[must_use]
-    pub fn common(&self, others: &Self) -> Option<Self> {
+    pub fn intersection(&self, others: &Self) -> Option<Self> {
         match (self, others) {
             (Self::One(key), others) | (others, Self::One(key)) => {
                 others.contains(key).then(|| Self::One(key.clone()))
             }
-            (Self::Between { from, until }, Self::Between { from: later, until: earlier }) => {
-                let (from, until) = (from.max(later), until.iter().chain(earlier).min());
+            (Self::Between { from, until }, Self::Between { from: other_from, until: other_until }) => {
+                let (from, until) = (from.max(other_from), until.iter().chain(other_until).min());
                 let is_empty = until.is_some_and(|until| until <= from);
                 (!is_empty).then(|| Self::Between { from: from.clone(), until: until.cloned() })
             }
         }
     }
 
-    /// Whether all of these are among them.
+    /// Returns whether all keys of `others` are selected.
     #[must_use]
-    pub fn contain_all(&self, others: &Self) -> bool {
-        self.common(others).as_ref() == Some(others)
+    pub fn contains_all(&self, others: &Self) -> bool {
+        self.intersection(others).as_ref() == Some(others)
     }
 
-    /// Those of them that a list has still to tell, if `next` comes next.
+    /// Returns the keys that remain for a paginated read that continues at `next`.
     #[must_use]
-    pub fn from(&self, next: &Bytes, descending: bool) -> Self {
+    pub fn remaining_from(&self, next: &Bytes, descending: bool) -> Self {
         match self {
             Self::Between { from, .. } if descending => {
                 Self::Between { from: from.clone(), until: Some([&next[..], &[0]].concat().into()) }
@@ -102,125 +102,127 @@ impl Keys {
         }
     }
 
-    /// What is wrong with it on its face.
-    pub(super) fn check(&self) -> Result<(), Refusal> {
+    /// Validates the key lengths.
+    pub(super) fn check(&self) -> Result<(), Rejection> {
         match self {
             Self::One(key) => check_key(key),
             Self::Between { from, until } => {
-                // The bound after a key is that key and a zero byte. It has to exist for the longest keys, too.
+                // The exclusive bound just after a key is that key plus a zero byte. Ignore that byte, so that keys of
+                // the maximum length have a valid bound.
                 let key_bytes = |bound: &Bytes| bound.strip_suffix(&[0]).unwrap_or(bound).len();
                 let longest = key_bytes(from).max(until.as_ref().map_or(0, key_bytes));
-                within(Field::Key, longest, KV_KEY_BYTES_MAX)
+                check_limit(InvalidRequestPart::Key, longest, KV_KEY_BYTES_MAX)
             }
         }
     }
 }
 
-/// A key that can be written.
-pub(super) fn check_key(key: &[u8]) -> Result<(), Refusal> {
+/// Checks that a key is not empty and not too long.
+pub(super) fn check_key(key: &[u8]) -> Result<(), Rejection> {
     if key.is_empty() {
-        return Err(Refusal::Malformed { what: Field::Key });
+        return Err(Rejection::Malformed { what: InvalidRequestPart::Key });
     }
-    within(Field::Key, key.len(), KV_KEY_BYTES_MAX)
+    check_limit(InvalidRequestPart::Key, key.len(), KV_KEY_BYTES_MAX)
 }
 
-/// A key and what it had at a revision.
+/// A key with its value and metadata at one revision.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyValue {
     /// The key.
     pub key: Bytes,
-    /// Its value; none if it was not asked for, or if this says that the key was deleted.
+    /// The value. `None` if values were not requested, or if this item reports a deletion.
     pub value: Option<Bytes>,
-    /// The revision that made the key.
+    /// The revision that created the key.
     pub created: Revision,
     /// The revision that wrote this value.
     pub modified: Revision,
-    /// How often the key was written since it was made: 1 is the first time. 0 if it was deleted.
+    /// Number of writes since the key was created, starting at 1. 0 if this item reports a deletion.
     pub version: u64,
-    /// The lease with which it ends.
+    /// The lease that the key is attached to.
     pub lease: Option<ProducerId>,
 }
 
-/// What is read of some keys.
+/// The parameters of a range read.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Query {
-    /// The keys.
-    pub keys: Keys,
-    /// At which revision; none for the newest one.
+pub struct RangeQuery {
+    /// The keys to read.
+    pub keys: KeyRange,
+    /// The revision to read at, or `None` for the current revision.
     pub at: Option<Revision>,
-    /// Most keys in the answer; 0 for as many as it can hold. What it can hold is less than a MiB.
+    /// Maximum number of keys in the response, or 0 for as many as fit. A response holds less than 1 MiB.
     pub limit: u32,
-    /// From the last key on instead of the first one.
+    /// Whether to return the keys in descending order.
     pub descending: bool,
-    /// Whether the answer has the values.
+    /// Whether to return the values.
     pub values: bool,
-    /// Whether it says how many keys there are, with those that it does not list.
+    /// Whether to return the total number of matching keys, including those that the response omits.
     pub count: bool,
 }
 
-impl Query {
-    /// All that is known of these keys now.
+impl RangeQuery {
+    /// Creates a query for the current values of these keys.
     #[must_use]
-    pub fn new(keys: Keys) -> Self {
+    pub fn new(keys: KeyRange) -> Self {
         Self { keys, at: None, limit: 0, descending: false, values: true, count: false }
     }
 
-    /// At a revision.
+    /// Reads at the given revision.
     #[must_use]
     pub fn at(mut self, revision: Revision) -> Self {
         self.at = Some(revision);
         self
     }
 
-    /// At most so many keys.
+    /// Returns at most this many keys.
     #[must_use]
     pub fn limit(mut self, keys: u32) -> Self {
         self.limit = keys;
         self
     }
 
-    /// From the last key on.
+    /// Returns the keys in descending order.
     #[must_use]
     pub fn descending(mut self) -> Self {
         self.descending = true;
         self
     }
 
-    /// Without the values.
+    /// Omits the values.
     #[must_use]
     pub fn keys_only(mut self) -> Self {
         self.values = false;
         self
     }
 
-    /// With the number of all keys.
+    /// Also returns the total number of matching keys.
     #[must_use]
-    pub fn counted(mut self) -> Self {
+    pub fn with_count(mut self) -> Self {
         self.count = true;
         self
     }
 
-    /// What to ask for next, if the answer does not tell all that is wanted. All answers are of one revision.
+    /// Returns the query for the next page, or `None` if the read is complete. All pages are read at the same revision.
     #[must_use]
-    pub fn following(&self, answer: &Ranged) -> Option<Self> {
-        let Selection { items, rest, .. } = &answer.selection;
+    pub fn next_page(&self, response: &RangeResponse) -> Option<Self> {
+        let KeyPage { items, rest, .. } = &response.page;
         let keys = rest.clone()?;
-        let read = u32::try_from(items.len()).expect("an answer is bounded");
+        let read = u32::try_from(items.len()).expect("the size of a response is bounded");
         let limit =
             if self.limit == 0 { 0 } else { self.limit.checked_sub(read).filter(|left| *left > 0)? };
-        Some(Self { keys, at: self.at.or(Some(answer.revision)), limit, count: false, ..*self })
+        Some(Self { keys, at: self.at.or(Some(response.revision)), limit, count: false, ..*self })
     }
 }
 
-/// The keys that a [`Query`] has chosen.
+/// One page of the results of a [`RangeQuery`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Selection {
-    /// They and their values, in the order that was asked for.
+pub struct KeyPage {
+    /// The keys and their values, in the requested order.
     pub items: Vec<KeyValue>,
-    /// Those that the answer does not tell: it was full, or the broker had looked at enough. An answer without a key
-    /// may have them, too.
-    pub rest: Option<Keys>,
-    /// How many there are, if that was asked for. At an old revision, also none if there are more than some thousand.
+    /// The keys that remain to be read, if the response was full or the request's CPU budget ran out. Even a page
+    /// without items can have remaining keys.
+    pub rest: Option<KeyRange>,
+    /// The total number of matching keys, if requested. At an old revision, it is `None` if there are more than a few
+    /// thousand.
     pub count: Option<u64>,
 }
 
@@ -229,16 +231,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_prefix_ends_before_the_first_key_that_does_not_have_it() {
-        let until = |prefix: &'static [u8]| match Keys::prefix(prefix) {
-            Keys::Between { until, .. } => until.map(|until| until.to_vec()),
-            Keys::One(_) => unreachable!("a prefix is an interval"),
+    fn prefix_range_ends_before_the_first_key_without_the_prefix() {
+        let until = |prefix: &'static [u8]| match KeyRange::prefix(prefix) {
+            KeyRange::Between { until, .. } => until.map(|until| until.to_vec()),
+            KeyRange::One(_) => unreachable!("a prefix is a range"),
         };
         assert_eq!(until(b"a/"), Some(b"a0".to_vec()));
         assert_eq!(until(b"a\xff\xff"), Some(b"b".to_vec()));
         assert_eq!((until(b""), until(b"\xff")), (None, None));
-        assert!(Keys::prefix("a").contains(b"a") && Keys::prefix("a").contains(b"a\xff\xff"));
-        assert!(!Keys::prefix("a").contains(b"b") && !Keys::prefix("a").contains(b"A"));
-        assert!(!Keys::between("b", "a").contains(b"b"), "it holds nothing");
+        assert!(KeyRange::prefix("a").contains(b"a") && KeyRange::prefix("a").contains(b"a\xff\xff"));
+        assert!(!KeyRange::prefix("a").contains(b"b") && !KeyRange::prefix("a").contains(b"A"));
+        assert!(!KeyRange::between("b", "a").contains(b"b"), "an inverted range is empty");
     }
 }

@@ -1,63 +1,60 @@
-//! The wire protocol: what clients and brokers say to each other, and in which bytes.
+//! The wire protocol between clients and brokers: the messages and their encoding.
 //!
-//! | file | noun |
+//! | module | contents |
 //! |---|---|
-//! | `ids.rs` | the integers: offset, sequence, epoch, token, … |
-//! | `limits.rs` | every bound, with its unit |
-//! | `record.rs` | one record: what a user says |
-//! | `batch.rs` | a batch of records: what a producer says |
-//! | `kv.rs` | keys, what they have, and how some of them are chosen |
-//! | `scope.rs` | what a guard covers |
-//! | `group.rs` | a consumer group |
-//! | `capture.rs` | how far a capture of a database is behind |
-//! | `sieve.rs` | which records of a batch many filters take |
-//! | `rule.rs` | what a client may do |
-//! | `audit.rs` | who has changed what others rely on |
-//! | `limited.rs` | what the state can hold only so many of |
-//! | `placed.rs` | a batch in its place in the log |
-//! | `ops/` | the operations: one file each, and their list |
-//! | `message.rs` | hellos, and what every request carries |
-//! | `array.rs` | arrays of bytes in a message |
-//! | `body.rs`, `encoding.rs` | the bytes of each message, and of any value |
-//! | `frame.rs` | how they follow one another on a stream |
-//! | `error.rs` | why a request was refused |
+//! | `ops/` | the requests and responses, one file per operation |
+//! | `message.rs`, `error.rs` | the handshake and the context of every request; the reasons for a rejection |
+//! | `frame.rs`, `frame_body.rs`, `encoding.rs`, `byte_array_serde.rs` | framing; message and value encoding |
+//! | `record.rs`, `batch.rs`, `compression.rs`, `stored_batch.rs` | records, batches, compression, stored batches |
+//! | `kv.rs`, `fence_scope.rs` | keys, values and range queries; the scope of a fence |
+//! | `consumer_group_state.rs`, `record_filter_index.rs` | stored consumer group state; matching a batch against many filters |
+//! | `acl.rs`, `audit_log.rs` | ACL rules and quotas; the audit log |
+//! | `cdc_progress.rs`, `backup.rs` | the progress of change data capture; the backup file format |
+//! | `ids.rs` | integer and id types: offset, sequence number, epoch, fencing token, … |
+//! | `limits.rs`, `limited_resources.rs` | all limits, with their units; the resources that have cluster-wide limits |
 //!
-//! This module imports nothing else of the library: a broker depends on it alone.
+//! This crate does not depend on the client library, so a broker can use it alone.
 
-pub mod array;
-mod audit;
+mod acl;
+mod audit_log;
 pub mod backup;
 pub mod batch;
-mod body;
-mod capture;
-mod codec;
+pub mod byte_array_serde;
+mod cdc_progress;
+mod compression;
+mod consumer_group_state;
 pub mod encoding;
 mod error;
+mod fence_scope;
 pub mod frame;
-mod group;
+mod frame_body;
 mod ids;
 mod kv;
-mod limited;
+mod limited_resources;
 pub mod limits;
 mod message;
 pub mod ops;
-pub mod placed;
 mod record;
-mod rule;
-mod scope;
-mod sieve;
+mod record_filter_index;
+pub mod stored_batch;
 
-pub use audit::{AUDIT, AUDITED_MAX, Audited};
-pub use capture::{CAPTURED, Captured};
-pub use codec::Codec;
+pub use acl::{
+    ACL_PREFIX, ADMINISTRATOR, AclPermission, AclRule, NamePattern, ParseAclRuleError, QuotaKind,
+    ReservedKeyspace, http_sequence_keys,
+};
+pub use audit_log::{AUDIT_ENTRIES_MAX, AUDIT_PREFIX, AuditEntry};
+pub use cdc_progress::{CAPTURE_PROGRESS_PREFIX, CdcProgress};
+pub use compression::CompressionCodec;
+pub use consumer_group_state::{
+    BACKLOG_COUNT_PREFIX, ConsumerGroupState, GROUP_HEADER, GROUP_OFFSET_PREFIX, InitialBacklogCount,
+    ProcessedRecordCounts,
+};
 pub use error::*;
-pub use group::{COUNTED, Counted, GROUP_HEADER, Group, POSITIONS, Passed};
+pub use fence_scope::FenceScope;
 pub use ids::*;
-pub use kv::{KeyValue, Keys, Query, Selection};
-pub use limited::{Limited, Usage};
+pub use kv::{KeyPage, KeyRange, KeyValue, RangeQuery};
+pub use limited_resources::{LimitedResourceKind, ResourceUsage};
 pub use message::*;
 pub use ops::*;
-pub use placed::Placed;
-pub use rule::{ADMINISTRATOR, Grant, Names, NoRule, Quota, RULES, Recipe, Rule, http_numbers};
-pub use scope::Scope;
-pub use sieve::{Sieve, Sifted};
+pub use record_filter_index::{FilterSet, MatchedRecordOffsets};
+pub use stored_batch::StoredBatch;

@@ -1,111 +1,114 @@
-//! Every bound of the protocol, in one place, with its unit as the last word of its name.
+//! All limits of the protocol. The name of each limit includes its unit.
 //!
-//! A length that arrives from the network is compared with its bound *before* anything is allocated for it.
-//! The relations between the bounds are asserted at compile time at the end of the file.
+//! A length from the network is checked against its limit *before* any memory is allocated for it. The relations
+//! between the limits are asserted at compile time, at the end of this file.
 
-use super::{Field, Refusal};
+use super::{InvalidRequestPart, Rejection};
 
-/// Largest Raft entry, and so the most that one pass of a leader's event loop can replicate. Bytes.
+/// Maximum size of a Raft entry in bytes. It is also the most that a leader replicates per event-loop iteration.
 pub const ENTRY_BYTES_MAX: usize = 1 << 20;
-/// Largest batch a client may send: an entry, less room for its envelope. Bytes.
+/// Maximum size of a batch in bytes: the entry limit minus space for the headers.
 pub const BATCH_BYTES_MAX: usize = ENTRY_BYTES_MAX - (64 << 10);
-/// Largest transaction, and the largest answer to a question about keys. Bytes.
+/// Maximum size of a transaction, and of the response to a key read, in bytes.
 pub const KV_BYTES_MAX: usize = BATCH_BYTES_MAX;
-/// Largest control part (the part that is not a batch) of any other frame. Bytes.
+/// Maximum size in bytes of a frame's body, unless the frame kind has a higher limit. A batch does not count towards
+/// the body.
 pub const BODY_BYTES_MAX: usize = 96 << 10;
-/// Most that the results of one transaction may take in its response, with the cursors of its reads. Bytes.
+/// Maximum size in bytes of the results in a transaction's response, including the cursors of its reads.
 pub const TRANSACTION_RESULTS_BYTES_MAX: usize = KV_BYTES_MAX + (64 << 10);
-/// The work budget of one transaction, in steps. To read a key takes one step, and one more for each 256 bytes of the
-/// key and of a value that is compared. To delete a key of an interval takes 16, and one more for each 32 bytes.
-pub const TRANSACTION_STEPS_MAX: usize = 1 << 18;
-/// The deletion of an interval with more keys than this is a *bulk deletion*. It takes effect at once, and later
-/// entries move its keys to the history. Count.
+/// The CPU budget of one transaction, in work units. Reading a key costs one unit, plus one for each 256 bytes of the
+/// key and of a compared value. Deleting a key in a range costs 16 units, plus one for each 32 bytes.
+pub const TRANSACTION_WORK_UNITS_MAX: usize = 1 << 18;
+/// A range deletion of more than this many keys is a *bulk deletion*. It takes effect immediately, but the deleted keys
+/// are moved to the MVCC history incrementally, by later Raft entries.
 pub const BULK_DELETION_KEYS: usize = 1024;
-/// Bulk deletions in one transaction, and pending ones in the cluster. Count.
+/// Maximum number of bulk deletions in one transaction, and of pending bulk deletions in the cluster.
 pub const BULK_DELETIONS_MAX: usize = 128;
-/// Largest run of batches in one frame of a subscription: one entry's worth, in their places. Bytes.
+/// Maximum payload of one subscription frame in bytes: the batches of one entry, with their offsets.
 pub const DELIVERY_BYTES_MAX: usize = ENTRY_BYTES_MAX + (64 << 10);
-/// Most records in one batch. Count.
+/// Maximum number of records in one batch.
 pub const BATCH_RECORDS_MAX: usize = 65_536;
-/// Longest key of a record. Bytes.
+/// Maximum length of a record key in bytes.
 pub const KEY_BYTES_MAX: usize = 64 << 10;
-/// Longest key of the key-value view. Bytes.
+/// Maximum length of a key in the key-value view, in bytes.
 pub const KV_KEY_BYTES_MAX: usize = 4 << 10;
-/// Most headers on one record. Count.
+/// Maximum number of headers on one record.
 pub const HEADERS_MAX: usize = 64;
-/// Longest name of a header. Bytes.
+/// Maximum length of a header name in bytes.
 pub const HEADER_NAME_BYTES_MAX: usize = 255;
-/// Longest name of a producer. Bytes of UTF-8.
+/// Maximum length of a producer name in bytes of UTF-8.
 pub const NAME_BYTES_MAX: usize = 255;
-/// Longest name of a client. Bytes of UTF-8.
+/// Maximum length of a client name in bytes of UTF-8.
 pub const CLIENT_NAME_BYTES_MAX: usize = 255;
-/// Longest name of a client's software in its hello. Bytes of UTF-8.
+/// Maximum length of the software name in a client hello, in bytes of UTF-8.
 pub const SOFTWARE_BYTES_MAX: usize = 255;
-/// Most batches that one producer may have in flight, and the batches a broker remembers for it. Count.
+/// Maximum number of batches that one producer may have in flight. For deduplication, a broker remembers the same
+/// number of recent batches per producer.
 pub const IN_FLIGHT_BATCHES_MAX: usize = 4096;
-/// Newest remembered batches that the answer to an `open` or a lookup shows. Count.
-pub const SHOWN_BATCHES_MAX: usize = 16;
-/// Sealed intervals that do not touch, for one producer. Count.
-pub const SEALS_MAX: usize = 65_536;
-/// Numbers that one seal may give up: as many as a full window can hold. Count.
-pub const SEAL_REACH_MAX: u64 = (IN_FLIGHT_BATCHES_MAX * BATCH_RECORDS_MAX) as u64;
-/// Sealed intervals shown in the answer to an `open` or a lookup. Count.
-pub const SHOWN_SEALS_MAX: usize = 256;
-/// Shortest time that a session may ask to live without being kept alive. Milliseconds.
+/// Maximum number of recent batches in the response to a producer open or lookup.
+pub const REPORTED_BATCHES_MAX: usize = 16;
+/// Maximum number of disjoint ranges of aborted sequence numbers per producer.
+pub const ABORTED_RANGES_MAX: usize = 65_536;
+/// Maximum number of sequence numbers that one request can abort: as many as can be in flight.
+pub const ABORT_SEQUENCES_MAX: u64 = (IN_FLIGHT_BATCHES_MAX * BATCH_RECORDS_MAX) as u64;
+/// Maximum number of aborted ranges in the response to a producer open or lookup.
+pub const REPORTED_ABORTS_MAX: usize = 256;
+/// Minimum TTL of a session in milliseconds.
 pub const SESSION_TTL_MS_MIN: u64 = 500;
-/// Longest time that a lock or a writer may ask to live without being kept alive: somebody waits for its end, or for
-/// its place. Milliseconds.
+/// Maximum TTL in milliseconds of the session of a lock or an anonymous producer. It is short because other clients may
+/// wait for such a session to expire.
 pub const SESSION_TTL_MS_MAX: u64 = 3_600_000;
-/// The same for a lease of a user: ten years. Milliseconds.
+/// Maximum TTL of a user's lease in milliseconds: ten years.
 pub const LEASE_TTL_MS_MAX: u64 = 315_576_000_000;
-/// What the keys that end with one session may take together, with 8 bytes more for each: the entry that ends it lists
-/// them all. Bytes.
+/// Maximum total size in bytes of the keys attached to one session, counting 8 extra bytes per key. The entry that ends
+/// the session lists all of them.
 pub const LEASE_KEYS_BYTES_MAX: usize = 256 << 10;
-/// Leases that users can have granted at one time. Count.
+/// Maximum number of live leases granted by users.
 pub const LEASES_MAX: usize = 200_000;
-/// Clients that can hold locks or wait for them at one time. Count.
+/// Maximum number of lock holders and waiters.
 pub const LOCKS_MAX: usize = 100_000;
-/// Clients that can write without a name at one time. Each command of a shell is one, for some seconds. Count.
+/// Maximum number of anonymous producer sessions. Each shell command that writes uses one for a few seconds.
 pub const WRITERS_MAX: usize = 50_000;
-/// Scopes that are guarded at one time. Count.
-pub const GUARDS_MAX: usize = 4096;
-/// Sessions that one request keeps alive. Count.
+/// Maximum number of fenced scopes.
+pub const FENCES_MAX: usize = 4096;
+/// Maximum number of sessions in one keep-alive request.
 pub const RENEWALS_MAX: usize = 4096;
-/// Items in one page of a list. Count.
+/// Maximum number of items in one page of a list.
 pub const LIST_MAX: usize = 512;
-/// Names in one page of a list: those of producers, keys or scopes. Bytes.
+/// Maximum total size in bytes of the producer names, keys or scopes in one page of a list.
 pub const LIST_NAMES_BYTES_MAX: usize = 32 << 10;
-/// Clients whose quota for keys a status shows: those that are closest to their limit. Count.
+/// Maximum number of storage quotas in a status response. It reports the clients that are closest to their quota.
 pub const STATUS_QUOTAS_MAX: usize = 64;
-/// Fencing tokens that one request may carry. Count.
+/// Maximum number of fencing tokens in one request.
 pub const TOKENS_MAX: usize = 256;
-/// Maximum number of fencing tokens that one client may carry without knowing their scopes. Each write has all of them.
+/// Maximum number of fencing tokens that one client may hold without knowing their scopes. Every write includes all of
+/// them.
 pub const UNSCOPED_TOKENS_MAX: usize = 64;
-/// Longest time a request may ask a broker to work on it. Milliseconds.
+/// Maximum timeout of a request in milliseconds.
 pub const DEADLINE_MS_MAX: u32 = 600_000;
 /// Maximum number of watches and tails that one client has open. Each is a QUIC stream.
 pub const SUBSCRIPTIONS_MAX: usize = 16_384;
-/// Members that a hello may list. Count.
+/// Maximum number of members in a hello.
 pub const MEMBERS_MAX: usize = 64;
-/// Length of a member's address. Bytes.
+/// Maximum length of a member's address in bytes.
 pub const ADDRESS_BYTES_MAX: usize = 300;
 
 /// Checks a size or count against its limit.
 ///
 /// # Errors
-/// Returns [`Refusal::TooLarge`] if `found` exceeds `limit`.
-pub fn within(what: Field, found: usize, limit: usize) -> Result<(), Refusal> {
+/// Returns [`Rejection::TooLarge`] if `found` exceeds `limit`.
+pub fn check_limit(what: InvalidRequestPart, found: usize, limit: usize) -> Result<(), Rejection> {
     if found > limit {
-        return Err(Refusal::TooLarge { what, found: found as u64, limit: limit as u64 });
+        return Err(Rejection::TooLarge { what, found: found as u64, limit: limit as u64 });
     }
     Ok(())
 }
 
-/// Names that begin with the byte 0 are reserved.
-pub(super) fn check_name(name: &str) -> Result<(), Refusal> {
-    within(Field::Name, name.len(), NAME_BYTES_MAX)?;
+/// Validates a producer name. Names that start with a zero byte are reserved.
+pub(super) fn check_name(name: &str) -> Result<(), Rejection> {
+    check_limit(InvalidRequestPart::Name, name.len(), NAME_BYTES_MAX)?;
     if name.is_empty() || name.starts_with('\0') {
-        return Err(Refusal::Malformed { what: Field::Name });
+        return Err(Rejection::Malformed { what: InvalidRequestPart::Name });
     }
     Ok(())
 }
@@ -113,13 +116,15 @@ pub(super) fn check_name(name: &str) -> Result<(), Refusal> {
 const _: () = assert!(BATCH_BYTES_MAX < ENTRY_BYTES_MAX);
 const _: () = assert!(BATCH_RECORDS_MAX < BATCH_BYTES_MAX, "the smallest record takes a byte");
 const _: () = assert!(KEY_BYTES_MAX < BATCH_BYTES_MAX);
-const _: () =
-    assert!(KV_BYTES_MAX + BODY_BYTES_MAX < DELIVERY_BYTES_MAX + BODY_BYTES_MAX, "any frame has room for it");
+const _: () = assert!(
+    KV_BYTES_MAX + BODY_BYTES_MAX < DELIVERY_BYTES_MAX + BODY_BYTES_MAX,
+    "a key-value body fits in the largest frame"
+);
 const _: () = assert!(LIST_NAMES_BYTES_MAX + LIST_MAX * 48 < BODY_BYTES_MAX, "a page of a list fits a frame");
 const _: () =
-    assert!(IN_FLIGHT_BATCHES_MAX * 23 < BODY_BYTES_MAX, "the places of a batch cut otherwise fit a frame");
-const _: () = assert!(SHOWN_BATCHES_MAX <= IN_FLIGHT_BATCHES_MAX);
+    assert!(IN_FLIGHT_BATCHES_MAX * 23 < BODY_BYTES_MAX, "the spans of a rebatched append fit in a frame");
+const _: () = assert!(REPORTED_BATCHES_MAX <= IN_FLIGHT_BATCHES_MAX);
 const _: () = assert!(
     TRANSACTION_RESULTS_BYTES_MAX + 64 < KV_BYTES_MAX + BODY_BYTES_MAX,
-    "the results and the numbers of a transaction's response fit a frame"
+    "the results and the fixed fields of a transaction's response fit in a frame"
 );

@@ -1,20 +1,22 @@
-//! What frames the operations: hellos, the context of each request, and what brokers say unasked.
+//! Protocol messages other than operations: the handshake, the metadata of each request, and unsolicited messages from
+//! brokers.
 //!
 //! ```text
 //! stream       opened by   carries
-//! Control      client      Hello first, then what is small and urgent
-//! Requests     client      all else; answers in any order, matched by request id
-//! Subscription client      Subscribe once; the broker answers if it agrees, then sends Delivery frames
-//!                          until one side ends it, all under the id of the Subscribe
+//! Control      client      the hello, then small, urgent requests
+//! Requests     client      all other requests; responses in any order, matched by request id
+//! Subscription client      one Subscribe request and its response, then Delivery frames with the same
+//!                          request id, until one side closes the stream
 //! ```
 //!
-//! Each stream begins with one byte, its [`StreamKind`]. Every request carries a [`Context`].
+//! Each stream starts with one byte, its [`StreamKind`]. Every request carries a [`RequestMetadata`].
 
 use serde::{Deserialize, Serialize};
 
 use super::{
-    BrokerId, ClusterId, Feature, Field, Incarnation, Lineage, Offset, Refusal, Revision, Token,
-    limits::{DEADLINE_MS_MAX, TOKENS_MAX, within},
+    BrokerId, ClusterId, Incarnation, InvalidRequestPart, Offset, ProtocolFeature, Rejection, Revision,
+    Timeline, Token,
+    limits::{DEADLINE_MS_MAX, TOKENS_MAX, check_limit},
 };
 
 /// The version of the protocol that this library speaks.
@@ -26,139 +28,141 @@ pub const ALPN_CLIENT: &[u8] = b"sequor-client/1";
 /// ALPN protocol between brokers.
 pub const ALPN_PEER: &[u8] = b"sequor-peer/1";
 
-/// First byte of a stream.
+/// The kind of a QUIC stream, sent as its first byte.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum StreamKind {
-    /// Hello, then what is small and urgent.
+    /// The hello, then small and urgent requests.
     Control = 1,
-    /// Requests and their answers.
+    /// All other requests and their responses.
     Requests = 2,
     /// One subscription.
     Subscription = 3,
 }
 
 impl TryFrom<u8> for StreamKind {
-    type Error = Refusal;
+    type Error = Rejection;
 
-    fn try_from(byte: u8) -> Result<Self, Refusal> {
+    fn try_from(byte: u8) -> Result<Self, Rejection> {
         match byte {
             1 => Ok(Self::Control),
             2 => Ok(Self::Requests),
             3 => Ok(Self::Subscription),
-            other => Err(Refusal::Unsupported { what: Feature::Stream(other) }),
+            other => Err(Rejection::Unsupported { what: ProtocolFeature::Stream(other) }),
         }
     }
 }
 
-/// First frame on the control stream.
+/// The client's handshake message: the first frame on the control stream.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClientHello {
     /// Oldest version the client speaks.
     pub version_min: u16,
     /// Newest version the client speaks.
     pub version_max: u16,
-    /// The cluster it means to talk to.
+    /// The cluster that the client expects.
     pub cluster: ClusterId,
-    /// The history it belongs to, if it has seen one.
-    pub lineage: Option<Lineage>,
+    /// The timeline that the client has seen, if any.
+    pub timeline: Option<Timeline>,
     /// Name and version of the client software, for logs. At most 255 bytes.
     pub software: String,
-    /// For whom it asks, if not for itself. At most 255 bytes. Its rules count then, and the certificate needs the rule
-    /// `impersonate`.
+    /// The principal on whose behalf the client acts, if not itself. At most 255 bytes. That principal's ACL then
+    /// applies, and the client's certificate needs the `impersonate` rule.
     pub impersonates: Option<String>,
 }
 
-/// The broker's answer to a [`ClientHello`].
+/// The broker's response to a [`ClientHello`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServerHello {
-    /// The version both will speak.
+    /// The negotiated protocol version.
     pub version: u16,
-    /// The cluster.
+    /// The id of the cluster.
     pub cluster: ClusterId,
-    /// Its history.
-    pub lineage: Lineage,
-    /// The broker.
+    /// The timeline of the cluster.
+    pub timeline: Timeline,
+    /// The id of this broker.
     pub broker: BrokerId,
-    /// Its data directory's life.
+    /// The incarnation of the broker's data directory.
     pub incarnation: Incarnation,
-    /// Feature level that the cluster has reached, as far as the broker knows.
+    /// The cluster's feature level, as known to this broker.
     pub level: u16,
-    /// Largest batch it takes. Bytes.
+    /// Maximum size of a batch in bytes.
     pub batch_bytes_max: u32,
-    /// Most batches in flight per producer. Count.
+    /// Maximum number of batches in flight per producer.
     pub in_flight_batches_max: u32,
-    /// Who leads, if known.
+    /// The current leader, if known.
     pub leader: Option<BrokerId>,
-    /// Log time now, as far as the broker knows. Milliseconds.
+    /// The current log time in milliseconds, as known to this broker.
     pub log_time_ms: u64,
-    /// All members.
+    /// All members of the cluster.
     pub members: Vec<Member>,
 }
 
 /// One broker of the cluster, as clients see it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
-    /// Its id.
+    /// The id of the broker.
     pub id: BrokerId,
-    /// Where it listens: `host:port`.
+    /// The address of the broker: `host:port`.
     pub address: String,
 }
 
-/// The furthest state a session has seen. No answer it gets later may come from before it.
+/// The newest state that a client has seen. Later responses must not reflect an older state (monotonic reads).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SeenUpTo {
-    /// The history in which the two numbers mean something.
-    pub lineage: Lineage,
-    /// End offset seen.
+pub struct LastSeenLogPosition {
+    /// The timeline of the offset and the revision.
+    pub timeline: Timeline,
+    /// The highest end offset seen.
     pub end: Offset,
-    /// Revision seen.
+    /// The highest revision seen.
     pub revision: Revision,
 }
 
-/// What every request carries.
+/// The metadata that every request carries.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Context {
-    /// Time from the receipt of the request after which its answer is of no use. Milliseconds.
-    pub deadline_ms: u32,
+pub struct RequestMetadata {
+    /// The timeout in milliseconds, counted from when the broker receives the request.
+    pub timeout_ms: u32,
     /// Fencing tokens the caller holds.
     pub tokens: Vec<Token>,
-    /// What the session has seen; none before its first answer.
-    pub seen: Option<SeenUpTo>,
-    /// Who may answer, if it is a question.
-    pub reads: Reads,
+    /// The newest state that the client has seen. `None` before its first response.
+    pub seen: Option<LastSeenLogPosition>,
+    /// The consistency level, if the request is a read.
+    pub reads: ReadConsistency,
 }
 
-impl Context {
-    /// What is wrong with it, whatever the state of the cluster is.
+impl RequestMetadata {
+    /// Validates the metadata, independently of the cluster state.
     ///
     /// # Errors
     ///
-    /// [`Refusal::TooLarge`].
-    pub fn check(&self) -> Result<(), Refusal> {
-        within(Field::Tokens, self.tokens.len(), TOKENS_MAX)?;
-        within(Field::Deadline, self.deadline_ms as usize, DEADLINE_MS_MAX as usize)
+    /// Returns [`Rejection::TooLarge`] if there are more than 256 fencing tokens, or if the timeout exceeds 10 minutes.
+    pub fn check(&self) -> Result<(), Rejection> {
+        check_limit(InvalidRequestPart::Tokens, self.tokens.len(), TOKENS_MAX)?;
+        check_limit(InvalidRequestPart::Deadline, self.timeout_ms as usize, DEADLINE_MS_MAX as usize)
     }
 }
 
-/// Who may answer a question, and how new the answer is.
+/// Which brokers may serve a read, and how fresh the result is.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Reads {
-    /// The leader. The answer holds everything that was acknowledged before it was asked.
+pub enum ReadConsistency {
+    /// A linearizable read from the leader. It reflects every write that was acknowledged before the read started.
     #[default]
     Leader,
-    /// Any broker. It asks the leader how far the log is, and answers when it is there itself. The promise is the same.
+    /// A linearizable read from any broker. The broker gets the commit index from the leader (ReadIndex), and responds
+    /// when it has applied that index.
     Any,
-    /// Any broker, from what it has at this moment. That may be old, but not older than what the session has seen.
-    /// These reads need neither a leader nor a majority.
+    /// A read from the local state of any broker. The result may be stale, but is never older than what this client has
+    /// already seen. It needs neither a leader nor a quorum.
     Stale,
 }
 
-/// Who leads. A broker says it unasked whenever it learns of another one, so that nobody has to find out by waiting.
+/// An unsolicited message that a broker sends when it learns of a new leader, so that clients need not wait for a
+/// timeout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeaderChanged {
-    /// In which term: of two brokers that say different things, the one that names the higher term is right.
+    /// The leader's term. If two messages conflict, the higher term wins.
     pub term: u64,
-    /// The leader.
+    /// The id of the new leader.
     pub leader: BrokerId,
 }

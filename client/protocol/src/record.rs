@@ -1,4 +1,4 @@
-//! One record: what the user wrote, as it lies in a batch.
+//! A record and its encoding within a batch.
 //!
 //! ```text
 //!   flags u8 | key length, key                                    if KEY
@@ -7,62 +7,62 @@
 //!            | value length, value                                unless TOMBSTONE
 //! ```
 //!
-//! Every number is an unsigned LEB128 varint of at most 32 bits. One value has one encoding: a varint with a needless
-//! last byte is refused, as is a flag that is not known, so that equal records always have equal bytes (and the
-//! digest of a batch is a digest of its content).
+//! Every integer is an unsigned LEB128 varint of at most 32 bits. The encoding is canonical: overlong varints and
+//! unknown flags are rejected. Equal records therefore have equal bytes, and the digest of a batch is a digest of its
+//! content.
 //!
-//! A key that is absent differs from an empty key, and a value that is absent (a tombstone) from an empty value.
-//! Timestamps are not here but in the batch around the record: they are not content.
+//! An absent key differs from an empty key, and an absent value (a tombstone) from an empty value. Timestamps are not
+//! part of the content, so the batch stores them separately.
 
 use std::ops::Range;
 
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::{
-    Feature, Field, Refusal,
-    limits::{BATCH_BYTES_MAX, HEADER_NAME_BYTES_MAX, HEADERS_MAX, KEY_BYTES_MAX, within},
+    InvalidRequestPart, ProtocolFeature, Rejection,
+    limits::{BATCH_BYTES_MAX, HEADER_NAME_BYTES_MAX, HEADERS_MAX, KEY_BYTES_MAX, check_limit},
 };
 
 const KEY: u8 = 1;
 const TOMBSTONE: u8 = 1 << 1;
 const HEADERS: u8 = 1 << 2;
-const KNOWN: u8 = KEY | TOMBSTONE | HEADERS;
+const KNOWN_FLAGS: u8 = KEY | TOMBSTONE | HEADERS;
 
-/// One user message.
+/// A message in the log: a value with an optional key, headers and a timestamp.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Record {
-    /// When it was made, as its producer says. Milliseconds since 1970; 0 if nobody said.
+    /// The creation time set by the producer, in milliseconds since the Unix epoch. 0 if not set.
     pub timestamp: i64,
-    /// Its key. None is not the same as empty. At most [`KEY_BYTES_MAX`].
+    /// The key, of at most [`KEY_BYTES_MAX`] bytes. `None` differs from an empty key.
     pub key: Option<Bytes>,
-    /// Its headers, in the producer's order. At most [`HEADERS_MAX`].
+    /// The headers, in the producer's order. At most [`HEADERS_MAX`].
     pub headers: Vec<Header>,
-    /// Its value; None for a tombstone.
+    /// The value, or `None` for a tombstone.
     pub value: Option<Bytes>,
 }
 
-/// A [`Record`] as it lies in its batch: nothing of it is counted or copied.
+/// A [`Record`] that borrows from its batch, without copying or reference counting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RecordRef<'a> {
-    /// As [`Record::timestamp`].
+    /// The creation time in milliseconds since the Unix epoch. See [`Record::timestamp`].
     pub timestamp: i64,
-    /// As [`Record::key`].
+    /// The record's key, if any. See [`Record::key`].
     pub key: Option<&'a [u8]>,
-    /// As [`Record::value`].
+    /// The record's value, or `None` for a tombstone. See [`Record::value`].
     pub value: Option<&'a [u8]>,
     header_count: usize,
     headers: &'a [u8],
 }
 
 impl<'a> RecordRef<'a> {
-    /// Names and values of its headers, in the producer's order.
+    /// Returns the names and values of the headers, in the producer's order.
     pub fn headers(&self) -> impl Iterator<Item = (&'a [u8], &'a [u8])> + use<'a> {
         let (bytes, count) = (self.headers, self.header_count);
-        header_runs(bytes, 0, count).map(|(name, value)| (&bytes[name], &bytes[value]))
+        header_ranges(bytes, 0, count).map(|(name, value)| (&bytes[name], &bytes[value]))
     }
 }
 
-/// A name and a value that travel with a record.
+/// A record header: a name and a value.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Header {
     /// The name, by convention UTF-8. At most [`HEADER_NAME_BYTES_MAX`].
@@ -72,83 +72,83 @@ pub struct Header {
 }
 
 impl Record {
-    /// Its value as a text. None for a tombstone, and if it is not UTF-8.
+    /// Returns the value as a string, or `None` if the record is a tombstone or the value is not UTF-8.
     #[must_use]
     pub fn text(&self) -> Option<&str> {
         std::str::from_utf8(self.value.as_ref()?).ok()
     }
 
-    /// A record with a value and nothing else.
+    /// Creates a record with only a value.
     #[must_use]
     pub fn new(value: impl Into<Bytes>) -> Self {
         Self { value: Some(value.into()), ..Self::default() }
     }
 
-    /// The record that says: what this key stood for is gone.
+    /// Creates a tombstone: a record without a value, which marks its key as deleted.
     #[must_use]
     pub fn tombstone(key: impl Into<Bytes>) -> Self {
         Self { key: Some(key.into()), ..Self::default() }
     }
 
-    /// The same record with a key.
+    /// Sets the key.
     #[must_use]
     pub fn with_key(mut self, key: impl Into<Bytes>) -> Self {
         self.key = Some(key.into());
         self
     }
 
-    /// The same record with one header more.
+    /// Adds a header.
     #[must_use]
     pub fn with_header(mut self, name: impl Into<Bytes>, value: impl Into<Bytes>) -> Self {
         self.headers.push(Header { name: name.into(), value: value.into() });
         self
     }
 
-    /// The same record with a timestamp, in milliseconds since 1970.
+    /// Sets the timestamp, in milliseconds since the Unix epoch.
     #[must_use]
     pub fn with_timestamp(mut self, timestamp: i64) -> Self {
         self.timestamp = timestamp;
         self
     }
 
-    pub(super) fn parts(&self) -> Parts<'_> {
-        Parts { key: self.key.as_deref(), headers: &self.headers, value: self.value.as_deref() }
+    pub(super) fn parts(&self) -> RecordParts<'_> {
+        RecordParts { key: self.key.as_deref(), headers: &self.headers, value: self.value.as_deref() }
     }
 }
 
 /// The content of a record, borrowed.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Parts<'a> {
+pub(super) struct RecordParts<'a> {
     pub(super) key: Option<&'a [u8]>,
     pub(super) headers: &'a [Header],
     pub(super) value: Option<&'a [u8]>,
 }
 
-impl Parts<'_> {
-    /// Bytes it takes in a batch, or which of its limits it breaks.
-    pub(super) fn encoded_len(&self) -> Result<usize, Refusal> {
+impl RecordParts<'_> {
+    /// Returns the encoded length in bytes, or the limit that the record exceeds.
+    pub(super) fn encoded_len(&self) -> Result<usize, Rejection> {
         let mut len = 1;
         if let Some(key) = self.key {
-            within(Field::Key, key.len(), KEY_BYTES_MAX)?;
-            len += prefixed(key);
+            check_limit(InvalidRequestPart::Key, key.len(), KEY_BYTES_MAX)?;
+            len += prefixed_len(key);
         }
         if !self.headers.is_empty() {
-            within(Field::Headers, self.headers.len(), HEADERS_MAX)?;
+            check_limit(InvalidRequestPart::Headers, self.headers.len(), HEADERS_MAX)?;
             len += varint_len(self.headers.len());
         }
         for header in self.headers {
-            within(Field::Headers, header.name.len(), HEADER_NAME_BYTES_MAX)?;
-            within(Field::Headers, header.value.len(), BATCH_BYTES_MAX)?;
-            len += prefixed(&header.name) + prefixed(&header.value);
+            check_limit(InvalidRequestPart::Headers, header.name.len(), HEADER_NAME_BYTES_MAX)?;
+            check_limit(InvalidRequestPart::Headers, header.value.len(), BATCH_BYTES_MAX)?;
+            len += prefixed_len(&header.name) + prefixed_len(&header.value);
         }
         if let Some(value) = self.value {
-            within(Field::Records, value.len(), BATCH_BYTES_MAX)?;
-            len += prefixed(value);
+            check_limit(InvalidRequestPart::Records, value.len(), BATCH_BYTES_MAX)?;
+            len += prefixed_len(value);
         }
         Ok(len)
     }
 
-    /// Writes it. `encoded_len` said yes before.
+    /// Appends the encoded record to `out`. `encoded_len` must have succeeded before.
     pub(super) fn encode(&self, out: &mut BytesMut) {
         let key = if self.key.is_some() { KEY } else { 0 };
         let tombstone = if self.value.is_none() { TOMBSTONE } else { 0 };
@@ -170,48 +170,56 @@ impl Parts<'_> {
     }
 }
 
-/// Where the parts of one record lie, as positions in the bytes it was read from.
+/// The byte ranges of the parts of an encoded record.
 #[derive(Debug)]
-pub(super) struct Shape {
+pub(super) struct RecordLayout {
     key: Option<Range<usize>>,
     header_count: usize,
-    headers_at: usize,
+    headers_start: usize,
     value: Option<Range<usize>>,
-    /// One past its last byte.
+    /// The position after the record's last byte.
     pub(super) end: usize,
 }
 
-impl Shape {
-    /// Reads the shape of the record at `at`; it must end within `bytes`. Allocates nothing.
+impl RecordLayout {
+    /// Parses the layout of the record at `at`, which must end within `bytes`. Does not allocate.
     #[inline(always)]
-    pub(super) fn read(bytes: &[u8], at: usize) -> Result<Self, Refusal> {
-        let mut cursor = Cursor { bytes, at };
-        let flags = cursor.byte(Field::Records)?;
-        if flags & !KNOWN != 0 {
-            return Err(Refusal::Unsupported { what: Feature::Flags(flags.into()) });
+    pub(super) fn read(bytes: &[u8], at: usize) -> Result<Self, Rejection> {
+        let mut cursor = RecordCursor { bytes, position: at };
+        let flags = cursor.byte(InvalidRequestPart::Records)?;
+        if flags & !KNOWN_FLAGS != 0 {
+            return Err(Rejection::Unsupported { what: ProtocolFeature::Flags(flags.into()) });
         }
-        let key = if flags & KEY != 0 { Some(cursor.run(Field::Key, KEY_BYTES_MAX)?) } else { None };
-        let header_count = if flags & HEADERS != 0 { cursor.varint(Field::Headers)? } else { 0 };
-        within(Field::Headers, header_count, HEADERS_MAX)?;
+        let key = if flags & KEY != 0 {
+            Some(cursor.length_prefixed(InvalidRequestPart::Key, KEY_BYTES_MAX)?)
+        } else {
+            None
+        };
+        let header_count =
+            if flags & HEADERS != 0 { cursor.varint(InvalidRequestPart::Headers)? } else { 0 };
+        check_limit(InvalidRequestPart::Headers, header_count, HEADERS_MAX)?;
         if flags & HEADERS != 0 && header_count == 0 {
-            return Err(Refusal::Malformed { what: Field::Headers });
+            return Err(Rejection::Malformed { what: InvalidRequestPart::Headers });
         }
-        let headers_at = cursor.at;
+        let headers_at = cursor.position;
         for _ in 0..header_count {
-            cursor.run(Field::Headers, HEADER_NAME_BYTES_MAX)?;
-            cursor.run(Field::Headers, BATCH_BYTES_MAX)?;
+            cursor.length_prefixed(InvalidRequestPart::Headers, HEADER_NAME_BYTES_MAX)?;
+            cursor.length_prefixed(InvalidRequestPart::Headers, BATCH_BYTES_MAX)?;
         }
-        let value =
-            if flags & TOMBSTONE == 0 { Some(cursor.run(Field::Records, BATCH_BYTES_MAX)?) } else { None };
-        Ok(Self { key, header_count, headers_at, value, end: cursor.at })
+        let value = if flags & TOMBSTONE == 0 {
+            Some(cursor.length_prefixed(InvalidRequestPart::Records, BATCH_BYTES_MAX)?)
+        } else {
+            None
+        };
+        Ok(Self { key, header_count, headers_start: headers_at, value, end: cursor.position })
     }
 
-    /// Its key, from the same bytes that the shape was read from.
+    /// Returns the key. `bytes` must be the buffer that the layout was parsed from.
     pub(super) fn key<'a>(&self, bytes: &'a [u8]) -> Option<&'a [u8]> {
         self.key.clone().map(|range| &bytes[range])
     }
 
-    /// The record itself: slices of `bytes`, the same bytes the shape was read from.
+    /// Returns the record as slices of `bytes`, which must be the buffer that the layout was parsed from.
     pub(super) fn record(&self, bytes: &Bytes, timestamp: i64) -> Record {
         Record {
             timestamp,
@@ -221,14 +229,14 @@ impl Shape {
         }
     }
 
-    /// The record itself, borrowed from `bytes`, the same bytes the shape was read from.
+    /// Returns the record, borrowed from `bytes`, which must be the buffer that the layout was parsed from.
     pub(super) fn borrowed<'a>(&self, bytes: &'a [u8], timestamp: i64) -> RecordRef<'a> {
         RecordRef {
             timestamp,
             key: self.key(bytes),
             value: self.value.clone().map(|range| &bytes[range]),
             header_count: self.header_count,
-            headers: &bytes[self.headers_at..self.end],
+            headers: &bytes[self.headers_start..self.end],
         }
     }
 
@@ -236,35 +244,43 @@ impl Shape {
         if self.header_count == 0 {
             return Vec::new();
         }
-        header_runs(bytes, self.headers_at, self.header_count)
+        header_ranges(bytes, self.headers_start, self.header_count)
             .map(|(name, value)| Header { name: bytes.slice(name), value: bytes.slice(value) })
             .collect()
     }
 }
 
-/// Where names and values of headers lie that were read before, when the shape of their record was.
-fn header_runs(bytes: &[u8], at: usize, count: usize) -> impl Iterator<Item = (Range<usize>, Range<usize>)> {
-    let mut cursor = Cursor { bytes, at };
-    let mut run = move || cursor.run(Field::Headers, BATCH_BYTES_MAX).expect("read when the shape was made");
-    (0..count).map(move |_| (run(), run()))
-}
-
-struct Cursor<'a> {
-    bytes: &'a [u8],
+/// Returns the byte ranges of the header names and values of a record that has already been validated.
+fn header_ranges(
+    bytes: &[u8],
     at: usize,
+    count: usize,
+) -> impl Iterator<Item = (Range<usize>, Range<usize>)> {
+    let mut cursor = RecordCursor { bytes, position: at };
+    let mut next_range = move || {
+        cursor
+            .length_prefixed(InvalidRequestPart::Headers, BATCH_BYTES_MAX)
+            .expect("the headers were validated with the record layout")
+    };
+    (0..count).map(move |_| (next_range(), next_range()))
 }
 
-impl Cursor<'_> {
+struct RecordCursor<'a> {
+    bytes: &'a [u8],
+    position: usize,
+}
+
+impl RecordCursor<'_> {
     #[inline(always)]
-    fn byte(&mut self, what: Field) -> Result<u8, Refusal> {
-        // With `ok_or`, each byte would build a refusal and drop it.
-        let Some(&byte) = self.bytes.get(self.at) else { return Err(Refusal::Malformed { what }) };
-        self.at += 1;
+    fn byte(&mut self, what: InvalidRequestPart) -> Result<u8, Rejection> {
+        // Avoid `ok_or` here: it would build and drop a rejection for every byte.
+        let Some(&byte) = self.bytes.get(self.position) else { return Err(Rejection::Malformed { what }) };
+        self.position += 1;
         Ok(byte)
     }
 
     #[inline(always)]
-    fn varint(&mut self, what: Field) -> Result<usize, Refusal> {
+    fn varint(&mut self, what: InvalidRequestPart) -> Result<usize, Rejection> {
         let mut value = 0u64;
         for shift in [0, 7, 14, 21, 28] {
             let byte = self.byte(what)?;
@@ -273,28 +289,28 @@ impl Cursor<'_> {
                 let overlong = byte == 0 && shift != 0;
                 return match u32::try_from(value) {
                     Ok(value) if !overlong => Ok(value as usize),
-                    _ => Err(Refusal::Malformed { what }),
+                    _ => Err(Rejection::Malformed { what }),
                 };
             }
         }
-        Err(Refusal::Malformed { what })
+        Err(Rejection::Malformed { what })
     }
 
-    /// A length and as many bytes.
+    /// Reads a length prefix, and returns the range of that many following bytes.
     #[inline(always)]
-    fn run(&mut self, what: Field, limit: usize) -> Result<Range<usize>, Refusal> {
+    fn length_prefixed(&mut self, what: InvalidRequestPart, limit: usize) -> Result<Range<usize>, Rejection> {
         let len = self.varint(what)?;
-        within(what, len, limit)?;
-        let start = self.at;
+        check_limit(what, len, limit)?;
+        let start = self.position;
         if len > self.bytes.len() - start {
-            return Err(Refusal::Malformed { what });
+            return Err(Rejection::Malformed { what });
         }
-        self.at += len;
-        Ok(start..self.at)
+        self.position += len;
+        Ok(start..self.position)
     }
 }
 
-fn prefixed(bytes: &[u8]) -> usize {
+fn prefixed_len(bytes: &[u8]) -> usize {
     varint_len(bytes.len()) + bytes.len()
 }
 
@@ -322,54 +338,63 @@ mod tests {
 
     use super::*;
 
-    fn shape(bytes: &[u8]) -> Result<Shape, Refusal> {
-        Shape::read(bytes, 0)
+    fn layout(bytes: &[u8]) -> Result<RecordLayout, Rejection> {
+        RecordLayout::read(bytes, 0)
     }
 
     #[test]
-    fn a_needless_varint_byte_is_refused() {
-        assert!(shape(&[0, 1, b'x']).is_ok());
-        assert_eq!(shape(&[0, 0x81, 0, b'x']).unwrap_err(), Refusal::Malformed { what: Field::Records });
-    }
-
-    #[test]
-    fn a_varint_beyond_32_bits_is_refused() {
+    fn overlong_varint_is_rejected() {
+        assert!(layout(&[0, 1, b'x']).is_ok());
         assert_eq!(
-            shape(&[0, 0xff, 0xff, 0xff, 0xff, 0x1f]).unwrap_err(),
-            Refusal::Malformed { what: Field::Records }
-        );
-        assert_eq!(
-            shape(&[0, 0xff, 0xff, 0xff, 0xff, 0xff]).unwrap_err(),
-            Refusal::Malformed { what: Field::Records }
+            layout(&[0, 0x81, 0, b'x']).unwrap_err(),
+            Rejection::Malformed { what: InvalidRequestPart::Records }
         );
     }
 
     #[test]
-    fn an_unknown_flag_is_refused_by_name() {
-        assert_eq!(shape(&[8, 0]).unwrap_err(), Refusal::Unsupported { what: Feature::Flags(8) });
+    fn a_varint_beyond_32_bits_is_rejected() {
+        assert_eq!(
+            layout(&[0, 0xff, 0xff, 0xff, 0xff, 0x1f]).unwrap_err(),
+            Rejection::Malformed { what: InvalidRequestPart::Records }
+        );
+        assert_eq!(
+            layout(&[0, 0xff, 0xff, 0xff, 0xff, 0xff]).unwrap_err(),
+            Rejection::Malformed { what: InvalidRequestPart::Records }
+        );
     }
 
     #[test]
-    fn the_header_flag_without_headers_is_refused() {
-        assert_eq!(shape(&[HEADERS, 0, 0]).unwrap_err(), Refusal::Malformed { what: Field::Headers });
+    fn unknown_flag_is_rejected_and_reported() {
+        assert_eq!(layout(&[8, 0]).unwrap_err(), Rejection::Unsupported { what: ProtocolFeature::Flags(8) });
     }
 
     #[test]
-    fn a_length_over_its_limit_is_refused_before_the_bytes_are_looked_for() {
+    fn the_header_flag_without_headers_is_rejected() {
+        assert_eq!(
+            layout(&[HEADERS, 0, 0]).unwrap_err(),
+            Rejection::Malformed { what: InvalidRequestPart::Headers }
+        );
+    }
+
+    #[test]
+    fn length_is_checked_against_its_limit_before_the_data_is_read() {
         let mut bytes = BytesMut::new();
         bytes.put_u8(KEY);
         put_varint(&mut bytes, KEY_BYTES_MAX + 1);
-        assert!(matches!(shape(&bytes).unwrap_err(), Refusal::TooLarge { what: Field::Key, .. }));
+        assert!(matches!(
+            layout(&bytes).unwrap_err(),
+            Rejection::TooLarge { what: InvalidRequestPart::Key, .. }
+        ));
     }
 
     proptest! {
         #[test]
-        fn a_varint_has_the_length_that_was_announced(value in 0..=u32::MAX as usize) {
+        fn varint_round_trips_with_the_predicted_length(value in 0..=u32::MAX as usize) {
             let mut bytes = BytesMut::new();
             put_varint(&mut bytes, value);
             prop_assert_eq!(bytes.len(), varint_len(value));
-            let mut cursor = Cursor { bytes: &bytes, at: 0 };
-            prop_assert_eq!(cursor.varint(Field::Records).unwrap(), value);
+            let mut cursor = RecordCursor { bytes: &bytes, position: 0 };
+            prop_assert_eq!(cursor.varint(InvalidRequestPart::Records).unwrap(), value);
         }
     }
 }

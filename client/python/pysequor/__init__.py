@@ -1,26 +1,26 @@
-"""Locks, groups and writes that happen exactly once, on a cluster of sequor.
+"""The Python client for sequor: locks, consumer groups and exactly-once writes.
 
     import pysequor as sequor
 
     with sequor.connect() as client:
         client.once("invoices/2026-12", close_month)
 
-`pysequor.aio` has the same for asyncio, and `pysequor.testing` a cluster for tests.
+`pysequor.aio` is the same API for asyncio. `pysequor.testing` starts a cluster for tests.
 """
 
 from importlib import import_module
 from typing import TYPE_CHECKING
 
 from ._handles import Batch, Task
-from ._once import Done, token
-from .client import Client, Group, Lock, Producer, Sent, Settings, Tail, connect
+from ._once import OnceResult, token
+from .client import Acknowledgement, Client, Group, Lock, Producer, Settings, Tail, connect
 from .errors import (
-    BrokenOff,
     Closed,
     Conflict,
     ConnectError,
     Error,
     Forked,
+    Interrupted,
     LockHeld,
     LockLost,
     NoResult,
@@ -30,34 +30,34 @@ from .errors import (
     Timeout,
     Unknown,
 )
-from .values import Appended, Item, Logged, Record
+from .values import AppendOnceResult, Item, Record, TailRecord
 
 __all__ = [
-    "Appended",
+    "Acknowledgement",
+    "AppendOnceResult",
     "Batch",
-    "BrokenOff",
     "Client",
     "Closed",
     "Conflict",
     "ConnectError",
-    "Done",
     "Error",
     "Forked",
     "Group",
+    "Interrupted",
     "Item",
     "Lock",
     "LockHeld",
     "LockLost",
-    "Logged",
     "NoResult",
     "NotWritten",
+    "OnceResult",
     "PartlyWritten",
     "Producer",
     "Record",
-    "Sent",
     "Settings",
     "Superseded",
     "Tail",
+    "TailRecord",
     "Task",
     "Timeout",
     "Unknown",
@@ -70,7 +70,7 @@ if TYPE_CHECKING:
 else:
 
     def __getattr__(name):
-        # To import asyncio takes longer than all the rest.
+        # Imported lazily: asyncio takes longer to import than the rest of this package.
         if name == "aio":
             return import_module(".aio", __name__)
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

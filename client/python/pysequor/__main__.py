@@ -1,4 +1,4 @@
-"""`python -m pysequor` and `uvx pysequor`: the command `sequor`."""
+"""Runs the `sequor` command, for `python -m pysequor` and `uvx pysequor`."""
 
 import os
 import shutil
@@ -8,16 +8,16 @@ from importlib.metadata import files
 
 
 def program() -> str:
-    """The path of `sequor`: the one that came with this package, else the one in PATH."""
-    own = [file.locate() for file in files("pysequor") or [] if file.name == "sequor"]
-    found = os.path.abspath(str(own[0])) if own else shutil.which("sequor")
+    """Returns the path of the `sequor` executable: the one bundled with this package, or else the one in PATH."""
+    bundled = [file.locate() for file in files("pysequor") or [] if file.name == "sequor"]
+    found = os.path.abspath(str(bundled[0])) if bundled else shutil.which("sequor")
     if found is None:
-        raise FileNotFoundError("this build of pysequor has no program, and no `sequor` is in PATH")
+        raise FileNotFoundError("this build of pysequor does not include `sequor`, and it is not in PATH")
     return found
 
 
 def main() -> None:
-    # Python ignores these, and the program would inherit that.
+    # Python ignores these signals, and the executable would inherit that.
     for ignored in signal.SIGPIPE, signal.SIGXFSZ:
         signal.signal(ignored, signal.SIG_DFL)
     try:

@@ -1,4 +1,4 @@
-"""What stays open, as far as it is the same for both clients: nothing here waits for the cluster."""
+"""Base classes of the handles that the blocking and the asyncio client share: producers, locks, readers, settings."""
 
 import json
 import os
@@ -8,59 +8,60 @@ from dataclasses import dataclass, field
 from typing import Any, Generic, TypeVar
 
 from . import _native
-from ._link import Linked
+from ._connection import ClientBase
 from ._wait import wait
 from .errors import Closed, Conflict, Error, LockLost, Superseded
-from .values import Data, Item, Logged, Record, Row
+from .values import Data, Item, Record, Row, TailRecord
 
 R = TypeVar("R")
-"""What a commit returns: None, or something to await."""
+"""The return type of a commit: None, or an awaitable."""
 
 _UNCHANGED: Any = object()
-BATCH = 1024
-"""How many records a reader takes from its connection at once."""
+READ_BATCH_RECORDS = 1024
+"""Maximum number of records that a reader fetches from its connection at once."""
 
 
-def item(found: tuple[bytes, bytes, int] | None) -> Item | None:
+def to_item(found: tuple[bytes, bytes, int] | None) -> Item | None:
     return None if found is None else Item(*found)
 
 
-def listed(records: Iterable[Data | Record]) -> list[Data | Record]:
+def to_list(records: Iterable[Data | Record]) -> list[Data | Record]:
     if isinstance(records, str | bytes):
-        raise TypeError("expected several records, and got one value: put it into a list")
+        raise TypeError("expected an iterable of records, but got a single value: wrap it in a list")
     return list(records)
 
 
-def swapped(key: Data, answer: tuple[int | None, tuple[bytes, bytes, int] | None]) -> int:
-    revision, found = answer
+def cas_revision(key: Data, response: tuple[int | None, tuple[bytes, bytes, int] | None]) -> int:
+    revision, found = response
     if revision is not None:
         return revision
-    conflict = Conflict(f"{key!r} was not written: " + (f"revision {found[2]} has put it" if found else "it is gone"))
-    conflict.found = item(found)
+    reason = f"it was last modified at revision {found[2]}" if found else "it does not exist"
+    conflict = Conflict(f"{key!r} was not written: {reason}")
+    conflict.current = to_item(found)
     raise conflict
 
 
 class Handle:
-    """It keeps its client alive, and belongs to the process that has opened it."""
+    """An open resource. It keeps its client alive, and belongs to the process that opened it."""
 
-    def __init__(self, client: Linked, name: str) -> None:
+    def __init__(self, client: ClientBase, name: str) -> None:
         self.name = name
-        self._client, self._link = client, client._link
+        self._client, self._connection = client, client._connection
 
     @property
     def _can_close(self) -> bool:
-        """Else it is the parent's, or has been closed with its client."""
-        return self._link.is_own and self._link.closing is None
+        """False if the handle belongs to the parent process, or its client is closed."""
+        return self._connection.is_own and self._connection.closing is None
 
     def __repr__(self) -> str:
         return f"<{type(self).__module__}.{type(self).__name__} {self.name!r}>"
 
 
 class ProducerBase(Handle):
-    def __init__(self, client: Linked, name: str, native: _native.Producer) -> None:
+    def __init__(self, client: ClientBase, name: str, native: _native.Producer) -> None:
         super().__init__(client, name)
         self._open: _native.Producer | None = native
-        self._link.producers.add(native)
+        self._connection.producers.add(native)
 
     @property
     def _inner(self) -> _native.Producer:
@@ -69,129 +70,132 @@ class ProducerBase(Handle):
         return self._open
 
     def _extend(self, records: Iterable[Data | Record]) -> _native.Call:
-        return self._inner.extend(listed(records), time.time_ns() // 1_000_000)
+        return self._inner.extend(to_list(records), time.time_ns() // 1_000_000)
 
     def _close(self) -> _native.Producer | None:
-        """The producer to flush, if there is one."""
+        """Marks the producer as closed. Returns the native producer if it has to be flushed."""
         native, self._open = self._open, None
         return native if self._can_close else None
 
     def _closed(self, native: _native.Producer) -> None:
-        self._link.producers.discard(native)
-        native.check()
+        self._connection.producers.discard(native)
+        native.check_errors()
 
 
 class LockBase(Handle):
-    def __init__(self, client: Linked, name: str, native: _native.Lock) -> None:
+    def __init__(self, client: ClientBase, name: str, native: _native.Lock) -> None:
         super().__init__(client, name)
         self._inner = native
-        self._link.held.add(self)
+        self._connection.held.add(self)
         self._is_entered = self._is_released = False
         self.token = native.token
-        """Higher than that of every earlier holder. Another system can refuse lower ones."""
+        """The fencing token. It exceeds that of every earlier holder, so external systems can reject lower ones."""
 
     @property
     def lost(self) -> bool:
-        """Whether somebody else may have the lock. Also true once it is released, and in the child of a fork."""
-        return self._inner.tenure.is_lost()
+        """Whether another client may hold the lock. Also true after a release, and in a forked child."""
+        return self._inner.validity.is_lost()
 
     def _enter(self) -> None:
         if self._is_entered or self._is_released:
-            raise RuntimeError(f"this was one turn at the lock {self.name}: call `client.lock` for each block")
+            raise RuntimeError(
+                f"this handle of the lock {self.name} was already used: call `client.lock` for each block"
+            )
         self._is_entered = True
 
     def _release(self) -> tuple[_native.Call | None, LockLost | None]:
-        """The call to wait for, and what to raise then."""
-        if self._is_released or not self._link.is_own:
+        """Starts the release. Returns the call to wait for, and the exception to raise afterwards."""
+        if self._is_released or not self._connection.is_own:
             return None, None
         self._is_released = True
-        self._link.held.discard(self)
+        self._connection.held.discard(self)
         was_lost, releasing = self.lost, self._inner.release() if self._can_close else None
-        # Then the cluster may be away.
-        return (None, lost(self.name)) if was_lost else (releasing, None)
+        # Do not wait for the release of a lost lock: the cluster may be unreachable.
+        return (None, lock_lost(self.name)) if was_lost else (releasing, None)
 
 
-def lost(name: str) -> LockLost:
-    return LockLost(f"the lock of {name} was lost: somebody else may have had it meanwhile")
+def lock_lost(name: str) -> LockLost:
+    return LockLost(f"the lock {name} was lost: another client may have held it in the meantime")
 
 
 @dataclass(slots=True)
-class Task(Logged, Generic[R]):
-    """A record that a group has to process."""
+class Task(TailRecord, Generic[R]):
+    """A record that a consumer group has to process."""
 
     _commit: Callable[[int, Iterable[Data | Record], Any], R] = field(repr=False, compare=False)
 
-    def done(self, *results: Data | Record, state: Any = _UNCHANGED) -> R:
-        """Appends the results, moves the group on, and sets its state to a JSON value: all of it, or nothing."""
+    def commit(self, *results: Data | Record, state: Any = _UNCHANGED) -> R:
+        """Atomically appends the results, commits the group's offset, and sets its state to a JSON value."""
         return self._commit(self.offset + 1, results, state)
 
 
-class Batch(list[Logged], Generic[R]):
-    """Records that a group has to process. One commit for many is many times faster."""
+class Batch(list[TailRecord], Generic[R]):
+    """Records that a consumer group has to process. One commit per batch is much faster than one per record."""
 
-    def __init__(self, records: list[Logged], commit: Callable[[int, Iterable[Data | Record], Any], R]) -> None:
+    def __init__(self, records: list[TailRecord], commit: Callable[[int, Iterable[Data | Record], Any], R]) -> None:
         super().__init__(records)
         self._end, self._commit = records[-1].offset + 1, commit
 
-    def done(self, results: Iterable[Data | Record] = (), *, state: Any = _UNCHANGED) -> R:
-        """As `Task.done`, for all of them."""
+    def commit(self, results: Iterable[Data | Record] = (), *, state: Any = _UNCHANGED) -> R:
+        """Like `Task.commit`, for all records of the batch."""
         return self._commit(self._end, results, state)
 
 
 class ReaderBase(Handle):
-    def __init__(self, client: Linked, name: str, native: _native.Reader, follows: bool) -> None:
+    def __init__(self, client: ClientBase, name: str, native: _native.Reader, follows: bool) -> None:
         super().__init__(client, name)
         self._inner, self._follows = native, follows
         self._is_closed = False
 
-    def _take(self, most: int) -> list[Row]:
-        """The records that are there without a wait."""
-        if most < 1:
-            raise ValueError(f"a batch has at least one record, not {most}")
-        if self._is_closed or self._link.closing is not None:
+    def _take(self, max_records: int) -> list[Row]:
+        """Returns the buffered records without waiting."""
+        if max_records < 1:
+            raise ValueError(f"max_records must be at least 1, not {max_records}")
+        if self._is_closed or self._connection.closing is not None:
             raise Closed(f"{self.name} is closed")
-        return self._inner.take(most)
+        return self._inner.take(max_records)
 
     def _close(self) -> _native.Call | None:
         self._is_closed = True
-        self._link.held.discard(self)
+        self._connection.held.discard(self)
         return self._inner.close() if self._can_close else None
 
 
 class GroupBase(ReaderBase):
     def __init__(
-        self, client: Linked, name: str, joined: tuple[_native.Reader, bytes | None], follows: bool, state: Any
+        self, client: ClientBase, name: str, joined: tuple[_native.Reader, bytes | None], follows: bool, state: Any
     ) -> None:
         super().__init__(client, name, joined[0], follows)
-        self._link.held.add(self)
+        self._connection.held.add(self)
         self._state = json.dumps(state).encode() if joined[1] is None else joined[1]
-        self._given: int | None = None
-        """The end of the records that the program has, and has not begun to commit."""
+        self._uncommitted_end: int | None = None
+        """The offset after the records that were delivered to the caller, until their commit starts."""
         self._is_committing = False
 
     @property
     def state(self) -> Any:
-        """What the last `done` has set. It always matches the position of the group."""
+        """The state that the last `commit` set. It is always consistent with the group's committed offset."""
         return json.loads(self._state)
 
-    def _take(self, most: int) -> list[Row]:
+    def _take(self, max_records: int) -> list[Row]:
         if self._is_committing:
-            raise Superseded(f"the last done() of {self.name} has failed, or was not awaited: join the group again")
-        if self._given is not None and not self._is_closed:
-            raise RuntimeError(f"{self.name}: call done() for offset {self._given - 1} before you take the next record")
-        rows = super()._take(most)
+            raise Superseded(f"the last commit() of {self.name} failed or was not awaited: join the group again")
+        if self._uncommitted_end is not None and not self._is_closed:
+            offset = self._uncommitted_end - 1
+            raise RuntimeError(f"{self.name}: call commit() for offset {offset} before reading the next record")
+        rows = super()._take(max_records)
         if rows:
-            self._given = rows[-1][3] + 1
-            if self._inner.tenure is not None and self._inner.tenure.is_lost():
-                raise Superseded(f"this member is not the active one of {self.name} any more: join the group again")
+            self._uncommitted_end = rows[-1][3] + 1
+            if self._inner.validity is not None and self._inner.validity.is_lost():
+                raise Superseded(f"this is no longer the active member of {self.name}: join the group again")
         return rows
 
     def _begin_commit(self, end: int, results: Iterable[Data | Record], state: Any) -> tuple[_native.Call, bytes]:
-        if end != self._given:
-            raise RuntimeError(f"{self.name}: done() was called for offset {end - 1} before")
+        if end != self._uncommitted_end:
+            raise RuntimeError(f"{self.name}: commit() was already called for offset {end - 1}")
         encoded = None if state is _UNCHANGED else json.dumps(state).encode()
-        call = self._inner.commit(end, listed(results), encoded)
-        self._given, self._is_committing = None, True
+        call = self._inner.commit(end, to_list(results), encoded)
+        self._uncommitted_end, self._is_committing = None, True
         return call, encoded or self._state
 
     def _committed(self, state: bytes) -> None:
@@ -199,62 +203,62 @@ class GroupBase(ReaderBase):
 
 
 class SettingsBase(Mapping[str, str]):
-    def __init__(self, client: Linked, prefix: str) -> None:
+    def __init__(self, client: ClientBase, prefix: str) -> None:
         self._client, self._prefix = client, prefix
-        self._followed: dict[int, _native.Settings] = {}
-        self._known: tuple[int, dict[str, str]] = (0, {})
-        self._told = 0
-        """The revision that the last `changed` has seen."""
+        self._caches: dict[int, _native.Settings] = {}
+        self._cached: tuple[int, dict[str, str]] = (0, {})
+        self._seen_revision = 0
+        """The revision that the last call of `changed` saw."""
 
     @property
     def _inner(self) -> _native.Settings:
         process = os.getpid()
-        if (native := self._followed.get(process)) is None:
-            native = self._client._link.native.follow(self._prefix)
-            if self._told:
-                # After a fork or a failure. What is known may be as old as the parent.
+        if (native := self._caches.get(process)) is None:
+            native = self._client._connection.native.follow(self._prefix)
+            if self._seen_revision:
+                # After a fork or an error, the cached values may be stale: wait for a new snapshot.
                 wait(read := native.until_newer_than(0))
                 read.result()
-            native = self._followed.setdefault(process, native)
+            native = self._caches.setdefault(process, native)
         return native
 
-    def _now(self) -> tuple[int, dict[str, str]]:
-        known = self._known
+    def _snapshot(self) -> tuple[int, dict[str, str]]:
+        known = self._cached
         try:
             newer = self._inner.newer_than(known[0])
         except Error:
-            # The next look tries again.
-            self._followed.pop(os.getpid(), None)
+            # The next read starts a new watch.
+            self._caches.pop(os.getpid(), None)
             raise
         if newer is not None:
             skipped = len(self._prefix.encode())
-            known = self._known = newer[0], {_text(key[skipped:]): _text(value) for key, value in newer[1].items()}
+            known = self._cached = newer[0], {_text(key[skipped:]): _text(value) for key, value in newer[1].items()}
         return known
 
-    def _note_change(self) -> None:
-        self._told = self._now()[0]
+    def _mark_seen(self) -> None:
+        self._seen_revision = self._snapshot()[0]
 
     def copy(self) -> dict[str, str]:
-        """All of them as they were in one revision."""
-        return dict(self._now()[1])
+        """Returns a snapshot of all settings at one revision."""
+        return dict(self._snapshot()[1])
 
     def __getitem__(self, key: str) -> str:
-        return self._now()[1][key]
+        return self._snapshot()[1][key]
 
     def __iter__(self) -> Iterator[str]:
-        return iter(self._now()[1])
+        return iter(self._snapshot()[1])
 
     def __len__(self) -> int:
-        return len(self._now()[1])
+        return len(self._snapshot()[1])
 
     def items(self) -> ItemsView[str, str]:
-        return self._now()[1].items()
+        return self._snapshot()[1].items()
 
     def values(self) -> ValuesView[str]:
-        return self._now()[1].values()
+        return self._snapshot()[1].values()
 
     def __repr__(self) -> str:
-        return f"<settings below {self._prefix!r}: {self._now()[1]}>"
+        return f"<settings under {self._prefix!r}: {self._snapshot()[1]}>"
 
 
 def _text(data: bytes) -> str:

@@ -1,4 +1,4 @@
-"""Work that is done once: the steps, for both clients. They yield what has to be waited for."""
+"""The logic of `once`, shared by both clients. It is a generator that yields whatever its driver has to wait for."""
 
 import json
 import logging
@@ -10,127 +10,130 @@ from datetime import datetime, timezone
 from typing import Any, NamedTuple
 
 from . import _native
-from ._link import Link, own_name
-from .errors import BrokenOff, Error, LockLost, NoResult, Unknown
+from ._connection import ProcessConnection, process_name
+from .errors import Error, Interrupted, LockLost, NoResult, Unknown
 
-KEEP = 30 * 24 * 3600
+DEFAULT_RETENTION = 30 * 24 * 3600
 
-_inside: ContextVar[tuple[dict[str, int], ...]] = ContextVar("pysequor.once", default=())
-"""Name and token of each call around this one. A dict is emptied when its call ends: a task may outlive that."""
+_active_calls: ContextVar[tuple[dict[str, int], ...]] = ContextVar("pysequor.once", default=())
+"""Name and fencing token of each enclosing `once` call. A dict is cleared when its call ends: a task may outlive it."""
 
 
 def token() -> int:
-    """Within the work of `once`: a number that is higher than in each earlier attempt under its name."""
-    for call in filter(None, reversed(_inside.get())):
+    """Inside `once`, returns the attempt's fencing token. It exceeds that of every earlier attempt with that name."""
+    for call in filter(None, reversed(_active_calls.get())):
         return next(iter(call.values()))
-    raise RuntimeError("only the work of `once` has a token, and its check")
+    raise RuntimeError("token() is available only inside the `work` or `check` function of `once`")
 
 
 @dataclass(frozen=True, slots=True)
-class Done:
-    """Work that is done."""
+class OnceResult:
+    """The result of `once`."""
 
     name: str
     output: bytes | None
-    """Its result as it is stored. None if there is none."""
-    before: datetime | None
-    """When an earlier call has noted it as done. None if this call has."""
+    """The stored result, or None if there is none."""
+    finished_earlier: datetime | None
+    """When an earlier call recorded the work as done. None if this call did."""
 
     @property
     def result(self) -> Any:
-        """What the work has returned, after its way through JSON. So each call gets the same.
+        """The work's return value after a JSON round trip, so every call gets the same value.
 
-        Raises `NoResult` if a check has said that it is done, or if the result was no JSON, too long or too old.
+        Raises `NoResult` if `check` marked the work as done, or if the result was not JSON-serializable, was too large,
+        or has expired.
         """
         if self.output is None:
-            raise NoResult(f"{self.name} is done, but its result is not kept: a check has said `done`, or see `keep`")
+            raise NoResult(f"{self.name} is done, but has no stored result: see `check` and `retention` of `once`")
         return json.loads(self.output)
 
 
-class Work(NamedTuple):
-    """A function of the caller, and the lock under which it runs."""
+class UserFunction(NamedTuple):
+    """The caller's `work` or `check` function, and the validity of the lock under which it runs."""
 
     function: Callable[[], object]
-    tenure: _native.Tenure
+    validity: _native.LeaseValidity
 
 
-class Once(NamedTuple):
+class OnceCall(NamedTuple):
     name: str
     work: Callable[[], object]
     check: Callable[[], object] | None
-    repeatable: bool
-    harmless: tuple[type[Exception], ...]
+    retry_interrupted: bool
+    retry_on: tuple[type[Exception], ...]
     ttl: float
-    keep: float
+    retention: float
 
-    def steps(self, link: Link) -> Generator[_native.Call | Work, Any, Done]:
+    def steps(self, connection: ProcessConnection) -> Generator[_native.Call | UserFunction, Any, OnceResult]:
         if not callable(self.work):
-            raise TypeError(f"give `once` the function, not what it returns: got {type(self.work).__name__}")
-        if any(self.name in call for call in _inside.get()):
-            raise RuntimeError(f"this runs inside of once({self.name!r}), and would wait for itself")
-        found = yield link.native.once(self.name, own_name(), self.ttl, self.keep)
-        if isinstance(found, tuple):
-            output, before_ms = found
-            return Done(self.name, output or None, datetime.fromtimestamp(before_ms / 1000, timezone.utc))
-        own = {self.name: found.token}
-        _inside.set((*filter(None, _inside.get()), own))
+            raise TypeError(f"pass `once` the function, not its result: got {type(self.work).__name__}")
+        if any(self.name in call for call in _active_calls.get()):
+            raise RuntimeError(f"once({self.name!r}) was called inside its own work, and would deadlock")
+        claim = yield connection.native.once(self.name, process_name(), self.ttl, self.retention)
+        if isinstance(claim, tuple):
+            output, finished_ms = claim
+            return OnceResult(self.name, output or None, datetime.fromtimestamp(finished_ms / 1000, timezone.utc))
+        own = {self.name: claim.token}
+        _active_calls.set((*filter(None, _active_calls.get()), own))
         try:
-            return (yield from self._take(found))
+            return (yield from self._run_attempt(claim))
         finally:
             own.clear()
-            # Who closes the client waits for that.
+            # No need to wait here: closing the client waits for the release.
             with suppress(Error):
-                found.end()
+                claim.release()
 
-    def _take(self, turn: _native.Turn) -> Generator[_native.Call | Work, Any, Done]:
-        if turn.broken_off is not None:
-            worker, earlier = turn.broken_off
-            told = f"{worker} has begun {self.name}, and was broken off: nobody can know whether it is done"
+    def _run_attempt(self, attempt: _native.OnceAttempt) -> Generator[_native.Call | UserFunction, Any, OnceResult]:
+        if attempt.interrupted is not None:
+            worker, earlier = attempt.interrupted
+            message = f"{worker} started {self.name} and was interrupted, so its outcome is unknown"
             if earlier != "work":
-                raise BrokenOff(f"{told}. That was other work ({earlier}): settle it with `sequor once`")
-            if self.check is None and not self.repeatable:
-                raise BrokenOff(f"{told}. Look, and then call it with `check=lambda: True` or `check=lambda: False`")
-            if (yield from self._is_done(turn)):
-                return (yield from self._note(turn, None))
+                raise Interrupted(f"{message}. That was different work ({earlier}): resolve it with `sequor once`")
+            if self.check is None and not self.retry_interrupted:
+                raise Interrupted(f"{message}. Resolve it with `check=lambda: True` or `check=lambda: False`")
+            if (yield from self._is_done(attempt)):
+                return (yield from self._record_done(attempt, None))
         try:
-            yield turn.begin()
+            yield attempt.start()
         except GeneratorExit:
             with suppress(Error):
-                turn.fail("its caller has given up before it began")
+                attempt.fail("cancelled by the caller before it started")
             raise
         try:
-            result = yield Work(self.work, turn.tenure)
+            result = yield UserFunction(self.work, attempt.validity)
         except Exception as error:
-            if turn.tenure.is_lost():
+            if attempt.validity.is_lost():
                 raise
-            if (yield from self._is_done(turn)):
-                return (yield from self._note(turn, None))
-            if self.check is not None or self.repeatable or isinstance(error, self.harmless):
-                # Its text may be secret.
-                yield turn.fail(f"it has raised {type(error).__name__}")
+            if (yield from self._is_done(attempt)):
+                return (yield from self._record_done(attempt, None))
+            if self.check is not None or self.retry_interrupted or isinstance(error, self.retry_on):
+                # Store only the exception's type: its message may contain secrets.
+                yield attempt.fail(f"raised {type(error).__name__}")
             raise
         try:
             output = json.dumps(result).encode()
         except (TypeError, ValueError, RecursionError) as error:
-            logging.getLogger("pysequor").warning("%s is done, but its result is not kept: %s", self.name, error)
+            logging.getLogger("pysequor").warning("%s is done, but its result is not stored: %s", self.name, error)
             output = None
-        return (yield from self._note(turn, output))
+        return (yield from self._record_done(attempt, output))
 
-    def _is_done(self, turn: _native.Turn) -> Generator[Work, Any, bool]:
+    def _is_done(self, attempt: _native.OnceAttempt) -> Generator[UserFunction, Any, bool]:
         if self.check is None:
             return False
-        answer = yield Work(self.check, turn.tenure)
-        if not isinstance(answer, bool):
-            # A check that forgets its `return` would say "not done".
-            raise TypeError(f"the check of {self.name} has to return True or False, not {type(answer).__name__}")
-        return answer
+        response = yield UserFunction(self.check, attempt.validity)
+        if not isinstance(response, bool):
+            # Otherwise a check with a missing `return` would mean "not done".
+            raise TypeError(f"the check of {self.name} must return True or False, not {type(response).__name__}")
+        return response
 
-    def _note(self, turn: _native.Turn, output: bytes | None) -> Generator[_native.Call, Any, Done]:
+    def _record_done(
+        self, attempt: _native.OnceAttempt, output: bytes | None
+    ) -> Generator[_native.Call, Any, OnceResult]:
         try:
-            yield turn.done(output or b"")
+            yield attempt.finish(output or b"")
         except Error as error:
-            if isinstance(error, LockLost) or turn.tenure.is_lost():
-                told = f"{self.name} was done here after its lock was lost: somebody else may have done it, too"
-                raise LockLost(f"{told}. Else the next call finds it broken off") from error
-            raise Unknown(f"{self.name} is done, but the next call may find it broken off: {error}") from error
-        return Done(self.name, output, None)
+            if isinstance(error, LockLost) or attempt.validity.is_lost():
+                message = f"{self.name} finished after its lock was lost: another worker may also have run it"
+                raise LockLost(f"{message}. Otherwise the next call finds it interrupted") from error
+            raise Unknown(f"{self.name} is done, but the next call may find it interrupted: {error}") from error
+        return OnceResult(self.name, output, None)

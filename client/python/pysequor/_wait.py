@@ -1,7 +1,7 @@
-"""How a thread waits for the outcome of a call.
+"""Blocks a thread until a call has an outcome.
 
-The connection's thread never takes the GIL. It wakes a waiting thread through a socket pair, a `Bell`. The first
-threads get a bell each. All further threads share one, so that a large thread pool does not run out of file
+The connection's thread never takes the GIL. It wakes a waiting thread through a socket pair, a `Waker`. The first
+threads get one waker each. All further threads share one, so that a large thread pool does not run out of file
 descriptors.
 """
 
@@ -14,82 +14,82 @@ from contextlib import suppress
 
 from . import _native
 
-_OWN_BELLS_MAX = 32
-"""Maximum number of bells for single threads, besides those of the main thread. Each takes two file descriptors."""
+_DEDICATED_WAKERS_MAX = 32
+"""Maximum number of dedicated wakers, not counting those of the main thread. Each uses two file descriptors."""
 
 
-class _Bells:
-    """The bells of one process."""
+class _WakerPool:
+    """The wakers of one process."""
 
     def __init__(self) -> None:
-        self.idle: list[_native.Bell] = []
+        self.idle: list[_native.Waker] = []
         self.count, self.mutex = 0, threading.Lock()
-        self.shared: _native.Bell | None = None
+        self.shared: _native.Waker | None = None
         self.events: dict[int, threading.Event] = {}
-        """For each thread that waits for the shared bell, by its id."""
+        """The event of each thread that waits on the shared waker, by thread id."""
 
-    def take(self) -> _native.Bell:
+    def take(self) -> _native.Waker:
         with suppress(IndexError):
             return self.idle.pop()
         # A signal handler can interrupt the main thread anywhere, and wait for another call.
         if threading.current_thread() is threading.main_thread():
-            return _native.Bell()
+            return _native.Waker()
         with self.mutex:
             if self.shared is not None:
                 return self.shared
-            bell = _native.Bell()
+            waker = _native.Waker()
             self.count += 1
-            if self.count > _OWN_BELLS_MAX:
-                # No thread can be started while the interpreter ends.
+            if self.count > _DEDICATED_WAKERS_MAX:
+                # Threads cannot be started during interpreter shutdown.
                 with suppress(RuntimeError):
-                    threading.Thread(target=self.relay, args=[bell], name="pysequor-bell", daemon=True).start()
-                    self.shared = bell
-            return bell
+                    threading.Thread(target=self.relay, args=[waker], name="pysequor-waker", daemon=True).start()
+                    self.shared = waker
+            return waker
 
-    def relay(self, bell: _native.Bell) -> None:
+    def relay(self, waker: _native.Waker) -> None:
         while True:
-            for thread in _rings(bell, None):
+            for thread in _poll_waker(waker, None):
                 if (event := self.events.get(thread)) is not None:
                     event.set()
 
 
-_bells: dict[int, _Bells] = {}
-"""By process id: the child of a fork must not use the bells or the mutex of its parent."""
+_pools: dict[int, _WakerPool] = {}
+"""Pools by process id: a forked child must not use the wakers or the mutex of its parent."""
 
 
 def wait(call: _native.Call, timeout: float | None = None) -> bool:
-    """Waits for the outcome of a call, for `timeout` seconds at most. Returns whether it is there."""
+    """Waits up to `timeout` seconds for a call to complete. Returns whether it did."""
     if call.is_done():
         return True
-    bells = _bells.get(os.getpid()) or _bells.setdefault(os.getpid(), _Bells())
-    bell, thread = bells.take(), threading.get_ident()
-    if bell is not bells.shared:
-        call.ring(bell, 0)
-        _until_done(call, timeout, lambda seconds: _rings(bell, seconds))
-        bells.idle.append(bell)
+    pool = _pools.get(os.getpid()) or _pools.setdefault(os.getpid(), _WakerPool())
+    waker, thread = pool.take(), threading.get_ident()
+    if waker is not pool.shared:
+        call.add_waker(waker, 0)
+        _until_done(call, timeout, lambda seconds: _poll_waker(waker, seconds))
+        pool.idle.append(waker)
     else:
-        event = bells.events[thread] = threading.Event()
-        call.ring(bell, thread)
-        _until_done(call, timeout, lambda seconds: _take(event, seconds))
-        bells.events.pop(thread, None)
+        event = pool.events[thread] = threading.Event()
+        call.add_waker(waker, thread)
+        _until_done(call, timeout, lambda seconds: _wait_event(event, seconds))
+        pool.events.pop(thread, None)
     return call.is_done()
 
 
 def _until_done(call: _native.Call, timeout: float | None, pause: Callable[[float | None], object]) -> None:
     end = None if timeout is None else time.monotonic() + timeout
-    # A call that was given up may end a pause, too.
+    # An abandoned call can cause a spurious wake-up.
     while not call.is_done() and (end is None or time.monotonic() < end):
         pause(None if end is None else max(0, min(end - time.monotonic(), 3600)))
 
 
-def _rings(bell: _native.Bell, timeout: float | None) -> list[int]:
-    """Waits until a bell rings. Returns the numbers that it was rung with."""
+def _poll_waker(waker: _native.Waker, timeout: float | None) -> list[int]:
+    """Waits until the waker is notified. Returns the numbers of the completed calls."""
     poll = select.poll()
-    poll.register(bell.fileno(), select.POLLIN)
+    poll.register(waker.fileno(), select.POLLIN)
     poll.poll(None if timeout is None else 1000 * timeout)
-    return bell.take()
+    return waker.take()
 
 
-def _take(event: threading.Event, timeout: float | None) -> None:
+def _wait_event(event: threading.Event, timeout: float | None) -> None:
     event.wait(timeout)
     event.clear()

@@ -1,4 +1,4 @@
-"""The client whose calls wait. Threads can share it; Ctrl-C ends a wait, and no write."""
+"""The blocking client. It is thread-safe. Ctrl-C interrupts a wait, but does not cancel a write."""
 
 import inspect
 import os
@@ -7,14 +7,14 @@ from contextlib import suppress
 from typing import Any, TypeVar
 
 from . import _handles, _native
-from ._handles import BATCH, Batch, Task
-from ._link import Linked, explained, own_name
-from ._once import KEEP, Done, Once, Work
+from ._connection import ClientBase, process_name, with_self_hint
+from ._handles import READ_BATCH_RECORDS, Batch, Task
+from ._once import DEFAULT_RETENTION, OnceCall, OnceResult, UserFunction
 from ._wait import wait
 from .errors import Closed, LockHeld, Unknown
-from .values import Appended, Data, Item, Logged, Record, Row
+from .values import AppendOnceResult, Data, Item, Record, Row, TailRecord
 
-Self = TypeVar("Self", bound="_Closing")
+Self = TypeVar("Self", bound="_Closeable")
 
 
 def _wait(call: _native.Call) -> Any:
@@ -26,17 +26,17 @@ def _wait(call: _native.Call) -> Any:
     return call.result()
 
 
-def _comes(call: _native.Call, timeout: float | None) -> bool:
-    """Whether what a call waits for comes in time."""
+def _wait_with_timeout(call: _native.Call, timeout: float | None) -> bool:
+    """Waits up to `timeout` seconds for a call, and then cancels it. Returns whether it completed."""
     try:
-        if has_come := wait(call, timeout):
+        if is_done := wait(call, timeout):
             call.result()
-        return has_come
+        return is_done
     finally:
         call.cancel()
 
 
-class _Closing:
+class _Closeable:
     def close(self) -> None:
         raise NotImplementedError
 
@@ -47,82 +47,84 @@ class _Closing:
         self.close()
 
 
-def connect(context: str | os.PathLike[str] | None = None, *, deadline: float = 30) -> "Client":
-    """A `Client` that is connected."""
-    client = Client(context, deadline=deadline)
-    _wait(client._link.native.connect())
+def connect(context: str | os.PathLike[str] | None = None, *, request_timeout: float = 30) -> "Client":
+    """Creates a `Client` and connects it. Raises `ConnectError` on failure."""
+    client = Client(context, request_timeout=request_timeout)
+    _wait(client._connection.native.connect())
     return client
 
 
-class Client(Linked, _Closing):
-    """A client of a cluster. One is enough for a program. After a fork, or a way through pickle, it connects anew.
+class Client(ClientBase, _Closeable):
+    """A client of a cluster. A program needs only one. It reconnects after a fork or after unpickling.
 
-    Times are in seconds. A key has 4 KiB at most, a value or a record a little less than 1 MiB.
+    Durations are in seconds. A key is limited to 4 KiB, and a value or a record to slightly less than 1 MiB.
     """
 
     def get(self, key: Data) -> Item | None:
-        """Sees every write that was acknowledged before."""
-        return _handles.item(_wait(self._link.native.get(key)))
+        """Returns a key's item, or None. The read is linearizable: it sees every write acknowledged before."""
+        return _handles.to_item(_wait(self._connection.native.get(key)))
 
     def items(self, prefix: Data) -> list[Item]:
-        """All keys with this beginning, in order, as they were in one revision."""
-        return [Item(*found) for found in _wait(self._link.native.items(prefix))]
+        """Returns all items whose key starts with `prefix`, sorted by key and read at one revision."""
+        return [Item(*found) for found in _wait(self._connection.native.items(prefix))]
 
     def put(self, key: Data, value: Data, *, ttl: float | None = None) -> int:
-        """Returns the new revision. With `ttl`, the key goes after that time, unless it is put again."""
-        return int(_wait(self._link.native.put(key, value, ttl)))
+        """Sets a key, and returns the new revision. With `ttl`, the key expires unless it is put again in time."""
+        return int(_wait(self._connection.native.put(key, value, ttl)))
 
     def create(self, key: Data, value: Data) -> int:
-        """As `put`. Raises `Conflict` if the key is there."""
-        return _handles.swapped(key, _wait(self._link.native.swap(key, value, None)))
+        """Like `put`, but raises `Conflict` if the key exists."""
+        return _handles.cas_revision(key, _wait(self._connection.native.compare_and_set(key, value, None)))
 
-    def update(self, found: Item, value: Data) -> int:
-        """As `put`. Raises `Conflict` if somebody has changed the key since it was found."""
-        return _handles.swapped(found.key, _wait(self._link.native.swap(found.key, value, found.revision)))
+    def update(self, item: Item, value: Data) -> int:
+        """Compare-and-set: like `put`, but raises `Conflict` if the key has changed since `item` was read."""
+        return _handles.cas_revision(
+            item.key, _wait(self._connection.native.compare_and_set(item.key, value, item.revision))
+        )
 
     def delete(self, key: Data) -> bool:
-        """Returns whether the key was there."""
-        return bool(_wait(self._link.native.delete(key)))
+        """Deletes a key. Returns whether it existed."""
+        return bool(_wait(self._connection.native.delete(key)))
 
     def add(self, key: Data, by: int = 1) -> int:
-        """Adds to a counter, which begins with 0. Returns the sum."""
-        return int(_wait(self._link.native.add(key, by)))
+        """Atomically adds to a counter, which starts at 0. Returns the new value."""
+        return int(_wait(self._connection.native.add(key, by)))
 
     def follow(self, prefix: str) -> "Settings":
-        """The keys with this beginning, as a dict that stays fresh. Its keys are without the beginning."""
+        """Returns the keys under `prefix` as a mapping that a watch keeps up to date. Its keys omit the prefix."""
         settings = Settings(self, prefix)
         settings.changed()
         return settings
 
     def append(self, record: Data | Record) -> int:
-        """Writes a new record without a producer's name. Returns its offset. Any number of processes can do that."""
-        return int(_wait(_with_room(self._link.appender).send(record)))
+        """Appends a record with an anonymous producer, and returns its offset. Any number of processes can do so."""
+        return int(_wait(_with_capacity(self._connection.appender).send(record)))
 
-    def append_once(self, name: str, records: Iterable[Data | Record]) -> Appended:
-        """Writes each record once, however often this is called. After any exception, call it again.
+    def append_once(self, name: str, records: Iterable[Data | Record]) -> AppendOnceResult:
+        """Appends records idempotently: repeated calls write each record once. After any exception, retry the call.
 
-        Give the same records each time, in the same order; there can be more at the end. It compares the last one that
-        is there, and raises `Conflict` if that is another one.
+        Pass the same records in the same order each time; new ones may follow at the end. Only the last record that is
+        already written is compared, and `Conflict` is raised if it differs.
         """
-        return Appended(*_wait(self._link.native.append_once(name, _handles.listed(records))))
+        return AppendOnceResult(*_wait(self._connection.native.append_once(name, _handles.to_list(records))))
 
     def producer(self, name: str) -> "Producer":
-        """Opens a name for new records. Whoever had it before gets `Superseded`."""
-        return Producer(self, name, _wait(self._link.native.producer(name)))
+        """Opens a named producer. This fences its previous writer, which gets `Superseded`."""
+        return Producer(self, name, _wait(self._connection.native.producer(name)))
 
     def end(self) -> int:
-        """The offset of the next record."""
-        return int(_wait(self._link.native.end()))
+        """Returns the end offset: the offset that the next committed record will get."""
+        return int(_wait(self._connection.native.end()))
 
     def tail(
         self, start: int | None = None, *, producer: str | None = None, keys: Data | None = None, follow: bool = True
     ) -> "Tail":
-        """Reads the log from an offset on; by default, from its first record.
+        """Reads the log from the offset `start`, or from its first record.
 
-        `producer` takes only the records of this name, or of all with this beginning if it ends with `*`. `keys` takes
-        only those whose key begins so. Without `follow`, it ends where the log ends now.
+        `producer` selects the records of one producer, or of a name prefix if it ends with `*`. `keys` selects the
+        records whose key has this prefix. With `follow=False`, iteration stops at the current end offset.
         """
-        return Tail(self, "the tail", _wait(self._link.native.tail(start, producer, keys, follow)), follow)
+        return Tail(self, "the tail", _wait(self._connection.native.tail(start, producer, keys, follow)), follow)
 
     def group(
         self,
@@ -134,36 +136,37 @@ class Client(Linked, _Closing):
         state: Any = None,
         ttl: float = 10,
     ) -> "Group":
-        """Waits until this process is the active member of a group, which processes each record once.
+        """Joins a consumer group, which processes each record once. Waits until this process is the active member.
 
-        `producer`, `keys` and `follow` are as in `tail`. `state` counts until a `done` sets another one.
+        `producer`, `keys` and `follow` are as in `tail`. `state` is the initial state, until a `commit` sets one.
         """
-        joined = _wait(self._link.native.group(name, (producer, keys), follow, ttl, own_name()))
+        joined = _wait(self._connection.native.group(name, (producer, keys), follow, ttl, process_name()))
         return Group(self, name, joined, follow, state)
 
     def lock(
-        self, name: str, *, wait: float | None = None, ttl: float = 10, guard: Data | None = None, slots: int = 1
+        self, name: str, *, wait: float | None = None, ttl: float = 10, fence: Data | None = None, slots: int = 1
     ) -> "Lock":
-        """Takes a lock. Raises `LockHeld` if that takes longer than `wait`.
+        """Acquires a lock. Raises `LockHeld` if that takes longer than `wait`.
 
-        If this process dies, others wait for `ttl`: 0.5 s to an hour. The brokers let only the holder's client write
-        keys that begin with `guard`. `slots` says how many can hold it at once.
+        If this process dies, the lock expires after `ttl`, which must be between 0.5 s and an hour. `fence` is a key
+        prefix to which the brokers accept writes only from the holder's client. `slots` is the maximum number of
+        concurrent holders.
         """
-        return self._lock(name, own_name(), (ttl, wait), guard, slots)
+        return self._lock(name, process_name(), (ttl, wait), fence, slots)
 
     def elect(self, name: str, value: str | None = None, *, wait: float | None = None, ttl: float = 10) -> "Lock":
-        """Waits until this process leads: a lock whose holder tells others a value, such as its address."""
-        return self._lock(name, own_name() if value is None else value, (ttl, wait), None, 1)
+        """Waits until this process wins an election: a lock whose holder publishes a value, such as its address."""
+        return self._lock(name, process_name() if value is None else value, (ttl, wait), None, 1)
 
-    def _lock(self, name: str, value: str, times: tuple[float, float | None], guard: Data | None, slots: int) -> "Lock":
+    def _lock(self, name: str, value: str, times: tuple[float, float | None], fence: Data | None, slots: int) -> "Lock":
         try:
-            return Lock(self, name, _wait(self._link.native.lock(name, value, times, guard, slots)))
+            return Lock(self, name, _wait(self._connection.native.lock(name, value, times, fence, slots)))
         except LockHeld as held:
-            raise explained(held) from None
+            raise with_self_hint(held) from None
 
     def leader(self, name: str) -> str | None:
-        """The value of whoever leads an election or holds a lock."""
-        return next(iter(_wait(self._link.native.holders(name))), None)
+        """Returns the value of an election's leader or a lock's holder, or None if there is none."""
+        return next(iter(_wait(self._connection.native.holders(name))), None)
 
     def once(
         self,
@@ -171,57 +174,57 @@ class Client(Linked, _Closing):
         work: Callable[[], object],
         *,
         check: Callable[[], bool] | None = None,
-        repeatable: bool = False,
-        harmless: tuple[type[Exception], ...] = (),
+        retry_interrupted: bool = False,
+        retry_on: tuple[type[Exception], ...] = (),
         ttl: float = 10,
-        keep: float = KEEP,
-    ) -> Done:
-        """Calls `work` unless it is done under this name, and waits while somebody else does it. Keeps its result.
+        retention: float = DEFAULT_RETENTION,
+    ) -> OnceResult:
+        """Calls `work` unless it is already done under this name. Waits while another worker is running it.
 
-        If `work` raises an exception or its process dies, nobody knows what it has done, and later calls raise
-        `BrokenOff`. They call it again instead if `check` says False, if it is `repeatable`, or if the exception is one
-        of those that are `harmless`. If `check` says True, it is done.
+        If `work` raises an exception or its process dies, its outcome is unknown, and later calls raise `Interrupted`.
+        They run it again instead if `check` returns False, if `retry_interrupted` is set, or if the exception is an
+        instance of a type in `retry_on`. If `check` returns True, the work counts as done.
 
-        The result is kept as JSON, for `keep` at least. That the work is done is kept for ever.
+        The result is stored as JSON for at least `retention` seconds. The fact that the work is done is stored forever.
         """
-        steps = Once(name, work, check, repeatable, harmless, ttl, keep).steps(self._link)
+        steps = OnceCall(name, work, check, retry_interrupted, retry_on, ttl, retention).steps(self._connection)
         try:
             step = next(steps)
             while True:
                 try:
-                    answer = _run(step.function) if isinstance(step, Work) else _wait(step)
+                    response = _run(step.function) if isinstance(step, UserFunction) else _wait(step)
                 except Exception as error:
                     step = steps.throw(error)
                 else:
-                    step = steps.send(answer)
+                    step = steps.send(response)
         except StopIteration as end:
             return end.value  # type: ignore[no-any-return]
         finally:
             steps.close()
 
     def close(self) -> None:
-        """Waits for all writes, and frees all locks. Raises what has failed unseen. The program's end does it, too."""
-        link = self._link
-        wait(link.close())
-        link.finish()
+        """Waits for all writes, and releases all locks. Raises unretrieved write errors. Also runs at exit."""
+        connection = self._connection
+        wait(connection.close())
+        connection.finish()
 
 
 def _run(function: Callable[[], object]) -> object:
     result = function()
     if inspect.iscoroutine(result) or inspect.isgenerator(result):
         result.close()
-        raise TypeError("a coroutine or a generator does nothing when it is called: take `pysequor.aio`, or a function")
+        raise TypeError("`once` cannot run a coroutine or a generator: pass a plain function, or use `pysequor.aio`")
     return result
 
 
-def _with_room(producer: _native.Producer) -> _native.Producer:
-    if not producer.has_room():
-        _wait(producer.until_room())
+def _with_capacity(producer: _native.Producer) -> _native.Producer:
+    if not producer.has_capacity():
+        _wait(producer.until_capacity())
     return producer
 
 
-class Sent:
-    """A record on its way."""
+class Acknowledgement:
+    """The pending acknowledgement of a record in flight."""
 
     __slots__ = ("_call",)
 
@@ -232,62 +235,66 @@ class Sent:
         return self._call.is_done()
 
     def result(self, timeout: float | None = None) -> int:
-        """Waits until it is written. Returns its offset."""
+        """Waits until the record is committed, and returns its offset. Raises `Unknown` after `timeout`."""
         if not wait(self._call, timeout):
-            raise Unknown("the record is still on its way: ask again, and do not send it again")
+            raise Unknown("the record is still in flight: call result() again, and do not resend it")
         return int(self._call.result())
 
 
-class Producer(_handles.ProducerBase, _Closing):
-    """Its records are in the log in the order of the calls. After `Unknown` it writes no more: open it again."""
+class Producer(_handles.ProducerBase, _Closeable):
+    """A named producer. It appends records in call order. After `Unknown` it rejects further writes: reopen it."""
 
     def append(self, record: Data | Record) -> int:
-        """Waits until the record is written. Returns its offset."""
-        return int(_wait(_with_room(self._inner).send(record)))
+        """Appends a record, waits until it is committed, and returns its offset."""
+        return int(_wait(_with_capacity(self._inner).send(record)))
 
-    def send(self, record: Data | Record) -> Sent:
-        """Waits only while 64 MiB are on their way. If an earlier record has failed unseen, it raises that instead."""
-        native = _with_room(self._inner)
-        native.check()
-        return Sent(native.send(record))
+    def send(self, record: Data | Record) -> Acknowledgement:
+        """Sends a record without waiting for its acknowledgement.
+
+        Blocks while 64 MiB are in flight (backpressure). If an earlier write failed and its error was not retrieved,
+        raises that error instead of sending.
+        """
+        native = _with_capacity(self._inner)
+        native.check_errors()
+        return Acknowledgement(native.send(record))
 
     def extend(self, records: Iterable[Data | Record]) -> None:
-        """Waits until all are written. This is the fastest way."""
-        _with_room(self._inner)
+        """Appends several records, and waits until all are committed. This has the highest throughput."""
+        _with_capacity(self._inner)
         _wait(self._extend(records))
 
     def flush(self) -> None:
-        """Waits for all that was sent, and raises what has failed unseen."""
+        """Waits for all records in flight, and raises unretrieved write errors."""
         _wait(self._inner.flush())
-        self._inner.check()
+        self._inner.check_errors()
 
     def close(self) -> None:
-        """As `flush`. The name stays."""
+        """Flushes and closes the producer. Its name is not retired, and can be opened again."""
         if (native := self._close()) is not None:
             _wait(native.flush())
             self._closed(native)
 
 
 class Lock(_handles.LockBase):
-    """It is held until it is released or lost. The end of its `with` block releases it."""
+    """A lock that is held until it is released or lost. Leaving its `with` block releases it."""
 
     def put(self, key: Data, value: Data) -> int:
-        """As `Client.put`. If the lock is lost, the brokers write nothing, and this raises `LockLost`."""
+        """Like `Client.put`, but if the lock is lost, the brokers reject the write and this raises `LockLost`."""
         return int(_wait(self._inner.write(key, value)))
 
     def delete(self, key: Data) -> None:
-        """Deletes a key, under the same condition."""
+        """Deletes a key if the lock is still held. Otherwise raises `LockLost`."""
         _wait(self._inner.write(key, None))
 
     def wait_lost(self, timeout: float | None = None) -> bool:
-        """Sleeps until the lock is lost, for `timeout` at most. Returns whether it is."""
+        """Waits up to `timeout` seconds for the lock to be lost. Returns whether it is lost."""
         with suppress(Closed):
             if not self.lost:
-                _comes(self._inner.tenure.until_lost(), timeout)
+                _wait_with_timeout(self._inner.validity.until_lost(), timeout)
         return self.lost
 
     def release(self) -> None:
-        """Raises `LockLost` if it was lost. In the child of a fork it does nothing: the parent has the lock."""
+        """Releases the lock. Raises `LockLost` if it was lost. Does nothing in a forked child."""
         releasing, lost = self._release()
         if releasing is not None:
             _wait(releasing)
@@ -302,52 +309,52 @@ class Lock(_handles.LockBase):
         if error is None or isinstance(error, Exception):
             self.release()
         elif (releasing := self._release()[0]) is not None:
-            # Ctrl-C and `sys.exit` have to stay what they are.
+            # Do not replace `KeyboardInterrupt` or `SystemExit` with `LockLost`.
             _wait(releasing)
 
 
-class _Reader(_handles.ReaderBase, _Closing):
-    def _rows(self, most: int) -> Iterator[list[Row]]:
+class _Reader(_handles.ReaderBase, _Closeable):
+    def _rows(self, max_records: int) -> Iterator[list[Row]]:
         try:
             while True:
-                if rows := self._take(most):
+                if rows := self._take(max_records):
                     yield rows
-                elif not _wait(self._inner.fill(max(most, BATCH))):
+                elif not _wait(self._inner.fill(max(max_records, READ_BATCH_RECORDS))):
                     return
         except Closed:
-            # Who reads up to an end has to hear that it was not reached.
+            # A bounded read must report that it did not reach its end offset.
             if not self._follows:
                 raise
 
     def close(self) -> None:
-        """The loop over it ends, also in another thread. The next member of a group goes on at once."""
+        """Closes the reader, which ends iteration in all threads. A group's next member takes over immediately."""
         if (closing := self._close()) is not None:
             _wait(closing)
 
 
 class Tail(_Reader):
-    """The records of the log, each once and in order."""
+    """An iterator over the log. It yields each record once, in order."""
 
-    def __iter__(self) -> Iterator[Logged]:
-        return (Logged(*row) for (row,) in self._rows(1))
+    def __iter__(self) -> Iterator[TailRecord]:
+        return (TailRecord(*row) for (row,) in self._rows(1))
 
-    def batches(self, most: int = BATCH) -> Iterator[list[Logged]]:
-        """Waits for a record, and adds those that have come with it."""
-        return ([Logged(*row) for row in rows] for rows in self._rows(most))
+    def batches(self, max_records: int = READ_BATCH_RECORDS) -> Iterator[list[TailRecord]]:
+        """Yields lists of up to `max_records` records. Waits only for the first record of each list."""
+        return ([TailRecord(*row) for row in rows] for rows in self._rows(max_records))
 
 
 class Group(_handles.GroupBase, _Reader):
-    """The active member of a group. Each record or batch needs its `done()` before the next one comes.
+    """The active member of a consumer group. Call `commit()` on each record or batch before reading the next.
 
-    What has no `done()` comes again, to the next member. After an exception of this package, join again.
+    Uncommitted records are redelivered to the next member. After a `pysequor.Error`, join the group again.
     """
 
     def __iter__(self) -> Iterator[Task[None]]:
         return (Task(*row, self._commit) for (row,) in self._rows(1))
 
-    def batches(self, most: int = 500) -> Iterator[Batch[None]]:
-        """Waits for a record, and adds those that have come with it."""
-        return (Batch([Logged(*row) for row in rows], self._commit) for rows in self._rows(most))
+    def batches(self, max_records: int = 500) -> Iterator[Batch[None]]:
+        """Yields batches of up to `max_records` records. Waits only for the first record of each batch."""
+        return (Batch([TailRecord(*row) for row in rows], self._commit) for rows in self._rows(max_records))
 
     def _commit(self, end: int, results: Iterable[Data | Record], state: Any) -> None:
         call, state = self._begin_commit(end, results, state)
@@ -356,11 +363,13 @@ class Group(_handles.GroupBase, _Reader):
 
 
 class Settings(_handles.SettingsBase):
-    """Keys and values as text. To read them asks nobody. While the cluster is away, they stay as they were."""
+    """A local cache of keys and values, as text. Reads send no request. An outage leaves the last known values."""
 
     def changed(self, timeout: float | None = None) -> bool:
-        """Waits for a change since the last call, for `timeout` at most. Returns whether there is one."""
-        has_changed = self._now()[0] > self._told or _comes(self._inner.until_newer_than(self._told), timeout)
+        """Waits up to `timeout` seconds for a change since the last call. Returns whether there was one."""
+        has_changed = self._snapshot()[0] > self._seen_revision or _wait_with_timeout(
+            self._inner.until_newer_than(self._seen_revision), timeout
+        )
         if has_changed:
-            self._note_change()
+            self._mark_seen()
         return has_changed

@@ -1,40 +1,40 @@
-"""The exceptions. A write that fails is `NotWritten`, `PartlyWritten` or `Unknown`."""
+"""The exceptions. A failed write raises `NotWritten`, `PartlyWritten` or `Unknown`."""
 
 from .values import Item
 
 
 class Error(Exception):
-    """Every exception of this package. Its text has all causes."""
+    """The base class of this package's exceptions. The message includes the whole chain of causes."""
 
 
 class NotWritten(Error):
-    """Nothing was written, and nothing will be."""
+    """The write was definitely not applied, and never will be."""
 
 
 class PartlyWritten(Error):
-    """Some of the records may be written, and the others never will be."""
+    """Some of the records may be written. The others never will be."""
 
     written: int | None = None
-    """How many records of `extend` are written. `append_once` does not say it: call that again."""
+    """For `extend`: the number of records that are written. `append_once` does not set it: retry that call."""
 
 
 class Unknown(Error):
-    """It may be written, now or later. To repeat it may double it, so this is no `TimeoutError`."""
+    """The write may be applied, now or later. A retry may duplicate it, so this is not a `TimeoutError`."""
 
 
 class Conflict(NotWritten):
-    """Something else is there: another value, other records, or other work."""
+    """The key, the producer or the `once` name already has a different value, different records or different work."""
 
-    found: Item | None = None
-    """For `create` and `update`: the key as it is now. None if it is gone."""
+    current: Item | None = None
+    """For `create` and `update`: the key's current item, or None if the key does not exist."""
 
 
 class Superseded(NotWritten):
-    """Somebody else has opened this producer, or is the active member of this group. Open it again."""
+    """Another client has opened this producer, or is the active member of this group. Reopen it to continue."""
 
 
 class ConnectError(NotWritten):
-    """There is no context file, or no broker lets this client in."""
+    """There is no context file, or no broker accepts the connection."""
 
 
 class Forked(NotWritten):
@@ -42,24 +42,24 @@ class Forked(NotWritten):
 
 
 class Closed(NotWritten):
-    """The client is closed, or what was opened with it."""
+    """The client or the handle is closed."""
 
 
 class Timeout(Error, TimeoutError):
-    """The cluster has not answered a read within the deadline. To repeat it is safe."""
+    """A read got no response within the request timeout. It is safe to retry."""
 
 
 class LockHeld(Error):
-    """Others have the lock, and the wait for it is over."""
+    """Another client holds the lock, and `wait` has expired."""
 
 
 class LockLost(Error):
-    """Somebody else may have had the lock meanwhile."""
+    """The lock was lost: another client may have held it in the meantime."""
 
 
-class BrokenOff(Error):
-    """An earlier call of `once` has begun the work, and nobody knows whether it is done."""
+class Interrupted(Error):
+    """An earlier call of `once` started the work but recorded no result, so its outcome is unknown."""
 
 
 class NoResult(Error, LookupError):
-    """The work of `once` is done, and its result is not known."""
+    """The work of `once` is done, but its result is not stored."""

@@ -1,4 +1,4 @@
-"""A cluster for a test: real brokers, each a process, on free ports. `pysequor.fixtures` has it for pytest."""
+"""A test cluster of real broker processes on free ports. `pysequor.fixtures` provides it as a pytest fixture."""
 
 import json
 import os
@@ -12,17 +12,17 @@ from pathlib import Path
 from .__main__ import program
 from .client import Client
 
-DEADLINE = 60
-"""The longest wait for a leader, in seconds."""
+LEADER_TIMEOUT = 60
+"""Maximum time to wait for a leader, in seconds."""
 
 
 class Cluster:
-    """Brokers with the numbers from 1 on, in an empty folder. Their logs are there, too. Use it in a `with` block."""
+    """A cluster in an empty directory, which also gets the brokers' logs. Broker ids start at 1. Use it in `with`."""
 
-    def __init__(self, folder: str | os.PathLike[str], brokers: int = 3, *, segment_bytes: int = 8 << 20) -> None:
-        """Each broker takes three times `segment_bytes` of the disk from its start."""
-        self.folder, self.brokers = Path(folder).absolute(), range(1, brokers + 1)
-        self.context = self.folder / "context.toml"
+    def __init__(self, directory: str | os.PathLike[str], brokers: int = 3, *, segment_bytes: int = 8 << 20) -> None:
+        """Each broker preallocates three times `segment_bytes` of disk space at startup."""
+        self.directory, self.brokers = Path(directory).absolute(), range(1, brokers + 1)
+        self.context = self.directory / "context.toml"
         self._program, self._segment_bytes = program(), segment_bytes
         self._running: dict[int, subprocess.Popen[bytes]] = {}
         self._clients: list[Client] = []
@@ -33,7 +33,7 @@ class Cluster:
             for each in sockets:
                 each.bind(("127.0.0.1", 0))
             listen = ",".join(f"127.0.0.1:{each.getsockname()[1]}" for each in sockets)
-            self.run("certs", "init", str(self.folder), "--brokers", str(len(self.brokers)), "--listen", listen)
+            self.run("certs", "init", str(self.directory), "--brokers", str(len(self.brokers)), "--listen", listen)
         try:
             for broker in self.brokers:
                 self.restart(broker)
@@ -44,38 +44,38 @@ class Cluster:
         return self
 
     def __exit__(self, *_: object) -> None:
-        with ExitStack() as ending:
+        with ExitStack() as cleanup:
             for broker in self.brokers:
-                ending.callback(self.kill, broker)
+                cleanup.callback(self.kill, broker)
             for client in self._clients:
-                ending.callback(client.close)
+                cleanup.callback(client.close)
 
-    def client(self, *, deadline: float = 30) -> Client:
-        """A new client. It is closed with the cluster."""
-        self._clients.append(Client(self.context, deadline=deadline))
+    def client(self, *, request_timeout: float = 30) -> Client:
+        """Returns a new client, which is closed with the cluster."""
+        self._clients.append(Client(self.context, request_timeout=request_timeout))
         return self._clients[-1]
 
-    def run(self, *words: str, check: bool = True) -> str:
-        """Runs the command `sequor` with these words. Returns what it has printed."""
+    def run(self, *args: str, check: bool = True) -> str:
+        """Runs the `sequor` command with these arguments, and returns its stdout."""
         environment = os.environ | {"SEQUOR_CONTEXT": str(self.context)}
-        done = subprocess.run([self._program, *words], env=environment, capture_output=True, text=True, check=False)
+        done = subprocess.run([self._program, *args], env=environment, capture_output=True, text=True, check=False)
         if check and done.returncode != 0:
-            raise RuntimeError(f"`sequor {' '.join(words)}` has ended with {done.returncode}: {done.stderr}")
+            raise RuntimeError(f"`sequor {' '.join(args)}` exited with code {done.returncode}: {done.stderr}")
         return done.stdout
 
     def leader(self) -> int:
-        """Waits until a broker leads, and returns its number."""
-        end = time.monotonic() + DEADLINE
+        """Waits until there is a leader, and returns its id."""
+        end = time.monotonic() + LEADER_TIMEOUT
         while time.monotonic() < end:
-            status = json.loads(self.run("status", "-o", "json", "--deadline", "1s", check=False) or "{}")
+            status = json.loads(self.run("status", "-o", "json", "--request-timeout", "1s", check=False) or "{}")
             for broker in status.get("brokers", []):
                 if broker.get("role") == "leader":
                     return int(broker["id"])
             for number, process in self._running.items():
                 if process.poll() is not None:
-                    raise RuntimeError(f"broker {number} has ended: {self._log(number).read_text()}")
+                    raise RuntimeError(f"broker {number} has exited: {self._log(number).read_text()}")
             time.sleep(0.05)
-        raise TimeoutError(f"no broker leads after {DEADLINE} s: their logs are in {self.folder}")
+        raise TimeoutError(f"no leader after {LEADER_TIMEOUT} s: the brokers' logs are in {self.directory}")
 
     def kill(self, broker: int) -> None:
         """Sends SIGKILL."""
@@ -84,19 +84,19 @@ class Cluster:
             process.wait()
 
     def restart(self, broker: int) -> None:
-        """Starts a broker with its data. One that runs is killed first."""
+        """Starts a broker from its data directory. If the broker is running, kills it first."""
         self.kill(broker)
-        config = self.folder / f"broker-{broker}.toml"
+        config = self.directory / f"broker-{broker}.toml"
         serve = [self._program, "serve", "--config", str(config), "--set", f"segment_bytes={self._segment_bytes}"]
         with self._log(broker).open("ab") as log:
             self._running[broker] = subprocess.Popen(serve, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
 
     def freeze(self, broker: int) -> None:
-        """Sends SIGSTOP: it answers nobody, and nobody is told."""
+        """Sends SIGSTOP: the broker stops responding, but its connections stay open."""
         self._running[broker].send_signal(signal.SIGSTOP)
 
     def thaw(self, broker: int) -> None:
         self._running[broker].send_signal(signal.SIGCONT)
 
     def _log(self, broker: int) -> Path:
-        return self.folder / f"broker-{broker}.log"
+        return self.directory / f"broker-{broker}.log"

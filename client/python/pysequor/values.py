@@ -1,4 +1,4 @@
-"""What goes into the cluster and comes out of it."""
+"""The value types of the API: items and records."""
 
 import json
 from collections.abc import Sequence
@@ -9,7 +9,7 @@ Data = str | bytes
 """Text is stored as UTF-8."""
 
 Row = tuple[bytes | None, bytes | None, list[tuple[bytes, bytes]], int, str, int]
-"""The fields of a `Logged`."""
+"""The fields of a `TailRecord`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -19,7 +19,7 @@ class Item:
     key: bytes
     value: bytes
     revision: int
-    """The revision that has written this value."""
+    """The revision at which the key was last modified."""
 
     @property
     def text(self) -> str:
@@ -31,7 +31,7 @@ class Item:
 
 @dataclass(slots=True)
 class Record:
-    """A record with a key or headers. Where there is only a value, text or bytes are enough."""
+    """A record with a key or headers. For a record with only a value, pass `str` or `bytes` instead."""
 
     value: Data | None
     """None is a tombstone."""
@@ -40,8 +40,8 @@ class Record:
 
 
 @dataclass(slots=True)
-class Logged:
-    """A record of the log."""
+class TailRecord:
+    """A record that was read from the log."""
 
     value: bytes | None
     """None is a tombstone."""
@@ -49,9 +49,9 @@ class Logged:
     headers: list[tuple[bytes, bytes]]
     offset: int
     producer: str
-    """For a record of `Client.append`: `#` and a number."""
+    """The producer's name. For a record from `Client.append`: `#` followed by a number."""
     timestamp: int
-    """By the clock of its producer. Milliseconds since 1970."""
+    """Milliseconds since the Unix epoch, by the producer's clock."""
 
     @property
     def text(self) -> str:
@@ -63,8 +63,8 @@ class Logged:
         return json.loads(self.text)
 
 
-class Appended(NamedTuple):
-    """How many of the records of `append_once` were there already, and how many are new."""
+class AppendOnceResult(NamedTuple):
+    """The result of `append_once`: the numbers of records that were already written, and that are new."""
 
     already: int
     new: int

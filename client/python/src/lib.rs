@@ -1,56 +1,57 @@
-//! `pysequor._native`: the client library for Python. Names, defaults and documentation are in `../pysequor`.
+//! `pysequor._native`: the native part of the Python client. The public names, defaults and documentation are in
+//! `../pysequor`.
 //!
 //! ```text
-//!   a thread of Python ── starts ──► a task on the connection's own thread
+//!   a Python thread ───── spawns ──► a task on the connection's runtime thread
 //!          ▲                                 │
-//!          └──────── Bell ◄──────── Call ◄───┘
+//!          └─────── Waker ◄──────── Call ◄───┘
 //! ```
 //!
 //! Invariants:
 //!
-//! 1. No method waits, or gives the interpreter's lock away. It returns a [`call::Call`], and its work has begun then.
-//!    Python before 3.14 ends a daemon thread by unwinding it when it asks for that lock too late, and frames of Rust
-//!    do not survive that in every build.
-//! 2. The connection's thread never touches the interpreter. So it renews leases whatever Python does.
-//! 3. After a fork, the child neither uses nor drops what the parent has made: see [`runtime::Local`].
+//! 1. No method blocks or releases the GIL. Each starts an asynchronous operation and returns a [`pending_call::Call`].
+//!    Before 3.14, Python unwinds a daemon thread that tries to reacquire the GIL during shutdown, and Rust frames do
+//!    not survive that in every build.
+//! 2. The runtime thread never touches the interpreter, so it renews leases whatever Python is doing.
+//! 3. After a fork, the child neither uses nor drops the parent's objects: see [`runtime::ProcessLocal`].
 //!
-//! | file | |
+//! | file | contents |
 //! |---|---|
-//! | `runtime.rs`, `call.rs` | the thread, and the way to it and back |
-//! | `fault.rs`, `record.rs`, `logs.rs` | errors, records and log lines, for Python |
-//! | `connection.rs` | keys, and the beginning of everything else |
-//! | `producer.rs`, `reader.rs`, `lock.rs`, `settings.rs` | what stays open |
+//! | `runtime.rs`, `pending_call.rs` | the runtime thread, and calls to it |
+//! | `error.rs`, `record.rs`, `log_forwarding.rs` | conversion of errors, records and log lines for Python |
+//! | `connection.rs` | key-value operations, and the constructors of all other handles |
+//! | `producer.rs`, `reader.rs`, `lock.rs`, `watch_cache.rs` | long-lived handles |
 
-mod call;
 mod connection;
-mod fault;
+mod error;
 mod lock;
-mod logs;
+mod log_forwarding;
+mod pending_call;
 mod producer;
 mod reader;
 mod record;
 mod runtime;
-mod settings;
+mod watch_cache;
 
 #[pyo3::pymodule]
 mod _native {
     #[pymodule_export]
     use crate::{
-        call::{Bell, Call},
         connection::{Connection, locate},
-        lock::{Lock, Tenure, Turn},
+        lock::{LeaseValidity, Lock, OnceAttempt},
+        pending_call::{Call, Waker},
         producer::Producer,
         reader::Reader,
-        settings::Settings,
+        watch_cache::Settings,
     };
 
-    /// Has the process end with code 4, after all that the interpreter does at its end.
+    /// Makes the process exit with code 4 after the interpreter has finalized.
     #[pyo3::pyfunction]
     fn fail_at_exit(_is_attached: pyo3::Python<'_>) {
         extern "C" fn fail() {
             std::process::exit(4);
         }
-        // SAFETY: this thread is attached, and `fail` calls nothing of Python.
+        // SAFETY: this thread is attached to the interpreter, and `fail` does not call into Python.
         #[allow(unsafe_code, reason = "no hook in Python can set the exit code")]
         if unsafe { pyo3::ffi::Py_AtExit(Some(fail)) } != 0 {
             fail();

@@ -1,71 +1,76 @@
-//! What is held under a lease: a lock, and the turn to do work once.
+//! Lease-backed handles for Python: locks, and attempts at run-once tasks.
 
 use std::{sync::Arc, time::Duration};
 
 use pyo3::prelude::*;
-use sequor_client::{Keys, LockError, Step, steps};
+use sequor_client::{KeyRange, LockError, Op, durable_jobs};
 use tokio::{
     sync::{Mutex, watch},
     time::timeout,
 };
 
 use crate::{
-    call::Call,
-    fault::Fault,
-    record::Data,
-    runtime::{Local, Runtime, Task},
+    error::BindingError,
+    pending_call::Call,
+    record::BytesArg,
+    runtime::{AbortOnDrop, ProcessLocal, RuntimeThread},
 };
 
-/// Longest wait for the cluster to hear that a lease is given back.
-const FAREWELL: Duration = Duration::from_secs(5);
+/// How long to wait for the cluster to acknowledge a release.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Gives a lease back. If the cluster does not hear it, the lease ends by itself.
-pub(crate) async fn give_back<E: std::error::Error>(
+/// Releases a lease. If that fails, logs a warning, and the lease expires after its TTL.
+pub(crate) async fn release_or_warn<E: std::error::Error>(
     release: impl Future<Output = Result<(), E>>,
-) -> Result<(), Fault> {
-    if !matches!(timeout(FAREWELL, release).await, Ok(Ok(()))) {
-        tracing::warn!(target: "sequor", "the cluster was not told that a lock is free: others wait for its ttl");
+) -> Result<(), BindingError> {
+    if !matches!(timeout(RELEASE_TIMEOUT, release).await, Ok(Ok(()))) {
+        tracing::warn!(target: "sequor", "could not release a lock: other clients have to wait for its ttl");
     }
     Ok(())
 }
 
-struct Held {
-    tenure: sequor_client::Tenure,
+struct LockMonitor {
+    validity: sequor_client::LeaseValidity,
     is_lost: watch::Sender<bool>,
-    _watching: Task,
+    _monitor_task: AbortOnDrop,
 }
 
-/// Whether a lock is certainly held. Once it is lost it stays so, also if a late renewal comes.
+/// Tracks whether a lock is guaranteed to be held. A lost lock stays lost, even if a late renewal succeeds.
 #[derive(Clone)]
 #[pyclass(frozen, module = "pysequor._native")]
-pub(crate) struct Tenure(Local<Held>);
+pub(crate) struct LeaseValidity(ProcessLocal<LockMonitor>);
 
-impl Tenure {
-    pub(crate) fn new(runtime: &Arc<Runtime>, tenure: sequor_client::Tenure) -> Self {
+impl LeaseValidity {
+    pub(crate) fn new(runtime: &Arc<RuntimeThread>, validity: sequor_client::LeaseValidity) -> Self {
         let is_lost = watch::Sender::new(false);
-        let (lost, told) = (tenure.clone().lost_within(Duration::ZERO), is_lost.clone());
+        let (lost, lost_tx) = (validity.clone().lost_within(Duration::ZERO), is_lost.clone());
         let watching = runtime.tasks.spawn(async move {
             lost.await;
-            told.send_replace(true);
+            lost_tx.send_replace(true);
         });
-        Self(runtime.own(Held { tenure, is_lost, _watching: Task(watching.abort_handle()) }))
+        Self(runtime.process_local(LockMonitor {
+            validity,
+            is_lost,
+            _monitor_task: AbortOnDrop(watching.abort_handle()),
+        }))
     }
 }
 
 #[pymethods]
-impl Tenure {
-    /// A child of a fork does not hold its parent's lock.
+impl LeaseValidity {
+    /// Returns whether the lock is lost. Always `true` in a forked child, which does not hold its parent's lock.
     fn is_lost(&self) -> bool {
         let Ok((held, runtime)) = self.0.get() else { return true };
-        // After a freeze, this thread may be the first to wake up.
-        if held.tenure.left().is_zero() || runtime.is_closed() {
+        // Check the lease here too: after the process was paused, this thread may run before the runtime thread has
+        // noticed the expiry.
+        if held.validity.remaining().is_zero() || runtime.is_closed() {
             held.is_lost.send_replace(true);
         }
         *held.is_lost.borrow()
     }
 
     fn until_lost(&self) -> PyResult<Call> {
-        self.0.wait(|held, _| async move {
+        self.0.spawn_cancellable(|held, _| async move {
             let _has_a_sender = held.is_lost.subscribe().wait_for(|is_lost| *is_lost).await.is_ok();
             Ok(())
         })
@@ -75,32 +80,36 @@ impl Tenure {
 #[derive(Clone)]
 #[pyclass(frozen, module = "pysequor._native")]
 pub(crate) struct Lock {
-    lock: Local<sequor_client::Lock>,
+    lock: ProcessLocal<sequor_client::Lock>,
     #[pyo3(get)]
     token: u64,
     #[pyo3(get)]
-    tenure: Tenure,
+    validity: LeaseValidity,
 }
 
 impl Lock {
-    pub(crate) fn new(runtime: &Arc<Runtime>, lock: sequor_client::Lock) -> Self {
-        Self { token: lock.token().0, tenure: Tenure::new(runtime, lock.tenure()), lock: runtime.own(lock) }
+    pub(crate) fn new(runtime: &Arc<RuntimeThread>, lock: sequor_client::Lock) -> Self {
+        Self {
+            token: lock.token().0,
+            validity: LeaseValidity::new(runtime, lock.validity()),
+            lock: runtime.process_local(lock),
+        }
     }
 }
 
 #[pymethods]
 impl Lock {
-    /// Puts a key, or deletes it, if the lock is held. The token would not be enough: the client sends the newest one
-    /// for the key, and another thread may have the lock by now.
-    fn write(&self, key: Data, value: Option<Data>) -> PyResult<Call> {
-        let step = match value {
-            Some(value) => Step::put(key.0, value.0),
-            None => Step::delete(Keys::One(key.0)),
+    /// Puts or deletes a key if the lock is still held. The fencing token alone would not suffice: the client sends its
+    /// newest token for the key, and another thread may hold the lock by now.
+    fn write(&self, key: BytesArg, value: Option<BytesArg>) -> PyResult<Call> {
+        let op = match value {
+            Some(value) => Op::put(key.0, value.0),
+            None => Op::delete(KeyRange::One(key.0)),
         };
-        self.lock.write(|lock, _| async move {
-            match lock.kv().transact(lock.transaction().then(step)).await {
-                Ok(done) if done.unmet.is_none() => Ok(done.revision.0),
-                Err(error) if error.refusal().is_none() || !lock.tenure().left().is_zero() => {
+        self.lock.spawn_write(|lock, _| async move {
+            match lock.kv().transact(lock.transaction().then(op)).await {
+                Ok(done) if done.failed_compare.is_none() => Ok(done.revision.0),
+                Err(error) if error.rejection().is_none() || !lock.validity().remaining().is_zero() => {
                     Err(error.into())
                 }
                 _ => Err(LockError::Lost.into()),
@@ -109,61 +118,62 @@ impl Lock {
     }
 
     fn release(&self) -> PyResult<Call> {
-        self.lock.write(|lock, _| async move { give_back(lock.release()).await })
+        self.lock.spawn_write(|lock, _| async move { release_or_warn(lock.release()).await })
     }
 }
 
-/// The lock of work that is not known to be done.
+/// An attempt at a run-once task that has no recorded result yet. Holds the task's lock.
 #[derive(Clone)]
 #[pyclass(frozen, module = "pysequor._native")]
-pub(crate) struct Turn {
-    /// None after its end.
-    turn: Local<Mutex<Option<Box<steps::Turn>>>>,
-    /// If earlier work of this name was broken off: the process that began it, and what the work was.
+pub(crate) struct OnceAttempt {
+    /// The underlying attempt, or `None` after the task's lock is released.
+    attempt: ProcessLocal<Mutex<Option<Box<durable_jobs::RunOnceAttempt>>>>,
+    /// If the worker of an earlier attempt died before it recorded a result: that worker, and its description of the
+    /// task.
     #[pyo3(get)]
-    broken_off: Option<(String, String)>,
+    interrupted: Option<(String, String)>,
     #[pyo3(get)]
     token: u64,
     #[pyo3(get)]
-    tenure: Tenure,
+    validity: LeaseValidity,
 }
 
-impl Turn {
-    pub(crate) fn new(runtime: &Arc<Runtime>, turn: Box<steps::Turn>) -> Self {
-        let broken_off = turn.broken_off().map(|it| (it.worker, it.work));
+impl OnceAttempt {
+    pub(crate) fn new(runtime: &Arc<RuntimeThread>, attempt: Box<durable_jobs::RunOnceAttempt>) -> Self {
+        let interrupted = attempt.interrupted().map(|it| (it.worker, it.work));
         Self {
-            broken_off,
-            token: turn.token().0,
-            tenure: Tenure::new(runtime, turn.tenure()),
-            turn: runtime.own(Mutex::new(Some(turn))),
+            interrupted,
+            token: attempt.token().0,
+            validity: LeaseValidity::new(runtime, attempt.validity()),
+            attempt: runtime.process_local(Mutex::new(Some(attempt))),
         }
     }
 }
 
 #[pymethods]
-impl Turn {
-    fn begin(&self) -> PyResult<Call> {
-        self.turn.write(|turn, _| async move {
-            Ok(turn.lock().await.as_mut().ok_or(LockError::Lost)?.begin().await?)
+impl OnceAttempt {
+    fn start(&self) -> PyResult<Call> {
+        self.attempt.spawn_write(|attempt, _| async move {
+            Ok(attempt.lock().await.as_mut().ok_or(LockError::Lost)?.start().await?)
         })
     }
 
-    fn done(&self, result: Data) -> PyResult<Call> {
-        self.turn.write(|turn, _| async move {
-            Ok(turn.lock().await.as_mut().ok_or(LockError::Lost)?.done(result.0, 0).await.map(drop)?)
+    fn finish(&self, result: BytesArg) -> PyResult<Call> {
+        self.attempt.spawn_write(|attempt, _| async move {
+            Ok(attempt.lock().await.as_mut().ok_or(LockError::Lost)?.finish(result.0, 0).await.map(drop)?)
         })
     }
 
     fn fail(&self, reason: String) -> PyResult<Call> {
-        self.turn.write(|turn, _| async move {
-            Ok(turn.lock().await.as_mut().ok_or(LockError::Lost)?.fail(reason).await?)
+        self.attempt.spawn_write(|attempt, _| async move {
+            Ok(attempt.lock().await.as_mut().ok_or(LockError::Lost)?.fail(reason).await?)
         })
     }
 
-    fn end(&self) -> PyResult<Call> {
-        self.turn.write(|turn, _| async move {
-            let Some(turn) = turn.lock().await.take() else { return Ok(()) };
-            give_back(turn.end()).await
+    fn release(&self) -> PyResult<Call> {
+        self.attempt.spawn_write(|attempt, _| async move {
+            let Some(attempt) = attempt.lock().await.take() else { return Ok(()) };
+            release_or_warn(attempt.release()).await
         })
     }
 }

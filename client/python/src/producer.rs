@@ -1,10 +1,10 @@
-//! A producer whose records are written in the order of the calls, whoever waits for which outcome.
+//! A producer that writes records in the order of the calls, regardless of which outcomes are awaited.
 //!
 //! ```text
-//!   calls ── queue ──► `hand_over` ── acknowledgements ──► `conclude` ──► outcomes
+//!   calls ── queue ──► `submit_loop` ── acknowledgements ──► `complete_loop` ──► outcomes
 //! ```
 //!
-//! A task for each call would not do: tasks overtake one another.
+//! The calls share one queue, because separate tokio tasks for each call could run out of order.
 
 use std::{
     iter, mem,
@@ -17,257 +17,273 @@ use std::{
 
 use pyo3::prelude::*;
 use sequor_client::{
-    Acknowledgement, Record,
-    protocol::batch::{BatchBuilder, PushError},
+    AckFuture, Record,
+    protocol::batch::{BatchBuilder, BatchPushError},
 };
 use tokio::sync::{mpsc, watch};
 
 use crate::{
-    call::{Answer, Call, Reply, Slot, locked},
-    fault::{Fault, Kind},
-    record::Given,
-    runtime::{Cluster, Local, Runtime},
+    error::{BindingError, ExceptionKind},
+    pending_call::{Call, CallCompleter, CallOutput, CallResultSlot, locked},
+    record::RecordArg,
+    runtime::{LazyClient, ProcessLocal, RuntimeThread},
 };
 
-/// While so much has no outcome, there is no room for more. Bytes.
+/// Maximum number of bytes in flight. At this limit, senders wait (backpressure).
 const BACKLOG_BYTES_MAX: usize = 64 << 20;
-/// What a record takes of that, besides its content. Bytes.
+/// Bytes that each record counts towards the backlog in addition to its content.
 const RECORD_OVERHEAD_BYTES: usize = 256;
-/// The failures that are remembered until Python has seen them. Count.
-const FAILED_MAX: usize = 1 << 16;
-/// How long the session of a producer without a name lives when nobody renews it.
+/// Maximum number of failures that are kept until Python retrieves them.
+const FAILED_CALLS_MAX: usize = 1 << 16;
+/// TTL of an anonymous producer's session.
 const SESSION_TTL: Duration = Duration::from_secs(30);
 
-enum Work {
+enum WriteCommand {
     One(Record),
     Many(Vec<BatchBuilder>),
     Flush,
 }
 
-/// A call on its way.
-struct Ticket {
-    reply: Reply,
+/// A call in flight.
+struct PendingWrite {
+    completer: CallCompleter,
     bytes: usize,
-    /// The client is not closed before it has its outcome, and its thread runs.
-    _write: (watch::Receiver<()>, Arc<Runtime>),
+    /// Keeps the client open and the runtime thread running until the call has an outcome.
+    _write: (watch::Receiver<()>, Arc<RuntimeThread>),
 }
 
-type Sent = Result<Acknowledgement, Fault>;
+type SendResult = Result<AckFuture, BindingError>;
 
-enum HandedOver {
-    One(Sent),
-    /// Each batch, with the number of its records.
-    Many(Vec<(usize, Sent)>),
+enum SubmittedWrite {
+    One(SendResult),
+    /// Each batch with its number of records.
+    Many(Vec<(usize, SendResult)>),
     Flush,
 }
 
 #[derive(Default)]
-struct Shared {
-    /// What has no outcome yet. Bytes.
+struct ProducerSharedState {
+    /// Number of bytes in flight: sent by Python, but not yet acknowledged or failed.
     backlog: watch::Sender<usize>,
-    /// Calls that have failed since the last flush. Python may have seen some of them.
-    failed: Mutex<Vec<Arc<Slot>>>,
-    /// Whether a write has failed in the present session.
-    is_doubtful: AtomicBool,
+    /// Calls that have failed since the last flush. Python may have retrieved some of their errors.
+    failed: Mutex<Vec<Arc<CallResultSlot>>>,
+    /// Whether a write has failed in the current session.
+    session_has_failed: AtomicBool,
 }
 
-impl Shared {
-    fn tell(&self, reply: Reply, outcome: Result<impl Answer, Fault>) {
+impl ProducerSharedState {
+    fn complete(&self, reply: CallCompleter, outcome: Result<impl CallOutput, BindingError>) {
         if outcome.is_ok() {
             return drop(reply.send(outcome));
         }
-        self.is_doubtful.store(true, Ordering::Relaxed);
+        self.session_has_failed.store(true, Ordering::Relaxed);
         let mut failed = locked(&self.failed);
-        if failed.len() == FAILED_MAX - 1 {
-            failed.retain(|slot| slot.unseen_fault().is_some());
+        if failed.len() == FAILED_CALLS_MAX - 1 {
+            failed.retain(|slot| slot.unretrieved_error().is_some());
         }
         let slot = reply.send(outcome);
-        if failed.len() < FAILED_MAX {
+        if failed.len() < FAILED_CALLS_MAX {
             failed.push(slot);
         }
     }
 
-    /// Tells of the failures that Python has not seen, and forgets them.
-    fn unseen(&self) -> Result<(), Fault> {
+    /// Returns an error that summarizes the failures that Python has not retrieved, and clears them.
+    fn take_unretrieved_errors(&self) -> Result<(), BindingError> {
         let failed = mem::take(&mut *locked(&self.failed));
-        let faults: Vec<_> = failed.iter().filter_map(|slot| slot.unseen_fault()).collect();
-        let Some(worst) = worst(&faults) else { return Ok(()) };
-        let more = if failed.len() < FAILED_MAX { "" } else { " or more" };
+        let errors: Vec<_> = failed.iter().filter_map(|slot| slot.unretrieved_error()).collect();
+        let Some(worst) = most_severe(&errors) else { return Ok(()) };
+        let more = if failed.len() < FAILED_CALLS_MAX { "" } else { " or more" };
         let text = format!(
-            "{}{more} earlier writes have failed, and nobody has looked: {}",
-            faults.len(),
+            "{}{more} earlier writes failed without their errors being retrieved: {}",
+            errors.len(),
             worst.text
         );
-        Err(Fault::new(worst.kind, text))
+        Err(BindingError::new(worst.kind, text))
     }
 }
 
-struct Queue {
-    calls: mpsc::UnboundedSender<(Work, Ticket)>,
-    shared: Arc<Shared>,
+struct ProducerQueue {
+    calls: mpsc::UnboundedSender<(WriteCommand, PendingWrite)>,
+    shared: Arc<ProducerSharedState>,
 }
 
 #[derive(Clone)]
 #[pyclass(frozen, module = "pysequor._native")]
-pub(crate) struct Producer(Local<Queue>);
+pub(crate) struct Producer(ProcessLocal<ProducerQueue>);
 
 impl Producer {
-    /// Without a producer that is open, it writes in a session, and in a new one when that is over.
-    pub(crate) fn start(runtime: &Arc<Runtime>, named: Option<sequor_client::Producer>) -> Self {
-        let ((calls, queue), (handed, acknowledgements)) =
+    /// Starts the producer's tasks. If `named` is `None`, writes as an anonymous producer, and opens a new session
+    /// whenever the current one expires or has a failed write.
+    pub(crate) fn start(runtime: &Arc<RuntimeThread>, named: Option<sequor_client::Producer>) -> Self {
+        let ((calls, queue), (submitted, acknowledgements)) =
             (mpsc::unbounded_channel(), mpsc::unbounded_channel());
-        let (shared, cluster) = (Arc::<Shared>::default(), Arc::clone(&runtime.cluster));
-        let writer = Writer { cluster, shared: Arc::clone(&shared), has_name: named.is_some(), open: named };
-        runtime.tasks.spawn(writer.hand_over(queue, handed));
-        runtime.tasks.spawn(conclude(acknowledgements, Arc::clone(&shared)));
-        Self(runtime.own(Queue { calls, shared }))
+        let (shared, cluster) = (Arc::<ProducerSharedState>::default(), Arc::clone(&runtime.client));
+        let writer =
+            ProducerTask { cluster, shared: Arc::clone(&shared), has_name: named.is_some(), producer: named };
+        runtime.tasks.spawn(writer.submit_loop(queue, submitted));
+        runtime.tasks.spawn(complete_loop(acknowledgements, Arc::clone(&shared)));
+        Self(runtime.process_local(ProducerQueue { calls, shared }))
     }
 
-    fn queue(&self, work: Work, bytes: usize) -> PyResult<Call> {
+    fn queue(&self, work: WriteCommand, bytes: usize) -> PyResult<Call> {
         let (queue, runtime) = self.0.get()?;
-        let (Queue { calls, shared }, (call, reply)) = (&**queue, Call::new(runtime));
-        let ticket = Ticket { reply, bytes, _write: (runtime.begin_write()?, Arc::clone(runtime)) };
+        let (ProducerQueue { calls, shared }, (call, reply)) = (&**queue, Call::new(runtime));
+        let pending =
+            PendingWrite { completer: reply, bytes, _write: (runtime.begin_write()?, Arc::clone(runtime)) };
         shared.backlog.send_if_modified(|backlog| {
             *backlog += bytes;
             false
         });
-        calls.send((work, ticket)).map_err(|_| Fault::closed())?;
+        calls.send((work, pending)).map_err(|_| BindingError::closed())?;
         Ok(call)
     }
 }
 
 #[pymethods]
 impl Producer {
-    fn has_room(&self) -> PyResult<bool> {
+    fn has_capacity(&self) -> PyResult<bool> {
         Ok(*self.0.get()?.0.shared.backlog.borrow() < BACKLOG_BYTES_MAX)
     }
 
-    fn until_room(&self) -> PyResult<Call> {
-        self.0.wait(|queue, _| async move {
+    fn until_capacity(&self) -> PyResult<Call> {
+        self.0.spawn_cancellable(|queue, _| async move {
             let _has_a_sender =
                 queue.shared.backlog.subscribe().wait_for(|bytes| *bytes < BACKLOG_BYTES_MAX).await.is_ok();
             Ok(())
         })
     }
 
-    /// Raises what has failed unseen.
-    fn check(&self) -> PyResult<()> {
-        Ok(self.0.get()?.0.shared.unseen()?)
+    /// Raises an error if a write failed and its error was not retrieved.
+    fn check_errors(&self) -> PyResult<()> {
+        Ok(self.0.get()?.0.shared.take_unretrieved_errors()?)
     }
 
-    fn send(&self, record: Given) -> PyResult<Call> {
-        let Given(record) = record;
+    fn send(&self, record: RecordArg) -> PyResult<Call> {
+        let RecordArg(record) = record;
         let headers = record.headers.iter().flat_map(|header| [&header.name, &header.value]);
         let bytes: usize = record.key.iter().chain(&record.value).chain(headers).map(|part| part.len()).sum();
-        self.queue(Work::One(record), bytes + RECORD_OVERHEAD_BYTES)
+        self.queue(WriteCommand::One(record), bytes + RECORD_OVERHEAD_BYTES)
     }
 
-    /// If one of the records can never be written, none is sent.
-    fn extend(&self, records: Vec<Given>, now_ms: i64) -> PyResult<Call> {
+    /// Sends several records. If any record is invalid, none is sent.
+    fn extend(&self, records: Vec<RecordArg>, now_ms: i64) -> PyResult<Call> {
         let (mut full, mut batch) = (Vec::new(), BatchBuilder::new());
-        for (at, Given(record)) in records.into_iter().enumerate() {
+        for (at, RecordArg(record)) in records.into_iter().enumerate() {
             let record = record.with_timestamp(now_ms);
             let mut pushed = batch.push(&record);
-            if matches!(pushed, Err(PushError::Full)) {
+            if matches!(pushed, Err(BatchPushError::Full)) {
                 full.push(mem::take(&mut batch));
                 pushed = batch.push(&record);
             }
             if let Err(error) = pushed {
-                let why = Fault::of(Kind::NotWritten, &error).text;
-                return Err(
-                    Fault::new(Kind::NotWritten, format!("nothing was sent: at index {at}, {why}")).into()
-                );
+                let reason = BindingError::from_error(ExceptionKind::NotWritten, &error).text;
+                return Err(BindingError::new(
+                    ExceptionKind::NotWritten,
+                    format!("nothing was sent: at index {at}, {reason}"),
+                )
+                .into());
             }
         }
         full.extend(Some(batch).filter(|batch| !batch.is_empty()));
         let bytes = full.iter().map(BatchBuilder::bytes).sum();
-        self.queue(Work::Many(full), bytes)
+        self.queue(WriteCommand::Many(full), bytes)
     }
 
-    /// Ends when all earlier calls have their outcome.
+    /// Completes when all earlier calls have an outcome.
     fn flush(&self) -> PyResult<Call> {
-        self.queue(Work::Flush, 0)
+        self.queue(WriteCommand::Flush, 0)
     }
 }
 
-struct Writer {
-    cluster: Arc<Cluster>,
-    shared: Arc<Shared>,
+struct ProducerTask {
+    cluster: Arc<LazyClient>,
+    shared: Arc<ProducerSharedState>,
     has_name: bool,
-    open: Option<sequor_client::Producer>,
+    producer: Option<sequor_client::Producer>,
 }
 
-impl Writer {
-    async fn hand_over(
+impl ProducerTask {
+    async fn submit_loop(
         mut self,
-        mut queue: mpsc::UnboundedReceiver<(Work, Ticket)>,
-        handed: mpsc::UnboundedSender<(HandedOver, Ticket)>,
+        mut queue: mpsc::UnboundedReceiver<(WriteCommand, PendingWrite)>,
+        submitted: mpsc::UnboundedSender<(SubmittedWrite, PendingWrite)>,
     ) {
         while let Some(first) = queue.recv().await {
             let producer = match first.0 {
-                Work::Flush => Err(Fault::closed()),
+                WriteCommand::Flush => Err(BindingError::closed()),
                 _ => self.producer().await,
             };
-            // If no session can be opened, all who have waited for it hear that. Each of them would wait as long again.
-            let waited = if producer.is_err() && !matches!(first.0, Work::Flush) { queue.len() } else { 0 };
-            for (work, ticket) in
+            // If no session can be opened, fail all calls that queued up meanwhile. Otherwise each would wait for the
+            // same timeout again.
+            let waited =
+                if producer.is_err() && !matches!(first.0, WriteCommand::Flush) { queue.len() } else { 0 };
+            for (work, pending) in
                 iter::once(first).chain(iter::from_fn(|| queue.try_recv().ok()).take(waited))
             {
-                let _is_ending = handed.send((send(&producer, work).await, ticket));
+                let _is_ending = submitted.send((send(&producer, work).await, pending));
             }
         }
     }
 
-    async fn producer(&mut self) -> Result<&sequor_client::Producer, Fault> {
+    async fn producer(&mut self) -> Result<&sequor_client::Producer, BindingError> {
         if !self.has_name
-            && let Some(session) = &self.open
-            && (self.shared.is_doubtful.load(Ordering::Relaxed) || !session.is_alive().await.unwrap_or(false))
+            && let Some(session) = &self.producer
+            && (self.shared.session_has_failed.load(Ordering::Relaxed)
+                || !session.is_alive().await.unwrap_or(false))
         {
             // Later records must not overtake those of this session.
-            let _callers_hear_it = session.flush().await;
-            self.open = None;
+            let _reported_to_callers = session.flush().await;
+            self.producer = None;
         }
-        match &mut self.open {
+        match &mut self.producer {
             Some(open) => Ok(open),
             none => {
                 let opened = self.cluster.client().await?.session(SESSION_TTL).open().await;
-                self.shared.is_doubtful.store(false, Ordering::Relaxed);
-                Ok(none.insert(opened.map_err(|error| Fault::of_write(error.outcome(), &error))?))
+                self.shared.session_has_failed.store(false, Ordering::Relaxed);
+                Ok(none.insert(opened.map_err(|error| BindingError::from_write(error.outcome(), &error))?))
             }
         }
     }
 }
 
-async fn send(producer: &Result<&sequor_client::Producer, Fault>, work: Work) -> HandedOver {
+async fn send(
+    producer: &Result<&sequor_client::Producer, BindingError>,
+    work: WriteCommand,
+) -> SubmittedWrite {
     match work {
-        Work::One(record) => HandedOver::One(async { Ok(producer.clone()?.send(record).await?) }.await),
-        Work::Many(batches) => {
+        WriteCommand::One(record) => {
+            SubmittedWrite::One(async { Ok(producer.clone()?.send(record).await?) }.await)
+        }
+        WriteCommand::Many(batches) => {
             let mut all = Vec::new();
             for batch in batches {
                 all.push((batch.count(), async { Ok(producer.clone()?.send_batch(batch).await?) }.await));
             }
-            HandedOver::Many(all)
+            SubmittedWrite::Many(all)
         }
-        Work::Flush => HandedOver::Flush,
+        WriteCommand::Flush => SubmittedWrite::Flush,
     }
 }
 
-async fn conclude(mut handed: mpsc::UnboundedReceiver<(HandedOver, Ticket)>, shared: Arc<Shared>) {
-    let offset = async |sent: Sent| Ok::<_, Fault>(sent?.await?.first_offset.0);
-    while let Some((work, Ticket { reply, bytes, _write })) = handed.recv().await {
+async fn complete_loop(
+    mut submitted: mpsc::UnboundedReceiver<(SubmittedWrite, PendingWrite)>,
+    shared: Arc<ProducerSharedState>,
+) {
+    let offset = async |sent: SendResult| Ok::<_, BindingError>(sent?.await?.first_offset.0);
+    while let Some((work, PendingWrite { completer: reply, bytes, _write })) = submitted.recv().await {
         match work {
-            HandedOver::One(sent) => shared.tell(reply, offset(sent).await),
-            HandedOver::Many(batches) => {
-                let (mut written, mut faults) = (0, Vec::new());
+            SubmittedWrite::One(sent) => shared.complete(reply, offset(sent).await),
+            SubmittedWrite::Many(batches) => {
+                let (mut written, mut errors) = (0, Vec::new());
                 for (count, sent) in batches {
                     match offset(sent).await {
                         Ok(_) => written += count,
-                        Err(fault) => faults.push(fault),
+                        Err(error) => errors.push(error),
                     }
                 }
-                shared.tell(reply, of_all(written, &faults));
+                shared.complete(reply, combine_outcomes(written, &errors));
             }
-            HandedOver::Flush => _ = reply.send(Ok(())),
+            SubmittedWrite::Flush => _ = reply.send(Ok(())),
         }
         shared.backlog.send_if_modified(|backlog| {
             *backlog -= bytes;
@@ -276,19 +292,23 @@ async fn conclude(mut handed: mpsc::UnboundedReceiver<(HandedOver, Ticket)>, sha
     }
 }
 
-/// That a record may still be written is worse news than that another one never will be.
-fn worst(faults: &[Fault]) -> Option<&Fault> {
-    faults.iter().find(|fault| fault.kind == Kind::Unknown).or(faults.first())
+/// Returns the most severe error: an unknown outcome takes precedence over a definite failure.
+fn most_severe(errors: &[BindingError]) -> Option<&BindingError> {
+    errors.iter().find(|error| error.kind == ExceptionKind::Unknown).or(errors.first())
 }
 
-/// The outcome of several batches.
-fn of_all(written: usize, faults: &[Fault]) -> Result<(), Fault> {
-    match worst(faults) {
+/// Combines the outcomes of several batches.
+fn combine_outcomes(written: usize, errors: &[BindingError]) -> Result<(), BindingError> {
+    match most_severe(errors) {
         None => Ok(()),
         Some(worst) if written == 0 => Err(worst.clone()),
-        Some(worst) => Err(Fault {
-            kind: if worst.kind == Kind::Unknown { Kind::Unknown } else { Kind::PartlyWritten },
-            text: format!("{written} records are written; of others: {}", worst.text),
+        Some(worst) => Err(BindingError {
+            kind: if worst.kind == ExceptionKind::Unknown {
+                ExceptionKind::Unknown
+            } else {
+                ExceptionKind::PartlyWritten
+            },
+            text: format!("{written} records are written; the others failed: {}", worst.text),
             written: Some(written),
         }),
     }

@@ -1,7 +1,7 @@
-//! A reader of the log: a tail, or the active member of a group.
+//! A reader of the log: a tail, or the active member of a consumer group.
 //!
-//! A wait only fills a buffer, and Python takes records out of that without waiting. So no record gets lost between the
-//! two if a wait is given up.
+//! A waiting call only fills a buffer, from which Python takes records without blocking. Cancelling the wait therefore
+//! never loses a record.
 
 use std::{
     collections::VecDeque,
@@ -15,91 +15,104 @@ use sequor_client::{Consumer, ConsumerError, Tail, TailRecord, protocol::Offset}
 use tokio::sync::{Mutex, watch};
 
 use crate::{
-    call::{Call, locked},
-    fault::Fault,
-    lock::{Tenure, give_back},
-    record::{self, Data, Given, Row},
-    runtime::{Local, Runtime},
+    error::BindingError,
+    lock::{LeaseValidity, release_or_warn},
+    pending_call::{Call, locked},
+    record::{self, BytesArg, RecordArg, TailRecordTuple},
+    runtime::{ProcessLocal, RuntimeThread},
 };
 
-enum Source {
+enum ReaderInput {
     Tail(Box<Tail>),
     Group(Box<Consumer>),
     Closed,
 }
 
-impl Source {
-    /// Cancel safe.
-    async fn next_before(&mut self, end: Offset) -> Result<Option<TailRecord>, Fault> {
+impl ReaderInput {
+    /// Returns the next record before the offset `end`, or `None` once that offset is reached. This method is cancel
+    /// safe.
+    async fn next_before(&mut self, end: Offset) -> Result<Option<TailRecord>, BindingError> {
         match self {
             Self::Tail(tail) => Ok(tail.next_before(end).await?),
             Self::Group(group) => Ok(group.next_before(end).await?),
-            Self::Closed => Err(Fault::closed()),
+            Self::Closed => Err(BindingError::closed()),
         }
     }
 }
 
-struct Reading {
-    source: Mutex<Source>,
-    /// Where the records end, if they do.
+struct ReaderState {
+    source: Mutex<ReaderInput>,
+    /// The exclusive end offset, or the maximum offset when following the log.
     end: Offset,
     buffer: sync::Mutex<VecDeque<TailRecord>>,
-    /// It comes when the buffer is empty.
-    fault: sync::OnceLock<Fault>,
-    /// Ends the wait of another thread.
+    /// An error to raise once the buffer is empty.
+    error: sync::OnceLock<BindingError>,
+    /// Set when the reader is closed, to wake another thread that waits for records.
     is_closing: watch::Sender<bool>,
 }
 
 #[derive(Clone)]
 #[pyclass(frozen, module = "pysequor._native")]
 pub(crate) struct Reader {
-    reading: Local<Reading>,
-    /// Of the lock of a group's member.
+    reading: ProcessLocal<ReaderState>,
+    /// For a consumer group: the validity of the member's lock.
     #[pyo3(get)]
-    tenure: Option<Tenure>,
+    validity: Option<LeaseValidity>,
 }
 
 impl Reader {
-    pub(crate) fn of_tail(runtime: &Arc<Runtime>, tail: Tail, end: Option<Offset>) -> Self {
-        Self::new(runtime, Source::Tail(Box::new(tail)), end, None)
+    pub(crate) fn from_tail(runtime: &Arc<RuntimeThread>, tail: Tail, end: Option<Offset>) -> Self {
+        Self::new(runtime, ReaderInput::Tail(Box::new(tail)), end, None)
     }
 
-    pub(crate) fn of_group(runtime: &Arc<Runtime>, group: Consumer, end: Option<Offset>) -> Self {
-        let tenure = Tenure::new(runtime, group.lock().tenure());
-        Self::new(runtime, Source::Group(Box::new(group)), end, Some(tenure))
+    pub(crate) fn from_group(runtime: &Arc<RuntimeThread>, group: Consumer, end: Option<Offset>) -> Self {
+        let validity = LeaseValidity::new(runtime, group.lock().validity());
+        Self::new(runtime, ReaderInput::Group(Box::new(group)), end, Some(validity))
     }
 
-    fn new(runtime: &Arc<Runtime>, source: Source, end: Option<Offset>, tenure: Option<Tenure>) -> Self {
-        let (end, (buffer, fault, is_closing)) = (end.unwrap_or(Offset(u64::MAX)), Default::default());
+    fn new(
+        runtime: &Arc<RuntimeThread>,
+        source: ReaderInput,
+        end: Option<Offset>,
+        validity: Option<LeaseValidity>,
+    ) -> Self {
+        let (end, (buffer, error, is_closing)) = (end.unwrap_or(Offset(u64::MAX)), Default::default());
         Self {
-            reading: runtime.own(Reading { source: Mutex::new(source), end, buffer, fault, is_closing }),
-            tenure,
+            reading: runtime.process_local(ReaderState {
+                source: Mutex::new(source),
+                end,
+                buffer,
+                error,
+                is_closing,
+            }),
+            validity,
         }
     }
 }
 
 #[pymethods]
 impl Reader {
-    /// Waits for a record, and buffers those that have come with it, up to `most`. False at the end.
-    fn fill(&self, most: usize) -> PyResult<Call> {
-        self.reading.wait(|reading, _| async move {
+    /// Waits for a record, and buffers it with those that are already available, up to `max_records`. Returns
+    /// `false` at the end offset.
+    fn fill(&self, max_records: usize) -> PyResult<Call> {
+        self.reading.spawn_cancellable(|reading, _| async move {
             let mut source = reading.source.lock().await;
             if !locked(&reading.buffer).is_empty() {
                 return Ok(true);
             }
-            reading.fault.get().cloned().map_or(Ok(()), Err)?;
+            reading.error.get().cloned().map_or(Ok(()), Err)?;
             let mut is_closing = reading.is_closing.subscribe();
             let first = tokio::select! {
                 first = source.next_before(reading.end) => first?,
-                _ = is_closing.wait_for(|is_closing| *is_closing) => return Err(Fault::closed()),
+                _ = is_closing.wait_for(|is_closing| *is_closing) => return Err(BindingError::closed()),
             };
             let Some(first) = first else { return Ok(false) };
             let mut records = VecDeque::from([first]);
-            while records.len() < most {
+            while records.len() < max_records {
                 match pin!(source.next_before(reading.end)).poll(&mut Context::from_waker(Waker::noop())) {
                     Poll::Ready(Ok(Some(record))) => records.push_back(record),
-                    Poll::Ready(Err(fault)) => {
-                        reading.fault.get_or_init(|| fault);
+                    Poll::Ready(Err(error)) => {
+                        reading.error.get_or_init(|| error);
                         break;
                     }
                     Poll::Ready(Ok(None)) | Poll::Pending => break,
@@ -110,18 +123,18 @@ impl Reader {
         })
     }
 
-    /// Takes buffered records, up to `most`.
-    fn take(&self, most: usize) -> PyResult<Vec<Row>> {
+    /// Removes and returns up to `max_records` buffered records.
+    fn take(&self, max_records: usize) -> PyResult<Vec<TailRecordTuple>> {
         let mut buffer = locked(&self.reading.get()?.0.buffer);
-        let count = most.min(buffer.len());
-        Ok(buffer.drain(..count).map(record::row).collect())
+        let count = max_records.min(buffer.len());
+        Ok(buffer.drain(..count).map(record::to_record_tuple).collect())
     }
 
-    /// Commits the records of a group before an offset, with results and state.
-    fn commit(&self, end: u64, results: Vec<Given>, state: Option<Data>) -> PyResult<Call> {
-        let results = results.into_iter().map(|Given(result)| result);
-        self.reading.write(|reading, _| async move {
-            let Source::Group(group) = &mut *reading.source.lock().await else {
+    /// Commits a consumer group's offset up to `end` (exclusive), together with its output records and its state.
+    fn commit(&self, end: u64, results: Vec<RecordArg>, state: Option<BytesArg>) -> PyResult<Call> {
+        let results = results.into_iter().map(|RecordArg(result)| result);
+        self.reading.spawn_write(|reading, _| async move {
+            let ReaderInput::Group(group) = &mut *reading.source.lock().await else {
                 return Err(ConsumerError::Superseded.into());
             };
             state.into_iter().for_each(|state| group.set_state(state.0));
@@ -130,10 +143,10 @@ impl Reader {
     }
 
     fn close(&self) -> PyResult<Call> {
-        self.reading.write(|reading, _| async move {
+        self.reading.spawn_write(|reading, _| async move {
             reading.is_closing.send_replace(true);
-            match std::mem::replace(&mut *reading.source.lock().await, Source::Closed) {
-                Source::Group(group) => give_back(group.leave()).await,
+            match std::mem::replace(&mut *reading.source.lock().await, ReaderInput::Closed) {
+                ReaderInput::Group(group) => release_or_warn(group.leave()).await,
                 _ => Ok(()),
             }
         })

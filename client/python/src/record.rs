@@ -1,4 +1,4 @@
-//! Keys, values and records, on their way from Python and to it.
+//! Conversions of keys, values and records from and to Python.
 
 use std::time::Duration;
 
@@ -11,10 +11,10 @@ use pyo3::{
 };
 use sequor_client::{Header, KeyValue, Record, TailRecord};
 
-/// Text as UTF-8, or bytes.
-pub(crate) struct Data(pub(crate) Bytes);
+/// A `str` (encoded as UTF-8) or `bytes` argument.
+pub(crate) struct BytesArg(pub(crate) Bytes);
 
-impl FromPyObject<'_, '_> for Data {
+impl FromPyObject<'_, '_> for BytesArg {
     type Error = PyErr;
 
     fn extract(object: Borrowed<'_, '_, PyAny>) -> PyResult<Self> {
@@ -31,10 +31,10 @@ impl FromPyObject<'_, '_> for Data {
     }
 }
 
-/// A value alone, or a `pysequor.Record`.
-pub(crate) struct Given(pub(crate) Record);
+/// A record argument: a plain value or a `pysequor.Record`.
+pub(crate) struct RecordArg(pub(crate) Record);
 
-impl FromPyObject<'_, '_> for Given {
+impl FromPyObject<'_, '_> for RecordArg {
     type Error = PyErr;
 
     fn extract(object: Borrowed<'_, '_, PyAny>) -> PyResult<Self> {
@@ -43,10 +43,11 @@ impl FromPyObject<'_, '_> for Given {
             || object.is_instance_of::<PyString>()
             || !object.hasattr(intern!(py, "headers"))?
         {
-            return Ok(Self(Record::new(object.extract::<Data>()?.0)));
+            return Ok(Self(Record::new(object.extract::<BytesArg>()?.0)));
         }
-        let data = |name| Ok::<_, PyErr>(object.getattr(name)?.extract::<Option<Data>>()?.map(|data| data.0));
-        let headers: Vec<(Data, Data)> = object.getattr(intern!(py, "headers"))?.extract()?;
+        let data =
+            |name| Ok::<_, PyErr>(object.getattr(name)?.extract::<Option<BytesArg>>()?.map(|data| data.0));
+        let headers: Vec<(BytesArg, BytesArg)> = object.getattr(intern!(py, "headers"))?.extract()?;
         let headers =
             headers.into_iter().map(|(name, value)| Header { name: name.0, value: value.0 }).collect();
         Ok(Self(Record {
@@ -58,35 +59,37 @@ impl FromPyObject<'_, '_> for Given {
     }
 }
 
-/// A time, in seconds.
+/// A duration argument in seconds.
 pub(crate) struct Seconds(pub(crate) Duration);
 
 impl FromPyObject<'_, '_> for Seconds {
     type Error = PyErr;
 
     fn extract(object: Borrowed<'_, '_, PyAny>) -> PyResult<Self> {
-        /// Instants overflow behind that.
+        /// An upper bound that keeps `Instant` arithmetic from overflowing.
         const CENTURY: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
         match object.extract::<f64>()? {
             seconds if seconds >= 0. => {
                 Ok(Self(Duration::try_from_secs_f64(seconds).unwrap_or(CENTURY).min(CENTURY)))
             }
-            seconds => Err(PyValueError::new_err(format!("a time has 0 seconds or more, not {seconds}"))),
+            seconds => {
+                Err(PyValueError::new_err(format!("a duration must be at least 0 seconds, not {seconds}")))
+            }
         }
     }
 }
 
 /// The fields of a `pysequor.Item`: key, value, revision.
-pub(crate) type Item = (Bytes, Bytes, u64);
+pub(crate) type KvItemTuple = (Bytes, Bytes, u64);
 
-pub(crate) fn item(found: KeyValue) -> Item {
+pub(crate) fn to_item_tuple(found: KeyValue) -> KvItemTuple {
     (found.key, found.value.unwrap_or_default(), found.modified.0)
 }
 
-/// The fields of a `pysequor.Logged`: value, key, headers, offset, producer, timestamp.
-pub(crate) type Row = (Option<Bytes>, Option<Bytes>, Vec<(Bytes, Bytes)>, u64, String, i64);
+/// The fields of a `pysequor.TailRecord`: value, key, headers, offset, producer, timestamp.
+pub(crate) type TailRecordTuple = (Option<Bytes>, Option<Bytes>, Vec<(Bytes, Bytes)>, u64, String, i64);
 
-pub(crate) fn row(TailRecord { offset, producer, record, .. }: TailRecord) -> Row {
+pub(crate) fn to_record_tuple(TailRecord { offset, producer, record, .. }: TailRecord) -> TailRecordTuple {
     let headers = record.headers.into_iter().map(|header| (header.name, header.value)).collect();
     (record.value, record.key, headers, offset.0, producer.to_string(), record.timestamp)
 }

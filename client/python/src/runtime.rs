@@ -1,4 +1,4 @@
-//! The thread of a connection, and values that belong to it.
+//! A connection's runtime thread, and fork-safe handles to the values that it owns.
 
 use std::{
     io, mem, process,
@@ -18,29 +18,34 @@ use tokio::{
 };
 
 use crate::{
-    call::{Answer, Call, Reply},
-    fault::{Fault, Kind},
-    logs,
+    error::{BindingError, ExceptionKind},
+    log_forwarding,
+    pending_call::{Call, CallCompleter, CallOutput},
 };
 
-/// The cluster. The first call that needs it connects.
-pub(crate) struct Cluster {
+/// A lazily connected client. The first call that needs the cluster connects.
+pub(crate) struct LazyClient {
     pub(crate) config: Config,
     connected: OnceCell<Kv>,
 }
 
-impl Cluster {
-    pub(crate) async fn kv(&self) -> Result<&Kv, Fault> {
+impl LazyClient {
+    pub(crate) async fn kv(&self) -> Result<&Kv, BindingError> {
         let connect = async || Client::connect(&self.config).await.map(|client| client.kv());
-        // After a failure the next caller tries, and the others wait again.
-        let limit = self.config.deadline.saturating_mul(2);
+        // After a failed attempt, the next caller tries again while the others keep waiting, so bound the total wait.
+        let limit = self.config.request_timeout.saturating_mul(2);
         match timeout(limit, self.connected.get_or_try_init(connect)).await {
-            Ok(connected) => connected.map_err(|error| Fault::of(Kind::ConnectError, &error)),
-            Err(_) => Err(Fault::new(Kind::ConnectError, "no broker let this client in within its deadline")),
+            Ok(connected) => {
+                connected.map_err(|error| BindingError::from_error(ExceptionKind::ConnectError, &error))
+            }
+            Err(_) => Err(BindingError::new(
+                ExceptionKind::ConnectError,
+                "no broker accepted this client within the timeout",
+            )),
         }
     }
 
-    pub(crate) async fn client(&self) -> Result<&Client, Fault> {
+    pub(crate) async fn client(&self) -> Result<&Client, BindingError> {
         Ok(self.kv().await?.client())
     }
 
@@ -51,26 +56,26 @@ impl Cluster {
     }
 }
 
-/// A thread that runs tasks. When it is closed or the last handle is dropped, it closes its client and ends.
-pub(crate) struct Runtime {
-    pub(crate) cluster: Arc<Cluster>,
+/// A thread that runs a tokio runtime. When it is closed or its last handle is dropped, it closes its client and exits.
+pub(crate) struct RuntimeThread {
+    pub(crate) client: Arc<LazyClient>,
     pub(crate) tasks: Handle,
-    process: u32,
+    process_id: u32,
     is_closed: AtomicBool,
-    /// Each write has a receiver until it has its outcome.
+    /// Each write holds a receiver until it has an outcome.
     writes: watch::Sender<()>,
-    /// Ends the thread. It answers the reply when the client is closed.
-    stop: mpsc::UnboundedSender<Reply>,
+    /// Stops the thread. The thread closes the client, and then completes the call that it received here.
+    stop: mpsc::UnboundedSender<CallCompleter>,
 }
 
-impl Runtime {
-    pub(crate) fn start(config: Config, lines: logs::Sink) -> io::Result<Arc<Self>> {
+impl RuntimeThread {
+    pub(crate) fn start(config: Config, lines: log_forwarding::LogSink) -> io::Result<Arc<Self>> {
         let runtime = Builder::new_current_thread().enable_all().build()?;
-        let cluster = Arc::new(Cluster { config, connected: OnceCell::new() });
+        let cluster = Arc::new(LazyClient { config, connected: OnceCell::new() });
         let (tasks, closed, (stop, mut stopped)) =
-            (runtime.handle().clone(), Arc::clone(&cluster), mpsc::unbounded_channel::<Reply>());
+            (runtime.handle().clone(), Arc::clone(&cluster), mpsc::unbounded_channel::<CallCompleter>());
         thread::Builder::new().name("sequor".to_owned()).spawn(move || {
-            lines.take_this_thread();
+            lines.install_for_thread();
             let reply = runtime.block_on(stopped.recv());
             runtime.block_on(closed.close());
             if let Some(reply) = reply {
@@ -78,10 +83,17 @@ impl Runtime {
             }
         })?;
         let (process, writes) = (process::id(), watch::Sender::new(()));
-        Ok(Arc::new(Self { cluster, tasks, process, is_closed: AtomicBool::new(false), writes, stop }))
+        Ok(Arc::new(Self {
+            client: cluster,
+            tasks,
+            process_id: process,
+            is_closed: AtomicBool::new(false),
+            writes,
+            stop,
+        }))
     }
 
-    /// Waits for all writes, ends all leases, and refuses what comes later.
+    /// Rejects new calls, waits for all writes, and revokes all leases.
     pub(crate) fn close(self: &Arc<Self>) -> Call {
         self.is_closed.store(true, Ordering::SeqCst);
         let ((call, reply), runtime) = (Call::new(self), Arc::clone(self));
@@ -96,39 +108,44 @@ impl Runtime {
         self.is_closed.load(Ordering::SeqCst)
     }
 
-    /// While that is kept, [`Runtime::close`] waits.
-    pub(crate) fn begin_write(&self) -> Result<watch::Receiver<()>, Fault> {
+    /// Registers a write. [`RuntimeThread::close`] waits until the returned receiver is dropped.
+    pub(crate) fn begin_write(&self) -> Result<watch::Receiver<()>, BindingError> {
         let write = self.writes.subscribe();
-        if self.is_closed() { Err(Fault::closed()) } else { Ok(write) }
+        if self.is_closed() { Err(BindingError::closed()) } else { Ok(write) }
     }
 
-    /// A value that only this process uses.
-    pub(crate) fn own<T>(self: &Arc<Self>, value: T) -> Local<T> {
-        Local(Some((Arc::new(value), Arc::clone(self))))
+    /// Wraps a value so that only the current process can use it.
+    pub(crate) fn process_local<T>(self: &Arc<Self>, value: T) -> ProcessLocal<T> {
+        ProcessLocal(Some((Arc::new(value), Arc::clone(self))))
     }
 }
 
-/// A value that belongs to a runtime, and keeps it running.
+/// A value that belongs to a runtime and keeps it running.
 ///
-/// A child of a fork has a copy of the value, and no thread for it. Another thread may have held its mutexes at the
-/// fork, and its sockets are the parent's. So the child gets an error, and leaves the copy where it is.
-pub(crate) struct Local<T>(Option<(Arc<T>, Arc<Runtime>)>);
+/// A forked child has a copy of the value but no runtime thread. Another thread may have held the value's mutexes at
+/// the fork, and its sockets belong to the parent. The child therefore gets an error on access, and leaks the copy
+/// instead of dropping it.
+pub(crate) struct ProcessLocal<T>(Option<(Arc<T>, Arc<RuntimeThread>)>);
 
-impl<T> Local<T> {
-    pub(crate) fn get(&self) -> Result<(&Arc<T>, &Arc<Runtime>), Fault> {
+impl<T> ProcessLocal<T> {
+    pub(crate) fn get(&self) -> Result<(&Arc<T>, &Arc<RuntimeThread>), BindingError> {
         match &self.0 {
-            Some((value, runtime)) if runtime.process == process::id() => Ok((value, runtime)),
-            _ => Err(Fault::new(
-                Kind::Forked,
-                "this was opened before a fork, and belongs to the parent: open another one in this process",
+            Some((value, runtime)) if runtime.process_id == process::id() => Ok((value, runtime)),
+            _ => Err(BindingError::new(
+                ExceptionKind::Forked,
+                "this object was opened before a fork and belongs to the parent process: open a new one in this \
+                 process",
             )),
         }
     }
 
-    /// Starts work that goes on to its end, also if nobody waits for it any more.
-    pub(crate) fn write<A: Answer, F>(&self, work: impl FnOnce(Arc<T>, Arc<Runtime>) -> F) -> PyResult<Call>
+    /// Spawns an async operation that runs to completion even if the Python call is cancelled.
+    pub(crate) fn spawn_write<A: CallOutput, F>(
+        &self,
+        work: impl FnOnce(Arc<T>, Arc<RuntimeThread>) -> F,
+    ) -> PyResult<Call>
     where
-        F: Future<Output = Result<A, Fault>> + Send + 'static,
+        F: Future<Output = Result<A, BindingError>> + Send + 'static,
     {
         let (value, runtime) = self.get()?;
         let (write, (call, reply)) = (runtime.begin_write()?, Call::new(runtime));
@@ -140,36 +157,42 @@ impl<T> Local<T> {
         Ok(call)
     }
 
-    /// Starts work that is given up when nobody waits for it any more.
-    pub(crate) fn wait<A: Answer, F>(&self, work: impl FnOnce(Arc<T>, Arc<Runtime>) -> F) -> PyResult<Call>
+    /// Spawns an async operation that is aborted when the Python call is cancelled or dropped.
+    pub(crate) fn spawn_cancellable<A: CallOutput, F>(
+        &self,
+        work: impl FnOnce(Arc<T>, Arc<RuntimeThread>) -> F,
+    ) -> PyResult<Call>
     where
-        F: Future<Output = Result<A, Fault>> + Send + 'static,
+        F: Future<Output = Result<A, BindingError>> + Send + 'static,
     {
         let (value, runtime) = self.get()?;
         if runtime.is_closed() {
-            return Err(Fault::closed().into());
+            return Err(BindingError::closed().into());
         }
         let ((call, reply), work) = (Call::new(runtime), work(Arc::clone(value), Arc::clone(runtime)));
         let alive = Arc::clone(runtime);
         let task = runtime.tasks.spawn(async move {
-            // A client that closes ends its leases and sessions. The errors of that would mislead.
-            reply.send(work.await.map_err(|fault| if alive.is_closed() { Fault::closed() } else { fault }));
+            // Closing the client revokes its leases and sessions. Report the close rather than the errors that it
+            // causes.
+            reply.send(
+                work.await.map_err(|error| if alive.is_closed() { BindingError::closed() } else { error }),
+            );
         });
-        Ok(call.ending(task.abort_handle()))
+        Ok(call.with_task(task.abort_handle()))
     }
 }
 
-impl<T> Clone for Local<T> {
+impl<T> Clone for ProcessLocal<T> {
     fn clone(&self) -> Self {
         Self(self.0.clone())
     }
 }
 
-impl<T> Drop for Local<T> {
+impl<T> Drop for ProcessLocal<T> {
     fn drop(&mut self) {
         match self.0.take() {
-            Some((value, runtime)) if runtime.process == process::id() => {
-                // A lease that is dropped starts a task.
+            Some((value, runtime)) if runtime.process_id == process::id() => {
+                // Dropping a lease spawns a task, which needs the runtime context.
                 let _inside = runtime.tasks.enter();
                 drop(value);
             }
@@ -178,10 +201,10 @@ impl<T> Drop for Local<T> {
     }
 }
 
-/// A task that ends when this is dropped.
-pub(crate) struct Task(pub(crate) tokio::task::AbortHandle);
+/// Aborts a task on drop.
+pub(crate) struct AbortOnDrop(pub(crate) tokio::task::AbortHandle);
 
-impl Drop for Task {
+impl Drop for AbortOnDrop {
     fn drop(&mut self) {
         self.0.abort();
     }

@@ -1,4 +1,4 @@
-"""What the tests share. Those without faults have one cluster together, and each has names of its own."""
+"""Shared fixtures. Tests that inject no faults share one cluster, and each uses unique names."""
 
 import os
 import subprocess
@@ -11,7 +11,7 @@ import pytest
 import pysequor as sequor
 from pysequor.testing import Cluster
 
-DEADLINE = 60
+TIMEOUT = 60
 
 
 @pytest.fixture(scope="session")
@@ -21,9 +21,9 @@ def cluster(tmp_path_factory):
 
 
 @pytest.fixture
-def lone(tmp_path):
-    """One broker, for a test that lets it fail."""
-    with Cluster(tmp_path / "lone", brokers=1) as cluster:
+def single_broker(tmp_path):
+    """A dedicated single-broker cluster, for a test that injects faults."""
+    with Cluster(tmp_path / "single_broker", brokers=1) as cluster:
         yield cluster
 
 
@@ -35,45 +35,45 @@ def client(cluster):
 
 @pytest.fixture
 def name(request):
-    """No other test has it."""
+    """A name that is unique to the test."""
     return request.node.name
 
 
 class Program(subprocess.Popen):
-    """A program of Python in a process of its own."""
+    """A Python program in a subprocess."""
 
     def line(self):
         return self.stdout.readline().rstrip("\n")
 
-    def go(self):
-        """Ends its `input()`."""
+    def resume(self):
+        """Sends a newline, so that the program's `input()` returns."""
         self.stdin.write("\n")
         self.stdin.flush()
 
     def end(self, code=0):
-        """Returns the rest of what it has printed. With code 0, it may have said nothing."""
-        self.wait(DEADLINE)
-        printed, self.said = self.stdout.read(), self.stderr.read()
-        assert (self.returncode, self.said if code == 0 else "") == (code, ""), self.said
+        """Waits for the exit code, and returns the remaining stdout lines. With code 0, stderr must be empty."""
+        self.wait(TIMEOUT)
+        printed, self.errors = self.stdout.read(), self.stderr.read()
+        assert (self.returncode, self.errors if code == 0 else "") == (code, ""), self.errors
         return printed.splitlines()
 
 
 @pytest.fixture
 def start(cluster, name, tmp_path):
-    """Starts a program that has `sequor`, `client` and `name`."""
+    """Starts a program in which `sequor`, `client` and `name` are defined."""
     started = []
 
     def start(text, on=cluster):
         path = tmp_path / f"program_{len(started)}.py"
         head = "import asyncio, os, signal, sys, threading, time, pysequor as sequor\n"
-        # Whoever runs the tests in the background has SIGINT ignored.
+        # SIGINT is ignored if the tests run in the background, so restore the default handler.
         head += "signal.signal(signal.SIGINT, signal.default_int_handler)\n"
         path.write_text(f"{head}client, name = sequor.Client(), {name!r}\n{textwrap.dedent(text)}")
         pipes = dict.fromkeys(["stdin", "stdout", "stderr"], subprocess.PIPE)
         # Newer versions of Python warn of each fork in a process with threads.
-        words = [sys.executable, "-u", "-W", "ignore::DeprecationWarning", path]
+        args = [sys.executable, "-u", "-W", "ignore::DeprecationWarning", path]
         environment = os.environ | {"SEQUOR_CONTEXT": str(on.context)}
-        started.append(Program(words, env=environment, text=True, cwd=tmp_path, **pipes))
+        started.append(Program(args, env=environment, text=True, cwd=tmp_path, **pipes))
         return started[-1]
 
     yield start
@@ -83,9 +83,9 @@ def start(cluster, name, tmp_path):
 
 
 def wait_for(condition):
-    end = time.monotonic() + DEADLINE
+    end = time.monotonic() + TIMEOUT
     while not condition():
-        assert time.monotonic() < end, "waited in vain"
+        assert time.monotonic() < end, "timed out waiting for the condition"
         time.sleep(0.02)
 
 

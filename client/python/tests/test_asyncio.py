@@ -1,4 +1,4 @@
-"""The client for asyncio: order, cancellation, and locks that are lost."""
+"""The asyncio client: ordering, cancellation, and lost locks."""
 
 import asyncio
 import inspect
@@ -12,10 +12,10 @@ import pysequor as sequor
 from pysequor import aio
 
 
-def run(cluster, story):
+def run(cluster, scenario):
     async def main():
         async with aio.connect(cluster.context) as client:
-            await asyncio.wait_for(story(client), 60)
+            await asyncio.wait_for(scenario(client), 60)
 
     asyncio.run(main())
 
@@ -30,21 +30,21 @@ def test_both_clients_have_the_same_names_and_defaults(kind):
     assert surface(aio) == surface(sequor)
 
 
-def test_gather_keeps_the_order_of_the_calls(cluster, client, name):
-    # Together they are more than the library has in flight.
+def test_gather_preserves_call_order(cluster, client, name):
+    # The total size exceeds what the Rust client keeps in flight.
     values = [f"{number:01000}" for number in range(20_000)]
 
-    async def story(client):
+    async def scenario(client):
         async with client.producer(name) as producer:
             offsets = await asyncio.gather(*map(producer.append, values))
         offsets += await asyncio.gather(*map(client.append, values[:1000]))
         assert offsets == list(range(offsets[0], offsets[0] + 21_000))
 
-    run(cluster, story)
+    run(cluster, scenario)
     assert texts(client, name) == values
 
 
-def test_an_append_is_written_though_it_is_cancelled_or_nobody_awaits_it(start, client, name):
+def test_cancelled_or_unawaited_append_is_still_written(start, client, name):
     start("""
         async def main():
             producer = await sequor.aio.Client().producer(name)
@@ -58,21 +58,21 @@ def test_an_append_is_written_though_it_is_cancelled_or_nobody_awaits_it(start, 
     assert texts(client, name) == ["before it began", "while it waited", "never awaited"]
 
 
-def test_a_producer_has_a_limit(lone):
-    async def story(client):
+def test_producer_rejects_sends_at_the_in_flight_limit(single_broker):
+    async def scenario(client):
         async with client.producer("p") as producer:
-            lone.freeze(1)
-            with pytest.raises(sequor.NotWritten, match="no room"):
+            single_broker.freeze(1)
+            with pytest.raises(sequor.NotWritten, match="64 MiB in flight"):
                 for _ in range(200):
                     producer.send(bytes(512 << 10))
-            lone.thaw(1)
+            single_broker.thaw(1)
         assert await client.end() == 128
 
-    run(lone, story)
+    run(single_broker, scenario)
 
 
 def test_keys_settings_and_once(cluster, name):
-    async def story(client):
+    async def scenario(client):
         settings = await client.follow(f"{name}/")
         assert not await settings.changed(0.01)
         await client.create(f"{name}/mode", "fast")
@@ -84,11 +84,11 @@ def test_keys_settings_and_once(cluster, name):
         all_done = await asyncio.gather(*(client.once(name, lambda: client.add(name)) for _ in range(5)))
         assert [done.result for done in all_done] == [1] * 5
 
-    run(cluster, story)
+    run(cluster, scenario)
 
 
-def test_a_wait_that_is_cancelled_loses_no_record_and_keeps_no_lock(cluster, name):
-    async def story(client):
+def test_cancelled_wait_loses_no_record_and_leaks_no_lock(cluster, name):
+    async def scenario(client):
         async with client.producer(name) as producer, client.group(name, producer=name) as group:
             orders = aiter(group)
             for number in range(50):
@@ -98,7 +98,7 @@ def test_a_wait_that_is_cancelled_loses_no_record_and_keeps_no_lock(cluster, nam
                     waiting = asyncio.ensure_future(anext(orders))
                     await asyncio.sleep(0.0005)
                     order = None if waiting.cancel() else waiting.result()
-                await order.done(order.text)
+                await order.commit(order.text)
         results = [record.text async for record in client.tail(producer=f"consumer/{name}", follow=False)]
         assert results == [str(number) for number in range(50)]
 
@@ -111,11 +111,11 @@ def test_a_wait_that_is_cancelled_loses_no_record_and_keeps_no_lock(cluster, nam
         async with client.lock(name):
             pass
 
-    run(cluster, story)
+    run(cluster, scenario)
 
 
-def test_work_that_is_cancelled_before_it_began_is_not_broken_off(cluster, name):
-    async def story(client):
+def test_once_cancelled_before_it_starts_is_not_interrupted(cluster, name):
+    async def scenario(client):
         for delay in range(30):
             runs = []
             task = asyncio.create_task(client.once(f"{name}/{delay}", partial(runs.append, 1)))
@@ -124,10 +124,10 @@ def test_work_that_is_cancelled_before_it_began_is_not_broken_off(cluster, name)
             await client.once(f"{name}/{delay}", partial(runs.append, 1))
             assert runs == [1]
 
-    run(cluster, story)
+    run(cluster, scenario)
 
 
-def test_a_lock_that_is_lost_ends_its_block_and_the_task_goes_on(start, client, name):
+def test_lost_lock_cancels_its_block_but_not_the_task(start, client, name):
     program = start("""
         async def main():
             client = sequor.aio.Client()
@@ -146,27 +146,27 @@ def test_a_lock_that_is_lost_ends_its_block_and_the_task_goes_on(start, client, 
     assert program.end() == ["lost None"]
 
 
-def test_work_that_is_cancelled_or_loses_its_lock_is_broken_off(lone):
-    async def story(client):
-        begun = asyncio.Event()
+def test_once_is_interrupted_by_cancellation_or_lock_loss(single_broker):
+    async def scenario(client):
+        started = asyncio.Event()
 
         async def work():
-            begun.set()
+            started.set()
             await asyncio.Event().wait()
 
         task = asyncio.create_task(client.once("cancelled", work))
-        await begun.wait()
+        await started.wait()
         task.cancel()
-        with pytest.raises(sequor.BrokenOff):
+        with pytest.raises(sequor.Interrupted):
             await client.once("cancelled", work)
-        begun.clear()
+        started.clear()
         task = asyncio.create_task(client.once("lost", work, ttl=1))
-        await begun.wait()
-        lone.freeze(1)
+        await started.wait()
+        single_broker.freeze(1)
         with pytest.raises(sequor.LockLost):
             await task
-        lone.thaw(1)
-        with pytest.raises(sequor.BrokenOff):
+        single_broker.thaw(1)
+        with pytest.raises(sequor.Interrupted):
             await client.once("lost", work)
 
-    run(lone, story)
+    run(single_broker, scenario)

@@ -11,7 +11,7 @@ from conftest import texts, wait_for
 import pysequor as sequor
 
 
-def test_a_key_is_changed_only_by_who_has_seen_it(client, name):
+def test_compare_and_set_rejects_stale_updates(client, name):
     assert client.get(name) is None
     revision = client.create(name, '{"a": 1}')
     found = client.get(name)
@@ -20,7 +20,7 @@ def test_a_key_is_changed_only_by_who_has_seen_it(client, name):
     for late in lambda: client.update(found, "late"), lambda: client.create(name, "late"):
         with pytest.raises(sequor.Conflict) as conflict:
             late()
-        assert pickle.loads(pickle.dumps(conflict.value)).found.value == b"\xff"
+        assert pickle.loads(pickle.dumps(conflict.value)).current.value == b"\xff"
     assert [client.delete(name), client.delete(name)] == [True, False]
     assert [client.add(name), client.add(name, 41)] == [1, 42]
     assert [item.text for item in client.items(name)] == ["42"]
@@ -28,16 +28,16 @@ def test_a_key_is_changed_only_by_who_has_seen_it(client, name):
     wait_for(lambda: client.get(name) is None)
 
 
-def test_bad_input_is_refused_and_nothing_is_written(client, name):
+def test_invalid_input_is_rejected_and_nothing_is_written(client, name):
     with pytest.raises(TypeError, match="json.dumps"):
         client.put(name, {"a": 1})
-    with pytest.raises(TypeError, match="into a list"):
+    with pytest.raises(TypeError, match="in a list"):
         client.append_once(name, "tea")
-    with pytest.raises(ValueError, match="0 seconds or more"):
+    with pytest.raises(ValueError, match="at least 0 seconds"):
         client.lock(name, wait=-1)
-    with pytest.raises(ValueError, match="lives 500"):
+    with pytest.raises(ValueError, match="between 500"):
         client.lock(name, ttl=0.1)
-    with pytest.raises(ValueError, match="itself"):
+    with pytest.raises(ValueError, match="reserved"):
         client.lock("cron")
     with client.producer(name) as producer:
         with pytest.raises(sequor.NotWritten, match="at index 1"):
@@ -45,7 +45,7 @@ def test_bad_input_is_refused_and_nothing_is_written(client, name):
         with pytest.raises(sequor.NotWritten):
             producer.append(bytes(2 << 20))
     assert texts(client, name) == []
-    with pytest.raises(sequor.ConnectError, match="no context file"):
+    with pytest.raises(sequor.ConnectError, match="context file /nowhere/context.toml .* does not exist"):
         sequor.connect("/nowhere/context.toml")
 
 
@@ -57,10 +57,10 @@ def test_settings_follow_their_keys(client, name):
     assert settings.changed() and settings["limit"] == "7"
     client.delete(f"{name}/mode")
     wait_for(lambda: settings.copy() == {"limit": "7"})
-    assert settings.changed(0), "a look at them takes no change away"
+    assert settings.changed(0), "reading the settings does not consume the change"
 
 
-def test_records_are_written_once_and_other_ones_are_refused(client, name):
+def test_append_once_deduplicates_and_rejects_different_records(client, name):
     assert client.append_once(name, ["tea", "coffee"]) == (0, 2)
     assert client.append_once(name, iter(["tea", "coffee", sequor.Record(None, "k", [("h", "1")])])) == (2, 1)
     for others in ["tea"], ["tea", "coffee", "milk"]:
@@ -71,14 +71,14 @@ def test_records_are_written_once_and_other_ones_are_refused(client, name):
     assert next(iter(client.tail(client.append(name)))).text == name
 
 
-def test_importers_that_start_together_all_succeed(client, name):
+def test_concurrent_append_once_calls_all_succeed(client, name):
     values = [str(number) for number in range(5000)]
     with ThreadPoolExecutor(3) as pool:
         assert list(map(sum, pool.map(client.append_once, [name] * 3, [values] * 3))) == [5000] * 3
     assert texts(client, name) == values
 
 
-def test_a_producer_keeps_its_order_until_somebody_else_opens_it(client, name):
+def test_producer_preserves_order_until_it_is_fenced(client, name):
     values = [f"{number:01000}" for number in range(3000)]
     producer = client.producer(name)
     first = producer.send(values[0])
@@ -91,10 +91,10 @@ def test_a_producer_keeps_its_order_until_somebody_else_opens_it(client, name):
     producer.flush()
     unseen = producer.send("unseen")
     wait_for(unseen.done)
-    with pytest.raises(sequor.Superseded, match="nobody has looked"):
+    with pytest.raises(sequor.Superseded, match="without their errors being retrieved"):
         producer.send("not sent")
     producer.send("unseen")
-    with pytest.raises(sequor.Superseded, match="nobody has looked"):
+    with pytest.raises(sequor.Superseded, match="without their errors being retrieved"):
         producer.close()
 
 
@@ -107,37 +107,37 @@ def test_threads_share_a_client_and_a_producer(client, name):
         assert [text for text in written if text[0] == str(thread)] == [f"{thread} {at}" for at in range(2000)]
 
 
-def test_a_group_writes_results_position_and_state_together(client, name):
+def test_group_commits_results_offset_and_state_atomically(client, name):
     client.append_once(name, list("abcde"))
     with client.group(name, producer=name, state=1) as group:
         orders = iter(group)
         order = next(orders)
-        order.done(f"{group.state} {order.text}", state=group.state + 1)
-        with pytest.raises(RuntimeError, match="before"):
-            order.done("twice")
+        order.commit(f"{group.state} {order.text}", state=group.state + 1)
+        with pytest.raises(RuntimeError, match="already called"):
+            order.commit("twice")
         assert next(orders).text == "b"
-        with pytest.raises(RuntimeError, match=r"call done\(\)"):
+        with pytest.raises(RuntimeError, match=r"call commit\(\)"):
             next(orders)
     with client.group(name, producer=name, state=1, follow=False) as group:
         for batch in group.batches(3):
             numbered = [f"{number} {order.text}" for number, order in enumerate(batch, group.state)]
-            batch.done(numbered, state=group.state + len(batch))
+            batch.commit(numbered, state=group.state + len(batch))
     assert texts(client, f"consumer/{name}") == ["1 a", "2 b", "3 c", "4 d", "5 e"]
 
 
-def test_a_member_whose_group_was_moved_writes_nothing(client, cluster, name):
+def test_commit_after_a_seek_is_rejected(client, cluster, name):
     client.append_once(name, ["a", "b"])
     with client.group(name, producer=name) as group:
         order = next(iter(group))
         cluster.run("consumer", "seek", name, str(client.end()))
         with pytest.raises(sequor.Superseded):
-            order.done("late")
+            order.commit("late")
         with pytest.raises(sequor.Superseded):
             next(iter(group))
     assert texts(client, f"consumer/{name}") == []
 
 
-def test_close_ends_loops_that_follow_and_cuts_no_other_in_silence(cluster, name):
+def test_close_ends_following_readers_and_fails_bounded_ones(cluster, name):
     client = sequor.connect(cluster.context)
     client.append_once(name, ["a", "b"])
     group, bounded = client.group(name, keys=name), client.tail(producer=name, follow=False)
@@ -152,9 +152,9 @@ def test_close_ends_loops_that_follow_and_cuts_no_other_in_silence(cluster, name
             closed()
 
 
-def test_a_lock_has_one_holder_and_says_that_it_is_this_process(client, cluster, name):
-    with client.lock(name, guard=f"{name}/") as held:
-        with pytest.raises(sequor.LockHeld, match="that is this process"):
+def test_lock_is_exclusive_and_reports_when_this_process_holds_it(client, cluster, name):
+    with client.lock(name, fence=f"{name}/") as held:
+        with pytest.raises(sequor.LockHeld, match="the holder is this process"):
             client.lock(name, wait=0)
         with pytest.raises(sequor.LockHeld):
             client.lock(name, wait=0.1)
@@ -178,7 +178,7 @@ def test_a_lock_has_one_holder_and_says_that_it_is_this_process(client, cluster,
         assert is_lost.result()
 
 
-def test_work_is_done_once_and_keeps_its_result(client, name):
+def test_once_runs_work_once_and_stores_its_result(client, name):
     runs = []
 
     def work():
@@ -188,42 +188,44 @@ def test_work_is_done_once_and_keeps_its_result(client, name):
     with ThreadPoolExecutor(4) as pool:
         all_done = list(pool.map(client.once, [name] * 4, [work] * 4))
     assert [done.result for done in all_done] == [{"invoices": [1, 2]}] * 4
-    assert len(runs) == [done.before for done in all_done].count(None) == 1
+    assert len(runs) == [done.finished_earlier for done in all_done].count(None) == 1
     for done in client.once(f"{name}/set", set), client.once(f"{name}/set", work):
         with pytest.raises(sequor.NoResult, match="/set is done"):
             done.result  # noqa: B018
 
 
-def test_work_that_has_raised_is_repeated_only_if_somebody_says_so(client, cluster, name):
+def test_once_retries_after_an_exception_only_if_configured(client, cluster, name):
     def fail():
         raise ConnectionResetError
 
-    for rule, more in enumerate([{}, {"harmless": (ConnectionError,)}, {"repeatable": True}, {"check": lambda: False}]):
+    for case, options in enumerate(
+        [{}, {"retry_on": (ConnectionError,)}, {"retry_interrupted": True}, {"check": lambda: False}]
+    ):
         with pytest.raises(ConnectionResetError):
-            client.once(f"{name}/{rule}", fail, **more)
-    assert [client.once(f"{name}/{rule}", lambda: 7).result for rule in (1, 2, 3)] == [7] * 3
-    with pytest.raises(sequor.BrokenOff):
+            client.once(f"{name}/{case}", fail, **options)
+    assert [client.once(f"{name}/{case}", lambda: 7).result for case in (1, 2, 3)] == [7] * 3
+    with pytest.raises(sequor.Interrupted):
         client.once(f"{name}/0", fail)
-    wait_for(lambda: "broken off" in cluster.run("once", "--list", f"{name}/0"))
+    wait_for(lambda: "interrupted" in cluster.run("once", "--list", f"{name}/0"))
     with pytest.raises(TypeError, match="True or False"):
         client.once(f"{name}/0", fail, check=lambda: None)
     client.once(f"{name}/0", fail, check=lambda: True)
-    assert client.once(f"{name}/0", fail).before is not None
+    assert client.once(f"{name}/0", fail).finished_earlier is not None
 
 
-def test_what_would_do_nothing_or_wait_for_itself_is_not_done(client, name):
+def test_once_rejects_coroutines_non_callables_and_recursion(client, name):
     async def later():
         pass
 
     for work in later, "a result":
         with pytest.raises(TypeError):
-            client.once(name, work, repeatable=True)
-    with pytest.raises(RuntimeError, match="wait for itself"):
-        client.once(name, lambda: client.once(f"{name}/b", lambda: client.once(name, list)), repeatable=True)
-    assert client.once(name, list).before is None
+            client.once(name, work, retry_interrupted=True)
+    with pytest.raises(RuntimeError, match="would deadlock"):
+        client.once(name, lambda: client.once(f"{name}/b", lambda: client.once(name, list)), retry_interrupted=True)
+    assert client.once(name, list).finished_earlier is None
 
 
-def test_the_death_of_a_leader_loses_and_doubles_nothing(sequor_cluster):
+def test_leader_failure_loses_and_duplicates_no_record(sequor_cluster):
     with sequor.connect() as client, client.producer("orders") as orders:
         leader = sequor_cluster.leader()
         for number in range(5000):
@@ -235,17 +237,17 @@ def test_the_death_of_a_leader_loses_and_doubles_nothing(sequor_cluster):
         assert texts(client, "orders") == [str(number) for number in range(5000)]
 
 
-def test_without_an_answer_a_write_is_unknown_and_a_read_a_timeout(lone, caplog):
-    client = lone.client(deadline=1)
+def test_without_a_response_writes_are_unknown_and_reads_time_out(single_broker, caplog):
+    client = single_broker.client(request_timeout=1)
     client.append("first")
-    lone.freeze(1)
+    single_broker.freeze(1)
     with pytest.raises(sequor.Unknown) as unknown:
         client.append("perhaps")
     assert not isinstance(unknown.value, TimeoutError)
     with pytest.raises(TimeoutError):
         client.get("a")
     wait_for(lambda: [line for line in caplog.records if line.name == "pysequor" and line.levelno == logging.WARNING])
-    lone.thaw(1)
-    lone.leader()
+    single_broker.thaw(1)
+    single_broker.leader()
     client.append("last")
     assert texts(client, None) in (["first", "last"], ["first", "perhaps", "last"])

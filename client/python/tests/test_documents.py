@@ -1,4 +1,4 @@
-"""The programs of docs/python.md and of README.md, as they stand there."""
+"""Runs the example programs of docs/python.md and README.md unmodified."""
 
 import re
 import subprocess
@@ -13,18 +13,18 @@ def programs(page):
 
 
 def test_each_program_can_be_run_twice(sequor_cluster, tmp_path):
-    def run(*words):
-        done = subprocess.run([sys.executable, *words], cwd=tmp_path, stdout=subprocess.PIPE, text=True, check=True)
+    def run(*args):
+        done = subprocess.run([sys.executable, *args], cwd=tmp_path, stdout=subprocess.PIPE, text=True, check=True)
         return done.stdout.splitlines()
 
     for program in programs(PACKAGE / "../../docs/python.md"):
         (tmp_path / program.split()[1]).write_text(program)
     printed = {
-        "orders.py": ["0 were there, 2 are new", "2 were there, 0 are new"],
+        "orders.py": ["0 already written, 2 new", "2 already written, 0 new"],
         "pay.py": [],
         "settings.py": ["{'mode': 'fast'}"] * 2,
-        "leader.py": ["host-1 leads"] * 2,
-        "nightly.py": ["making the report", "412 rows", "412 rows"],
+        "leader.py": ["host-1 is the leader"] * 2,
+        "nightly.py": ["building the report", "412 rows", "412 rows"],
         "events.py": ["login", "logout"] * 2,
     }
     assert {path.name for path in tmp_path.glob("*.py")} == {*printed, "test_orders.py"}
@@ -34,6 +34,6 @@ def test_each_program_can_be_run_twice(sequor_cluster, tmp_path):
     assert "1 passed" in run("-m", "pytest", "-q", "test_orders.py")[-1]
 
 
-def test_the_readme_of_the_package(sequor_cluster):
+def test_readme_example_runs(sequor_cluster):
     [program] = programs(PACKAGE / "README.md")
     assert [subprocess.check_output([sys.executable, "-c", program]) for _ in range(2)] == [b"1\n", b"2\n"]

@@ -1,4 +1,4 @@
-"""One client with many locks and calls. Short times to live are tested in virtual time, in Rust."""
+"""One client with many locks and calls. Short TTLs are tested in virtual time, in Rust."""
 
 import asyncio
 import resource
@@ -9,15 +9,18 @@ import pysequor as sequor
 from pysequor import aio
 
 LOCKS, CALLS = 10_000, 1000
-TTL = DEADLINE = 100
+TTL = TIMEOUT = 100
 
 
-def test_threads_hold_10_000_locks_and_run_1_000_once_calls_with_1_024_file_descriptors(lone):
-    all_running = threading.Barrier(CALLS, timeout=DEADLINE)
+def test_threads_hold_10_000_locks_and_run_1_000_once_calls_with_1_024_file_descriptors(single_broker):
+    all_running = threading.Barrier(CALLS, timeout=TIMEOUT)
     limits = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (1024, limits[1]))
     try:
-        with sequor.connect(lone.context, deadline=DEADLINE) as client, ThreadPoolExecutor(CALLS) as pool:
+        with (
+            sequor.connect(single_broker.context, request_timeout=TIMEOUT) as client,
+            ThreadPoolExecutor(CALLS) as pool,
+        ):
             locks = list(pool.map(lambda n: client.lock(f"user/{n}", ttl=TTL), range(LOCKS)))
             done = pool.map(lambda n: client.once(f"order/{n}", all_running.wait, ttl=TTL), range(CALLS))
             assert sorted(it.result for it in done) == list(range(CALLS))
@@ -27,7 +30,7 @@ def test_threads_hold_10_000_locks_and_run_1_000_once_calls_with_1_024_file_desc
         resource.setrlimit(resource.RLIMIT_NOFILE, limits)
 
 
-def test_tasks_hold_10_000_locks_and_run_1_000_once_calls(lone):
+def test_tasks_hold_10_000_locks_and_run_1_000_once_calls(single_broker):
     running, all_running = [], asyncio.Event()
 
     async def work():
@@ -37,7 +40,7 @@ def test_tasks_hold_10_000_locks_and_run_1_000_once_calls(lone):
         await all_running.wait()
 
     async def main():
-        async with aio.connect(lone.context, deadline=DEADLINE) as client:
+        async with aio.connect(single_broker.context, request_timeout=TIMEOUT) as client:
             locks = await asyncio.gather(*(client.lock(f"user/{n}", ttl=TTL) for n in range(LOCKS)))
             await asyncio.gather(*(client.once(f"order/{n}", work, ttl=TTL) for n in range(CALLS)))
             assert len(set(running)) == CALLS

@@ -1,4 +1,4 @@
-"""What processes do: they fork, get signals, are stopped, and end."""
+"""Process lifecycle: forks, signals, pauses and exit."""
 
 import signal
 
@@ -8,7 +8,7 @@ from conftest import texts, wait_for
 import pysequor as sequor
 
 
-def test_records_that_nobody_awaited_are_written_and_locks_are_free_at_the_end(start, client, name):
+def test_exit_flushes_pending_records_and_releases_locks(start, client, name):
     start("""
         client.lock(name, ttl=3600)
         client.group(name, ttl=3600)
@@ -21,17 +21,17 @@ def test_records_that_nobody_awaited_are_written_and_locks_are_free_at_the_end(s
     client.group(name)
 
 
-def test_a_program_whose_record_is_not_written_does_not_end_with_0(start):
+def test_unretrieved_write_error_causes_a_nonzero_exit_code(start):
     program = start("""
         first = client.producer(name)
         client.producer(name)
         first.send("fenced")
         print("the end")
     """)
-    assert program.end(4) == ["the end"] and "nobody has looked" in program.said
+    assert program.end(4) == ["the end"] and "without their errors being retrieved" in program.errors
 
 
-def test_a_client_that_nobody_has_any_more_writes_and_leaves_no_thread(start, client, name):
+def test_garbage_collected_client_flushes_and_leaks_no_thread(start, client, name):
     start("""
         for number in range(20):
             sequor.aio.Client().append(sequor.Record(str(number), key=name)).close()
@@ -41,7 +41,7 @@ def test_a_client_that_nobody_has_any_more_writes_and_leaves_no_thread(start, cl
     assert sorted(int(record.text) for record in client.tail(keys=name, follow=False)) == list(range(20))
 
 
-def test_daemon_threads_that_wait_end_quietly(start, name):
+def test_waiting_daemon_threads_exit_silently(start, name):
     start("""
         settings = client.follow(name)
         def read():
@@ -55,7 +55,7 @@ def test_daemon_threads_that_wait_end_quietly(start, name):
     """).end()
 
 
-def test_a_child_connects_anew_while_threads_of_its_parent_call(start, client, name):
+def test_forked_child_reconnects_while_parent_threads_make_calls(start, client, name):
     start("""
         settings, is_over = client.follow(f"{name}/"), False
         def call():
@@ -77,10 +77,10 @@ def test_a_child_connects_anew_while_threads_of_its_parent_call(start, client, n
     assert client.get(name).text == "20" and len(list(client.tail(keys=name, follow=False))) == 20
 
 
-def test_a_child_reads_no_old_settings_and_tries_again_after_an_outage(start, lone):
+def test_forked_child_reads_no_stale_settings_and_retries_after_an_outage(start, single_broker):
     program = start(
         """
-        client = sequor.Client(deadline=1)
+        client = sequor.Client(request_timeout=1)
         settings = client.follow("config/")
         print(client.put("config/mode", "new"))
         input()
@@ -88,27 +88,27 @@ def test_a_child_reads_no_old_settings_and_tries_again_after_an_outage(start, lo
             try:
                 settings.copy()
             except sequor.ConnectError:
-                print("away")
+                print("unreachable")
             input()
             print(settings.copy())
             sys.exit()
         os.wait()
         os._exit(0)
         """,
-        on=lone,
+        on=single_broker,
     )
     program.line()
-    lone.kill(1)
-    program.go()
-    assert program.line() == "away"
-    lone.restart(1)
-    lone.leader()
-    program.go()
+    single_broker.kill(1)
+    program.resume()
+    assert program.line() == "unreachable"
+    single_broker.restart(1)
+    single_broker.leader()
+    program.resume()
     assert program.line() == "{'mode': 'new'}"
     assert program.wait() == 0
 
 
-def test_a_child_neither_uses_nor_ends_what_its_parent_has_opened(start, client, name):
+def test_forked_child_cannot_use_or_close_the_parents_handles(start, client, name):
     printed = start("""
         with client.lock(name) as held, client.producer(name) as producer, client.group(name) as group:
             if (child := os.fork()) == 0:
@@ -126,7 +126,7 @@ def test_a_child_neither_uses_nor_ends_what_its_parent_has_opened(start, client,
 
 
 @pytest.mark.parametrize("method", ["fork", "spawn", "forkserver"])
-def test_a_client_goes_to_other_processes(start, client, name, method):
+def test_client_can_be_passed_to_other_processes(start, client, name, method):
     start(f"""
         import multiprocessing
         def send(client):
@@ -150,7 +150,7 @@ def test_a_client_goes_to_other_processes(start, client, name, method):
     assert len(texts(client, name)) == 5000
 
 
-def test_ctrl_c_ends_a_wait_and_leaves_the_queue(start, client, cluster, name):
+def test_ctrl_c_interrupts_a_lock_wait_and_leaves_the_queue(start, client, cluster, name):
     with client.lock(name):
         program = start("""
             try:
@@ -159,16 +159,16 @@ def test_ctrl_c_ends_a_wait_and_leaves_the_queue(start, client, cluster, name):
                 print("interrupted")
                 input()
         """)
-        # One that waits has a short lease for its place in the queue.
+        # A waiter holds its queue position with a short lease.
         wait_for(lambda: '"ttl_ms":3000,' in cluster.run("lease", "list", "--all", "-o", "json"))
         program.send_signal(signal.SIGINT)
         assert program.line() == "interrupted"
     client.lock(name, wait=30)
-    program.go()
+    program.resume()
     program.end()
 
 
-def test_an_append_that_a_signal_has_interrupted_is_written(start, lone):
+def test_append_interrupted_by_a_signal_is_still_written(start, single_broker):
     program = start(
         """
         signal.signal(signal.SIGALRM, signal.default_int_handler)
@@ -180,18 +180,18 @@ def test_an_append_that_a_signal_has_interrupted_is_written(start, lone):
         except KeyboardInterrupt:
             print("interrupted")
         """,
-        on=lone,
+        on=single_broker,
     )
     assert program.line() == "0"
-    lone.freeze(1)
-    program.go()
+    single_broker.freeze(1)
+    program.resume()
     assert program.line() == "interrupted"
-    lone.thaw(1)
+    single_broker.thaw(1)
     program.end()
-    assert texts(lone.client(), None) == ["first", "interrupted"]
+    assert texts(single_broker.client(), None) == ["first", "interrupted"]
 
 
-def test_no_handler_is_installed_and_one_that_exits_frees_the_lock(start, client, name):
+def test_no_sigterm_handler_is_installed_and_sys_exit_releases_the_lock(start, client, name):
     program = start("""
         with client.lock(name, ttl=3600) as held:
             assert signal.signal(signal.SIGTERM, lambda *_: sys.exit(143)) == signal.SIG_DFL
@@ -204,7 +204,7 @@ def test_no_handler_is_installed_and_one_that_exits_frees_the_lock(start, client
     client.lock(name, wait=0)
 
 
-def test_a_lease_lives_while_a_library_keeps_the_interpreter_to_itself(start):
+def test_lease_is_renewed_while_native_code_holds_the_gil(start):
     start("""
         import ctypes
         with client.lock(name, ttl=2):
@@ -212,59 +212,59 @@ def test_a_lease_lives_while_a_library_keeps_the_interpreter_to_itself(start):
     """).end()
 
 
-def test_a_holder_that_was_stopped_writes_nothing_and_its_block_raises(start, client, name):
+def test_paused_holder_is_fenced_and_its_block_raises_lock_lost(start, client, name):
     program = start("""
         try:
-            with client.lock(name, ttl=1, guard=name) as held:
+            with client.lock(name, ttl=1, fence=name) as held:
                 print("held")
                 input()
                 print(held.wait_lost())
                 try:
                     held.put(name, "old")
                 except sequor.LockLost:
-                    print("refused")
+                    print("rejected")
         except sequor.LockLost:
             print("lost")
     """)
     assert program.line() == "held"
     program.send_signal(signal.SIGSTOP)
-    with client.lock(name, guard=name) as held:
+    with client.lock(name, fence=name) as held:
         held.put(name, "new")
-        program.go()
+        program.resume()
         program.send_signal(signal.SIGCONT)
-        assert program.end() == ["True", "refused", "lost"]
+        assert program.end() == ["True", "rejected", "lost"]
     assert client.get(name).text == "new"
 
 
-def test_work_whose_process_died_is_broken_off(start, client, name):
+def test_once_is_interrupted_when_its_process_dies(start, client, name):
     start("client.once(name, lambda: os.kill(os.getpid(), signal.SIGKILL), ttl=1)").end(-signal.SIGKILL)
-    with pytest.raises(sequor.BrokenOff, match="program_0.py"):
+    with pytest.raises(sequor.Interrupted, match="program_0.py"):
         client.once(name, list)
-    assert client.once(name, list, repeatable=True).result == []
+    assert client.once(name, list, retry_interrupted=True).result == []
 
 
-def test_work_that_was_stopped_hears_that_another_may_have_done_it_and_has_the_lower_token(start, client, name):
+def test_paused_once_worker_gets_lock_lost_and_has_the_lower_fencing_token(start, client, name):
     program = start("client.once(name, lambda: (print(sequor.token()), input()), ttl=1)")
     first = int(program.line())
     program.send_signal(signal.SIGSTOP)
     assert client.once(name, sequor.token, check=lambda: False).result > first
-    program.go()
+    program.resume()
     program.send_signal(signal.SIGCONT)
     program.end(1)
-    assert "LockLost" in program.said and "may have done it, too" in program.said
+    assert "LockLost" in program.errors and "may also have run it" in program.errors
 
 
-def test_a_handler_of_logging_can_call_the_client(start):
+def test_logging_handler_can_call_the_client(start):
     printed = start("""
         import logging
-        told = threading.Event()
+        logged = threading.Event()
         class Calling(logging.Handler):
             def emit(self, line):
-                if not told.is_set():
+                if not logged.is_set():
                     print(line.getMessage().split()[0], client.get(name))
-                    told.set()
+                    logged.set()
         logging.basicConfig(level=logging.DEBUG, handlers=[Calling()])
         client.end()
-        told.wait()
+        logged.wait()
     """).end()
     assert printed == ["connected None"]

@@ -1,34 +1,36 @@
-//! Backups: everything that a cluster holds, copied from its brokers while they work.
+//! Online backups of a whole cluster.
 //!
-//! A backup holds a state, and the log from which every later state follows (`file.rs`). One broker sends it, piece by
-//! piece and only when asked: one that follows, if there is one. It sends everything that was acknowledged before the
-//! backup began.
+//! A backup contains a checkpoint and the log entries that follow it (`client/protocol/src/backup.rs`). The client
+//! pulls it in chunks from one broker, preferably a follower. It includes every write that was acknowledged before the
+//! backup started.
 
 use std::collections::VecDeque;
 
 use bytes::Bytes;
+use sequor_protocol::backup::BackupFileWriter;
+pub use sequor_protocol::backup::{BackupFileError, BackupFilePart, BackupFileReader, BackupMetadata};
 use thiserror::Error;
 
-use sequor_protocol::backup::Writer;
-pub use sequor_protocol::backup::{About, FileError, Part, Reader};
 use crate::{
     client::Client,
     error::CallError,
-    protocol::{CopyPiece, LogPiece, Piece, Reads, StatePiece},
+    protocol::{BackupChunkRequest, BackupChunkResponse, CheckpointChunk, LogChunk, ReadConsistency},
 };
 
-/// Why a backup could not be made to its end.
+/// The reason why a backup could not be completed.
 #[derive(Debug, Error)]
 pub enum BackupError {
-    /// The brokers did not send the next piece.
-    #[error("the cluster does not send the next piece of the backup")]
+    /// The request for the next chunk failed.
+    #[error("cannot fetch the next chunk of the backup")]
     Call(#[from] CallError),
-    /// The cluster has trimmed its log meanwhile, or another broker has gone on with the backup.
-    #[error("the brokers no longer have what the backup began with: begin a new one")]
-    Outrun,
+    /// The cluster has trimmed its log in the meantime, or the backup failed over to a broker with another checkpoint.
+    #[error(
+        "the checkpoint or log entries that the backup needs are no longer available: start a new backup"
+    )]
+    SourceUnavailable,
 }
 
-/// A backup that is being made. [`Backup::next`] gives the bytes of its file.
+/// A backup in progress. [`BackupStream::next`] returns the bytes of the backup file.
 ///
 /// ```no_run
 /// use std::io::Write as _;
@@ -40,113 +42,130 @@ pub enum BackupError {
 ///     file.write_all(&bytes)?;
 /// }
 /// file.sync_all()?;
-/// println!("it holds the records up to offset {}", backup.about().holds.end);
+/// println!("the backup has the records up to offset {}", backup.metadata().extent.end);
 /// # Ok(())
 /// # }
 /// ```
 #[derive(Debug)]
-pub struct Backup {
+pub struct BackupStream {
     client: Client,
-    about: About,
-    writer: Writer,
-    /// What was made and not given out yet.
+    metadata: BackupMetadata,
+    writer: BackupFileWriter,
+    /// Encoded parts that have not been returned yet.
     ready: VecDeque<Bytes>,
-    /// How much of the state was copied. Bytes.
-    state_at: u64,
-    /// The next entry to copy.
-    next: u64,
-    /// The first piece of the log, as long as it was not given out.
-    first: Option<LogPiece>,
-    is_over: bool,
+    /// Number of checkpoint bytes copied so far.
+    checkpoint_copied: u64,
+    /// The index of the next log entry to copy.
+    next_index: u64,
+    /// The first log chunk, until it is returned.
+    first_log_chunk: Option<LogChunk>,
+    is_finished: bool,
 }
 
 impl Client {
-    /// Begins a backup of the whole cluster. It holds everything that was acknowledged before this call.
+    /// Starts a backup of the whole cluster. It includes every write that was acknowledged before this call.
     ///
     /// # Errors
     ///
-    /// [`BackupError`].
-    pub async fn backup(&self) -> Result<Backup, BackupError> {
-        let StatePiece { index, needs, total, bytes } = self.copy_state(None, 0).await?;
-        let log = self.copy_log(needs, u64::MAX).await?;
-        if log.first > needs || total == 0 {
-            return Err(BackupError::Outrun);
+    /// Returns [`BackupError::Call`] if a request is rejected or times out, and [`BackupError::SourceUnavailable`] if
+    /// the broker deletes the checkpoint or its log in the meantime.
+    pub async fn backup(&self) -> Result<BackupStream, BackupError> {
+        let CheckpointChunk { index, first_needed_index, total, bytes } =
+            self.fetch_checkpoint_chunk(None, 0).await?;
+        let log = self.fetch_log_chunk(first_needed_index, u64::MAX).await?;
+        if log.first > first_needed_index || total == 0 {
+            return Err(BackupError::SourceUnavailable);
         }
-        let about = About {
+        let metadata = BackupMetadata {
             cluster: self.config().cluster,
-            begun_ms: self.wall_clock_ms().unsigned_abs(),
-            holds: log.holds,
-            state: index,
+            started_ms: self.wall_clock_ms().unsigned_abs(),
+            extent: log.log_end,
+            state_index: index,
             state_bytes: total,
-            before: (needs - 1, log.term, log.chain),
-            last: log.last,
+            prev_entry: (first_needed_index - 1, log.term, log.chain),
+            last_index: log.last,
         };
-        let (mut writer, begin) = Writer::begin(&about);
-        let state_at = bytes.len() as u64;
-        let ready = VecDeque::from([begin, writer.add(&Part::State(bytes))]);
-        let (client, first, is_over) = (self.clone(), Some(log), false);
-        Ok(Backup { client, about, writer, ready, state_at, next: needs, first, is_over })
+        let (mut writer, header) = BackupFileWriter::start(&metadata);
+        let checkpoint_copied = bytes.len() as u64;
+        let ready = VecDeque::from([header, writer.add(&BackupFilePart::State(bytes))]);
+        let (client, first, is_finished) = (self.clone(), Some(log), false);
+        Ok(BackupStream {
+            client,
+            metadata,
+            writer,
+            ready,
+            checkpoint_copied,
+            next_index: first_needed_index,
+            first_log_chunk: first,
+            is_finished,
+        })
     }
 
-    async fn copy_state(&self, index: Option<u64>, at: u64) -> Result<StatePiece, BackupError> {
-        match self.read(CopyPiece::State { index, at }, Reads::Any).await? {
-            Piece::State(piece) => Ok(piece),
-            Piece::Log(_) => Err(BackupError::Outrun),
+    async fn fetch_checkpoint_chunk(
+        &self,
+        index: Option<u64>,
+        at: u64,
+    ) -> Result<CheckpointChunk, BackupError> {
+        match self.read(BackupChunkRequest::Checkpoint { index, at }, ReadConsistency::Any).await? {
+            BackupChunkResponse::Checkpoint(chunk) => Ok(chunk),
+            BackupChunkResponse::Log(_) => Err(BackupError::SourceUnavailable),
         }
     }
 
-    async fn copy_log(&self, from: u64, until: u64) -> Result<LogPiece, BackupError> {
-        match self.read(CopyPiece::Log { from, until }, Reads::Any).await? {
-            Piece::Log(piece) => Ok(piece),
-            Piece::State(_) => Err(BackupError::Outrun),
+    async fn fetch_log_chunk(&self, from: u64, until: u64) -> Result<LogChunk, BackupError> {
+        match self.read(BackupChunkRequest::Log { from, until }, ReadConsistency::Any).await? {
+            BackupChunkResponse::Log(chunk) => Ok(chunk),
+            BackupChunkResponse::Checkpoint(_) => Err(BackupError::SourceUnavailable),
         }
     }
 }
 
-impl Backup {
-    /// What the backup holds when it is whole.
+impl BackupStream {
+    /// Returns the metadata that describes the complete backup.
     #[must_use]
-    pub fn about(&self) -> &About {
-        &self.about
+    pub fn metadata(&self) -> &BackupMetadata {
+        &self.metadata
     }
 
-    /// How much of the log is copied, in entries, and how much there is.
+    /// Returns the number of log entries copied so far, and the total number.
     #[must_use]
     pub fn progress(&self) -> (u64, u64) {
-        let before = self.about.before.0;
-        (self.next - 1 - before, self.about.last - before)
+        let before = self.metadata.prev_entry.0;
+        (self.next_index - 1 - before, self.metadata.last_index - before)
     }
 
-    /// The next bytes of the file. None after the last ones: only then is the backup whole.
+    /// Returns the next bytes of the backup file, or `None` at the end. The backup is complete only after `None`.
     ///
     /// # Errors
     ///
-    /// [`BackupError`]. What was written so far is of no use then.
+    /// Returns [`BackupError::Call`] if a request is rejected or times out, and [`BackupError::SourceUnavailable`] if
+    /// the brokers no longer have the data. The bytes written so far are then unusable.
     pub async fn next(&mut self) -> Result<Option<Bytes>, BackupError> {
         if let Some(bytes) = self.ready.pop_front() {
             return Ok(Some(bytes));
         }
-        let About { state: index, state_bytes, last, .. } = self.about;
-        if self.state_at < state_bytes {
-            let StatePiece { total, bytes, .. } = self.client.copy_state(Some(index), self.state_at).await?;
+        let BackupMetadata { state_index: index, state_bytes, last_index: last, .. } = self.metadata;
+        if self.checkpoint_copied < state_bytes {
+            let CheckpointChunk { total, bytes, .. } =
+                self.client.fetch_checkpoint_chunk(Some(index), self.checkpoint_copied).await?;
             if total != state_bytes || bytes.is_empty() {
-                return Err(BackupError::Outrun);
+                return Err(BackupError::SourceUnavailable);
             }
-            self.state_at += bytes.len() as u64;
-            return Ok(Some(self.writer.add(&Part::State(bytes))));
+            self.checkpoint_copied += bytes.len() as u64;
+            return Ok(Some(self.writer.add(&BackupFilePart::State(bytes))));
         }
-        if self.next <= last {
-            let LogPiece { first, next, entries, .. } = match self.first.take() {
+        if self.next_index <= last {
+            let LogChunk { first, next, entries, .. } = match self.first_log_chunk.take() {
                 Some(first) => first,
-                None => self.client.copy_log(self.next, last).await?,
+                None => self.client.fetch_log_chunk(self.next_index, last).await?,
             };
-            if first > self.next || next <= self.next {
-                return Err(BackupError::Outrun);
+            if first > self.next_index || next <= self.next_index {
+                return Err(BackupError::SourceUnavailable);
             }
-            self.next = next;
-            return Ok(Some(self.writer.add(&Part::Log(entries))));
+            self.next_index = next;
+            return Ok(Some(self.writer.add(&BackupFilePart::Log(entries))));
         }
-        let is_over = std::mem::replace(&mut self.is_over, true);
-        Ok((!is_over).then(|| self.writer.end()))
+        let is_finished = std::mem::replace(&mut self.is_finished, true);
+        Ok((!is_finished).then(|| self.writer.end()))
     }
 }

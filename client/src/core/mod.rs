@@ -1,66 +1,67 @@
-//! What a client decides, without doing it: no socket, no task, no clock, no randomness but from its seed.
+//! The sans-io core of the client. It has no sockets, tasks or clock, and all randomness comes from its seed.
 //!
-//! Events go in, work comes out, and somebody else does it: the driver of this library with tokio and quinn, or the
-//! simulator with virtual time and a network that loses, delays and reorders. Both run this very code.
+//! A driver feeds in events and performs the resulting I/O. The library's driver uses tokio and quinn. The simulator
+//! uses virtual time and a network that drops, delays and reorders messages. Both run the same core.
 //!
 //! ```text
 //!   commands         open_producer, open_session, append, transact, subscribe, call
-//!   handle_*         connected, disconnected, response, stream_closed, timeout    ─►  Session
+//!   handle_*         connected, disconnected, response, stream_closed, timeout    ─►  ClientCore
 //!   poll_transmit    Connect, Disconnect, Request, Subscribe, Unsubscribe         ◄─
-//!   poll_event       Opened, Concluded, Answered, Records, …                       ◄─
+//!   poll_event       Opened, WriteFinished, CallSucceeded, Records, …             ◄─
 //! ```
 //!
-//! | file | noun |
+//! | file | contents |
 //! |---|---|
-//! | `session.rs` | one client: composes the rest, gives every attempt its id |
-//! | `dispatch.rs` | what may be sent now |
-//! | `schedule.rs` | which calls, producers and subscriptions need attention, and when |
-//! | `owners.rs` | the attempts in flight, and the limits on their number |
-//! | `tokens.rs` | which fencing tokens a request needs |
-//! | `answers.rs` | what each answer means |
-//! | `event.rs` | what comes out |
-//! | `routing.rs` | which broker to talk to, and when to try another |
-//! | `calls.rs`, `asked.rs` | requests that are sent until they are answered |
-//! | `attempts.rs` | the attempts of one request, and what is known of their outcomes |
-//! | `opening.rs` | how a producer's name is taken |
-//! | `producer.rs` | numbers, the window of batches in flight, what became of each |
-//! | `keeping.rs` | keeping sessions alive |
-//! | `in_flight.rs` | a batch on its way, and how it is cut |
-//! | `sealing.rs` | giving numbers up, so that "failed" is certain |
-//! | `consumer.rs` | a position in the log: neither gap nor repeat |
-//! | `transaction.rs` | a transaction before it has numbers |
-//! | `watching.rs` | where a watch of keys stands |
-//! | `time.rs` | a moment |
+//! | `client_core.rs` | the entry point, which combines the other parts and assigns request ids |
+//! | `request_dispatch.rs` | selects the requests to send |
+//! | `ready_queues.rs` | the ready queues and timers of calls, producers and subscriptions |
+//! | `in_flight_requests.rs` | the attempts in flight, and the limits on their number |
+//! | `fencing_tokens.rs` | selects the fencing tokens for a request |
+//! | `response_handling.rs` | handles responses |
+//! | `actions_and_events.rs` | the outputs: I/O actions and events |
+//! | `routing/` | leader discovery, failover and reconnection |
+//! | `request_retry.rs`, `pending_call.rs` | requests that are retried until they get a response |
+//! | `request_attempts.rs` | the attempts of one request and their outcomes |
+//! | `open_producer.rs` | opens a producer |
+//! | `producer.rs` | sequence numbers, and the window of batches in flight |
+//! | `keep_alive.rs` | sends keep-alives for sessions |
+//! | `in_flight_batch.rs` | a batch in flight, and how it is split |
+//! | `abort_sequence_numbers.rs` | aborts sequence numbers, so that a failure is definite |
+//! | `subscription.rs` | the position of a subscription, without gaps or duplicates |
+//! | `transaction.rs` | the transaction builder |
+//! | `watch_cursor.rs` | the position of a watch |
+//! | `time.rs` | the monotonic time type |
 //!
-//! Every call ends by its deadline in one of three ways: done, definitely not (and why), or unknown.
+//! Every call ends by its deadline with one of three outcomes: done, definitely not done (with a reason), or unknown.
 
-mod answers;
-mod asked;
-mod attempts;
-mod calls;
-mod consumer;
-mod dispatch;
-mod event;
-mod in_flight;
-mod keeping;
-mod opening;
-mod owners;
+mod abort_sequence_numbers;
+mod actions_and_events;
+mod client_core;
+mod fencing_tokens;
+mod in_flight_batch;
+mod in_flight_requests;
+mod keep_alive;
+mod open_producer;
+mod pending_call;
 mod producer;
+mod ready_queues;
+mod request_attempts;
+mod request_dispatch;
+mod request_retry;
+mod response_handling;
 mod routing;
-mod schedule;
-mod sealing;
-mod session;
+mod subscription;
 mod time;
-mod tokens;
 mod transaction;
-mod watching;
+mod watch_cursor;
 
-pub use asked::Whom;
-pub use event::{
-    AppendRefused, Call, Event, Failure, Fate, Numbers, OpenFailure, Placed, ProducerKey, ProducerOptions,
-    SubscriptionFailure, SubscriptionKey, Transmit,
+pub use actions_and_events::{
+    BatchOutcome, CallId, ClientCoreEvent, DeliveredBatch, EnqueueError, IoAction, LocalProducerId,
+    LocalSubscriptionId, NotAppliedError, OpenProducerFailure, ProducerOptions, SequenceMode,
+    SubscriptionFailure,
 };
-pub use owners::{CALLS_IN_FLIGHT_MAX, WRITES_IN_FLIGHT_MAX};
-pub use session::{Config, Session};
-pub use time::Time;
+pub use client_core::{ClientCore, Config};
+pub use in_flight_requests::{CALLS_IN_FLIGHT_MAX, WRITES_IN_FLIGHT_MAX};
+pub use pending_call::TargetBroker;
+pub use time::MonotonicInstant;
 pub use transaction::Transaction;

@@ -1,259 +1,290 @@
-//! An open producer: its numbers, its window of batches in flight, and what became of each.
+//! An open producer: its sequence numbers, its window of batches in flight, and their outcomes.
 //!
 //! ```text
-//!              settled                    unsent              next
+//!           first_unacked                 unsent              next
 //!                 ▼                          ▼                  ▼
-//!   …  acked    | waiting  acked  waiting | never sent, or to   | numbers not yet
-//!               |      sent on this turn  | be sent again       | given away
+//!   …  acked    | waiting  acked  waiting | never sent, or to   | sequence numbers
+//!               | sent in this generation | be resent           | not yet assigned
 //!               └──────────────── window ──────────────────────┘
 //! ```
 //!
-//! Batches are sent in the order of their numbers, and none is sent before the one in front of it was. When the routing
-//! turns to another broker, the whole window is sent again with the same numbers; what was written before is answered
-//! as a duplicate, at its original offsets. So a change of leader loses, doubles and reorders nothing.
+//! Batches are sent in sequence order. When the routing switches to another broker, the whole window is resent with the
+//! same sequence numbers, and committed batches are acknowledged as duplicates at their original offsets. A leader
+//! change therefore loses, duplicates and reorders nothing, as with Kafka's idempotent producer (KIP-98).
 //!
-//! What a refusal means for a batch:
+//! How a batch handles each rejection:
 //!
-//! | refusal | meaning |
+//! | rejection | handling |
 //! |---|---|
-//! | not the leader, not ready, busy, full, lost the leadership | send the same number again |
-//! | a gap before it | the batch in front is still on its way or was refused: send again after it |
-//! | fenced | no attempt of this epoch can be written from now on. A broker looks for the number before it looks at the epoch, so this batch is not written, and no earlier attempt of it is; its number may hold a record of a later epoch, perhaps an equal one. The others in the window may be written: they are sent once more only to learn that |
-//! | used with other content, sealed | the number is taken or dead for every attempt |
-//! | partly committed | its first numbers were written in a batch that was cut otherwise: it is cut there, and both parts are sent |
-//! | already committed | it is written, longer ago than a broker remembers where |
-//! | anything else that is final | this attempt is not written; the batch is, perhaps, if another attempt is open |
+//! | not leader, unavailable, busy, resource exhausted, outcome unknown | retry with the same sequence numbers |
+//! | sequence gap | the previous batch is in flight or was rejected: retry after it |
+//! | fenced | no attempt of this epoch can be written any more (see below) |
+//! | sequence reused, aborted | no attempt can be written with these sequence numbers |
+//! | partly committed | a prefix was written in a batch with other boundaries: split the batch there, send both parts |
+//! | already committed | the batch is written, but the broker no longer has its offsets |
+//! | any other permanent rejection | this attempt is not written, but another attempt that is in doubt may be |
 //!
-//! A number that is not written can never be followed by the next one. So a batch that fails is sealed first
-//! (`sealing.rs`), and the producer goes on behind it. Where that must not be done or does not succeed in time, the
-//! producer is *broken*: what comes after the batch is not sent any more.
+//! A broker checks for a duplicate before it checks the epoch, so a `Fenced` rejection proves that no attempt of that
+//! batch was written. Its sequence numbers may hold records of a later epoch, even identical ones. The other batches in
+//! the window may have been written, so they are resent only to learn their outcomes.
+//!
+//! Sequence numbers cannot have gaps. So the producer aborts those of a failed batch (`abort_sequence_numbers.rs`), and
+//! continues after them. If aborting is not allowed or times out, the producer is *broken*, and later batches are not
+//! sent.
 
 use std::{collections::VecDeque, time::Duration};
 
 use super::{
-    AppendRefused, Event, Failure, Fate, Numbers, ProducerKey, ProducerOptions, Time, Transaction,
-    in_flight::{InFlight, What},
+    BatchOutcome, ClientCoreEvent, EnqueueError, LocalProducerId, MonotonicInstant, NotAppliedError,
+    ProducerOptions, SequenceMode, Transaction,
+    in_flight_batch::{InFlightWrite, WritePayload},
     routing::Route,
 };
 use crate::protocol::{
-    Acks, Append, Appended, BrokerId, Class, Epoch, Producer as Opened, ProducerId, Refusal, Request,
-    RequestId, Response, Scope, Sequence, Transact, batch::BatchBuilder, limits::IN_FLIGHT_BATCHES_MAX,
+    Acks, AppendRequest, AppendResponse, BrokerId, Epoch, FenceScope, ProducerId, ProducerInfo, Rejection,
+    Request, RequestId, Response, RetryClass, Sequence, TxnRequest, batch::BatchBuilder,
+    limits::IN_FLIGHT_BATCHES_MAX,
 };
 
-/// The part of a batch's time that is kept to seal it: one of so many, and at most that long.
-const SEALING_SHARE: u32 = 4;
-const SEALING_TIME_MAX: Duration = Duration::from_secs(2);
+/// The fraction of a batch's timeout that is reserved for aborting it is one over this, up to `ABORT_TIME_MAX`.
+const ABORT_TIME_DIVISOR: u32 = 4;
+const ABORT_TIME_MAX: Duration = Duration::from_secs(2);
 
-/// What the session has to do about the rest of its state.
+/// The events and cancellations that a producer returns to the client core.
 #[derive(Debug, Default)]
-pub(super) struct News {
-    pub(super) events: Vec<Event>,
-    /// Attempts whose answers are of no interest any more.
-    pub(super) forget: Vec<RequestId>,
+pub(super) struct ProducerOutput {
+    pub(super) events: Vec<ClientCoreEvent>,
+    /// The attempts whose responses are no longer needed.
+    pub(super) cancelled: Vec<RequestId>,
 }
 
+/// The client-side state of an open producer.
+///
 /// Invariants:
-/// - the numbers of the window are contiguous and end at `next`; its front is not done;
-/// - everything before index `unsent` is done, was sent on turn `turn`, or is never to be sent again;
-/// - nothing is sent from index `in_flight_max` on: a broker has to remember what may be repeated;
-/// - each batch of the window leaves it with exactly one event (a batch that is cut: one for each part);
-/// - nothing behind `sealing` is sent; there is none once the producer is fenced or broken.
+/// - the sequence numbers in the window are contiguous and end at `next_sequence`, and the first batch is not done;
+/// - each batch before index `unsent` is done, was sent in generation `generation`, or will never be resent;
+/// - no batch from index `in_flight_max` on is sent, because a broker must keep every batch that may be retried;
+/// - each batch leaves the window with exactly one event (one per part, if it is split);
+/// - no batch after `aborting_through` is sent, and `aborting_through` is `None` once the producer is fenced or broken.
 #[derive(Debug)]
 pub(super) struct Producer {
-    pub(super) key: ProducerKey,
+    pub(super) handle: LocalProducerId,
     pub(super) id: ProducerId,
     pub(super) epoch: Epoch,
-    /// The scope of its name. A session has none.
-    pub(super) scope: Option<Scope>,
-    next: Sequence,
-    pub(super) window: VecDeque<InFlight>,
+    /// The fence scope of the producer's name. `None` for an anonymous producer.
+    pub(super) scope: Option<FenceScope>,
+    next_sequence: Sequence,
+    pub(super) window: VecDeque<InFlightWrite>,
     in_flight_max: usize,
     pub(super) unsent: usize,
-    turn: u64,
-    numbers: Numbers,
+    generation: u64,
+    sequence_mode: SequenceMode,
     acks: Acks,
-    /// What was written before this producer was opened ends here: numbers before it cannot be given up.
-    opened_next: Sequence,
-    /// Everything through this number is being given up.
-    pub(super) sealing: Option<Sequence>,
-    /// False if no batch of the window has a verdict: then none of them has to be looked at for one to seal.
-    pub(super) has_doomed: bool,
-    pub(super) fenced: Option<Refusal>,
+    /// The producer's next sequence number when it was opened. Earlier sequence numbers cannot be aborted.
+    next_at_open: Sequence,
+    /// The last sequence number of the abort in progress, if any.
+    pub(super) aborting_through: Option<Sequence>,
+    /// False if no batch in the window has a pending failure, so the window need not be scanned for one to abort.
+    pub(super) has_pending_failures: bool,
+    pub(super) fenced: Option<Rejection>,
     pub(super) broken_at: Option<Sequence>,
-    /// Nothing has to be looked at before this moment.
-    pub(super) wake: Time,
+    /// The producer's next timer: the earliest attempt timeout, retry or deadline of its batches.
+    pub(super) wake_at: MonotonicInstant,
 }
 
 impl Producer {
-    /// A producer that was just opened.
-    pub(super) fn new(key: ProducerKey, opened: &Opened, style: ProducerOptions) -> Self {
+    /// Creates the state of a producer that was just opened.
+    pub(super) fn new(key: LocalProducerId, opened: &ProducerInfo, options: ProducerOptions) -> Self {
         Self {
-            key,
+            handle: key,
             id: opened.id,
             epoch: opened.epoch,
-            scope: (!opened.name.is_empty()).then(|| Scope::Producer(opened.name.clone())),
-            next: style.from.unwrap_or(opened.next),
+            scope: (!opened.name.is_empty()).then(|| FenceScope::Producer(opened.name.clone())),
+            next_sequence: options.from.unwrap_or(opened.next),
             window: VecDeque::new(),
-            in_flight_max: style.in_flight_batches.clamp(1, IN_FLIGHT_BATCHES_MAX),
+            in_flight_max: options.in_flight_batches.clamp(1, IN_FLIGHT_BATCHES_MAX),
             unsent: 0,
-            turn: 0,
-            numbers: style.numbers,
-            acks: style.acks,
-            opened_next: opened.next,
-            sealing: None,
-            has_doomed: false,
+            generation: 0,
+            sequence_mode: options.sequence_mode,
+            acks: options.acks,
+            next_at_open: opened.next,
+            aborting_through: None,
+            has_pending_failures: false,
             fenced: None,
             broken_at: None,
-            wake: Time::NEVER,
+            wake_at: MonotonicInstant::NEVER,
         }
     }
 
-    /// Whether numbers can still be written.
-    fn check(&self) -> Result<(), AppendRefused> {
+    /// Checks that the producer is neither fenced nor broken.
+    fn check_writable(&self) -> Result<(), EnqueueError> {
         match self.fenced {
-            Some(Refusal::Fenced { by, .. }) => Err(AppendRefused::Fenced { by }),
-            _ if self.broken_at.is_some() => Err(AppendRefused::Broken),
+            Some(Rejection::Fenced { by, .. }) => Err(EnqueueError::Fenced { by }),
+            _ if self.broken_at.is_some() => Err(EnqueueError::Broken),
             _ => Ok(()),
         }
     }
 
-    /// Gives the batch its numbers and puts it into the window.
+    /// Assigns sequence numbers to a batch, and adds it to the window.
     pub(super) fn append(
         &mut self,
-        now: Time,
+        now: MonotonicInstant,
         key: u64,
         builder: BatchBuilder,
-        deadline: Time,
-    ) -> Result<Sequence, AppendRefused> {
-        self.check()?;
+        deadline: MonotonicInstant,
+    ) -> Result<Sequence, EnqueueError> {
+        self.check_writable()?;
         let count = builder.count() as u32;
-        let batch = builder.seal(self.id, self.epoch, self.next);
-        Ok(self.put(now, key, count, What::Batch(batch), deadline))
+        let batch = builder.seal(self.id, self.epoch, self.next_sequence);
+        Ok(self.enqueue(now, key, count, WritePayload::Batch(batch), deadline))
     }
 
-    /// The same with a transaction.
+    /// Assigns sequence numbers to a transaction, and adds it to the window.
     pub(super) fn transact(
         &mut self,
-        now: Time,
+        now: MonotonicInstant,
         key: u64,
         transaction: Transaction,
-        deadline: Time,
-    ) -> Result<Sequence, AppendRefused> {
-        self.check()?;
-        let transaction = transaction.seal(self.id, self.epoch, self.next);
-        Ok(self.put(now, key, transaction.count, What::Transaction(transaction.into()), deadline))
+        deadline: MonotonicInstant,
+    ) -> Result<Sequence, EnqueueError> {
+        self.check_writable()?;
+        let transaction = transaction.into_request(self.id, self.epoch, self.next_sequence);
+        Ok(self.enqueue(now, key, transaction.count, WritePayload::Transaction(transaction.into()), deadline))
     }
 
-    fn put(&mut self, now: Time, key: u64, count: u32, what: What, deadline: Time) -> Sequence {
-        let first = self.next;
-        let give_up_at = match self.numbers {
-            Numbers::Own if first >= self.opened_next => {
-                let reserve = (now.until(deadline) / SEALING_SHARE).min(SEALING_TIME_MAX);
+    fn enqueue(
+        &mut self,
+        now: MonotonicInstant,
+        key: u64,
+        count: u32,
+        payload: WritePayload,
+        deadline: MonotonicInstant,
+    ) -> Sequence {
+        let first = self.next_sequence;
+        let abort_at = match self.sequence_mode {
+            SequenceMode::Internal if first >= self.next_at_open => {
+                let reserve = (now.until(deadline) / ABORT_TIME_DIVISOR).min(ABORT_TIME_MAX);
                 now.after(now.until(deadline).saturating_sub(reserve))
             }
-            Numbers::Own | Numbers::Kept => Time::NEVER,
+            SequenceMode::Internal | SequenceMode::External => MonotonicInstant::NEVER,
         };
-        let batch = InFlight::new(first, count, what, key, (give_up_at, deadline));
-        self.next = batch.end();
-        self.wake = self.wake.min(deadline).min(give_up_at);
+        let batch = InFlightWrite::new(first, count, payload, key, (abort_at, deadline));
+        self.next_sequence = batch.end();
+        self.wake_at = self.wake_at.min(deadline).min(abort_at);
         self.window.push_back(batch);
         first
     }
 
-    /// The lowest number that may still be sent again. A producer that is fenced makes no promise: the stream belongs
-    /// to somebody else, who may still send lower numbers than ours.
-    fn settled(&self) -> Sequence {
+    /// Returns the lowest sequence number that may still be retried. A fenced producer returns 0, because the new
+    /// writer may still send lower sequence numbers.
+    fn first_unacked(&self) -> Sequence {
         if self.fenced.is_some() {
             return Sequence(0);
         }
-        self.window.front().map_or(self.next, |batch| batch.first)
+        self.window.front().map_or(self.next_sequence, |batch| batch.first)
     }
 
-    /// The next batch to send on this turn, its key and its deadline; none if there is none or it has to wait.
-    pub(super) fn next_to_send(&mut self, now: Time, turn: u64) -> Option<(Request, u64, Time)> {
-        if self.turn != turn {
-            self.turn = turn;
+    /// Returns the next request to send in this routing generation, with its fencing token cutoff and its deadline.
+    /// Returns `None` if there is none, or if it must wait.
+    pub(super) fn next_to_send(
+        &mut self,
+        now: MonotonicInstant,
+        generation: u64,
+    ) -> Option<(Request, u64, MonotonicInstant)> {
+        if self.generation != generation {
+            self.generation = generation;
             self.unsent = 0;
         }
         while self.unsent < self.in_flight_max
             && let Some(batch) = self.window.get(self.unsent)
         {
-            if !batch.done && self.may_send(batch) && !batch.attempts.is_sent(turn) {
+            if !batch.done && self.may_send(batch) && !batch.attempts.is_sent(generation) {
                 return batch
                     .attempts
-                    .is_due(now, turn)
-                    .then(|| (self.request(batch), batch.key, batch.attempts.deadline()));
+                    .is_due(now, generation)
+                    .then(|| (self.request(batch), batch.token_cutoff, batch.attempts.deadline()));
             }
             self.unsent += 1;
         }
         None
     }
 
-    fn may_send(&self, batch: &InFlight) -> bool {
+    fn may_send(&self, batch: &InFlightWrite) -> bool {
         let alive = self.fenced.is_some() || self.broken_at.is_none_or(|broken| batch.first < broken);
-        let behind_seal = self.sealing.is_some_and(|through| batch.first > through);
-        alive && !behind_seal && batch.verdict.is_none()
+        let after_abort = self.aborting_through.is_some_and(|through| batch.first > through);
+        alive && !after_abort && batch.pending_failure.is_none()
     }
 
-    fn request(&self, batch: &InFlight) -> Request {
-        let settled = self.settled();
-        match &batch.what {
-            What::Batch(batch) => Append { acks: self.acks, settled, batch: batch.clone() }.into(),
-            What::Transaction(transaction) => Transact { settled, ..*transaction.clone() }.into(),
+    fn request(&self, batch: &InFlightWrite) -> Request {
+        let first_unacked = self.first_unacked();
+        match &batch.payload {
+            WritePayload::Batch(batch) => {
+                AppendRequest { acks: self.acks, first_unacked, batch: batch.clone() }.into()
+            }
+            WritePayload::Transaction(transaction) => {
+                TxnRequest { first_unacked, ..*transaction.clone() }.into()
+            }
         }
     }
 
-    /// Whether a batch was sent on this turn and has no answer yet.
-    pub(super) fn has_scout(&self, turn: u64) -> bool {
-        self.window.iter().any(|batch| !batch.done && batch.attempts.is_sent(turn))
+    /// Returns whether a batch that was sent in this routing generation awaits its response.
+    pub(super) fn has_probe_in_flight(&self, generation: u64) -> bool {
+        self.window.iter().any(|batch| !batch.done && batch.attempts.is_sent(generation))
     }
 
-    /// What `next_to_send` gave was sent. The batch's first number.
-    pub(super) fn sent(&mut self, id: RequestId, route: Route, give_up_at: Time) -> Sequence {
+    /// Records that the request from `next_to_send` was sent. Returns its first sequence number.
+    pub(super) fn record_sent(
+        &mut self,
+        id: RequestId,
+        route: Route,
+        timeout_at: MonotonicInstant,
+    ) -> Sequence {
         let batch = &mut self.window[self.unsent];
-        batch.attempts.sent(id, route, give_up_at);
+        batch.attempts.record_sent(id, route, timeout_at);
         self.unsent += 1;
-        self.wake = self.wake.min(give_up_at);
+        self.wake_at = self.wake_at.min(timeout_at);
         batch.first
     }
 
-    /// Takes the answer to an attempt of the batch that begins at `first`.
-    pub(super) fn answered(
+    /// Handles the response to an attempt of the batch that starts at `first`.
+    pub(super) fn on_response(
         &mut self,
-        now: Time,
+        now: MonotonicInstant,
         first: Sequence,
         id: RequestId,
         response: Response,
-        pause: impl FnOnce(u32) -> Duration,
-        news: &mut News,
+        backoff: impl FnOnce(u32) -> Duration,
+        output: &mut ProducerOutput,
     ) {
         let Some(at) = self.find(first) else { return };
         match response {
-            Response::Appended(appended) if self.answers(at, &appended) => {
-                self.done(at, Fate::Written(appended), news);
-                self.resume(self.unsent);
+            Response::Append(appended) if self.matches_response(at, &appended) => {
+                self.finish(at, BatchOutcome::Written(appended), output);
+                self.resume_after_gap(self.unsent);
             }
-            Response::Accepted(appended) if self.answers(at, &appended) => {
-                self.accepted(at, appended, news);
+            Response::Accepted(appended) if self.matches_response(at, &appended) => {
+                self.on_accepted(at, appended, output);
             }
-            Response::Transacted(transacted) if matches!(self.window[at].what, What::Transaction(_)) => {
-                self.done(at, Fate::Transacted(transacted), news);
-                self.resume(self.unsent);
+            Response::Txn(transacted) if matches!(self.window[at].payload, WritePayload::Transaction(_)) => {
+                self.finish(at, BatchOutcome::TxnCommitted(transacted), output);
+                self.resume_after_gap(self.unsent);
             }
-            Response::Refused(refusal) => self.refused(now, at, id, refusal, pause, news),
-            _ => self.window[at].attempts.lose(id),
+            Response::Rejected(rejection) => self.on_rejection(now, at, id, rejection, backoff, output),
+            _ => self.window[at].attempts.mark_lost(id),
         }
-        self.tidy(news);
+        self.advance_window(output);
     }
 
-    /// Whether this can be the answer to a batch. A number that this epoch was the first to give away is its own, so a
-    /// record that another epoch wrote there is not this batch, whatever it holds.
-    fn answers(&self, at: usize, appended: &Appended) -> bool {
+    /// Returns whether `appended` can be the response to the batch at index `at`. For sequence numbers from
+    /// `next_at_open` on, the records must have been written by this epoch. Identical records from another epoch are a
+    /// different write.
+    fn matches_response(&self, at: usize, appended: &AppendResponse) -> bool {
         let batch = &self.window[at];
         let is_own =
             appended.epoch == self.epoch && appended.rest.iter().all(|span| span.epoch == self.epoch);
-        let is_its = is_own || batch.first < self.opened_next || crate::bugs::is_planted("equal-is-mine");
-        appended.count == batch.count && is_its && matches!(batch.what, What::Batch(_))
+        let is_plausible =
+            is_own || batch.first < self.next_at_open || crate::injected_bugs::is_injected("equal-is-mine");
+        appended.count == batch.count && is_plausible && matches!(batch.payload, WritePayload::Batch(_))
     }
 
     fn find(&self, first: Sequence) -> Option<usize> {
@@ -261,237 +292,258 @@ impl Producer {
         self.window.get(at).is_some_and(|batch| batch.first == first && !batch.done).then_some(at)
     }
 
-    /// The leader's own disk has it. That is told once, and changes nothing: it is kept until a majority has it.
-    fn accepted(&mut self, at: usize, place: Appended, news: &mut News) {
+    /// Reports, once, that the leader has stored the batch. The batch stays in the window until a quorum has it.
+    fn on_accepted(&mut self, at: usize, response: AppendResponse, output: &mut ProducerOutput) {
         let batch = &mut self.window[at];
         if !std::mem::replace(&mut batch.accepted, true) {
-            news.events.push(Event::Accepted { producer: self.key, first: batch.first, place });
+            output.events.push(ClientCoreEvent::Accepted {
+                producer: self.handle,
+                first: batch.first,
+                response,
+            });
         }
     }
 
-    /// What waited because of a gap before it need not wait any longer.
-    pub(super) fn resume(&mut self, from: usize) {
+    /// Resets the backoff of the batches from index `from` on that were rejected for a sequence gap.
+    pub(super) fn resume_after_gap(&mut self, from: usize) {
         for batch in self.window.iter_mut().take(self.in_flight_max).skip(from) {
-            if matches!(batch.attempts.last(), Some(Refusal::SequenceGap { .. })) {
-                batch.attempts.resume();
+            if matches!(batch.attempts.last_rejection(), Some(Rejection::SequenceGap { .. })) {
+                batch.attempts.reset_backoff();
             }
         }
     }
 
-    fn refused(
+    fn on_rejection(
         &mut self,
-        now: Time,
+        now: MonotonicInstant,
         at: usize,
         id: RequestId,
-        refusal: Refusal,
-        pause: impl FnOnce(u32) -> Duration,
-        news: &mut News,
+        rejection: Rejection,
+        backoff: impl FnOnce(u32) -> Duration,
+        output: &mut ProducerOutput,
     ) {
         let attempts = &mut self.window[at].attempts;
-        attempts.refused(id, refusal.clone());
-        match refusal {
-            Refusal::Fenced { .. } => {
-                self.fence(refusal.clone());
-                // What it repeats of the time before it was opened may be written; the rest is not.
-                if !self.cut(at, &[self.opened_next], news) {
-                    self.fail(at, refusal, news);
+        attempts.on_rejection(id, rejection.clone());
+        match rejection {
+            Rejection::Fenced { .. } => {
+                self.fence(rejection.clone());
+                // Sequence numbers from before the producer was opened may be written, and later ones are not. Split
+                // the batch between them.
+                if !self.split(at, &[self.next_at_open], output) {
+                    self.finish_rejected(at, rejection, output);
                 }
             }
-            Refusal::Sealed { first, end } => {
-                if !self.cut(at, &[first, end], news) {
-                    if self.numbers == Numbers::Kept {
-                        self.break_at(at);
+            Rejection::Aborted { first, end } => {
+                if !self.split(at, &[first, end], output) {
+                    if self.sequence_mode == SequenceMode::External {
+                        self.mark_broken_at(at);
                     }
-                    self.fail(at, refusal, news);
+                    self.finish_rejected(at, rejection, output);
                 }
             }
-            Refusal::SequenceReused { .. } => {
-                self.break_at(at);
-                self.fail(at, refusal, news);
+            Rejection::SequenceReused { .. } => {
+                self.mark_broken_at(at);
+                self.finish_rejected(at, rejection, output);
             }
-            // Where no number lies within, a broker contradicts itself; the deadline ends that.
-            Refusal::PartlyCommitted { up_to } => _ = self.cut(at, &[up_to], news),
-            Refusal::AlreadyCommitted { .. } => self.already_committed(at, news),
-            // The gap is told apart from a lost number only by time: the batch in front is sent again, or fails.
-            Refusal::SequenceGap { .. } | Refusal::DeadlinePassed { .. } => {
-                attempts.pause(now, pause(attempts.pauses()));
-                self.send_again(now, at);
+            // Split off the committed prefix. If `up_to` is not inside the batch, the response is invalid, and the
+            // batch is left to time out.
+            Rejection::PartlyCommitted { up_to } => _ = self.split(at, &[up_to], output),
+            Rejection::AlreadyCommitted { .. } => self.on_already_committed(at, output),
+            // The gap closes when the previous batch is resent, or that batch fails. So back off and retry.
+            Rejection::SequenceGap { .. } | Rejection::DeadlinePassed { .. } => {
+                attempts.back_off(now, backoff(attempts.retries()));
+                self.schedule_resend(now, at);
             }
-            _ => match refusal.class() {
-                Class::Later => {
-                    attempts.pause(now, refusal.pause().unwrap_or_else(|| pause(attempts.pauses())));
-                    self.send_again(now, at);
+            _ => match rejection.class() {
+                RetryClass::Backoff => {
+                    attempts.back_off(
+                        now,
+                        rejection.retry_after().unwrap_or_else(|| backoff(attempts.retries())),
+                    );
+                    self.schedule_resend(now, at);
                 }
-                Class::Elsewhere | Class::Unknown => self.send_again(now, at),
-                Class::Final => self.doom(at, Failure::Refused(refusal)),
+                RetryClass::OtherBroker | RetryClass::Unknown => self.schedule_resend(now, at),
+                RetryClass::Permanent => self.mark_failing(at, NotAppliedError::Rejected(rejection)),
             },
         }
     }
 
-    fn send_again(&mut self, now: Time, at: usize) {
-        self.wake = self.wake.min(self.window[at].attempts.wake(now));
+    fn schedule_resend(&mut self, now: MonotonicInstant, at: usize) {
+        self.wake_at = self.wake_at.min(self.window[at].attempts.next_wake(now));
         self.unsent = self.unsent.min(at);
     }
 
-    /// A broker knows the batch's numbers as written, and no more. Only numbers from before this producer was opened
-    /// are forgotten while it is rightful: it never calls settled what it may send again. If others are, somebody else
-    /// has the name by now, and may have written them.
-    fn already_committed(&mut self, at: usize, news: &mut News) {
-        if self.cut(at, &[self.opened_next], news) {
+    /// Handles an `AlreadyCommitted` rejection: the batch's sequence numbers are committed, but the broker has evicted
+    /// their deduplication state.
+    ///
+    /// That is expected for sequence numbers from before the producer was opened. For later ones, it happens only after
+    /// the producer was fenced, because `first_unacked` protects every batch that it may retry. The newer epoch may
+    /// have written them, so the outcome is unknown.
+    fn on_already_committed(&mut self, at: usize, output: &mut ProducerOutput) {
+        if self.split(at, &[self.next_at_open], output) {
             return;
         }
-        if self.window[at].first < self.opened_next {
-            return self.done(at, Fate::Known, news);
+        if self.window[at].first < self.next_at_open {
+            return self.finish(at, BatchOutcome::AlreadyCommitted, output);
         }
-        self.break_at(at);
-        self.unknown(at, news);
+        self.mark_broken_at(at);
+        self.finish_unknown(at, output);
     }
 
-    pub(super) fn fence(&mut self, refusal: Refusal) {
-        self.fenced = Some(refusal);
-        self.sealing = None;
+    pub(super) fn fence(&mut self, rejection: Rejection) {
+        self.fenced = Some(rejection);
+        self.aborting_through = None;
         self.unsent = 0;
     }
 
-    /// Cuts a batch where the fate of its numbers changes, so that each part has one of its own. No attempt of the
-    /// whole batch can be written any more. False if none of the bounds lies within it.
-    fn cut(&mut self, at: usize, bounds: &[Sequence], news: &mut News) -> bool {
-        let Some(parts) = self.window[at].cut(bounds, self.id, self.epoch) else { return false };
-        news.forget.extend(self.window[at].attempts.ids());
+    /// Splits a batch at the bounds where the outcome of its sequence numbers changes. No attempt of the whole batch
+    /// can be written any more. Returns false if no bound is inside the batch.
+    fn split(&mut self, at: usize, bounds: &[Sequence], output: &mut ProducerOutput) -> bool {
+        let Some(parts) = self.window[at].split(bounds, self.id, self.epoch) else { return false };
+        output.cancelled.extend(self.window[at].attempts.request_ids());
         self.window.remove(at);
-        (at..).zip(parts).for_each(|(place, part)| self.window.insert(place, part));
+        (at..).zip(parts).for_each(|(index, part)| self.window.insert(index, part));
         self.unsent = self.unsent.min(at);
         true
     }
 
-    pub(super) fn break_at(&mut self, at: usize) {
-        self.sealing = None;
+    pub(super) fn mark_broken_at(&mut self, at: usize) {
+        self.aborting_through = None;
         let first = self.window[at].first;
         self.broken_at = Some(self.broken_at.map_or(first, |broken| broken.min(first)));
     }
 
-    fn fail(&mut self, at: usize, refusal: Refusal, news: &mut News) {
-        self.failed(at, Failure::Refused(refusal), news);
+    fn finish_rejected(&mut self, at: usize, rejection: Rejection, output: &mut ProducerOutput) {
+        self.finish_failed(at, NotAppliedError::Rejected(rejection), output);
     }
 
-    pub(super) fn failed(&mut self, at: usize, why: Failure, news: &mut News) {
-        self.done(at, Fate::Failed(why), news);
+    pub(super) fn finish_failed(&mut self, at: usize, reason: NotAppliedError, output: &mut ProducerOutput) {
+        self.finish(at, BatchOutcome::Failed(reason), output);
     }
 
-    fn unknown(&mut self, at: usize, news: &mut News) {
-        let last = self.window[at].attempts.last().cloned();
-        self.done(at, Fate::Unknown { last }, news);
+    fn finish_unknown(&mut self, at: usize, output: &mut ProducerOutput) {
+        let last = self.window[at].attempts.last_rejection().cloned();
+        self.finish(at, BatchOutcome::Unknown { last }, output);
     }
 
-    fn done(&mut self, at: usize, fate: Fate, news: &mut News) {
-        let (producer, batch) = (self.key, &mut self.window[at]);
+    fn finish(&mut self, at: usize, outcome: BatchOutcome, output: &mut ProducerOutput) {
+        let (producer, batch) = (self.handle, &mut self.window[at]);
         assert!(!batch.done, "a batch has one outcome");
         batch.done = true;
-        news.forget.extend(batch.attempts.ids());
-        news.events.push(Event::Concluded { producer, first: batch.first, count: batch.count, fate });
+        output.cancelled.extend(batch.attempts.request_ids());
+        output.events.push(ClientCoreEvent::WriteFinished {
+            producer,
+            first: batch.first,
+            count: batch.count,
+            outcome,
+        });
     }
 
-    /// A connection broke.
-    pub(super) fn disconnected(&mut self, broker: BrokerId, news: &mut News) {
-        self.window.iter_mut().for_each(|batch| batch.attempts.disconnected(broker));
-        self.tidy(news);
+    /// Marks the attempts on a lost connection as lost.
+    pub(super) fn on_disconnected(&mut self, broker: BrokerId, output: &mut ProducerOutput) {
+        self.window.iter_mut().for_each(|batch| batch.attempts.on_disconnected(broker));
+        self.advance_window(output);
     }
 
-    /// Gives up what has taken too long. The turns on which that was.
-    pub(super) fn overdue(&mut self, now: Time, news: &mut News) -> Vec<u64> {
-        if now < self.wake {
+    /// Handles expired attempts and deadlines. Returns the routing generations in which attempts timed out.
+    pub(super) fn handle_timeouts(&mut self, now: MonotonicInstant, output: &mut ProducerOutput) -> Vec<u64> {
+        if now < self.wake_at {
             return Vec::new();
         }
-        let mut turns = Vec::new();
+        let mut generations = Vec::new();
         for at in 0..self.window.len() {
             let batch = &mut self.window[at];
             if batch.done {
                 continue;
             }
-            if let Some(turn) = batch.attempts.give_up(now) {
-                turns.push(turn);
+            if let Some(generation) = batch.attempts.expire_current(now) {
+                generations.push(generation);
                 self.unsent = self.unsent.min(at);
             }
-            let (deadline, give_up_at) = (batch.attempts.deadline(), batch.give_up_at);
+            let (deadline, abort_at) = (batch.attempts.deadline(), batch.abort_at);
             if deadline <= now {
-                self.expired(at, news);
-            } else if give_up_at <= now && self.window[at].verdict.is_none() && self.may_give_up() {
-                let last = self.window[at].attempts.last().cloned();
-                self.doom(at, Failure::DeadlinePassed { last });
+                self.on_deadline(at, output);
+            } else if abort_at <= now && self.window[at].pending_failure.is_none() && self.can_abort() {
+                let last = self.window[at].attempts.last_rejection().cloned();
+                self.mark_failing(at, NotAppliedError::TimedOut { last });
             }
         }
-        self.tidy(news);
-        self.wake = self.next_wake(now);
-        turns
+        self.advance_window(output);
+        self.wake_at = self.next_wake(now);
+        generations
     }
 
-    fn next_wake(&self, now: Time) -> Time {
+    fn next_wake(&self, now: MonotonicInstant) -> MonotonicInstant {
         let batches = self.window.iter().filter(|batch| !batch.done).map(|batch| {
-            let give_up_at = if batch.give_up_at > now { batch.give_up_at } else { Time::NEVER };
-            batch.attempts.wake(now).min(give_up_at)
+            let abort_at = if batch.abort_at > now { batch.abort_at } else { MonotonicInstant::NEVER };
+            batch.attempts.next_wake(now).min(abort_at)
         });
-        batches.min().unwrap_or(Time::NEVER)
+        batches.min().unwrap_or(MonotonicInstant::NEVER)
     }
 
-    fn expired(&mut self, at: usize, news: &mut News) {
-        self.break_at(at);
-        if self.window[at].attempts.is_open() {
-            self.unknown(at, news);
+    fn on_deadline(&mut self, at: usize, output: &mut ProducerOutput) {
+        self.mark_broken_at(at);
+        if self.window[at].attempts.is_in_doubt() {
+            self.finish_unknown(at, output);
         } else {
-            let last = self.window[at].attempts.last().cloned();
-            self.failed(at, Failure::DeadlinePassed { last }, news);
+            let last = self.window[at].attempts.last_rejection().cloned();
+            self.finish_failed(at, NotAppliedError::TimedOut { last }, output);
         }
     }
 
-    /// Gives an outcome to whatever can have only one from now on, and lets the window's front go.
-    pub(super) fn tidy(&mut self, news: &mut News) {
+    /// Finishes the batches whose outcome is now determined, and removes finished batches from the front of the window.
+    pub(super) fn advance_window(&mut self, output: &mut ProducerOutput) {
         if self.fenced.is_some() || self.broken_at.is_some() {
             for at in 0..self.window.len() {
-                self.conclude(at, news);
+                self.finish_if_determined(at, output);
             }
         }
         while self.window.pop_front_if(|batch| batch.done).is_some() {
             self.unsent = self.unsent.saturating_sub(1);
         }
-        self.has_doomed = self.has_doomed && self.window.iter().any(|batch| batch.verdict.is_some());
+        self.has_pending_failures =
+            self.has_pending_failures && self.window.iter().any(|batch| batch.pending_failure.is_some());
     }
 
-    /// After the producer was fenced or broken: what is not open has failed, and what is open and neither waited for
-    /// nor sent again is unknown.
-    fn conclude(&mut self, at: usize, news: &mut News) {
+    /// Finishes a batch of a fenced or broken producer. It has failed if it is not in doubt. Its outcome is unknown if
+    /// it is in doubt, no response can arrive, and it will not be resent.
+    fn finish_if_determined(&mut self, at: usize, output: &mut ProducerOutput) {
         let batch = &self.window[at];
         if batch.done {
             return;
         }
-        let repeats = batch.first < self.opened_next;
-        let why = match (&batch.verdict, &self.fenced, self.broken_at) {
-            (Some(verdict), ..) => verdict.clone(),
-            // What is written from before is asked for although nobody can write it any more.
-            (None, Some(_), _) if repeats => return,
-            (None, Some(fenced), _) => Failure::Refused(fenced.clone()),
-            (None, None, Some(broken)) if broken < batch.first && repeats => return self.unknown(at, news),
-            (None, None, Some(broken)) if broken < batch.first => Failure::Abandoned,
+        let predates_open = batch.first < self.next_at_open;
+        let reason = match (&batch.pending_failure, &self.fenced, self.broken_at) {
+            (Some(failure), ..) => failure.clone(),
+            // A batch with sequence numbers from before the producer was opened may already be committed. Send it to
+            // find out, even though it cannot be written now.
+            (None, Some(_), _) if predates_open => return,
+            (None, Some(fenced), _) => NotAppliedError::Rejected(fenced.clone()),
+            (None, None, Some(broken)) if broken < batch.first && predates_open => {
+                return self.finish_unknown(at, output);
+            }
+            (None, None, Some(broken)) if broken < batch.first => NotAppliedError::EarlierBatchFailed,
             (None, None, _) => return,
         };
-        if !batch.attempts.is_open() {
-            self.failed(at, why, news);
+        if !batch.attempts.is_in_doubt() {
+            self.finish_failed(at, reason, output);
         } else if !batch.attempts.is_waiting() && !self.may_send(batch) {
-            self.unknown(at, news);
+            self.finish_unknown(at, output);
         }
     }
 
-    /// When to look at it again.
-    pub(super) fn wake(&self) -> Time {
-        self.wake
+    /// Returns the producer's next timer: the earliest attempt timeout, retry or deadline of its batches.
+    pub(super) fn wake_at(&self) -> MonotonicInstant {
+        self.wake_at
     }
 
-    /// Whether everything has its outcome.
+    /// Returns whether every batch has an outcome.
     pub(super) fn is_idle(&self) -> bool {
         self.window.is_empty()
     }
 
-    /// Ids whose answers may still come: to be forgotten with the producer.
-    pub(super) fn ids(&self) -> Vec<RequestId> {
-        self.window.iter().flat_map(|batch| batch.attempts.ids()).collect()
+    /// Returns the ids of the attempts that may still get a response, so that they can be cancelled with the producer.
+    pub(super) fn request_ids(&self) -> Vec<RequestId> {
+        self.window.iter().flat_map(|batch| batch.attempts.request_ids()).collect()
     }
 }

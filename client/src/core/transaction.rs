@@ -1,110 +1,122 @@
-//! A transaction before it has numbers.
+//! The builder of a transaction, before it has sequence numbers.
 
 use crate::protocol::{
-    Branch, Compare, Epoch, IdempotencyKey, ProducerId, Sequence, Step, Token, Transact,
-    batch::{BatchBuilder, PushError, Record},
+    Compare, Epoch, IdempotencyKey, Op, ProducerId, Sequence, Token, TxnBranch, TxnRequest,
+    batch::{BatchBuilder, BatchPushError, Record},
     encoding::size_of,
 };
 
-/// What a caller wants done at once: all of it or nothing.
+/// A transaction: compares, and the ops and records to apply atomically, depending on their result.
 #[derive(Clone, Debug, Default)]
 pub struct Transaction {
     when: Vec<Compare>,
-    then: Part,
-    otherwise: Part,
-    /// If it waits before it gets its numbers: the newest token that its client carried when the wait began. It gets no
-    /// newer one, because somebody else may have worked under another token in between.
+    then: BranchBuilder,
+    otherwise: BranchBuilder,
+    /// The client's newest fencing token when the transaction was submitted, if it is queued before it gets its
+    /// sequence numbers. No newer token is sent with it, because another lock holder may have written in between.
     pub(crate) newest_token: Option<Token>,
 }
 
 #[derive(Clone, Debug, Default)]
-struct Part {
-    steps: Vec<Step>,
+struct BranchBuilder {
+    ops: Vec<Op>,
     records: BatchBuilder,
 }
 
 impl Transaction {
-    /// One that does nothing yet.
+    /// Creates an empty transaction.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Adds a condition. If all hold, what is said by `then` and `append` is done, else what is said by `otherwise` and
-    /// `append_otherwise`.
+    /// Adds a compare. If all compares succeed, the ops and records from `then` and `append` are applied. Otherwise
+    /// those from `otherwise` and `append_otherwise` are.
     #[must_use]
     pub fn when(mut self, compare: Compare) -> Self {
         self.when.push(compare);
         self
     }
 
-    /// Adds a step.
+    /// Adds an op to execute if all compares succeed.
     #[must_use]
-    pub fn then(mut self, step: Step) -> Self {
-        self.then.steps.push(step);
+    pub fn then(mut self, op: Op) -> Self {
+        self.then.ops.push(op);
         self
     }
 
-    /// Adds a step for when a condition does not hold.
+    /// Adds an op to execute if a compare fails.
     #[must_use]
-    pub fn otherwise(mut self, step: Step) -> Self {
-        self.otherwise.steps.push(step);
+    pub fn otherwise(mut self, op: Op) -> Self {
+        self.otherwise.ops.push(op);
         self
     }
 
-    /// Adds a record that is appended to the log.
+    /// Adds a record to append if all compares succeed.
     ///
     /// # Errors
     ///
-    /// If it does not fit.
-    pub fn append(mut self, record: &Record) -> Result<Self, PushError> {
+    /// Returns [`BatchPushError`] if the record does not fit in the branch's batch.
+    pub fn append(mut self, record: &Record) -> Result<Self, BatchPushError> {
         self.then.records.push(record)?;
         Ok(self)
     }
 
-    /// Adds a record that is appended to the log when a condition does not hold.
+    /// Adds a record to append if a compare fails.
     ///
     /// # Errors
     ///
-    /// If it does not fit.
-    pub fn append_otherwise(mut self, record: &Record) -> Result<Self, PushError> {
+    /// Returns [`BatchPushError`] if the record does not fit in the branch's batch.
+    pub fn append_otherwise(mut self, record: &Record) -> Result<Self, BatchPushError> {
         self.otherwise.records.push(record)?;
         Ok(self)
     }
 
-    /// How many numbers it takes: one for itself, and one for each record of the branch that has more of them.
+    /// Returns the number of sequence numbers that the transaction uses: one for itself, plus one for each record of
+    /// the branch with more records.
     #[must_use]
-    pub fn numbers(&self) -> u32 {
+    pub fn sequence_count(&self) -> u32 {
         let records = self.then.records.count().max(self.otherwise.records.count());
         u32::try_from(records).expect("a batch is bounded") + 1
     }
 
-    /// About how large it is. Bytes.
+    /// Returns the approximate encoded size in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
-        let part = |part: &Part| size_of(&part.steps) + part.records.bytes();
-        size_of(&self.when) + part(&self.then) + part(&self.otherwise)
+        let branch_bytes =
+            |branch_bytes: &BranchBuilder| size_of(&branch_bytes.ops) + branch_bytes.records.bytes();
+        size_of(&self.when) + branch_bytes(&self.then) + branch_bytes(&self.otherwise)
     }
 
-    /// Gives it its numbers.
+    /// Builds the request, with sequence numbers starting at `first`.
     #[must_use]
-    pub fn seal(self, producer: ProducerId, epoch: Epoch, first: Sequence) -> Transact {
-        let count = self.numbers();
+    pub fn into_request(self, producer: ProducerId, epoch: Epoch, first: Sequence) -> TxnRequest {
+        let count = self.sequence_count();
         let end = first.plus(count.into());
-        let branch = |Part { steps, records }: Part| {
+        let branch = |BranchBuilder { ops, records }: BranchBuilder| {
             let first = Sequence(end.0 - records.count() as u64);
             let batch = (!records.is_empty()).then(|| records.seal(producer, epoch, first));
-            Branch { steps, batch }
+            TxnBranch { ops, batch }
         };
         let (then, otherwise) = (branch(self.then), branch(self.otherwise));
-        let (settled, once) = (Sequence(0), None);
-        Transact { producer, epoch, first, count, settled, once, when: self.when, then, otherwise }
+        let (first_unacked, idempotency_key) = (Sequence(0), None);
+        TxnRequest {
+            producer,
+            epoch,
+            first,
+            count,
+            first_unacked,
+            idempotency_key,
+            when: self.when,
+            then,
+            otherwise,
+        }
     }
 
-    /// Lets it do without a producer. It must not append records.
+    /// Builds the request with an idempotency key instead of a producer. The transaction must not append records.
     #[must_use]
-    pub fn once(self, once: IdempotencyKey) -> Transact {
-        debug_assert_eq!(self.numbers(), 1, "records need a producer");
-        Transact { once: Some(once), ..self.seal(ProducerId(0), Epoch(0), Sequence(0)) }
+    pub fn into_idempotent_request(self, once: IdempotencyKey) -> TxnRequest {
+        debug_assert_eq!(self.sequence_count(), 1, "records need a producer");
+        TxnRequest { idempotency_key: Some(once), ..self.into_request(ProducerId(0), Epoch(0), Sequence(0)) }
     }
 }

@@ -1,45 +1,46 @@
-//! The file of a backup.
+//! Fuzzes the backup file reader.
 
 use bytes::Bytes;
 
-use crate::{
-    protocol::{backup::{About, Part, Reader, write_parts}, ClusterId, End, Lineage, Offset, Revision},
+use crate::protocol::{
+    ClusterId, LogBounds, Offset, Revision, Timeline,
+    backup::{BackupFilePart, BackupFileReader, BackupMetadata, write_parts},
 };
 
 const HEADER_BYTES: usize = 8;
 const PART_HEADER_BYTES: usize = 12;
 
-/// A file: the input itself, then the same with lengths and checksums that fit.
+/// Reads the input as a backup file, first unchanged and then with valid lengths and checksums.
 pub fn backup(data: &[u8]) {
-    judge(data);
+    check_round_trip(data);
     let mut sealed = data.to_vec();
     seal(&mut sealed);
-    judge(&sealed);
+    check_round_trip(&sealed);
 }
 
-/// What was read, written again, is the same file.
-fn judge(data: &[u8]) {
+/// Checks that a file that can be read survives a round trip.
+fn check_round_trip(data: &[u8]) {
     let mut parts = Vec::new();
     let mut read = || {
-        let mut reader = Reader::open(data)?;
+        let mut reader = BackupFileReader::open(data)?;
         while let Some(part) = reader.next()? {
             parts.push(part);
         }
-        Ok::<_, crate::backup::FileError>(*reader.about())
+        Ok::<_, crate::backup::BackupFileError>(*reader.metadata())
     };
     match read() {
-        Ok(about) => {
-            let again = write_parts(&about, &parts);
-            // Postcard reads integers with superfluous bytes, too.
+        Ok(metadata) => {
+            let again = write_parts(&metadata, &parts);
+            // The re-encoded file can be shorter, because postcard also accepts overlong integer encodings.
             assert!(again.len() <= data.len());
-            let reader = Reader::open(&again[..]).expect("it was just written");
-            assert_eq!(*reader.about(), about);
+            let reader = BackupFileReader::open(&again[..]).expect("it was just written");
+            assert_eq!(*reader.metadata(), metadata);
         }
         Err(error) => assert!(!error.to_string().is_empty()),
     }
 }
 
-/// Makes the parts of a file whole: the last one ends where the file does, and all checksums fit.
+/// Fixes up a file so that its last part ends with the file and all checksums are valid.
 fn seal(file: &mut [u8]) {
     if file.len() < HEADER_BYTES {
         return;
@@ -62,20 +63,23 @@ fn seal(file: &mut [u8]) {
     }
 }
 
-/// A small whole file.
+/// Returns a small, valid backup file for the corpus.
 #[must_use]
 pub fn backup_seed() -> Vec<u8> {
     let (first, end, revision) = (Offset(10), Offset(908), Revision(9));
-    let about = About {
+    let metadata = BackupMetadata {
         cluster: ClusterId([7; 16]),
-        begun_ms: 1_800_000_000_000,
-        holds: End { first, end, revision, lineage: Lineage([0x11; 16]) },
-        state: 1000,
+        started_ms: 1_800_000_000_000,
+        extent: LogBounds { first, end, revision, timeline: Timeline([0x11; 16]) },
+        state_index: 1000,
         state_bytes: 5,
-        before: (900, 3, 0x1234_5678),
-        last: 1100,
+        prev_entry: (900, 3, 0x1234_5678),
+        last_index: 1100,
     };
     let parts = [b"state", b"log 1", b"log 2"].map(|bytes| Bytes::from_static(bytes));
     let [state, one, two] = parts;
-    write_parts(&about, &[Part::State(state), Part::Log(one), Part::Log(two)])
+    write_parts(
+        &metadata,
+        &[BackupFilePart::State(state), BackupFilePart::Log(one), BackupFilePart::Log(two)],
+    )
 }

@@ -1,72 +1,76 @@
-//! A batch, down to its records.
+//! Fuzzes the parsing of a batch and its records.
 
 use bytes::Bytes;
 
 use crate::protocol::{
-    Codec, Epoch,
+    CompressionCodec, Epoch,
     batch::{Batch, BatchBuilder, HEADER_BYTES, Record},
     limits::BATCH_BYTES_MAX,
 };
 
-const CRC_AT: usize = 4;
-const LENGTH_AT: usize = 8;
+const CRC_OFFSET: usize = 4;
+const LENGTH_OFFSET: usize = 8;
 
-/// A batch: the input itself, then the same with a length and a checksum that fit.
+/// Parses the input as a batch, first unchanged and then with a valid length and checksum.
 pub fn batch(data: &[u8]) {
-    judge(data);
+    check_batch(data);
     let mut sealed = data.to_vec();
     seal(&mut sealed);
-    judge(&sealed);
+    check_batch(&sealed);
 }
 
-/// Makes length and checksum fit the bytes.
+/// Overwrites the batch's length and checksum with valid values.
 pub fn seal(batch: &mut [u8]) {
     if batch.len() < HEADER_BYTES {
         return;
     }
     let length = batch.len() as u32;
-    batch[LENGTH_AT..][..4].copy_from_slice(&length.to_le_bytes());
+    batch[LENGTH_OFFSET..][..4].copy_from_slice(&length.to_le_bytes());
     let mut crc = crc32fast::Hasher::new();
-    crc.update(&batch[..CRC_AT]);
-    crc.update(&batch[LENGTH_AT..]);
+    crc.update(&batch[..CRC_OFFSET]);
+    crc.update(&batch[LENGTH_OFFSET..]);
     let crc = crc.finalize();
-    batch[CRC_AT..LENGTH_AT].copy_from_slice(&crc.to_le_bytes());
+    batch[CRC_OFFSET..LENGTH_OFFSET].copy_from_slice(&crc.to_le_bytes());
 }
 
-fn judge(bytes: &[u8]) {
+fn check_batch(bytes: &[u8]) {
     let bytes = Bytes::copy_from_slice(bytes);
-    let batch = match (Batch::parse(bytes.clone()), Batch::trusted(bytes.clone())) {
+    let batch = match (Batch::parse(bytes.clone()), Batch::parse_trusted(bytes.clone())) {
         (Ok(parsed), Ok(trusted)) => {
             assert_eq!(parsed, trusted);
             parsed
         }
-        (Err(refusal), Ok(_) | Err(_)) => {
-            assert!(!refusal.to_string().is_empty());
+        (Err(rejection), Ok(_) | Err(_)) => {
+            assert!(!rejection.to_string().is_empty());
             return;
         }
-        (Ok(_), Err(refusal)) => panic!("what is verified is not trusted: {refusal}"),
+        (Ok(_), Err(rejection)) => {
+            panic!("Batch::trusted rejects a batch that Batch::parse accepts: {rejection}")
+        }
     };
     assert_eq!(batch.bytes(), &bytes);
     let again =
-        Batch::parse(batch.clone().restamp(Epoch(7)).into_bytes()).expect("only the epoch is another one");
+        Batch::parse(batch.clone().with_epoch(Epoch(7)).into_bytes()).expect("only the epoch has changed");
     assert_eq!((again.digest(), again.epoch()), (batch.digest(), Epoch(7)));
-    match batch.unpacked() {
-        Ok(readable) => judge_records(&readable),
-        Err(refusal) => assert!(batch.is_packed(), "what is not packed needs no unpacking: {refusal}"),
+    match batch.decompressed() {
+        Ok(readable) => check_record_encoding(&readable),
+        Err(rejection) => {
+            assert!(batch.is_compressed(), "an uncompressed batch failed to decompress: {rejection}");
+        }
     }
-    if batch.is_packed() {
+    if batch.is_compressed() {
         assert!(batch.check_records().is_err() && batch.records().all(|record| record.is_err()));
     }
 }
 
-/// Three ways to read the records agree, and what they read has exactly one form.
-fn judge_records(batch: &Batch) {
-    assert!(!batch.is_packed() && batch.bytes().len() <= BATCH_BYTES_MAX, "unpacking is bounded");
-    Batch::parse(batch.bytes().clone()).expect("an unpacked batch is a batch");
+/// Checks that the three ways to read records agree, and that the records have a canonical encoding.
+fn check_record_encoding(batch: &Batch) {
+    assert!(!batch.is_compressed() && batch.bytes().len() <= BATCH_BYTES_MAX, "decompression is bounded");
+    Batch::parse(batch.bytes().clone()).expect("a decompressed batch is valid");
     let checked = batch.check_records();
     let records: Result<Vec<Record>, _> = batch.records().collect();
     let contents: Result<Vec<&[u8]>, _> = batch.contents().collect();
-    assert_eq!(records.as_ref().err(), checked.as_ref().err(), "two ways to read it agree");
+    assert_eq!(records.as_ref().err(), checked.as_ref().err(), "records() and check_records() agree");
     let _either = batch.verify_digest();
     let Ok(records) = records else { return };
     let contents = contents.expect("the records could be read");
@@ -75,18 +79,18 @@ fn judge_records(batch: &Batch) {
 
     let mut builder = BatchBuilder::new();
     for record in records {
-        builder.push(&record.with_timestamp(0)).expect("they have fitted one batch before");
+        builder.push(&record.with_timestamp(0)).expect("the records came from a single batch");
     }
     let seal = |builder: BatchBuilder| {
         let sealed = builder.seal(batch.producer(), batch.epoch(), batch.first_sequence());
-        let sealed = Batch::parse(sealed).expect("what is sealed is a batch");
+        let sealed = Batch::parse(sealed).expect("a sealed batch is valid");
         sealed
             .verify_digest()
-            .or_else(|refusal| if sealed.is_packed() { Ok(()) } else { Err(refusal) })
-            .expect("its digest is right");
-        sealed.unpacked().expect("what was packed here can be unpacked here")
+            .or_else(|rejection| if sealed.is_compressed() { Ok(()) } else { Err(rejection) })
+            .expect("the digest is valid");
+        sealed.decompressed().expect("a freshly compressed batch decompresses")
     };
-    for again in [seal(builder.clone()), seal(builder.packed(Codec::Lz4))] {
+    for again in [seal(builder.clone()), seal(builder.with_codec(CompressionCodec::Lz4))] {
         assert_eq!(again.records_bytes(), batch.records_bytes(), "equal records have equal bytes");
         assert_eq!(again.verify_digest(), Ok(()));
         assert_eq!(again.end_sequence(), batch.end_sequence());

@@ -1,45 +1,45 @@
-//! A stream of frames, whole and in pieces.
+//! Fuzzes the frame decoder with a stream that arrives at once and in chunks.
 
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::protocol::{
-    Delivery, Placed, Refusal, RequestId, Response,
+    Rejection, RequestId, Response, StoredBatch, SubscriptionBatches,
     frame::{
-        Decoder, FRAME_BYTES_MAX, Frame, FrameError, HEADER_BYTES, RawFrame, encode_client_hello,
+        FRAME_BYTES_MAX, Frame, FrameDecoder, FrameError, HEADER_BYTES, RawFrame, encode_client_hello,
         encode_request, encode_response, encode_server_hello,
     },
     limits::BODY_BYTES_MAX,
 };
 
-/// The bytes of a frame that its length does not count.
+/// Size of the length prefix, which the frame length excludes.
 const LENGTH_BYTES: usize = 4;
-const BODY_BYTES_AT: usize = 14;
-const CRC_AT: usize = 18;
+const BODY_LENGTH_OFFSET: usize = 14;
+const CRC_OFFSET: usize = 18;
 
-/// A stream: the input itself, then the same with lengths and checksums that fit.
+/// Decodes the input as a stream of frames, first unchanged and then with valid lengths and checksums.
 pub fn frames(data: &[u8]) {
-    follow(data);
+    check_stream(data);
     let mut sealed = data.to_vec();
     seal(&mut sealed);
-    follow(&sealed);
+    check_stream(&sealed);
 }
 
-/// Makes the frames of a stream whole: the last one ends where the stream does, and all checksums fit.
+/// Fixes up a stream so that its last frame ends with the stream and all checksums are valid.
 pub(super) fn seal(stream: &mut [u8]) {
     let mut rest = stream;
     while rest.len() >= HEADER_BYTES {
         let counted = HEADER_BYTES - LENGTH_BYTES;
-        let room = rest.len() - LENGTH_BYTES;
-        let length = (u32_at(rest, 0) as usize).clamp(counted, FRAME_BYTES_MAX - LENGTH_BYTES).min(room);
-        let body = (u32_at(rest, BODY_BYTES_AT) as usize).min(length - counted).min(BODY_BYTES_MAX);
+        let available = rest.len() - LENGTH_BYTES;
+        let length = (u32_at(rest, 0) as usize).clamp(counted, FRAME_BYTES_MAX - LENGTH_BYTES).min(available);
+        let body = (u32_at(rest, BODY_LENGTH_OFFSET) as usize).min(length - counted).min(BODY_BYTES_MAX);
         let (frame, after) = rest.split_at_mut(LENGTH_BYTES + length);
         frame[..4].copy_from_slice(&(length as u32).to_le_bytes());
-        frame[BODY_BYTES_AT..CRC_AT].copy_from_slice(&(body as u32).to_le_bytes());
+        frame[BODY_LENGTH_OFFSET..CRC_OFFSET].copy_from_slice(&(body as u32).to_le_bytes());
         let mut crc = crc32fast::Hasher::new();
-        crc.update(&frame[..CRC_AT]);
+        crc.update(&frame[..CRC_OFFSET]);
         crc.update(&frame[HEADER_BYTES..][..body]);
-        frame[CRC_AT..HEADER_BYTES].copy_from_slice(&crc.finalize().to_le_bytes());
+        frame[CRC_OFFSET..HEADER_BYTES].copy_from_slice(&crc.finalize().to_le_bytes());
         rest = after;
     }
 }
@@ -48,17 +48,18 @@ fn u32_at(bytes: &[u8], at: usize) -> u32 {
     u32::from_le_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]])
 }
 
-/// The frames of a stream that arrives in these pieces, and how it ends.
-pub(super) fn decode(pieces: &[Bytes]) -> (Vec<RawFrame>, Result<bool, FrameError>) {
-    let (mut decoder, mut frames) = (Decoder::new(), Vec::new());
-    for piece in pieces {
-        decoder.push(piece.clone());
+/// Decodes a stream that arrives in the given chunks. Returns the frames, and either the error or whether the stream
+/// ends at a frame boundary.
+pub(super) fn decode(input_chunks: &[Bytes]) -> (Vec<RawFrame>, Result<bool, FrameError>) {
+    let (mut decoder, mut frames) = (FrameDecoder::new(), Vec::new());
+    for chunk in input_chunks {
+        decoder.push(chunk.clone());
         loop {
             match decoder.next() {
                 Ok(Some(frame)) => frames.push(frame),
                 Ok(None) => break,
                 Err(error) => {
-                    assert_eq!(decoder.next(), Err(error.clone()), "after an error it stays in error");
+                    assert_eq!(decoder.next(), Err(error.clone()), "a decoder error is permanent");
                     return (frames, Err(error));
                 }
             }
@@ -67,15 +68,15 @@ pub(super) fn decode(pieces: &[Bytes]) -> (Vec<RawFrame>, Result<bool, FrameErro
     (frames, Ok(decoder.is_between_frames()))
 }
 
-fn follow(stream: &[u8]) {
+fn check_stream(stream: &[u8]) {
     let whole = decode(&[Bytes::copy_from_slice(stream)]);
-    assert_eq!(decode(&pieces(stream)), whole, "it makes no difference how the bytes arrive");
+    assert_eq!(decode(&split_into_chunks(stream)), whole, "the result does not depend on chunk boundaries");
     let (frames, end) = whole;
     let mut rest = stream;
     for frame in frames {
         let bytes;
         (bytes, rest) = rest.split_at(HEADER_BYTES + frame.body.len() + frame.payload.len());
-        judge(&frame, bytes);
+        check_frame(&frame, bytes);
     }
     match end {
         Ok(between) => assert_eq!(between, rest.is_empty()),
@@ -83,48 +84,46 @@ fn follow(stream: &[u8]) {
     }
 }
 
-/// Cuts a stream in places that depend on nothing but its bytes.
-fn pieces(stream: &[u8]) -> Vec<Bytes> {
-    let (mut pieces, mut rest, mut noise) = (Vec::new(), stream, xxh3_64(stream));
+/// Splits a stream into chunks at pseudo-random positions derived from its content.
+fn split_into_chunks(stream: &[u8]) -> Vec<Bytes> {
+    let (mut chunks, mut rest, mut hash) = (Vec::new(), stream, xxh3_64(stream));
     while !rest.is_empty() {
-        let most = if noise & 3 == 0 { 512 } else { 24 };
-        let piece;
-        (piece, rest) = rest.split_at((1 + (noise >> 8) as usize % most).min(rest.len()));
-        pieces.push(Bytes::copy_from_slice(piece));
-        noise = xxh3_64(&noise.to_le_bytes());
+        let len_max = if hash & 3 == 0 { 512 } else { 24 };
+        let chunk;
+        (chunk, rest) = rest.split_at((1 + (hash >> 8) as usize % len_max).min(rest.len()));
+        chunks.push(Bytes::copy_from_slice(chunk));
+        hash = xxh3_64(&hash.to_le_bytes());
     }
-    pieces
+    chunks
 }
 
-/// Whatever is read from a frame is written as a frame that is read as the same, and written in the same way again: one
-/// value has one form. (A frame that somebody else wrote may have another: postcard reads integers with needless
-/// bytes.)
-fn judge(frame: &RawFrame, bytes: &[u8]) {
+/// Checks that each message decoded from a frame survives a round trip and has one canonical encoding. (The input
+/// itself may be non-canonical: postcard accepts overlong integers.)
+fn check_frame(frame: &RawFrame, bytes: &[u8]) {
     let body_end = HEADER_BYTES + frame.body.len();
     assert_eq!((&bytes[HEADER_BYTES..body_end], &bytes[body_end..]), (&frame.body[..], &frame.payload[..]));
     match frame.clone().request() {
         Ok((id, context, request)) => {
-            let written =
-                encode_request(id, &context, &request).expect("what a broker reads, a client may send");
-            assert_eq!(usual(written, bytes).request(), Ok((id, context, request)));
+            let written = encode_request(id, &context, &request).expect("a decoded request can be encoded");
+            assert_eq!(check_canonical(written, bytes).request(), Ok((id, context, request)));
         }
-        Err((id, refusal)) => refused(id, refusal),
+        Err((id, rejection)) => check_rejection(id, rejection),
     }
     if let Ok((id, response)) = frame.clone().response() {
-        let written = encode_response(id, &response).expect("what a client reads, a broker may send");
+        let written = encode_response(id, &response).expect("a decoded response can be encoded");
         match &response {
-            Response::Refused(refusal) => assert!(!refusal.to_string().is_empty()),
-            Response::Delivery(delivery) => take_apart(delivery),
+            Response::Rejected(rejection) => assert!(!rejection.to_string().is_empty()),
+            Response::Delivery(delivery) => check_delivery(delivery),
             _ => {}
         }
-        assert_eq!(usual(written, bytes).response(), Ok((id, response)));
+        assert_eq!(check_canonical(written, bytes).response(), Ok((id, response)));
     }
     match frame.clone().client_hello() {
         Ok(hello) => {
             let written = encode_client_hello(&hello).expect("a hello that was read fits a frame");
             assert_eq!(reread(written).client_hello(), Ok(hello));
         }
-        Err(refusal) => refused(frame.id, refusal),
+        Err(rejection) => check_rejection(frame.id, rejection),
     }
     if let Ok(hello) = frame.clone().server_hello() {
         let written = encode_server_hello(&hello).expect("a hello that was read fits a frame");
@@ -132,27 +131,29 @@ fn judge(frame: &RawFrame, bytes: &[u8]) {
     }
 }
 
-/// The batches of a delivery are what its chunks are made of, up to where one of them is none.
-fn take_apart(delivery: &Delivery) {
-    let sound: Vec<_> = delivery.placed().map_while(Result::ok).collect();
-    let again: Vec<u8> = sound.iter().flat_map(Placed::to_bytes).collect();
+/// Checks that a delivery's batches re-encode to its chunks, up to the first invalid batch.
+fn check_delivery(delivery: &SubscriptionBatches) {
+    let valid: Vec<_> = delivery.batches().map_while(Result::ok).collect();
+    let again: Vec<u8> = valid.iter().flat_map(StoredBatch::to_bytes).collect();
     let chunks = delivery.chunks.concat();
     assert!(chunks.starts_with(&again));
-    assert_eq!(chunks.len() == again.len(), delivery.placed().all(|placed| placed.is_ok()));
+    assert_eq!(chunks.len() == again.len(), delivery.batches().all(|placed| placed.is_ok()));
 }
 
-/// A broker can tell why it refuses.
-fn refused(id: RequestId, refusal: Refusal) {
-    let written = encode_response(id, &Response::Refused(refusal.clone())).expect("a refusal fits a frame");
-    assert_eq!(reread(written).response(), Ok((id, Response::Refused(refusal))));
+/// Checks that a rejection survives a round trip.
+fn check_rejection(id: RequestId, rejection: Rejection) {
+    let written =
+        encode_response(id, &Response::Rejected(rejection.clone())).expect("a rejection fits a frame");
+    assert_eq!(reread(written).response(), Ok((id, Response::Rejected(rejection))));
 }
 
-/// What was written for a message that was read from `bytes`: the same bytes, unless those had some that say nothing.
-fn usual(written: Frame, bytes: &[u8]) -> RawFrame {
+/// Checks that `written`, the re-encoding of `bytes`, is identical to it or shorter (if `bytes` was overlong). Returns
+/// the decoded frame.
+fn check_canonical(written: Frame, bytes: &[u8]) -> RawFrame {
     let again: Vec<u8> = written.clone().into_chunks().flatten().collect();
     assert!(
         again.len() < bytes.len() || again == bytes,
-        "the usual form is the shortest, and there is one of it"
+        "the canonical encoding is the shortest, and is unique"
     );
     reread(written)
 }
@@ -160,7 +161,7 @@ fn usual(written: Frame, bytes: &[u8]) -> RawFrame {
 fn reread(written: Frame) -> RawFrame {
     let bytes: Vec<u8> = written.into_chunks().flatten().collect();
     let (frames, end) = decode(&[bytes.into()]);
-    let [frame] = <[RawFrame; 1]>::try_from(frames).expect("what was written is one frame");
+    let [frame] = <[RawFrame; 1]>::try_from(frames).expect("the encoded bytes are exactly one frame");
     assert_eq!(end, Ok(true));
     frame
 }

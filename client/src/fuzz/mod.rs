@@ -1,39 +1,39 @@
-//! Bytes from the network that nobody vouches for: one entry point for each thing that this crate reads.
+//! Fuzzing entry points: one for each kind of untrusted input that this crate parses.
 //!
-//! The fuzz targets in `tools/fuzz` call these, and so does the test that replays their corpus (`broker/tests/corpus`).
-//! Each takes any bytes and returns, or panics because something that must always hold does not. None of this is part
-//! of a normal build.
+//! The fuzz targets in `tools/fuzz` call these functions, and so does the test that replays their corpus
+//! (`broker/tests/fuzz_corpus`). Each accepts arbitrary bytes and panics if an invariant is violated. Normal builds do
+//! not include this module.
 //!
-//! A checksum stops nearly every input that chance makes, long before the code behind it. So the input is read twice:
-//! as it is, and *sealed*, with lengths and checksums made to fit.
+//! Checksums reject nearly all random input before it reaches the parsers. Each input is therefore parsed twice:
+//! unchanged, and *sealed*, with its lengths and checksums fixed up.
 //!
 //! | target | file | |
 //! |---|---|---|
-//! | `client_frames` | `frames.rs` | a stream of frames: hellos, requests, answers, refusals |
-//! | `client_batch` | `batch.rs` | a batch, its records, packed ones too |
-//! | `client_session` | `session.rs` | what a client makes of answers that no broker should give |
-//! | `client_backup` | `backup.rs` | the file of a backup |
+//! | `client_frames` | `frames.rs` | a stream of frames: hellos, requests, responses, rejections |
+//! | `client_batch` | `batch.rs` | a batch and its records, compressed or not |
+//! | `client_session` | `client_core.rs` | the client core, fed with arbitrary responses |
+//! | `client_backup` | `backup.rs` | a backup file |
 //! | `client_context` | here | the context file |
 
 mod backup;
 mod batch;
+mod client_core;
 mod frames;
-mod session;
 
 use std::path::Path;
 
-use crate::Config;
-
 pub use backup::{backup, backup_seed};
 pub use batch::{batch, seal as seal_batch};
+pub use client_core::session;
 pub use frames::frames;
-pub use session::session;
 
-/// The name of a target, and its entry point.
-pub type Target = (&'static str, fn(&[u8]));
+use crate::Config;
 
-/// All of them.
-pub const TARGETS: &[Target] = &[
+/// The name and entry point of a fuzz target.
+pub type ClientFuzzTarget = (&'static str, fn(&[u8]));
+
+/// All fuzz targets of this crate.
+pub const TARGETS: &[ClientFuzzTarget] = &[
     ("client_frames", frames),
     ("client_batch", batch),
     ("client_session", session),
@@ -41,7 +41,7 @@ pub const TARGETS: &[Target] = &[
     ("client_context", context),
 ];
 
-/// A context file. What is taken has an id and brokers; what is refused has a message that names the file.
+/// Fuzzes the context file parser. An accepted file must have brokers and a CA; an error message must name the file.
 pub fn context(data: &[u8]) {
     let text = String::from_utf8_lossy(data);
     match Config::parse(Path::new("folder/context.toml"), &text) {

@@ -1,15 +1,16 @@
-//! Consumer groups: one member at a time gets the records of the log, and each record is processed once.
+//! Consumer groups: one active member at a time reads the log, and each record is processed once.
 //!
 //! ```text
-//!   the group's position and state   written with the results, in one transaction: see `group.rs`
-//!   lock consumer/GROUP              held by the member that is active; the others wait
-//!   producer consumer/GROUP          writes the results
+//!   the group's position and state   committed with the results in one transaction: see `group.rs`
+//!   lock consumer/GROUP              held by the active member; the other members wait for it
+//!   producer consumer/GROUP          appends the results
 //! ```
 //!
-//! The members of a divided group share the work: see `partitions.rs`.
+//! The members of a partitioned group divide the records by key hash: see `partitions.rs`.
 //!
-//! Results, state and position always match. The transaction moves the position only if nobody else has moved it. When
-//! a frozen member wakes up, three things refuse its writes: the lock, the position, and the producer's epoch.
+//! Results, state and position are always consistent: a commit moves the position only if it is unchanged. When a
+//! paused member resumes after losing the lock, three checks reject its writes: the lock, the position and the producer
+//! epoch.
 
 use std::{
     collections::VecDeque,
@@ -25,22 +26,23 @@ use bytes::Bytes;
 use futures_util::FutureExt as _;
 use tokio::{sync::watch, task::JoinHandle};
 
-use crate::groups::group::GroupExt as _;
 use crate::{
     client::Client,
-    core::{Failure, Transaction},
+    core::{NotAppliedError, Transaction},
     error::{AppendError, CallError, TailError},
     groups::{
-        descent::{self, Descent},
+        dead_letter::{DeadLetter, delete_dead_letter_ops, delete_orphaned_overflow, first_retry},
         error::ConsumerError,
-        lag::Counting,
-        set_aside::{SetAside, first_retried, forgetting, forgetting_rests},
+        group::GroupExt as _,
+        lag::LagCountMode,
+        provenance_headers::{self, ProvenanceTracker},
     },
     keys::kv::KvError,
-    locks::lock::{Lock, Locking},
+    locks::lock::{Lock, LockBuilder},
     protocol::{
-        Compare, Field, Filter, Group, Keys, Lag, Offset, Refusal, Relation, Scope, Step,
-        batch::{PushError, Record},
+        Compare, CompareOp, ConsumerGroupState, FenceScope, GroupLag, InvalidRequestPart, KeyRange, Offset,
+        Op, RecordFilter, Rejection,
+        batch::{BatchPushError, Record},
         limits::KV_BYTES_MAX,
     },
     records::{
@@ -49,106 +51,118 @@ use crate::{
     },
 };
 
-/// Largest commit: brokers add a little to a transaction. Bytes.
+/// Maximum size of a commit in bytes. Leaves a margin for what the brokers add to a transaction.
 const COMMIT_BYTES_MAX: usize = KV_BYTES_MAX - (1 << 10);
-/// Longest text that a group keeps about a failure. Bytes.
+/// Maximum length in bytes of the error message that [`Consumer::report_fault`] stores.
 const FAULT_BYTES_MAX: usize = 256;
-/// Longest reason for which a record is set aside. Bytes.
+/// Maximum length of a dead letter's reason in bytes.
 const REASON_BYTES_MAX: usize = 4 << 10;
 
-/// A group that is not joined yet, from [`Client::consumer`].
+/// Configures and joins a consumer group. Created by [`Client::consumer`].
 #[derive(Clone, Debug)]
 #[must_use = "nothing happens before `join`"]
-pub struct Joining {
+pub struct ConsumerBuilder {
     pub(crate) client: Client,
     pub(crate) group: String,
-    pub(crate) filter: Filter,
-    pub(crate) may_change: bool,
+    pub(crate) filter: RecordFilter,
+    pub(crate) may_change_filter: bool,
     pub(crate) from_end: bool,
     pub(crate) ttl: Duration,
     pub(crate) value: Bytes,
-    /// The group as this member has first seen it, or has last joined it. Clones share it: they join again.
-    pub(crate) seen: Arc<Mutex<Option<Shape>>>,
+    /// The group's layout when this member first saw it or last joined it. Shared by clones, which are used to rejoin.
+    pub(crate) seen_layout: Arc<Mutex<Option<GroupLayout>>>,
 }
 
-/// The filter of a group, and its number of partitions.
-type Shape = (Filter, Option<NonZeroU32>);
+/// A group's filter and number of partitions.
+type GroupLayout = (RecordFilter, Option<NonZeroU32>);
 
-/// What a member knows of its group before it has the lock.
+/// Whether a group already existed, as far as a joining member knows before it acquires the group's lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Age {
-    /// Nothing: the group may have to be begun.
+pub(crate) enum GroupExistence {
+    /// The member does not know whether the group exists, and may have to create it.
     Unknown,
-    /// This member has just begun it at the first record of the log.
+    /// This member has just created the group at the first record of the log.
     New,
-    /// It was there. If it is gone, somebody has deleted it, and a new one would process everything again.
-    Old,
+    /// The group existed. If it is missing now, it was deleted, and recreating it would process every record again.
+    Existing,
 }
 
-impl Joining {
-    /// Only records of this producer.
+impl ConsumerBuilder {
+    /// Consumes only the records of this producer.
     pub fn producer(mut self, name: impl Into<String>) -> Self {
         self.filter.producer = Some(name.into());
         self
     }
 
-    /// Only records whose key has this prefix.
+    /// Consumes only the records whose key has this prefix.
     pub fn keys(mut self, prefix: impl Into<Bytes>) -> Self {
         self.filter.keys = Some(prefix.into());
         self
     }
 
-    /// Gives the group this filter if it has another one. It goes on at its position: what it has passed with the old
-    /// filter, it does not process. Default: [`ConsumerError::OtherFilter`]. A member takes no later change back:
-    /// [`ConsumerError::Changed`].
+    /// Replaces the group's filter if it differs from this builder's, instead of failing with
+    /// [`ConsumerError::FilterMismatch`]. The group continues at its position and does not revisit records that the old
+    /// filter skipped.
+    ///
+    /// If another client changes the filter later, this member does not change it back, but fails with
+    /// [`ConsumerError::Reconfigured`].
     pub fn change_filter(mut self) -> Self {
-        self.may_change = true;
+        self.may_change_filter = true;
         self
     }
 
-    /// Starts a new group at the end of the log. Default: at the first record. A group with a position always continues
-    /// there.
+    /// Starts a new group at the end of the log instead of at the first record. An existing group always continues at
+    /// its position.
     pub fn from_end(mut self) -> Self {
         self.from_end = true;
         self
     }
 
-    /// How long other members wait if this one dies: 500 ms to an hour. Default: 10 s.
+    /// Sets the TTL of the group's lock, which is how long other members wait if this member dies: 500 ms to an hour.
+    /// Default: 10 s.
     ///
-    /// A task of the same runtime renews the lock. If a call blocks all threads of the runtime for so long, the group
-    /// is lost, and the record comes again: use `tokio::task::spawn_blocking`.
+    /// A task on the same runtime renews the lock. If all runtime threads are blocked for the TTL, the member loses the
+    /// lock and the record is delivered again. Run blocking work in `tokio::task::spawn_blocking`.
     pub fn ttl(mut self, ttl: Duration) -> Self {
         self.ttl = ttl;
         self
     }
 
-    /// A text about this member, for others to read.
+    /// Sets a description of this member, which other clients can read from the group's lock.
     pub fn value(mut self, value: impl Into<Bytes>) -> Self {
         self.value = value.into();
         self
     }
 
-    /// Waits until this member is the active one, and continues at the group's position. It waits on through any
-    /// outage.
+    /// Waits until this member is the active member, then continues at the group's position. Creates the group if it
+    /// does not exist. Keeps waiting through outages.
     ///
     /// # Errors
     ///
-    /// [`ConsumerError`].
+    /// - [`ConsumerError::FilterMismatch`] or [`ConsumerError::Reconfigured`] if the group has a different filter.
+    /// - [`ConsumerError::PartitionCountMismatch`] if the group is partitioned.
+    /// - [`ConsumerError::NameTaken`] if the name belongs to a partition of another group.
+    /// - [`ConsumerError::Trimmed`] if records were trimmed before the group processed them.
+    /// - [`ConsumerError::Superseded`] if the group is deleted or moved while this member joins.
+    /// - [`ConsumerError::Lock`] if the group's lock cannot be acquired, for example because the name or TTL is
+    ///   invalid.
+    /// - Any other variant if a broker rejects a request or the client is closed.
     pub async fn join(self) -> Result<Consumer, ConsumerError> {
-        let group = Group { name: self.group.clone(), ..Group::default() };
-        // Who would wait for the active member in vain hears it at once. If nobody answers, the lock waits.
+        let group = ConsumerGroupState { name: self.group.clone(), ..ConsumerGroupState::default() };
+        // Fail early if the group is incompatible, rather than after waiting for the lock. A read error is ignored,
+        // because acquiring the lock waits until the cluster is reachable.
         let before = self.client.kv().get(group.key()).await.ok().flatten();
-        if let Some(there) = &before {
-            self.fits(&Group::of(there)?, None)?;
+        if let Some(stored) = &before {
+            self.check_compatible(&ConsumerGroupState::decode(stored)?, None)?;
         }
-        let age = if before.is_some() { Age::Old } else { Age::Unknown };
+        let existence = if before.is_some() { GroupExistence::Existing } else { GroupExistence::Unknown };
         loop {
-            let lock = self.lock(&group).guard(Scope::Producer(group.own())).acquire().await?;
+            let lock = self.lock(&group).fence(FenceScope::Producer(group.producer_name())).acquire().await?;
             let joined = tokio::select! {
                 biased;
-                // Another member may have worked while this one was away.
+                // The lock was lost while joining, so another member may have made progress. Start over.
                 () = lock.lost() => continue,
-                joined = self.clone().activate(lock, None, age) => joined,
+                joined = self.clone().activate(lock, None, existence) => joined,
             };
             match joined {
                 Err(error) if error.is_outage() => {}
@@ -157,38 +171,42 @@ impl Joining {
         }
     }
 
-    /// The lock of a group.
-    pub(crate) fn lock(&self, group: &Group) -> Locking {
-        self.client.lock(group.own()).ttl(self.ttl).value(self.value.clone())
+    /// Returns the builder for a group's lock.
+    pub(crate) fn lock(&self, group: &ConsumerGroupState) -> LockBuilder {
+        self.client.lock(group.producer_name()).ttl(self.ttl).value(self.value.clone())
     }
 
-    /// Whether a group can go on in this way.
-    pub(crate) fn fits(&self, known: &Group, partitions: Option<NonZeroU32>) -> Result<(), ConsumerError> {
-        if known.filter.partition != self.filter.partition {
-            return Err(ConsumerError::Taken(known.name.clone()));
+    /// Checks that the stored group is compatible with this builder's filter and with `partitions`.
+    pub(crate) fn check_compatible(
+        &self,
+        existing: &ConsumerGroupState,
+        partitions: Option<NonZeroU32>,
+    ) -> Result<(), ConsumerError> {
+        if existing.filter.partition != self.filter.partition {
+            return Err(ConsumerError::NameTaken(existing.name.clone()));
         }
-        if !self.may_change && known.filter != self.filter {
-            return Err(ConsumerError::OtherFilter(known.filter.clone()));
+        if !self.may_change_filter && existing.filter != self.filter {
+            return Err(ConsumerError::FilterMismatch(existing.filter.clone()));
         }
-        let is_changed = self.is_changed(known);
-        if is_changed && (&known.filter, known.partitions) != (&self.filter, partitions) {
-            return Err(ConsumerError::Changed);
+        let is_changed = self.has_layout_changed(existing);
+        if is_changed && (&existing.filter, existing.partitions) != (&self.filter, partitions) {
+            return Err(ConsumerError::Reconfigured);
         }
-        match known.partitions == partitions {
+        match existing.partitions == partitions {
             true => Ok(()),
-            false => Err(ConsumerError::Divided(known.partitions)),
+            false => Err(ConsumerError::PartitionCountMismatch(existing.partitions)),
         }
     }
 
-    /// Whether the group had another shape when this member has seen it first, or has joined it.
-    pub(crate) fn is_changed(&self, known: &Group) -> bool {
-        let shape = (known.filter.clone(), known.partitions);
-        *self.seen.lock().expect("nothing panics while it is held").get_or_insert(shape.clone()) != shape
+    /// Returns whether the group's layout has changed since this member first saw it or last joined it.
+    pub(crate) fn has_layout_changed(&self, existing: &ConsumerGroupState) -> bool {
+        let layout = (existing.filter.clone(), existing.partitions);
+        *self.seen_layout.lock().expect("mutex is not poisoned").get_or_insert(layout.clone()) != layout
     }
 
-    /// Notes that the group has the shape that this member wants.
-    pub(crate) fn has_joined(&self, partitions: Option<NonZeroU32>) {
-        *self.seen.lock().expect("nothing panics while it is held") = Some((self.filter.clone(), partitions));
+    /// Records that the group now has the layout that this member requested.
+    pub(crate) fn record_joined(&self, partitions: Option<NonZeroU32>) {
+        *self.seen_layout.lock().expect("mutex is not poisoned") = Some((self.filter.clone(), partitions));
     }
 
     /// Makes the holder of the group's lock its active member.
@@ -196,97 +214,117 @@ impl Joining {
         self,
         lock: Lock,
         revoked: Option<watch::Receiver<bool>>,
-        age: Age,
+        existence: GroupExistence,
     ) -> Result<Consumer, ConsumerError> {
-        let new = Group { name: self.group.clone(), filter: self.filter.clone(), ..Group::default() };
+        let new = ConsumerGroupState {
+            name: self.group.clone(),
+            filter: self.filter.clone(),
+            ..ConsumerGroupState::default()
+        };
         let (client, kv) = (self.client.clone(), lock.kv());
-        let (there, state) = tokio::try_join!(kv.get(new.key()), kv.get(new.state_key()))?;
-        let known = there.as_ref().map(Group::of).transpose()?;
-        known.as_ref().map_or(Ok(()), |known| self.fits(known, None))?;
-        if known.is_none() && age != Age::Unknown {
-            // Somebody has deleted the group, or divided it anew. The lock has guarded its producer once more.
-            client.unguard(Scope::Producer(new.own())).await?;
+        let (stored, state) = tokio::try_join!(kv.get(new.key()), kv.get(new.state_key()))?;
+        let existing = stored.as_ref().map(ConsumerGroupState::decode).transpose()?;
+        existing.as_ref().map_or(Ok(()), |existing| self.check_compatible(existing, None))?;
+        if existing.is_none() && existence != GroupExistence::Unknown {
+            // The group was deleted or repartitioned. Acquiring the lock recreated the fence on the group's producer,
+            // so remove that fence again.
+            client.remove_fence(FenceScope::Producer(new.producer_name())).await?;
             return Err(ConsumerError::Superseded);
         }
-        let writer = client.producer(new.own()).open().await?;
-        let is_new = known.as_ref().map_or(!self.from_end, |known| age == Age::New && known.is_placed);
-        let position = match &known {
-            Some(known) if known.filter == new.filter => None,
-            Some(known) => Some(known.position),
-            // The first member sets the position, so a later `from_end` has no effect.
+        let writer = client.producer(new.producer_name()).open().await?;
+        let is_new = existing
+            .as_ref()
+            .map_or(!self.from_end, |existing| existence == GroupExistence::New && existing.is_reset);
+        let position = match &existing {
+            Some(existing) if existing.filter == new.filter => None,
+            Some(existing) => Some(existing.position),
+            // Only the first member to join sets the group's position, so `from_end` has no effect for later members.
             None => Some(client.end().await.map(|log| if self.from_end { log.end } else { log.first })?),
         };
         let mut lag = match position {
-            Some(position) => place(&client, &lock, known.as_ref(), (&new, position), is_new).await?,
+            Some(position) => {
+                set_position(&client, &lock, existing.as_ref(), (&new, position), is_new).await?
+            }
             None => client.lag(&new).await?,
         };
-        self.has_joined(None);
-        let missed = client.missed(std::slice::from_ref(&lag)).await?[0];
+        self.record_joined(None);
+        let missed = client.missed_records(std::slice::from_ref(&lag)).await?[0];
         if missed > 0 && is_new {
-            lag = place(&client, &lock, Some(&lag.group), (&new, lag.first), is_new).await?;
+            lag = set_position(&client, &lock, Some(&lag.group), (&new, lag.first), is_new).await?;
         } else if missed > 0 {
             return Err(ConsumerError::trimmed(&lag, missed));
         }
-        // The log has nothing for the group before that.
-        let from = if is_new && !lag.is_counted { lag.first } else { lag.open.max(lag.first) };
+        // Skip ahead to the first offset at which the log can have a record for the group.
+        let from = if is_new && !lag.is_exact { lag.first } else { lag.first_unprocessed.max(lag.first) };
         let tail = client.tail_filtered(from.max(lag.group.position), new.filter).await?;
         let mut consumer = Consumer {
             client,
             lock,
             revoked,
-            writer,
+            producer: writer,
             tail,
-            overtaken: None,
+            resume_task: None,
             group: lag.group,
-            since: lag.since,
-            descent: Descent::default(),
-            taken: VecDeque::new(),
+            counted_from: lag.since,
+            provenance: ProvenanceTracker::default(),
+            uncommitted: VecDeque::new(),
             state: state.and_then(|state| state.value),
             next_state: None,
-            retried: Vec::new(),
+            retrying: Vec::new(),
         };
-        if consumer.group.fault.is_some() && lag.records == 0 {
-            // No record could show that the group works again.
-            consumer.write(Group { fault: None, ..consumer.group.clone() }, Vec::new(), &[]).await?;
+        if consumer.group.last_error.is_some() && lag.records == 0 {
+            // Committing a record normally clears the group's `last_error`. No record is left to commit, so clear it
+            // here.
+            consumer
+                .write(ConsumerGroupState { last_error: None, ..consumer.group.clone() }, Vec::new(), &[])
+                .await?;
         }
         Ok(consumer)
     }
 }
 
-/// Puts a group at a position, if it is as `known`, and counts its records.
-async fn place(
+/// Moves a group to a position if the stored group still equals `existing`, and computes the group's lag.
+async fn set_position(
     client: &Client,
     lock: &Lock,
-    known: Option<&Group>,
-    (group, position): (&Group, Offset),
+    existing: Option<&ConsumerGroupState>,
+    (group, position): (&ConsumerGroupState, Offset),
     is_new: bool,
-) -> Result<Lag, ConsumerError> {
-    let absent = Compare::Version(Keys::One(group.key()), Relation::Equal, 0);
-    let put = Step::put(group.key(), group.placed(position, client.wall_clock_ms()).value());
-    let place = Transaction::new().when(known.map_or(absent, Group::unmoved)).then(put);
-    if lock.kv().transact(place).await?.unmet.is_some() {
+) -> Result<GroupLag, ConsumerError> {
+    let absent = Compare::Version(KeyRange::One(group.key()), CompareOp::Equal, 0);
+    let put = Op::put(group.key(), group.reset_to(position, client.wall_clock_ms()).encode());
+    let txn = Transaction::new().when(existing.map_or(absent, ConsumerGroupState::unchanged)).then(put);
+    if lock.kv().transact(txn).await?.failed_compare.is_some() {
         return Err(ConsumerError::Superseded);
     }
     let mut lag = [client.lag(group).await?];
-    client.count_lags(&mut lag, if is_new { Counting::New } else { Counting::Briefly }).await?;
+    client
+        .count_lags(&mut lag, if is_new { LagCountMode::NewGroup } else { LagCountMode::TimeLimited })
+        .await?;
     let [lag] = lag;
     Ok(lag)
 }
 
-/// Where a member goes on that was overtaken by a trim at the offset `read`, if it has missed nothing. It has seen so
-/// many of the records that its group counts as passed.
-async fn resume(client: Client, group: Group, read: Offset, seen: u64) -> Result<Offset, ConsumerError> {
+/// Returns the offset at which to resume after the log was trimmed past the tail's offset `read`, or an error if the
+/// group missed records. `seen` counts the group's committed records plus this member's uncommitted ones.
+async fn resume_after_trim(
+    client: Client,
+    group: ConsumerGroupState,
+    read: Offset,
+    seen: u64,
+) -> Result<Offset, ConsumerError> {
     let mut lag = client.lag(&group).await?;
-    let passed = lag.group.passed.earlier + lag.group.passed.later;
-    (lag.records, lag.open) = ((lag.records + passed).saturating_sub(seen), lag.open.max(read));
-    match client.missed(std::slice::from_ref(&lag)).await?[0] {
+    let passed = lag.group.processed.earlier + lag.group.processed.later;
+    (lag.records, lag.first_unprocessed) =
+        ((lag.records + passed).saturating_sub(seen), lag.first_unprocessed.max(read));
+    match client.missed_records(std::slice::from_ref(&lag)).await?[0] {
         0 => Ok(lag.first),
         missed => Err(ConsumerError::trimmed(&lag, missed)),
     }
 }
 
-/// The beginning of a text, with a mark if it was longer than so many bytes.
-fn shortened(mut text: String, bytes_max: usize) -> String {
+/// Truncates `text` to `bytes_max` bytes, and appends an ellipsis if it was longer.
+fn truncated(mut text: String, bytes_max: usize) -> String {
     if text.len() > bytes_max {
         text.truncate(text.floor_char_boundary(bytes_max));
         text.push('…');
@@ -294,7 +332,7 @@ fn shortened(mut text: String, bytes_max: usize) -> String {
     text
 }
 
-/// The active member of a group.
+/// The active member of a consumer group. Reads records, and commits its position atomically with its results.
 ///
 /// ```no_run
 /// use sequor_client::Record;
@@ -312,7 +350,7 @@ fn shortened(mut text: String, bytes_max: usize) -> String {
 ///         number += 1;
 ///     }
 ///     orders.set_state(number.to_string());
-///     // The invoices are in the log, their numbers are used, and the orders are processed: all of it, or nothing.
+///     // Atomically appends the invoices, saves the invoice number and marks the orders as processed.
 ///     orders.commit(invoices).await?;
 /// }
 /// # }
@@ -321,34 +359,39 @@ fn shortened(mut text: String, bytes_max: usize) -> String {
 pub struct Consumer {
     client: Client,
     lock: Lock,
-    /// Whether another member is to have this partition.
+    /// True once a rebalance has assigned this partition to another member.
     revoked: Option<watch::Receiver<bool>>,
-    writer: Producer,
+    producer: Producer,
     tail: Tail,
-    /// Finds out where the tail goes on, after a trim has overtaken it. A task, so that `next` stays cancel safe.
-    overtaken: Option<JoinHandle<Result<Offset, ConsumerError>>>,
-    /// The group as this member left it.
-    group: Group,
-    /// See [`Lag::since`].
-    since: Offset,
-    descent: Descent,
-    /// The records that were taken and not committed.
-    taken: VecDeque<Offset>,
+    /// Finds the offset at which to resume after the log was trimmed past the tail's position. Runs as a tokio task so
+    /// that `next` stays cancel safe.
+    resume_task: Option<JoinHandle<Result<Offset, ConsumerError>>>,
+    /// The group as this member last read or wrote it.
+    group: ConsumerGroupState,
+    /// The offset from which the brokers count this group's records: see [`GroupLag::since`].
+    counted_from: Offset,
+    provenance: ProvenanceTracker,
+    /// The offsets of the records that were returned to the caller but not yet committed.
+    uncommitted: VecDeque<Offset>,
     state: Option<Bytes>,
-    /// The state that the next commit writes.
+    /// The application state that the next commit writes.
     next_state: Option<Bytes>,
-    /// The records that are tried again, in their order. Commits are for these, and not for those of the tail.
-    retried: Vec<TailRecord>,
+    /// The dead letters being retried, in offset order. While this list is not empty, a commit marks these records as
+    /// processed instead of records from the log.
+    retrying: Vec<TailRecord>,
 }
 
 impl Consumer {
-    /// Waits for the next record, without a limit. Cancel safe. The group skips its own results, and what other groups
-    /// have made of them.
+    /// Waits for the next record, without a timeout. Skips the group's own results and records that other groups
+    /// derived from them. Cancel safe.
     ///
     /// # Errors
     ///
-    /// [`ConsumerError::Tail`]; [`ConsumerError::Trimmed`]; [`ConsumerError::Superseded`] once this member has lost
-    /// its lock.
+    /// - [`ConsumerError::Superseded`] if this member has lost its lock, or if its partition was revoked and nothing is
+    ///   left to commit.
+    /// - [`ConsumerError::Trimmed`] if records were trimmed before the group processed them.
+    /// - [`ConsumerError::Tail`] if the log cannot be read or the client is closed.
+    /// - [`ConsumerError::Call`] if the request that checks for missed records after a trim fails.
     pub async fn next(&mut self) -> Result<TailRecord, ConsumerError> {
         loop {
             if let Some(record) = self.next_before(Offset(u64::MAX)).await? {
@@ -357,12 +400,13 @@ impl Consumer {
         }
     }
 
-    /// Waits for the next record, and adds those that have come with it: `max` at most, and at least one. Commit them
-    /// together, for a commit takes much longer than a record. Cancel safe.
+    /// Waits for the next record, and returns it with the records that are already buffered: at least one and at most
+    /// `max`. Commit them together, because a commit costs much more than a record. Cancel safe.
     ///
     /// # Errors
     ///
-    /// As of [`Consumer::next`].
+    /// Fails under the same conditions as [`Consumer::next`]: when this member is superseded, unprocessed records were
+    /// trimmed, or the log cannot be read.
     pub async fn next_batch(&mut self, max: usize) -> Result<Vec<TailRecord>, ConsumerError> {
         let mut batch = vec![self.next().await?];
         while batch.len() < max
@@ -373,23 +417,25 @@ impl Consumer {
         Ok(batch)
     }
 
-    /// As [`Consumer::next`]. None if there is no further record for the group before the offset `end`.
+    /// Like [`Consumer::next`], but returns `None` if the group has no more records before the offset `end`.
     ///
     /// # Errors
     ///
-    /// As of [`Consumer::next`].
+    /// Fails under the same conditions as [`Consumer::next`]: when this member is superseded, unprocessed records were
+    /// trimmed, or the log cannot be read.
     pub async fn next_before(&mut self, end: Offset) -> Result<Option<TailRecord>, ConsumerError> {
         loop {
-            if let Some(overtaken) = &mut self.overtaken {
-                let from = overtaken.await.unwrap_or(Err(TailError::Closed.into()));
-                // If this call ends before it has another tail, the next one gets the same answer.
-                self.overtaken = Some(self.client.config().spawn(std::future::ready(from.clone())));
+            if let Some(resume_task) = &mut self.resume_task {
+                let from = resume_task.await.unwrap_or(Err(TailError::Closed.into()));
+                // Store the result, so that the next call reuses it if this call is cancelled or fails before the new
+                // tail is open.
+                self.resume_task = Some(self.client.config().spawn(std::future::ready(from.clone())));
                 self.tail = self.client.tail_filtered(from?, self.group.filter.clone()).await?;
-                self.overtaken = None;
+                self.resume_task = None;
             }
             let lease = self.lock.lease();
-            let is_idle = self.descent.is_empty() && self.retried.is_empty();
-            if !lease.lives().await || (is_idle && self.is_revoked()) {
+            let is_idle = self.provenance.is_empty() && self.retrying.is_empty();
+            if !lease.is_alive().await || (is_idle && self.is_revoked()) {
                 return Err(ConsumerError::Superseded);
             }
             let revoked = async {
@@ -400,10 +446,10 @@ impl Consumer {
             };
             let next = {
                 let (mut next, mut revoked) = (pin!(self.tail.next_before(end)), pin!(revoked));
-                // This process may have been frozen since the last look. A record that is taken has to be returned, so
-                // this looks first.
+                // The process may have been paused since the last lease check. A record taken from the tail must be
+                // returned, so check the lease before polling.
                 poll_fn(|context| {
-                    if lease.left().is_zero() || revoked.as_mut().poll(context).is_ready() {
+                    if lease.remaining().is_zero() || revoked.as_mut().poll(context).is_ready() {
                         return Poll::Ready(None);
                     }
                     next.as_mut().poll(context).map(Some)
@@ -412,99 +458,109 @@ impl Consumer {
             };
             let Some(next) = next else { continue };
             if next.as_ref().is_err_and(|error| error.trimmed_before().is_some()) {
-                let seen = self.group.passed.earlier + self.group.passed.later + self.taken.len() as u64;
-                let resume = resume(self.client.clone(), self.group.clone(), self.read(), seen);
-                self.overtaken = Some(self.client.config().spawn(resume));
+                let seen =
+                    self.group.processed.earlier + self.group.processed.later + self.uncommitted.len() as u64;
+                let resume =
+                    resume_after_trim(self.client.clone(), self.group.clone(), self.read_position(), seen);
+                self.resume_task = Some(self.client.config().spawn(resume));
                 continue;
             }
             let Some(record) = next? else { return Ok(None) };
-            let groups = descent::groups(&record.record);
-            if !groups.contains(self.group.family().as_bytes()) && record.offset >= self.group.position {
-                self.descent.note(record.offset, groups);
-                self.taken.push_back(record.offset);
+            let groups = provenance_headers::groups(&record.record);
+            if !groups.contains(self.group.base_name().as_bytes()) && record.offset >= self.group.position {
+                self.provenance.push(record.offset, groups);
+                self.uncommitted.push_back(record.offset);
                 return Ok(Some(record));
             }
         }
     }
 
-    /// Whether another member is to have this partition. Commit what you have, and leave: when nothing is left to
-    /// commit, [`Consumer::next`] ends with [`ConsumerError::Superseded`].
+    /// Returns whether a rebalance has assigned this partition to another member. If so, commit and leave: once nothing
+    /// is left to commit, [`Consumer::next`] returns [`ConsumerError::Superseded`].
     #[must_use]
     pub fn is_revoked(&self) -> bool {
-        // Without its `Partitions` nobody could tell any more.
+        // A dropped `PartitionedConsumer` can no longer signal a revocation, so a closed channel counts as revoked.
         let is_revoked =
             |revoked: &watch::Receiver<bool>| *revoked.borrow() || revoked.has_changed().is_err();
         self.revoked.as_ref().is_some_and(is_revoked)
     }
 
-    /// The next record that the group had set aside and has to process again ([`Client::retry`]). Until all that
-    /// this has returned is committed, commits belong to these records alone.
+    /// Returns the next dead letter that is queued for retry ([`Client::retry_dead_letter`]), or `None` if there is
+    /// none. Until all records returned by this method are committed, commits apply only to them.
     ///
     /// # Errors
     ///
-    /// [`ConsumerError::Kv`].
-    pub async fn next_retried(&mut self) -> Result<Option<TailRecord>, ConsumerError> {
-        let from = self.retried.last().map_or(Offset(0), |last| last.offset.plus(1));
-        let next = first_retried(self.lock.kv(), &self.group.name, from).await?;
-        self.retried.extend(next.clone());
+    /// Returns [`ConsumerError::Kv`] if a request is rejected or times out, or if the dead letter cannot be decoded.
+    pub async fn next_retry(&mut self) -> Result<Option<TailRecord>, ConsumerError> {
+        let from = self.retrying.last().map_or(Offset(0), |last| last.offset.plus(1));
+        let next = first_retry(self.lock.kv(), &self.group.name, from).await?;
+        self.retrying.extend(next.clone());
         Ok(next)
     }
 
-    /// Whether [`Consumer::next_retried`] has a record.
+    /// Returns whether a dead letter is queued for retry: see [`Consumer::next_retry`].
     ///
     /// # Errors
     ///
-    /// [`ConsumerError::Kv`].
-    pub async fn has_retried(&self) -> Result<bool, ConsumerError> {
-        Ok(first_retried(self.lock.kv(), &self.group.name, Offset(0)).await?.is_some())
+    /// Returns [`ConsumerError::Kv`] if a request is rejected or times out, or if the dead letter cannot be decoded.
+    pub async fn has_retry(&self) -> Result<bool, ConsumerError> {
+        Ok(first_retry(self.lock.kv(), &self.group.name, Offset(0)).await?.is_some())
     }
 
-    /// The group as this member left it: its name, its position, and how often its first record has failed.
+    /// Returns the group as this member last read or wrote it: its name, its position and the failure count of its
+    /// first uncommitted record.
     #[must_use]
-    pub fn group(&self) -> &Group {
+    pub fn group(&self) -> &ConsumerGroupState {
         &self.group
     }
 
-    /// How far the member has read the log, including the records that it skipped.
+    /// Returns the offset up to which this member has read the log, including the records that it skipped.
     #[must_use]
-    pub fn read(&self) -> Offset {
+    pub fn read_position(&self) -> Offset {
         self.tail.position()
     }
 
-    /// The lock that makes this member the active one.
+    /// Returns the lock that makes this member the active member.
     #[must_use]
     pub fn lock(&self) -> &Lock {
         &self.lock
     }
 
-    /// What the group's program wanted to know when it goes on. It always matches the position. None if nobody has set
-    /// it.
+    /// Returns the application state that is stored with the group's position, or the uncommitted state from
+    /// [`Consumer::set_state`]. Returns `None` if no state was ever set.
     #[must_use]
     pub fn state(&self) -> Option<&Bytes> {
         self.next_state.as_ref().or(self.state.as_ref())
     }
 
-    /// Sets the state. The next commit writes it, in the same transaction as results and position. If that commit
-    /// fails, the state is as before.
+    /// Sets the application state. The next commit writes it in the same transaction as the results and the position.
+    /// If that commit fails, the state reverts to its previous value.
     pub fn set_state(&mut self, state: impl Into<Bytes>) {
         self.next_state = Some(state.into());
     }
 
-    /// Commits all records that [`Consumer::next`] has returned, and appends the results, in one transaction.
+    /// Commits all records that [`Consumer::next`] has returned and appends the results, in one transaction.
     ///
     /// # Errors
     ///
-    /// [`ConsumerError`]. After any error, join again. After [`ConsumerError::TooLarge`] and
-    /// [`ConsumerError::Record`], [`Consumer::rewind`] is enough.
+    /// - [`ConsumerError::Superseded`] if this member is no longer active or the position was moved. Nothing was
+    ///   written.
+    /// - [`ConsumerError::Write`] if the write failed or its outcome is unknown.
+    /// - [`ConsumerError::TooLarge`] if the results and the state do not fit into one transaction (959 KiB).
+    /// - [`ConsumerError::Record`] if a result exceeds a record limit.
+    ///
+    /// After `Superseded` or `Write`, join the group again. After `TooLarge` or `Record`, calling [`Consumer::rewind`]
+    /// is enough.
     pub async fn commit(&mut self, results: impl IntoIterator<Item = Record>) -> Result<(), ConsumerError> {
-        self.commit_up_to(self.read(), results).await
+        self.commit_up_to(self.read_position(), results).await
     }
 
-    /// Commits the records before an offset, and appends the results, in one transaction.
+    /// Commits the records before the offset `end` and appends the results, in one transaction.
     ///
     /// # Errors
     ///
-    /// As of [`Consumer::commit`].
+    /// Fails under the same conditions as [`Consumer::commit`]: when this member is superseded, the write fails, or the
+    /// results are too large.
     pub async fn commit_up_to(
         &mut self,
         end: Offset,
@@ -513,71 +569,78 @@ impl Consumer {
         self.commit_each([(end, results)]).await
     }
 
-    /// Does several commits in one transaction. Each has the offset before which its records lie, and their results.
+    /// Applies several commits in one transaction. Each commit is a pair of the exclusive end offset of the processed
+    /// records, and the result records to append.
     ///
     /// # Errors
     ///
-    /// As of [`Consumer::commit`].
+    /// Fails under the same conditions as [`Consumer::commit`]: when this member is superseded, the write fails, or the
+    /// results are too large.
     pub async fn commit_each<R: IntoIterator<Item = Record>>(
         &mut self,
         commits: impl IntoIterator<Item = (Offset, R)>,
     ) -> Result<(), ConsumerError> {
         let (mut position, mut all, mut retried) = (self.group.position, Vec::new(), 0);
         for (end, results) in commits {
-            let mut groups = if self.retried.is_empty() {
-                self.descent.common(std::mem::replace(&mut position, end), end)
+            let mut groups = if self.retrying.is_empty() {
+                self.provenance.common(std::mem::replace(&mut position, end), end)
             } else {
-                let these = self.retried[retried..].iter().take_while(|record| record.offset < end);
-                let each: Vec<_> = these.map(|record| descent::groups(&record.record)).collect();
+                let these = self.retrying[retried..].iter().take_while(|record| record.offset < end);
+                let each: Vec<_> = these.map(|record| provenance_headers::groups(&record.record)).collect();
                 retried += each.len();
                 each.into_iter().reduce(|common, groups| &common & &groups).unwrap_or_default()
             };
-            groups.insert(self.group.family().to_owned().into());
-            all.extend(results.into_iter().map(|result| descent::naming(result, &groups)));
+            groups.insert(self.group.base_name().to_owned().into());
+            all.extend(results.into_iter().map(|result| provenance_headers::with_groups(result, &groups)));
         }
-        let forget = |record: &TailRecord| forgetting(&self.group.name, record.offset);
-        let mut steps: Vec<_> = self.retried[..retried].iter().flat_map(forget).collect();
+        let delete_ops = |record: &TailRecord| delete_dead_letter_ops(&self.group.name, record.offset);
+        let mut ops: Vec<_> = self.retrying[..retried].iter().flat_map(delete_ops).collect();
         let state = self.next_state.take();
-        steps.extend(state.clone().map(|state| Step::put(self.group.state_key(), state)));
-        let mut group = self.moved(position);
+        ops.extend(state.clone().map(|state| Op::put(self.group.state_key(), state)));
+        let mut group = self.advanced_to(position);
         if retried > 0 {
-            group.aside_in_a_row = 0;
+            group.consecutive_dead_letters = 0;
         }
         if self.group.failures > 0 && group.failures == 0 {
-            // A member may have died while it set the record aside.
-            steps.push(forgetting_rests(&group.name, self.group.position));
+            // An earlier member may have died between the two writes of a large dead letter. Delete the overflow key
+            // that it would have left.
+            ops.push(delete_orphaned_overflow(&group.name, self.group.position));
         }
-        self.write(group, steps, &all).await?;
-        self.retried.drain(..retried);
+        self.write(group, ops, &all).await?;
+        self.retrying.drain(..retried);
         self.state = state.or(self.state.take());
         Ok(())
     }
 
-    /// Writes the group, if nobody else has moved it, with other steps and records.
+    /// Writes `group`, applies `ops` and appends `records` in one transaction, provided that the stored group is
+    /// unchanged.
     async fn write(
         &mut self,
-        group: Group,
-        steps: Vec<Step>,
+        group: ConsumerGroupState,
+        ops: Vec<Op>,
         records: &[Record],
     ) -> Result<(), ConsumerError> {
-        let group = Group { is_placed: false, moved_ms: self.client.wall_clock_ms(), ..group };
+        let group = ConsumerGroupState { is_reset: false, updated_ms: self.client.wall_clock_ms(), ..group };
         let write =
-            self.lock.transaction().when(self.group.unmoved()).then(Step::put(group.key(), group.value()));
-        let alone = write.bytes();
-        let mut write = steps.into_iter().fold(write, Transaction::then);
-        let kept = write.bytes() - alone;
+            self.lock.transaction().when(self.group.unchanged()).then(Op::put(group.key(), group.encode()));
+        let base_bytes = write.bytes();
+        let mut write = ops.into_iter().fold(write, Transaction::then);
+        let ops_bytes = write.bytes() - base_bytes;
         let results = records.iter().map(|record| {
             record.key.as_ref().map_or(0, Bytes::len) + record.value.as_ref().map_or(0, Bytes::len)
         });
         let too_large =
-            ConsumerError::TooLarge { bytes: kept + results.sum::<usize>(), limit: COMMIT_BYTES_MAX };
+            ConsumerError::TooLarge { bytes: ops_bytes + results.sum::<usize>(), limit: COMMIT_BYTES_MAX };
         for record in records {
             write = match write.append(record) {
                 Ok(write) => write,
-                Err(PushError::Record(refusal))
-                    if !matches!(refusal, Refusal::TooLarge { what: Field::Records, .. }) =>
+                Err(BatchPushError::Record(rejection))
+                    if !matches!(
+                        rejection,
+                        Rejection::TooLarge { what: InvalidRequestPart::Records, .. }
+                    ) =>
                 {
-                    return Err(PushError::Record(refusal).into());
+                    return Err(BatchPushError::Record(rejection).into());
                 }
                 Err(_) => return Err(too_large),
             };
@@ -585,139 +648,162 @@ impl Consumer {
         if write.bytes() > COMMIT_BYTES_MAX {
             return Err(too_large);
         }
-        match self.writer.transact(write).await {
-            Ok(done) if done.unmet.is_none() => {}
-            // Somebody has moved the position, joined, or deleted the group with its producer.
+        match self.producer.transact(write).await {
+            Ok(done) if done.failed_compare.is_none() => {}
+            // Another client moved the position, joined the group, or deleted the group and its producer.
             Ok(_)
-            | Err(AppendError::Failed(Failure::Refused(
-                Refusal::SessionExpired | Refusal::Fenced { .. } | Refusal::Guarded { .. },
+            | Err(AppendError::Failed(NotAppliedError::Rejected(
+                Rejection::SessionExpired | Rejection::Fenced { .. } | Rejection::FencingTokenRequired { .. },
             ))) => {
                 return Err(ConsumerError::Superseded);
             }
             Err(error) => return Err(error.into()),
         }
-        self.descent.forget(group.position);
-        self.taken.drain(..self.taken.partition_point(|offset| *offset < group.position));
+        self.provenance.discard_before(group.position);
+        self.uncommitted.drain(..self.uncommitted.partition_point(|offset| *offset < group.position));
         self.group = group;
         Ok(())
     }
 
-    /// The group once it has passed the records before an offset. It goes on to the next record that this member has
-    /// taken, so a trim up to there is known to do no harm.
-    fn moved(&self, end: Offset) -> Group {
-        let done = self.taken.partition_point(|offset| *offset < end);
-        let earlier = self.taken.partition_point(|offset| *offset < end.min(self.since));
-        let position = self.taken.get(done).copied().unwrap_or(end).max(self.group.position);
-        let mut group = Group { position, ..self.group.clone() };
-        group.passed.earlier += earlier as u64;
-        group.passed.later += (done - earlier) as u64;
-        // Who passes records that the group skips has not processed its first one.
-        if done > 0 { Group { failures: 0, aside_in_a_row: 0, fault: None, ..group } } else { group }
+    /// Returns the group as it will be once the records before `end` are committed. The position skips ahead to the
+    /// next uncommitted record that this member has received, so that a trim up to that record is not mistaken for
+    /// missed records.
+    fn advanced_to(&self, end: Offset) -> ConsumerGroupState {
+        let done = self.uncommitted.partition_point(|offset| *offset < end);
+        let earlier = self.uncommitted.partition_point(|offset| *offset < end.min(self.counted_from));
+        let position = self.uncommitted.get(done).copied().unwrap_or(end).max(self.group.position);
+        let mut group = ConsumerGroupState { position, ..self.group.clone() };
+        group.processed.earlier += earlier as u64;
+        group.processed.later += (done - earlier) as u64;
+        // Reset the failure counters only if a record was processed, not if the position merely moved past skipped
+        // records.
+        if done > 0 {
+            ConsumerGroupState { failures: 0, consecutive_dead_letters: 0, last_error: None, ..group }
+        } else {
+            group
+        }
     }
 
-    /// Notes why this member does not get on. `sequor check` and the metrics tell of it until the group has processed a
-    /// record.
+    /// Stores an error message that explains why this member cannot make progress. `sequor check` and the metrics
+    /// report the error until the group processes a record. The message is truncated to 256 bytes.
     ///
     /// # Errors
     ///
-    /// As of [`Consumer::commit`].
-    pub async fn report(&mut self, fault: impl Into<String>) -> Result<(), ConsumerError> {
-        let fault = Some(shortened(fault.into(), FAULT_BYTES_MAX));
-        self.write(Group { fault, ..self.moved(self.group.position) }, Vec::new(), &[]).await
+    /// Returns [`ConsumerError::Superseded`] if this member is no longer active or the position was moved, and
+    /// [`ConsumerError::Write`] if the write fails or its outcome is unknown.
+    pub async fn report_fault(&mut self, fault: impl Into<String>) -> Result<(), ConsumerError> {
+        let fault = Some(truncated(fault.into(), FAULT_BYTES_MAX));
+        self.write(
+            ConsumerGroupState { last_error: fault, ..self.advanced_to(self.group.position) },
+            Vec::new(),
+            &[],
+        )
+        .await
     }
 
-    /// Notes that the first record which is not committed could not be processed. Returns how often that has happened,
-    /// also to earlier members. A commit begins to count anew.
+    /// Records a failed attempt to process the first uncommitted record. Returns the number of failed attempts,
+    /// including those of earlier members. Committing the record resets the count.
     ///
     /// # Errors
     ///
-    /// As of [`Consumer::commit`].
-    pub async fn fail(&mut self) -> Result<u32, ConsumerError> {
+    /// Returns [`ConsumerError::Superseded`] if this member is no longer active or the position was moved, and
+    /// [`ConsumerError::Write`] if the write fails or its outcome is unknown.
+    pub async fn record_failure(&mut self) -> Result<u32, ConsumerError> {
         let failures = self.group.failures.saturating_add(1);
-        self.write(Group { failures, ..self.moved(self.group.position) }, Vec::new(), &[]).await?;
+        self.write(ConsumerGroupState { failures, ..self.advanced_to(self.group.position) }, Vec::new(), &[])
+            .await?;
         Ok(failures)
     }
 
-    /// Commits the records up to this one, and puts it aside with the reason, in one transaction. After
-    /// [`Consumer::next_retried`], puts that record aside again. [`Client::set_aside`] lists them.
+    /// Commits the records up to and including `offset`, and stores that record as a dead letter with the given reason
+    /// (truncated to 4 KiB), in one transaction. A record from [`Consumer::next_retry`] becomes a dead letter again.
+    /// [`Client::dead_letters`] lists the dead letters.
     ///
     /// # Errors
     ///
-    /// As of [`Consumer::commit`].
-    pub async fn set_aside(
+    /// Returns [`ConsumerError::Superseded`] if this member is no longer active or the position was moved, and
+    /// [`ConsumerError::Write`] if the write fails or its outcome is unknown. Returns [`ConsumerError::Tail`] if the
+    /// record cannot be read from the log, for example because it was trimmed.
+    pub async fn dead_letter(
         &mut self,
         offset: Offset,
         reason: impl Into<String>,
     ) -> Result<(), ConsumerError> {
-        let (reason, at_ms) = (shortened(reason.into(), REASON_BYTES_MAX), self.client.wall_clock_ms());
-        let (record, group) = match self.retried.iter().find(|retried| retried.offset == offset) {
+        let (reason, at_ms) = (truncated(reason.into(), REASON_BYTES_MAX), self.client.wall_clock_ms());
+        let (record, group) = match self.retrying.iter().find(|retried| retried.offset == offset) {
             Some(retried) => (retried.clone(), self.group.clone()),
             None => {
                 let record = self.client.tail(offset).await?.next().await?;
-                // After a rewind, this member has not taken it again.
-                if let Err(at) = self.taken.binary_search(&offset) {
-                    self.taken.insert(at, offset);
+                // After a rewind, the record may be missing from `uncommitted`, because this member has not read it
+                // again yet.
+                if let Err(at) = self.uncommitted.binary_search(&offset) {
+                    self.uncommitted.insert(at, offset);
                 }
-                let is_first = self.taken.front() == Some(&offset);
-                let aside_in_a_row = if is_first { self.group.aside_in_a_row.saturating_add(1) } else { 1 };
-                (record, Group { aside_in_a_row, ..self.moved(offset.plus(1)) })
+                let is_first = self.uncommitted.front() == Some(&offset);
+                let consecutive_dead_letters =
+                    if is_first { self.group.consecutive_dead_letters.saturating_add(1) } else { 1 };
+                (record, ConsumerGroupState { consecutive_dead_letters, ..self.advanced_to(offset.plus(1)) })
             }
         };
-        let (rest, steps) = SetAside { record, reason, at_ms, is_retried: false }.steps(&self.group.name)?;
-        if let Some(rest) = rest {
+        let (overflow, ops) =
+            DeadLetter { record, reason, at_ms, is_retry_pending: false }.into_ops(&self.group.name)?;
+        if let Some(rest) = overflow {
             self.write(self.group.clone(), vec![rest], &[]).await?;
         }
-        self.write(group, steps.into(), &[]).await?;
-        self.retried.retain(|retried| retried.offset != offset);
+        self.write(group, ops.into(), &[]).await?;
+        self.retrying.retain(|retried| retried.offset != offset);
         Ok(())
     }
 
-    /// Goes back to the first record that is not committed, and to the state of the last commit.
+    /// Rewinds to the first uncommitted record, and restores the state of the last commit.
     ///
     /// # Errors
     ///
-    /// [`ConsumerError`].
+    /// Returns [`ConsumerError::Tail`] if the client is closed or has reached its limit of open watches and tails.
     pub async fn rewind(&mut self) -> Result<(), ConsumerError> {
         self.tail = self.client.tail_filtered(self.group.position, self.group.filter.clone()).await?;
-        (self.descent, self.next_state, self.retried, self.overtaken) =
-            (Descent::default(), None, Vec::new(), None);
-        self.taken.clear();
+        (self.provenance, self.next_state, self.retrying, self.resume_task) =
+            (ProvenanceTracker::default(), None, Vec::new(), None);
+        self.uncommitted.clear();
         Ok(())
     }
 
-    /// Whether the group's position is where this member left it. [`Client::seek`] may have moved it.
+    /// Returns whether the stored group is unchanged since this member last read or wrote it. [`Client::seek`] may have
+    /// moved its position.
     ///
     /// # Errors
     ///
-    /// [`KvError`].
+    /// Returns [`KvError::Read`] if a read is rejected or times out, or if the client is closed.
     pub async fn is_current(&self) -> Result<bool, KvError> {
-        let there = self.lock.kv().get(self.group.key()).await?;
-        Ok(there.is_some_and(|there| there.value == Some(self.group.value())))
+        let stored = self.lock.kv().get(self.group.key()).await?;
+        Ok(stored.is_some_and(|stored| stored.value == Some(self.group.encode())))
     }
 
-    /// Leaves the group, so that the next member continues at once.
+    /// Leaves the group, so that the next member can take over immediately.
     ///
     /// # Errors
     ///
-    /// [`CallError`]; the next member then continues when the lease has ended.
+    /// Returns a [`CallError`] if the request to release the lock is rejected or times out, or if the client is closed.
+    /// The next member then takes over when the lease expires.
     pub async fn leave(self) -> Result<(), CallError> {
         self.lock.release().await
     }
 }
 
 impl Client {
-    /// A consumer group with this name: 1 to 246 bytes, none of them 0. Call [`Joining::join`] to join it.
-    pub fn consumer(&self, group: impl Into<String>) -> Joining {
+    /// Returns a builder for the consumer group with this name, which must have 1 to 246 bytes and no NUL byte. Call
+    /// [`ConsumerBuilder::join`] to join the group.
+    pub fn consumer(&self, group: impl Into<String>) -> ConsumerBuilder {
         let (group, ttl) = (group.into(), Duration::from_secs(10));
-        Joining {
+        ConsumerBuilder {
             client: self.clone(),
             group,
-            filter: Filter::default(),
-            may_change: false,
+            filter: RecordFilter::default(),
+            may_change_filter: false,
             from_end: false,
             ttl,
             value: Bytes::new(),
-            seen: Arc::default(),
+            seen_layout: Arc::default(),
         }
     }
 }

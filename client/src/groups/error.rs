@@ -1,104 +1,106 @@
-//! What can go wrong in a consumer group.
+//! Consumer group errors.
 
 use std::{num::NonZeroU32, ops::Range};
 
 use thiserror::Error;
 
 use crate::{
-    core::OpenFailure,
-    error::{AppendError, CallError, OpenError, TailError},
+    core::OpenProducerFailure,
+    error::{AppendError, CallError, OpenProducerError, TailError},
     keys::kv::KvError,
     locks::lock::LockError,
-    protocol::{Filter, Lag, Offset, Refusal, batch::PushError},
+    protocol::{GroupLag, Offset, RecordFilter, Rejection, batch::BatchPushError},
 };
 
 /// Maximum number of partitions of a group.
 pub(crate) const PARTITIONS_MAX: u32 = 60;
 
-/// Why a consumer has no next record, or could not move its position.
+/// An error from joining a consumer group, reading its records or committing its position.
 #[derive(Clone, Debug, Error)]
 pub enum ConsumerError {
-    /// Another member is active or is to become it, or somebody has moved the position. Nothing was written. Join
-    /// again. For a partition, [`Partitions::next`](crate::Partitions::next) does that.
-    #[error("this member is not the active one of its group any more")]
+    /// This member is no longer active: another member has taken over or is about to, or the group's position was
+    /// moved. Nothing was written. Join the group again; for a partition,
+    /// [`PartitionedConsumer::next`](crate::PartitionedConsumer::next) does so.
+    #[error("this member is no longer the active member of its group")]
     Superseded,
-    /// The group is divided into so many partitions, or into none.
-    #[error("the group has {} partitions", .0.map_or(0, NonZeroU32::get))]
-    Divided(Option<NonZeroU32>),
-    /// The group was begun with this filter, and has passed all records that it does not take.
-    /// [`Joining::change_filter`](crate::Joining::change_filter) gives it another one.
-    #[error("the group has another filter")]
-    OtherFilter(Filter),
-    /// Somebody has given the group another filter or another number of partitions since this member has first seen it.
-    /// The member leaves it so: it may be an old version of the program.
-    #[error("somebody has given the group another filter or another number of partitions meanwhile")]
-    Changed,
-    /// Another group, or a partition of one, has this name. The partitions of `billing` are called `billing/0`,
-    /// `billing/1` and so on.
-    #[error("the name {0} is taken: another group has it, or a partition of one")]
-    Taken(String),
-    /// The log was trimmed beyond records that the group had not processed.
-    /// [`Client::skip_trimmed`](crate::Client::skip_trimmed) lets it go on.
+    /// The group has a different number of partitions than requested. Holds the actual number, or `None` if the group
+    /// is not partitioned.
+    #[error("the requested partition count differs from the consumer group's: the group has {} partitions", .0.map_or(0, NonZeroU32::get))]
+    PartitionCountMismatch(Option<NonZeroU32>),
+    /// The group has a different filter than requested, and has skipped the records that do not match it. Holds the
+    /// group's filter. [`ConsumerBuilder::change_filter`](crate::ConsumerBuilder::change_filter) replaces it.
+    #[error("the consumer group already exists with a different filter than requested")]
+    FilterMismatch(RecordFilter),
+    /// Another client changed the group's filter or number of partitions after this member first saw the group. The
+    /// member does not revert the change, because it may be an old version of the application.
+    #[error("another client has changed the group's filter or number of partitions")]
+    Reconfigured,
+    /// The name belongs to another group or to one of its partitions. The partitions of `billing` are called
+    /// `billing/0`, `billing/1` and so on.
+    #[error("the consumer group name {0} is taken by another group or one of its partitions")]
+    NameTaken(String),
+    /// Records were trimmed from the log before the group processed them.
+    /// [`Client::skip_trimmed`](crate::Client::skip_trimmed) lets the group continue.
     #[error(
-        "records were trimmed before this group had processed them: {}{records} of those from offset {} to {}",
+        "records were trimmed before this group had processed them: {}{records} of the records from offset {} to {}",
         if *.is_counted { "" } else { "up to " }, .offsets.start, .offsets.end.0 - 1
     )]
     Trimmed {
-        /// The group. For a partition, the one that it belongs to.
+        /// The name of the group. For a partition, the name of its parent group.
         group: String,
-        /// How many records it has missed. Count.
+        /// Number of records that the group missed.
         records: u64,
-        /// If not, that is an upper bound.
+        /// Whether `records` is exact. Otherwise it is an upper bound.
         is_counted: bool,
-        /// Where they were.
+        /// The range of offsets that contained the missed records.
         offsets: Range<Offset>,
     },
-    /// A member could not hold so many partitions.
-    #[error("a group has at most {PARTITIONS_MAX} partitions")]
-    TooMany,
-    /// The group could not be joined.
-    #[error("the group cannot be joined")]
+    /// More than 60 partitions were requested.
+    #[error("too many partitions: a group has at most {PARTITIONS_MAX} partitions")]
+    TooManyPartitions,
+    /// The group's lock could not be acquired, or was lost.
+    #[error("the consumer group cannot be joined")]
     Lock(#[from] LockError),
     /// The group's producer could not be opened.
     #[error("the producer of the group cannot be opened")]
-    Open(#[from] OpenError),
+    Open(#[from] OpenProducerError),
     /// Keys could not be read or written.
     #[error(transparent)]
     Kv(#[from] KvError),
-    /// The cluster did not answer.
+    /// A request was rejected or timed out, or the client is closed.
     #[error(transparent)]
     Call(#[from] CallError),
     /// The log could not be read.
     #[error(transparent)]
     Tail(#[from] TailError),
-    /// Results and position are not written, or their outcome is unknown. Join again: the position shows the outcome.
-    #[error("results and position are not written")]
+    /// The commit failed or its outcome is unknown. Join the group again: its position shows the outcome.
+    #[error("cannot commit the consumer group's results and offset")]
     Write(#[from] AppendError),
-    /// Results and state are too large for one transaction. Nothing was written.
-    #[error("results and state have {bytes} bytes together, and {limit} are possible")]
+    /// The results and the state are too large for one transaction. Nothing was written.
+    #[error("the commit is too large: its results and state total {bytes} bytes; the limit is {limit}")]
     TooLarge {
-        /// Their size. Bytes.
+        /// Total size of the results and the state in bytes.
         bytes: usize,
-        /// The largest possible size. Bytes.
+        /// The maximum size in bytes.
         limit: usize,
     },
-    /// A result breaks a limit of records. Nothing was written.
-    #[error("a result cannot be written")]
-    Record(#[from] PushError),
+    /// A result record exceeds one of the limits for records. Nothing was written.
+    #[error("a result record of the consumer group exceeds a record limit, so nothing was committed")]
+    Record(#[from] BatchPushError),
 }
 
 impl ConsumerError {
-    /// Whether the cluster could not be reached, or has heard nothing of this member for so long that it has lost its
-    /// lock. Nothing is wrong with the group: join it again.
+    /// Returns whether the cluster was unreachable, or this member missed its keep-alives and lost its lock. The group
+    /// itself is intact: join it again.
     #[must_use]
     pub fn is_outage(&self) -> bool {
         match self {
             Self::Lock(error) => error.is_outage(),
             Self::Call(error) => error.is_outage(),
             Self::Kv(error) => error.is_outage(),
-            // The next holder of the lock guards the group's producer, or has opened it.
-            Self::Open(OpenError::Failed(OpenFailure::Refused(
-                Refusal::Guarded { .. } | Refusal::Fenced { .. },
+            // The next holder of the lock has fenced or opened the group's producer.
+            Self::Open(OpenProducerError::Failed(OpenProducerFailure::Rejected(
+                Rejection::FencingTokenRequired { .. } | Rejection::Fenced { .. },
             ))) => true,
             Self::Open(error) => KvError::from(error.clone()).is_outage(),
             Self::Write(error) => KvError::from(error.clone()).is_outage(),
@@ -106,9 +108,9 @@ impl ConsumerError {
         }
     }
 
-    /// The error for a group that has [missed](crate::Client::missed) so many records.
-    pub(crate) fn trimmed(lag: &Lag, records: u64) -> Self {
-        let group = lag.group.family().to_owned();
-        Self::Trimmed { group, records, is_counted: lag.is_counted, offsets: lag.open..lag.first }
+    /// Returns the error for a group that has [missed](crate::Client::missed_records) `records` records.
+    pub(crate) fn trimmed(lag: &GroupLag, records: u64) -> Self {
+        let group = lag.group.base_name().to_owned();
+        Self::Trimmed { group, records, is_counted: lag.is_exact, offsets: lag.first_unprocessed..lag.first }
     }
 }

@@ -1,12 +1,12 @@
-//! What the cluster keeps of a consumer group.
+//! The keys that store a consumer group, and the operations that manage groups.
 //!
 //! ```text
-//!   \0position\0GROUP\0          -> Group: above all the first record that it has not processed
-//!   \0state\0GROUP\0             -> what the group's program wants to know when it goes on
-//!   \0counted\0GROUP\0           -> Counted: its records that were in the log before the brokers began to count
-//!   \0set-aside\0GROUP\0OFFSET   -> SetAside: a record that could not be processed
-//!   \0set-aside-rest\0GROUP\0OFFSET -> the rest of that record, if it is large
-//!   \0retry\0GROUP\0OFFSET       -> nothing. The group has to process that record again
+//!   \0position\0GROUP\0          -> ConsumerGroupState: mainly the offset of its first unprocessed record
+//!   \0state\0GROUP\0             -> the application state
+//!   \0counted\0GROUP\0           -> the number of its records that predate the brokers' lag counting
+//!   \0set-aside\0GROUP\0OFFSET   -> a dead letter
+//!   \0set-aside-rest\0GROUP\0OFFSET -> the overflow of a large dead letter
+//!   \0retry\0GROUP\0OFFSET       -> empty: marks a dead letter as queued for retry
 //! ```
 
 use std::num::NonZeroU32;
@@ -17,227 +17,251 @@ use crate::{
     client::Client,
     core::Transaction,
     error::{CallError, TailError},
-    groups::{descent, error::ConsumerError, lag::Counting, set_aside::forgetting_from},
+    groups::{
+        dead_letter::delete_dead_letters_from, error::ConsumerError, lag::LagCountMode, provenance_headers,
+    },
     keys::kv::KvError,
     locks::lock::LockError,
     protocol::{
-        Compare, End, Filter, Group, KeyValue, Keys, Lag, Offset, POSITIONS, Partition, Passed, Query,
-        Recipe, Refusal, Relation, Scope, Step,
+        Compare, CompareOp, ConsumerGroupState, FenceScope, GROUP_OFFSET_PREFIX, GroupLag, HashPartition,
+        KeyRange, KeyValue, LogBounds, Offset, Op, ProcessedRecordCounts, RangeQuery, RecordFilter,
+        Rejection, ReservedKeyspace,
     },
-    recipe::reserved,
     records::tail::TailRecord,
+    reserved_keys::reserved_prefix,
 };
 
-/// How the client stores a [`Group`] in keys, and the transaction parts that update it.
+/// Decodes a [`ConsumerGroupState`] from its key, and builds the compares and ops that update the stored group.
 pub(crate) trait GroupExt: Sized {
-    /// Who took a group that he cannot read for a new one would process everything again.
-    fn of(item: &KeyValue) -> Result<Self, KvError>;
+    /// Decodes a stored group. An undecodable value is an error: treating the group as new would process every record
+    /// again.
+    fn decode(item: &KeyValue) -> Result<Self, KvError>;
 
-    fn value(&self) -> Bytes;
+    fn encode(&self) -> Bytes;
 
-    /// The same group, put at a position at this time.
-    fn placed(&self, position: Offset, moved_ms: i64) -> Self;
+    /// Returns this group moved to `position` at the time `moved_ms`, with its counters reset.
+    fn reset_to(&self, position: Offset, moved_ms: i64) -> Self;
 
-    /// Holds if the cluster has the group as it is here.
-    fn unmoved(&self) -> Compare;
+    /// Returns a compare that holds if the stored group equals this one.
+    fn unchanged(&self) -> Compare;
 
-    /// Holds if nobody has deleted the group.
+    /// Returns a compare that holds if the group exists.
     fn exists(&self) -> Compare;
 
     fn state_key(&self) -> Bytes;
 
-    /// One of the partitions into which this group is divided.
+    /// Returns partition `number` of this group, out of `of` partitions.
     fn partition(&self, number: u32, of: NonZeroU32) -> Self;
 
-    /// The steps that delete all that the cluster keeps of it.
-    fn deleting(&self) -> impl Iterator<Item = Step>;
+    /// Returns the ops that delete all keys of this group.
+    fn delete_ops(&self) -> impl Iterator<Item = Op>;
 }
 
-impl GroupExt for Group {
-    fn of(item: &KeyValue) -> Result<Self, KvError> {
+impl GroupExt for ConsumerGroupState {
+    fn decode(item: &KeyValue) -> Result<Self, KvError> {
         let group = postcard::from_bytes::<Self>(item.value.as_deref().unwrap_or_default()).ok();
         group
             .filter(|group| group.key() == item.key)
             .ok_or_else(|| KvError::Unreadable { key: item.key.clone() })
     }
 
-    fn value(&self) -> Bytes {
-        postcard::to_stdvec(self).expect("a group has a postcard form").into()
+    fn encode(&self) -> Bytes {
+        postcard::to_stdvec(self).expect("a group serializes with postcard").into()
     }
 
-    fn placed(&self, position: Offset, moved_ms: i64) -> Self {
+    fn reset_to(&self, position: Offset, moved_ms: i64) -> Self {
         Self {
             position,
-            is_placed: true,
-            passed: Passed::default(),
+            is_reset: true,
+            processed: ProcessedRecordCounts::default(),
             failures: 0,
-            aside_in_a_row: 0,
-            fault: None,
-            moved_ms,
+            consecutive_dead_letters: 0,
+            last_error: None,
+            updated_ms: moved_ms,
             ..self.clone()
         }
     }
 
-    fn unmoved(&self) -> Compare {
-        Compare::Value(Keys::One(self.key()), Relation::Equal, self.value())
+    fn unchanged(&self) -> Compare {
+        Compare::Value(KeyRange::One(self.key()), CompareOp::Equal, self.encode())
     }
 
     fn exists(&self) -> Compare {
-        Compare::Version(Keys::One(self.key()), Relation::Greater, 0)
+        Compare::Version(KeyRange::One(self.key()), CompareOp::Greater, 0)
     }
 
     fn state_key(&self) -> Bytes {
-        reserved("state", &self.name)
+        reserved_prefix("state", &self.name)
     }
 
     fn partition(&self, number: u32, of: NonZeroU32) -> Self {
-        let filter = Filter { partition: Some(Partition { number, of }), ..self.filter.clone() };
+        let filter = RecordFilter { partition: Some(HashPartition { number, of }), ..self.filter.clone() };
         Self { name: format!("{}/{number}", self.name), filter, partitions: None, ..self.clone() }
     }
 
-    fn deleting(&self) -> impl Iterator<Item = Step> {
-        Recipe::Group.kinds().iter().map(|kind| Step::delete(Keys::prefix(reserved(kind, &self.name))))
+    fn delete_ops(&self) -> impl Iterator<Item = Op> {
+        ReservedKeyspace::Group
+            .kinds()
+            .iter()
+            .map(|kind| Op::delete(KeyRange::prefix(reserved_prefix(kind, &self.name))))
     }
 }
 
 impl Client {
-    /// All consumer groups, sorted by name. For a divided group, its partitions.
+    /// Returns all consumer groups, sorted by name. A partitioned group is represented by its partitions.
     ///
     /// # Errors
     ///
-    /// [`KvError`].
-    pub async fn groups(&self) -> Result<Vec<Group>, KvError> {
-        self.groups_below("").await
+    /// Returns [`KvError::Read`] if a read is rejected or times out, or if the client is closed. Returns
+    /// [`KvError::Unreadable`] if a stored group cannot be decoded.
+    pub async fn groups(&self) -> Result<Vec<ConsumerGroupState>, KvError> {
+        self.groups_with_prefix("").await
     }
 
-    /// The group with this name, or all of its partitions. Empty if there is none.
+    /// Returns the partitions of a group, or the group itself if it is not partitioned. The result is empty if the
+    /// group does not exist.
     ///
     /// # Errors
     ///
-    /// [`KvError`].
-    pub async fn partitions(&self, group: &str) -> Result<Vec<Group>, KvError> {
-        let there = self.kv().get(reserved("position", group)).await?;
-        let there = there.as_ref().map(Group::of).transpose()?;
-        if there.as_ref().is_none_or(|there| there.partitions.is_none()) {
-            return Ok(there.into_iter().collect());
+    /// Returns [`KvError::Read`] if a read is rejected or times out, or if the client is closed. Returns
+    /// [`KvError::Unreadable`] if a stored group cannot be decoded.
+    pub async fn partitions(&self, group: &str) -> Result<Vec<ConsumerGroupState>, KvError> {
+        let stored = self.kv().get(reserved_prefix("position", group)).await?;
+        let stored = stored.as_ref().map(ConsumerGroupState::decode).transpose()?;
+        if stored.as_ref().is_none_or(|stored| stored.partitions.is_none()) {
+            return Ok(stored.into_iter().collect());
         }
-        let mut all = self.groups_below(&format!("{group}/")).await?;
-        all.retain(|there| there.family() == group);
-        all.sort_by_key(|there| there.filter.partition.map(|partition| partition.number));
+        let mut all = self.groups_with_prefix(&format!("{group}/")).await?;
+        all.retain(|stored| stored.base_name() == group);
+        all.sort_by_key(|stored| stored.filter.partition.map(|partition| partition.number));
         Ok(all)
     }
 
-    /// The groups whose names begin like that. For a divided group, its partitions.
-    pub(crate) async fn groups_below(&self, beginning: &str) -> Result<Vec<Group>, KvError> {
-        let below = Keys::prefix([POSITIONS, beginning.as_bytes()].concat());
-        let all = self.kv().all(Query::new(below)).await?;
-        let mut all = all.selection.items.iter().map(Group::of).collect::<Result<Vec<_>, _>>()?;
+    /// Returns the groups whose names start with a prefix. A partitioned group is represented by its partitions.
+    pub(crate) async fn groups_with_prefix(&self, prefix: &str) -> Result<Vec<ConsumerGroupState>, KvError> {
+        let below = KeyRange::prefix([GROUP_OFFSET_PREFIX, prefix.as_bytes()].concat());
+        let all = self.kv().all(RangeQuery::new(below)).await?;
+        let mut all = all.page.items.iter().map(ConsumerGroupState::decode).collect::<Result<Vec<_>, _>>()?;
         all.retain(|group| group.partitions.is_none());
         Ok(all)
     }
 
-    /// The first record that a group still has to process, in a log of this extent. None if it has processed all.
+    /// Returns the group's first unprocessed record within the bounds of `log`, or `None` if it has processed all of
+    /// them.
     ///
     /// # Errors
     ///
-    /// [`TailError`].
-    pub async fn first_open(&self, group: &Group, log: &End) -> Result<Option<TailRecord>, TailError> {
+    /// - [`TailError::Failed`] if the log cannot be read, for example because it was trimmed in the meantime.
+    /// - [`TailError::TooManySubscriptions`] if the client has reached its limit of open watches and tails.
+    /// - [`TailError::Closed`] if the client is closed.
+    pub async fn first_unprocessed(
+        &self,
+        group: &ConsumerGroupState,
+        log: &LogBounds,
+    ) -> Result<Option<TailRecord>, TailError> {
         let from = group.position.max(log.first);
         if from >= log.end {
             return Ok(None);
         }
         let mut tail = self.tail_filtered(from, group.filter.clone()).await?;
         while let Some(record) = tail.next_before(log.end).await? {
-            if !descent::groups(&record.record).contains(group.family().as_bytes()) {
+            if !provenance_headers::groups(&record.record).contains(group.base_name().as_bytes()) {
                 return Ok(Some(record));
             }
         }
         Ok(None)
     }
 
-    /// Moves a group to another offset, with all of its partitions. The brokers refuse the next commit of an active
-    /// member, which then has to join again. The group processes all records from there on, also those that it had set
-    /// aside. False if there is no such group.
+    /// Moves a group and all of its partitions to an offset. The brokers reject the next commit of an active member,
+    /// which then has to join again. The group processes all records from that offset on, including its dead letters.
+    /// Returns `false` if the group does not exist.
     ///
     /// # Errors
     ///
-    /// [`ConsumerError`].
+    /// Returns [`ConsumerError::Kv`] if a request is rejected or times out, or if the stored group cannot be decoded.
+    /// After a timeout, the group may have been moved.
     pub async fn seek(&self, group: &str, position: Offset) -> Result<bool, ConsumerError> {
         let all = self.partitions(group).await?;
         let mut seek = Transaction::new();
-        for there in &all {
-            let moved = there.placed(position, self.wall_clock_ms());
-            seek = seek.when(there.exists()).then(Step::put(moved.key(), moved.value()));
-            seek = forgetting_from(&there.name, position).into_iter().fold(seek, Transaction::then);
+        for stored in &all {
+            let moved = stored.reset_to(position, self.wall_clock_ms());
+            seek = seek.when(stored.exists()).then(Op::put(moved.key(), moved.encode()));
+            seek = delete_dead_letters_from(&stored.name, position).into_iter().fold(seek, Transaction::then);
         }
-        if all.is_empty() || self.kv().transact(seek).await?.unmet.is_some() {
+        if all.is_empty() || self.kv().transact(seek).await?.failed_compare.is_some() {
             return Ok(false);
         }
-        self.count_moved(group).await;
+        self.recount_lag(group).await;
         Ok(true)
     }
 
-    /// Lets a group go on that has [missed](Self::missed) trimmed records: moves it to the first record of the log.
-    /// Partitions that have missed nothing stay where they are, so no record is processed again.
+    /// Moves a group that has [missed](Self::missed_records) trimmed records to the first record of the log, so that it
+    /// can continue. Partitions that missed nothing keep their position, so no record is processed twice.
     ///
-    /// Returns the partitions that were moved, as they were before, each with the number of records that it leaves out.
+    /// Returns the previous lag of each moved partition, with the number of records that it skips.
     ///
     /// # Errors
     ///
-    /// [`ConsumerError`]; [`ConsumerError::Superseded`] if somebody has moved the group meanwhile.
-    pub async fn skip_trimmed(&self, group: &str) -> Result<Vec<(Lag, u64)>, ConsumerError> {
+    /// - [`ConsumerError::Superseded`] if the group's position changed in the meantime.
+    /// - [`ConsumerError::Call`] or [`ConsumerError::Kv`] if a request is rejected or times out.
+    /// - [`ConsumerError::Tail`] if the log cannot be read to count the missed records.
+    pub async fn skip_trimmed(&self, group: &str) -> Result<Vec<(GroupLag, u64)>, ConsumerError> {
         let lags = self.lags_of(group).await?;
-        let missed = self.missed(&lags).await?;
+        let missed = self.missed_records(&lags).await?;
         let moved: Vec<_> = lags.into_iter().zip(missed).filter(|(_, missed)| *missed > 0).collect();
         let mut skip = Transaction::new();
-        for (Lag { group, first, .. }, _) in &moved {
-            let placed = group.placed(*first, self.wall_clock_ms());
-            skip = skip.when(group.unmoved()).then(Step::put(group.key(), placed.value()));
+        for (GroupLag { group, first, .. }, _) in &moved {
+            let placed = group.reset_to(*first, self.wall_clock_ms());
+            skip = skip.when(group.unchanged()).then(Op::put(group.key(), placed.encode()));
         }
-        if !moved.is_empty() && self.kv().transact(skip).await?.unmet.is_some() {
+        if !moved.is_empty() && self.kv().transact(skip).await?.failed_compare.is_some() {
             return Err(ConsumerError::Superseded);
         }
-        self.count_moved(group).await;
+        self.recount_lag(group).await;
         Ok(moved)
     }
 
-    /// Counts the records of a group that was moved. If that fails, the group is moved all the same, and its lag is an
-    /// upper bound.
-    async fn count_moved(&self, group: &str) {
+    /// Recomputes the lag of a group after its position was moved. If that fails, the new position still applies, and
+    /// the reported lag is only an upper bound.
+    async fn recount_lag(&self, group: &str) {
         if let Ok(mut lags) = self.lags_of(group).await {
-            let _uncounted = self.count_lags(&mut lags, Counting::Briefly).await;
+            let _uncounted = self.count_lags(&mut lags, LagCountMode::TimeLimited).await;
         }
     }
 
-    /// Deletes a group, with its partitions, its state and the records that it has set aside. False if there was none,
-    /// or if it is a partition: the others need it. If somebody joins the group later, it starts as a new one.
+    /// Deletes a group with its partitions, state and dead letters. Returns `false` if the group does not exist, or if
+    /// the name is that of a single partition, which cannot be deleted alone. A member that joins later creates a new
+    /// group.
     ///
     /// # Errors
     ///
-    /// [`LockError`]. The brokers refuse it while another group still has to process results of this one.
-    pub async fn forget_group(&self, group: &str) -> Result<bool, LockError> {
-        let there = self.partitions(group).await?;
-        if there.iter().any(|there| there.name == group && there.family() != group) {
+    /// Returns [`LockError::Call`] with [`Rejection::ProducerInUse`] while another group still has to process results
+    /// of this group. Returns [`LockError::Call`] or [`LockError::Kv`] if any other request is rejected or times out.
+    pub async fn delete_group(&self, group: &str) -> Result<bool, LockError> {
+        let stored = self.partitions(group).await?;
+        if stored.iter().any(|stored| stored.name == group && stored.base_name() != group) {
             return Ok(false);
         }
-        // One that was never joined can have a guard and a producer, too.
-        let itself = Group { name: group.to_owned(), ..Group::default() };
-        let all: Vec<_> = there.iter().filter(|there| there.name != group).chain([&itself]).collect();
-        // The brokers look for other groups before they look at the guard. So the guards stay if one is refused.
-        for is_unguarded in [false, true] {
+        // Even a group that was never joined can have a fence and a producer.
+        let itself = ConsumerGroupState { name: group.to_owned(), ..ConsumerGroupState::default() };
+        let all: Vec<_> = stored.iter().filter(|stored| stored.name != group).chain([&itself]).collect();
+        // Delete the producers in two passes, and remove their fences only in the second. The brokers check for
+        // dependent groups before they check the fence, so the first pass fails with `ProducerInUse` while the fences
+        // are still intact.
+        for is_unfenced in [false, true] {
             for group in &all {
-                if is_unguarded {
-                    self.unguard(Scope::Producer(group.own())).await?;
+                if is_unfenced {
+                    self.remove_fence(FenceScope::Producer(group.producer_name())).await?;
                 }
-                let Some(producer) = self.lookup(&group.own()).await? else { continue };
-                match self.forget(producer.id, producer.epoch).await {
-                    Err(CallError::Refused(Refusal::Guarded { .. })) if !is_unguarded => {}
-                    forgotten => _ = forgotten?,
+                let Some(producer) = self.lookup(&group.producer_name()).await? else { continue };
+                match self.delete_producer(producer.id, producer.epoch).await {
+                    Err(CallError::Rejected(Rejection::FencingTokenRequired { .. })) if !is_unfenced => {}
+                    deleted => _ = deleted?,
                 }
             }
         }
-        let delete = all.iter().flat_map(|group| group.deleting());
+        let delete = all.iter().flat_map(|group| group.delete_ops());
         self.kv().transact(delete.fold(Transaction::new(), Transaction::then)).await?;
-        Ok(!there.is_empty())
+        Ok(!stored.is_empty())
     }
 }

@@ -1,204 +1,228 @@
-//! How far consumer groups are behind, and whether they have missed records that were trimmed.
+//! Consumer group lag, and the detection of records that were trimmed before a group processed them.
 //!
-//! The brokers count the records of each group (`protocol/group.rs`), so a lag is one question. A client reads the log
-//! only in two cases, and then once for all groups:
+//! The brokers count the records of each group (`client/protocol/src/consumer_group_state.rs`), so getting the lag
+//! takes one request. A client scans the log in only two cases, and then once for all groups:
 //!
-//! - A group begins before the end of the log, or is moved. The brokers have not counted those records for it. The
-//!   client counts them, and tells the brokers.
-//! - The log is trimmed beyond what a group has processed. The group has missed as many records as the log has fewer
-//!   than its lag.
+//! - A group starts before the end of the log, or is moved. The brokers have not counted the existing records for it,
+//!   so the client counts them and stores the count.
+//! - The log is trimmed past a group's position. The number of missed records is the group's lag minus its records that
+//!   remain in the log.
 
 use std::{ops::Range, time::Duration};
 
 use tokio::time::{Instant, timeout};
 
-use crate::groups::group::GroupExt as _;
 use crate::{
     client::Client,
     core::Transaction,
     error::CallError,
-    groups::error::ConsumerError,
-    protocol::{Counted, Filter, Group, Keys, Lag, ListGroups, Offset, POSITIONS, Sieve, Step},
-    recipe::reserved,
+    groups::{error::ConsumerError, group::GroupExt as _},
+    protocol::{
+        ConsumerGroupState, FilterSet, GROUP_OFFSET_PREFIX, GroupLag, InitialBacklogCount, KeyRange,
+        ListGroupsRequest, Offset, Op, RecordFilter,
+    },
+    reserved_keys::reserved_prefix,
 };
 
-/// For how long a count may delay a group that has records to process.
-const BRIEF: Duration = Duration::from_secs(1);
-/// Counts that one transaction writes. Count.
-const WRITTEN_AT_ONCE_MAX: usize = 256;
+/// Maximum time that computing the lag may delay a group that has records to process.
+const COUNT_TIME_LIMIT: Duration = Duration::from_secs(1);
+/// Maximum number of per-group record counts that one transaction stores.
+const COUNTS_PER_TXN_MAX: usize = 256;
 
-/// How a client counts the records of groups.
+/// How long a client may scan the log to compute the lag of consumer groups.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Counting {
-    /// To the end.
-    Fully,
-    /// It gives up after [`BRIEF`], as soon as it has found a record.
-    Briefly,
-    /// The same, for groups that have just begun at the first record of the log. If that is trimmed meanwhile, they
-    /// begin at the first one that is left.
-    New,
+pub(crate) enum LagCountMode {
+    /// Scans to the end of the range, without a time limit.
+    Full,
+    /// Stops scanning after [`COUNT_TIME_LIMIT`], provided that at least one record was found.
+    TimeLimited,
+    /// Like `TimeLimited`, for groups that were just created at the first record of the log. If that record is trimmed
+    /// in the meantime, they start at the first remaining record.
+    NewGroup,
 }
 
-/// The records of a group in a part of the log.
+/// The result of scanning a range of the log for a group's records.
 #[derive(Clone, Copy, Debug, Default)]
-struct Found {
+struct ScanResult {
     records: u64,
-    first: Option<Offset>,
-    /// Whether the beginning of that part was trimmed. The figures are those of the rest.
-    is_cut: bool,
+    first_offset: Option<Offset>,
+    /// Whether the start of the range was trimmed. The other fields then cover only the remainder.
+    is_trimmed: bool,
 }
 
 impl Client {
-    /// How far all consumer groups are behind, sorted by name. For a divided group, its partitions.
+    /// Returns the lag of all consumer groups, sorted by name. A partitioned group is represented by its partitions.
     ///
     /// # Errors
     ///
-    /// [`CallError`].
-    pub async fn lags(&self) -> Result<Vec<Lag>, CallError> {
-        self.lags_within(Keys::prefix(POSITIONS)).await
+    /// Returns [`CallError::TimedOut`] if the request times out, [`CallError::Rejected`] if a broker rejects it, and
+    /// [`CallError::Closed`] if the client is closed.
+    pub async fn lags(&self) -> Result<Vec<GroupLag>, CallError> {
+        self.lags_within(KeyRange::prefix(GROUP_OFFSET_PREFIX)).await
     }
 
-    /// How far the group with this name is behind, or each of its partitions. Empty if there is none.
+    /// Returns the lag of a group, or of each of its partitions. The result is empty if the group does not exist.
     ///
     /// # Errors
     ///
-    /// [`CallError`].
-    pub async fn lags_of(&self, group: &str) -> Result<Vec<Lag>, CallError> {
-        let mut all = self.lags_within(Keys::One(reserved("position", group))).await?;
+    /// Returns [`CallError::TimedOut`] if the request times out, [`CallError::Rejected`] if a broker rejects it, and
+    /// [`CallError::Closed`] if the client is closed.
+    pub async fn lags_of(&self, group: &str) -> Result<Vec<GroupLag>, CallError> {
+        let mut all = self.lags_within(KeyRange::One(reserved_prefix("position", group))).await?;
         if all.is_empty() {
-            all = self.lags_within(Keys::prefix([POSITIONS, group.as_bytes(), b"/"].concat())).await?;
-            all.retain(|lag| lag.group.family() == group);
+            all = self
+                .lags_within(KeyRange::prefix([GROUP_OFFSET_PREFIX, group.as_bytes(), b"/"].concat()))
+                .await?;
+            all.retain(|lag| lag.group.base_name() == group);
             all.sort_by_key(|lag| lag.group.filter.partition);
         }
         Ok(all)
     }
 
-    /// The lag of a group that is not divided, or of a partition, which a member works for.
-    pub(crate) async fn lag(&self, group: &Group) -> Result<Lag, ConsumerError> {
-        self.lags_within(Keys::One(group.key())).await?.pop().ok_or(ConsumerError::Superseded)
+    /// Returns the lag of one unpartitioned group or one partition. Fails with `Superseded` if it no longer exists.
+    pub(crate) async fn lag(&self, group: &ConsumerGroupState) -> Result<GroupLag, ConsumerError> {
+        self.lags_within(KeyRange::One(group.key())).await?.pop().ok_or(ConsumerError::Superseded)
     }
 
-    async fn lags_within(&self, mut keys: Keys) -> Result<Vec<Lag>, CallError> {
+    async fn lags_within(&self, mut keys: KeyRange) -> Result<Vec<GroupLag>, CallError> {
         let mut all = Vec::new();
         loop {
-            let page = self.call(ListGroups { keys: keys.clone() }).await?;
+            let page = self.call(ListGroupsRequest { keys: keys.clone() }).await?;
             all.extend(page.lags);
             let Some(next) = page.next else { return Ok(all) };
-            keys = keys.from(&next, false);
+            keys = keys.remaining_from(&next, false);
         }
     }
 
-    /// Counts the records of the groups whose lag is only an [upper bound](Lag::is_counted), and tells the brokers. It
-    /// reads the log once for all of them. A group whose position is trimmed cannot be counted.
+    /// Replaces each lag that is only an [upper bound](GroupLag::is_exact) with an exact count, and stores the counts
+    /// on the brokers. Scans the log once for all groups. A group whose position was trimmed cannot be counted.
     ///
     /// # Errors
     ///
-    /// [`ConsumerError`]. If only the brokers could not be told, the lags are counted all the same.
-    pub async fn count(&self, lags: &mut [Lag]) -> Result<(), ConsumerError> {
-        self.count_lags(lags, Counting::Fully).await
+    /// - [`ConsumerError::Tail`] if the log cannot be read.
+    /// - [`ConsumerError::Call`] if the scan makes no progress within the request timeout.
+    /// - [`ConsumerError::Kv`] if the counts cannot be stored. `lags` is still updated.
+    pub async fn count_exact_lags(&self, lags: &mut [GroupLag]) -> Result<(), ConsumerError> {
+        self.count_lags(lags, LagCountMode::Full).await
     }
 
-    pub(crate) async fn count_lags(&self, lags: &mut [Lag], how: Counting) -> Result<(), ConsumerError> {
-        let is_new = how == Counting::New;
-        let can_count = |lag: &&mut Lag| !lag.is_counted && (is_new || lag.group.position >= lag.first);
+    pub(crate) async fn count_lags(
+        &self,
+        lags: &mut [GroupLag],
+        mode: LagCountMode,
+    ) -> Result<(), ConsumerError> {
+        let is_new = mode == LagCountMode::NewGroup;
+        let can_count = |lag: &&mut GroupLag| !lag.is_exact && (is_new || lag.group.position >= lag.first);
         let lags: Vec<_> = lags.iter_mut().filter(can_count).collect();
-        let parts: Vec<_> = lags.iter().map(|lag| (&lag.group, lag.group.position..lag.since)).collect();
-        let Some(found) = self.search(&parts, how).await? else { return Ok(()) };
+        let ranges: Vec<_> = lags.iter().map(|lag| (&lag.group, lag.group.position..lag.since)).collect();
+        let Some(found) = self.scan_groups(&ranges, mode).await? else { return Ok(()) };
         let mut counts = Vec::new();
-        for (lag, found) in lags.into_iter().zip(found).filter(|(_, found)| is_new || !found.is_cut) {
+        for (lag, found) in lags.into_iter().zip(found).filter(|(_, found)| is_new || !found.is_trimmed) {
             let (records, open) =
-                (lag.group.passed.earlier + found.records, found.first.unwrap_or(lag.since));
-            let counted = postcard::to_stdvec(&Counted { placed: lag.placed, records, open });
-            let put =
-                Step::put(reserved("counted", &lag.group.name), counted.expect("it has a postcard form"));
+                (lag.group.processed.earlier + found.records, found.first_offset.unwrap_or(lag.since));
+            let counted = postcard::to_stdvec(&InitialBacklogCount {
+                reset_revision: lag.reset_revision,
+                records,
+                first_unprocessed: open,
+            });
+            let put = Op::put(
+                reserved_prefix("counted", &lag.group.name),
+                counted.expect("a count serializes with postcard"),
+            );
             counts.push((lag.group.exists(), put));
             let later = lag.records - (lag.since.0 - lag.group.position.0);
-            (lag.records, lag.open, lag.is_counted) = (found.records + later, open, true);
+            (lag.records, lag.first_unprocessed, lag.is_exact) = (found.records + later, open, true);
         }
-        for counts in counts.chunks(WRITTEN_AT_ONCE_MAX) {
+        for counts in counts.chunks(COUNTS_PER_TXN_MAX) {
             let with = |all: Transaction, (exists, put)| all.when(exists).then(put);
-            // If a group is deleted meanwhile, the next caller counts the others again.
+            // If one of these groups was deleted in the meantime, the transaction stores nothing, and a later call
+            // recounts the others.
             self.kv().transact(counts.iter().cloned().fold(Transaction::new(), with)).await?;
         }
         Ok(())
     }
 
-    /// For each of these groups, how many records were trimmed before it had processed them. 0 is certain. Any other
-    /// number is an upper bound if the lag is not [counted](Lag::is_counted).
+    /// Returns, for each of these groups, the number of records that were trimmed before it processed them. Zero is
+    /// always exact. Any other number is an upper bound unless the lag is [counted](GroupLag::is_exact).
     ///
     /// # Errors
     ///
-    /// [`ConsumerError`].
-    pub async fn missed(&self, lags: &[Lag]) -> Result<Vec<u64>, ConsumerError> {
-        let left = |lag: &Lag| match lag.may_have_missed() && lag.is_counted {
+    /// Returns [`ConsumerError::Tail`] if the log cannot be read, and [`ConsumerError::Call`] if the scan makes no
+    /// progress within the request timeout.
+    pub async fn missed_records(&self, lags: &[GroupLag]) -> Result<Vec<u64>, ConsumerError> {
+        let left = |lag: &GroupLag| match lag.may_have_missed() && lag.is_exact {
             true => lag.first..lag.until,
             false => lag.first..lag.first,
         };
-        let parts: Vec<_> = lags.iter().map(|lag| (&lag.group, left(lag))).collect();
-        let found = self.search(&parts, Counting::Fully).await?.expect("it does not give up");
-        let missed = |(lag, left): (&Lag, Found)| match lag.may_have_missed() {
+        let ranges: Vec<_> = lags.iter().map(|lag| (&lag.group, left(lag))).collect();
+        let found = self.scan_groups(&ranges, LagCountMode::Full).await?.expect("a full scan never gives up");
+        let missed = |(lag, left): (&GroupLag, ScanResult)| match lag.may_have_missed() {
             false => 0,
-            true if lag.is_counted => lag.records.saturating_sub(left.records),
-            true => lag.records.min(lag.first.0 - lag.open.0),
+            true if lag.is_exact => lag.records.saturating_sub(left.records),
+            true => lag.records.min(lag.first.0 - lag.first_unprocessed.0),
         };
         Ok(lags.iter().zip(found).map(missed).collect())
     }
 
-    /// Finds the records of each group in its part of the log. None if it gives up.
-    async fn search(
+    /// Scans each group's range of the log for its records. Returns `None` if the time limit ends the scan.
+    async fn scan_groups(
         &self,
-        parts: &[(&Group, Range<Offset>)],
-        how: Counting,
-    ) -> Result<Option<Vec<Found>>, ConsumerError> {
-        let mut all = vec![Found::default(); parts.len()];
-        let wanted = || parts.iter().filter(|(_, part)| !part.is_empty());
+        ranges: &[(&ConsumerGroupState, Range<Offset>)],
+        mode: LagCountMode,
+    ) -> Result<Option<Vec<ScanResult>>, ConsumerError> {
+        let mut all = vec![ScanResult::default(); ranges.len()];
+        let wanted = || ranges.iter().filter(|(_, range)| !range.is_empty());
         let (from, until) =
-            (wanted().map(|(_, part)| part.start).min(), wanted().map(|(_, part)| part.end).max());
+            (wanted().map(|(_, range)| range.start).min(), wanted().map(|(_, range)| range.end).max());
         let (Some(from), Some(until)) = (from, until) else { return Ok(Some(all)) };
         let filter = wanted().next().map(|(group, _)| group.filter.clone()).unwrap_or_default();
-        let filter = wanted().fold(filter, |filter, (group, _)| either(filter, &group.filter));
-        let sieve = Sieve::new(parts.iter().map(|(group, _)| &group.filter));
-        let (mut tail, begun) = (self.tail_filtered(from, filter.clone()).await?, Instant::now());
+        let filter = wanted().fold(filter, |filter, (group, _)| covering_filter(filter, &group.filter));
+        let filter_set = FilterSet::new(ranges.iter().map(|(group, _)| &group.filter));
+        let (mut tail, started) = (self.tail_filtered(from, filter.clone()).await?, Instant::now());
         let mut reached = from;
         loop {
-            if how != Counting::Fully && begun.elapsed() > BRIEF && all.iter().any(|found| found.records > 0)
+            if mode != LagCountMode::Full
+                && started.elapsed() > COUNT_TIME_LIMIT
+                && all.iter().any(|found| found.records > 0)
             {
                 return Ok(None);
             }
-            let batch = match timeout(self.config().deadline, tail.next_batch_before(until)).await {
+            let batch = match timeout(self.config().request_timeout, tail.next_batch_before(until)).await {
                 Ok(Ok(Some(batch))) if batch.first_offset < until => batch,
                 Ok(Ok(_)) => return Ok(Some(all)),
                 Ok(Err(error)) => {
                     let first = error.trimmed_before().ok_or(error)?;
-                    let is_cut = |part: &Range<Offset>| part.start < first && part.end > tail.position();
-                    for (found, _) in all.iter_mut().zip(parts).filter(|(_, (_, part))| is_cut(part)) {
-                        *found = Found { is_cut: true, ..Found::default() };
+                    let is_trimmed =
+                        |range: &Range<Offset>| range.start < first && range.end > tail.position();
+                    for (found, _) in all.iter_mut().zip(ranges).filter(|(_, (_, range))| is_trimmed(range)) {
+                        *found = ScanResult { is_trimmed: true, ..ScanResult::default() };
                     }
                     tail = self.tail_filtered(first, filter.clone()).await?;
                     continue;
                 }
-                // The brokers leave out much.
+                // The scan timed out but made progress: the tail's position advanced over records that the brokers
+                // filtered out.
                 Err(_elapsed) if std::mem::replace(&mut reached, tail.position()) < tail.position() => {
                     continue;
                 }
-                Err(_elapsed) => return Err(CallError::Unanswered { last: None, source: None }.into()),
+                Err(_elapsed) => return Err(CallError::TimedOut { last: None, source: None }.into()),
             };
-            let begins = Offset(batch.first_offset.0 - u64::from(batch.skip));
-            for (place, sifted) in sieve.sift(&batch.producer, &batch.batch, begins) {
-                let ((group, part), found) = (&parts[place], &mut all[place]);
-                let is_wanted = |offset: &Offset| part.contains(offset) && *offset >= batch.first_offset;
-                for offset in sifted.open_for(group.family()).filter(is_wanted) {
+            let batch_start = Offset(batch.first_offset.0 - u64::from(batch.skip));
+            for (index, matches) in filter_set.match_batch(&batch.producer, &batch.batch, batch_start) {
+                let ((group, range), found) = (&ranges[index], &mut all[index]);
+                let is_wanted = |offset: &Offset| range.contains(offset) && *offset >= batch.first_offset;
+                for offset in matches.offsets_for_group(group.base_name()).filter(is_wanted) {
                     found.records += 1;
-                    found.first.get_or_insert(offset);
+                    found.first_offset.get_or_insert(offset);
                 }
             }
         }
     }
 }
 
-/// A filter that takes all that one of these two takes.
-fn either(one: Filter, other: &Filter) -> Filter {
-    Filter {
+/// Returns a filter that matches at least all records that either filter matches.
+fn covering_filter(one: RecordFilter, other: &RecordFilter) -> RecordFilter {
+    RecordFilter {
         producer: one.producer.filter(|it| Some(it) == other.producer.as_ref()),
         keys: one.keys.filter(|it| Some(it) == other.keys.as_ref()),
         partition: one.partition.filter(|it| Some(*it) == other.partition),

@@ -1,9 +1,9 @@
 //! Consumer groups: each record is processed once.
 
 pub(crate) mod consumer;
-pub(crate) mod descent;
+pub(crate) mod dead_letter;
 pub(crate) mod error;
 pub(crate) mod group;
 pub(crate) mod lag;
 pub(crate) mod partitions;
-pub(crate) mod set_aside;
+pub(crate) mod provenance_headers;

@@ -1,14 +1,14 @@
-//! The members of a divided consumer group share its work.
+//! Partitioned consumer groups, whose members divide the records by key hash.
 //!
 //! ```text
 //!   \0position\0GROUP\0       the number of partitions
-//!   \0position\0GROUP/0\0     a partition: a group of its own, with a part of the records
-//!   lock consumer/GROUP       has a slot for each partition. A member has one of them, and further ones stand by
+//!   \0position\0GROUP/0\0     a partition: a group of its own that consumes a subset of the records
+//!   lock consumer/GROUP       has one slot per partition. Each member holds a slot; extra members stand by
 //!   lock consumer/GROUP/0     held by the member that processes this partition
 //! ```
 //!
-//! Each member looks how many there are, and takes or gives up partitions until it has its share. It needs nobody who
-//! assigns them. If two disagree for a moment, the lock of the partition decides.
+//! Rebalancing needs no coordinator: each member counts the members, and acquires or releases partitions until it has
+//! its share. If two members briefly disagree, the partition's lock decides.
 
 use std::{collections::BTreeMap, future::pending, num::NonZeroU32, sync::Arc, time::Duration};
 
@@ -17,173 +17,206 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use crate::groups::group::GroupExt as _;
 use crate::{
     core::Transaction,
     error::TailError,
     groups::{
-        consumer::{Age, Consumer, Joining},
+        consumer::{Consumer, ConsumerBuilder, GroupExistence},
+        dead_letter::first_retry,
         error::{ConsumerError, PARTITIONS_MAX},
-        lag::Counting,
-        set_aside::first_retried,
+        group::GroupExt as _,
+        lag::LagCountMode,
     },
     keys::{
-        contention::Contention,
-        watch::{Watched, Watcher},
+        backoff::CasBackoff,
+        watch::{WatchEvent, Watcher},
     },
     locks::lock::{Lock, LockError},
-    protocol::{Compare, End, Group, Keys, Offset, Relation, Scope, Step, Watch},
-    recipe::reserved,
+    protocol::{
+        Compare, CompareOp, ConsumerGroupState, FenceScope, KeyRange, LogBounds, Offset, Op, WatchRequest,
+    },
+    reserved_keys::reserved_prefix,
 };
 
-/// How often a member that goes to an end looks whether the others have reached it.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// For so long after a member has begun a group, its partitions begin at the first record that is left.
-const NEW_FOR: Duration = Duration::from_secs(60);
+/// How often [`PartitionedConsumer::next_before`] checks whether the other partitions have reached the end offset.
+const END_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a group counts as new after its creation. If the log is trimmed during this period, the partitions start at
+/// the first remaining record.
+const NEW_GROUP_PERIOD: Duration = Duration::from_secs(60);
 
-impl Joining {
-    /// Shares the work with other members. The group has this number of partitions, at most 60. Each member gets its
-    /// part of them. Records with the same key are in one partition, and stay in their order. If there are more members
-    /// than partitions, the last ones wait, also through an outage.
+impl ConsumerBuilder {
+    /// Joins the group as one of several members that divide its partitions (at most 60) among themselves. Records with
+    /// the same key are in the same partition and keep their order. If there are more members than partitions, the
+    /// extra members wait as standbys, even during outages.
     ///
-    /// An existing group can get another number of partitions, if no member uses the old one, all partitions have
-    /// processed the same records, and the group has neither a state nor records that are set aside.
+    /// The number of partitions of an existing group can change if no member uses the old number, all partitions have
+    /// processed the log up to the same point, and the group has neither state nor dead letters.
     ///
     /// # Errors
     ///
-    /// [`ConsumerError`]; [`ConsumerError::Divided`] if the group has another number of partitions and has to keep it.
-    /// [`ConsumerError::Changed`] if it has got that number while this member was away.
-    pub async fn share(self, partitions: NonZeroU32) -> Result<Partitions, ConsumerError> {
+    /// - [`ConsumerError::TooManyPartitions`] if `partitions` exceeds 60.
+    /// - [`ConsumerError::PartitionCountMismatch`] if the group has a different number of partitions and cannot be
+    ///   repartitioned.
+    /// - [`ConsumerError::FilterMismatch`] if the group has a different filter.
+    /// - [`ConsumerError::Reconfigured`] if the filter or the number of partitions changed after this member first saw
+    ///   the group.
+    /// - [`ConsumerError::NameTaken`] if the name of the group or of a partition belongs to another group.
+    /// - [`ConsumerError::Trimmed`] if repartitioning would hide records that the group missed.
+    /// - [`ConsumerError::Superseded`] if the group is deleted while this member waits.
+    /// - [`ConsumerError::Lock`] if other members use a different number of partitions, or the name or TTL is invalid.
+    /// - Any other variant if a broker rejects a request or the client is closed.
+    pub async fn join_partitioned(
+        self,
+        partitions: NonZeroU32,
+    ) -> Result<PartitionedConsumer, ConsumerError> {
         if partitions.get() > PARTITIONS_MAX {
-            return Err(ConsumerError::TooMany);
+            return Err(ConsumerError::TooManyPartitions);
         }
-        let group = Group { name: self.group.clone(), filter: self.filter.clone(), ..Group::default() };
-        // If nobody answers, the lock waits.
+        let group = ConsumerGroupState {
+            name: self.group.clone(),
+            filter: self.filter.clone(),
+            ..ConsumerGroupState::default()
+        };
+        // A read error is ignored, because acquiring the lock waits until the cluster is reachable.
         let before = self.client.kv().get(group.key()).await.ok().flatten();
-        if let Some(there) = &before {
-            // Before the wait, so that a change during it is noticed.
-            self.is_changed(&Group::of(there)?);
+        if let Some(stored) = &before {
+            // Record the layout before waiting, so that a change during the wait is detected.
+            self.has_layout_changed(&ConsumerGroupState::decode(stored)?);
         }
-        let was_there = before.is_some();
-        let (member, begun, members, locks) = loop {
+        let existed = before.is_some();
+        let (member, created_at, members, locks) = loop {
             let member = self.lock(&group).slots(partitions.get() as usize).acquire().await?;
-            match self.begin(&group, partitions, was_there).await {
-                Ok((begun, members, locks)) => break (member, begun, members, locks),
+            match self.start_partitioned(&group, partitions, existed).await {
+                Ok((created_at, members, locks)) => break (member, created_at, members, locks),
                 Err(error) if error.is_outage() => {}
                 Err(error) => return Err(error),
             }
         };
-        Ok(Partitions {
-            joining: self,
+        Ok(PartitionedConsumer {
+            builder: self,
             group,
-            of: partitions,
-            begun,
-            member,
-            members,
-            locks,
+            partition_count: partitions,
+            created_at,
+            membership_lock: member,
+            member_watcher: members,
+            partition_lock_watcher: locks,
             held: BTreeMap::new(),
         })
     }
 
-    /// Divides the group, and watches its members and the locks of its partitions. Also returns when this member has
-    /// begun the group, if it has.
-    async fn begin(
+    /// Partitions the group, and starts watching its members and partition locks. If this member created the group,
+    /// also returns the creation time.
+    async fn start_partitioned(
         &self,
-        group: &Group,
+        group: &ConsumerGroupState,
         of: NonZeroU32,
-        was_there: bool,
+        existed: bool,
     ) -> Result<(Option<Instant>, Watcher, Watcher), ConsumerError> {
-        let counting = self.divide(group, of, was_there).await?;
-        self.has_joined(Some(of));
-        if let Some(counting) = counting {
-            self.client.count_lags(&mut self.client.lags_of(&group.name).await?, counting).await?;
+        let count_mode = self.ensure_partitions(group, of, existed).await?;
+        self.record_joined(Some(of));
+        if let Some(count_mode) = count_mode {
+            self.client.count_lags(&mut self.client.lags_of(&group.name).await?, count_mode).await?;
         }
-        let begun = (counting == Some(Counting::New)).then(Instant::now);
-        let watch =
-            async |prefix| self.client.kv().watch(Watch::new(Keys::prefix(prefix)).with_snapshot()).await;
-        let members = watch(reserved("lock", &group.own())).await?;
-        Ok((begun, members, watch([b"\0lock\0", group.own().as_bytes(), b"/"].concat().into()).await?))
+        let created_at = (count_mode == Some(LagCountMode::NewGroup)).then(Instant::now);
+        let watch = async |prefix| {
+            self.client.kv().watch(WatchRequest::new(KeyRange::prefix(prefix)).with_snapshot()).await
+        };
+        let members = watch(reserved_prefix("lock", &group.producer_name())).await?;
+        Ok((
+            created_at,
+            members,
+            watch([b"\0lock\0", group.producer_name().as_bytes(), b"/"].concat().into()).await?,
+        ))
     }
 
-    /// Divides the group into partitions, unless it is divided like that already. Returns how the records of the
-    /// new partitions are to be counted, if there are any.
-    async fn divide(
+    /// Partitions the group unless it already has the requested layout. Returns how to count the records of the new
+    /// partitions, or `None` if nothing changed.
+    async fn ensure_partitions(
         &self,
-        group: &Group,
+        group: &ConsumerGroupState,
         of: NonZeroU32,
-        was_there: bool,
-    ) -> Result<Option<Counting>, ConsumerError> {
+        existed: bool,
+    ) -> Result<Option<LagCountMode>, ConsumerError> {
         let (client, kv) = (&self.client, self.client.kv());
-        let mut contention = Contention::new(client);
+        let mut backoff = CasBackoff::new(client);
         loop {
-            let there = kv.get(group.key()).await?;
-            let known = there.as_ref().map(Group::of).transpose()?;
+            let stored = kv.get(group.key()).await?;
+            let existing = stored.as_ref().map(ConsumerGroupState::decode).transpose()?;
             let (before, log) = (client.partitions(&group.name).await?, client.end().await?);
-            let position = match &known {
-                // Somebody has deleted it while this member waited. A new group would process everything again.
-                None if was_there => return Err(ConsumerError::Superseded),
+            let position = match &existing {
+                // The group was deleted while this member waited. Recreating it would process every record again.
+                None if existed => return Err(ConsumerError::Superseded),
                 None if self.from_end => Some(log.end),
                 None => Some(log.first),
-                Some(known) => match self.fits(known, Some(of)) {
-                    Ok(()) if known.filter == group.filter => return Ok(None),
-                    // Only the filter changes, and each partition goes on where it is.
+                Some(existing) => match self.check_compatible(existing, Some(of)) {
+                    Ok(()) if existing.filter == group.filter => return Ok(None),
+                    // Only the filter changes; each partition keeps its position.
                     Ok(()) => None,
-                    Err(ConsumerError::Divided(partitions)) => {
+                    Err(ConsumerError::PartitionCountMismatch(partitions)) => {
                         let common = self.common_position(&before, log).await?;
-                        Some(common.ok_or(ConsumerError::Divided(partitions))?)
+                        Some(common.ok_or(ConsumerError::PartitionCountMismatch(partitions))?)
                     }
                     Err(error) => return Err(error),
                 },
             };
-            let mut divide = Transaction::new().when(match &known {
-                Some(known) => known.unmoved(),
-                None => Compare::Version(Keys::One(group.key()), Relation::Equal, 0),
+            let mut txn = Transaction::new().when(match &existing {
+                Some(existing) => existing.unchanged(),
+                None => Compare::Version(KeyRange::One(group.key()), CompareOp::Equal, 0),
             });
             let new: Vec<_> = (0..of.get()).map(|number| group.partition(number, of)).collect();
-            let others = client.groups_below(&format!("{}/", group.name)).await?;
-            let is_taken =
-                |other: &&Group| other.family() != group.name && new.iter().any(|new| new.name == other.name);
+            let others = client.groups_with_prefix(&format!("{}/", group.name)).await?;
+            let is_taken = |other: &&ConsumerGroupState| {
+                other.base_name() != group.name && new.iter().any(|new| new.name == other.name)
+            };
             if let Some(other) = others.iter().find(is_taken) {
-                return Err(ConsumerError::Taken(other.name.clone()));
+                return Err(ConsumerError::NameTaken(other.name.clone()));
             }
             for before in &before {
-                divide = divide.when(before.unmoved());
+                txn = txn.when(before.unchanged());
                 if before.name != group.name && new.iter().all(|new| new.name != before.name) {
-                    divide = before.deleting().fold(divide, Transaction::then);
+                    txn = before.delete_ops().fold(txn, Transaction::then);
                 }
             }
             for new in new {
                 let own = before.iter().find(|before| before.name == new.name).map(|before| before.position);
                 let (position, moved_ms) = (position.or(own).unwrap_or(log.first), client.wall_clock_ms());
-                divide = divide.then(Step::put(new.key(), new.placed(position, moved_ms).value()));
+                txn = txn.then(Op::put(new.key(), new.reset_to(position, moved_ms).encode()));
             }
-            let whole = Group { partitions: Some(of), ..group.clone() };
-            divide = divide.then(Step::put(whole.key(), whole.value()));
-            if kv.transact(divide).await?.unmet.is_none() {
-                let is_new = known.is_none() && !self.from_end;
-                return Ok(Some(if is_new { Counting::New } else { Counting::Briefly }));
+            let whole = ConsumerGroupState { partitions: Some(of), ..group.clone() };
+            txn = txn.then(Op::put(whole.key(), whole.encode()));
+            if kv.transact(txn).await?.failed_compare.is_none() {
+                let is_new = existing.is_none() && !self.from_end;
+                return Ok(Some(if is_new { LagCountMode::NewGroup } else { LagCountMode::TimeLimited }));
             }
-            // Another member was first, or one that is at work has moved its partition.
-            contention.pause().await?;
+            // Another member won the race, or an active member moved its partition.
+            backoff.pause().await?;
         }
     }
 
-    /// The offset from which on all partitions, or the group itself, can go on as others. None if there is none.
-    async fn common_position(&self, all: &[Group], log: End) -> Result<Option<Offset>, ConsumerError> {
+    /// Returns an offset at which new partitions can replace the existing ones (`all`) without skipping or repeating
+    /// records, or `None` if the group cannot be repartitioned.
+    async fn common_position(
+        &self,
+        all: &[ConsumerGroupState],
+        log: LogBounds,
+    ) -> Result<Option<Offset>, ConsumerError> {
         let end = all.iter().map(|group| group.position).max().unwrap_or_default().max(log.first);
-        let log = End { end, ..log };
+        let log = LogBounds { end, ..log };
         for group in all {
             let lag = self.client.lag(group).await?;
-            // New partitions would not know that these are missing.
-            let missed = self.client.missed(std::slice::from_ref(&lag)).await?[0];
+            // Fail if the group missed trimmed records, because new partitions would hide that loss.
+            let missed = self.client.missed_records(std::slice::from_ref(&lag)).await?[0];
             if missed > 0 {
                 return Err(ConsumerError::trimmed(&lag, missed));
             }
             if self.client.kv().get(group.state_key()).await?.is_some()
-                || lag.set_aside > 0
+                || lag.dead_letters > 0
                 || self
                     .client
-                    .first_open(&Group { position: lag.open, ..group.clone() }, &log)
+                    .first_unprocessed(
+                        &ConsumerGroupState { position: lag.first_unprocessed, ..group.clone() },
+                        &log,
+                    )
                     .await?
                     .is_some()
             {
@@ -194,7 +227,8 @@ impl Joining {
     }
 }
 
-/// A member of a divided group, from [`Joining::share`]. It gets partitions, and has to give some up when others come.
+/// A member of a partitioned group, created by [`ConsumerBuilder::join_partitioned`]. Yields a [`Consumer`] for each
+/// assigned partition, and revokes partitions when other members join (a rebalance).
 ///
 /// ```no_run
 /// use std::num::NonZeroU32;
@@ -209,46 +243,49 @@ impl Joining {
 ///
 /// # async fn example(client: sequor_client::Client) -> Result<(), Box<dyn std::error::Error>> {
 /// let four = NonZeroU32::new(4).unwrap();
-/// let mut partitions = client.consumer("billing").producer("orders").share(four).await?;
+/// let mut partitions = client.consumer("billing").producer("orders").join_partitioned(four).await?;
 /// loop {
-///     // Each partition is processed by a task of its own, until another member is to have it.
+///     // One task processes each partition, until a rebalance revokes it.
 ///     tokio::spawn(bill(partitions.next().await?));
 /// }
 /// # }
 /// ```
 ///
-/// Dropping it takes the partitions away from their consumers, as if other members were to have them.
+/// Dropping this value revokes all of its partitions, as a rebalance would.
 #[derive(Debug)]
-pub struct Partitions {
-    joining: Joining,
-    group: Group,
-    of: NonZeroU32,
-    /// When this member has begun the group at the first record of the log, if it has.
-    begun: Option<Instant>,
-    /// The slot that makes this client a member.
-    member: Lock,
-    /// Tells when members come or go.
-    members: Watcher,
-    /// Tells when partitions are taken or released.
-    locks: Watcher,
-    /// The partitions that this member has, each with whether it has to give them up.
+pub struct PartitionedConsumer {
+    builder: ConsumerBuilder,
+    group: ConsumerGroupState,
+    partition_count: NonZeroU32,
+    /// When this member created the group at the first record of the log, if it did.
+    created_at: Option<Instant>,
+    /// This client's slot in the group's lock. Holding a slot makes the client a member of the group.
+    membership_lock: Lock,
+    /// Watches for members that join or leave the group.
+    member_watcher: Watcher,
+    /// Reports partition locks that are acquired or released.
+    partition_lock_watcher: Watcher,
+    /// The partitions that this member holds, each with a channel that signals its revocation.
     held: BTreeMap<u32, watch::Sender<bool>>,
 }
 
-impl Partitions {
-    /// Name of the group.
+impl PartitionedConsumer {
+    /// Returns the name of the group.
     #[must_use]
     pub fn group(&self) -> &str {
         &self.group.name
     }
 
-    /// Waits until this member has to process one more partition. Call it again at once, also while others are being
-    /// processed: only this call gives partitions to new members. Cancel safe.
+    /// Waits until another partition is assigned to this member, and returns its consumer. Call this again immediately,
+    /// even while other partitions are being processed: rebalancing happens only during this call. Cancel safe.
     ///
     /// # Errors
     ///
-    /// [`LockError::Lost`] if the cluster has not heard this member in time; [`ConsumerError::Superseded`] if the group
-    /// was deleted.
+    /// - [`ConsumerError::Lock`] with [`LockError::Lost`] if this member's lease has expired.
+    /// - [`ConsumerError::Superseded`] if the group was deleted or repartitioned.
+    /// - [`ConsumerError::Trimmed`] if records were trimmed before the partition processed them.
+    /// - [`ConsumerError::FilterMismatch`] if the partition's filter changes while this member takes it over.
+    /// - Any other variant if a request is rejected or times out, or if the client is closed.
     pub async fn next(&mut self) -> Result<Consumer, ConsumerError> {
         loop {
             if let Some(consumer) = self.next_before(Offset(u64::MAX)).await? {
@@ -257,19 +294,20 @@ impl Partitions {
         }
     }
 
-    /// As [`Partitions::next`], but leaves out the partitions that have reached the offset `end`. One of them counts if
-    /// it has to process a record again that was set aside. Returns none if no partition is left.
+    /// Like [`PartitionedConsumer::next`], but skips partitions that have reached the offset `end`, unless they have a
+    /// dead letter queued for retry. Returns `None` if no partition is left.
     ///
     /// # Errors
     ///
-    /// As of [`Partitions::next`].
+    /// Fails under the same conditions as [`PartitionedConsumer::next`]: when the lease has expired, the group was
+    /// deleted, unprocessed records were trimmed, or a request fails.
     pub async fn next_before(&mut self, end: Offset) -> Result<Option<Consumer>, ConsumerError> {
         loop {
-            let client = &self.joining.client;
-            let members = client.holders(&self.group.own()).await?;
-            let place = members.iter().position(|member| member.lease == self.member.lease().id());
-            let place = place.ok_or(LockError::Lost)?;
-            let (share, first) = share(self.of.get() as usize, members.len(), place);
+            let client = &self.builder.client;
+            let members = client.holders(&self.group.producer_name()).await?;
+            let rank = members.iter().position(|member| member.lease == self.membership_lock.lease().id());
+            let rank = rank.ok_or(LockError::Lost)?;
+            let (share, first) = fair_share(self.partition_count.get() as usize, members.len(), rank);
             self.held.retain(|_, revoked| !revoked.is_closed());
             for (count, revoked) in self.held.values().enumerate() {
                 revoked.send_replace(count >= share);
@@ -278,79 +316,96 @@ impl Partitions {
             if all.is_empty() {
                 return Err(ConsumerError::Superseded);
             }
-            let mut open = Vec::new();
+            let mut unfinished = Vec::new();
             for partition in &all {
                 if partition.position < end
-                    || first_retried(self.member.kv(), &partition.name, Offset(0)).await?.is_some()
+                    || first_retry(self.membership_lock.kv(), &partition.name, Offset(0)).await?.is_some()
                 {
-                    open.push(partition);
+                    unfinished.push(partition);
                 }
             }
-            if open.is_empty() {
+            if unfinished.is_empty() {
                 return Ok(None);
             }
             if self.held.len() < share {
-                // Members begin at different places, so that they seldom want the same one.
-                let taken = client.held_locks(&format!("{}/", self.group.own())).await?;
-                let is_free = |partition: &&&Group| taken.iter().all(|(name, _)| *name != partition.own());
-                let (before, after) = open.split_at(first.min(open.len()));
+                // Members start at different partitions, so they rarely compete for the same lock.
+                let taken = client.held_locks(&format!("{}/", self.group.producer_name())).await?;
+                let is_free = |partition: &&&ConsumerGroupState| {
+                    taken.iter().all(|(name, _)| *name != partition.producer_name())
+                };
+                let (before, after) = unfinished.split_at(first.min(unfinished.len()));
                 for partition in after.iter().chain(before).filter(is_free) {
-                    if let Some(consumer) = self.take(partition).await? {
+                    if let Some(consumer) = self.try_acquire(partition).await? {
                         return Ok(Some(consumer));
                     }
                 }
             }
-            let look = async {
+            let poll_timer = async {
                 match end {
                     Offset(u64::MAX) => pending().await,
-                    _ => sleep(LOOK_EVERY).await,
+                    _ => sleep(END_POLL_INTERVAL).await,
                 }
             };
-            let lost = self.member.lost();
+            let lost = self.membership_lock.lost();
             tokio::select! {
                 changed = self.changed() => changed?,
                 () = lost => return Err(LockError::Lost.into()),
-                () = look => {}
+                () = poll_timer => {}
             }
         }
     }
 
-    /// Waits until a lock has changed. At the beginning, that is at once.
+    /// Waits until a membership or partition lock changes. Returns immediately after the initial snapshot.
     async fn changed(&mut self) -> Result<(), TailError> {
         loop {
             let next = tokio::select! {
-                next = self.members.next() => next?,
-                next = self.locks.next() => next?,
+                next = self.member_watcher.next() => next?,
+                next = self.partition_lock_watcher.next() => next?,
             };
-            if matches!(next, Watched::Until(_)) {
+            if matches!(next, WatchEvent::Progress(_)) {
                 return Ok(());
             }
         }
     }
 
-    /// Makes this client the active member of a partition. None if somebody else is.
-    async fn take(&mut self, partition: &Group) -> Result<Option<Consumer>, ConsumerError> {
+    /// Makes this client the active member of a partition. Returns `None` if another member holds it.
+    async fn try_acquire(
+        &mut self,
+        partition: &ConsumerGroupState,
+    ) -> Result<Option<Consumer>, ConsumerError> {
         let (group, filter) = (partition.name.clone(), partition.filter.clone());
-        let joining =
-            Joining { group, filter, may_change: false, seen: Arc::default(), ..self.joining.clone() };
-        let lock = joining.lock(partition).guard(Scope::Producer(partition.own())).wait(Duration::ZERO);
+        let builder = ConsumerBuilder {
+            group,
+            filter,
+            may_change_filter: false,
+            seen_layout: Arc::default(),
+            ..self.builder.clone()
+        };
+        let lock = builder
+            .lock(partition)
+            .fence(FenceScope::Producer(partition.producer_name()))
+            .wait(Duration::ZERO);
         let lock = match lock.acquire().await {
-            Err(LockError::Held { .. } | LockError::TooLate) => return Ok(None),
+            Err(LockError::Held { .. } | LockError::TimedOut) => return Ok(None),
             lock => lock?,
         };
         let (revoke, revoked) = watch::channel(false);
-        let age = if self.begun.is_some_and(|begun| begun.elapsed() < NEW_FOR) { Age::New } else { Age::Old };
-        let consumer = joining.activate(lock, Some(revoked), age).await?;
+        let existence = if self.created_at.is_some_and(|created_at| created_at.elapsed() < NEW_GROUP_PERIOD) {
+            GroupExistence::New
+        } else {
+            GroupExistence::Existing
+        };
+        let consumer = builder.activate(lock, Some(revoked), existence).await?;
         self.held.extend(partition.filter.partition.map(|partition| (partition.number, revoke)));
         Ok(Some(consumer))
     }
 }
 
-/// The share of one member: how many partitions it processes, and how many the members before it process. `place` is
-/// its place among the members.
-fn share(partitions: usize, members: usize, place: usize) -> (usize, usize) {
-    let (each, more) = (partitions / members, partitions % members);
-    (each + usize::from(place < more), place * each + place.min(more))
+/// Returns how many partitions the member at index `rank` should hold, and how many the members before it should hold
+/// in total.
+fn fair_share(partitions: usize, members: usize, rank: usize) -> (usize, usize) {
+    let (each, remainder) = (partitions / members, partitions % members);
+    (each + usize::from(rank < remainder), rank * each + rank.min(remainder))
 }
 
 #[cfg(test)]
@@ -361,8 +416,8 @@ mod tests {
     fn members_share_all_partitions_evenly() {
         for (partitions, members) in [(1, 1), (4, 1), (4, 3), (8, 3), (5, 5), (64, 7)] {
             let mut next = 0;
-            for place in 0..members {
-                let (count, first) = share(partitions, members, place);
+            for rank in 0..members {
+                let (count, first) = fair_share(partitions, members, rank);
                 assert_eq!(first, next);
                 assert!((partitions / members..=partitions.div_ceil(members)).contains(&count));
                 next += count;

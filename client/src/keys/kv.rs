@@ -1,17 +1,18 @@
-//! The key-value view: reading, writing and comparing keys.
+//! The key-value view: reads, writes and transactions.
 //!
-//! A read sees every write that was acknowledged before it, unless the caller allows older answers ([`Kv::reading`]).
-//! Each write is a transaction, and happens once, through all retries and changes of leader.
+//! Reads are linearizable unless the caller allows stale reads ([`Kv::with_reads`]). Each write is a transaction and is
+//! applied at most once, across retries and leader changes.
 //!
-//! | write of a handle | by what the brokers recognise a retry | entries in the log |
+//! | write on a handle | how the brokers deduplicate a retry | log entries |
 //! |---|---|---|
-//! | the first one | an id of its own, until its deadline has passed | one |
-//! | the others | the numbers of a session, which is opened then | one each, and two for the session |
+//! | the first | by an idempotency key, until its deadline | one |
+//! | later ones | by the sequence numbers of a session, opened on demand | one each, and two for the session |
 //!
-//! So a program that writes once pays for one write. The others wait for the first one, to keep their order.
+//! A program that writes only once therefore adds only one log entry. Later writes wait for the first one, to preserve
+//! their order.
 //!
-//! The program never sees the session. If it has ended while the program was frozen or cut off, the handle opens another
-//! one. Only a write that was on its way at that time has an unknown outcome.
+//! The session is internal. If it expires while the process is paused or disconnected, the handle opens a new one. Only
+//! a write that was in flight at that time has an unknown outcome.
 
 use std::{sync::Arc, time::Duration};
 
@@ -22,113 +23,119 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use crate::{
     client::Client,
-    core::{Failure, OpenFailure, SubscriptionFailure, Transaction},
-    error::{AppendError, CallError, OpenError, TailError, is_outage},
+    core::{NotAppliedError, OpenProducerFailure, SubscriptionFailure, Transaction},
+    error::{AppendError, CallError, OpenProducerError, TailError, is_outage},
     keys::watch::Watcher,
-    network::command::Command,
+    network::driver_commands::DriverCommand,
     protocol::{
-        Compare, GetEnd, Instance, KeepAlive, KeyValue, Keys, Moment, Offset, Purpose, Query, Range, Ranged,
-        Reads, Refusal, Relation, Response, Retain, Revision, Step, StepResult, Transacted, Unmet, Watch,
+        Compare, CompareOp, FailedCompare, GetEndRequest, Instance, KeepAliveRequest, KeyRange, KeyValue,
+        Offset, OffsetSpec, Op, OpResult, RangeQuery, RangeRequest, RangeResponse, ReadConsistency,
+        Rejection, Response, RetainRequest, Revision, SessionPurpose, TxnResponse, WatchRequest,
     },
     records::producer::Producer,
 };
 
-/// How long a session lives when nobody keeps it alive. After its end, the brokers refuse its late writes.
+/// TTL of the write session. Once the session has expired, the brokers reject its delayed writes.
 const SESSION_TTL: Duration = Duration::from_secs(30);
-/// Maximum number of transactions in flight. Others wait. Count.
-const IN_FLIGHT: usize = 1024;
+/// Maximum number of transactions in flight. Further transactions wait.
+const TXNS_IN_FLIGHT_MAX: usize = 1024;
 
-/// The keys of a cluster, from [`Client::kv`]. Cheap to clone. Clones share one session, in which their writes keep
-/// their order.
+/// A handle to the cluster's key-value view, created by [`Client::kv`]. Cheap to clone. Clones share one session, which
+/// preserves the order of their writes.
+///
+/// Reads are linearizable unless [`Kv::with_reads`] allows stale reads. Writes are retried automatically and
+/// deduplicated, so each is applied at most once. A key has at most 4 KiB, and a transaction at most 960 KiB.
 ///
 /// ```no_run
-/// use sequor_client::{Compare, Keys, Query, Step, Swap, Transaction};
+/// use sequor_client::{CasResult, Compare, KeyRange, Op, RangeQuery, Transaction};
 ///
 /// # async fn example(client: sequor_client::Client) -> Result<(), Box<dyn std::error::Error>> {
 /// let kv = client.kv();
 /// kv.put("config/mode", "fast").await?;
-/// let mode = kv.get("config/mode").await?.expect("it was put a line above");
+/// let mode = kv.get("config/mode").await?.expect("the key was just written");
 /// println!("{:?} since revision {}", mode.value, mode.modified);
 ///
-/// // Only if nobody has changed it since.
-/// if let Swap::Unmet { found } = kv.update("config/mode", "safe", mode.modified).await? {
-///     println!("somebody was faster: {found:?}");
+/// // Compare-and-set: writes only if the key is unchanged.
+/// if let CasResult::Conflict { current } = kv.update("config/mode", "safe", mode.modified).await? {
+///     println!("another client changed the key: {current:?}");
 /// }
 ///
-/// // Several things at once, or none of them.
-/// let take = Transaction::new()
+/// // A transaction is atomic.
+/// let acquire = Transaction::new()
 ///     .when(Compare::absent("locks/deploy"))
-///     .then(Step::put("locks/deploy", "me"))
-///     .otherwise(Step::get(Query::new(Keys::one("locks/deploy"))));
-/// println!("taken: {}", kv.transact(take).await?.unmet.is_none());
+///     .then(Op::put("locks/deploy", "me"))
+///     .otherwise(Op::get(RangeQuery::new(KeyRange::one("locks/deploy"))));
+/// println!("acquired: {}", kv.transact(acquire).await?.failed_compare.is_none());
 /// # Ok(())
 /// # }
 /// ```
 #[derive(Clone, Debug)]
 pub struct Kv {
     client: Client,
-    writing: Arc<Mutex<Writing>>,
-    reads: Reads,
+    write_mode: Arc<Mutex<WriteMode>>,
+    read_consistency: ReadConsistency,
 }
 
-/// How the next write goes.
+/// How the next write is sent.
 #[derive(Debug, Default)]
-enum Writing {
-    /// Alone: it may be the only one.
+enum WriteMode {
+    /// Send the write without a session, because it may be this handle's only write.
     #[default]
-    Once,
-    /// In a session that is not open yet.
-    Several,
-    /// In this session.
+    Sessionless,
+    /// Open a session first, and send the write in it.
+    NeedsSession,
+    /// Send the write in this open session.
     Session(Arc<Producer>),
 }
 
-/// The result of a write with a condition.
+/// The result of a conditional write.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Swap {
+pub enum CasResult {
     /// The key was written.
-    Done {
+    Written {
         /// The new revision.
         revision: Revision,
     },
     /// The condition did not hold, and nothing was written.
-    Unmet {
-        /// The current value of the key. None if the key does not exist.
-        found: Option<KeyValue>,
+    Conflict {
+        /// The current value of the key, or `None` if the key does not exist.
+        current: Option<KeyValue>,
     },
 }
 
-/// Why keys were not read or written.
+/// An error from reading or writing keys.
 #[derive(Clone, Debug, Error)]
 pub enum KvError {
-    /// The cluster did not answer, or refused to. Nothing was read or written.
+    /// A request was rejected or timed out, or the client is closed. No key was written.
     #[error(transparent)]
     Read(#[from] CallError),
-    /// There is no session to write in. Nothing was written.
-    #[error("no session could be opened to write in")]
-    Session(#[from] OpenError),
+    /// The session for writes could not be opened. Nothing was written.
+    #[error("cannot open a session for writes")]
+    Session(#[from] OpenProducerError),
     /// The write failed, or its outcome is unknown.
     #[error(transparent)]
     Write(#[from] AppendError),
     /// The caller expected a value, but the key does not exist.
     #[error("there is no key {}", String::from_utf8_lossy(.key))]
     NoSuchKey {
-        /// The key.
+        /// The key that does not exist.
         key: Bytes,
     },
-    /// The value of a key that is reserved for a recipe has another form, or not all of its pieces.
+    /// The value of a reserved key has an unexpected format or is incomplete.
     #[error("the value of {} cannot be read: a newer version of this program may have written it", .key.escape_ascii())]
     Unreadable {
-        /// The key.
+        /// The key whose value cannot be decoded.
         key: Bytes,
     },
 }
 
 impl From<TailError> for KvError {
-    /// Why a watch has ended.
+    /// Converts the error that ended a watch.
     fn from(error: TailError) -> Self {
         match error {
-            TailError::Failed(SubscriptionFailure::Refused(refusal)) => CallError::Refused(refusal).into(),
+            TailError::Failed(SubscriptionFailure::Rejected(rejection)) => {
+                CallError::Rejected(rejection).into()
+            }
             TailError::TooManySubscriptions(limit) => CallError::from(limit).into(),
             _ => CallError::Closed.into(),
         }
@@ -136,166 +143,184 @@ impl From<TailError> for KvError {
 }
 
 impl KvError {
-    /// The same error, of a write without a session.
-    fn of_write(error: CallError) -> Self {
+    /// Converts the error of a write that was sent without a session.
+    fn from_sessionless_write(error: CallError) -> Self {
         match error {
-            CallError::Refused(refusal) => Self::Write(AppendError::Failed(Failure::Refused(refusal))),
+            CallError::Rejected(rejection) => {
+                Self::Write(AppendError::Failed(NotAppliedError::Rejected(rejection)))
+            }
             CallError::Unknown { last, source } => Self::Write(AppendError::Unknown { last, source }),
             CallError::Closed => Self::Write(AppendError::Closed),
-            unanswered => Self::Read(unanswered),
+            not_applied => Self::Read(not_applied),
         }
     }
 
-    /// Whether the cluster has not answered in time. A write may have happened all the same: see
+    /// Returns whether the cluster did not respond in time. A write may still have been applied: see
     /// [`KvError::outcome`].
     #[must_use]
     pub fn is_outage(&self) -> bool {
         match self {
             Self::Read(error) => error.is_outage(),
-            Self::Session(OpenError::Unanswered { last, .. })
-            | Self::Write(AppendError::Unknown { last, .. } | AppendError::Unanswered { last, .. }) => {
+            Self::Session(OpenProducerError::TimedOut { last, .. })
+            | Self::Write(AppendError::Unknown { last, .. } | AppendError::TimedOut { last, .. }) => {
                 is_outage(last.as_ref())
             }
             _ => false,
         }
     }
 
-    /// The refusal of the brokers, if they have refused it.
+    /// Returns the brokers' rejection, if the request was rejected.
     #[must_use]
-    pub fn refusal(&self) -> Option<&Refusal> {
+    pub fn rejection(&self) -> Option<&Rejection> {
         match self {
-            Self::Read(CallError::Refused(refusal))
-            | Self::Session(OpenError::Failed(OpenFailure::Refused(refusal)))
-            | Self::Write(AppendError::Failed(Failure::Refused(refusal))) => Some(refusal),
+            Self::Read(CallError::Rejected(rejection))
+            | Self::Session(OpenProducerError::Failed(OpenProducerFailure::Rejected(rejection)))
+            | Self::Write(AppendError::Failed(NotAppliedError::Rejected(rejection))) => Some(rejection),
             _ => None,
         }
     }
 }
 
 impl Client {
-    /// The key-value view of the cluster.
+    /// Returns a handle to the cluster's key-value view.
     #[must_use]
     pub fn kv(&self) -> Kv {
-        Kv { client: self.clone(), writing: Arc::default(), reads: Reads::Leader }
+        Kv { client: self.clone(), write_mode: Arc::default(), read_consistency: ReadConsistency::Leader }
     }
 }
 
 impl Kv {
-    /// The client that reads and writes these keys.
+    /// Returns the client that this handle uses.
     #[must_use]
     pub fn client(&self) -> &Client {
         &self.client
     }
 
-    /// The same keys, with other brokers allowed to answer reads. [`Reads::Any`] takes load off the leader.
-    /// [`Reads::Stale`] is answered at once, even if no majority is left. Watches and writes still go to the leader.
+    /// Returns a handle that reads with the given consistency level, which can allow brokers other than the leader to
+    /// serve reads. [`ReadConsistency::Any`] takes load off the leader. [`ReadConsistency::Stale`] is served
+    /// immediately, even without a quorum. Watches and writes still go to the leader.
     ///
     /// ```no_run
-    /// use sequor_client::protocol::Reads;
+    /// use sequor_client::protocol::ReadConsistency;
     ///
     /// # async fn example(kv: sequor_client::Kv) -> Result<(), sequor_client::KvError> {
-    /// let perhaps_old = kv.reading(Reads::Stale).get("config/mode").await?;
+    /// let possibly_stale = kv.with_reads(ReadConsistency::Stale).get("config/mode").await?;
     /// # Ok(())
     /// # }
     /// ```
     #[must_use]
-    pub fn reading(&self, reads: Reads) -> Self {
-        Self { reads, ..self.clone() }
+    pub fn with_reads(&self, reads: ReadConsistency) -> Self {
+        Self { read_consistency: reads, ..self.clone() }
     }
 
-    /// The value and metadata of a key. None if the key does not exist.
+    /// Returns the value and metadata of a key, or `None` if the key does not exist.
     ///
     /// # Errors
     ///
-    /// [`KvError::Read`].
+    /// Returns [`KvError::Read`] if the read is rejected (for example, by an ACL) or times out, or if the client is
+    /// closed.
     pub async fn get(&self, key: impl Into<Bytes>) -> Result<Option<KeyValue>, KvError> {
-        let mut read = self.range(Query::new(Keys::One(key.into()))).await?;
-        Ok(read.selection.items.pop())
+        let mut read = self.range(RangeQuery::new(KeyRange::One(key.into()))).await?;
+        Ok(read.page.items.pop())
     }
 
-    /// The values of several keys. One answer holds less than a MiB. If there is more, the answer says so, and the next
-    /// query starts after its last key. [`Kv::all`] does that for you.
+    /// Returns one page of the keys that match a query. A page holds less than 1 MiB. If more keys remain,
+    /// [`RangeQuery::next_page`] returns the query for the next page. [`Kv::all`] handles the paging.
     ///
     /// # Errors
     ///
-    /// [`KvError::Read`].
-    pub async fn range(&self, query: Query) -> Result<Ranged, KvError> {
-        Ok(self.client.read(Range { query, history: false }, self.reads).await?)
+    /// Returns [`KvError::Read`] if the read is rejected or times out, or if the client is closed. The rejection is
+    /// [`Rejection::Compacted`] or [`Rejection::FutureRevision`] if the query's revision is not available.
+    pub async fn range(&self, query: RangeQuery) -> Result<RangeResponse, KvError> {
+        Ok(self.client.read(RangeRequest { query, history: false }, self.read_consistency).await?)
     }
 
-    /// All keys of a query, in as many requests as necessary. All of them belong to the same revision.
+    /// Returns all keys that match a query, using as many requests as necessary. All pages are read at the same
+    /// revision.
     ///
     /// # Errors
     ///
-    /// [`KvError::Read`].
-    pub async fn all(&self, query: Query) -> Result<Ranged, KvError> {
+    /// Returns [`KvError::Read`] if a read is rejected or times out, or if the client is closed. The rejection is
+    /// [`Rejection::Compacted`] if the revision is compacted before the last page is read.
+    pub async fn all(&self, query: RangeQuery) -> Result<RangeResponse, KvError> {
         let mut all = self.range(query.clone()).await?;
-        let mut next = query.following(&all);
+        let mut next = query.next_page(&all);
         while let Some(query) = next {
             let page = self.range(query.clone()).await?;
-            next = query.following(&page);
-            all.selection.items.extend(page.selection.items);
-            all.selection.rest = page.selection.rest;
+            next = query.next_page(&page);
+            all.page.items.extend(page.page.items);
+            all.page.rest = page.page.rest;
         }
         Ok(all)
     }
 
-    /// The earlier values of a key, the newest first, as far back as the brokers keep them ([`Kv::retain`],
-    /// [`Kv::compact`]). A deletion is an item with version 0. At most `limit` items; with 0, as many as fit into the
-    /// answer.
+    /// Returns the past values of a key, newest first, as far back as the brokers retain them ([`Kv::set_retention`],
+    /// [`Kv::compact`]). With `before`, returns only values from earlier revisions. A deletion is an item with
+    /// version 0. Returns at most `limit` items or, if `limit` is 0, as many as fit into one response.
     ///
     /// # Errors
     ///
-    /// [`KvError::Read`].
+    /// Returns [`KvError::Read`] if the read is rejected or times out, or if the client is closed.
     pub async fn history(
         &self,
         key: impl Into<Bytes>,
         before: Option<Revision>,
         limit: u32,
-    ) -> Result<Ranged, KvError> {
+    ) -> Result<RangeResponse, KvError> {
         let at = before.map(|before| Revision(before.0.saturating_sub(1)));
-        let query = Query { at, ..Query::new(Keys::one(key)).limit(limit) };
-        Ok(self.client.read(Range { query, history: true }, self.reads).await?)
+        let query = RangeQuery { at, ..RangeQuery::new(KeyRange::one(key)).limit(limit) };
+        Ok(self.client.read(RangeRequest { query, history: true }, self.read_consistency).await?)
     }
 
     /// Sets the value of a key. Returns the new revision.
     ///
     /// # Errors
     ///
-    /// [`KvError`].
+    /// Returns a [`KvError`] if the write is rejected (for example, because the key exceeds 4 KiB) or times out, or if
+    /// the client is closed. The write may still have been applied: see [`Kv::transact`].
     pub async fn put(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Result<Revision, KvError> {
-        Ok(self.transact(Transaction::new().then(Step::put(key, value))).await?.revision)
+        Ok(self.transact(Transaction::new().then(Op::put(key, value))).await?.revision)
     }
 
-    /// Sets the value of a key that is deleted after `ttl` (500 ms to ten years), unless it is put again before.
+    /// Sets the value of a key that expires after `ttl` (500 ms to ten years) unless it is put again. Returns the new
+    /// revision.
     ///
     /// # Errors
     ///
-    /// [`KvError`].
-    pub async fn put_for(
+    /// Returns [`KvError::Read`] if the key's lease cannot be granted, for example because `ttl` is out of range.
+    /// Otherwise fails if the write or the lease renewal is rejected or times out: see [`Kv::transact`].
+    pub async fn put_with_ttl(
         &self,
         key: impl Into<Bytes>,
         value: impl Into<Bytes>,
         ttl: Duration,
     ) -> Result<Revision, KvError> {
         let (key, value) = (key.into(), value.into());
-        // Who puts the key again and again needs one lease, and not one for each time.
-        let own = xxh3_128(&[&ttl.as_millis().to_le_bytes()[..], &key].concat());
-        let mut is_again = false;
+        // Derive the lease's instance id from the key and the TTL, so that repeated puts reuse one lease.
+        let instance_hash = xxh3_128(&[&ttl.as_millis().to_le_bytes()[..], &key].concat());
+        let mut is_retry = false;
         loop {
-            let lease = self.client.grant_to(Instance(own.to_le_bytes()), ttl, Purpose::Lease).await?;
-            let put = Transaction::new().then(Step::put(key.clone(), value.clone()).with_lease(lease));
-            let (renewed, done) =
-                tokio::join!(self.client.call(KeepAlive { sessions: vec![lease] }), self.transact(put));
+            let lease = self
+                .client
+                .grant_for_instance(Instance(instance_hash.to_le_bytes()), ttl, SessionPurpose::Lease)
+                .await?;
+            let put = Transaction::new().then(Op::put(key.clone(), value.clone()).with_lease(lease));
+            let (renewed, done) = tokio::join!(
+                self.client.call(KeepAliveRequest { sessions: vec![lease] }),
+                self.transact(put)
+            );
             match renewed {
                 Ok(alive) if alive.ttls_ms != [0] => return Ok(done?.revision),
-                // The key is written, but it may end as early as the last put said.
-                Err(error) => return Err(done.err().unwrap_or_else(|| KvError::of_write(error))),
-                Ok(_) if is_again => return Err(CallError::Refused(Refusal::NoSuchLease { lease }).into()),
+                // The renewal failed. Report an error even if the key was written, because it may still expire at the
+                // time set by the previous put.
+                Err(error) => {
+                    return Err(done.err().unwrap_or_else(|| KvError::from_sessionless_write(error)));
+                }
+                Ok(_) if is_retry => return Err(CallError::Rejected(Rejection::NoSuchLease { lease }).into()),
                 Ok(_) => {}
             }
-            // The lease of the last time has just ended, and the key with it.
-            is_again = true;
+            // The reused lease has just expired, which deletes the key. Retry once with a new lease.
+            is_retry = true;
         }
     }
 
@@ -303,176 +328,195 @@ impl Kv {
     ///
     /// # Errors
     ///
-    /// [`KvError`].
-    pub async fn create(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Result<Swap, KvError> {
+    /// Returns a [`KvError`] if the write is rejected (for example, because the key exceeds 4 KiB) or times out, or if
+    /// the client is closed. The write may still have been applied: see [`Kv::transact`].
+    pub async fn create(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Result<CasResult, KvError> {
         let key = key.into();
-        self.swap(Compare::absent(key.clone()), Step::put(key, value)).await
+        self.write_if(Compare::absent(key.clone()), Op::put(key, value)).await
     }
 
-    /// Sets the value of a key only if nobody has changed it since this revision. The key keeps its lease.
+    /// Sets the value of a key only if its last modification was at the revision `modified`. The key keeps its lease.
     ///
     /// # Errors
     ///
-    /// [`KvError`].
+    /// Returns a [`KvError`] if the write is rejected (for example, because the key exceeds 4 KiB) or times out, or if
+    /// the client is closed. The write may still have been applied: see [`Kv::transact`].
     pub async fn update(
         &self,
         key: impl Into<Bytes>,
         value: impl Into<Bytes>,
         modified: Revision,
-    ) -> Result<Swap, KvError> {
+    ) -> Result<CasResult, KvError> {
         let key = key.into();
-        let unchanged = Compare::Modified(Keys::One(key.clone()), Relation::Equal, modified);
-        self.swap(unchanged, Step::put(key, value).keeping_lease()).await
+        let unchanged = Compare::Modified(KeyRange::One(key.clone()), CompareOp::Equal, modified);
+        self.write_if(unchanged, Op::put(key, value).keeping_lease()).await
     }
 
-    /// Compare-and-set: sets the value of a key only if it has the expected value. With no expected value, the key must
-    /// not exist. The key keeps its lease.
+    /// Compare-and-set: sets the value of a key only if it has the expected value. If `expected` is `None`, the key
+    /// must not exist. The key keeps its lease.
     ///
     /// # Errors
     ///
-    /// [`KvError`]. [`KvError::NoSuchKey`] if a value is expected and the key does not exist.
+    /// Returns [`KvError::NoSuchKey`] if a value is expected and the key does not exist. Otherwise fails if the write
+    /// is rejected or times out, or if the client is closed: see [`Kv::transact`].
     pub async fn cas(
         &self,
         key: impl Into<Bytes>,
         expected: Option<Bytes>,
         value: impl Into<Bytes>,
-    ) -> Result<Swap, KvError> {
+    ) -> Result<CasResult, KvError> {
         let key = key.into();
         let Some(expected) = expected else { return self.create(key, value).await };
-        let same = Compare::Value(Keys::One(key.clone()), Relation::Equal, expected);
-        match self.swap(same, Step::put(key.clone(), value).keeping_lease()).await? {
-            Swap::Unmet { found: None } => Err(KvError::NoSuchKey { key }),
+        let same = Compare::Value(KeyRange::One(key.clone()), CompareOp::Equal, expected);
+        match self.write_if(same, Op::put(key.clone(), value).keeping_lease()).await? {
+            CasResult::Conflict { current: None } => Err(KvError::NoSuchKey { key }),
             swap => Ok(swap),
         }
     }
 
-    /// Adds to a counter, and returns its new value: see [`Step::Add`]. Any number of clients can do that at once, and
-    /// none of them has to try again.
+    /// Atomically adds to a counter and returns its new value: see [`Op::Add`]. Concurrent additions do not conflict,
+    /// so no client has to retry.
     ///
     /// # Errors
     ///
-    /// [`KvError`], with [`Refusal::NoCounter`] if the value or the sum is no whole number from 0 to 2^64 - 1.
+    /// Returns [`KvError::Write`] with [`Rejection::InvalidCounter`] if the value or the sum is not an integer from 0
+    /// to 2^64 - 1. Otherwise fails if the write is rejected or times out, or if the client is closed: see
+    /// [`Kv::transact`].
     pub async fn add(&self, key: impl Into<Bytes>, by: i64) -> Result<u64, KvError> {
         let key = key.into();
-        match self.transact(Transaction::new().then(Step::add(key.clone(), by))).await?.results[..] {
-            [StepResult::Added { sum }] => Ok(sum),
+        match self.transact(Transaction::new().then(Op::add(key.clone(), by))).await?.results[..] {
+            [OpResult::Added { sum }] => Ok(sum),
             _ => Err(KvError::Unreadable { key }),
         }
     }
 
-    /// Deletes keys. Returns how many there were.
+    /// Deletes keys. Returns the number of keys deleted.
     ///
     /// # Errors
     ///
-    /// [`KvError`].
-    pub async fn delete(&self, keys: Keys) -> Result<u64, KvError> {
-        let done = self.transact(Transaction::new().then(Step::delete(keys))).await?;
+    /// Returns a [`KvError`] if the write is rejected or times out, or if the client is closed. The keys may still have
+    /// been deleted: see [`Kv::transact`].
+    pub async fn delete(&self, keys: KeyRange) -> Result<u64, KvError> {
+        let done = self.transact(Transaction::new().then(Op::delete(keys))).await?;
         Ok(match done.results.first() {
-            Some(StepResult::Deleted { count, .. }) => *count,
+            Some(OpResult::Deleted { count, .. }) => *count,
             _ => 0,
         })
     }
 
-    async fn swap(&self, condition: Compare, step: Step) -> Result<Swap, KvError> {
+    async fn write_if(&self, condition: Compare, op: Op) -> Result<CasResult, KvError> {
         let keys = condition.keys().cloned();
-        let done = self.transact(Transaction::new().when(condition).then(step)).await?;
-        Ok(match (done.unmet, keys) {
-            (None, _) => Swap::Done { revision: done.revision },
-            // The brokers may have forgotten what the first attempt has found.
-            (Some(Unmet { found: None, .. }), Some(Keys::One(key))) if done.duplicate => {
-                Swap::Unmet { found: self.get(key).await? }
+        let done = self.transact(Transaction::new().when(condition).then(op)).await?;
+        Ok(match (done.failed_compare, keys) {
+            (None, _) => CasResult::Written { revision: done.revision },
+            // The response to a duplicate may lack the value that the first attempt found, so read the key.
+            (Some(FailedCompare { found: None, .. }), Some(KeyRange::One(key))) if done.duplicate => {
+                CasResult::Conflict { current: self.get(key).await? }
             }
-            (Some(unmet), _) => Swap::Unmet { found: unmet.found },
+            (Some(failed), _) => CasResult::Conflict { current: failed.found },
         })
     }
 
-    /// Runs a transaction in one atomic step.
+    /// Runs a transaction atomically. A failed compare is not an error: the response reports it.
     ///
     /// # Errors
     ///
-    /// [`KvError`].
-    pub async fn transact(&self, mut transaction: Transaction) -> Result<Transacted, KvError> {
-        let deadline = Instant::now() + self.client.config().deadline;
+    /// - [`KvError::Write`] if the brokers reject the transaction (for example, because of a size limit, an ACL or a
+    ///   fence), if it times out, or if the client is closed. The transaction may have been applied: see
+    ///   [`KvError::outcome`].
+    /// - [`KvError::Session`] if the handle's session cannot be opened. Nothing was written.
+    /// - [`KvError::Read`] if the handle's first write times out and was definitely not applied.
+    pub async fn transact(&self, mut transaction: Transaction) -> Result<TxnResponse, KvError> {
+        let deadline = Instant::now() + self.client.config().request_timeout;
         transaction.newest_token = Some(self.client.newest_token());
-        let mut writing = Arc::clone(&self.writing).lock_owned().await;
-        if matches!(*writing, Writing::Once) && transaction.numbers() == 1 {
-            *writing = Writing::Several;
-            // If the caller loses interest, the next write still waits for the end of this one.
-            let alone = self.client.spawn(|client| async move {
-                let done = client.command(|reply| Command::Once { transaction, deadline, reply }).await;
-                drop(writing);
+        let mut write_mode = Arc::clone(&self.write_mode).lock_owned().await;
+        if matches!(*write_mode, WriteMode::Sessionless) && transaction.sequence_count() == 1 {
+            *write_mode = WriteMode::NeedsSession;
+            // Even if the caller cancels, the next write waits for this one to finish.
+            let task = self.client.spawn(|client| async move {
+                let done = client
+                    .command(|reply| DriverCommand::IdempotentTxn { transaction, deadline, reply })
+                    .await;
+                drop(write_mode);
                 done.unwrap_or(Err(CallError::Closed))
             });
-            return match alone.await.unwrap_or(Err(CallError::Closed)) {
-                Ok(Response::Transacted(done)) => Ok(done),
-                Ok(other) => unreachable!("{other:?} answers no transaction"),
-                Err(error) => Err(self.noted(KvError::of_write(error)).await),
+            return match task.await.unwrap_or(Err(CallError::Closed)) {
+                Ok(Response::Txn(done)) => Ok(done),
+                Ok(other) => unreachable!("{other:?} is not a response to a transaction"),
+                Err(error) => Err(self.record_if_fenced(KvError::from_sessionless_write(error)).await),
             };
         }
         loop {
-            let session = self.session(&mut writing, deadline).await?;
-            drop(writing);
-            let error = match session.transact_by(transaction.clone(), deadline).await {
+            let session = self.session(&mut write_mode, deadline).await?;
+            drop(write_mode);
+            let error = match session.transact_with_deadline(transaction.clone(), deadline).await {
                 Ok(done) => return Ok(done),
                 Err(error) => error,
             };
-            // A refused write is sealed, and its session goes on. After any other error the next write opens a new one.
-            if is_for_the_write(&error) {
-                return Err(self.noted(error.into()).await);
+            // A rejected write's sequence number is aborted, and the session stays usable. After any other error, the
+            // next write opens a new session.
+            if is_write_rejection(&error) {
+                return Err(self.record_if_fenced(error.into()).await);
             }
-            writing = Arc::clone(&self.writing).lock_owned().await;
-            if matches!(&*writing, Writing::Session(open) if Arc::ptr_eq(open, &session)) {
-                *writing = Writing::Several;
+            write_mode = Arc::clone(&self.write_mode).lock_owned().await;
+            if matches!(&*write_mode, WriteMode::Session(open) if Arc::ptr_eq(open, &session)) {
+                *write_mode = WriteMode::NeedsSession;
             }
-            if !is_for_the_session(&error) {
-                drop(writing);
-                return Err(self.noted(error.into()).await);
+            if !is_session_failure(&error) {
+                drop(write_mode);
+                return Err(self.record_if_fenced(error.into()).await);
             }
         }
     }
 
-    /// Notes a write that was refused because this client has lost its lock. Returns the error.
-    async fn noted(&self, error: KvError) -> KvError {
+    /// Reports this client as a stale lock holder if the write was rejected because it lost its lock. Returns the error
+    /// unchanged.
+    async fn record_if_fenced(&self, error: KvError) -> KvError {
         if let KvError::Write(error) = &error {
-            Box::pin(self.client.note_refused(error)).await;
+            Box::pin(self.client.report_if_fenced(error)).await;
         }
         error
     }
 
-    /// Opens the session for writes, if there is none yet. Else the second write does it.
-    pub(crate) async fn open(&self) -> Result<(), KvError> {
-        let deadline = Instant::now() + self.client.config().deadline;
-        self.session(&mut *self.writing.lock().await, deadline).await?;
+    /// Opens the write session now if it is not open yet. Without this call, the session is opened on demand, usually
+    /// by the handle's second write.
+    pub(crate) async fn open_session(&self) -> Result<(), KvError> {
+        let deadline = Instant::now() + self.client.config().request_timeout;
+        self.session(&mut *self.write_mode.lock().await, deadline).await?;
         Ok(())
     }
 
-    /// A session that lives: the one that is open, or a new one.
-    async fn session(&self, writing: &mut Writing, deadline: Instant) -> Result<Arc<Producer>, OpenError> {
+    /// Returns the open session if it is still alive, or opens a new one.
+    async fn session(
+        &self,
+        write_mode: &mut WriteMode,
+        deadline: Instant,
+    ) -> Result<Arc<Producer>, OpenProducerError> {
         let left = || deadline.saturating_duration_since(Instant::now());
-        if let Writing::Session(open) = writing
+        if let WriteMode::Session(open) = write_mode
             && open.is_alive_within(left()).await.unwrap_or(false)
         {
             return Ok(Arc::clone(open));
         }
-        let opening = self.client.session(SESSION_TTL).in_flight(IN_FLIGHT).deadline(left());
+        let opening = self.client.session(SESSION_TTL).in_flight(TXNS_IN_FLIGHT_MAX).request_timeout(left());
         let open = Arc::new(opening.open().await?);
-        *writing = Writing::Session(Arc::clone(&open));
+        *write_mode = WriteMode::Session(Arc::clone(&open));
         Ok(open)
     }
 
-    /// Watches keys: from now on, from a revision on, or starting with their current values. A watch from now on
-    /// delivers every change that is written after this call has returned.
+    /// Watches keys: from now on, from a given revision, or starting with a snapshot of their current values. A watch
+    /// from now on delivers every change that is written after this call returns.
     ///
     /// ```no_run
-    /// use sequor_client::{Keys, Watch, Watched};
+    /// use sequor_client::{KeyRange, WatchRequest, WatchEvent};
     ///
     /// # async fn example(kv: sequor_client::Kv) -> Result<(), Box<dyn std::error::Error>> {
-    /// let mut watcher = kv.watch(Watch::new(Keys::prefix("config/")).with_snapshot()).await?;
+    /// let mut watcher = kv.watch(WatchRequest::new(KeyRange::prefix("config/")).with_snapshot()).await?;
     /// loop {
     ///     match watcher.next().await? {
-    ///         Watched::Begin => println!("from the beginning"),
-    ///         Watched::Changed(changed) => println!("{:?} is {:?}", changed.now.key, changed.now.value),
-    ///         Watched::Until(revision) => println!("that is all up to revision {revision}"),
+    ///         WatchEvent::Reset => println!("a snapshot follows"),
+    ///         WatchEvent::Changed(change) => println!("{:?} is {:?}", change.current.key, change.current.value),
+    ///         WatchEvent::Progress(revision) => println!("up to date at revision {revision}"),
     ///     }
     /// }
     /// # }
@@ -480,85 +524,91 @@ impl Kv {
     ///
     /// # Errors
     ///
-    /// [`KvError::Read`], with [`CallError::TooManySubscriptions`] if the client is at its limit of open watches and
-    /// tails. The watcher reports later refusals of the brokers.
-    pub async fn watch(&self, mut watch: Watch) -> Result<Watcher, KvError> {
-        // If the cluster cannot be reached, the caller learns it here.
+    /// Returns [`KvError::Read`] if the cluster does not respond in time, if the client is closed, or if it has reached
+    /// its limit of open watches and tails ([`CallError::TooManySubscriptions`]). The watcher itself reports later
+    /// rejections.
+    pub async fn watch(&self, mut watch: WatchRequest) -> Result<Watcher, KvError> {
+        // Fail here if the cluster is unreachable.
         let (newest, _) = self.revision().await?;
         if watch.from.is_none() && !watch.snapshot {
-            // For a broker, "now" is the moment at which it gets the request. After a reconnect, that would be too
-            // late. So the request names the revision.
+            // Set the start revision explicitly. Otherwise the watch would start when the broker receives the request,
+            // and would miss changes if the client has to reconnect first.
             watch.from = Some(newest.plus(1));
         }
-        Ok(Watcher::begin(self.client.clone(), watch).await?)
+        Ok(Watcher::start(self.client.clone(), watch).await?)
     }
 
-    /// Compacts the history of keys: the brokers forget all values that were replaced or deleted before a revision.
+    /// Compacts the key history: the brokers discard all values that were replaced or deleted at or before `revision`.
     /// Returns the oldest revision that can still be read.
     ///
     /// # Errors
     ///
-    /// [`KvError::Read`]; repeating it is harmless.
+    /// Returns [`KvError::Read`] if the request is rejected or times out, or if the client is closed. It is safe to
+    /// retry.
     pub async fn compact(&self, revision: Revision) -> Result<Revision, KvError> {
-        Ok(self.client.call(Retain { oldest: Some(revision), history_ms: None }).await?.oldest)
+        Ok(self.client.call(RetainRequest { oldest: Some(revision), history_ms: None }).await?.oldest)
     }
 
-    /// How long earlier values of keys stay readable. Default: one hour.
+    /// Returns how long past values of keys stay readable. Default: one hour.
     ///
     /// # Errors
     ///
-    /// [`KvError::Read`].
+    /// Returns [`KvError::Read`] if the request is rejected or times out, or if the client is closed.
     pub async fn retention(&self) -> Result<Duration, KvError> {
         Ok(Duration::from_millis(
-            self.client.call(Retain { oldest: None, history_ms: None }).await?.history_ms,
+            self.client.call(RetainRequest { oldest: None, history_ms: None }).await?.history_ms,
         ))
     }
 
-    /// Sets how long earlier values of keys stay readable: at most ten years, or [`Duration::ZERO`] for not at all. The
-    /// setting holds for the whole cluster. Values that the brokers have forgotten do not come back.
+    /// Sets how long past values of keys stay readable: at most ten years, or [`Duration::ZERO`] to keep none. The
+    /// setting applies to the whole cluster. It does not restore values that are already compacted.
     ///
     /// # Errors
     ///
-    /// [`KvError::Read`]; repeating it is harmless.
-    pub async fn retain(&self, history: Duration) -> Result<(), KvError> {
+    /// Returns [`KvError::Read`] if the request is rejected or times out, or if the client is closed. It is safe to
+    /// retry.
+    pub async fn set_retention(&self, history: Duration) -> Result<(), KvError> {
         let history_ms = u64::try_from(history.as_millis()).unwrap_or(u64::MAX);
-        self.client.call(Retain { oldest: None, history_ms: Some(history_ms) }).await?;
+        self.client.call(RetainRequest { oldest: None, history_ms: Some(history_ms) }).await?;
         Ok(())
     }
 
-    /// The newest revision at the time when the record at `offset` was written, its own transaction included. A program
-    /// that reads the log again can use it to read the keys as they were then. At the end of the log, this is the
-    /// newest revision.
+    /// Returns the revision at the time the record at `offset` was written, including the record's own transaction. A
+    /// program that replays the log can use it to read the keys as they were then. For the end offset, returns the
+    /// latest revision.
     ///
     /// # Errors
     ///
-    /// [`KvError::Read`].
+    /// Returns [`KvError::Read`] if the request is rejected or times out, or if the client is closed.
     pub async fn revision_at(&self, offset: Offset) -> Result<Revision, KvError> {
-        Ok(self.client.call(GetEnd { at: Moment::Offset(offset) }).await?.revision)
+        Ok(self.client.call(GetEndRequest { at: OffsetSpec::Offset(offset) }).await?.revision)
     }
 
-    /// The newest revision, and the end of the log.
+    /// Returns the latest revision and the end offset of the log.
     ///
     /// # Errors
     ///
-    /// [`KvError::Read`].
+    /// Returns [`KvError::Read`] if the request is rejected or times out, or if the client is closed.
     pub async fn revision(&self) -> Result<(Revision, Offset), KvError> {
         let end = self.client.end().await?;
         Ok((end.revision, end.end))
     }
 }
 
-/// Whether the brokers have refused a write for what it asks, and not for the session that it came in.
-fn is_for_the_write(error: &AppendError) -> bool {
-    matches!(error, AppendError::Failed(Failure::Refused(refusal))
-        if !matches!(refusal, Refusal::SessionExpired | Refusal::Fenced { .. }))
+/// Returns whether the brokers rejected a write because of its content rather than its session.
+fn is_write_rejection(error: &AppendError) -> bool {
+    matches!(error, AppendError::Failed(NotAppliedError::Rejected(rejection))
+        if !matches!(rejection, Rejection::SessionExpired | Rejection::Fenced { .. }))
 }
 
-/// Whether a write has certainly not happened, and only because its session is over or another write has broken it.
-fn is_for_the_session(error: &AppendError) -> bool {
+/// Returns whether a write definitely failed, and only because its session expired or an earlier write broke the
+/// session.
+fn is_session_failure(error: &AppendError) -> bool {
     matches!(
         error,
         AppendError::Broken
-            | AppendError::Failed(Failure::Abandoned | Failure::Refused(Refusal::SessionExpired))
+            | AppendError::Failed(
+                NotAppliedError::EarlierBatchFailed | NotAppliedError::Rejected(Rejection::SessionExpired)
+            )
     )
 }

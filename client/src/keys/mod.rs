@@ -1,5 +1,5 @@
-//! Keys: read, written, compared and watched.
+//! The key-value view: reads, writes, transactions and watches.
 
-pub(crate) mod contention;
+pub(crate) mod backoff;
 pub(crate) mod kv;
 pub(crate) mod watch;

@@ -1,4 +1,4 @@
-//! A watcher follows keys: it delivers their changes, and on request their current values first.
+//! Watches: streams of changes to keys, optionally preceded by a snapshot.
 
 use std::{collections::VecDeque, sync::Arc};
 
@@ -6,70 +6,83 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 use crate::{
     client::Client,
-    core::SubscriptionKey,
+    core::LocalSubscriptionId,
     error::{CallError, TailError},
-    network::command::{Command, DELIVERIES_MAX, Follower, Released, Told},
-    protocol::{Changed, Revision, Watch},
+    network::driver_commands::{
+        DELIVERIES_MAX, DriverCommand, DroppedHandle, SubscriptionSink, WatchDelivery,
+    },
+    protocol::{KeyChange, Revision, WatchRequest},
 };
 
-/// An item that a [`Watcher`] delivers.
+/// An event that a [`Watcher`] delivers.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Watched {
-    /// Forget everything that came before. The current values of the keys follow, each as a change. A snapshot begins
-    /// like this. The item also comes if a compaction has removed changes that were still due.
-    Begin,
+pub enum WatchEvent {
+    /// A snapshot starts: discard all earlier state. The current values of the keys follow, each as a change. This
+    /// event also occurs if a compaction removed changes that were not yet delivered.
+    Reset,
     /// A key has changed.
-    Changed(Changed),
-    /// All changes up to this revision were delivered. A program that has applied them has the state of that revision.
-    Until(Revision),
+    Changed(KeyChange),
+    /// All changes up to this revision have been delivered. A program that applied them has the state at that revision.
+    Progress(Revision),
 }
 
-/// The changes of keys, in order and each exactly once, also across changes of leader: see
-/// [`Kv::watch`](crate::Kv::watch). The client stops reading from the broker while the program takes nothing.
+/// A stream of changes to keys, created by [`Kv::watch`](crate::Kv::watch). Delivers each change exactly once and in
+/// order, even across leader changes. The client stops reading from the broker while the program does not consume
+/// events (backpressure).
 #[derive(Debug)]
 pub struct Watcher {
-    key: SubscriptionKey,
+    subscription: LocalSubscriptionId,
     client: Client,
-    /// Counts towards the client's limit of subscriptions.
+    /// Permit that counts this watcher towards the client's limit of open watches and tails.
     _stream: OwnedSemaphorePermit,
-    told: mpsc::UnboundedReceiver<Result<Told, TailError>>,
-    waiting: VecDeque<Watched>,
-    /// The permit of the delivery that `waiting` comes from.
-    place: Option<OwnedSemaphorePermit>,
+    deliveries: mpsc::UnboundedReceiver<Result<WatchDelivery, TailError>>,
+    buffered: VecDeque<WatchEvent>,
+    /// The backpressure permit for the events in `buffered`.
+    permit: Option<OwnedSemaphorePermit>,
 }
 
 impl Watcher {
-    pub(crate) async fn begin(client: Client, watch: Watch) -> Result<Self, CallError> {
+    pub(crate) async fn start(client: Client, watch: WatchRequest) -> Result<Self, CallError> {
         let stream = client.reserve_subscription()?;
-        let places = Arc::new(Semaphore::new(DELIVERIES_MAX));
-        let (changes, told) = mpsc::unbounded_channel();
-        let command = |reply| Command::Watch { watch, places, follower: Follower::Keys(changes), reply };
+        let permits = Arc::new(Semaphore::new(DELIVERIES_MAX));
+        let (changes, deliveries) = mpsc::unbounded_channel();
+        let command =
+            |reply| DriverCommand::Watch { watch, permits, sink: SubscriptionSink::Keys(changes), reply };
         let key = client.command(command).await.ok_or(CallError::Closed)?;
-        Ok(Self { key, client, _stream: stream, told, waiting: VecDeque::new(), place: None })
+        Ok(Self {
+            subscription: key,
+            client,
+            _stream: stream,
+            deliveries,
+            buffered: VecDeque::new(),
+            permit: None,
+        })
     }
 
-    /// The next item. Waits without a limit; cancel safe.
+    /// Waits for the next event, without a timeout. Cancel safe.
     ///
     /// # Errors
     ///
-    /// [`TailError`]; the watcher then stops working.
-    pub async fn next(&mut self) -> Result<Watched, TailError> {
+    /// Returns [`TailError::Failed`] if a broker rejects the watch permanently, and [`TailError::Closed`] if the client
+    /// is closed. The watcher is unusable afterwards.
+    pub async fn next(&mut self) -> Result<WatchEvent, TailError> {
         loop {
-            if let Some(next) = self.waiting.pop_front() {
+            if let Some(next) = self.buffered.pop_front() {
                 return Ok(next);
             }
-            self.place = None;
-            let Told { changes, place } = self.told.recv().await.unwrap_or(Err(TailError::Closed))?;
-            self.waiting.extend(changes.begins.then_some(Watched::Begin));
-            self.waiting.extend(changes.items.into_iter().map(Watched::Changed));
-            self.waiting.extend(changes.until.map(Watched::Until));
-            self.place = place;
+            self.permit = None;
+            let WatchDelivery { changes, permit } =
+                self.deliveries.recv().await.unwrap_or(Err(TailError::Closed))?;
+            self.buffered.extend(changes.starts_snapshot.then_some(WatchEvent::Reset));
+            self.buffered.extend(changes.items.into_iter().map(WatchEvent::Changed));
+            self.buffered.extend(changes.until.map(WatchEvent::Progress));
+            self.permit = permit;
         }
     }
 }
 
 impl Drop for Watcher {
     fn drop(&mut self) {
-        self.client.release(Released::Tail(self.key));
+        self.client.release(DroppedHandle::Tail(self.subscription));
     }
 }

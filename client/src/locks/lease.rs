@@ -1,4 +1,4 @@
-//! A lease: it lives as long as this process keeps it alive. The cluster deletes its keys when it ends.
+//! Leases. A lease lasts as long as this process sends keep-alives; when it ends, the cluster deletes its keys.
 
 use std::{future::pending, time::Duration};
 
@@ -7,27 +7,27 @@ use tokio::{sync::watch, time::timeout};
 use crate::{
     client::Client,
     error::CallError,
-    locks::stopwatch::Stopwatch,
-    protocol::{Instance, OpenSession, ProducerId, Purpose, Revoke},
+    locks::suspend_aware_clock::Stopwatch,
+    protocol::{Instance, OpenSessionRequest, ProducerId, RevokeRequest, SessionPurpose},
 };
 
-/// The clocks of two machines may differ in speed by one part in this number. The holder gives the lease up earlier
-/// than the cluster by this margin.
-const DRIFT: u32 = 50;
-/// How often the lease checks whether the machine has slept.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+/// The assumed maximum clock drift between two machines is `1 / CLOCK_DRIFT_DIVISOR` (2 %). The holder considers
+/// its lease expired earlier than the cluster does, by this fraction of the TTL.
+const CLOCK_DRIFT_DIVISOR: u32 = 50;
+/// How often to check whether the machine was suspended.
+const SUSPEND_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A lease that this process keeps alive until the program revokes or drops it. It also ends if the process or its
-/// connection is gone for longer than the lease's time to live. When it ends, the cluster deletes all keys that were
-/// put with it ([`Step::with_lease`](crate::Step::with_lease)), in one revision.
+/// A lease that this process keeps alive until it is revoked or dropped. It expires if the process or its connection is
+/// gone for longer than the TTL. When the lease ends, the cluster deletes all keys attached to it
+/// ([`Op::with_lease`](crate::Op::with_lease)) in one revision.
 ///
 /// ```no_run
 /// use std::time::Duration;
-/// use sequor_client::{Step, Transaction};
+/// use sequor_client::{Op, Transaction};
 ///
 /// # async fn example(client: sequor_client::Client) -> Result<(), Box<dyn std::error::Error>> {
 /// let lease = client.lease(Duration::from_secs(10)).await?;
-/// let alive = Step::put("alive/worker-7", "here").with_lease(lease.id());
+/// let alive = Op::put("alive/worker-7", "here").with_lease(lease.id());
 /// client.kv().transact(Transaction::new().then(alive)).await?;
 /// lease.lost().await; // the key is gone, or will be at any moment
 /// # Ok(())
@@ -38,180 +38,193 @@ pub struct Lease {
     client: Client,
     id: ProducerId,
     ttl: Duration,
-    /// Started at the last renewal that is certain. None if the lease is over.
-    renewed: watch::Receiver<Option<Stopwatch>>,
+    /// Measures the time since the last successful renewal request was sent. `None` once the lease has ended.
+    last_renewal: watch::Receiver<Option<Stopwatch>>,
 }
 
 impl Lease {
-    /// The lease's number in the cluster.
+    /// Returns the lease ID.
     #[must_use]
     pub fn id(&self) -> ProducerId {
         self.id
     }
 
-    /// How long the lease will certainly live if nobody renews it. The cluster never ends it earlier, as long as no
-    /// clock is wrong by more than 2 %. Time in which the machine sleeps counts.
+    /// Returns how long the lease is guaranteed to stay valid without another renewal. The cluster never expires it
+    /// earlier, provided that clock drift is at most 2 %. Time during which the machine is suspended counts as elapsed.
     #[must_use]
-    pub fn left(&self) -> Duration {
-        left(&self.renewed, self.ttl)
+    pub fn remaining(&self) -> Duration {
+        remaining_time(&self.last_renewal, self.ttl)
     }
 
     /// Waits until the lease may have ended.
     pub fn lost(&self) -> impl Future<Output = ()> + Send + use<> {
-        self.tenure().lost_within(Duration::ZERO)
+        self.validity().lost_within(Duration::ZERO)
     }
 
-    /// How long the lease lives, for other tasks to follow.
+    /// Returns a handle with which other tasks can observe the lease's validity.
     #[must_use]
-    pub fn tenure(&self) -> Tenure {
-        Tenure { renewed: self.renewed.clone(), ttl: self.ttl, is_gone: None }
+    pub fn validity(&self) -> LeaseValidity {
+        LeaseValidity { last_renewal: self.last_renewal.clone(), ttl: self.ttl, is_key_deleted: None }
     }
 
-    /// Whether the lease lives. Waits for the cluster's word if time does not tell.
-    pub(crate) async fn lives(&self) -> bool {
-        let mut renewed = self.renewed.clone();
-        while self.left().is_zero() {
+    /// Returns whether the lease is alive. If it has expired by the local clock, waits for the result of a renewal.
+    pub(crate) async fn is_alive(&self) -> bool {
+        let mut renewed = self.last_renewal.clone();
+        while self.remaining().is_zero() {
             let is_over = renewed.borrow_and_update().is_none();
-            // The news may have come between the two looks.
-            if is_over || self.left().is_zero() && renewed.changed().await.is_err() {
+            // Check the remaining time again before waiting, because a renewal may have completed since the loop
+            // condition.
+            if is_over || self.remaining().is_zero() && renewed.changed().await.is_err() {
                 return false;
             }
         }
         true
     }
 
-    /// Whether the lease lives for at least half of its time. Renews it if that is not certain.
-    pub(crate) async fn is_fresh(&self) -> bool {
-        if self.left() < self.ttl / 2 {
-            self.client.keeper().renew(&self.client, vec![(self.id, self.ttl)]).await;
+    /// Returns whether at least half of the TTL remains. Renews the lease first if necessary.
+    pub(crate) async fn ensure_fresh(&self) -> bool {
+        if self.remaining() < self.ttl / 2 {
+            self.client.lease_renewer().renew(&self.client, vec![(self.id, self.ttl)]).await;
         }
-        self.left() >= self.ttl / 2
+        self.remaining() >= self.ttl / 2
     }
 
-    /// Waits until the cluster says that the lease has ended. [`Lease::lost`] does not wait for that.
+    /// Waits until the cluster confirms that the lease has ended. [`Lease::lost`] does not wait for confirmation.
     pub(crate) async fn ended(&self) {
-        // Without a sender, nobody renews it any more.
-        let _closed = self.renewed.clone().wait_for(Option::is_none).await.is_err();
+        // If the sender is gone, the lease is no longer renewed.
+        let _closed = self.last_renewal.clone().wait_for(Option::is_none).await.is_err();
     }
 
-    /// Ends the lease now. To repeat that is harmless.
+    /// Revokes the lease now. Idempotent.
     ///
     /// # Errors
     ///
-    /// [`CallError`]; the lease then ends by itself, or when the cluster grants or renews another one of this client.
+    /// Returns a [`CallError`] if the request is rejected or times out, or if the client is closed. The lease then
+    /// expires after its TTL, or is revoked as soon as the cluster grants or renews another lease of this client.
     pub async fn revoke(&self) -> Result<(), CallError> {
-        // From now on, nobody renews the lease, and to drop it sends nothing.
-        self.client.keeper().let_go(&self.client, self.id, false);
-        self.client.keeper().revoke(&self.client, self.id).await
+        // Stop renewing the lease. Dropping it afterwards sends nothing.
+        self.client.lease_renewer().unregister(&self.client, self.id, false);
+        self.client.lease_renewer().revoke(&self.client, self.id).await
     }
 }
 
-/// For how long a lease or a lock is certainly held. It keeps neither of them alive.
+/// Observes how long a lease or lock is guaranteed to stay valid. Does not keep it alive.
 #[derive(Clone, Debug)]
-pub struct Tenure {
-    renewed: watch::Receiver<Option<Stopwatch>>,
+pub struct LeaseValidity {
+    last_renewal: watch::Receiver<Option<Stopwatch>>,
     ttl: Duration,
     /// For a lock: whether its key was deleted.
-    pub(crate) is_gone: Option<watch::Receiver<bool>>,
+    pub(crate) is_key_deleted: Option<watch::Receiver<bool>>,
 }
 
-impl Tenure {
-    /// The time to live of the lease.
+impl LeaseValidity {
+    /// Returns the TTL of the lease.
     #[must_use]
     pub fn ttl(&self) -> Duration {
         self.ttl
     }
 
-    /// As [`Lease::left`]. Zero if somebody has taken the lock away.
+    /// Returns the guaranteed remaining time, like [`Lease::remaining`]. For a lock, returns zero once its key has been
+    /// deleted.
     #[must_use]
-    pub fn left(&self) -> Duration {
-        let is_gone = self.is_gone.as_ref().is_some_and(|is_gone| *is_gone.borrow());
-        if is_gone { Duration::ZERO } else { left(&self.renewed, self.ttl) }
+    pub fn remaining(&self) -> Duration {
+        let is_gone = self.is_key_deleted.as_ref().is_some_and(|is_gone| *is_gone.borrow());
+        if is_gone { Duration::ZERO } else { remaining_time(&self.last_renewal, self.ttl) }
     }
 
-    /// Waits until the lease is renewed, or the cluster says that it is over. Cancel safe.
+    /// Waits until the lease is renewed or the cluster reports that it has ended. Cancel safe.
     pub async fn changed(&mut self) {
-        let is_gone = async { self.is_gone.as_mut()?.changed().await.ok() };
+        let is_gone = async { self.is_key_deleted.as_mut()?.changed().await.ok() };
         tokio::select! {
             biased;
-            Ok(()) = self.renewed.changed() => {}
+            Ok(()) = self.last_renewal.changed() => {}
             Some(()) = is_gone => {}
             else => pending().await,
         }
     }
 
-    /// Waits until no more than `margin` is left. Use it if your program needs time to stop.
+    /// Waits until at most `margin` of the guaranteed time remains. Use this if the program needs time to shut down.
     pub async fn lost_within(mut self, margin: Duration) {
         loop {
-            let left = self.left().saturating_sub(margin);
+            let left = self.remaining().saturating_sub(margin);
             if left.is_zero() {
                 return;
             }
-            let _looks = timeout(left.min(LOOK_EVERY), self.changed()).await;
+            let _elapsed = timeout(left.min(SUSPEND_CHECK_INTERVAL), self.changed()).await;
         }
     }
 }
 
-fn left(renewed: &watch::Receiver<Option<Stopwatch>>, ttl: Duration) -> Duration {
-    let sure = ttl - ttl / DRIFT;
-    renewed.borrow().map_or(Duration::ZERO, |renewed| sure.saturating_sub(renewed.elapsed()))
+fn remaining_time(renewed: &watch::Receiver<Option<Stopwatch>>, ttl: Duration) -> Duration {
+    let guaranteed = ttl - ttl / CLOCK_DRIFT_DIVISOR;
+    renewed.borrow().map_or(Duration::ZERO, |renewed| guaranteed.saturating_sub(renewed.elapsed()))
 }
 
 impl Drop for Lease {
     fn drop(&mut self) {
-        self.client.keeper().let_go(&self.client, self.id, true);
+        self.client.lease_renewer().unregister(&self.client, self.id, true);
     }
 }
 
 impl Client {
-    /// Grants a lease that lives for `ttl` (500 ms to ten years) when nobody renews it. This process renews it.
+    /// Grants a lease with a TTL of 500 ms to ten years. This client keeps it alive.
     ///
     /// # Errors
     ///
-    /// [`CallError`].
+    /// Returns [`CallError::Rejected`] if a broker rejects the request, for example because `ttl` is out of range or
+    /// the cluster has too many leases. Returns [`CallError::TimedOut`] or [`CallError::Unknown`] on a timeout, and
+    /// [`CallError::Closed`] if the client is closed.
     pub async fn lease(&self, ttl: Duration) -> Result<Lease, CallError> {
-        self.lease_for(Purpose::Lease, ttl).await
+        self.lease_for(SessionPurpose::Lease, ttl).await
     }
 
-    /// Grants a lease as [`Client::lease`] does, for another purpose. Each purpose has limits of its own.
+    /// Grants a lease like [`Client::lease`], for the given [`SessionPurpose`]. Each purpose has its own limits on the
+    /// TTL and the number of leases.
     ///
     /// # Errors
     ///
-    /// [`CallError`].
-    pub async fn lease_for(&self, purpose: Purpose, ttl: Duration) -> Result<Lease, CallError> {
-        let asked = Stopwatch::start(self.config());
-        let id = self.grant_to(Instance(rand::random()), ttl, purpose).await?;
-        let (renewals, renewed) = watch::channel(Some(asked));
-        self.keeper().keep(self, id, ttl, renewals);
-        Ok(Lease { client: self.clone(), id, ttl, renewed })
+    /// Returns [`CallError::Rejected`] if a broker rejects the request, for example because `ttl` or the number of
+    /// leases exceeds the limit for `purpose`. Returns [`CallError::TimedOut`] or [`CallError::Unknown`] on a timeout,
+    /// and [`CallError::Closed`] if the client is closed.
+    pub async fn lease_for(&self, purpose: SessionPurpose, ttl: Duration) -> Result<Lease, CallError> {
+        let sent_at = Stopwatch::start(self.config());
+        let id = self.grant_for_instance(Instance(rand::random()), ttl, purpose).await?;
+        let (renewals, renewed) = watch::channel(Some(sent_at));
+        self.lease_renewer().register(self, id, ttl, renewals);
+        Ok(Lease { client: self.clone(), id, ttl, last_renewal: renewed })
     }
 
-    /// Grants a lease that nobody renews yet, for 500 ms to ten years.
+    /// Grants a lease with a TTL of 500 ms to ten years and returns its ID. This client does not keep it alive.
     ///
     /// # Errors
     ///
-    /// [`CallError`].
+    /// Returns [`CallError::Rejected`] if a broker rejects the request, for example because `ttl` is out of range or
+    /// the cluster has too many leases. Returns [`CallError::TimedOut`] or [`CallError::Unknown`] on a timeout, and
+    /// [`CallError::Closed`] if the client is closed.
     pub async fn grant(&self, ttl: Duration) -> Result<ProducerId, CallError> {
-        self.grant_to(Instance(rand::random()), ttl, Purpose::Lease).await
+        self.grant_for_instance(Instance(rand::random()), ttl, SessionPurpose::Lease).await
     }
 
-    /// Grants a lease. If this instance has one that lives, that one: its time goes on.
-    pub(crate) async fn grant_to(
+    /// Grants a lease. If `instance` already has a live lease, returns that lease without renewing it.
+    pub(crate) async fn grant_for_instance(
         &self,
         instance: Instance,
         ttl: Duration,
-        purpose: Purpose,
+        purpose: SessionPurpose,
     ) -> Result<ProducerId, CallError> {
         let ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
-        Ok(self.call(OpenSession { instance, ttl_ms, purpose, chosen: None }).await?.id)
+        Ok(self.call(OpenSessionRequest { instance, ttl_ms, purpose, requested_id: None }).await?.id)
     }
 
-    /// Ends any lease or session now. Repeating the call is harmless.
+    /// Revokes any lease or session by its ID. Idempotent.
     ///
     /// # Errors
     ///
-    /// [`CallError`]; [`Refusal::NoSuchLease`](crate::protocol::Refusal::NoSuchLease) if no lease ever had this number.
+    /// Returns [`CallError::Rejected`] if a broker rejects the request, and [`CallError::Closed`] if the client is
+    /// closed. On a timeout, returns [`CallError::TimedOut`] if the request was not applied, or [`CallError::Unknown`]
+    /// if it may have been. The rejection is [`Rejection::NoSuchLease`](crate::protocol::Rejection::NoSuchLease) if no
+    /// lease ever had this ID.
     pub async fn revoke(&self, lease: ProducerId) -> Result<(), CallError> {
-        self.call(Revoke { session: lease }).await
+        self.call(RevokeRequest { session: lease }).await
     }
 }

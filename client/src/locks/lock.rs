@@ -1,21 +1,22 @@
-//! Locks and elections: the holder, and the queue of those who wait.
+//! Locks and leader elections, built on a queue of keys.
 //!
-//! A client that wants a lock puts a key with a lease into the lock's queue. The revisions that created the keys give
-//! the order. When a key is among the first, its client writes it once more. The revision of that write is the *token*,
-//! so each holder has a higher token than the one before.
+//! A client that wants a lock puts a key with a lease into the lock's queue, which is ordered by creation revision.
+//! When its key reaches the front, the client writes the key again. The revision of that write is the *fencing token*,
+//! so each holder has a higher token than the previous one.
 //!
 //! ```text
-//!   \0lock\0NAME\0SLOTS LEASE -> Claim   a key of the queue; it ends with the lease
+//!   \0lock\0NAME\0SLOTS LEASE -> StoredLockEntry   a queue entry; deleted when its lease ends
 //! ```
 //!
-//! While a client waits, its key has a short lease of its own, the *place*. So a waiter that dies holds nobody up for long,
-//! however long the lease is with which it would hold the lock. A waiter that has lost its place takes a new one at the
-//! end of the queue, however long it was frozen or cut off.
+//! While a client waits, its key is attached to a separate, short *waiter lease*. A waiter that dies therefore does not
+//! block the queue for long, whatever the lock's TTL. A waiter whose lease expired rejoins at the end of the queue,
+//! however long it was paused or disconnected.
 //!
-//! All keys of a queue have the same number of slots. A client that says another one cannot join it.
+//! All keys in a queue specify the same number of slots. A client that specifies a different number cannot join.
 //!
-//! A lock alone does not stop a former holder from writing: a frozen process does not know that its lease has ended. A
-//! guard does. The brokers refuse every write to a guarded scope without the token.
+//! A lock alone does not stop a former holder from writing, because a paused process does not know that its lease has
+//! expired. A fence does: the brokers reject every write to a fenced scope that lacks the current fencing token
+//! (Kleppmann, "Designing Data-Intensive Applications", chapter 8).
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -25,96 +26,99 @@ use thiserror::Error;
 use tokio::{sync::watch, task::AbortHandle, time::timeout};
 
 use crate::{
-    client::{Client, FAREWELL},
+    client::{Client, REVOKE_TIMEOUT},
     core::Transaction,
     error::{CallError, TailError},
     keys::{
         kv::{Kv, KvError},
-        watch::{Watched, Watcher},
+        watch::{WatchEvent, Watcher},
     },
-    locks::lease::{Lease, Tenure},
+    locks::lease::{Lease, LeaseValidity},
     protocol::{
-        Compare, KeyValue, Keys, Offset, ProducerId, Purpose, Query, Refusal, Relation, Revision, Scope,
-        Step, StepResult, Token, Transacted, Unmet, Watch, limits::NAME_BYTES_MAX,
+        Compare, CompareOp, FailedCompare, FenceScope, KeyRange, KeyValue, Offset, Op, OpResult, ProducerId,
+        RangeQuery, Rejection, Revision, SessionPurpose, Token, TxnResponse, WatchRequest,
+        limits::NAME_BYTES_MAX,
     },
-    recipe::{is_name, reserved},
+    reserved_keys::{is_valid_name, reserved_prefix},
 };
 
-/// The beginning of the keys of all queues.
-pub(crate) const QUEUES: &[u8] = b"\0lock\0";
-/// Default time to live of a lock.
-const TTL: Duration = Duration::from_secs(10);
-/// Time to live of a waiter's first place, unless that of the lock is shorter. It doubles with each place that the waiter
-/// loses, so that waiters on a busy machine come to rest.
-const PLACE_TTL: Duration = Duration::from_secs(3);
-/// Most slots of a lock. Each needs a lease of its own, and there cannot be so many.
+/// The key prefix of all lock queues.
+pub(crate) const LOCK_QUEUE_PREFIX: &[u8] = b"\0lock\0";
+/// Default TTL of a lock.
+const DEFAULT_TTL: Duration = Duration::from_secs(10);
+/// Initial TTL of a waiter's lease, unless the lock's TTL is shorter. The TTL doubles each time the lease expires, so
+/// that waiters on an overloaded machine eventually keep their position in the queue.
+const WAITER_TTL: Duration = Duration::from_secs(3);
+/// Maximum number of slots of a lock. Unreachable in practice, because each holder needs its own lease.
 const SLOTS_MAX: usize = 1 << 30;
 
-/// The value of a key in the queue.
+/// The value of a key in a lock's queue.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Claim {
+struct StoredLockEntry {
     is_held: bool,
     value: Bytes,
 }
 
-impl Claim {
-    fn step(self, key: &Bytes, lease: ProducerId) -> Step {
-        let value = postcard::to_stdvec(&self).expect("a claim has a postcard form");
-        Step::put(key.clone(), value).with_lease(lease)
+impl StoredLockEntry {
+    fn put_op(self, key: &Bytes, lease: ProducerId) -> Op {
+        let value = postcard::to_stdvec(&self).expect("a claim serializes with postcard");
+        Op::put(key.clone(), value).with_lease(lease)
     }
 }
 
-/// A holder of a lock, or somebody who waits for it.
+/// An entry in a lock's queue: a holder or a waiter.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Claimant {
-    /// The lease of the claimant.
+pub struct LockQueueEntry {
+    /// The lease that the entry is attached to.
     pub lease: ProducerId,
-    /// The text that the claimant gave about itself.
+    /// The description that the client set with [`LockBuilder::value`].
     pub value: Bytes,
-    /// The token. None while the claimant waits.
+    /// The fencing token, or `None` for a waiter.
     pub token: Option<Token>,
-    /// The revision in which the claimant joined the queue.
+    /// The revision at which the client joined the queue.
     pub since: Revision,
 }
 
-impl Claimant {
-    pub(crate) fn of(item: &KeyValue) -> Option<Self> {
-        let claim: Claim = postcard::from_bytes(item.value.as_ref()?).ok()?;
+impl LockQueueEntry {
+    pub(crate) fn decode(item: &KeyValue) -> Option<Self> {
+        let claim: StoredLockEntry = postcard::from_bytes(item.value.as_ref()?).ok()?;
         let token = claim.is_held.then_some(Token(item.modified.0));
         Some(Self { lease: item.lease?, value: claim.value, token, since: item.created })
     }
 
-    /// The same, with the name of its lock.
-    pub(crate) fn with_lock(item: &KeyValue) -> Option<(String, Self)> {
-        let name = item.key.strip_prefix(QUEUES)?.split(|byte| *byte == 0).next()?;
-        Some((String::from_utf8_lossy(name).into_owned(), Self::of(item)?))
+    /// Decodes a queue key into the lock's name and the entry.
+    pub(crate) fn decode_with_name(item: &KeyValue) -> Option<(String, Self)> {
+        let name = item.key.strip_prefix(LOCK_QUEUE_PREFIX)?.split(|byte| *byte == 0).next()?;
+        Some((String::from_utf8_lossy(name).into_owned(), Self::decode(item)?))
     }
 }
 
-/// Why a lock was not taken.
+/// An error from acquiring or using a lock.
 #[derive(Clone, Debug, Error)]
 pub enum LockError {
-    /// Somebody else holds the lock.
+    /// Another client holds the lock, and the caller chose not to wait.
     #[error("{}", held_by(.holders))]
     Held {
-        /// The holders.
-        holders: Vec<Claimant>,
+        /// The current holders of the lock.
+        holders: Vec<LockQueueEntry>,
     },
-    /// Others hold the lock, or wait for it, with another number of slots.
-    #[error("the lock has {slots} slot{}, say those who use it now", if *.slots == 1 { "" } else { "s" })]
-    Slots {
-        /// Their number.
+    /// The current holders and waiters use a different number of slots.
+    #[error("the requested slot count differs from that of the current holders and waiters: the lock is in use \
+         with {slots} slot{}", if *.slots == 1 { "" } else { "s" })]
+    SlotsMismatch {
+        /// The number of slots in use.
         slots: usize,
     },
-    /// The lock was not free in time.
-    #[error("it was not free in time")]
-    TooLate,
-    /// The lease has ended, before or after the lock was taken: this process or its connection was gone for too long.
+    /// The lock was not acquired within the wait timeout.
+    #[error("timed out waiting for the lock")]
+    TimedOut,
+    /// The lease ended before or after the lock was acquired, because this process was paused or disconnected for too
+    /// long.
     #[error("the lock is lost: its lease has ended")]
     Lost,
-    /// The name is invalid.
-    #[error("a lock's name has 1 to {NAME_BYTES_MAX} bytes, no control characters")]
-    Name,
+    /// The lock name is invalid.
+    #[error("a lock name must have 1 to {NAME_BYTES_MAX} bytes and no control characters")]
+    InvalidName,
     /// A call to the cluster failed.
     #[error(transparent)]
     Call(#[from] CallError),
@@ -127,398 +131,419 @@ pub enum LockError {
 }
 
 impl LockError {
-    /// Whether the cluster could not be reached, or has heard nothing of this client for too long.
+    /// Returns whether the cluster was unreachable, or this client missed its keep-alives and lost its lease.
     #[must_use]
     pub fn is_outage(&self) -> bool {
         match self {
             Self::Lost => true,
             Self::Call(error) => error.is_outage(),
             Self::Kv(error) => {
-                error.is_outage() || matches!(error.refusal(), Some(Refusal::NoSuchLease { .. }))
+                error.is_outage() || matches!(error.rejection(), Some(Rejection::NoSuchLease { .. }))
             }
             _ => false,
         }
     }
 }
 
-fn held_by(holders: &[Claimant]) -> String {
-    let one = |holder: &Claimant| match String::from_utf8_lossy(&holder.value) {
+fn held_by(holders: &[LockQueueEntry]) -> String {
+    let one = |holder: &LockQueueEntry| match String::from_utf8_lossy(&holder.value) {
         value if value.is_empty() => format!("lease {}", holder.lease),
         value => value.escape_debug().to_string(),
     };
     let all: Vec<_> = holders.iter().map(one).collect();
     if all.is_empty() {
-        return "others wait for it".to_owned();
+        return "other clients are waiting for it".to_owned();
     }
-    format!("{} {} it", all.join(", "), if all.len() == 1 { "has" } else { "have" })
+    format!("{} {} it", all.join(", "), if all.len() == 1 { "holds" } else { "hold" })
 }
 
-/// A lock that is not taken yet, from [`Client::lock`].
+/// Configures and acquires a lock. Created by [`Client::lock`].
 #[derive(Clone, Debug)]
 #[must_use = "nothing happens before `acquire`"]
-pub struct Locking {
+pub struct LockBuilder {
     client: Client,
     name: String,
     ttl: Duration,
     slots: usize,
     value: Bytes,
-    scopes: Vec<Scope>,
+    scopes: Vec<FenceScope>,
     wait: Option<Duration>,
 }
 
-impl Locking {
-    /// How long others wait if the holder dies: 500 ms to an hour. Default: 10 s.
+impl LockBuilder {
+    /// Sets the TTL of the lock's lease, which is how long waiters are blocked if the holder dies: 500 ms to an hour.
+    /// Default: 10 s.
     pub fn ttl(mut self, ttl: Duration) -> Self {
         self.ttl = ttl;
         self
     }
 
-    /// How many holders the lock can have at the same time. Default: one. Who says another number than the holders is
-    /// refused.
+    /// Sets the maximum number of concurrent holders, which makes the lock a semaphore. Default: 1. All holders and
+    /// waiters must use the same number, or acquiring fails with [`LockError::SlotsMismatch`].
     pub fn slots(mut self, slots: usize) -> Self {
         self.slots = slots.clamp(1, SLOTS_MAX);
         self
     }
 
-    /// A text about the holder, for others to read.
+    /// Sets a description of the holder, which other clients can read.
     pub fn value(mut self, value: impl Into<Bytes>) -> Self {
         self.value = value.into();
         self
     }
 
-    /// Guards a scope: the brokers refuse every write there without the token. This client sends the token with its
-    /// writes to the scope. Give the token to other clients with [`Client::carry`]. After the lease has ended, nobody
-    /// can write to the scope until the next holder takes the lock.
+    /// Fences a scope: the brokers reject every write to it that lacks this lock's fencing token. This client attaches
+    /// the token to its own writes. Pass the token to other clients with [`Client::add_fencing_token`]. After the lease
+    /// ends, no client can write to the scope until the next holder acquires the lock.
     ///
     /// One transaction can write to the scopes of at most [`TOKENS_MAX`](crate::protocol::limits::TOKENS_MAX) locks. A
-    /// transaction that needs more tokens fails with [`Refusal::TooLarge`].
-    pub fn guard(mut self, scope: Scope) -> Self {
+    /// transaction that needs more tokens fails with [`Rejection::TooLarge`].
+    pub fn fence(mut self, scope: FenceScope) -> Self {
         self.scopes.push(scope);
         self
     }
 
-    /// Longest wait for the lock. With [`Duration::ZERO`], takes it only if it is free. Default: no limit.
+    /// Sets how long to wait for the lock. With [`Duration::ZERO`], acquires the lock only if it is free. Default: no
+    /// timeout.
     pub fn wait(mut self, wait: Duration) -> Self {
         self.wait = Some(wait);
         self
     }
 
-    /// Takes the lock. Clients get it in the order in which they asked. A client waits on through any outage. If the
-    /// cluster has heard nothing of it for 3 s, those behind it come first.
+    /// Acquires the lock. Waiters are served in FIFO order and keep waiting through outages. A waiter that misses its
+    /// keep-alives for 3 s moves to the end of the queue.
     ///
     /// # Errors
     ///
-    /// [`LockError`]; this client then neither holds the lock nor waits for it.
+    /// - [`LockError::InvalidName`] if the name is invalid.
+    /// - [`LockError::Held`] if the wait timeout is zero and the lock is not free.
+    /// - [`LockError::TimedOut`] if the wait timeout elapses.
+    /// - [`LockError::SlotsMismatch`] if the lock is in use with a different number of slots.
+    /// - [`LockError::Call`], [`LockError::Kv`] or [`LockError::Watch`] if a broker rejects a request (for example,
+    ///   because the TTL is out of range or fences overlap), or if the client is closed. With a wait timeout, also if
+    ///   the first requests time out.
+    ///
+    /// After an error, this client neither holds the lock nor waits for it.
     pub async fn acquire(self) -> Result<Lock, LockError> {
-        if !is_name(&self.name) {
-            return Err(LockError::Name);
+        if !is_valid_name(&self.name) {
+            return Err(LockError::InvalidName);
         }
         let kv = self.client.kv();
         let hold = loop {
-            // What both ask for travels together.
-            let (hold, opened) = tokio::join!(self.lease(self.ttl), kv.open());
+            // Request the lease and open the write session concurrently.
+            let (hold, opened) = tokio::join!(self.lease(self.ttl), kv.open_session());
             match hold.map_err(LockError::from).and_then(|hold| Ok(opened.map(|()| hold)?)) {
                 Err(error) if error.is_outage() && self.wait.is_none() => {}
                 hold => break hold?,
             }
         };
-        let mut leases = Leases { hold, place: None };
-        let deadline = match self.wait {
+        let mut leases = AcquireLeases { holder: hold, waiter: None };
+        let wait_timeout = match self.wait {
             None => Duration::MAX,
-            Some(Duration::ZERO) => self.client.config().deadline,
+            Some(Duration::ZERO) => self.client.config().request_timeout,
             Some(wait) => wait,
         };
         let taking = async {
-            let mut place_ttl = PLACE_TTL;
+            let mut waiter_ttl = WAITER_TTL;
             loop {
-                match Box::pin(self.take(&kv, &mut leases, place_ttl)).await {
-                    // This process was frozen or cut off while it waited, and has lost its place in the queue.
-                    Err(error) if error.is_outage() => self.begin_anew(&mut leases).await?,
+                match Box::pin(self.acquire_once(&kv, &mut leases, waiter_ttl)).await {
+                    // This process was paused or disconnected while it waited, and lost its position in the queue.
+                    Err(error) if error.is_outage() => self.reset_leases(&mut leases).await?,
                     taken => return taken,
                 }
-                place_ttl = self.ttl.min(2 * place_ttl);
+                waiter_ttl = self.ttl.min(2 * waiter_ttl);
             }
         };
-        let taking = timeout(deadline, taking).await;
-        match taking.unwrap_or(Err(LockError::TooLate)) {
-            Ok(grant) => self.taken(kv, leases.hold, grant).await,
-            Err(why) => {
-                // If the cluster does not get these requests, the leases end by themselves.
-                let Leases { hold, place } = leases;
-                let place = async { Some(place?.revoke().await) };
-                let _unheard = timeout(FAREWELL, async { tokio::join!(hold.revoke(), place) }).await;
-                Err(why)
+        let taking = timeout(wait_timeout, taking).await;
+        match taking.unwrap_or(Err(LockError::TimedOut)) {
+            Ok(grant) => self.into_lock(kv, leases.holder, grant).await,
+            Err(error) => {
+                // If the revocations below do not reach the cluster, the leases expire by themselves.
+                let AcquireLeases { holder: hold, waiter } = leases;
+                let waiter = async { Some(waiter?.revoke().await) };
+                let _best_effort =
+                    timeout(REVOKE_TIMEOUT, async { tokio::join!(hold.revoke(), waiter) }).await;
+                Err(error)
             }
         }
     }
 
     async fn lease(&self, ttl: Duration) -> Result<Lease, CallError> {
-        self.client.lease_for(Purpose::Lock, ttl).await
+        self.client.lease_for(SessionPurpose::Lock, ttl).await
     }
 
-    /// Ends the leases of an attempt, which may have got the lock unawares, and begins another one. Waits through an
-    /// outage, however long it is: the wait for the lock has a limit of its own.
-    async fn begin_anew(&self, leases: &mut Leases) -> Result<(), CallError> {
+    /// Revokes the leases of a failed acquisition attempt, and grants a new lease. The failed attempt may have acquired
+    /// the lock without this client knowing. Retries through any outage; the caller applies the wait timeout.
+    async fn reset_leases(&self, leases: &mut AcquireLeases) -> Result<(), CallError> {
         loop {
-            let anew = async {
-                for old in leases.place.iter().chain([&leases.hold]).map(Lease::id).collect::<Vec<_>>() {
+            let attempt = async {
+                for old in leases.waiter.iter().chain([&leases.holder]).map(Lease::id).collect::<Vec<_>>() {
                     self.client.revoke(old).await?;
                 }
                 self.lease(self.ttl).await
             };
-            match anew.await {
+            match attempt.await {
                 Err(error) if error.is_outage() => {}
                 hold => {
-                    *leases = Leases { hold: hold?, place: None };
+                    *leases = AcquireLeases { holder: hold?, waiter: None };
                     return Ok(());
                 }
             }
         }
     }
 
-    /// One attempt: gets the lock, and makes sure that this process has not slept through its time since.
-    async fn take(&self, kv: &Kv, leases: &mut Leases, place_ttl: Duration) -> Result<Grant, LockError> {
-        let grant = self.wait_for_turn(kv, leases, place_ttl).await?;
-        if leases.hold.is_fresh().await { Ok(grant) } else { Err(LockError::Lost) }
+    /// Makes one attempt to acquire the lock, and verifies that at least half of the lease's TTL remains.
+    async fn acquire_once(
+        &self,
+        kv: &Kv,
+        leases: &mut AcquireLeases,
+        waiter_ttl: Duration,
+    ) -> Result<LockGrant, LockError> {
+        let grant = self.wait_for_turn(kv, leases, waiter_ttl).await?;
+        if leases.holder.ensure_fresh().await { Ok(grant) } else { Err(LockError::Lost) }
     }
 
     async fn wait_for_turn(
         &self,
         kv: &Kv,
-        leases: &mut Leases,
-        place_ttl: Duration,
-    ) -> Result<Grant, LockError> {
-        let Leases { hold, place } = leases;
-        let (queue, hold) = (reserved("lock", &self.name), &*hold);
-        // The keys of all who say the same number of slots are next to each other.
-        let same = [&queue[..], format!("{:08x}", self.slots).as_bytes()].concat();
-        let key: Bytes = [&same[..], format!("{:016x}", hold.id().0).as_bytes()].concat().into();
-        let (slots_at, queue) = (queue.len(), Keys::prefix(queue));
-        let claim =
-            |is_held, lease: &Lease| Claim { is_held, value: self.value.clone() }.step(&key, lease.id());
-        let grant = |done: Transacted| Grant::of(key.clone(), &done);
-        let nobody = Compare::Version(queue.clone(), Relation::Equal, 0);
-        let asked = kv.transact(self.granting(nobody, hold, claim(true, hold))).await?;
-        if asked.unmet.is_none() {
-            return Ok(grant(asked));
+        leases: &mut AcquireLeases,
+        waiter_ttl: Duration,
+    ) -> Result<LockGrant, LockError> {
+        let AcquireLeases { holder: hold, waiter } = leases;
+        let (queue, hold) = (reserved_prefix("lock", &self.name), &*hold);
+        // Keys with the same number of slots share a prefix.
+        let same_slots = [&queue[..], format!("{:08x}", self.slots).as_bytes()].concat();
+        let key: Bytes = [&same_slots[..], format!("{:016x}", hold.id().0).as_bytes()].concat().into();
+        let (slots_at, queue) = (queue.len(), KeyRange::prefix(queue));
+        let claim = |is_held, lease: &Lease| {
+            StoredLockEntry { is_held, value: self.value.clone() }.put_op(&key, lease.id())
+        };
+        let grant = |done: TxnResponse| LockGrant::from_response(key.clone(), &done);
+        let is_vacant = Compare::Version(queue.clone(), CompareOp::Equal, 0);
+        let response = kv.transact(self.acquire_txn(is_vacant, hold, claim(true, hold))).await?;
+        if response.failed_compare.is_none() {
+            return Ok(grant(response));
         }
-        let place = if place_ttl < self.ttl { place.insert(self.lease(place_ttl).await?) } else { hold };
-        let joined = kv.transact(joining(&queue, &Keys::prefix(same), claim(false, place))).await?;
-        if joined.unmet.is_some() {
-            // If the brokers have forgotten the number, the next attempt reads it again.
-            return Err(slots(&joined, slots_at).map_or(LockError::Lost, |slots| LockError::Slots { slots }));
+        let waiter = if waiter_ttl < self.ttl { waiter.insert(self.lease(waiter_ttl).await?) } else { hold };
+        let joined =
+            kv.transact(enqueue_txn(&queue, &KeyRange::prefix(same_slots), claim(false, waiter))).await?;
+        if joined.failed_compare.is_some() {
+            // If the response lacks the number of slots, return `Lost`, which makes the caller retry.
+            return Err(parse_slots(&joined, slots_at)
+                .map_or(LockError::Lost, |slots| LockError::SlotsMismatch { slots }));
         }
         let since = joined.revision;
-        let turn = Turn { kv, queue, since, slots: self.slots };
-        let mut obstacle = turn.obstacle().await?;
+        let position = QueuePosition { kv, queue, enqueued_revision: since, slots: self.slots };
+        let mut blocker = position.blocker().await?;
         loop {
-            let is_free = match obstacle {
+            let is_free = match blocker {
                 Some(_) if self.wait == Some(Duration::ZERO) => {
                     return Err(LockError::Held { holders: self.client.holders(&self.name).await? });
                 }
-                Some(obstacle) => tokio::select! {
+                Some(blocker) => tokio::select! {
                     biased;
-                    () = place.ended() => return Err(LockError::Lost),
+                    () = waiter.ended() => return Err(LockError::Lost),
                     () = hold.ended() => return Err(LockError::Lost),
-                    is_free = turn.wait_for(&obstacle) => is_free?,
+                    is_free = position.wait_for(&blocker) => is_free?,
                 },
                 None => true,
             };
             if !is_free && self.slots > 1 {
-                obstacle = turn.obstacle().await?;
+                blocker = position.blocker().await?;
                 continue;
             }
-            let still = Compare::Created(Keys::One(key.clone()), Relation::Equal, since);
-            let mut granting = self.granting(still, hold, claim(true, hold));
+            let is_still_queued = Compare::Created(KeyRange::One(key.clone()), CompareOp::Equal, since);
+            let mut granting = self.acquire_txn(is_still_queued, hold, claim(true, hold));
             if !is_free {
-                // With one slot, the transaction itself finds out whether somebody else still comes first.
-                granting = granting.when(turn.is_first());
+                // With one slot, the transaction itself checks whether an earlier entry remains.
+                granting = granting.when(position.is_first());
             }
             let granted = kv.transact(granting).await?;
-            match granted.unmet {
+            match granted.failed_compare {
                 None => return Ok(grant(granted)),
-                Some(Unmet { compare: 0, .. }) => return Err(LockError::Lost),
-                Some(_) => obstacle = turn.obstacle().await?,
+                Some(FailedCompare { compare: 0, .. }) => return Err(LockError::Lost),
+                Some(_) => blocker = position.blocker().await?,
             }
         }
     }
 
     /// A transaction that takes the lock if `condition` holds.
-    fn granting(&self, condition: Compare, lease: &Lease, claim: Step) -> Transaction {
+    fn acquire_txn(&self, condition: Compare, lease: &Lease, claim: Op) -> Transaction {
         let lease = lease.id();
-        let guards = self.scopes.iter().map(|scope| Step::Guard { scope: scope.clone(), lease });
-        guards.fold(Transaction::new().when(condition).then(claim), Transaction::then)
+        let fences = self.scopes.iter().map(|scope| Op::Fence { scope: scope.clone(), lease });
+        fences.fold(Transaction::new().when(condition).then(claim), Transaction::then)
     }
 
-    async fn taken(self, kv: Kv, lease: Lease, grant: Grant) -> Result<Lock, LockError> {
-        let Grant { key, token, end } = grant;
+    async fn into_lock(self, kv: Kv, lease: Lease, grant: LockGrant) -> Result<Lock, LockError> {
+        let LockGrant { key, token, end } = grant;
         if !self.scopes.is_empty() {
-            self.client.carry_in(token, self.scopes).await?;
+            self.client.add_scoped_token(token, self.scopes).await?;
         }
-        let (losses, lost) = watch::channel(false);
-        let own = Watch::new(Keys::One(key.clone())).since(Revision(token.0 + 1));
-        // The lease tells the holder, too, if this watch cannot be had.
-        let watching = self.client.spawn(|client| async move {
-            let _permit = client.keeper().lock_watches.acquire().await;
-            if let Ok(watcher) = Watcher::begin(client.clone(), own).await
-                && is_deleted(watcher).await
+        let (lost_tx, lost) = watch::channel(false);
+        let own = WatchRequest::new(KeyRange::One(key.clone())).since(Revision(token.0 + 1));
+        // If this watch cannot be opened, the lease still reports the loss.
+        let watch_task = self.client.spawn(|client| async move {
+            let _permit = client.lease_renewer().lock_watches.acquire().await;
+            if let Ok(watcher) = Watcher::start(client.clone(), own).await
+                && wait_for_deletion(watcher).await
             {
-                losses.send_replace(true);
+                lost_tx.send_replace(true);
             }
         });
-        let watching = watching.abort_handle();
-        Ok(Lock {
-            lost,
-            watching,
-            kv,
-            client: self.client,
-            lease,
-            key,
-            token,
-            end,
-        })
+        let watch_task = watch_task.abort_handle();
+        Ok(Lock { lost, watch_task, kv, client: self.client, lease, key, token, end })
     }
 }
 
-/// The leases of one attempt to take a lock.
-struct Leases {
-    /// The client holds the lock with it.
-    hold: Lease,
-    /// The client waits with it. None if it does not wait, or waits with the other one.
-    place: Option<Lease>,
+/// The leases of one attempt to acquire a lock.
+struct AcquireLeases {
+    /// The lease that holds the lock.
+    holder: Lease,
+    /// The waiter lease. `None` if the client is not waiting, or waits with the holder lease because the lock's TTL is
+    /// short.
+    waiter: Option<Lease>,
 }
 
-/// A transaction that joins a queue in which all say the same number of slots. Otherwise it reads one of its keys.
-fn joining(queue: &Keys, same: &Keys, claim: Step) -> Transaction {
-    let nobody = others(queue, same).into_iter().map(|others| Compare::Version(others, Relation::Equal, 0));
-    let anybody = Step::get(Query::new(queue.clone()).keys_only().limit(1));
-    nobody.fold(Transaction::new(), Transaction::when).then(claim).otherwise(anybody)
+/// Returns a transaction that joins the lock's queue if all its entries specify this client's number of slots.
+/// Otherwise the transaction reads one entry, to learn the number in use.
+fn enqueue_txn(queue: &KeyRange, same_slots: &KeyRange, claim: Op) -> Transaction {
+    let is_vacant = ranges_outside(queue, same_slots)
+        .into_iter()
+        .map(|others| Compare::Version(others, CompareOp::Equal, 0));
+    let read_one = Op::get(RangeQuery::new(queue.clone()).keys_only().limit(1));
+    is_vacant.fold(Transaction::new(), Transaction::when).then(claim).otherwise(read_one)
 }
 
-/// The keys of a queue before and behind some of them.
-fn others(queue: &Keys, some: &Keys) -> Vec<Keys> {
-    let (Keys::Between { from, until }, Keys::Between { from: first, until: end }) = (queue, some) else {
+/// Returns the key ranges of `queue` before and after `subrange`.
+fn ranges_outside(queue: &KeyRange, subrange: &KeyRange) -> Vec<KeyRange> {
+    let (KeyRange::Between { from, until }, KeyRange::Between { from: first, until: end }) =
+        (queue, subrange)
+    else {
         unreachable!("both are prefixes");
     };
-    let behind = end.clone().map(|end| Keys::Between { from: end, until: until.clone() });
-    [Keys::between(from.clone(), first.clone())].into_iter().chain(behind).collect()
+    let behind = end.clone().map(|end| KeyRange::Between { from: end, until: until.clone() });
+    [KeyRange::between(from.clone(), first.clone())].into_iter().chain(behind).collect()
 }
 
-/// The number of slots in the key that was read.
-fn slots(read: &Transacted, at: usize) -> Option<usize> {
-    let Some(StepResult::Got(found)) = read.results.first() else { return None };
+/// Parses the number of slots from the key that the transaction read.
+fn parse_slots(read: &TxnResponse, at: usize) -> Option<usize> {
+    let Some(OpResult::Get(found)) = read.results.first() else { return None };
     let digits = found.items.first()?.key.get(at..at + 8)?;
     usize::from_str_radix(std::str::from_utf8(digits).ok()?, 16).ok()
 }
 
-/// What the cluster says to the one who gets the lock.
-struct Grant {
+/// The result of the transaction that acquired the lock.
+struct LockGrant {
     key: Bytes,
     token: Token,
     end: Offset,
 }
 
-impl Grant {
-    fn of(key: Bytes, done: &Transacted) -> Self {
+impl LockGrant {
+    fn from_response(key: Bytes, done: &TxnResponse) -> Self {
         Self { key, token: Token(done.revision.0), end: done.end }
     }
 }
 
-/// Waits until a key is deleted. False if the watch fails.
-async fn is_deleted(mut watcher: Watcher) -> bool {
-    let mut is_there = true;
+/// Waits until the watched key is deleted. Returns `false` if the watch fails.
+async fn wait_for_deletion(mut watcher: Watcher) -> bool {
+    let mut exists = true;
     loop {
         match watcher.next().await {
-            Ok(Watched::Begin) => is_there = false,
-            Ok(Watched::Changed(change)) => is_there = change.now.value.is_some(),
-            Ok(Watched::Until(_)) if !is_there => return true,
-            Ok(Watched::Until(_)) => {}
+            Ok(WatchEvent::Reset) => exists = false,
+            Ok(WatchEvent::Changed(change)) => exists = change.current.value.is_some(),
+            Ok(WatchEvent::Progress(_)) if !exists => return true,
+            Ok(WatchEvent::Progress(_)) => {}
             Err(_) => return false,
         }
     }
 }
 
-/// Whom a claimant waits for. All of them came earlier, and nobody can come earlier any more.
-enum Obstacle {
-    /// The claimant is the next one: one of these has to go. They hold the lock, or are about to.
+/// The entries of a lock's queue that a waiter is blocked on. All of them joined before the waiter, and no new entry
+/// can get ahead of it.
+enum BlockingEntries {
+    /// The waiter is next in line, and waits for one of these keys to be deleted. Their clients hold the lock or are
+    /// about to.
     Holders { keys: BTreeSet<Bytes>, at: Revision },
-    /// Others wait before this claimant. This is the last of them.
-    Before { key: Bytes, at: Revision },
+    /// Other waiters are ahead, so the waiter watches the key of its immediate predecessor.
+    Predecessor { key: Bytes, at: Revision },
 }
 
-/// A place in the queue.
+/// A waiter's position in the queue.
 ///
-/// When a slot is free, this wakes one client and not all: the next one watches the holders, and each other one the
-/// claimant before it. Whoever takes the lock writes its key, and so tells the one behind it that it is the next one
-/// now.
-struct Turn<'a> {
+/// Avoids a thundering herd: the first waiter watches the holders, and every other waiter watches its predecessor. A
+/// client that acquires the lock rewrites its key, which notifies its successor that it is now first.
+struct QueuePosition<'a> {
     kv: &'a Kv,
-    queue: Keys,
-    since: Revision,
+    queue: KeyRange,
+    enqueued_revision: Revision,
     slots: usize,
 }
 
-impl Turn<'_> {
-    /// Whether no earlier claimant is left.
+impl QueuePosition<'_> {
+    /// Returns a compare that holds if this waiter is first in the lock's queue.
     fn is_first(&self) -> Compare {
-        Compare::Created(self.queue.clone(), Relation::Greater, Revision(self.since.0 - 1))
+        Compare::Created(self.queue.clone(), CompareOp::Greater, Revision(self.enqueued_revision.0 - 1))
     }
 
-    /// Waits until something has changed for this claimant. True if a slot is free for it now. False if it has to look
-    /// at the queue again.
-    async fn wait_for(&self, obstacle: &Obstacle) -> Result<bool, LockError> {
-        let (keys, at) = match obstacle {
-            Obstacle::Holders { keys, at } if keys.len() > 1 => (self.queue.clone(), at),
-            Obstacle::Holders { keys, at } => (Keys::One(keys.first().cloned().unwrap_or_default()), at),
-            Obstacle::Before { key, at } => (Keys::One(key.clone()), at),
+    /// Waits for a change that affects this waiter. Returns `true` if a slot is now free for it, or `false` if it must
+    /// read the queue again.
+    async fn wait_for(&self, blocker: &BlockingEntries) -> Result<bool, LockError> {
+        let (keys, at) = match blocker {
+            BlockingEntries::Holders { keys, at } if keys.len() > 1 => (self.queue.clone(), at),
+            BlockingEntries::Holders { keys, at } => {
+                (KeyRange::One(keys.first().cloned().unwrap_or_default()), at)
+            }
+            BlockingEntries::Predecessor { key, at } => (KeyRange::One(key.clone()), at),
         };
-        let mut watcher = self.kv.watch(Watch::new(keys).since(at.plus(1))).await?;
+        let mut watcher = self.kv.watch(WatchRequest::new(keys).since(at.plus(1))).await?;
         loop {
             let change = match watcher.next().await? {
-                Watched::Changed(change) => change.now,
-                // The history may lack a deletion.
-                Watched::Begin => return Ok(false),
-                Watched::Until(_) => continue,
+                WatchEvent::Changed(change) => change.current,
+                // A compaction may have dropped the deletion that this waiter is waiting for, so read the queue again.
+                WatchEvent::Reset => return Ok(false),
+                WatchEvent::Progress(_) => continue,
             };
-            let is_gone = change.value.is_none();
-            match obstacle {
-                Obstacle::Holders { keys, .. } if is_gone && keys.contains(&change.key) => return Ok(true),
-                // With one slot, it makes no difference whether the one before waits for the lock or holds it.
-                Obstacle::Before { .. } if is_gone || self.slots > 1 => return Ok(false),
+            let is_deleted = change.value.is_none();
+            match blocker {
+                BlockingEntries::Holders { keys, .. } if is_deleted && keys.contains(&change.key) => {
+                    return Ok(true);
+                }
+                // With one slot, it does not matter whether the predecessor waits for the lock or holds it.
+                BlockingEntries::Predecessor { .. } if is_deleted || self.slots > 1 => return Ok(false),
                 _ => {}
             }
         }
     }
 
-    /// Whom to wait for. None if there is a free slot.
-    async fn obstacle(&self) -> Result<Option<Obstacle>, LockError> {
-        let queue = self.kv.all(Query::new(self.queue.clone()).keys_only()).await?;
-        let before = queue.selection.items.into_iter().filter(|item| item.created < self.since);
+    /// Returns the entries to wait for, or `None` if a slot is free.
+    async fn blocker(&self) -> Result<Option<BlockingEntries>, LockError> {
+        let queue = self.kv.all(RangeQuery::new(self.queue.clone()).keys_only()).await?;
+        let before = queue.page.items.into_iter().filter(|item| item.created < self.enqueued_revision);
         let (before, at): (Vec<_>, _) = (before.collect(), queue.revision);
         Ok(match before.len() {
             free if free < self.slots => None,
             next if next == self.slots => {
-                Some(Obstacle::Holders { keys: before.into_iter().map(|item| item.key).collect(), at })
+                Some(BlockingEntries::Holders { keys: before.into_iter().map(|item| item.key).collect(), at })
             }
             _ => {
                 let last = before.into_iter().max_by_key(|item| item.created);
-                last.map(|last| Obstacle::Before { key: last.key, at })
+                last.map(|last| BlockingEntries::Predecessor { key: last.key, at })
             }
         })
     }
 }
 
-/// A lock that is held until the program releases or drops it, or until it is lost.
+/// A held lock. It stays held until it is released, dropped or lost.
 ///
 /// ```no_run
 /// use std::time::Duration;
-/// use sequor_client::protocol::Scope;
+/// use sequor_client::protocol::FenceScope;
 ///
 /// # async fn example(client: sequor_client::Client) -> Result<(), Box<dyn std::error::Error>> {
-/// let lock = client.lock("deploy").guard(Scope::Prefix("deploy/".into())).acquire().await?;
+/// let lock = client.lock("deploy").fence(FenceScope::Prefix("deploy/".into())).acquire().await?;
 /// tokio::select! {
 ///     written = lock.kv().put("deploy/state", "running") => println!("{written:?}"),
-///     () = lock.lost() => println!("somebody else may have it by now"),
+///     () = lock.lost() => println!("another client may hold the lock now"),
 /// }
 /// lock.release().await?;
 /// # Ok(())
@@ -532,127 +557,138 @@ pub struct Lock {
     key: Bytes,
     token: Token,
     end: Offset,
-    /// True if the lock's key was deleted. Somebody revoked the lease, or deleted the key.
+    /// True once the lock's key is deleted, either directly or because its lease ended.
     lost: watch::Receiver<bool>,
-    watching: AbortHandle,
+    watch_task: AbortHandle,
 }
 
 impl Lock {
-    /// The fencing token. It is higher than the token of every earlier holder. A system outside of the cluster can use
-    /// it, too: it remembers the highest token that it has seen, and refuses lower ones.
+    /// Returns the fencing token, which is higher than that of every earlier holder. External systems can use it too,
+    /// by remembering the highest token they have seen and rejecting lower ones.
     #[must_use]
     pub fn token(&self) -> Token {
         self.token
     }
 
-    /// The end of the log when the lock was taken. After this offset, nobody else has written to the guarded scope.
+    /// Returns the end offset of the log when the lock was acquired. No earlier holder has written to the fenced scope
+    /// at or after this offset.
     #[must_use]
     pub fn end(&self) -> Offset {
         self.end
     }
 
-    /// The key-value view for writes to the lock's scope. Clones share a session.
+    /// Returns a key-value handle for writes to the lock's scope. Clones share a session.
     #[must_use]
     pub fn kv(&self) -> &Kv {
         &self.kv
     }
 
-    /// The lock's lease. The cluster deletes keys that are put with it when the lock is lost.
+    /// Returns the lock's lease. The cluster deletes the keys attached to it when the lock is lost.
     #[must_use]
     pub fn lease(&self) -> &Lease {
         &self.lease
     }
 
-    /// Waits until somebody else may hold the lock.
+    /// Waits until the lock may have been lost, so that another client may hold it.
     pub fn lost(&self) -> impl Future<Output = ()> + Send + use<> {
-        self.tenure().lost_within(Duration::ZERO)
+        self.validity().lost_within(Duration::ZERO)
     }
 
-    /// For how long the lock is certainly held, for other tasks to follow.
+    /// Returns a handle with which other tasks can observe how long the lock is guaranteed to be held.
     #[must_use]
-    pub fn tenure(&self) -> Tenure {
-        let mut tenure = self.lease().tenure();
-        tenure.is_gone = Some(self.lost.clone());
-        tenure
+    pub fn validity(&self) -> LeaseValidity {
+        let mut validity = self.lease().validity();
+        validity.is_key_deleted = Some(self.lost.clone());
+        validity
     }
 
-    /// A transaction that does something only if this client still holds the lock.
+    /// Returns a transaction with a compare that holds only while this client holds the lock.
     #[must_use]
     pub fn transaction(&self) -> Transaction {
-        let held = Compare::Modified(Keys::One(self.key.clone()), Relation::Equal, Revision(self.token.0));
+        let held =
+            Compare::Modified(KeyRange::One(self.key.clone()), CompareOp::Equal, Revision(self.token.0));
         Transaction::new().when(held)
     }
 
-    /// Releases the lock for the next holder. From then on it counts as lost. To repeat that is harmless.
+    /// Releases the lock to the next waiter. The lock counts as lost from then on. Idempotent.
     ///
     /// # Errors
     ///
-    /// [`CallError`]; the lock is then free when its lease has ended.
+    /// Returns a [`CallError`] if the request is rejected or times out, or if the client is closed. The lock then
+    /// becomes free when its lease expires.
     pub async fn release(&self) -> Result<(), CallError> {
         let released = self.lease.revoke().await;
-        self.client.put_down(self.token);
+        self.client.remove_token(self.token);
         released
     }
 }
 
 impl Drop for Lock {
     fn drop(&mut self) {
-        self.watching.abort();
-        self.client.put_down(self.token);
+        self.watch_task.abort();
+        self.client.remove_token(self.token);
     }
 }
 
 impl Client {
-    /// A lock with this name: 1 to 255 bytes, no control characters, and none of [`Recipe::own_locks`]. Call
-    /// [`Locking::acquire`] to take it.
+    /// Returns a builder for the lock with this name, which must have 1 to 255 bytes and no control characters, and
+    /// must not be one of [`ReservedKeyspace::reserved_locks`]. Call [`LockBuilder::acquire`] to acquire the lock.
     ///
-    /// [`Recipe::own_locks`]: crate::protocol::Recipe::own_locks
-    pub fn lock(&self, name: impl Into<String>) -> Locking {
+    /// [`ReservedKeyspace::reserved_locks`]: crate::protocol::ReservedKeyspace::reserved_locks
+    pub fn lock(&self, name: impl Into<String>) -> LockBuilder {
         let (name, value) = (name.into(), Bytes::new());
-        Locking { client: self.clone(), name, ttl: TTL, slots: 1, value, scopes: Vec::new(), wait: None }
+        LockBuilder {
+            client: self.clone(),
+            name,
+            ttl: DEFAULT_TTL,
+            slots: 1,
+            value,
+            scopes: Vec::new(),
+            wait: None,
+        }
     }
 
-    /// The holders of a lock and those who wait for it, in order.
+    /// Returns the holders and waiters of a lock, in queue order.
     ///
     /// # Errors
     ///
-    /// [`KvError`].
-    pub async fn claimants(&self, lock: &str) -> Result<Vec<Claimant>, KvError> {
-        self.claimants_at(lock, None).await
+    /// Returns [`KvError::Read`] if a read is rejected or times out, or if the client is closed.
+    pub async fn lock_entries(&self, lock: &str) -> Result<Vec<LockQueueEntry>, KvError> {
+        self.lock_entries_at(lock, None).await
     }
 
-    /// The claimants of a lock at a revision.
-    pub(crate) async fn claimants_at(
+    /// Returns the holders and waiters of a lock at a revision.
+    pub(crate) async fn lock_entries_at(
         &self,
         lock: &str,
         at: Option<Revision>,
-    ) -> Result<Vec<Claimant>, KvError> {
-        let query = Query { at, ..Query::new(Keys::prefix(reserved("lock", lock))) };
+    ) -> Result<Vec<LockQueueEntry>, KvError> {
+        let query = RangeQuery { at, ..RangeQuery::new(KeyRange::prefix(reserved_prefix("lock", lock))) };
         let queue = self.kv().all(query).await?;
-        let mut all: Vec<_> = queue.selection.items.iter().filter_map(Claimant::of).collect();
-        all.sort_by_key(|claimant| claimant.since);
+        let mut all: Vec<_> = queue.page.items.iter().filter_map(LockQueueEntry::decode).collect();
+        all.sort_by_key(|entry| entry.since);
         Ok(all)
     }
 
-    /// The holders of a lock.
+    /// Returns the holders of a lock.
     ///
     /// # Errors
     ///
-    /// [`KvError`].
-    pub async fn holders(&self, lock: &str) -> Result<Vec<Claimant>, KvError> {
-        let mut all = self.claimants(lock).await?;
-        all.retain(|claimant| claimant.token.is_some());
+    /// Returns [`KvError::Read`] if a read is rejected or times out, or if the client is closed.
+    pub async fn holders(&self, lock: &str) -> Result<Vec<LockQueueEntry>, KvError> {
+        let mut all = self.lock_entries(lock).await?;
+        all.retain(|entry| entry.token.is_some());
         Ok(all)
     }
 
-    /// The holders of all locks whose names begin with `prefix`, each with the name of its lock.
+    /// Returns the holders of all locks whose names start with `prefix`, each with the name of its lock.
     ///
     /// # Errors
     ///
-    /// [`KvError`].
-    pub async fn held_locks(&self, prefix: &str) -> Result<Vec<(String, Claimant)>, KvError> {
-        let queues = Keys::prefix([QUEUES, prefix.as_bytes()].concat());
-        let held = |item| Claimant::with_lock(item).filter(|(_, claimant)| claimant.token.is_some());
-        Ok(self.kv().all(Query::new(queues)).await?.selection.items.iter().filter_map(held).collect())
+    /// Returns [`KvError::Read`] if a read is rejected or times out, or if the client is closed.
+    pub async fn held_locks(&self, prefix: &str) -> Result<Vec<(String, LockQueueEntry)>, KvError> {
+        let queues = KeyRange::prefix([LOCK_QUEUE_PREFIX, prefix.as_bytes()].concat());
+        let held = |item| LockQueueEntry::decode_with_name(item).filter(|(_, entry)| entry.token.is_some());
+        Ok(self.kv().all(RangeQuery::new(queues)).await?.page.items.iter().filter_map(held).collect())
     }
 }

@@ -1,4 +1,4 @@
-//! All locks and elections at once, for those who only look on: who has them, who waits, and what changes.
+//! Lists and watches the holders and waiters of all locks and elections, for monitoring.
 
 use std::collections::BTreeMap;
 
@@ -7,72 +7,74 @@ use crate::{
     error::TailError,
     keys::{
         kv::KvError,
-        watch::{Watched, Watcher},
+        watch::{WatchEvent, Watcher},
     },
-    locks::lock::{Claimant, QUEUES},
-    protocol::{Changed, Keys, Query, Watch},
+    locks::lock::{LOCK_QUEUE_PREFIX, LockQueueEntry},
+    protocol::{KeyChange, KeyRange, RangeQuery, WatchRequest},
 };
 
-/// Something that has happened to a lock.
+/// A change to a lock's queue.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LockChange {
     /// The name of the lock.
     pub lock: String,
-    /// Whom it has happened to. It has a token if it holds the lock, or has held it until now.
-    pub claimant: Claimant,
-    /// What has happened.
+    /// The affected entry. It has a fencing token if it holds the lock or held it until this change.
+    pub entry: LockQueueEntry,
+    /// The kind of change.
     pub kind: LockChangeKind,
 }
 
-/// What a claimant has done.
+/// The kind of a [`LockChange`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LockChangeKind {
-    /// It has asked for the lock, and the lock was not free.
-    Waits,
-    /// It has got the lock.
-    Took,
-    /// It holds the lock no longer: it has released it, or its lease has ended.
-    Left,
-    /// It has left the queue without the lock: it did not want to wait any longer, or its lease has ended.
-    WentWithout,
+    /// The client joined the queue because the lock was not free.
+    Enqueued,
+    /// The client acquired the lock.
+    Acquired,
+    /// The client released the lock, or its lease ended.
+    Released,
+    /// The client left the queue without acquiring the lock: it stopped waiting, or its lease ended.
+    Cancelled,
 }
 
 impl LockChange {
-    fn of(Changed { now, previous }: &Changed) -> Option<Self> {
-        let is_there = now.value.is_some();
-        let (lock, claimant) = Claimant::with_lock(if is_there { now } else { previous.as_ref()? })?;
-        let kind = match (is_there, claimant.token.is_some()) {
-            (true, false) => LockChangeKind::Waits,
-            (true, true) => LockChangeKind::Took,
-            (false, true) => LockChangeKind::Left,
-            (false, false) => LockChangeKind::WentWithout,
+    fn from_change(KeyChange { current: now, previous }: &KeyChange) -> Option<Self> {
+        let exists = now.value.is_some();
+        let (lock, entry) =
+            LockQueueEntry::decode_with_name(if exists { now } else { previous.as_ref()? })?;
+        let kind = match (exists, entry.token.is_some()) {
+            (true, false) => LockChangeKind::Enqueued,
+            (true, true) => LockChangeKind::Acquired,
+            (false, true) => LockChangeKind::Released,
+            (false, false) => LockChangeKind::Cancelled,
         };
-        Some(Self { lock, claimant, kind })
+        Some(Self { lock, entry, kind })
     }
 }
 
-/// The changes of all locks, in order, from [`Client::watch_locks`]. It is for people to see. If its reader is so slow
-/// that the brokers have compacted a change, that change is left out.
+/// An ordered stream of changes to all locks, created by [`Client::watch_locks`]. Intended for monitoring: if the
+/// reader falls behind a compaction, the compacted changes are skipped.
 #[derive(Debug)]
 pub struct LockWatcher {
     watcher: Watcher,
-    /// The watcher tells what is there, and not what has changed.
+    /// Whether the watcher is delivering a snapshot rather than changes.
     is_in_snapshot: bool,
 }
 
 impl LockWatcher {
-    /// The next change. Waits without a limit; cancel safe.
+    /// Waits for the next change, without a timeout. Cancel safe.
     ///
     /// # Errors
     ///
-    /// [`TailError`]; the watcher then stops working.
+    /// Returns [`TailError::Failed`] if a broker rejects the watch permanently, and [`TailError::Closed`] if the client
+    /// is closed. The watcher is unusable afterwards.
     pub async fn next(&mut self) -> Result<LockChange, TailError> {
         loop {
             match self.watcher.next().await? {
-                Watched::Begin => self.is_in_snapshot = true,
-                Watched::Until(_) => self.is_in_snapshot = false,
-                Watched::Changed(changed) => {
-                    if let Some(change) = LockChange::of(&changed).filter(|_| !self.is_in_snapshot) {
+                WatchEvent::Reset => self.is_in_snapshot = true,
+                WatchEvent::Progress(_) => self.is_in_snapshot = false,
+                WatchEvent::Changed(changed) => {
+                    if let Some(change) = LockChange::from_change(&changed).filter(|_| !self.is_in_snapshot) {
                         return Ok(change);
                     }
                 }
@@ -82,28 +84,30 @@ impl LockWatcher {
 }
 
 impl Client {
-    /// All locks that somebody holds or waits for, by name. Their claimants are in the order in which they asked.
+    /// Returns all locks that have a holder or a waiter, by name. The entries of each lock are in queue order.
     ///
     /// # Errors
     ///
-    /// [`KvError`].
-    pub async fn locks(&self) -> Result<BTreeMap<String, Vec<Claimant>>, KvError> {
-        let queues = self.kv().all(Query::new(Keys::prefix(QUEUES))).await?;
+    /// Returns [`KvError::Read`] if a read is rejected or times out, or if the client is closed.
+    pub async fn locks(&self) -> Result<BTreeMap<String, Vec<LockQueueEntry>>, KvError> {
+        let queues = self.kv().all(RangeQuery::new(KeyRange::prefix(LOCK_QUEUE_PREFIX))).await?;
         let mut locks = BTreeMap::<_, Vec<_>>::new();
-        for (lock, claimant) in queues.selection.items.iter().filter_map(Claimant::with_lock) {
-            locks.entry(lock).or_default().push(claimant);
+        for (lock, entry) in queues.page.items.iter().filter_map(LockQueueEntry::decode_with_name) {
+            locks.entry(lock).or_default().push(entry);
         }
-        locks.values_mut().for_each(|claimants| claimants.sort_by_key(|claimant| claimant.since));
+        locks.values_mut().for_each(|entries| entries.sort_by_key(|entry| entry.since));
         Ok(locks)
     }
 
-    /// Follows all locks from now on.
+    /// Watches all locks from now on.
     ///
     /// # Errors
     ///
-    /// [`KvError`]. The watcher reports later refusals of the brokers.
+    /// Returns [`KvError::Read`] if the cluster does not respond in time, if the client is closed, or if it has reached
+    /// its limit of open watches and tails. The watcher itself reports later rejections.
     pub async fn watch_locks(&self) -> Result<LockWatcher, KvError> {
-        let watcher = self.kv().watch(Watch::new(Keys::prefix(QUEUES)).with_previous()).await?;
+        let watcher =
+            self.kv().watch(WatchRequest::new(KeyRange::prefix(LOCK_QUEUE_PREFIX)).with_previous()).await?;
         Ok(LockWatcher { watcher, is_in_snapshot: false })
     }
 }

@@ -1,19 +1,19 @@
-//! Leases, and what is made of them: locks, elections and fences.
+//! Leases, and the primitives built on them: locks, elections and fences.
 //!
-//! | file | noun |
+//! | file | contents |
 //! |---|---|
-//! | `lease.rs`, `keeper.rs`, `stopwatch.rs` | a lease, and who keeps it alive |
-//! | `lock.rs`, `reboot_lock.rs` | a lock of a process, and one of a machine |
-//! | `observer.rs`, `lock_watcher.rs` | who holds one lock, and all of them |
-//! | `guard.rs`, `superseded.rs`, `token_guard.rs` | fences: in the cluster, who has met them, and outside |
+//! | `lease.rs`, `keep_alive.rs`, `suspend_aware_clock.rs` | leases and their keep-alive task |
+//! | `lock.rs`, `reboot_lock.rs` | locks held by a process, and by a host |
+//! | `holder_observer.rs`, `lock_watcher.rs` | watching the holder of one lock, and all locks |
+//! | `fence.rs`, `stale_holder_reports.rs`, `token_validator.rs` | fences, rejected writes, and fencing outside the cluster |
 
-pub(crate) mod guard;
-pub(crate) mod keeper;
+pub(crate) mod fence;
+pub(crate) mod holder_observer;
+pub(crate) mod keep_alive;
 pub(crate) mod lease;
 pub(crate) mod lock;
 pub(crate) mod lock_watcher;
-pub(crate) mod observer;
 pub(crate) mod reboot_lock;
-pub(crate) mod stopwatch;
-pub(crate) mod superseded;
-pub(crate) mod token_guard;
+pub(crate) mod stale_holder_reports;
+pub(crate) mod suspend_aware_clock;
+pub(crate) mod token_validator;

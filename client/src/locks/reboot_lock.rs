@@ -1,14 +1,14 @@
-//! Which machines of a fleet may be down: a lock whose slots belong to machines, and not to processes.
+//! A semaphore that limits how many hosts of a fleet may be down at once. Its slots belong to hosts, not to processes.
 //!
-//! A process that reboots its machine ends with it, and so does its lease. So a slot of this lock has no lease. It
-//! stays until the machine says that it is well again, or until somebody takes the machine out of the fleet.
+//! A process that reboots its host dies, and its lease expires. A slot therefore has no lease: it is held until the
+//! host reports that it is healthy again, or until an operator removes the host.
 //!
 //! ```text
-//!   \0down\0FLEET\0MACHINE -> Down
+//!   \0down\0FLEET\0HOST -> RebootSlot
 //! ```
 //!
-//! Machines that wait for a slot stand in the queue of an ordinary lock. Only its holder takes a slot, so no two
-//! machines take the last one.
+//! Hosts wait for a slot in the queue of an ordinary lock. Only the holder of that lock takes a slot, so two hosts
+//! cannot both take the last one.
 
 use std::time::Duration;
 
@@ -18,55 +18,54 @@ use thiserror::Error;
 use tokio::time::timeout;
 
 use crate::{
-    client::{Client, FAREWELL},
+    client::{Client, REVOKE_TIMEOUT},
     error::{CallError, TailError},
-    keys::{kv::KvError, watch::Watched},
+    keys::{kv::KvError, watch::WatchEvent},
     locks::lock::{Lock, LockError},
-    protocol::{Keys, Query, Step, StepResult, Watch},
-    recipe::{is_name, reserved},
+    protocol::{KeyRange, Op, OpResult, RangeQuery, WatchRequest},
+    reserved_keys::{is_valid_name, reserved_prefix},
 };
 
-/// A machine of a fleet.
+/// A host in a fleet.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Machine {
-    /// Its name in the fleet: 1 to 255 bytes, no control characters.
+pub struct HostIdentity {
+    /// The host's name in the fleet: 1 to 255 bytes, no control characters.
     pub name: String,
-    /// What tells it from another machine with this name, such as the content of `/etc/machine-id`. Can be empty.
+    /// Distinguishes hosts with the same name, for example the content of `/etc/machine-id`. May be empty.
     pub id: String,
 }
 
-/// A machine that has a slot: it may be down.
+/// A slot of a reboot lock, held by a host that may be down.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Down {
-    /// The machine.
-    pub machine: Machine,
-    /// Since when it has the slot, by the clocks of the brokers. Milliseconds since 1970.
+pub struct RebootSlot {
+    /// The host that holds the slot.
+    pub host: HostIdentity,
+    /// When the host took the slot, in milliseconds since the Unix epoch, by the brokers' clocks.
     pub since_ms: i64,
-    /// How many machines may be down at the same time.
+    /// Maximum number of hosts that may be down at the same time.
     pub slots: u32,
 }
 
-/// Why a machine has no slot, or keeps it.
+/// An error from acquiring or releasing a slot of a reboot lock.
 #[derive(Clone, Debug, Error)]
 pub enum RebootLockError {
     /// All slots are taken.
-    #[error("{} may be down now", names(.down))]
+    #[error("no reboot slot is free: the slots are held by {}, which may still be rebooting", names(.down))]
     Full {
-        /// By these machines.
-        down: Vec<Down>,
+        /// The slots and the hosts that hold them.
+        down: Vec<RebootSlot>,
     },
-    /// Another machine with the same name has a slot.
-    #[error(
-        "another machine with the name {name} has a slot: each machine of a fleet needs a name of its own"
-    )]
-    Namesake {
-        /// The name.
+    /// A different host with the same name holds a slot.
+    #[error("another host named {name} holds a slot: each host in a fleet needs a unique name")]
+    DuplicateName {
+        /// The duplicate host name.
         name: String,
     },
-    /// The queue of those who wait could not be joined, or the slots have another number.
+    /// The lock in whose queue the hosts wait could not be acquired: a request failed, the wait timed out, or other
+    /// hosts use a different number of slots.
     #[error(transparent)]
     Lock(#[from] LockError),
-    /// The time of the brokers could not be asked for.
+    /// The brokers' time could not be read.
     #[error(transparent)]
     Call(#[from] CallError),
     /// The slots could not be read or written.
@@ -77,21 +76,22 @@ pub enum RebootLockError {
     Watch(#[from] TailError),
 }
 
-fn names(down: &[Down]) -> String {
-    let names: Vec<_> = down.iter().map(|down| down.machine.name.escape_debug().to_string()).collect();
+fn names(down: &[RebootSlot]) -> String {
+    let names: Vec<_> = down.iter().map(|down| down.host.name.escape_debug().to_string()).collect();
     names.join(", ")
 }
 
-/// Lets only some machines of a fleet be down at the same time, from [`Client::reboot_lock`].
+/// A semaphore that limits how many hosts of a fleet may be down at once. Created by [`Client::reboot_lock`]. A slot
+/// has no lease, so it survives the reboot.
 ///
 /// ```no_run
-/// use sequor_client::Machine;
+/// use sequor_client::HostIdentity;
 ///
 /// # async fn example(client: sequor_client::Client) -> Result<(), Box<dyn std::error::Error>> {
-/// let (fleet, own) = (client.reboot_lock("web"), Machine { name: "web-1".into(), id: String::new() });
-/// fleet.take(&own, 1, None).await?;
-/// // The machine goes down. When it is back, and well:
-/// fleet.release(&own).await?;
+/// let (fleet, host) = (client.reboot_lock("web"), HostIdentity { name: "web-1".into(), id: String::new() });
+/// fleet.acquire(&host, 1, None).await?;
+/// // The host reboots. Once it is healthy again:
+/// fleet.release(&host).await?;
 /// # Ok(())
 /// # }
 /// ```
@@ -102,38 +102,44 @@ pub struct RebootLock {
 }
 
 impl RebootLock {
-    /// Waits until a machine may go down: until fewer than `slots` others are. With a wait of [`Duration::ZERO`],
-    /// fails if that is not so now. A machine that has a slot keeps it, so this can be repeated.
+    /// Acquires a slot for a host, waiting until fewer than `slots` other hosts hold one. A `wait` of `None` waits
+    /// without a timeout; [`Duration::ZERO`] does not wait. Idempotent: a host that holds a slot keeps it.
     ///
     /// # Errors
     ///
-    /// [`RebootLockError`]. If it is not known whether the slot was written, the machine may have it: repeat the
-    /// call, or release the slot.
-    pub async fn take(
+    /// - [`RebootLockError::Full`] if `wait` is zero and all slots are taken.
+    /// - [`RebootLockError::DuplicateName`] if a different host with the same name holds a slot.
+    /// - [`RebootLockError::Lock`] if `wait` elapses, a name is invalid, or the current holders use a different number
+    ///   of slots.
+    /// - Any other variant if a request is rejected or times out, or if the client is closed.
+    ///
+    /// If the outcome of the write is unknown, the host may hold the slot: retry the call, or release the slot.
+    pub async fn acquire(
         &self,
-        machine: &Machine,
+        host: &HostIdentity,
         slots: u32,
         wait: Option<Duration>,
     ) -> Result<(), RebootLockError> {
-        if !is_name(&machine.name) {
-            return Err(LockError::Name.into());
+        if !is_valid_name(&host.name) {
+            return Err(LockError::InvalidName.into());
         }
-        let down = self.down().await?;
-        if has_slot(&down, machine)? {
+        let down = self.holders().await?;
+        if has_slot(&down, host)? {
             return Ok(());
         }
-        let is_patient = wait != Some(Duration::ZERO);
-        if !is_patient && !is_free(&down, slots)? {
+        let may_wait = wait != Some(Duration::ZERO);
+        if !may_wait && !has_free_slot(&down, slots)? {
             return Err(RebootLockError::Full { down });
         }
         let taking = async {
             loop {
-                let lock = self.client.lock(self.queue()).value(machine.name.clone()).acquire().await?;
-                let taken = self.take_next(&lock, machine, slots, is_patient).await;
-                // If the cluster does not hear it, the lock ends by itself.
-                let _unheard = timeout(FAREWELL, lock.release()).await;
+                let lock =
+                    self.client.lock(self.queue_lock_name()).value(host.name.clone()).acquire().await?;
+                let taken = self.take_free_slot(&lock, host, slots, may_wait).await;
+                // If the release does not reach the cluster, the lock expires.
+                let _best_effort = timeout(REVOKE_TIMEOUT, lock.release()).await;
                 match taken {
-                    // This process was frozen or cut off, and has lost its place in the queue.
+                    // This process was paused or disconnected, and lost its position in the queue.
                     Err(RebootLockError::Lock(error)) if error.is_outage() => {}
                     Err(RebootLockError::Call(error)) if error.is_outage() => {}
                     Err(RebootLockError::Kv(error)) if error.is_outage() => {}
@@ -141,136 +147,140 @@ impl RebootLock {
                 }
             }
         };
-        let deadline = match wait {
+        let wait_timeout = match wait {
             None => Duration::MAX,
-            Some(Duration::ZERO) => self.client.config().deadline,
+            Some(Duration::ZERO) => self.client.config().request_timeout,
             Some(wait) => wait,
         };
-        timeout(deadline, taking).await.unwrap_or(Err(LockError::TooLate.into()))
+        timeout(wait_timeout, taking).await.unwrap_or(Err(LockError::TimedOut.into()))
     }
 
-    /// Takes the next free slot, as the only one who does.
-    async fn take_next(
+    /// Takes the next free slot. The caller holds the queue's lock.
+    async fn take_free_slot(
         &self,
         lock: &Lock,
-        machine: &Machine,
+        host: &HostIdentity,
         slots: u32,
-        is_patient: bool,
+        may_wait: bool,
     ) -> Result<(), RebootLockError> {
         loop {
-            let read = lock.kv().all(Query::new(self.keys())).await?;
+            let read = lock.kv().all(RangeQuery::new(self.keys())).await?;
             let down: Vec<_> =
-                read.selection.items.iter().filter_map(|item| parse(item.value.as_ref()?)).collect();
-            if has_slot(&down, machine)? {
+                read.page.items.iter().filter_map(|item| parse(item.value.as_ref()?)).collect();
+            if has_slot(&down, host)? {
                 return Ok(());
             }
-            if is_free(&down, slots)? {
-                let down = Down { machine: machine.clone(), since_ms: self.client.time_ms().await?, slots };
-                let value = postcard::to_stdvec(&down).expect("it has a postcard form");
-                let put = lock.transaction().then(Step::put(self.key(&machine.name), value));
+            if has_free_slot(&down, slots)? {
+                let down = RebootSlot { host: host.clone(), since_ms: self.client.time_ms().await?, slots };
+                let value = postcard::to_stdvec(&down).expect("a slot serializes with postcard");
+                let put = lock.transaction().then(Op::put(self.key(&host.name), value));
                 let done = lock.kv().transact(put).await?;
-                return done.unmet.map_or(Ok(()), |_| Err(LockError::Lost.into()));
+                return done.failed_compare.map_or(Ok(()), |_| Err(LockError::Lost.into()));
             }
-            if !is_patient {
+            if !may_wait {
                 return Err(RebootLockError::Full { down });
             }
-            let mut watcher = lock.kv().watch(Watch::new(self.keys()).since(read.revision.plus(1))).await?;
+            let mut watcher =
+                lock.kv().watch(WatchRequest::new(self.keys()).since(read.revision.plus(1))).await?;
             loop {
                 let event = tokio::select! {
                     event = watcher.next() => event?,
                     () = lock.lost() => return Err(LockError::Lost.into()),
                 };
                 match event {
-                    Watched::Changed(change) if change.now.value.is_none() => break,
-                    // The history may lack a deletion.
-                    Watched::Begin => break,
-                    Watched::Changed(_) | Watched::Until(_) => {}
+                    WatchEvent::Changed(change) if change.current.value.is_none() => break,
+                    // A compaction may have removed a deletion from the history.
+                    WatchEvent::Reset => break,
+                    WatchEvent::Changed(_) | WatchEvent::Progress(_) => {}
                 }
             }
         }
     }
 
-    /// Gives the slot of a machine back, because it is up and well. False if it had none.
+    /// Releases a host's slot once the host is healthy again. Returns `false` if it held none.
     ///
     /// # Errors
     ///
-    /// [`RebootLockError`]; above all [`RebootLockError::Namesake`].
-    pub async fn release(&self, machine: &Machine) -> Result<bool, RebootLockError> {
-        Ok(has_slot(&self.down().await?, machine)? && self.remove(&machine.name).await?)
+    /// Returns [`RebootLockError::DuplicateName`] if a different host with the same name holds the slot, and
+    /// [`RebootLockError::Kv`] if a request is rejected or times out.
+    pub async fn release(&self, host: &HostIdentity) -> Result<bool, RebootLockError> {
+        Ok(has_slot(&self.holders().await?, host)? && self.remove(&host.name).await?)
     }
 
-    /// Gives the slot of any machine back, such as one that will not return. False if it had none.
+    /// Releases the slot of any host by name, for example of a host that will not return. Returns `false` if it held
+    /// none.
     ///
     /// # Errors
     ///
-    /// [`KvError`].
-    pub async fn remove(&self, machine: &str) -> Result<bool, KvError> {
-        let delete = Step::delete(Keys::One(self.key(machine)));
+    /// Returns a [`KvError`] if the write is rejected or times out, or if the client is closed. [`KvError::outcome`]
+    /// reports whether the write may have been applied.
+    pub async fn remove(&self, host: &str) -> Result<bool, KvError> {
+        let delete = Op::delete(KeyRange::One(self.key(host)));
         let done = self.client.kv().transact(crate::Transaction::new().then(delete)).await?;
-        Ok(matches!(done.results.first(), Some(StepResult::Deleted { count: 1.., .. })))
+        Ok(matches!(done.results.first(), Some(OpResult::Deleted { count: 1.., .. })))
     }
 
-    /// The machines that may be down, by name.
+    /// Returns the slots that are held, sorted by host name.
     ///
     /// # Errors
     ///
-    /// [`KvError`].
-    pub async fn down(&self) -> Result<Vec<Down>, KvError> {
-        let read = self.client.kv().all(Query::new(self.keys())).await?;
-        Ok(read.selection.items.iter().filter_map(|item| parse(item.value.as_ref()?)).collect())
+    /// Returns [`KvError::Read`] if a read is rejected or times out, or if the client is closed.
+    pub async fn holders(&self) -> Result<Vec<RebootSlot>, KvError> {
+        let read = self.client.kv().all(RangeQuery::new(self.keys())).await?;
+        Ok(read.page.items.iter().filter_map(|item| parse(item.value.as_ref()?)).collect())
     }
 
-    /// The names of the machines that wait for a slot, the next one first.
+    /// Returns the names of the hosts that wait for a slot, in queue order.
     ///
     /// # Errors
     ///
-    /// [`KvError`].
-    pub async fn waiting(&self) -> Result<Vec<String>, KvError> {
-        let all = self.client.claimants(&self.queue()).await?;
-        Ok(all.iter().map(|claimant| String::from_utf8_lossy(&claimant.value).into_owned()).collect())
+    /// Returns [`KvError::Read`] if a read is rejected or times out, or if the client is closed.
+    pub async fn waiters(&self) -> Result<Vec<String>, KvError> {
+        let all = self.client.lock_entries(&self.queue_lock_name()).await?;
+        Ok(all.iter().map(|entry| String::from_utf8_lossy(&entry.value).into_owned()).collect())
     }
 
-    /// The name of the lock in whose queue they wait.
-    fn queue(&self) -> String {
+    /// Returns the name of the lock in whose queue the hosts wait.
+    fn queue_lock_name(&self) -> String {
         format!("reboot/{}", self.fleet)
     }
 
-    fn keys(&self) -> Keys {
-        Keys::prefix(reserved("down", &self.fleet))
+    fn keys(&self) -> KeyRange {
+        KeyRange::prefix(reserved_prefix("down", &self.fleet))
     }
 
-    fn key(&self, machine: &str) -> Bytes {
-        [&reserved("down", &self.fleet)[..], machine.as_bytes()].concat().into()
+    fn key(&self, host: &str) -> Bytes {
+        [&reserved_prefix("down", &self.fleet)[..], host.as_bytes()].concat().into()
     }
 }
 
-fn parse(value: &Bytes) -> Option<Down> {
+fn parse(value: &Bytes) -> Option<RebootSlot> {
     postcard::from_bytes(value).ok()
 }
 
-/// Whether a machine has a slot.
-fn has_slot(down: &[Down], machine: &Machine) -> Result<bool, RebootLockError> {
-    match down.iter().find(|down| down.machine.name == machine.name) {
+/// Returns whether a host holds a slot.
+fn has_slot(down: &[RebootSlot], host: &HostIdentity) -> Result<bool, RebootLockError> {
+    match down.iter().find(|down| down.host.name == host.name) {
         None => Ok(false),
-        Some(Down { machine: Machine { id, .. }, .. })
-            if !id.is_empty() && !machine.id.is_empty() && *id != machine.id =>
+        Some(RebootSlot { host: HostIdentity { id, .. }, .. })
+            if !id.is_empty() && !host.id.is_empty() && *id != host.id =>
         {
-            Err(RebootLockError::Namesake { name: machine.name.clone() })
+            Err(RebootLockError::DuplicateName { name: host.name.clone() })
         }
         Some(_) => Ok(true),
     }
 }
 
-/// Whether a slot is free.
-fn is_free(down: &[Down], slots: u32) -> Result<bool, LockError> {
+/// Returns whether a slot is free.
+fn has_free_slot(down: &[RebootSlot], slots: u32) -> Result<bool, LockError> {
     match down.iter().find(|down| down.slots != slots) {
-        Some(other) => Err(LockError::Slots { slots: other.slots as usize }),
+        Some(other) => Err(LockError::SlotsMismatch { slots: other.slots as usize }),
         None => Ok(down.len() < slots as usize),
     }
 }
 
 impl Client {
-    /// A lock that lets only some machines of a fleet be down at the same time.
+    /// Returns the reboot lock of a fleet, which limits how many of its hosts may be down at once.
     #[must_use]
     pub fn reboot_lock(&self, fleet: impl Into<String>) -> RebootLock {
         RebootLock { client: self.clone(), fleet: fleet.into() }

@@ -1,15 +1,15 @@
-//! One connection to one broker, from the first packet to its end.
+//! The lifecycle of one connection to a broker.
 //!
 //! ```text
-//!   control stream   kind 1   hello ─►  ◄─ hello    then status and other small questions
-//!   request stream   kind 2   appends and the rest  ─►  ◄─  answers in any order
+//!   control stream   kind 1   hello ─►  ◄─ hello, then status and other small requests
+//!   request stream   kind 2   appends and all other requests ─►  ◄─ responses in any order
 //!   subscription     kind 3   one stream each: Subscribe ─►  ◄─ deliveries
 //! ```
 //!
-//! Where the configuration names a carrier (`carrier.rs`), frames travel by it instead, one by one.
+//! If the configuration has a test transport (`test_transport.rs`), frames are sent through it instead, one at a time.
 //!
-//! A connection is a task. It reports what happens to it as [`ConnectionEvent`], under the number that it was given, so
-//! that news of a connection that was given up can be told from news of its successor.
+//! Each connection is a task that reports [`ConnectionEvent`]s. Every event has the connection's id, so the driver can
+//! distinguish a closed connection from its successor.
 
 use std::{
     convert::Infallible,
@@ -23,127 +23,142 @@ use std::{
 use bytes::Bytes;
 use quinn::{Connection, Endpoint, RecvStream, SendStream, TokioRuntime};
 use rustls::pki_types::UnixTime;
+use sequor_transport::{
+    address::{self, Address, DnsResolver},
+    quic::{self, QuicEndpointRole},
+};
 use tokio::{
     net::UdpSocket,
     sync::{OwnedSemaphorePermit, Semaphore, mpsc},
     time::sleep,
 };
 
-#[cfg(feature = "carrier")]
-use crate::network::carrier::{Arrival, Carrier, Reading, Wire};
-use crate::{core::{CALLS_IN_FLIGHT_MAX, WRITES_IN_FLIGHT_MAX}, network::{credentials::{Credentials, LOOKED_EVERY, Set}, dev_dir, tls::server_name, trouble::LinkError}, protocol::{BrokerId, ClientHello, RequestId, Response, ServerHello, StreamKind, frame::{self, Decoder, Frame, RawFrame, encode_client_hello}}};
-use sequor_transport::{address::{self, Address, Resolver}, transport::{self, Profile}};
+#[cfg(feature = "test-transport")]
+use crate::network::test_transport::{InboundMessage, SubscriptionGuard, TestConnection, TestTransport};
+use crate::{
+    core::{CALLS_IN_FLIGHT_MAX, WRITES_IN_FLIGHT_MAX},
+    network::{
+        connection_error::BrokerConnectionError,
+        credentials::{Credentials, LoadedCredentials, RELOAD_INTERVAL},
+        dev_cluster_mismatch,
+        tls::server_name,
+    },
+    protocol::{
+        BrokerId, ClientHello, RequestId, Response, ServerHello, StreamKind,
+        frame::{self, Frame, FrameDecoder, RawFrame, encode_client_hello},
+    },
+};
 
-/// How much is taken from a stream at once. Bytes.
+/// Maximum number of bytes per read from a stream.
 const CHUNK_BYTES: usize = 1 << 20;
-/// Frames that are put together into one write. Count.
+/// Maximum number of frames that are coalesced into one write.
 const FRAMES_PER_WRITE: usize = 256;
-/// Maximum number of frames that wait for a stream. It is above what the session keeps in flight, so it is reached only
-/// if the broker has stopped reading. The client then closes the connection.
+/// Maximum number of frames queued for a stream. The limit exceeds the number of requests that the client core keeps in
+/// flight, so it is reached only if the broker has stopped reading. The client then closes the connection.
 pub(crate) const FRAMES_MAX: usize = WRITES_IN_FLIGHT_MAX + 8 * CALLS_IN_FLIGHT_MAX;
 
-/// What happens to a connection.
+/// An event that a connection task reports to the driver.
 #[derive(Debug)]
 pub(crate) enum ConnectionEvent {
-    /// It stands.
-    Connected { broker: BrokerId, link: u64, hello: Box<ServerHello>, lines: Lines },
-    /// A frame arrived. A delivery holds its place among those that the caller has not taken yet.
+    /// The handshake succeeded.
+    Connected { broker: BrokerId, connection_id: u64, hello: Box<ServerHello>, handle: ConnectionHandle },
+    /// A frame arrived. A delivery holds a flow-control permit until the application consumes it.
     Response {
         broker: BrokerId,
-        link: u64,
+        connection_id: u64,
         id: RequestId,
         response: Response,
-        place: Option<OwnedSemaphorePermit>,
+        permit: Option<OwnedSemaphorePermit>,
     },
-    /// A subscription's stream is over.
-    StreamClosed { broker: BrokerId, link: u64, id: RequestId },
-    /// It is over, or was not made.
-    Lost { broker: BrokerId, link: u64, why: LinkError },
+    /// A subscription's stream was closed.
+    StreamClosed { broker: BrokerId, connection_id: u64, id: RequestId },
+    /// The connection was lost, or could not be established.
+    Lost { broker: BrokerId, connection_id: u64, error: BrokerConnectionError },
 }
 
-/// The driver's end of a connection.
+/// The driver's handle to an established connection.
 #[derive(Debug)]
-pub(crate) enum Lines {
-    /// Two streams, and the connection for those of subscriptions.
+pub(crate) enum ConnectionHandle {
+    /// The queues of the two request streams, and the connection on which subscriptions open their streams.
     Quic { connection: Connection, control: mpsc::Sender<Frame>, requests: mpsc::Sender<Frame> },
-    /// A wire of the carrier.
-    #[cfg(feature = "carrier")]
-    Carried(Arc<dyn Wire>),
+    /// A connection of the test transport.
+    #[cfg(feature = "test-transport")]
+    Simulated(Arc<dyn TestConnection>),
 }
 
-impl Lines {
-    /// Hands a frame over; false if too many wait already, or the connection is just over.
+impl ConnectionHandle {
+    /// Queues a frame. Returns false if the queue is full or the connection has just ended.
     pub(crate) fn send(&self, frame: Frame, is_urgent: bool) -> bool {
         match self {
             Self::Quic { control, requests, .. } => {
-                let line = if is_urgent { control } else { requests };
-                line.try_send(frame).is_ok()
+                let queue = if is_urgent { control } else { requests };
+                queue.try_send(frame).is_ok()
             }
-            #[cfg(feature = "carrier")]
-            Self::Carried(wire) => {
-                wire.send(frame);
+            #[cfg(feature = "test-transport")]
+            Self::Simulated(test_connection) => {
+                test_connection.send(frame);
                 true
             }
         }
     }
 
-    /// Where subscriptions begin.
-    pub(crate) fn source(&self) -> Source {
+    /// Returns the handle on which subscriptions open their streams.
+    pub(crate) fn stream_source(&self) -> StreamSource {
         match self {
-            Self::Quic { connection, .. } => Source::Quic(connection.clone()),
-            #[cfg(feature = "carrier")]
-            Self::Carried(wire) => Source::Carried(Arc::clone(wire)),
+            Self::Quic { connection, .. } => StreamSource::Quic(connection.clone()),
+            #[cfg(feature = "test-transport")]
+            Self::Simulated(test_connection) => StreamSource::Simulated(Arc::clone(test_connection)),
         }
     }
 
-    /// Ends the connection, and tells the broker.
+    /// Closes the connection and notifies the broker.
     pub(crate) fn close(&self) {
         match self {
             Self::Quic { connection, .. } => connection.close(0_u32.into(), b""),
-            #[cfg(feature = "carrier")]
-            Self::Carried(wire) => wire.close(),
+            #[cfg(feature = "test-transport")]
+            Self::Simulated(test_connection) => test_connection.close(),
         }
     }
 }
 
-/// Where a subscription begins.
+/// The connection on which a subscription opens its stream.
 #[derive(Clone, Debug)]
-pub(crate) enum Source {
-    /// A stream of its own on this connection.
+pub(crate) enum StreamSource {
+    /// A QUIC connection.
     Quic(Connection),
-    /// A wire of the carrier.
-    #[cfg(feature = "carrier")]
-    Carried(Arc<dyn Wire>),
+    /// A connection of the test transport.
+    #[cfg(feature = "test-transport")]
+    Simulated(Arc<dyn TestConnection>),
 }
 
-/// How brokers are reached.
+/// The transport over which the client reaches the brokers.
 #[derive(Debug)]
-pub(crate) enum Network {
-    /// As they are in reality.
+pub(crate) enum ClientTransport {
+    /// QUIC over UDP sockets.
     Quic(Box<Endpoints>),
-    /// In a world where there are no sockets.
-    #[cfg(feature = "carrier")]
-    Carried(Arc<dyn Carrier>),
+    /// A test transport without sockets.
+    #[cfg(feature = "test-transport")]
+    Simulated(Arc<dyn TestTransport>),
 }
 
-impl Network {
-    /// The sockets that were opened.
+impl ClientTransport {
+    /// Returns the QUIC endpoints that have been opened.
     pub(crate) fn endpoints(&self) -> Vec<Endpoint> {
         match self {
             Self::Quic(endpoints) => endpoints.opened(),
-            #[cfg(feature = "carrier")]
-            Self::Carried(_) => Vec::new(),
+            #[cfg(feature = "test-transport")]
+            Self::Simulated(_) => Vec::new(),
         }
     }
 }
 
-/// The sockets of a client: one for each kind of address, opened when it is needed.
+/// The QUIC endpoints of a client: one per address family, opened on demand.
 #[derive(Debug)]
 pub(crate) struct Endpoints {
     credentials: Arc<Credentials>,
     mtu: u16,
     dev_dir: Option<PathBuf>,
-    resolver: Resolver,
+    resolver: DnsResolver,
     v4: Mutex<Option<Endpoint>>,
     v6: Mutex<Option<Endpoint>>,
 }
@@ -155,314 +170,339 @@ impl Endpoints {
     }
 
     fn endpoint(&self, address: SocketAddr) -> io::Result<Endpoint> {
-        let (place, any): (_, SocketAddr) = match address {
+        let (slot, any): (_, SocketAddr) = match address {
             SocketAddr::V4(_) => (&self.v4, (Ipv4Addr::UNSPECIFIED, 0).into()),
             SocketAddr::V6(_) => (&self.v6, (Ipv6Addr::UNSPECIFIED, 0).into()),
         };
-        let mut place = place.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(endpoint) = &*place {
+        let mut slot = slot.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(endpoint) = &*slot {
             return Ok(endpoint.clone());
         }
-        let endpoint = Endpoint::new(
-            transport::endpoint_config(self.mtu),
-            None,
-            transport::socket(any)?,
-            Arc::new(TokioRuntime),
-        )?;
-        *place = Some(endpoint.clone());
+        let endpoint =
+            Endpoint::new(quic::endpoint_config(self.mtu), None, quic::socket(any)?, Arc::new(TokioRuntime))?;
+        *slot = Some(endpoint.clone());
         Ok(endpoint)
     }
 
     fn opened(&self) -> Vec<Endpoint> {
         [&self.v4, &self.v6]
             .into_iter()
-            .filter_map(|place| place.lock().unwrap_or_else(PoisonError::into_inner).clone())
+            .filter_map(|slot| slot.lock().unwrap_or_else(PoisonError::into_inner).clone())
             .collect()
     }
 }
 
-/// A connection that is wanted.
+/// The task that establishes and serves one connection.
 #[derive(Debug)]
-pub(crate) struct Dial {
+pub(crate) struct ConnectionTask {
     pub(crate) broker: BrokerId,
-    pub(crate) link: u64,
+    pub(crate) connection_id: u64,
     pub(crate) address: String,
-    pub(crate) network: Arc<Network>,
+    pub(crate) transport: Arc<ClientTransport>,
     pub(crate) hello: ClientHello,
-    pub(crate) news: mpsc::Sender<ConnectionEvent>,
+    pub(crate) events: mpsc::Sender<ConnectionEvent>,
 }
 
-impl Dial {
-    /// Makes the connection and serves it until it ends. Only who drops it ends it without news.
+impl ConnectionTask {
+    /// Connects to the broker and serves the connection until it ends. Always sends [`ConnectionEvent::Lost`] at the
+    /// end, unless the task is cancelled.
     pub(crate) async fn run(self) {
-        let (broker, link, news) = (self.broker, self.link, self.news.clone());
-        let network = Arc::clone(&self.network);
-        let Err(why) = match &*network {
-            Network::Quic(endpoints) => {
+        let (broker, connection_id, events) = (self.broker, self.connection_id, self.events.clone());
+        let network = Arc::clone(&self.transport);
+        let Err(error) = match &*network {
+            ClientTransport::Quic(endpoints) => {
                 let (address, cluster) = (self.address.clone(), self.hello.cluster);
-                let over = self.serve(endpoints).await;
+                let result = self.serve(endpoints).await;
                 let certificate = &endpoints.credentials.files().cert;
-                over.map_err(|why| why.explained(broker, &address, cluster, certificate))
+                result.map_err(|error| error.classify(broker, &address, cluster, certificate))
             }
-            #[cfg(feature = "carrier")]
-            Network::Carried(carrier) => self.serve_carried(&**carrier).await,
+            #[cfg(feature = "test-transport")]
+            ClientTransport::Simulated(transport) => self.serve_simulated(&**transport).await,
         };
-        // If nobody listens any more, nobody wants to know.
-        let _gone = news.send(ConnectionEvent::Lost { broker, link, why }).await;
+        // The send fails only if the driver has stopped.
+        let _gone = events.send(ConnectionEvent::Lost { broker, connection_id, error }).await;
     }
 
-    async fn serve(self, endpoints: &Endpoints) -> Result<Infallible, LinkError> {
-        let set = endpoints.credentials.read().await;
-        let (connection, control, answers, hello) = self.greet(endpoints, &set).await?;
+    async fn serve(self, endpoints: &Endpoints) -> Result<Infallible, BrokerConnectionError> {
+        let tls = endpoints.credentials.reload().await;
+        let (connection, control, responses, hello) = self.handshake(endpoints, &tls).await?;
         if let Some(dir) = &endpoints.dev_dir {
-            dev_dir::check(dir, self.broker, &self.address)?;
+            dev_cluster_mismatch::check(dir, self.broker, &self.address)?;
         }
         let since = UnixTime::now();
         let (mut requests, recv) = connection.open_bi().await?;
         requests.write_chunk(Bytes::from_static(&[StreamKind::Requests as u8])).await?;
-        // What is small and urgent goes first.
+        // The control stream has priority.
         let _closed = control.set_priority(1);
         let (control_tx, control_rx) = mpsc::channel(FRAMES_MAX);
         let (requests_tx, requests_rx) = mpsc::channel(FRAMES_MAX);
-        let lines =
-            Lines::Quic { connection: connection.clone(), control: control_tx, requests: requests_tx };
-        let (broker, link, hello) = (self.broker, self.link, Box::new(hello));
-        let _gone = self.news.send(ConnectionEvent::Connected { broker, link, hello, lines }).await;
+        let handle = ConnectionHandle::Quic {
+            connection: connection.clone(),
+            control: control_tx,
+            requests: requests_tx,
+        };
+        let (broker, connection_id, hello) = (self.broker, self.connection_id, Box::new(hello));
+        let _gone =
+            self.events.send(ConnectionEvent::Connected { broker, connection_id, hello, handle }).await;
         tokio::select! {
-            over = write(control, control_rx) => over,
-            over = write(requests, requests_rx) => over,
-            over = self.read(answers) => over,
-            over = self.read(Frames::new(recv)) => over,
-            over = self.renew(endpoints, &connection, &set, since) => over,
+            result = write(control, control_rx) => result,
+            result = write(requests, requests_rx) => result,
+            result = self.read(responses) => result,
+            result = self.read(FrameReader::new(recv)) => result,
+            result = self.watch_credentials(endpoints, &connection, &tls, since) => result,
         }
     }
 
-    #[cfg(feature = "carrier")]
-    async fn serve_carried(self, carrier: &dyn Carrier) -> Result<Infallible, LinkError> {
-        let (broker, link, news) = (self.broker, self.link, self.news);
-        let (sender, mut arrivals) = mpsc::unbounded_channel();
-        let wire = carrier.connect(broker, sender);
-        let hello = match arrivals.recv().await {
-            Some(Arrival::Hello(hello)) => hello,
-            Some(Arrival::Refused(why)) => return Err(*why),
-            Some(Arrival::Response(..)) | None => return Err(LinkError::Ended),
+    #[cfg(feature = "test-transport")]
+    async fn serve_simulated(
+        self,
+        transport: &dyn TestTransport,
+    ) -> Result<Infallible, BrokerConnectionError> {
+        let (broker, connection_id, events) = (self.broker, self.connection_id, self.events);
+        let (sender, mut inbound) = mpsc::unbounded_channel();
+        let test_connection = transport.connect(broker, sender);
+        let hello = match inbound.recv().await {
+            Some(InboundMessage::Hello(hello)) => hello,
+            Some(InboundMessage::Rejected(error)) => return Err(*error),
+            Some(InboundMessage::Response(..)) | None => return Err(BrokerConnectionError::Ended),
         };
-        let lines = Lines::Carried(wire);
-        let _gone = news.send(ConnectionEvent::Connected { broker, link, hello, lines }).await;
-        while let Some(arrival) = arrivals.recv().await {
-            if let Arrival::Response(id, response) = arrival {
-                let _gone =
-                    news.send(ConnectionEvent::Response { broker, link, id, response, place: None }).await;
+        let handle = ConnectionHandle::Simulated(test_connection);
+        let _gone = events.send(ConnectionEvent::Connected { broker, connection_id, hello, handle }).await;
+        while let Some(message) = inbound.recv().await {
+            if let InboundMessage::Response(id, response) = message {
+                let _gone = events
+                    .send(ConnectionEvent::Response { broker, connection_id, id, response, permit: None })
+                    .await;
             }
         }
-        Err(LinkError::Ended)
+        Err(BrokerConnectionError::Ended)
     }
 
-    /// Connects, and says hello.
-    async fn greet(
+    /// Connects and exchanges hellos.
+    async fn handshake(
         &self,
         endpoints: &Endpoints,
-        set: &Set,
-    ) -> Result<(Connection, SendStream, Frames, ServerHello), LinkError> {
-        let connection = self.connect(endpoints, set).await?;
+        tls: &LoadedCredentials,
+    ) -> Result<(Connection, SendStream, FrameReader, ServerHello), BrokerConnectionError> {
+        let connection = self.connect(endpoints, tls).await?;
         let (mut control, recv) = connection.open_bi().await?;
-        let hello = encode_client_hello(&self.hello).map_err(LinkError::Hello)?;
-        begin(&mut control, StreamKind::Control, hello).await?;
-        let mut answers = Frames::new(recv);
-        let hello = answers.next().await?.server_hello().map_err(LinkError::Hello)?;
-        Ok((connection, control, answers, hello))
+        let hello = encode_client_hello(&self.hello).map_err(BrokerConnectionError::Hello)?;
+        start_stream(&mut control, StreamKind::Control, hello).await?;
+        let mut responses = FrameReader::new(recv);
+        let hello = responses.next().await?.server_hello().map_err(BrokerConnectionError::Hello)?;
+        Ok((connection, control, responses, hello))
     }
 
-    /// Ends when this client has other certificates than those that the connection was made with, and the broker takes
-    /// them. See `credentials.rs`.
-    async fn renew(
+    /// Watches the client's certificate files. Returns an error that ends the connection once they have changed and the
+    /// broker accepts the new ones, or once the broker is no longer trusted. See `credentials.rs`.
+    async fn watch_credentials(
         &self,
         endpoints: &Endpoints,
         connection: &Connection,
-        made_with: &Arc<Set>,
+        original: &Arc<LoadedCredentials>,
         since: UnixTime,
-    ) -> Result<Infallible, LinkError> {
-        let mut last = Arc::clone(made_with);
-        let mut said = String::new();
+    ) -> Result<Infallible, BrokerConnectionError> {
+        let mut last = Arc::clone(original);
+        let mut last_warning = String::new();
         loop {
-            sleep(LOOKED_EVERY).await;
-            let now = endpoints.credentials.read().await;
-            let is_settled = Arc::ptr_eq(&now, &last);
+            sleep(RELOAD_INTERVAL).await;
+            let now = endpoints.credentials.reload().await;
+            let is_stable = Arc::ptr_eq(&now, &last);
             last = Arc::clone(&now);
-            if !is_settled || Arc::ptr_eq(&now, made_with) {
+            if !is_stable || Arc::ptr_eq(&now, original) {
                 continue;
             }
             if !now.trusts(self.broker, connection, since) {
-                return Err(LinkError::Distrusted { broker: self.broker });
+                return Err(BrokerConnectionError::Distrusted { broker: self.broker });
             }
-            let Err(why) = self.greet(endpoints, &now).await else { return Err(LinkError::Renewed) };
-            if said != why.to_string() {
-                tracing::warn!(broker = %self.broker, error = &why as &dyn std::error::Error,
-                    "no connection with the new certificates; the old connection stays");
-                said = why.to_string();
+            let Err(error) = self.handshake(endpoints, &now).await else {
+                return Err(BrokerConnectionError::CredentialsRotated);
+            };
+            if last_warning != error.to_string() {
+                tracing::warn!(broker = %self.broker, error = &error as &dyn std::error::Error,
+                    "cannot connect with the new certificates; keeping the existing connection");
+                last_warning = error.to_string();
             }
         }
     }
 
-    async fn connect(&self, endpoints: &Endpoints, set: &Set) -> Result<Connection, LinkError> {
-        let unresolved = |source| LinkError::Resolve { address: self.address.clone(), source };
+    async fn connect(
+        &self,
+        endpoints: &Endpoints,
+        tls: &LoadedCredentials,
+    ) -> Result<Connection, BrokerConnectionError> {
+        let unresolved = |source| BrokerConnectionError::Resolve { address: self.address.clone(), source };
         let address = self.address.parse::<Address>()?;
-        let places = endpoints.resolver.resolve(&address).await.map_err(unresolved)?;
-        let tries = places.into_iter().map(|place| self.connect_to(endpoints, set, place));
-        address::first(tries).await.map_err(LinkError::most_telling)
+        let addrs = endpoints.resolver.resolve(&address).await.map_err(unresolved)?;
+        let attempts = addrs.into_iter().map(|addr| self.connect_to(endpoints, tls, addr));
+        address::first_success(attempts).await.map_err(BrokerConnectionError::most_informative)
     }
 
     async fn connect_to(
         &self,
         endpoints: &Endpoints,
-        set: &Set,
+        tls: &LoadedCredentials,
         address: SocketAddr,
-    ) -> Result<Connection, LinkError> {
-        let endpoint = endpoints.endpoint(address).map_err(LinkError::Socket)?;
-        let mut config = set.config.clone();
-        config.transport_config(transport::config(Profile::Client, endpoints.mtu, address));
+    ) -> Result<Connection, BrokerConnectionError> {
+        let endpoint = endpoints.endpoint(address).map_err(BrokerConnectionError::Socket)?;
+        let mut config = tls.config.clone();
+        config.transport_config(quic::config(QuicEndpointRole::Client, endpoints.mtu, address));
         let connecting = endpoint.connect_with(config, address, &server_name(self.broker));
-        let connecting = connecting.map_err(|source| LinkError::Connect { address, source })?;
+        let connecting = connecting.map_err(|source| BrokerConnectionError::Connect { address, source })?;
         tokio::select! {
             connected = connecting => Ok(connected?),
-            source = unreachable(address) => Err(LinkError::NobodyThere { address, source }),
+            source = probe_unreachable(address) => Err(BrokerConnectionError::Unreachable { address, source }),
         }
     }
 
-    async fn read(&self, mut frames: Frames) -> Result<Infallible, LinkError> {
+    async fn read(&self, mut frames: FrameReader) -> Result<Infallible, BrokerConnectionError> {
         loop {
             let (id, response) = frames.next().await?.response()?;
-            let (broker, link) = (self.broker, self.link);
-            let _gone =
-                self.news.send(ConnectionEvent::Response { broker, link, id, response, place: None }).await;
+            let (broker, connection_id) = (self.broker, self.connection_id);
+            let _gone = self
+                .events
+                .send(ConnectionEvent::Response { broker, connection_id, id, response, permit: None })
+                .await;
         }
     }
 }
 
-/// Ends when the system, or the host at the other end, says that nothing can be reached there. A socket that is
-/// connected to one place is told so; the one that QUIC uses for all of them is not, and would ask for seconds.
-async fn unreachable(address: SocketAddr) -> io::Error {
+/// Completes when the OS or the remote host reports that `address` is unreachable. Only a connected UDP socket receives
+/// such ICMP errors. QUIC's shared socket does not, and would keep retrying for seconds.
+async fn probe_unreachable(address: SocketAddr) -> io::Error {
     let any: SocketAddr = match address {
         SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
         SocketAddr::V6(_) => (Ipv6Addr::UNSPECIFIED, 0).into(),
     };
-    let asked = async {
+    let probe = async {
         let socket = UdpSocket::bind(any).await?;
         socket.connect(address).await?;
-        // No packet of QUIC is so short: a broker ignores it.
+        // Send one byte. No QUIC packet is this short, so a broker ignores it.
         socket.send(&[0]).await?;
         socket.recv(&mut [0]).await
     };
-    match asked.await {
-        Err(error) if is_nobody_there(&error) => error,
+    match probe.await {
+        Err(error) if is_unreachable(&error) => error,
         _ => pending().await,
     }
 }
 
-fn is_nobody_there(error: &io::Error) -> bool {
+fn is_unreachable(error: &io::Error) -> bool {
     use io::ErrorKind::{AddrNotAvailable, ConnectionRefused, HostUnreachable, NetworkUnreachable};
-    // The first: this machine has no address of that kind, as where IPv6 is switched off.
+    // `AddrNotAvailable` means that this machine has no address of that family, for example if IPv6 is disabled.
     matches!(error.kind(), AddrNotAvailable | ConnectionRefused | HostUnreachable | NetworkUnreachable)
 }
 
-async fn begin(send: &mut SendStream, kind: StreamKind, frame: Frame) -> Result<(), LinkError> {
+async fn start_stream(
+    send: &mut SendStream,
+    kind: StreamKind,
+    frame: Frame,
+) -> Result<(), BrokerConnectionError> {
     let mut chunks = vec![Bytes::copy_from_slice(&[kind as u8])];
     chunks.extend(frame.into_chunks());
     Ok(send.write_all_chunks(&mut chunks).await?)
 }
 
-/// Writes frames as they come, all that wait in one go.
-async fn write(mut send: SendStream, mut frames: mpsc::Receiver<Frame>) -> Result<Infallible, LinkError> {
+/// Writes queued frames to a stream, and coalesces those that are ready together.
+async fn write(
+    mut send: SendStream,
+    mut frames: mpsc::Receiver<Frame>,
+) -> Result<Infallible, BrokerConnectionError> {
     let mut waiting = Vec::new();
     loop {
         if frames.recv_many(&mut waiting, FRAMES_PER_WRITE).await == 0 {
-            return Err(LinkError::Ended);
+            return Err(BrokerConnectionError::Ended);
         }
-        let mut chunks = frame::gather(waiting.drain(..));
+        let mut chunks = frame::coalesce(waiting.drain(..));
         send.write_all_chunks(&mut chunks).await?;
     }
 }
 
-/// The frames of one stream.
+/// Reads frames from one stream.
 #[derive(Debug)]
-struct Frames {
+struct FrameReader {
     recv: RecvStream,
-    decoder: Decoder,
+    decoder: FrameDecoder,
 }
 
-impl Frames {
+impl FrameReader {
     fn new(recv: RecvStream) -> Self {
-        Self { recv, decoder: Decoder::new() }
+        Self { recv, decoder: FrameDecoder::new() }
     }
 
-    async fn next(&mut self) -> Result<RawFrame, LinkError> {
+    async fn next(&mut self) -> Result<RawFrame, BrokerConnectionError> {
         loop {
             if let Some(frame) = self.decoder.next()? {
                 return Ok(frame);
             }
-            let chunk = self.recv.read_chunk(CHUNK_BYTES, true).await?.ok_or(LinkError::Ended)?;
+            let chunk = self.recv.read_chunk(CHUNK_BYTES, true).await?.ok_or(BrokerConnectionError::Ended)?;
             self.decoder.push(chunk.bytes);
         }
     }
 }
 
-/// A subscription that is wanted on a connection.
+/// The task that reads one subscription's stream.
 #[derive(Debug)]
-pub(crate) struct Follow {
+pub(crate) struct SubscriptionTask {
     pub(crate) broker: BrokerId,
-    pub(crate) link: u64,
+    pub(crate) connection_id: u64,
     pub(crate) id: RequestId,
     pub(crate) subscribe: Frame,
-    pub(crate) source: Source,
-    /// Places for deliveries that the caller has not taken yet: without a free one, nothing is read.
-    pub(crate) places: Arc<Semaphore>,
-    pub(crate) news: mpsc::Sender<ConnectionEvent>,
+    pub(crate) source: StreamSource,
+    /// Flow-control permits for unconsumed deliveries. The stream is not read while none is free.
+    pub(crate) permits: Arc<Semaphore>,
+    pub(crate) events: mpsc::Sender<ConnectionEvent>,
 }
 
-impl Follow {
-    /// Opens the stream and hands on what arrives until it ends.
+impl SubscriptionTask {
+    /// Opens the stream, and forwards its frames to the driver until it ends.
     pub(crate) async fn run(self) {
-        let (broker, link, id, news) = (self.broker, self.link, self.id, self.news.clone());
-        let over = match self.source.clone() {
-            Source::Quic(connection) => self.read(connection).await,
-            #[cfg(feature = "carrier")]
-            Source::Carried(wire) => self.read_carried(wire).await,
+        let (broker, connection_id, id, events) =
+            (self.broker, self.connection_id, self.id, self.events.clone());
+        let result = match self.source.clone() {
+            StreamSource::Quic(connection) => self.read(connection).await,
+            #[cfg(feature = "test-transport")]
+            StreamSource::Simulated(test_connection) => self.read_simulated(test_connection).await,
         };
-        if let Err(why) = over {
-            tracing::debug!(%broker, error = &why as &dyn std::error::Error, "a subscription's stream ended");
+        if let Err(error) = result {
+            tracing::debug!(%broker, error = &error as &dyn std::error::Error, "a subscription's stream ended");
         }
-        let _gone = news.send(ConnectionEvent::StreamClosed { broker, link, id }).await;
+        let _gone = events.send(ConnectionEvent::StreamClosed { broker, connection_id, id }).await;
     }
 
-    async fn read(self, connection: Connection) -> Result<(), LinkError> {
+    async fn read(self, connection: Connection) -> Result<(), BrokerConnectionError> {
         let (mut send, recv) = connection.open_bi().await?;
-        begin(&mut send, StreamKind::Subscription, self.subscribe).await?;
-        let mut frames = Frames::new(recv);
+        start_stream(&mut send, StreamKind::Subscription, self.subscribe).await?;
+        let mut frames = FrameReader::new(recv);
         loop {
-            let Ok(place) = Arc::clone(&self.places).acquire_owned().await else { return Ok(()) };
+            let Ok(permit) = Arc::clone(&self.permits).acquire_owned().await else { return Ok(()) };
             let (id, response) = frames.next().await?.response()?;
-            let (broker, link, place) = (self.broker, self.link, Some(place));
-            let response = ConnectionEvent::Response { broker, link, id, response, place };
-            if self.news.send(response).await.is_err() {
+            let (broker, connection_id, permit) = (self.broker, self.connection_id, Some(permit));
+            let response = ConnectionEvent::Response { broker, connection_id, id, response, permit };
+            if self.events.send(response).await.is_err() {
                 return Ok(());
             }
         }
     }
 
-    #[cfg(feature = "carrier")]
-    async fn read_carried(self, wire: Arc<dyn Wire>) -> Result<(), LinkError> {
-        let Self { broker, link, id, subscribe, places, news, .. } = self;
-        let (sender, mut arrivals) = mpsc::unbounded_channel();
-        wire.subscribe(id, subscribe, sender);
-        let reading = Reading { wire, id };
+    #[cfg(feature = "test-transport")]
+    async fn read_simulated(
+        self,
+        test_connection: Arc<dyn TestConnection>,
+    ) -> Result<(), BrokerConnectionError> {
+        let Self { broker, connection_id, id, subscribe, permits, events, .. } = self;
+        let (sender, mut inbound) = mpsc::unbounded_channel();
+        test_connection.subscribe(id, subscribe, sender);
+        let guard = SubscriptionGuard { connection: test_connection, id };
         loop {
-            let Ok(place) = Arc::clone(&places).acquire_owned().await else { return Ok(()) };
-            let Some(Arrival::Response(id, response)) = arrivals.recv().await else {
-                return Err(LinkError::Ended);
+            let Ok(permit) = Arc::clone(&permits).acquire_owned().await else { return Ok(()) };
+            let Some(InboundMessage::Response(id, response)) = inbound.recv().await else {
+                return Err(BrokerConnectionError::Ended);
             };
-            reading.wire.took(id);
-            let response = ConnectionEvent::Response { broker, link, id, response, place: Some(place) };
-            if news.send(response).await.is_err() {
+            guard.connection.consumed(id);
+            let response =
+                ConnectionEvent::Response { broker, connection_id, id, response, permit: Some(permit) };
+            if events.send(response).await.is_err() {
                 return Ok(());
             }
         }

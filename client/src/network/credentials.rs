@@ -1,11 +1,11 @@
-//! The credentials of a client: its certificate with its key, and the authority of the brokers that it trusts. The
-//! files may change while the client runs.
+//! The credentials of a client: its certificate and key, and the CA that signs the brokers. The files may change while
+//! the client runs.
 //!
-//! - Each new connection reads the files. If they cannot be used, because somebody is copying them, it takes what was
-//!   in use before.
-//! - A connection that stands is made again: first another one with the new files, and only then does the old one end.
-//!   What was in flight is sent again. If the brokers do not take the new certificate, the old connection stays.
-//! - A connection to a broker that the new authority has not signed ends at once.
+//! - Each new connection reads the files. If they are unusable, for example while they are being copied, it uses the
+//!   previous credentials.
+//! - An established connection is replaced: it is closed only after a handshake with the new files has succeeded.
+//!   In-flight requests are resent. If the brokers reject the new certificate, the old connection stays.
+//! - A connection to a broker that the new CA has not signed is closed immediately.
 
 use std::{
     fs,
@@ -26,42 +26,45 @@ use crate::{
     protocol::BrokerId,
 };
 
-/// How often a connection looks whether the files have changed. A change counts if it is the same at the next look.
-pub(crate) const LOOKED_EVERY: Duration = Duration::from_secs(5);
+/// How often a connection checks the files for changes. A change takes effect once two consecutive checks agree.
+pub(crate) const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
 
-/// What the three files hold; `None` for a file that cannot be read.
-type Contents = [Option<Vec<u8>>; 3];
+/// The contents of the CA, certificate and key files. `None` for a file that cannot be read.
+type CredentialFileContents = [Option<Vec<u8>>; 3];
 
-/// The files, and what was last read from them that can be used.
+/// The paths of the TLS files, and the last valid credentials that were loaded from them.
 #[derive(Debug)]
 pub(crate) struct Credentials {
     files: TlsFiles,
-    state: Mutex<State>,
+    state: Mutex<ReloadState>,
 }
 
 #[derive(Debug)]
-struct State {
-    current: Arc<Set>,
-    /// What the files held when they were last read, whether it can be used or not.
-    seen: Contents,
+struct ReloadState {
+    current: Arc<LoadedCredentials>,
+    /// The contents of the files at the last read, valid or not.
+    last_contents: CredentialFileContents,
 }
 
-/// What belongs together.
+/// The QUIC configuration and the broker verifier that were built from one version of the files.
 #[derive(Debug)]
-pub(crate) struct Set {
+pub(crate) struct LoadedCredentials {
     pub(crate) config: quinn::ClientConfig,
-    brokers: Arc<WebPkiServerVerifier>,
+    verifier: Arc<WebPkiServerVerifier>,
 }
 
 impl Credentials {
-    /// Reads the files.
+    /// Loads the credentials from the files.
     ///
     /// # Errors
     ///
-    /// See [`TlsError`].
+    /// Returns a [`TlsError`] if a file cannot be read, or if its content is invalid.
     pub(crate) fn load(files: &TlsFiles) -> Result<Self, TlsError> {
         let seen = contents(files);
-        let state = Mutex::new(State { current: Arc::new(Set::load(files)?), seen });
+        let state = Mutex::new(ReloadState {
+            current: Arc::new(LoadedCredentials::load(files)?),
+            last_contents: seen,
+        });
         Ok(Self { files: files.clone(), state })
     }
 
@@ -69,28 +72,28 @@ impl Credentials {
         &self.files
     }
 
-    /// What the files hold now, or what was in use before if that cannot be used. The same set as long as they are the
-    /// same.
-    pub(crate) async fn read(self: &Arc<Self>) -> Arc<Set> {
+    /// Reloads the files and returns the current credentials, or the previous ones if the files are invalid. Returns
+    /// the same `Arc` while the files are unchanged.
+    pub(crate) async fn reload(self: &Arc<Self>) -> Arc<LoadedCredentials> {
         let this = Arc::clone(self);
-        // A runtime that ends reads no file any more.
-        spawn_blocking(move || this.read_now()).await.unwrap_or_else(|_| self.current())
+        // The task fails if the runtime is shutting down.
+        spawn_blocking(move || this.reload_blocking()).await.unwrap_or_else(|_| self.current())
     }
 
-    fn current(&self) -> Arc<Set> {
+    fn current(&self) -> Arc<LoadedCredentials> {
         Arc::clone(&self.state.lock().unwrap_or_else(PoisonError::into_inner).current)
     }
 
-    fn read_now(&self) -> Arc<Set> {
+    fn reload_blocking(&self) -> Arc<LoadedCredentials> {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         let found = contents(&self.files);
-        if state.seen != found {
-            state.seen = found;
-            match Set::load(&self.files) {
+        if state.last_contents != found {
+            state.last_contents = found;
+            match LoadedCredentials::load(&self.files) {
                 Ok(set) => state.current = Arc::new(set),
                 Err(error) => tracing::warn!(
                     error = &error as &dyn std::error::Error,
-                    "the new certificates cannot be used, and the old ones stay in use"
+                    "the new certificates are invalid; keeping the old ones"
                 ),
             }
         }
@@ -98,24 +101,24 @@ impl Credentials {
     }
 }
 
-impl Set {
+impl LoadedCredentials {
     fn load(files: &TlsFiles) -> Result<Self, TlsError> {
-        let (config, brokers) = tls::client_config(files)?;
-        Ok(Self { config, brokers })
+        let (config, verifier) = tls::client_config(files)?;
+        Ok(Self { config, verifier })
     }
 
-    /// Whether these authorities have signed the certificate of the broker at the other end, as of the time `since`
-    /// when the connection was made.
+    /// Returns whether the broker's certificate is signed by one of the loaded CAs. Validity is checked as of `since`,
+    /// the time when the connection was established.
     pub(crate) fn trusts(&self, broker: BrokerId, connection: &Connection, since: UnixTime) -> bool {
         let identity = connection.peer_identity();
         let chain = identity.and_then(|any| any.downcast::<Vec<CertificateDer<'static>>>().ok());
-        let name = ServerName::try_from(server_name(broker)).expect("it is a name");
+        let name = ServerName::try_from(server_name(broker)).expect("a broker's server name is valid");
         chain.as_ref().and_then(|chain| chain.split_first()).is_some_and(|(leaf, intermediates)| {
-            self.brokers.verify_server_cert(leaf, intermediates, &name, &[], since).is_ok()
+            self.verifier.verify_server_cert(leaf, intermediates, &name, &[], since).is_ok()
         })
     }
 }
 
-fn contents(files: &TlsFiles) -> Contents {
+fn contents(files: &TlsFiles) -> CredentialFileContents {
     [&files.ca, &files.cert, &files.key].map(|path| fs::read(path).ok())
 }

@@ -1,20 +1,21 @@
-//! The way to the brokers: addresses, certificates, connections, and the task that drives them.
+//! The network layer of the client: TLS, connections, and the task that drives them.
 //!
-//! | file | noun |
+//! | file | contents |
 //! |---|---|
-//! | `driver.rs`, `command.rs` | the task behind a client, and what handles say to it |
-//! | `address.rs`, `transport.rs`, `connection.rs` | one connection of QUIC |
-//! | `crypto.rs`, `credentials.rs`, `tls.rs`, `dev_dir.rs` | who is at each end |
-//! | `close.rs`, `flaw.rs`, `trouble.rs` | why there is no connection |
-//! | `carrier.rs` | another way than QUIC, into a cluster in virtual time |
+//! | `io_driver.rs`, `driver_commands.rs` | the client's background task, and the commands that handles send to it |
+//! | `connection.rs`, `connection_error.rs` | a QUIC connection, and its errors |
+//! | `credentials.rs`, `tls.rs`, `dev_cluster_mismatch.rs` | the authentication of both ends |
+//! | `test_transport.rs` | a transport that replaces QUIC for a simulated cluster |
+//!
+//! Addresses, close codes, and the QUIC and TLS settings that brokers also use are in `sequor-transport`.
 
-#[cfg(feature = "carrier")]
-#[doc(hidden)]
-pub mod carrier;
-pub(crate) mod command;
 pub(crate) mod connection;
+pub(crate) mod connection_error;
 pub(crate) mod credentials;
-pub(crate) mod dev_dir;
-pub(crate) mod driver;
+pub(crate) mod dev_cluster_mismatch;
+pub(crate) mod driver_commands;
+pub(crate) mod io_driver;
+#[cfg(feature = "test-transport")]
+#[doc(hidden)]
+pub mod test_transport;
 pub(crate) mod tls;
-pub(crate) mod trouble;

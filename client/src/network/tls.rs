@@ -1,8 +1,8 @@
-//! How a client proves who it is, and makes sure of whom it talks to.
+//! The TLS configuration of a client.
 //!
-//! TLS 1.3 alone, always mutual. A broker is known by the name `broker-<id>.sequor` in a certificate that the
-//! cluster's authority signed; the client by a certificate of the clients' authority. No session is resumed and no
-//! early data is sent: early data can be replayed.
+//! Only TLS 1.3 with mutual authentication is supported. A broker is identified by the name `broker-<id>.sequor` in a
+//! certificate from the cluster's CA, and a client by a certificate from the client CA. Session resumption and early
+//! data are disabled, because early data can be replayed.
 
 use std::{
     path::{Path, PathBuf},
@@ -16,36 +16,39 @@ use rustls::{
     pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject},
     version::TLS13,
 };
+use sequor_transport::crypto;
 use thiserror::Error;
 
-use crate::{config::TlsFiles, protocol::{ALPN_CLIENT, BrokerId}};
-use sequor_transport::crypto;
+use crate::{
+    config::TlsFiles,
+    protocol::{ALPN_CLIENT, BrokerId},
+};
 
-/// Why a client cannot begin to speak TLS.
+/// An error while loading the TLS configuration of a client.
 #[derive(Debug, Error)]
 pub enum TlsError {
-    /// A file is not there, or is not PEM.
+    /// A file is missing, or is not valid PEM.
     #[error("cannot read {what} from {}", .path.display())]
     Pem {
-        /// What was looked for.
+        /// What the file should contain.
         what: &'static str,
-        /// The file.
+        /// The path of the PEM file.
         path: PathBuf,
-        /// The cause.
+        /// The error from the PEM parser.
         source: rustls::pki_types::pem::Error,
     },
-    /// A file of certificates holds none.
-    #[error("{} holds no certificate", .path.display())]
+    /// A certificate file contains no certificate.
+    #[error("{} contains no certificate", .path.display())]
     Empty {
-        /// The file.
+        /// The path of the certificate file.
         path: PathBuf,
     },
-    /// rustls refuses what was read: a key that does not fit, a certificate that is none.
+    /// rustls rejected a file's content, such as a key that does not match or an invalid certificate.
     #[error("{what} cannot be used")]
-    Refused {
-        /// Which of them.
+    Invalid {
+        /// The item that is invalid.
         what: &'static str,
-        /// What rustls says.
+        /// The error from rustls.
         source: rustls::Error,
     },
 }
@@ -53,27 +56,28 @@ pub enum TlsError {
 impl From<VerifierBuilderError> for TlsError {
     fn from(source: VerifierBuilderError) -> Self {
         let source = rustls::Error::General(source.to_string());
-        Self::Refused { what: "the certificate of the brokers' authority (tls.ca)", source }
+        Self::Invalid { what: "the CA certificate of the brokers (tls.ca)", source }
     }
 }
 
-/// The name by which a broker's certificate is verified.
+/// Returns the server name against which a broker's certificate is verified.
 pub(crate) fn server_name(broker: BrokerId) -> String {
     format!("broker-{broker}.sequor")
 }
 
-/// A client's side of the handshake, from three files, and its judge of brokers' certificates.
+/// Builds the client's QUIC configuration and its verifier of broker certificates from the CA, certificate and key
+/// files.
 ///
 /// # Errors
 ///
-/// See [`TlsError`].
+/// Returns a [`TlsError`] if a file cannot be read, or if its content is invalid.
 pub(crate) fn client_config(
     files: &TlsFiles,
 ) -> Result<(quinn::ClientConfig, Arc<WebPkiServerVerifier>), TlsError> {
     let mut roots = RootCertStore::empty();
-    for certificate in certificates("the brokers' authority", &files.ca)? {
-        let what = "the certificate of the brokers' authority (tls.ca)";
-        roots.add(certificate).map_err(|source| TlsError::Refused { what, source })?;
+    for certificate in certificates("the CA certificate of the brokers", &files.ca)? {
+        let what = "the CA certificate of the brokers (tls.ca)";
+        roots.add(certificate).map_err(|source| TlsError::Invalid { what, source })?;
     }
     let chain = certificates("the client's certificate", &files.cert)?;
     let key = PrivateKeyDer::from_pem_file(&files.key).map_err(|source| TlsError::Pem {
@@ -81,20 +85,20 @@ pub(crate) fn client_config(
         path: files.key.clone(),
         source,
     })?;
-    let brokers = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), crypto::provider()).build()?;
+    let verifier =
+        WebPkiServerVerifier::builder_with_provider(Arc::new(roots), crypto::provider()).build()?;
     let what = "the client's certificate and key (tls.cert, tls.key)";
     let mut config = ClientConfig::builder_with_provider(crypto::provider())
         .with_protocol_versions(&[&TLS13])
-        .map_err(|source| TlsError::Refused { what: "TLS 1.3", source })?
-        .with_webpki_verifier(Arc::clone(&brokers))
+        .map_err(|source| TlsError::Invalid { what: "TLS 1.3", source })?
+        .with_webpki_verifier(Arc::clone(&verifier))
         .with_client_auth_cert(chain, key)
-        .map_err(|source| TlsError::Refused { what, source })?;
+        .map_err(|source| TlsError::Invalid { what, source })?;
     config.alpn_protocols = vec![ALPN_CLIENT.to_vec()];
     config.resumption = Resumption::disabled();
     config.enable_early_data = false;
-    let crypto =
-        QuicClientConfig::try_from(config).expect("the provider has the cipher suite that QUIC begins with");
-    Ok((quinn::ClientConfig::new(Arc::new(crypto)), brokers))
+    let crypto = QuicClientConfig::try_from(config).expect("the provider has QUIC's initial cipher suite");
+    Ok((quinn::ClientConfig::new(Arc::new(crypto)), verifier))
 }
 
 fn certificates(what: &'static str, path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {

@@ -1,8 +1,8 @@
-//! Records: written exactly once, and read without a gap.
+//! Records: exactly-once appends and gapless reads.
 
-pub(crate) mod callers;
-pub(crate) mod once;
-pub(crate) mod pipeline;
+pub(crate) mod ack_waiters;
+pub(crate) mod append_once;
+pub(crate) mod append_result;
 pub(crate) mod producer;
-pub(crate) mod receipt;
+pub(crate) mod record_accumulator;
 pub(crate) mod tail;

@@ -1,4 +1,4 @@
-//! A tail reads the log from an offset on, and then every new record.
+//! Tails, which read the log from an offset and then follow new records.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -9,11 +9,13 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 use crate::{
     client::Client,
-    core::{Placed, SubscriptionKey},
+    core::{DeliveredBatch, LocalSubscriptionId},
     error::TailError,
-    network::command::{Command, DELIVERIES_MAX, Delivered, Follower, Released},
+    network::driver_commands::{
+        DELIVERIES_MAX, DriverCommand, DroppedHandle, SubscriptionSink, TailDelivery,
+    },
     protocol::{
-        Filter, Offset, ProducerId, Sequence,
+        Offset, ProducerId, RecordFilter, Sequence,
         batch::{Batch, Record, RecordRef},
     },
 };
@@ -21,45 +23,45 @@ use crate::{
 /// A record with its offset and producer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TailRecord {
-    /// Its offset.
+    /// The record's offset in the log.
     pub offset: Offset,
-    /// Name of its producer. For a session, `#` and its number.
+    /// The name of the producer. For an anonymous producer, `#` followed by its session ID.
     pub producer: Arc<str>,
-    /// Its number in the producer's stream.
+    /// The record's sequence number within its producer.
     pub sequence: Sequence,
-    /// The record.
+    /// The record's key, value and headers.
     pub record: Record,
 }
 
 impl TailRecord {
-    /// As [`Record::text`].
+    /// Returns the value as text: see [`Record::text`].
     #[must_use]
     pub fn text(&self) -> Option<&str> {
         self.record.text()
     }
 
-    /// Whether a filter takes it.
+    /// Returns whether the record matches a filter.
     #[must_use]
-    pub fn is_taken_by(&self, filter: &Filter) -> bool {
-        filter.takes(&self.producer, self.record.key.as_deref(), self.offset)
+    pub fn matches(&self, filter: &RecordFilter) -> bool {
+        filter.matches(&self.producer, self.record.key.as_deref(), self.offset)
     }
 }
 
-/// A batch with its offset and producer. Its checksum is verified.
+/// A batch with its offset and producer. Its checksum has been verified.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TailBatch {
-    /// Offset of the first record that [`TailBatch::records`] gives.
+    /// Offset of the first record that [`TailBatch::records`] returns.
     pub first_offset: Offset,
-    /// Name of its producer. For a session, `#` and its number.
+    /// The name of the producer. For an anonymous producer, `#` followed by its session ID.
     pub producer: Arc<str>,
-    /// The batch. If it was compressed, it is decompressed here.
+    /// The batch, already decompressed.
     pub batch: Batch,
-    /// Number of records at the beginning of the batch that lie before the requested offset. Count.
+    /// Number of records at the start of the batch that precede the requested offset.
     pub skip: u32,
 }
 
 impl TailBatch {
-    /// The records of the batch, from the requested offset on.
+    /// Returns the records of the batch, starting at the requested offset.
     pub fn records(&self) -> impl Iterator<Item = TailRecord> {
         let skip = self.skip as usize;
         let sequence = self.batch.first_sequence().plus(self.skip.into());
@@ -67,75 +69,77 @@ impl TailBatch {
             offset: self.first_offset.plus(at),
             producer: Arc::clone(&self.producer),
             sequence: sequence.plus(at),
-            record: record.expect("the session has read every record of a batch it hands on"),
+            record: record.expect("the client core validates every batch that it delivers"),
         })
     }
 
-    /// The same records, borrowed. Use this to look at many records and keep few.
+    /// Like [`TailBatch::records`], but borrows the records. Cheaper when most records are inspected and discarded.
     pub fn borrowed_records(&self) -> impl Iterator<Item = RecordRef<'_>> {
         let records = self.batch.records().borrowed().skip(self.skip as usize);
-        records.map(|record| record.expect("the session has read every record of a batch it hands on"))
+        records.map(|record| record.expect("the client core validates every batch that it delivers"))
     }
 
-    /// The rest of the batch, from an offset within it.
-    fn from(self, offset: Offset) -> Self {
-        let behind = (offset.0 - self.first_offset.0) as u32;
-        Self { first_offset: offset, skip: self.skip + behind, ..self }
+    /// Returns the rest of the batch, starting at an offset within it.
+    fn starting_at(self, offset: Offset) -> Self {
+        let skipped = (offset.0 - self.first_offset.0) as u32;
+        Self { first_offset: offset, skip: self.skip + skipped, ..self }
     }
 
-    /// Offset after its last record.
+    /// Returns the offset after the last record.
     #[must_use]
     pub fn end_offset(&self) -> Offset {
         self.first_offset.plus((self.batch.count() - self.skip).into())
     }
 }
 
-/// The log from an offset on, from [`Client::tail`]. It ends only with an error, and survives changes of leader: it
-/// delivers every record once and in order. The client stops reading from the broker while the program takes nothing.
+/// A reader that follows the log from an offset, created by [`Client::tail`]. Delivers every record once and in order,
+/// even across leader changes, and ends only with an error. The client stops reading from the broker while the program
+/// does not consume records (backpressure).
 #[derive(Debug)]
 pub struct Tail {
-    key: SubscriptionKey,
+    key: LocalSubscriptionId,
     client: Client,
-    /// Counts towards the client's limit of subscriptions.
+    /// Permit that counts this tail towards the client's limit of open watches and tails.
     _stream: OwnedSemaphorePermit,
-    deliveries: mpsc::UnboundedReceiver<Result<Delivered, TailError>>,
-    batches: VecDeque<Placed>,
-    /// The permit of the delivery that `batches` comes from.
-    place: Option<OwnedSemaphorePermit>,
-    /// The batch that `next` takes records from, without those that it has returned.
-    unpacked: Option<TailBatch>,
+    deliveries: mpsc::UnboundedReceiver<Result<TailDelivery, TailError>>,
+    batches: VecDeque<DeliveredBatch>,
+    /// The flow-control permit for the delivery in `batches`.
+    permit: Option<OwnedSemaphorePermit>,
+    /// The batch that `next` is currently returning records from.
+    current_batch: Option<TailBatch>,
     records: VecDeque<TailRecord>,
-    names: HashMap<ProducerId, Arc<str>>,
-    filter: Filter,
+    producer_names: HashMap<ProducerId, Arc<str>>,
+    filter: RecordFilter,
     position: Offset,
-    /// Where `position` is once `batches` is empty.
-    reach: Offset,
+    /// The tail's position once all of `batches` are consumed.
+    delivered_end: Offset,
     end: Offset,
 }
 
 impl Client {
-    /// Reads the log from an offset on. At the end of the log, the tail waits for new records. An offset beyond the end
-    /// is an error.
+    /// Reads the log from an offset. At the end of the log, the tail waits for new records.
     ///
     /// # Errors
     ///
-    /// [`TailError::TooManySubscriptions`] if the client is at its limit of open watches and tails, and
-    /// [`TailError::Closed`] if it was closed. The tail reports refusals of the brokers later.
+    /// Returns [`TailError::TooManySubscriptions`] if the client has reached its limit of open watches and tails, and
+    /// [`TailError::Closed`] if the client is closed. The tail itself reports rejections, such as an offset that was
+    /// trimmed or is beyond the end of the log.
     pub async fn tail(&self, from: Offset) -> Result<Tail, TailError> {
-        self.tail_filtered(from, Filter::default()).await
+        self.tail_filtered(from, RecordFilter::default()).await
     }
 
-    /// Reads the records that a filter takes, from an offset on. The brokers leave out the batches that have none.
+    /// Reads the records that match a filter, from an offset. The brokers skip batches without a matching record.
     ///
     /// # Errors
     ///
-    /// As [`Client::tail`].
-    pub async fn tail_filtered(&self, from: Offset, filter: Filter) -> Result<Tail, TailError> {
+    /// Returns [`TailError::TooManySubscriptions`] if the client has reached its limit of open watches and tails, and
+    /// [`TailError::Closed`] if the client is closed.
+    pub async fn tail_filtered(&self, from: Offset, filter: RecordFilter) -> Result<Tail, TailError> {
         let stream = self.reserve_subscription()?;
-        let places = Arc::new(Semaphore::new(DELIVERIES_MAX));
+        let permits = Arc::new(Semaphore::new(DELIVERIES_MAX));
         let (sender, deliveries) = mpsc::unbounded_channel();
-        let (follower, sent) = (Follower::Log(sender), filter.clone());
-        let command = |reply| Command::Tail { from, filter: sent, places, follower, reply };
+        let (follower, sent) = (SubscriptionSink::Log(sender), filter.clone());
+        let command = |reply| DriverCommand::Tail { from, filter: sent, permits, sink: follower, reply };
         let key = self.command(command).await.ok_or(TailError::Closed)?;
         Ok(Tail {
             key,
@@ -143,36 +147,39 @@ impl Client {
             _stream: stream,
             deliveries,
             batches: VecDeque::new(),
-            place: None,
-            unpacked: None,
+            permit: None,
+            current_batch: None,
             records: VecDeque::new(),
-            names: HashMap::new(),
+            producer_names: HashMap::new(),
             filter,
             position: from,
-            reach: from,
+            delivered_end: from,
             end: from,
         })
     }
 }
 
 impl Tail {
-    /// Everything before this offset was returned or left out. Without a filter, it is the offset of the next record.
+    /// Returns the offset before which all records were returned or filtered out. Without a filter, this is the offset
+    /// of the next record.
     #[must_use]
     pub fn position(&self) -> Offset {
         self.position
     }
 
-    /// The end of the log when the newest delivery was sent. It may have grown since.
+    /// Returns the end offset of the log as of the latest delivery. The log may have grown since.
     #[must_use]
     pub fn end(&self) -> Offset {
         self.end
     }
 
-    /// The next record. Waits without a limit; cancel safe.
+    /// Waits for the next record, without a timeout. Cancel safe.
     ///
     /// # Errors
     ///
-    /// [`TailError`]; the tail then stops working.
+    /// Returns [`TailError::Failed`] if a broker rejects the subscription permanently (for example, because the offset
+    /// was trimmed: see [`TailError::trimmed_before`]) or a batch cannot be read. Returns [`TailError::Closed`] if the
+    /// client is closed. The tail is unusable after an error.
     pub async fn next(&mut self) -> Result<TailRecord, TailError> {
         loop {
             if let Some(record) = self.next_before(Offset(u64::MAX)).await? {
@@ -181,11 +188,12 @@ impl Tail {
         }
     }
 
-    /// As [`Tail::next`]. None if there is no further record before the offset `end`.
+    /// Like [`Tail::next`], but returns `None` if there are no more records before the offset `end`.
     ///
     /// # Errors
     ///
-    /// [`TailError`]; the tail then stops working.
+    /// Fails under the same conditions as [`Tail::next`]: when the subscription is rejected, a batch cannot be read, or
+    /// the client is closed.
     pub async fn next_before(&mut self, end: Offset) -> Result<Option<TailRecord>, TailError> {
         loop {
             if self.records.front().is_some_and(|next| next.offset >= end) {
@@ -196,19 +204,20 @@ impl Tail {
                 self.position = record.offset.plus(1);
                 return Ok(Some(record));
             }
-            let Some(batch) = self.placed(end).await? else { return Ok(None) };
+            let Some(batch) = self.receive_batch(end).await? else { return Ok(None) };
             let filter = &self.filter;
-            self.records.extend(batch.records().filter(|record| record.is_taken_by(filter)));
-            self.unpacked = Some(batch);
+            self.records.extend(batch.records().filter(|record| record.matches(filter)));
+            self.current_batch = Some(batch);
         }
     }
 
-    /// The next batch, or the records that `next` has left of one. Waits without a limit; cancel safe. With a filter, a
-    /// batch has at least one record that it takes, and perhaps others.
+    /// Waits for the next batch, without a timeout, or returns the rest of a batch that `next` has started. With a
+    /// filter, a batch has at least one matching record, but may also have others. Cancel safe.
     ///
     /// # Errors
     ///
-    /// [`TailError`]; the tail then stops working.
+    /// Fails under the same conditions as [`Tail::next`]: when the subscription is rejected, a batch cannot be read, or
+    /// the client is closed.
     pub async fn next_batch(&mut self) -> Result<TailBatch, TailError> {
         loop {
             if let Some(batch) = self.next_batch_before(Offset(u64::MAX)).await? {
@@ -217,20 +226,21 @@ impl Tail {
         }
     }
 
-    /// As [`Tail::next_batch`]. None if there is no further batch before the offset `end`.
+    /// Like [`Tail::next_batch`], but returns `None` if there are no more batches before the offset `end`.
     ///
     /// # Errors
     ///
-    /// [`TailError`]; the tail then stops working.
+    /// Fails under the same conditions as [`Tail::next`]: when the subscription is rejected, a batch cannot be read, or
+    /// the client is closed.
     pub async fn next_batch_before(&mut self, end: Offset) -> Result<Option<TailBatch>, TailError> {
-        let begun = self.unpacked.take().filter(|_| !self.records.is_empty());
+        let partial = self.current_batch.take().filter(|_| !self.records.is_empty());
         self.records.clear();
-        let batch = match begun {
+        let batch = match partial {
             Some(batch) => {
                 let next = self.position.max(batch.first_offset);
-                Some(batch.from(next))
+                Some(batch.starting_at(next))
             }
-            None => self.placed(end).await?,
+            None => self.receive_batch(end).await?,
         };
         if let Some(batch) = &batch {
             self.position = batch.end_offset();
@@ -238,34 +248,34 @@ impl Tail {
         Ok(batch)
     }
 
-    async fn placed(&mut self, end: Offset) -> Result<Option<TailBatch>, TailError> {
+    async fn receive_batch(&mut self, end: Offset) -> Result<Option<TailBatch>, TailError> {
         loop {
-            if let Some(Placed { offset, skip, batch }) = self.batches.pop_front() {
+            if let Some(DeliveredBatch { offset, skip, batch }) = self.batches.pop_front() {
                 let first_offset = offset.plus(skip.into());
                 let producer = self.name(batch.producer());
                 return Ok(Some(TailBatch { first_offset, producer, batch, skip }));
             }
-            self.place = None;
-            self.position = self.position.max(self.reach);
+            self.permit = None;
+            self.position = self.position.max(self.delivered_end);
             if self.position >= end {
                 return Ok(None);
             }
             let delivered = self.deliveries.recv().await.unwrap_or(Err(TailError::Closed))?;
-            self.names.extend(delivered.names.into_iter().map(|(id, name)| (id, name.into())));
-            (self.reach, self.end) = (delivered.next, self.end.max(delivered.end));
+            self.producer_names.extend(delivered.names.into_iter().map(|(id, name)| (id, name.into())));
+            (self.delivered_end, self.end) = (delivered.next, self.end.max(delivered.end));
             self.batches.extend(delivered.batches);
-            self.place = delivered.place;
+            self.permit = delivered.permit;
         }
     }
 
     fn name(&mut self, id: ProducerId) -> Arc<str> {
-        Arc::clone(self.names.entry(id).or_insert_with(|| format!("#{id}").into()))
+        Arc::clone(self.producer_names.entry(id).or_insert_with(|| format!("#{id}").into()))
     }
 }
 
 impl Drop for Tail {
     fn drop(&mut self) {
-        self.client.release(Released::Tail(self.key));
+        self.client.release(DroppedHandle::Tail(self.key));
     }
 }
 
@@ -282,7 +292,7 @@ mod tests {
         TailBatch { first_offset, producer: "p".into(), batch, skip }
     }
 
-    fn seen(batch: &TailBatch) -> Vec<(u64, u64, u8)> {
+    fn records_of(batch: &TailBatch) -> Vec<(u64, u64, u8)> {
         let see = |at: TailRecord| (at.offset.0, at.sequence.0, at.record.value.unwrap()[0]);
         let seen: Vec<_> = batch.records().map(see).collect();
         let borrowed = batch.borrowed_records().map(|record| record.value.unwrap()[0]);
@@ -291,15 +301,15 @@ mod tests {
     }
 
     #[test]
-    fn skipped_records_keep_the_others_in_their_places() {
-        assert_eq!(seen(&batch(10, 3, 1)), [(11, 101, 1), (12, 102, 2)]);
+    fn skipping_records_preserves_offsets_and_sequence_numbers() {
+        assert_eq!(records_of(&batch(10, 3, 1)), [(11, 101, 1), (12, 102, 2)]);
         assert_eq!(batch(10, 3, 1).end_offset(), Offset(13));
     }
 
     #[test]
-    fn the_rest_of_a_batch_is_that_batch_with_more_skipped() {
-        let rest = batch(10, 4, 1).from(Offset(13));
-        assert_eq!(seen(&rest), [(13, 103, 3)]);
+    fn starting_within_a_batch_skips_the_earlier_records() {
+        let rest = batch(10, 4, 1).starting_at(Offset(13));
+        assert_eq!(records_of(&rest), [(13, 103, 3)]);
         assert_eq!(rest.end_offset(), Offset(14));
     }
 }

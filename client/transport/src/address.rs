@@ -1,12 +1,12 @@
-//! Where a broker is reached: a host and a port.
+//! The address of a broker, and its DNS resolution.
 //!
-//! A host is an IP address or a name. A name is looked up anew at each try to connect, because it may lead elsewhere by
-//! then. It may have several addresses of which only one answers, as `localhost` does: they are tried one after the
-//! other, each with a head start, and the first that answers wins.
+//! A host is an IP address or a name. A name is resolved again for each connection attempt, because its addresses may
+//! change. It may have several addresses of which only one works, as `localhost` often does. They are tried with
+//! staggered starts, and the first to connect wins, as in Happy Eyeballs (RFC 8305).
 //!
-//! To look a name up can take longer than a try to connect: where the first of two DNS servers is dead, the system
-//! waits five seconds for it. So a lookup outlives the try that began it, and the next try takes its result
-//! ([`Resolver`]).
+//! A lookup can take longer than a connection attempt: if the first of two DNS servers is down, the system waits five
+//! seconds for it. So a lookup outlives the attempt that started it, and the next attempt uses its result
+//! ([`DnsResolver`]).
 
 use std::{
     collections::BTreeMap,
@@ -25,33 +25,33 @@ use serde::Deserialize;
 use thiserror::Error;
 use tokio::{net::lookup_host, sync, task::JoinHandle, time::timeout};
 
-/// How long one address of a name is tried alone, before the next one is tried besides.
-const HEAD_START: Duration = Duration::from_millis(100);
-/// Longest name that DNS knows. Bytes.
+/// The delay before the next address of a name is tried in parallel.
+const ATTEMPT_DELAY: Duration = Duration::from_millis(100);
+/// Maximum length of a DNS name in bytes.
 const NAME_BYTES_MAX: usize = 253;
 
 /// A host and a port: `10.0.0.1:7400`, `[::1]:7400` or `db1.example:7400`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Deserialize)]
 #[serde(try_from = "String")]
 pub enum Address {
-    /// By its IP address.
+    /// An IP address and a port.
     Ip(SocketAddr),
-    /// By its name.
+    /// A host name and a port.
     Name(String, u16),
 }
 
-/// A text that is no [`Address`].
+/// The error when a string is not a valid [`Address`].
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[error(
-    "{text:?} is not an address: write HOST:PORT, such as 10.0.0.1:7400, [::1]:7400 or db1.example:7400{}",
-    if .text.contains('%') { ". Give an interface by its number, which `ip link` shows: [fe80::1%2]:7400" } else { "" }
+    "{text:?} is not a valid address: write HOST:PORT, such as 10.0.0.1:7400, [::1]:7400 or db1.example:7400{}",
+    if .text.contains('%') { ". Specify an interface by its index, which `ip link` shows: [fe80::1%2]:7400" } else { "" }
 )]
-pub struct NotAnAddress {
+pub struct ParseAddressError {
     text: String,
 }
 
 impl Address {
-    /// The IP address with its port, if the host is given by one.
+    /// Returns the socket address if the host is an IP address.
     #[must_use]
     pub fn ip(&self) -> Option<SocketAddr> {
         match self {
@@ -60,7 +60,7 @@ impl Address {
         }
     }
 
-    /// The port.
+    /// Returns the port.
     #[must_use]
     pub fn port(&self) -> u16 {
         match self {
@@ -69,7 +69,7 @@ impl Address {
         }
     }
 
-    /// The same host with another port.
+    /// Returns the same host with another port.
     #[must_use]
     pub fn with_port(&self, port: u16) -> Self {
         match self {
@@ -82,45 +82,45 @@ impl Address {
         }
     }
 
-    /// Where it leads now: at least one address.
+    /// Resolves the address to at least one socket address.
     ///
     /// # Errors
     ///
-    /// The system knows no address for the name, or cannot find out.
+    /// Returns an error if the lookup fails or finds no address.
     pub async fn resolve(&self) -> io::Result<Vec<SocketAddr>> {
         match self {
             Self::Ip(address) => Ok(vec![*address]),
-            Self::Name(name, port) => some(lookup_host((name.as_str(), *port)).await?),
+            Self::Name(name, port) => non_empty(lookup_host((name.as_str(), *port)).await?),
         }
     }
 }
 
-/// The one spelling of a place: an IPv4 address as such, also if an IPv6 socket has told it. An IPv6 address keeps its
-/// interface.
+/// Returns the canonical form of a socket address. An IPv4-mapped IPv6 address becomes an IPv4 address. An IPv6 address
+/// keeps its scope id.
 #[must_use]
-pub fn canonical(place: SocketAddr) -> SocketAddr {
-    let ip = place.ip().to_canonical();
-    if ip.is_ipv4() { SocketAddr::new(ip, place.port()) } else { place }
+pub fn canonical(addr: SocketAddr) -> SocketAddr {
+    let ip = addr.ip().to_canonical();
+    if ip.is_ipv4() { SocketAddr::new(ip, addr.port()) } else { addr }
 }
 
-/// A lookup that is under way, or whose result nobody has taken.
-type Lookup = JoinHandle<io::Result<Vec<SocketAddr>>>;
+/// A DNS lookup that is running, or whose result has not been taken yet.
+type DnsLookup = JoinHandle<io::Result<Vec<SocketAddr>>>;
 
-/// Finds out where addresses lead, and forgets no lookup that somebody had no time to wait for.
+/// A DNS resolver whose lookups survive cancellation, so that the next caller gets the result of a slow lookup.
 #[derive(Debug, Default)]
-pub struct Resolver {
-    lookups: Mutex<BTreeMap<Address, Arc<sync::Mutex<Option<Lookup>>>>>,
+pub struct DnsResolver {
+    lookups: Mutex<BTreeMap<Address, Arc<sync::Mutex<Option<DnsLookup>>>>>,
 }
 
-impl Resolver {
-    /// Where an address leads: at least one place.
+impl DnsResolver {
+    /// Resolves an address to at least one socket address.
     ///
     /// # Errors
     ///
-    /// As [`Address::resolve`].
+    /// Returns an error if the lookup fails or finds no address.
     pub async fn resolve(&self, address: &Address) -> io::Result<Vec<SocketAddr>> {
-        if let Address::Ip(place) = address {
-            return Ok(vec![*place]);
+        if let Address::Ip(addr) = address {
+            return Ok(vec![*addr]);
         }
         let lookup = {
             let mut lookups = self.lookups.lock().unwrap_or_else(PoisonError::into_inner);
@@ -137,45 +137,45 @@ impl Resolver {
     }
 }
 
-/// The same for who may block.
+/// Resolves the address with a blocking lookup.
 impl ToSocketAddrs for Address {
     type Iter = vec::IntoIter<SocketAddr>;
 
     fn to_socket_addrs(&self) -> io::Result<Self::Iter> {
         let found = match self {
             Self::Ip(address) => vec![*address],
-            Self::Name(name, port) => some((name.as_str(), *port).to_socket_addrs()?)?,
+            Self::Name(name, port) => non_empty((name.as_str(), *port).to_socket_addrs()?)?,
         };
         Ok(found.into_iter())
     }
 }
 
-fn some(found: impl Iterator<Item = SocketAddr>) -> io::Result<Vec<SocketAddr>> {
+fn non_empty(found: impl Iterator<Item = SocketAddr>) -> io::Result<Vec<SocketAddr>> {
     let found: Vec<_> = found.collect();
     if found.is_empty() { Err(io::ErrorKind::NotFound.into()) } else { Ok(found) }
 }
 
 impl FromStr for Address {
-    type Err = NotAnAddress;
+    type Err = ParseAddressError;
 
-    fn from_str(text: &str) -> Result<Self, NotAnAddress> {
+    fn from_str(text: &str) -> Result<Self, ParseAddressError> {
         let name = || {
             let (name, port) = text.rsplit_once(':')?;
-            is_name(name).then_some(Self::Name(name.to_owned(), port.parse().ok()?))
+            is_host_name(name).then_some(Self::Name(name.to_owned(), port.parse().ok()?))
         };
         let address = text.parse().ok().map(Self::Ip).or_else(name);
-        address.ok_or_else(|| NotAnAddress { text: text.to_owned() })
+        address.ok_or_else(|| ParseAddressError { text: text.to_owned() })
     }
 }
 
-/// Whether it can be a host's name. One that ends with a number is an IP address with a slip.
-fn is_name(text: &str) -> bool {
-    let is_sound = |part: &str| {
+/// Returns whether `text` is a valid host name. A name that ends with a numeric label is a mistyped IP address.
+fn is_host_name(text: &str) -> bool {
+    let is_valid_label = |part: &str| {
         !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
     };
     let mut parts = text.strip_suffix('.').unwrap_or(text).split('.');
     text.len() <= NAME_BYTES_MAX
-        && parts.clone().all(is_sound)
+        && parts.clone().all(is_valid_label)
         && parts.next_back().is_some_and(|last| last.bytes().any(|byte| !byte.is_ascii_digit()))
 }
 
@@ -195,25 +195,25 @@ impl From<SocketAddr> for Address {
 }
 
 impl TryFrom<String> for Address {
-    type Error = NotAnAddress;
+    type Error = ParseAddressError;
 
-    fn try_from(text: String) -> Result<Self, NotAnAddress> {
+    fn try_from(text: String) -> Result<Self, ParseAddressError> {
         text.parse()
     }
 }
 
-/// Begins these tries one after the other, each with a head start, and gives the first success, or all errors.
+/// Runs the attempts concurrently with staggered starts, and returns the first success.
 ///
 /// # Errors
 ///
-/// What went wrong with each.
-pub async fn first<T, E, F>(tries: impl IntoIterator<Item = F>) -> Result<T, Vec<E>>
+/// Returns the errors of all attempts if none succeeds.
+pub async fn first_success<T, E, F>(attempts: impl IntoIterator<Item = F>) -> Result<T, Vec<E>>
 where
     F: Future<Output = Result<T, E>>,
 {
-    let (mut tries, mut running, mut errors) = (tries.into_iter(), Vec::new(), Vec::new());
+    let (mut attempts, mut running, mut errors) = (attempts.into_iter(), Vec::new(), Vec::new());
     loop {
-        running.extend(tries.next().map(Box::pin));
+        running.extend(attempts.next().map(Box::pin));
         if running.is_empty() {
             return Err(errors);
         }
@@ -226,7 +226,7 @@ where
             }
             Poll::Pending
         });
-        match timeout(HEAD_START, any).await {
+        match timeout(ATTEMPT_DELAY, any).await {
             Ok(Ok(first)) => return Ok(first),
             Ok(Err(error)) => errors.push(error),
             Err(_) => {}
@@ -241,12 +241,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hosts_have_names_or_addresses_and_a_port() {
+    fn valid_addresses_round_trip_and_invalid_ones_are_rejected() {
         for text in ["10.0.0.1:7400", "[::1]:7400", "localhost:1", "db1.example:7400", "db_1.ns.svc.:7400"] {
             assert_eq!(text.parse::<Address>().unwrap().to_string(), text);
         }
-        let on_a_link = "[fe80::1%2]:7400".parse::<Address>().unwrap().with_port(7401);
-        assert_eq!(canonical(on_a_link.ip().unwrap()).to_string(), "[fe80::1%2]:7401");
+        let link_local = "[fe80::1%2]:7400".parse::<Address>().unwrap().with_port(7401);
+        assert_eq!(canonical(link_local.ip().unwrap()).to_string(), "[fe80::1%2]:7401");
         assert!("10.0.0.1:7400".parse::<Address>().unwrap().ip().is_some());
         let long = format!("{}a:1", "a.".repeat(127));
         for wrong in [
@@ -264,32 +264,32 @@ mod tests {
             "a..b:1",
             &long,
         ] {
-            let refused = wrong.parse::<Address>().unwrap_err();
-            assert!(refused.to_string().contains("write HOST:PORT"), "{wrong}");
+            let rejected = wrong.parse::<Address>().unwrap_err();
+            assert!(rejected.to_string().contains("write HOST:PORT"), "{wrong}");
         }
     }
 
     #[tokio::test]
-    async fn who_comes_back_gets_the_result_of_a_lookup_that_took_too_long() {
-        let (resolver, address) = (Resolver::default(), "db1.example:7400".parse::<Address>().unwrap());
+    async fn cancelled_lookup_is_reused_by_the_next_resolve() {
+        let (resolver, address) = (DnsResolver::default(), "db1.example:7400".parse::<Address>().unwrap());
         let (found, lookup) = sync::oneshot::channel();
         let slow = tokio::spawn(async { lookup.await.map_err(io::Error::other) });
-        let place = Arc::new(sync::Mutex::new(Some(slow)));
-        resolver.lookups.lock().unwrap().insert(address.clone(), Arc::clone(&place));
+        let slot = Arc::new(sync::Mutex::new(Some(slow)));
+        resolver.lookups.lock().unwrap().insert(address.clone(), Arc::clone(&slot));
         assert!(timeout(Duration::from_millis(10), resolver.resolve(&address)).await.is_err());
-        let places = vec!["10.0.0.1:7400".parse().unwrap()];
-        found.send(places.clone()).unwrap();
-        assert_eq!(resolver.resolve(&address).await.unwrap(), places);
-        assert!(place.lock().await.is_none(), "the next one looks anew");
+        let addrs = vec!["10.0.0.1:7400".parse().unwrap()];
+        found.send(addrs.clone()).unwrap();
+        assert_eq!(resolver.resolve(&address).await.unwrap(), addrs);
+        assert!(slot.lock().await.is_none(), "the next call starts a new lookup");
     }
 
     #[tokio::test]
-    async fn the_first_success_wins_over_silence_and_errors() {
+    async fn first_success_wins_over_pending_and_failed_attempts() {
         type Try = std::pin::Pin<Box<dyn Future<Output = Result<u8, u8>>>>;
         let silence = || -> Try { Box::pin(pending()) };
         let result = |result| -> Try { Box::pin(ready(result)) };
-        assert_eq!(first([silence(), result(Err(1)), result(Ok(2)), result(Ok(3))]).await, Ok(2));
-        assert_eq!(first([result(Err(1)), result(Err(2))]).await, Err(vec![1, 2]));
-        assert_eq!(first(Vec::<Try>::new()).await, Err(vec![]));
+        assert_eq!(first_success([silence(), result(Err(1)), result(Ok(2)), result(Ok(3))]).await, Ok(2));
+        assert_eq!(first_success([result(Err(1)), result(Err(2))]).await, Err(vec![1, 2]));
+        assert_eq!(first_success(Vec::<Try>::new()).await, Err(vec![]));
     }
 }

@@ -7,10 +7,10 @@
 //!
 //! [[brokers]]
 //! id = 1
-//! address = "127.0.0.1:7400"        # host:port, as it is reached from here: it may be that of a relay or a tunnel
+//! address = "127.0.0.1:7400"        # host:port as seen from this client; may be a proxy or a tunnel
 //!
 //! [tls]                             # paths are relative to this file
-//! ca = "ca-peers.pem"               # who signs the brokers' certificates
+//! ca = "ca-peers.pem"               # the CA that signs the brokers' certificates
 //! cert = "client.pem"
 //! key = "client.key"
 //! ```
@@ -30,11 +30,11 @@ use crate::address::Address;
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TlsFiles {
-    /// Certificate of the authority that signs the brokers' certificates.
+    /// The certificate of the CA that signs the brokers' certificates.
     pub ca: PathBuf,
     /// The client's certificate.
     pub cert: PathBuf,
-    /// Its private key.
+    /// The client's private key.
     pub key: PathBuf,
 }
 
@@ -45,92 +45,93 @@ pub struct ContextFile {
     /// The cluster's id, as 32 hexadecimal digits.
     pub cluster: String,
     /// All brokers of the cluster, or some of them.
-    pub brokers: Vec<ContextBroker>,
-    /// Certificates and key.
+    pub brokers: Vec<ContextFileBroker>,
+    /// The paths of the client's TLS certificates and private key.
     pub tls: TlsFiles,
 }
 
 /// One broker in a context file.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct ContextBroker {
+pub struct ContextFileBroker {
     /// The broker's id.
     pub id: u64,
-    /// Its address: `host:port`.
+    /// The broker's address: `host:port`.
     pub address: Address,
 }
 
-/// Why a context file cannot be used.
+/// An error while locating or loading a context file.
 #[derive(Debug, Error)]
-pub enum ConfigError {
-    /// There is none.
-    #[error("{}", not_found(*.is_named, .tried))]
+pub enum ContextFileError {
+    /// No context file was found.
+    #[error("{}", not_found_message(*.is_explicit, .tried))]
     NotFound {
-        /// Whether somebody has named the file.
-        is_named: bool,
-        /// Where it was looked for.
+        /// Whether the path was specified explicitly.
+        is_explicit: bool,
+        /// The paths that were searched.
         tried: Vec<PathBuf>,
     },
-    /// The one in the working directory belongs to another user.
-    #[error("{0} belongs to another user. If you trust that user: --context {0}", .path.display())]
-    Foreign {
-        /// The file.
+    /// The context file in the working directory belongs to another user, so it is not trusted.
+    #[error("{0} belongs to another user. If you trust that user, pass --context {0}", .path.display())]
+    ForeignOwner {
+        /// The path of the context file.
         path: PathBuf,
     },
-    /// It cannot be read.
+    /// The file cannot be read.
     #[error("cannot read the context file {}", .path.display())]
     Read {
-        /// The file.
+        /// The path of the context file.
         path: PathBuf,
-        /// What the system says.
+        /// The I/O error.
         source: io::Error,
     },
-    /// It is not what a context file looks like.
-    #[error("{} is not a context file", .path.display())]
+    /// The file is not valid TOML, or does not have the fields of a context file.
+    #[error("{} is not a valid context file", .path.display())]
     Parse {
-        /// The file.
+        /// The path of the context file.
         path: PathBuf,
-        /// Line and reason.
+        /// The parse error, with its line.
         source: Box<toml::de::Error>,
     },
     /// The cluster id is not 32 hexadecimal digits.
-    #[error("{}: cluster = {found:?} is not 32 hexadecimal digits", .path.display())]
+    #[error("invalid cluster id in the context file {}: cluster = {found:?} is not 32 hexadecimal digits", .path.display())]
     Cluster {
-        /// The file.
+        /// The path of the context file.
         path: PathBuf,
-        /// What it says.
+        /// The invalid cluster id.
         found: String,
     },
-    /// It names no broker, or too many, or one of them twice.
-    #[error("{}: {found} [[brokers]] with {different} different ids; there must be 1 to {MEMBERS_MAX}, each once",
+    /// The file lists no brokers, too many brokers, or the same broker twice.
+    #[error("invalid broker list in the context file {}: found {found} [[brokers]] with {distinct} distinct ids; \
+         list 1 to {MEMBERS_MAX} brokers, each with a unique id",
             .path.display())]
     Brokers {
-        /// The file.
+        /// The path of the context file.
         path: PathBuf,
-        /// How many it names.
+        /// Number of listed brokers.
         found: usize,
-        /// How many different ones.
-        different: usize,
+        /// Number of distinct ids.
+        distinct: usize,
     },
 }
 
-fn not_found(is_named: bool, tried: &[PathBuf]) -> String {
-    if let (true, [named]) = (is_named, tried) {
+fn not_found_message(is_explicit: bool, tried: &[PathBuf]) -> String {
+    if let (true, [named]) = (is_explicit, tried) {
         return format!(
-            "there is no context file {}: `--context` or SEQUOR_CONTEXT names it",
+            "the context file {} from `--context` or SEQUOR_CONTEXT does not exist",
             named.display()
         );
     }
-    let tried: String = tried.iter().map(|path| format!(", {} (not there)", path.display())).collect();
+    let tried: String = tried.iter().map(|path| format!(", {} (not found)", path.display())).collect();
     format!(
-        "no cluster was found. `sequor dev` runs one right here; --context FILE names another. Looked in \
-         SEQUOR_CONTEXT (not set, or empty){tried}"
+        "no cluster was found. Run `sequor dev` to start a local one, or pass --context FILE. Searched \
+         SEQUOR_CONTEXT (unset or empty){tried}"
     )
 }
 
 /// A validated context file.
 #[derive(Clone, Debug)]
-pub struct Context {
+pub struct ClusterContext {
     /// The id of the cluster.
     pub cluster: ClusterId,
     /// At least one broker. The ids are distinct.
@@ -139,40 +140,43 @@ pub struct Context {
     pub tls: TlsFiles,
 }
 
-impl Context {
+impl ClusterContext {
     /// Reads and validates the context file at `path`.
     ///
     /// # Errors
-    /// Returns [`ConfigError::Read`] if the file cannot be read, and the errors of [`Context::parse`].
-    pub fn load(path: &Path) -> Result<Self, ConfigError> {
+    /// Returns [`ContextFileError::Read`] if the file cannot be read, and the errors of [`ClusterContext::parse`].
+    pub fn load(path: &Path) -> Result<Self, ContextFileError> {
         let text = fs::read_to_string(path)
-            .map_err(|source| ConfigError::Read { path: path.to_path_buf(), source })?;
+            .map_err(|source| ContextFileError::Read { path: path.to_path_buf(), source })?;
         Self::parse(path, &text)
     }
 
     /// Validates `text` as the content of the context file at `path`.
     ///
     /// # Errors
-    /// Returns [`ConfigError::Parse`] if the TOML does not match [`ContextFile`], [`ConfigError::Cluster`] if the
-    /// cluster id is malformed, and [`ConfigError::Brokers`] unless there are 1 to 64 brokers with distinct ids.
-    pub fn parse(path: &Path, text: &str) -> Result<Self, ConfigError> {
-        let own = || path.to_path_buf();
+    /// Returns [`ContextFileError::Parse`] if the TOML does not match [`ContextFile`], [`ContextFileError::Cluster`] if
+    /// the cluster id is malformed, and [`ContextFileError::Brokers`] unless there are 1 to 64 brokers with distinct
+    /// ids.
+    pub fn parse(path: &Path, text: &str) -> Result<Self, ContextFileError> {
+        let owned_path = || path.to_path_buf();
         let file: ContextFile = toml::from_str(text)
-            .map_err(|source| ConfigError::Parse { path: own(), source: Box::new(source) })?;
+            .map_err(|source| ContextFileError::Parse { path: owned_path(), source: Box::new(source) })?;
         let cluster = cluster_id(&file.cluster)
-            .ok_or_else(|| ConfigError::Cluster { path: own(), found: file.cluster.clone() })?;
+            .ok_or_else(|| ContextFileError::Cluster { path: owned_path(), found: file.cluster.clone() })?;
         let found = file.brokers.len();
         let mut ids: Vec<u64> = file.brokers.iter().map(|broker| broker.id).collect();
         ids.sort_unstable();
         ids.dedup();
         if !(1..=MEMBERS_MAX).contains(&found) || ids.len() != found {
-            return Err(ConfigError::Brokers { path: own(), found, different: ids.len() });
+            return Err(ContextFileError::Brokers { path: owned_path(), found, distinct: ids.len() });
         }
-        let member =
-            |broker: ContextBroker| Member { id: BrokerId(broker.id), address: broker.address.to_string() };
-        let folder = path.parent().unwrap_or(Path::new(""));
+        let member = |broker: ContextFileBroker| Member {
+            id: BrokerId(broker.id),
+            address: broker.address.to_string(),
+        };
+        let directory = path.parent().unwrap_or(Path::new(""));
         let TlsFiles { ca, cert, key } = file.tls;
-        let tls = TlsFiles { ca: folder.join(ca), cert: folder.join(cert), key: folder.join(key) };
+        let tls = TlsFiles { ca: directory.join(ca), cert: directory.join(cert), key: directory.join(key) };
         Ok(Self { cluster, brokers: file.brokers.into_iter().map(member).collect(), tls })
     }
 }
@@ -187,4 +191,3 @@ fn cluster_id(hex: &str) -> Option<ClusterId> {
     }
     bytes.try_into().ok().map(ClusterId)
 }
-

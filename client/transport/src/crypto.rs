@@ -1,28 +1,28 @@
-//! The cryptography of every connection, by name, so that no update of a library changes it unseen.
+//! The cryptographic algorithms of all connections. They are pinned, so that a library update cannot change them
+//! silently.
 //!
-//! | | | why |
+//! | | algorithm | reason |
 //! |---|---|---|
-//! | key exchange | X25519 | secp384r1, which rustls would put first, takes many times its processor time |
-//! | with the feature `post-quantum` | X25519MLKEM768, else X25519 | what is recorded today stays secret from the quantum computers of later |
-//! | cipher | AES-128-GCM | every TLS 1.3 has it; a little faster than AES-256, see below |
+//! | key exchange | X25519 | secp384r1, which rustls would prefer, needs many times the CPU time |
+//! | feature `post-quantum` | X25519MLKEM768, else X25519 | recorded traffic stays secret from quantum computers |
+//! | cipher | AES-128-GCM | mandatory in TLS 1.3, and slightly faster than AES-256 |
 //!
-//! AES-128 is a little faster: 0.74 GB/s against 0.70 in packets of 1,440 bytes, 1.43 against 1.30 in packets of 6,400.
-//! These are medians of ten runs each in turn, with OpenSSL on a busy machine; the ranges overlap, and single runs say
-//! nothing.
+//! Measured throughput of AES-128 versus AES-256: 0.74 versus 0.70 GB/s with packets of 1,440 bytes, and 1.43 versus
+//! 1.30 GB/s with packets of 6,400 bytes. These are medians of ten alternating runs with OpenSSL on a busy machine, and
+//! their ranges overlap.
 //!
-//! Without the feature *ring* computes it all; with it AWS-LC does, which takes longer to build. Both understand each
-//! other: whoever lacks the post-quantum exchange gets the other one.
+//! The crypto provider is *ring* by default. The `post-quantum` feature selects AWS-LC, which takes longer to build.
+//! The two interoperate: a peer without the post-quantum key exchange negotiates X25519.
 
 use std::sync::Arc;
-
-use rustls::crypto::{CryptoProvider, SecureRandom};
 
 #[cfg(feature = "post-quantum")]
 use rustls::crypto::aws_lc_rs as library;
 #[cfg(not(feature = "post-quantum"))]
 use rustls::crypto::ring as library;
+use rustls::crypto::{CryptoProvider, SecureRandom};
 
-/// What every TLS configuration of clients and brokers is built with.
+/// Returns the crypto provider for all TLS configurations of clients and brokers.
 #[must_use]
 pub fn provider() -> Arc<CryptoProvider> {
     Arc::new(CryptoProvider {
@@ -36,7 +36,7 @@ pub fn provider() -> Arc<CryptoProvider> {
     })
 }
 
-/// Random bytes from the operating system, good enough for keys.
+/// Returns a cryptographically secure random number generator, backed by the operating system.
 #[must_use]
 pub fn random() -> &'static dyn SecureRandom {
     defaults().secure_random
@@ -44,8 +44,8 @@ pub fn random() -> &'static dyn SecureRandom {
 
 #[allow(
     deprecated,
-    reason = "rustls calls its provider on ring deprecated because it has no post-quantum exchange; who needs that one has \
-              the feature"
+    reason = "rustls deprecates its ring provider because it has no post-quantum key exchange; the `post-quantum` \
+         feature provides one"
 )]
 fn defaults() -> CryptoProvider {
     library::default_provider()

@@ -1,11 +1,11 @@
-//! What sequor's clients and brokers share below the wire protocol: addresses, QUIC and TLS settings, close codes and
-//! the context file.
+//! Transport code shared by sequor's clients and brokers: addresses, QUIC and TLS settings, close codes and the context
+//! file.
 //!
 //! This crate is internal. Applications use `sequor-client`, which re-exports the types that they need.
 
 pub mod address;
-pub mod close;
+pub mod cert_error;
+pub mod close_codes;
 pub mod context_file;
 pub mod crypto;
-pub mod flaw;
-pub mod transport;
+pub mod quic;

@@ -1,7 +1,7 @@
-//! A connection to PostgreSQL that can become a stream of changes, which `tokio-postgres` cannot.
+//! A PostgreSQL connection that supports streaming replication, which `tokio-postgres` does not.
 //!
-//! `postgres-protocol` has the messages and the ways to prove a password. Addresses and TLS are those of `sequor
-//! migrate`. The protocol is in chapter "Frontend/Backend Protocol" of PostgreSQL's manual.
+//! `postgres-protocol` provides the messages and the authentication methods. Address parsing and TLS are shared with
+//! `sequor migrate`. See the chapter "Frontend/Backend Protocol" of the PostgreSQL manual.
 
 use std::{env, fmt, fs, io, mem, path::PathBuf, sync::Arc, time::Duration};
 
@@ -16,7 +16,11 @@ use postgres_protocol::{
 };
 use ring::digest;
 use rustls::pki_types::ServerName;
-use sequor_cli_common::exit::{Exit, Verdict};
+use sequor_cli_common::{
+    exit_codes::{CliExitCode, HasExitCode},
+    process_lifecycle::print_progress,
+};
+use sequor_postgres::libpq_options::PgConnectOptions;
 use socket2::{SockRef, TcpKeepalive};
 use thiserror::Error;
 use tokio::{
@@ -28,16 +32,14 @@ use tokio_postgres::config::{ChannelBinding, Host, SslMode};
 use tokio_rustls::TlsConnector;
 use x509_cert::{Certificate, der::Decode as _};
 
-use sequor_postgres::libpq::Options;
-use sequor_cli_common::program::print_progress;
-
-/// Longest time to connect, unless the address has a `connect_timeout`.
-const CONNECT_TIME: Duration = Duration::from_secs(10);
-/// Longest wait for an answer that takes the server no work.
-const ANSWER_TIME: Duration = Duration::from_secs(30);
-/// What is read at once. Bytes.
+/// The connect timeout, unless the address has a `connect_timeout`.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// The timeout for requests that the server can handle immediately.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The size of one socket read, in bytes.
 const READ_BYTES: usize = 64 << 10;
-/// The text of a value does not depend on the settings of server or role. Nothing is cut off, and no row is hidden.
+/// Session settings that make the text of values independent of the server's and the role's configuration. They also
+/// disable timeouts and row-level security.
 const SETTINGS: [(&str, &str); 14] = [
     ("client_encoding", "UTF8"),
     ("standard_conforming_strings", "on"),
@@ -55,82 +57,84 @@ const SETTINGS: [(&str, &str); 14] = [
     ("client_min_messages", "warning"),
 ];
 
-/// Why PostgreSQL did not do what it was asked.
+/// An error from a PostgreSQL connection.
 #[derive(Debug, Error)]
 pub(super) enum PostgresError {
-    /// Another attempt may succeed.
+    /// An I/O error. A retry may succeed.
     #[error(transparent)]
-    Away(#[from] io::Error),
-    /// Waiting cannot help.
+    Io(#[from] io::Error),
+    /// An error that a retry cannot fix.
     #[error("{0}")]
-    Unusable(String),
-    /// The server's own words, with their SQLSTATE.
-    #[error("PostgreSQL says: {text} ({code})")]
-    Refused { code: String, text: String },
+    Fatal(String),
+    /// An error response from the server, with its SQLSTATE.
+    #[error("PostgreSQL error: {text} ({code})")]
+    Rejected { code: String, text: String },
 }
 
 impl PostgresError {
-    pub(super) fn is(&self, sqlstate: &str) -> bool {
-        matches!(self, Self::Refused { code, .. } if code == sqlstate)
+    pub(super) fn has_sqlstate(&self, sqlstate: &str) -> bool {
+        matches!(self, Self::Rejected { code, .. } if code == sqlstate)
     }
 
-    fn of(mut fields: ErrorFields<'_>) -> Self {
+    fn from_fields(mut fields: ErrorFields<'_>) -> Self {
         let (mut code, mut parts) = (String::new(), Vec::new());
         while let Ok(Some(field)) = fields.next() {
             let text = String::from_utf8_lossy(field.value_bytes()).trim_end_matches('.').to_owned();
             match field.type_() {
                 b'C' => code = text,
-                // Message, detail, hint.
+                // The error fields `M` (message), `D` (detail) and `H` (hint).
                 b'M' | b'D' | b'H' => parts.push(text),
                 _ => {}
             }
         }
-        Self::Refused { code, text: parts.join(". ") }
+        Self::Rejected { code, text: parts.join(". ") }
     }
 }
 
-impl Verdict for PostgresError {
-    fn exit(&self) -> Exit {
-        // The connection, a conflict, resources, a slot that is in use, a server that starts or stops.
-        let passes =
+impl HasExitCode for PostgresError {
+    fn exit_code(&self) -> CliExitCode {
+        // Transient SQLSTATE classes: connection errors, transaction conflicts, insufficient resources, a replication
+        // slot in use, and server startup or shutdown.
+        let is_transient =
             |code: &str| ["08", "40", "53", "55006", "57"].iter().any(|class| code.starts_with(class));
         match self {
-            Self::Away(_) => Exit::Unreachable,
-            // A pooler says that the protocol is broken.
-            Self::Refused { code, .. } if passes(code) && code != "08P01" => Exit::Unreachable,
-            Self::Unusable(_) | Self::Refused { .. } => Exit::Error,
+            Self::Io(_) => CliExitCode::Unreachable,
+            // 08P01 (protocol violation) comes from a pooler, and is not transient.
+            Self::Rejected { code, .. } if is_transient(code) && code != "08P01" => CliExitCode::Unreachable,
+            Self::Fatal(_) | Self::Rejected { .. } => CliExitCode::Error,
         }
     }
 }
 
 type Result<T> = std::result::Result<T, PostgresError>;
 
-fn unusable(why: impl fmt::Display) -> PostgresError {
-    PostgresError::Unusable(why.to_string())
+fn fatal(reason: impl fmt::Display) -> PostgresError {
+    PostgresError::Fatal(reason.to_string())
 }
 
-async fn within<T>(time: Duration, work: impl Future<Output = Result<T>>) -> Result<T> {
-    let late = |_| io::Error::new(io::ErrorKind::TimedOut, format!("no answer in {} s", time.as_secs()));
-    timeout(time, work).await.map_err(late)?
+async fn with_timeout<T>(time: Duration, work: impl Future<Output = Result<T>>) -> Result<T> {
+    let timed_out =
+        |_| io::Error::new(io::ErrorKind::TimedOut, format!("no response within {} s", time.as_secs()));
+    timeout(time, work).await.map_err(timed_out)?
 }
 
-/// Where a database is, and how to get in.
+/// The address and the credentials of the source database.
 #[derive(Clone)]
-pub(super) struct Database {
+pub(super) struct SourceDatabase {
     pub(super) url: String,
-    /// Without user and password.
-    pub(super) shown: String,
-    /// It is read for each connection: somebody may have changed it.
+    /// The address without user and password.
+    pub(super) display_name: String,
+    /// A file with the password. It is read for each connection, because the password may have been rotated.
     pub(super) password_file: Option<PathBuf>,
-    /// So many hosts of the address are tried last.
-    pub(super) passed: usize,
+    /// The first `skipped_hosts` hosts in the address are tried last.
+    pub(super) skipped_hosts: usize,
 }
 
-impl Database {
-    fn password(&self, options: &Options) -> Result<Vec<u8>> {
+impl SourceDatabase {
+    fn password(&self, options: &PgConnectOptions) -> Result<Vec<u8>> {
         if let Some(file) = &self.password_file {
             let text = fs::read_to_string(file);
-            let text = text.map_err(|error| unusable(format!("cannot read {}: {error}", file.display())))?;
+            let text = text.map_err(|error| fatal(format!("cannot read {}: {error}", file.display())))?;
             return Ok(text.trim_end_matches(['\r', '\n']).into());
         }
         let given = options
@@ -138,33 +142,36 @@ impl Database {
             .get_password()
             .map(Vec::from)
             .or_else(|| env::var("PGPASSWORD").ok().map(Vec::from));
-        given
-            .ok_or_else(|| unusable("the server asks for a password: set PGPASSWORD, or say --password-file"))
+        given.ok_or_else(|| fatal("the server requires a password: set PGPASSWORD, or pass --password-file"))
     }
 
-    /// How many hosts its address has.
-    pub(super) fn hosts(&self) -> usize {
-        Options::read(&self.url).map_or(0, |options| options.config.get_hosts().len())
+    /// Returns the number of hosts in the address.
+    pub(super) fn host_count(&self) -> usize {
+        PgConnectOptions::parse(&self.url).map_or(0, |options| options.config.get_hosts().len())
     }
 
-    /// Connects to the first host of the address that is no standby. `name` is what `pg_stat_activity` shows.
+    /// Connects to the first host in the address that is not a standby. `name` is the `application_name`.
     pub(super) async fn connect(&self, name: &str, replicates: bool) -> Result<Connection> {
-        let options = Options::read(&self.url).map_err(unusable)?;
-        let (config, mut last) = (&options.config, unusable("the address names no host"));
+        let options = PgConnectOptions::parse(&self.url).map_err(fatal)?;
+        let (config, mut last) = (&options.config, fatal("the address names no host"));
         let hosts = config.get_hosts();
         for (at, host) in
-            hosts.iter().enumerate().cycle().skip(self.passed % hosts.len().max(1)).take(hosts.len())
+            hosts.iter().enumerate().cycle().skip(self.skipped_hosts % hosts.len().max(1)).take(hosts.len())
         {
             let attempt = async {
-                let (socket, certificate) = socket(&options, at, host).await?;
+                let (socket, certificate) = open_socket(&options, at, host).await?;
                 let mut connection =
-                    Connection { socket, received: BytesMut::new(), version: 0, warning: String::new() };
-                connection.introduce(&options, name, replicates).await?;
-                connection.prove(self, &options, certificate.as_deref().and_then(binding)).await?;
+                    Connection { socket, received: BytesMut::new(), version: 0, last_warning: String::new() };
+                connection.send_startup(&options, name, replicates).await?;
+                connection
+                    .authenticate(self, &options, certificate.as_deref().and_then(channel_binding))
+                    .await?;
                 Ok(connection)
             };
-            match within(config.get_connect_timeout().copied().unwrap_or(CONNECT_TIME), attempt).await {
-                Err(error) if error.exit() == Exit::Unreachable => last = error,
+            match with_timeout(config.get_connect_timeout().copied().unwrap_or(CONNECT_TIMEOUT), attempt)
+                .await
+            {
+                Err(error) if error.exit_code() == CliExitCode::Unreachable => last = error,
                 connected => return connected,
             }
         }
@@ -172,17 +179,24 @@ impl Database {
     }
 }
 
-trait Socket: AsyncRead + AsyncWrite + Send + Unpin {}
-impl<S: AsyncRead + AsyncWrite + Send + Unpin> Socket for S {}
+trait PostgresStream: AsyncRead + AsyncWrite + Send + Unpin {}
+impl<S: AsyncRead + AsyncWrite + Send + Unpin> PostgresStream for S {}
 
-/// A socket to one of the hosts, and the server's certificate if it has TLS.
-async fn socket(options: &Options, at: usize, host: &Host) -> Result<(Box<dyn Socket>, Option<Vec<u8>>)> {
+/// Opens a socket to one host. Also returns the server's certificate if the connection uses TLS.
+async fn open_socket(
+    options: &PgConnectOptions,
+    at: usize,
+    host: &Host,
+) -> Result<(Box<dyn PostgresStream>, Option<Vec<u8>>)> {
     let config = &options.config;
     let port = config.get_ports().get(at).or(config.get_ports().first()).copied().unwrap_or(5432);
     let host = match host {
         Host::Tcp(host) => host,
-        Host::Unix(folder) => {
-            return Ok((Box::new(UnixStream::connect(folder.join(format!(".s.PGSQL.{port}"))).await?), None));
+        Host::Unix(directory) => {
+            return Ok((
+                Box::new(UnixStream::connect(directory.join(format!(".s.PGSQL.{port}"))).await?),
+                None,
+            ));
         }
     };
     let mut tcp = match config.get_hostaddrs().get(at) {
@@ -190,12 +204,14 @@ async fn socket(options: &Options, at: usize, host: &Host) -> Result<(Box<dyn So
         None => TcpStream::connect((&**host, port)).await?,
     };
     tcp.set_nodelay(true)?;
-    // A stream is silent for as long as the server works through a large transaction. Its machine answers all the same.
-    let asking =
-        TcpKeepalive::new().with_time(ANSWER_TIME / 3).with_interval(ANSWER_TIME / 6).with_retries(4);
-    SockRef::from(&tcp).set_tcp_keepalive(&asking)?;
+    // The stream is silent while the server decodes a large transaction, so detect a dead host with TCP keepalives.
+    let keepalive = TcpKeepalive::new()
+        .with_time(RESPONSE_TIMEOUT / 3)
+        .with_interval(RESPONSE_TIMEOUT / 6)
+        .with_retries(4);
+    SockRef::from(&tcp).set_tcp_keepalive(&keepalive)?;
     #[cfg(target_os = "linux")]
-    SockRef::from(&tcp).set_tcp_user_timeout(Some(ANSWER_TIME))?;
+    SockRef::from(&tcp).set_tcp_user_timeout(Some(RESPONSE_TIMEOUT))?;
     if config.get_ssl_mode() == SslMode::Disable {
         return Ok((Box::new(tcp), None));
     }
@@ -205,24 +221,24 @@ async fn socket(options: &Options, at: usize, host: &Host) -> Result<(Box<dyn So
     if tcp.read_u8().await? != b'S' {
         return match config.get_ssl_mode() {
             SslMode::Prefer => Ok((Box::new(tcp), None)),
-            _ => Err(unusable("the server has no TLS, and the address asks for it")),
+            _ => Err(fatal("the address requires TLS, but the server does not support it")),
         };
     }
-    let connector = TlsConnector::from(Arc::new(options.tls.config().map_err(unusable)?));
-    let tls = connector.connect(ServerName::try_from(host.clone()).map_err(unusable)?, tcp).await;
+    let connector = TlsConnector::from(Arc::new(options.tls.config().map_err(fatal)?));
+    let tls = connector.connect(ServerName::try_from(host.clone()).map_err(fatal)?, tcp).await;
     let tls = tls.map_err(|error| match error.kind() {
-        io::ErrorKind::InvalidData => unusable(error),
+        io::ErrorKind::InvalidData => fatal(error),
         _ => error.into(),
     })?;
     let certificate = tls.get_ref().1.peer_certificates().and_then(<[_]>::first).map(|it| it.to_vec());
     Ok((Box::new(tls), certificate))
 }
 
-/// What ties the proof of a password to this certificate: `tls-server-end-point` of RFC 5929.
-fn binding(certificate: &[u8]) -> Option<Vec<u8>> {
-    let signed = Certificate::from_der(certificate).ok()?.signature_algorithm.oid.to_string();
-    // RSA, and ECDSA.
-    let hash = match &*signed {
+/// Computes the SCRAM channel binding data for a certificate: `tls-server-end-point` of RFC 5929.
+fn channel_binding(certificate: &[u8]) -> Option<Vec<u8>> {
+    let algorithm = Certificate::from_der(certificate).ok()?.signature_algorithm.oid.to_string();
+    // Select the hash function from the certificate's RSA or ECDSA signature algorithm.
+    let hash = match &*algorithm {
         "1.2.840.113549.1.1.5" | "1.2.840.113549.1.1.11" | "1.2.840.10045.4.3.2" => &digest::SHA256,
         "1.2.840.113549.1.1.12" | "1.2.840.10045.4.3.3" => &digest::SHA384,
         "1.2.840.113549.1.1.13" | "1.2.840.10045.4.3.4" => &digest::SHA512,
@@ -231,25 +247,25 @@ fn binding(certificate: &[u8]) -> Option<Vec<u8>> {
     Some(digest::digest(hash, certificate).as_ref().to_vec())
 }
 
-/// See the file's header.
+/// A PostgreSQL connection that runs simple queries and can switch to streaming replication.
 pub(super) struct Connection {
-    socket: Box<dyn Socket>,
-    /// It grows to the size of the largest row, which PostgreSQL keeps below 1 GiB.
+    socket: Box<dyn PostgresStream>,
+    /// The receive buffer. It grows to the size of the largest row, which PostgreSQL keeps below 1 GiB.
     received: BytesMut,
     /// The server's major version.
     pub(super) version: u32,
-    /// The last one of the stream, which is not repeated.
-    warning: String,
+    /// The last warning from the stream, to suppress repeats.
+    last_warning: String,
 }
 
-/// A row of an answer. NULL is the empty text.
+/// A row of a query result. NULL is represented as the empty string.
 pub(super) type Row = Vec<String>;
 
 impl Connection {
     async fn send(&mut self, write: impl FnOnce(&mut BytesMut) -> io::Result<()>) -> Result<()> {
         let mut message = BytesMut::new();
-        write(&mut message).map_err(unusable)?;
-        within(ANSWER_TIME, async {
+        write(&mut message).map_err(fatal)?;
+        with_timeout(RESPONSE_TIMEOUT, async {
             self.socket.write_all(&message).await?;
             Ok(self.socket.flush().await?)
         })
@@ -265,9 +281,10 @@ impl Connection {
         }
     }
 
-    /// The next message, if it has come whole.
-    fn message(&mut self) -> Result<Option<Message>> {
-        // The library does not know the message with which a stream begins, and it says nothing.
+    /// Parses the next message, if it has been received completely.
+    fn try_parse_message(&mut self) -> Result<Option<Message>> {
+        // `postgres-protocol` cannot parse CopyBothResponse, the message that starts a replication stream. Its content
+        // is not needed.
         if let Some(header) = Header::parse(&self.received)?.filter(|header| header.tag() == b'W') {
             let length = 1 + header.len() as usize;
             if self.received.len() < length {
@@ -277,25 +294,25 @@ impl Connection {
             return Ok(Some(Message::NoData));
         }
         match Message::parse(&mut self.received)
-            .map_err(|error| unusable(format!("this is no PostgreSQL: {error}")))?
+            .map_err(|error| fatal(format!("the server does not speak the PostgreSQL protocol: {error}")))?
         {
-            Some(Message::ErrorResponse(body)) => Err(PostgresError::of(body.fields())),
+            Some(Message::ErrorResponse(body)) => Err(PostgresError::from_fields(body.fields())),
             message => Ok(message),
         }
     }
 
     async fn next(&mut self) -> Result<Message> {
         loop {
-            match self.message()? {
+            match self.try_parse_message()? {
                 Some(message) => return Ok(message),
                 None => self.fill().await?,
             }
         }
     }
 
-    async fn introduce(&mut self, options: &Options, name: &str, replicates: bool) -> Result<()> {
+    async fn send_startup(&mut self, options: &PgConnectOptions, name: &str, replicates: bool) -> Result<()> {
         let config = &options.config;
-        let said = [
+        let params = [
             ("user", Some(&*user(options)?)),
             ("database", config.get_dbname()),
             ("options", config.get_options()),
@@ -303,45 +320,46 @@ impl Connection {
             ("replication", replicates.then_some("database")),
         ]
         .map(|(name, value)| Some((name, value?.to_owned())));
-        let said = said.iter().flatten().map(|(name, value)| (*name, &**value));
-        self.send(|out| frontend::startup_message(said, out)).await
+        let params = params.iter().flatten().map(|(name, value)| (*name, &**value));
+        self.send(|out| frontend::startup_message(params, out)).await
     }
 
-    /// Proves who we are, and waits until the server takes SQL.
-    async fn prove(
+    /// Authenticates, and waits until the server is ready for queries.
+    async fn authenticate(
         &mut self,
-        database: &Database,
-        options: &Options,
+        database: &SourceDatabase,
+        options: &PgConnectOptions,
         binding: Option<Vec<u8>>,
     ) -> Result<()> {
-        let wanted = options.config.get_channel_binding();
+        let mode = options.config.get_channel_binding();
         let (mut scram, mut is_bound) = (None, false);
-        let unbound = || unusable("the address asks for channel binding, and the server does not offer it");
+        let unbound = || fatal("the address requires channel binding, but the server does not offer it");
         loop {
             match self.next().await? {
                 Message::AuthenticationSasl(body) => {
                     let is_offered = body.mechanisms().any(|it| Ok(it == sasl::SCRAM_SHA_256_PLUS))?;
                     let (mechanism, channel) =
-                        match binding.clone().filter(|_| wanted != ChannelBinding::Disable) {
+                        match binding.clone().filter(|_| mode != ChannelBinding::Disable) {
                             Some(hash) if is_offered => {
                                 (sasl::SCRAM_SHA_256_PLUS, sasl::ChannelBinding::tls_server_end_point(hash))
                             }
-                            _ if wanted == ChannelBinding::Require => return Err(unbound()),
+                            _ if mode == ChannelBinding::Require => return Err(unbound()),
                             Some(_) => (sasl::SCRAM_SHA_256, sasl::ChannelBinding::unrequested()),
                             None => (sasl::SCRAM_SHA_256, sasl::ChannelBinding::unsupported()),
                         };
-                    let begun = scram.insert(sasl::ScramSha256::new(&database.password(options)?, channel));
-                    self.send(|out| frontend::sasl_initial_response(mechanism, begun.message(), out)).await?;
+                    let client = scram.insert(sasl::ScramSha256::new(&database.password(options)?, channel));
+                    self.send(|out| frontend::sasl_initial_response(mechanism, client.message(), out))
+                        .await?;
                 }
                 Message::AuthenticationSaslContinue(body) if let Some(scram) = &mut scram => {
-                    scram.update(body.data()).map_err(unusable)?;
+                    scram.update(body.data()).map_err(fatal)?;
                     self.send(|out| frontend::sasl_response(scram.message(), out)).await?;
                 }
                 Message::AuthenticationSaslFinal(body) if let Some(mut scram) = scram.take() => {
-                    scram.finish(body.data()).map_err(unusable)?;
+                    scram.finish(body.data()).map_err(fatal)?;
                     is_bound = true;
                 }
-                _ if wanted == ChannelBinding::Require && !is_bound => return Err(unbound()),
+                _ if mode == ChannelBinding::Require && !is_bound => return Err(unbound()),
                 Message::AuthenticationCleartextPassword => {
                     let password = database.password(options)?;
                     self.send(|out| frontend::password_message(&password, out)).await?;
@@ -350,20 +368,20 @@ impl Connection {
                     let hash = md5_hash(user(options)?.as_bytes(), &database.password(options)?, body.salt());
                     self.send(|out| frontend::password_message(hash.as_bytes(), out)).await?;
                 }
-                Message::AuthenticationOk if scram.is_none() => return self.settle().await,
+                Message::AuthenticationOk if scram.is_none() => return self.init_session().await,
                 Message::NoticeResponse(_) => {}
-                _ => return Err(unusable("the server asks for another proof than a password")),
+                _ => return Err(fatal("the server requires an authentication method other than a password")),
             }
         }
     }
 
-    /// Hears what the server says of itself, and sets the connection up.
-    async fn settle(&mut self) -> Result<()> {
+    /// Reads the server's parameters, and applies the session settings.
+    async fn init_session(&mut self) -> Result<()> {
         loop {
             match self.next().await? {
                 Message::ParameterStatus(status) => match (status.name()?, status.value()?) {
                     ("server_version", version) => {
-                        let major = version.split(|sign: char| !sign.is_ascii_digit()).next();
+                        let major = version.split(|ch: char| !ch.is_ascii_digit()).next();
                         self.version = major.and_then(|major| major.parse().ok()).unwrap_or(0);
                     }
                     ("in_hot_standby", "on") => {
@@ -376,70 +394,72 @@ impl Connection {
             }
         }
         if self.version < 14 {
-            return Err(unusable(format!(
-                "this is PostgreSQL {}, and a capture needs 14 or newer",
+            return Err(fatal(format!(
+                "the server is PostgreSQL {}, but a capture needs 14 or newer",
                 self.version
             )));
         }
         let all = SETTINGS.map(|(name, value)| format!("SET {name} = '{value}';")).concat();
-        self.ask(&all).await?;
+        self.query(&all).await?;
         if self.version >= 17 {
-            self.ask("SET transaction_timeout = 0").await?;
+            self.query("SET transaction_timeout = 0").await?;
         }
-        // With this, a query that waits for a lock ends with its client. Not each system has it.
-        match self.ask("SET client_connection_check_interval = '5s'").await {
-            Ok(_) | Err(PostgresError::Refused { .. }) => Ok(()),
+        // Makes a query that waits for a lock end when its client disconnects. Not every platform supports this
+        // setting.
+        match self.query("SET client_connection_check_interval = '5s'").await {
+            Ok(_) | Err(PostgresError::Rejected { .. }) => Ok(()),
             Err(error) => Err(error),
         }
     }
 
-    /// Runs SQL for as long as it takes, and returns the rows of all its statements.
-    pub(super) async fn work(&mut self, sql: &str) -> Result<Vec<Row>> {
+    /// Runs SQL without a timeout, and returns the rows of all its statements.
+    pub(super) async fn query_without_timeout(&mut self, sql: &str) -> Result<Vec<Row>> {
         self.send(|out| frontend::query(sql, out)).await?;
-        let (mut rows, mut refused) = (Vec::new(), None);
+        let (mut rows, mut rejected) = (Vec::new(), None);
         loop {
             match self.next().await {
                 Ok(Message::DataRow(row)) => {
                     let text = |range| String::from_utf8_lossy(&row.buffer()[range]).into_owned();
                     rows.push(row.ranges().map(|range| Ok(range.map(text).unwrap_or_default())).collect()?);
                 }
-                // The second one is the beginning of a stream.
-                Ok(Message::ReadyForQuery(_) | Message::NoData) => return refused.map_or(Ok(rows), Err),
+                // `try_parse_message` returns `NoData` for the start of a replication stream.
+                Ok(Message::ReadyForQuery(_) | Message::NoData) => return rejected.map_or(Ok(rows), Err),
                 Ok(_) => {}
-                Err(error @ PostgresError::Refused { .. }) => refused = Some(error),
-                Err(error) => return Err(refused.unwrap_or(error)),
+                Err(error @ PostgresError::Rejected { .. }) => rejected = Some(error),
+                Err(error) => return Err(rejected.unwrap_or(error)),
             }
         }
     }
 
-    /// The same for SQL that takes no time.
-    pub(super) async fn ask(&mut self, sql: &str) -> Result<Vec<Row>> {
-        within(ANSWER_TIME, self.work(sql)).await
+    /// Runs SQL that should complete quickly, with a timeout.
+    pub(super) async fn query(&mut self, sql: &str) -> Result<Vec<Row>> {
+        with_timeout(RESPONSE_TIMEOUT, self.query_without_timeout(sql)).await
     }
 
-    /// The first row of an answer, if it has one.
-    pub(super) async fn find<const N: usize>(&mut self, sql: &str) -> Result<Option<[String; N]>> {
-        self.ask(sql).await?.into_iter().next().map(columns).transpose()
+    /// Runs a query and returns its first row, if any.
+    pub(super) async fn query_opt<const N: usize>(&mut self, sql: &str) -> Result<Option<[String; N]>> {
+        self.query(sql).await?.into_iter().next().map(columns).transpose()
     }
 
-    /// The row of an answer that always has one.
-    pub(super) async fn row<const N: usize>(&mut self, sql: &str) -> Result<[String; N]> {
-        columns(self.ask(sql).await?.into_iter().next().unwrap_or_default())
+    /// Runs a query that always returns a row, and returns that row.
+    pub(super) async fn query_one<const N: usize>(&mut self, sql: &str) -> Result<[String; N]> {
+        columns(self.query(sql).await?.into_iter().next().unwrap_or_default())
     }
 
-    /// The next piece of a stream, if it has come whole. [`Connection::fill`] waits for more.
-    pub(super) fn piece(&mut self) -> Result<Option<Bytes>> {
+    /// Returns the next replication message, if it has been received completely. [`Connection::fill`] waits for more
+    /// data.
+    pub(super) fn try_recv_copy_data(&mut self) -> Result<Option<Bytes>> {
         loop {
-            match self.message()? {
+            match self.try_parse_message()? {
                 None => return Ok(None),
                 Some(Message::CopyData(data)) => return Ok(Some(data.into_bytes())),
                 Some(Message::CopyDone | Message::CommandComplete(_)) => {
-                    return Err(io::Error::other("the server stops").into());
+                    return Err(io::Error::other("the server is shutting down").into());
                 }
-                // As when it waits for a standby that is not there.
+                // For example, the server warns when it waits for a missing standby.
                 Some(Message::NoticeResponse(notice)) => {
-                    let warning = PostgresError::of(notice.fields()).to_string();
-                    if warning != mem::replace(&mut self.warning, warning.clone()) {
+                    let warning = PostgresError::from_fields(notice.fields()).to_string();
+                    if warning != mem::replace(&mut self.last_warning, warning.clone()) {
                         print_progress(&warning);
                     }
                 }
@@ -448,19 +468,19 @@ impl Connection {
         }
     }
 
-    /// Sends a piece back along a stream.
-    pub(super) async fn answer(&mut self, piece: &[u8]) -> Result<()> {
-        self.send(|out| frontend::CopyData::new(piece).map(|data| data.write(out))).await
+    /// Sends a message to the server on the replication stream.
+    pub(super) async fn send_copy_data(&mut self, data: &[u8]) -> Result<()> {
+        self.send(|out| frontend::CopyData::new(data).map(|data| data.write(out))).await
     }
 }
 
-/// A row that has to have so many columns.
+/// Converts a row to an array of exactly `N` columns.
 pub(super) fn columns<const N: usize>(row: Row) -> Result<[String; N]> {
-    row.try_into().map_err(|row| unusable(format!("the server's answer has not {N} columns: {row:?}")))
+    row.try_into().map_err(|row| fatal(format!("expected {N} columns in the server's response: {row:?}")))
 }
 
-fn user(options: &Options) -> Result<String> {
+fn user(options: &PgConnectOptions) -> Result<String> {
     let named = options.config.get_user().map(str::to_owned);
     let named = named.or_else(|| env::var("PGUSER").or_else(|_| env::var("USER")).ok());
-    named.ok_or_else(|| unusable("the address names no user: write postgres://USER@HOST/NAME"))
+    named.ok_or_else(|| fatal("the address has no user: use postgres://USER@HOST/NAME"))
 }

@@ -1,50 +1,58 @@
-//! `sequor capture`: the changes of a PostgreSQL database in the log, each exactly once and in the order of the
-//! commits.
+//! `sequor capture`: change data capture (CDC) from PostgreSQL. Copies each change into the log exactly once, in commit
+//! order.
 //!
-//! | file | noun |
+//! | file | contents |
 //! |---|---|
-//! | `connection.rs`, `pgoutput.rs` | a connection that can replicate, and what its stream says |
-//! | `setup.rs` | what the database needs: settings, rights, keys, a publication, a slot |
-//! | `history.rs` | whether database and log have one history |
-//! | `reader.rs`, `shape.rs`, `writer.rs` | from the stream to records, and into the log |
-//! | `old_rows.rs` | what lay in an outbox before |
-//! | `run.rs`, `commands.rs` | `run`; `check`, `list` and `delete` |
+//! | `connection.rs`, `pgoutput.rs` | the replication connection, and the parser for its stream |
+//! | `database_setup.rs` | database prerequisites: settings, privileges, keys, the publication and the slot |
+//! | `database_log_divergence.rs` | checks that the histories of the database and the log have not diverged |
+//! | `replication_reader.rs`, `record_mapping.rs` | read the stream, and map changes to records |
+//! | `log_writer.rs` | appends the records to the log |
+//! | `backfill.rs` | backfills the rows that were already in an outbox |
+//! | `run_command.rs`, `admin_commands.rs` | the subcommands `run`, and `check`, `list` and `delete` |
 //!
-//! What the cluster keeps of a capture is in `sequor_jobs::Capture`.
+//! The cluster-side state of a capture is `sequor_jobs::CdcState`.
 
-mod commands;
+mod admin_commands;
+mod backfill;
 mod connection;
-mod history;
-mod old_rows;
+mod database_log_divergence;
+mod database_setup;
+mod log_writer;
 mod pgoutput;
-mod reader;
-mod run;
-mod setup;
-mod shape;
-mod writer;
+mod record_mapping;
+mod replication_reader;
+mod run_command;
 
 use std::{ffi::OsStr, path::PathBuf, process::ExitCode, time::Duration};
 
 use clap::{ArgGroup, Parser, Subcommand, ValueHint, builder::TypedValueParser, error::ErrorKind};
-use sequor_cli_common::{program::block_on, parse, global::Global, setting::unless_empty, exit::{Context as _, Exit, Failure, Verdict}};
+use sequor_cli_common::{
+    arg_parsing,
+    exit_codes::{CliError, CliExitCode, ErrorContext as _, HasExitCode},
+    flag_or_env::env_unless_empty,
+    global_flags::GlobalArgs,
+    process_lifecycle::block_on,
+};
 use sequor_client::{Client, Lock};
-use sequor_jobs::{Gap, Source};
+use sequor_jobs::{CdcGap, CdcSource};
+use sequor_postgres::url::{ESCAPES, redact};
 use tokio::time::sleep;
 use tracing_subscriber::filter::LevelFilter;
 use xxhash_rust::xxh3::xxh3_64;
 
 use self::{
-    connection::{Connection, Database},
-    setup::{Lack, OWN, Slot, Wanted},
-    shape::Shape,
+    connection::{Connection, SourceDatabase},
+    database_setup::{CaptureConfig, NAME_PREFIX, ReplicationSlot, SetupIssue},
+    record_mapping::RecordMapping,
 };
-use sequor_postgres::url::{ESCAPES, hidden};
 
-/// PostgreSQL's longest name. Bytes.
+/// Maximum length of a PostgreSQL identifier, in bytes.
 const NAME_BYTES_MAX: usize = 63;
 
 const EXAMPLES: &str = "\
-Position and records are one transaction of the log. So whatever is killed, each committed change is there once.
+The records and the replication position are written in one transaction, so each committed change appears in the \
+log exactly once, even if processes are killed.
 
 Examples:
   sequor capture check --database postgres://shop@db/shop --outbox events
@@ -58,48 +66,48 @@ Examples:
 #[command(name = "sequor capture", bin_name = "sequor capture", version, after_help = EXAMPLES, max_term_width = 110)]
 struct Cli {
     #[command(flatten)]
-    global: Global,
+    global: GlobalArgs,
     #[command(subcommand)]
     command: Command,
 }
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Read the changes until Ctrl-C. A second process waits to take over.
-    Run(run::RunArgs),
-    /// Say what the database lacks for a capture, with the SQL that mends it. It changes nothing.
-    Check(commands::CheckArgs),
-    /// Show each capture: who runs it, its lag, and the WAL that the database keeps for it.
-    List(commands::ListArgs),
+    /// Capture changes until Ctrl-C. A second process waits as a standby.
+    Run(run_command::RunArgs),
+    /// Check a database's prerequisites and print the SQL that fixes them. Changes nothing.
+    Check(admin_commands::CheckArgs),
+    /// List the captures with their runner, their lag, and the WAL that the database retains for them.
+    List(admin_commands::ListArgs),
     /// Remove a capture, with its slot and its publication. Its records stay in the log.
-    Delete(commands::DeleteArgs),
+    Delete(admin_commands::DeleteArgs),
 }
 
-/// Where the database is.
+/// The connection options for the source database.
 #[derive(Clone, Debug, clap::Args)]
 struct DatabaseArgs {
-    /// The database: postgres://USER@HOST/NAME. Of several hosts, the primary is taken. The password comes from
-    /// PGPASSWORD, or from --password-file.
-    #[arg(long, env = unless_empty("DATABASE_URL"), value_name = "URL", value_parser = OnePostgres, hide_env_values = true)]
+    /// The database: postgres://USER@HOST/NAME. With several hosts, the primary is used. The password comes from
+    /// PGPASSWORD or --password-file.
+    #[arg(long, env = env_unless_empty("DATABASE_URL"), value_name = "URL", value_parser = PostgresUrlParser, hide_env_values = true)]
     database: (String, String),
 
-    /// A file that has the password. It is read for each connection.
+    /// A file that contains the password. It is read again for each connection.
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
     password_file: Option<PathBuf>,
 }
 
 impl DatabaseArgs {
-    fn database(&self) -> Database {
-        let (url, shown) = self.database.clone();
-        Database { url, shown, password_file: self.password_file.clone(), passed: 0 }
+    fn database(&self) -> SourceDatabase {
+        let (url, display_name) = self.database.clone();
+        SourceDatabase { url, display_name, password_file: self.password_file.clone(), skipped_hosts: 0 }
     }
 }
 
-/// Reads an address: itself, and what people are shown of it.
+/// Parses a single PostgreSQL address into its URL and its display name.
 #[derive(Clone, Debug)]
-struct OnePostgres;
+struct PostgresUrlParser;
 
-impl TypedValueParser for OnePostgres {
+impl TypedValueParser for PostgresUrlParser {
     type Value = (String, String);
 
     fn parse_ref(
@@ -108,50 +116,52 @@ impl TypedValueParser for OnePostgres {
         _: Option<&clap::Arg>,
         value: &OsStr,
     ) -> Result<Self::Value, clap::Error> {
-        let invalid = |text: String| clap::Error::raw(ErrorKind::ValueValidation, text + "\n").with_cmd(command);
+        let invalid =
+            |text: String| clap::Error::raw(ErrorKind::ValueValidation, text + "\n").with_cmd(command);
         let is_postgres = |url: &&str| {
-            (url.starts_with("postgres://") || url.starts_with("postgresql://")) && !url.contains(char::is_whitespace)
+            (url.starts_with("postgres://") || url.starts_with("postgresql://"))
+                && !url.contains(char::is_whitespace)
         };
         let url = value.to_str().map(str::trim).filter(is_postgres).ok_or_else(|| {
             invalid("a capture reads one PostgreSQL database: write postgres://USER@HOST/NAME".to_owned())
         })?;
-        let name = sequor_postgres::libpq::check_url(url).map_err(|reason| {
-            invalid(format!("{:?} is not a PostgreSQL URL ({reason}). {ESCAPES}", hidden(url)))
+        let name = sequor_postgres::libpq_options::check_url(url).map_err(|reason| {
+            invalid(format!("{:?} is not a PostgreSQL URL ({reason}). {ESCAPES}", redact(url)))
         })?;
         Ok((url.to_owned(), name))
     }
 }
 
-/// What is read.
+/// The options that select what to capture.
 #[derive(Clone, Debug, clap::Args)]
 #[command(group = ArgGroup::new("source").args(["outbox", "messages", "table"]))]
-struct WantedArgs {
-    /// Each row that is inserted into this table, after those that lie in it now. The application may delete a row at
-    /// once. It can be given several times.
+struct SourceArgs {
+    /// Capture each row inserted into this table, starting with the existing rows. The application may delete a row
+    /// immediately. Can be repeated.
     #[arg(long, value_name = "TABLE")]
     outbox: Vec<String>,
 
-    /// Each message of pg_logical_emit_message(true, PREFIX, CONTENT): an outbox without a table.
+    /// Capture each message of pg_logical_emit_message(true, PREFIX, CONTENT): an outbox without a table.
     #[arg(long)]
     messages: bool,
 
-    /// Only the messages whose prefix begins like this.
+    /// Capture only the messages whose prefix starts with PREFIX.
     #[arg(long, value_name = "PREFIX", requires = "messages", conflicts_with_all = ["outbox", "table"])]
     prefix: Option<String>,
 
-    /// Each change of this table, from now on. It needs a primary key. It can be given several times.
+    /// Capture each change to this table from now on. The table needs a primary key. Can be repeated.
     #[arg(long, value_name = "TABLE")]
     table: Vec<String>,
 
     #[command(flatten)]
-    shape: Shape,
+    mapping: RecordMapping,
 
-    /// Leave out the rows that lie in the outbox when the capture starts for the first time.
+    /// Skip the rows that are already in the outbox when the capture first starts.
     #[arg(long)]
     from_now: bool,
 
     /// The replication slot. Default: sequor_NAME.
-    #[arg(long, value_name = "SLOT", value_parser = slot)]
+    #[arg(long, value_name = "SLOT", value_parser = parse_slot_name)]
     slot: Option<String>,
 
     /// The publication. Default: sequor_NAME.
@@ -159,161 +169,176 @@ struct WantedArgs {
     publication: Option<String>,
 }
 
-impl WantedArgs {
-    /// None if no source is named.
-    fn of(self, name: &str, skips_unfit: bool) -> Option<Wanted> {
+impl SourceArgs {
+    /// Builds the configuration of the capture `name`. Returns `None` if no source was specified.
+    fn into_config(self, name: &str, skips_oversized: bool) -> Option<CaptureConfig> {
         let source = match (self.messages, self.outbox, self.table) {
-            (true, ..) => Source::Messages(self.prefix.unwrap_or_default()),
-            (_, outbox, _) if !outbox.is_empty() => Source::Outbox(outbox),
-            (.., tables) if !tables.is_empty() => Source::Tables(tables),
+            (true, ..) => CdcSource::Messages(self.prefix.unwrap_or_default()),
+            (_, outbox, _) if !outbox.is_empty() => CdcSource::Outbox(outbox),
+            (.., tables) if !tables.is_empty() => CdcSource::Tables(tables),
             _ => return None,
         };
-        let own = || own_name(name);
-        Some(Wanted {
-            old_rows: matches!(source, Source::Outbox(_)) && !self.from_now,
+        let default_name = || default_slot_name(name);
+        Some(CaptureConfig {
+            backfill: matches!(source, CdcSource::Outbox(_)) && !self.from_now,
             source,
-            shape: self.shape,
-            slot: self.slot.unwrap_or_else(own),
-            publication: self.publication.unwrap_or_else(own),
-            skips_unfit,
+            mapping: self.mapping,
+            slot: self.slot.unwrap_or_else(default_name),
+            publication: self.publication.unwrap_or_else(default_name),
+            skips_oversized,
         })
     }
 }
 
-/// The name that a capture gives its slot and its publication.
-fn own_name(capture: &str) -> String {
-    format!("{OWN}{}", capture.replace('-', "_"))
+/// Returns the default name of a capture's slot and publication.
+fn default_slot_name(capture: &str) -> String {
+    format!("{NAME_PREFIX}{}", capture.replace('-', "_"))
 }
 
-fn slot(text: &str) -> Result<String, String> {
-    let is_one = text.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'_'));
-    match is_one && (1..=NAME_BYTES_MAX).contains(&text.len()) {
+fn parse_slot_name(text: &str) -> Result<String, String> {
+    let is_valid = text.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'_'));
+    match is_valid && (1..=NAME_BYTES_MAX).contains(&text.len()) {
         true => Ok(text.to_owned()),
-        false => Err(format!("a slot's name has 1 to {NAME_BYTES_MAX} small letters, digits and _")),
+        false => Err(format!("a slot name must have 1 to {NAME_BYTES_MAX} lowercase letters, digits and _")),
     }
 }
 
-/// Reads the name of a capture, which becomes a part of that of its slot.
-fn name(text: &str) -> Result<String, String> {
-    match slot(&own_name(text)) {
+/// Parses a capture name, which must also be valid as part of the slot name.
+fn parse_capture_name(text: &str) -> Result<String, String> {
+    match parse_slot_name(&default_slot_name(text)) {
         Ok(_) if !text.is_empty() => Ok(text.to_owned()),
-        _ => Err(format!("a name has 1 to {} small letters, digits, _ and -", NAME_BYTES_MAX - OWN.len())),
+        _ => Err(format!(
+            "a name must have 1 to {} lowercase letters, digits, _ and -",
+            NAME_BYTES_MAX - NAME_PREFIX.len()
+        )),
     }
 }
 
-/// Why a capture does not read on.
+/// The reason why a capture stopped reading.
 #[derive(Debug)]
-enum Stop {
-    /// It goes on only when somebody accepts that.
-    Gap(Gap),
-    /// This process was started with other words than the capture has. Nothing is wrong with the capture.
-    Refused(String),
-    Failure(Failure),
+enum StopReason {
+    /// The database history has diverged or changes are missing. The capture continues only after an operator accepts
+    /// the gap.
+    Gap(CdcGap),
+    /// This process's flags do not match the stored capture. The capture itself is healthy.
+    ConfigMismatch(String),
+    Failure(CliError),
 }
 
-impl From<Gap> for Stop {
-    fn from(gap: Gap) -> Self {
+impl From<CdcGap> for StopReason {
+    fn from(gap: CdcGap) -> Self {
         Self::Gap(gap)
     }
 }
 
-impl From<Failure> for Stop {
-    fn from(failure: Failure) -> Self {
+impl From<CliError> for StopReason {
+    fn from(failure: CliError) -> Self {
         Self::Failure(failure)
     }
 }
 
-impl From<connection::PostgresError> for Stop {
+impl From<connection::PostgresError> for StopReason {
     fn from(error: connection::PostgresError) -> Self {
         Self::Failure(error.into())
     }
 }
 
-/// Does what the command line asks for. All that the program does.
+/// The entry point: parses the command line and runs the subcommand.
 pub fn main() -> ExitCode {
-    let Cli { global, command } = match parse::read() {
+    let Cli { global, command } = match arg_parsing::read() {
         Ok(cli) => cli,
         Err(exit) => return exit,
     };
-    sequor_cli_common::program::program("sequor capture", &global, Some(LevelFilter::WARN), || match command {
-        Command::Run(args) => block_on(run::run(args, &global)),
-        Command::Check(args) => block_on(commands::check(args)),
-        Command::List(args) => block_on(commands::list(args, &global)),
-        Command::Delete(args) => block_on(commands::delete(args, &global)),
-    })
+    sequor_cli_common::process_lifecycle::run_program(
+        "sequor capture",
+        &global,
+        Some(LevelFilter::WARN),
+        || match command {
+            Command::Run(args) => block_on(run_command::run(args, &global)),
+            Command::Check(args) => block_on(admin_commands::check(args)),
+            Command::List(args) => block_on(admin_commands::list(args, &global)),
+            Command::Delete(args) => block_on(admin_commands::delete(args, &global)),
+        },
+    )
 }
 
-/// All that the database lacks, and a connection that replicates if the role may have one.
-async fn look(
-    database: &Database,
-    wanted: Option<&Wanted>,
-) -> Result<(Vec<Lack>, Option<Connection>), Failure> {
-    let cannot = || format!("cannot connect to {}", database.shown);
+/// Checks the database's prerequisites. Returns the unmet ones, and a replication connection if the role may open one.
+async fn check_prerequisites(
+    database: &SourceDatabase,
+    config: Option<&CaptureConfig>,
+) -> Result<(Vec<SetupIssue>, Option<Connection>), CliError> {
+    let cannot = || format!("cannot connect to {}", database.display_name);
     let mut sql = database.connect("sequor capture", false).await.context(cannot)?;
-    let mut lacks = setup::general_lacks(&mut sql).await?;
-    // Some hosts give the right by a role of their own, so only an attempt tells.
+    let mut issues = database_setup::server_issues(&mut sql).await?;
+    // Test the replication privilege by connecting. Some hosting providers grant it through their own role, so the
+    // role's attributes are not conclusive.
     let replicate = async {
         let mut stream = database.connect("sequor capture", true).await?;
-        // A pooler may let the connection in as a usual one.
-        stream.ask("IDENTIFY_SYSTEM").await.map(|_| stream)
+        // A connection pooler may silently open an ordinary connection instead, so run a replication command to check.
+        stream.query("IDENTIFY_SYSTEM").await.map(|_| stream)
     };
     let stream = match replicate.await {
         Ok(stream) => Some(stream),
-        Err(error) if error.is("42501") => {
-            let [role] = sql.row("SELECT quote_ident(current_user)").await?;
-            let what =
-                format!("{role} may not replicate. With that right, it can read the changes of every table");
-            lacks.push(setup::lack(what, format!("ALTER ROLE {role} REPLICATION")));
+        Err(error) if error.has_sqlstate("42501") => {
+            let [role] = sql.query_one("SELECT quote_ident(current_user)").await?;
+            let what = format!(
+                "{role} lacks the REPLICATION privilege. With it, the role can read the changes of every table"
+            );
+            issues.push(database_setup::setup_issue(what, format!("ALTER ROLE {role} REPLICATION")));
             None
         }
-        Err(error) if error.exit() == Exit::Error => {
+        Err(error) if error.exit_code() == CliExitCode::Error => {
             let what = format!(
-                "a connection that replicates is refused, as by a pooler: use the server's own address. {error}"
+                "the replication connection was rejected, perhaps by a pooler: use the server's own address. {error}"
             );
-            lacks.push(setup::lack(what, ""));
+            issues.push(database_setup::setup_issue(what, ""));
             None
         }
         Err(error) => return Err(error).context(cannot),
     };
-    if let Some(wanted) = wanted {
-        let tables = wanted.tables(&mut sql).await?;
-        lacks.extend(wanted.lacks(&mut sql, &tables).await?);
+    if let Some(config) = config {
+        let tables = config.tables(&mut sql).await?;
+        issues.extend(config.find_issues(&mut sql, &tables).await?);
     }
-    Ok((lacks, stream))
+    Ok((issues, stream))
 }
 
-/// What a process with this lock calls itself in `pg_stat_activity`: its cluster, and its token.
-fn caller(client: &Client, lock: &Lock) -> String {
+/// Returns the `application_name` of the process that holds `lock`: a hash of its cluster ID, and its fencing token.
+fn application_name(client: &Client, lock: &Lock) -> String {
     format!("sequor capture {:016x} {}", xxh3_64(&client.config().cluster.0), lock.token())
 }
 
-/// Ends the connection of a process before this one that still has the slot: it may be frozen, or its machine gone.
-async fn take_slot(sql: &mut Connection, slot: &str, caller: &str) -> Result<(), Failure> {
+/// Terminates the backend of a previous capture process that still holds the slot. That process may be frozen, or its
+/// machine may be down.
+async fn take_over_slot(sql: &mut Connection, slot: &str, application_name: &str) -> Result<(), CliError> {
     fn parts(name: &str) -> Option<(&str, u64)> {
         name.rsplit_once(' ').and_then(|(cluster, token)| Some((cluster, token.parse().ok()?)))
     }
     for _ in 0..100 {
-        let Some(Slot { reader: Some((process, name)), .. }) = Slot::find(sql, slot).await? else {
+        let Some(ReplicationSlot { reader: Some((pid, name)), .. }) =
+            ReplicationSlot::find(sql, slot).await?
+        else {
             return Ok(());
         };
-        let is_earlier =
-            parts(&name).zip(parts(caller)).is_some_and(|(it, own)| it.0 == own.0 && it.1 <= own.1);
-        // A process that has just ended has no name.
+        let is_earlier = parts(&name)
+            .zip(parts(application_name))
+            .is_some_and(|(it, ours)| it.0 == ours.0 && it.1 <= ours.1);
+        // A backend that has just exited has no application name.
         if !name.is_empty()
-            && (!is_earlier || sql.ask(&format!("SELECT pg_terminate_backend({process})")).await.is_err())
+            && (!is_earlier || sql.query(&format!("SELECT pg_terminate_backend({pid})")).await.is_err())
         {
-            return Err(Exit::Unreachable.because(format!(
-                "the process {process} of PostgreSQL reads the slot {slot}, for \"{name}\". `SELECT \
-                 pg_terminate_backend({process})` ends it"
+            return Err(CliExitCode::Unreachable.because(format!(
+                "PostgreSQL backend {pid} (\"{name}\") is reading the slot {slot}. Terminate it with `SELECT \
+                 pg_terminate_backend({pid})`"
             )));
         }
         sleep(Duration::from_millis(20)).await;
     }
-    Err(Exit::Unreachable.because(format!("the slot {slot} is still in use")))
+    Err(CliExitCode::Unreachable.because(format!("the replication slot {slot} is still in use")))
 }
 
-/// The time on which the brokers agree. Seconds since 1970.
-async fn now_s(client: &Client) -> Result<u32, Failure> {
+/// Returns the time that the brokers agree on, as Unix time in seconds.
+async fn now_s(client: &Client) -> Result<u32, CliError> {
     Ok(u32::try_from(client.time_ms().await? / 1000).unwrap_or(u32::MAX))
 }
 

@@ -1,4 +1,4 @@
-//! The program `sequor-capture`. All of it is in the library.
+//! The `sequor-capture` binary. The implementation is in the library of this crate.
 
 use std::process::ExitCode;
 

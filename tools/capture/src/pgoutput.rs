@@ -1,17 +1,17 @@
-//! What a stream of changes says: version 1 of the format `pgoutput`, in the pieces of the replication protocol.
+//! Parses the logical replication stream: version 1 of the `pgoutput` format, inside replication protocol messages.
 //!
-//! The sources are "Streaming Replication Protocol" and "Logical Replication Message Formats" in PostgreSQL's manual.
-//! A transaction comes after its commit, in one run: begin, changes, commit. Values are text.
+//! See "Streaming Replication Protocol" and "Logical Replication Message Formats" in the PostgreSQL manual. A
+//! transaction is sent contiguously after it commits: begin, changes, commit. Values are text.
 
 use std::{fmt, str::FromStr};
 
 use bytes::{Buf as _, BufMut as _, Bytes};
 use serde::{Deserialize, Serialize};
 
-/// PostgreSQL counts time from the year 2000. Microseconds since 1970.
+/// PostgreSQL's epoch, the year 2000, as Unix time in microseconds.
 const EPOCH_US: i64 = 946_684_800_000_000;
 
-/// A place in the WAL, as PostgreSQL writes it: `0/15286E8`.
+/// A log sequence number: a position in the WAL, formatted as PostgreSQL does (`0/15286E8`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Lsn(pub(super) u64);
 
@@ -31,11 +31,11 @@ impl FromStr for Lsn {
     }
 }
 
-/// A table, with the columns that it has from here on in the stream.
+/// A table and its columns, valid from this point of the stream onward.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Table {
     pub(super) id: u32,
-    /// With its schema: `public.orders`.
+    /// The schema-qualified name, such as `public.orders`.
     pub(super) name: String,
     pub(super) columns: Vec<Column>,
 }
@@ -43,58 +43,58 @@ pub(super) struct Table {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Column {
     pub(super) name: String,
-    /// The object id of its type.
+    /// The OID of the column's type.
     pub(super) kind: u32,
     pub(super) is_key: bool,
 }
 
 /// The value of a column.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Cell {
+pub(super) enum ColumnValue {
     Null,
-    /// A long value that an UPDATE has not touched. The stream does not have it.
+    /// A TOASTed (out-of-line) value that an UPDATE did not change. The replication stream omits it.
     Unchanged,
     Text(Bytes),
 }
 
 /// A change of a row.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Change {
-    Insert(Vec<Cell>),
-    /// The old row is there if its key has changed, or if the table has REPLICA IDENTITY FULL. Else than with that, it
-    /// has only the key.
+pub(super) enum RowChange {
+    Insert(Vec<ColumnValue>),
+    /// An UPDATE. The old row is present if the key changed, or if the table has REPLICA IDENTITY FULL. Without FULL,
+    /// the old row contains only the key.
     Update {
-        old: Option<Vec<Cell>>,
-        new: Vec<Cell>,
+        old: Option<Vec<ColumnValue>>,
+        new: Vec<ColumnValue>,
     },
-    Delete(Vec<Cell>),
+    Delete(Vec<ColumnValue>),
 }
 
-/// One piece of the stream.
+/// One message of the logical replication stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Piece {
+pub(super) enum StreamMessage {
     /// The server has sent all transactions that commit before `end`.
     Keepalive {
         end: u64,
-        wants_answer: bool,
+        reply_requested: bool,
     },
     Begin {
         commit: u64,
         time_us: i64,
         xid: u32,
-        waited_us: i64,
+        delay_us: i64,
     },
     Commit {
         end: u64,
     },
-    /// `has_key` is false if the stream does not say which columns are the key.
+    /// A table description. `has_key` is false if the stream does not identify the key columns.
     Table {
         table: Table,
         has_key: bool,
     },
     Change {
         table: u32,
-        change: Change,
+        change: RowChange,
     },
     Truncate {
         tables: Vec<u32>,
@@ -104,41 +104,41 @@ pub(super) enum Piece {
         prefix: Bytes,
         content: Bytes,
     },
-    /// A type, or an origin.
+    /// A Type or Origin message, which is ignored.
     Other,
 }
 
-impl Piece {
-    /// None if it is not of this format.
-    pub(super) fn read(mut piece: Bytes) -> Option<Self> {
-        let data = &mut piece;
+impl StreamMessage {
+    /// Parses one message. Returns `None` if it is malformed.
+    pub(super) fn parse(mut message: Bytes) -> Option<Self> {
+        let data = &mut message;
         if data.try_get_u8().ok()? == b'k' {
-            let (end, _sent) = (number(data)?, number(data)?);
-            return Some(Self::Keepalive { end, wants_answer: data.try_get_u8().ok()? == 1 });
+            let (end, _sent) = (read_u64(data)?, read_u64(data)?);
+            return Some(Self::Keepalive { end, reply_requested: data.try_get_u8().ok()? == 1 });
         }
-        let (_begin, _end, sent) = (number(data)?, number(data)?, number(data)?.cast_signed());
+        let (_begin, _end, sent) = (read_u64(data)?, read_u64(data)?, read_u64(data)?.cast_signed());
         Some(match data.try_get_u8().ok()? {
             b'B' => {
-                let (commit, time, xid) = (number(data)?, number(data)?.cast_signed(), id(data)?);
+                let (commit, time, xid) = (read_u64(data)?, read_u64(data)?.cast_signed(), read_u32(data)?);
                 Self::Begin {
                     commit,
                     time_us: time.checked_add(EPOCH_US)?,
                     xid,
-                    waited_us: sent.checked_sub(time)?,
+                    delay_us: sent.checked_sub(time)?,
                 }
             }
             b'C' => {
-                let (_flags, _commit) = (data.try_get_u8().ok()?, number(data)?);
-                Self::Commit { end: number(data)? }
+                let (_flags, _commit) = (data.try_get_u8().ok()?, read_u64(data)?);
+                Self::Commit { end: read_u64(data)? }
             }
             b'R' => {
-                let (table, name) = (id(data)?, format!("{}.{}", name(data)?, name(data)?));
-                // With FULL, each column is marked as a key.
+                let (table, name) = (read_u32(data)?, format!("{}.{}", read_name(data)?, read_name(data)?));
+                // With REPLICA IDENTITY FULL, every column is marked as a key, so the real key columns are unknown.
                 let has_key = matches!(data.try_get_u8().ok()?, b'd' | b'i');
                 let count = data.try_get_u16().ok()?;
                 let column = |_| {
                     let is_key = data.try_get_u8().ok()? == 1 && has_key;
-                    let (name, kind, _modifier) = (self::name(data)?, id(data)?, id(data)?);
+                    let (name, kind, _modifier) = (self::read_name(data)?, read_u32(data)?, read_u32(data)?);
                     Some(Column { name, kind, is_key })
                 };
                 Self::Table {
@@ -146,20 +146,24 @@ impl Piece {
                     has_key,
                 }
             }
-            b'I' => Self::Change { table: id(data)?, change: Change::Insert(row(data)?) },
-            b'D' => Self::Change { table: id(data)?, change: Change::Delete(row(data)?) },
+            b'I' => Self::Change { table: read_u32(data)?, change: RowChange::Insert(read_row(data)?) },
+            b'D' => Self::Change { table: read_u32(data)?, change: RowChange::Delete(read_row(data)?) },
             b'U' => {
-                let table = id(data)?;
-                let old = if data.first() == Some(&b'N') { None } else { Some(row(data)?) };
-                Self::Change { table, change: Change::Update { old, new: row(data)? } }
+                let table = read_u32(data)?;
+                let old = if data.first() == Some(&b'N') { None } else { Some(read_row(data)?) };
+                Self::Change { table, change: RowChange::Update { old, new: read_row(data)? } }
             }
             b'T' => {
-                let (count, _options) = (id(data)?, data.try_get_u8().ok()?);
-                Self::Truncate { tables: (0..count).map(|_| id(data)).collect::<Option<_>>()? }
+                let (count, _options) = (read_u32(data)?, data.try_get_u8().ok()?);
+                Self::Truncate { tables: (0..count).map(|_| read_u32(data)).collect::<Option<_>>()? }
             }
             b'M' => {
-                let (flags, _place, prefix) = (data.try_get_u8().ok()?, number(data)?, until_zero(data)?);
-                Self::Message { is_transactional: flags & 1 == 1, prefix, content: counted(data)? }
+                let (flags, _lsn, prefix) = (data.try_get_u8().ok()?, read_u64(data)?, read_cstr(data)?);
+                Self::Message {
+                    is_transactional: flags & 1 == 1,
+                    prefix,
+                    content: read_length_prefixed(data)?,
+                }
             }
             b'Y' | b'O' => Self::Other,
             _ => return None,
@@ -167,46 +171,47 @@ impl Piece {
     }
 }
 
-/// What a reader tells the server: up to where it has received, and up to where the WAL may go. 0 confirms nothing.
-pub(super) fn status(received: u64, confirmed: u64, wants_answer: bool) -> Vec<u8> {
+/// Encodes a standby status update: the LSN received, and the LSN up to which the server may delete WAL. A `confirmed`
+/// of 0 confirms nothing.
+pub(super) fn status_update(received: u64, confirmed: u64, reply_requested: bool) -> Vec<u8> {
     let mut status = vec![b'r'];
-    // Written, flushed, applied, and a time that is only shown.
+    // The fields are the written, flushed and applied LSNs, and a timestamp that the server only displays.
     [received, confirmed, confirmed, 0].into_iter().for_each(|number| status.put_u64(number));
-    status.put_u8(wants_answer.into());
+    status.put_u8(reply_requested.into());
     status
 }
 
-fn number(data: &mut Bytes) -> Option<u64> {
+fn read_u64(data: &mut Bytes) -> Option<u64> {
     data.try_get_u64().ok()
 }
 
-fn id(data: &mut Bytes) -> Option<u32> {
+fn read_u32(data: &mut Bytes) -> Option<u32> {
     data.try_get_u32().ok()
 }
 
-fn until_zero(data: &mut Bytes) -> Option<Bytes> {
+fn read_cstr(data: &mut Bytes) -> Option<Bytes> {
     let text = data.split_to(data.iter().position(|byte| *byte == 0)?);
     data.advance(1);
     Some(text)
 }
 
-fn name(data: &mut Bytes) -> Option<String> {
-    String::from_utf8(until_zero(data)?.into()).ok()
+fn read_name(data: &mut Bytes) -> Option<String> {
+    String::from_utf8(read_cstr(data)?.into()).ok()
 }
 
-fn counted(data: &mut Bytes) -> Option<Bytes> {
-    let length = id(data)? as usize;
+fn read_length_prefixed(data: &mut Bytes) -> Option<Bytes> {
+    let length = read_u32(data)? as usize;
     (length <= data.len()).then(|| data.split_to(length))
 }
 
-fn row(data: &mut Bytes) -> Option<Vec<Cell>> {
+fn read_row(data: &mut Bytes) -> Option<Vec<ColumnValue>> {
     let (_which, count) = (data.try_get_u8().ok()?, data.try_get_u16().ok()?);
     let mut cells = Vec::with_capacity(count.into());
     for _ in 0..count {
         cells.push(match data.try_get_u8().ok()? {
-            b'n' => Cell::Null,
-            b'u' => Cell::Unchanged,
-            b't' => Cell::Text(counted(data)?),
+            b'n' => ColumnValue::Null,
+            b'u' => ColumnValue::Unchanged,
+            b't' => ColumnValue::Text(read_length_prefixed(data)?),
             _ => return None,
         });
     }
@@ -218,20 +223,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_piece_that_is_cut_is_none() {
+    fn truncated_message_fails_to_parse() {
         let update = [&b"w"[..], &[0; 24], b"U\0\0\0\x07K\0\x01t\0\0\0\x011N\0\x02nu"].concat();
-        let (old, new) = (Some(vec![Cell::Text("1".into())]), vec![Cell::Null, Cell::Unchanged]);
+        let (old, new) =
+            (Some(vec![ColumnValue::Text("1".into())]), vec![ColumnValue::Null, ColumnValue::Unchanged]);
         assert_eq!(
-            Piece::read(update.clone().into()),
-            Some(Piece::Change { table: 7, change: Change::Update { old, new } })
+            StreamMessage::parse(update.clone().into()),
+            Some(StreamMessage::Change { table: 7, change: RowChange::Update { old, new } })
         );
         for length in 0..update.len() {
-            assert_eq!(Piece::read(update[..length].to_vec().into()), None, "{length}");
+            assert_eq!(StreamMessage::parse(update[..length].to_vec().into()), None, "{length}");
         }
     }
 
     #[test]
-    fn an_lsn_is_written_as_postgresql_does() {
+    fn lsn_format_matches_postgresql() {
         assert_eq!("1A/15286E8".parse(), Ok(Lsn(0x1A_0152_86E8)));
         assert_eq!(Lsn(0x1A_0152_86E8).to_string(), "1A/15286E8");
     }

@@ -1,73 +1,76 @@
-//! The status of each broker, and what follows from all of them: the leader, and whether the states agree.
+//! Fetches the status of each broker, and derives the cluster's leader and whether the brokers' state hashes agree.
 
 use std::{collections::BTreeMap, time::Duration};
 
+use sequor_client::{
+    CallError, Client,
+    protocol::{
+        BrokerCounters, BrokerId, BrokerStatus, GetStatusResponse, ListMembersRequest, Member, MemberRole,
+        RaftRole, SegmentResourceKind, StateHash,
+    },
+};
 use serde::{Serialize, Serializer};
 use tokio::{task::JoinSet, time::timeout};
 
-use sequor_client::{
-    CallError, Client,
-    protocol::{BrokerId, Counters, ListMembers, Member, Report, Resource, Role, Seat, StateHash, Status},
-};
-
 use crate::{
-    exit::{Exit, Failure},
-    terminal::words::plain_count,
+    exit_codes::{CliError, CliExitCode},
+    terminal::humanize::plain_count,
 };
 
-/// Longest wait for the brokers' answers. A slower broker counts as unreachable, so the others are shown in time.
-pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout for a broker's status response. A slower broker counts as unreachable, so that it does not delay the output.
+pub const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// One broker: what it says of itself, as far as it answered.
+/// The status of one broker. The optional fields are `None` if it did not respond.
 #[derive(Clone, Debug, PartialEq, Serialize)]
-pub struct Row {
-    /// Its number in the cluster.
+pub struct BrokerStatusRow {
+    /// The broker's id.
     pub id: u64,
-    /// Where clients reach it.
+    /// The address at which clients reach the broker.
     pub address: String,
-    /// The version of its program.
+    /// The broker's software version.
     pub version: Option<String>,
-    /// What it is in its term.
-    pub role: Option<Role>,
-    /// The newest Raft term that it knows.
+    /// The broker's Raft role.
+    pub role: Option<RaftRole>,
+    /// The broker's current Raft term.
     pub term: Option<u64>,
-    /// The broker that it follows.
+    /// The id of the leader, as far as this broker knows.
     pub leader: Option<u64>,
-    /// The last entry of its log.
+    /// Index of the last entry in the broker's log.
     pub last_index: Option<u64>,
-    /// The last entry that it knows to be committed.
+    /// The broker's commit index.
     pub commit: Option<u64>,
-    /// The last entry in its state.
+    /// Index of the last entry applied to the broker's state machine.
     pub applied: Option<u64>,
-    /// The offset that the next record gets.
+    /// The offset that the next committed record will get.
     pub end_offset: Option<u64>,
-    /// What it has too little of: as leader it takes no writes.
-    pub lacking: Option<Resource>,
-    /// Whether it has answered.
+    /// The resource that the broker has run out of. While this is set, it accepts no writes as the leader.
+    pub exhausted: Option<SegmentResourceKind>,
+    /// Whether the broker responded.
     pub reachable: bool,
-    /// Whether it counts for a majority: a new broker does not before it is promoted.
-    pub votes: bool,
-    /// What it did since it started: syncs, blocks, batches and the like.
-    pub counters: Option<Counters>,
-    /// Hashes of its state after some entries.
-    #[serde(serialize_with = "as_text")]
+    /// Whether the broker is a voter. A learner does not count toward the quorum.
+    pub voter: bool,
+    /// Counters since the broker started: fsyncs, blocks, batches and so on.
+    pub counters: Option<BrokerCounters>,
+    /// Hashes of the broker's state machine at some recent indexes.
+    #[serde(serialize_with = "serialize_hashes")]
     pub hashes: Vec<StateHash>,
 }
 
-/// Many programs keep the numbers of JSON as floating point, and would take two hashes for one.
-fn as_text<S: Serializer>(hashes: &[StateHash], serializer: S) -> Result<S::Ok, S::Error> {
+/// Serializes hashes as hex strings. Many JSON parsers read numbers as floats, which would make distinct hashes equal.
+fn serialize_hashes<S: Serializer>(hashes: &[StateHash], serializer: S) -> Result<S::Ok, S::Error> {
     #[derive(Serialize)]
-    struct Shown {
+    struct StateHashJson {
         index: u64,
         hash: String,
     }
-    serializer
-        .collect_seq(hashes.iter().map(|at| Shown { index: at.index, hash: format!("{:016x}", at.hash) }))
+    serializer.collect_seq(
+        hashes.iter().map(|at| StateHashJson { index: at.index, hash: format!("{:016x}", at.hash) }),
+    )
 }
 
-impl Row {
-    /// A row from an answer, or from its absence.
-    pub fn new(broker: &Member, status: Option<&Status>) -> Self {
+impl BrokerStatusRow {
+    /// Creates a row from a broker's status, or for an unreachable broker if `status` is `None`.
+    pub fn new(broker: &Member, status: Option<&BrokerStatus>) -> Self {
         Self {
             id: broker.id.0,
             address: broker.address.clone(),
@@ -79,16 +82,16 @@ impl Row {
             commit: status.map(|status| status.commit),
             applied: status.map(|status| status.applied),
             end_offset: status.map(|status| status.end.0),
-            lacking: status.and_then(|status| status.lacking),
+            exhausted: status.and_then(|status| status.exhausted),
             reachable: status.is_some(),
-            votes: true,
+            voter: true,
             counters: status.map(|status| status.counters),
             hashes: Vec::new(),
         }
     }
 
-    /// The same from a whole report.
-    fn of(broker: &Member, report: Option<&Report>) -> Self {
+    /// Creates a row from a full report, which also has the version and the state hashes.
+    fn from_report(broker: &Member, report: Option<&GetStatusResponse>) -> Self {
         Self {
             version: report.map(|report| report.activity.version.clone()),
             hashes: report.map(|report| report.hashes.clone()).unwrap_or_default(),
@@ -97,103 +100,113 @@ impl Row {
     }
 }
 
-/// The brokers to ask.
+/// The brokers whose status is requested.
 #[derive(Debug)]
-pub struct Members {
+pub struct KnownBrokers {
     /// The members, with their addresses.
     pub brokers: Vec<Member>,
-    /// Those that do not vote.
+    /// The brokers that are not voters.
     learners: Vec<BrokerId>,
-    /// Whether a leader has said who they are.
+    /// Whether a leader confirmed the membership.
     pub(crate) is_from_leader: bool,
 }
 
-impl Members {
-    /// The brokers that this client knows, without those that have left the cluster. Only a leader can tell which have
-    /// left, and which do not vote. Without one, all count as voters.
-    pub async fn of(client: &Client, patience: Duration) -> Result<Self, CallError> {
+impl KnownBrokers {
+    /// Returns the brokers that this client knows, except those that have left the cluster. Only a leader knows which
+    /// brokers have left and which are learners. Without a leader, all brokers count as voters.
+    pub async fn discover(client: &Client, leader_timeout: Duration) -> Result<Self, CallError> {
         let (mut brokers, mut learners) = (client.brokers().await?, Vec::new());
-        let present = timeout(patience, client.call(ListMembers)).await.ok().and_then(Result::ok);
+        let present =
+            timeout(leader_timeout, client.call(ListMembersRequest)).await.ok().and_then(Result::ok);
         if let Some(present) = &present {
             brokers.retain(|broker| present.members.iter().any(|member| member.id == broker.id));
-            let do_not_vote = present.members.iter().filter(|member| member.seat == Seat::Learner);
-            learners.extend(do_not_vote.map(|member| member.id));
+            let non_voters = present.members.iter().filter(|member| member.role == MemberRole::Learner);
+            learners.extend(non_voters.map(|member| member.id));
         }
         Ok(Self { brokers, learners, is_from_leader: present.is_some() })
     }
 
-    /// As [`ask`].
-    pub async fn ask(&self, client: &Client, patience: Duration) -> Vec<Row> {
-        self.rows(&self.reports(client, patience).await)
+    /// Requests the status of these brokers, like [`fetch_rows`], and marks the learners.
+    pub async fn fetch_rows(&self, client: &Client, timeout: Duration) -> Vec<BrokerStatusRow> {
+        self.rows(&self.reports(client, timeout).await)
     }
 
-    /// The reports of those that answer in time, by their ids.
-    pub(crate) async fn reports(&self, client: &Client, patience: Duration) -> BTreeMap<u64, Report> {
-        reports(client, &self.brokers, patience).await
+    /// Returns the reports of the brokers that respond in time, by broker id.
+    pub(crate) async fn reports(
+        &self,
+        client: &Client,
+        timeout: Duration,
+    ) -> BTreeMap<u64, GetStatusResponse> {
+        reports(client, &self.brokers, timeout).await
     }
 
-    /// A row for each broker, whether it has a report or not.
-    pub fn rows(&self, reports: &BTreeMap<u64, Report>) -> Vec<Row> {
+    /// Returns one row per broker, including those without a report.
+    pub fn rows(&self, reports: &BTreeMap<u64, GetStatusResponse>) -> Vec<BrokerStatusRow> {
         let mut rows = rows(&self.brokers, reports);
-        rows.iter_mut().for_each(|row| row.votes = !self.learners.contains(&BrokerId(row.id)));
+        rows.iter_mut().for_each(|row| row.voter = !self.learners.contains(&BrokerId(row.id)));
         rows
     }
 }
 
-/// Asks all brokers at the same time. One that has not answered after `patience` counts as unreachable.
-pub async fn ask(client: &Client, brokers: &[Member], patience: Duration) -> Vec<Row> {
-    rows(brokers, &reports(client, brokers, patience).await)
+/// Requests the status of all brokers concurrently. A broker that does not respond within `timeout` counts as
+/// unreachable.
+pub async fn fetch_rows(client: &Client, brokers: &[Member], timeout: Duration) -> Vec<BrokerStatusRow> {
+    rows(brokers, &reports(client, brokers, timeout).await)
 }
 
-async fn reports(client: &Client, brokers: &[Member], patience: Duration) -> BTreeMap<u64, Report> {
-    let mut asked = JoinSet::new();
+async fn reports(client: &Client, brokers: &[Member], timeout: Duration) -> BTreeMap<u64, GetStatusResponse> {
+    let mut requests = JoinSet::new();
     for id in brokers.iter().map(|broker| broker.id) {
         let client = client.clone();
-        asked.spawn(async move { Some((id.0, client.status(id, patience).await.ok()?)) });
+        requests.spawn(async move { Some((id.0, client.status(id, timeout).await.ok()?)) });
     }
-    asked.join_all().await.into_iter().flatten().collect()
+    requests.join_all().await.into_iter().flatten().collect()
 }
 
-fn rows(brokers: &[Member], reports: &BTreeMap<u64, Report>) -> Vec<Row> {
-    let mut rows: Vec<_> = brokers.iter().map(|broker| Row::of(broker, reports.get(&broker.id.0))).collect();
+fn rows(brokers: &[Member], reports: &BTreeMap<u64, GetStatusResponse>) -> Vec<BrokerStatusRow> {
+    let mut rows: Vec<_> = brokers
+        .iter()
+        .map(|broker| BrokerStatusRow::from_report(broker, reports.get(&broker.id.0)))
+        .collect();
     rows.sort_by_key(|row| row.id);
     rows
 }
 
-/// The broker that says it leads and that a majority names as leader.
+/// Returns the id of the broker that reports itself as the leader, and that a quorum follows in the same term.
 ///
 /// # Errors
-/// If there is none.
-pub fn leader(rows: &[Row]) -> Result<u64, Failure> {
+/// Fails with `CliExitCode::Unreachable` if no broker responded, and with `CliExitCode::Unhealthy` if there is no such
+/// leader.
+pub fn leader(rows: &[BrokerStatusRow]) -> Result<u64, CliError> {
     if rows.iter().all(|row| !row.reachable) {
         let brokers = plain_count(rows.len() as u64, "broker");
-        return Err(Exit::Unreachable.because(format!("of {brokers}, none answers")));
+        return Err(CliExitCode::Unreachable.because(format!("none of {brokers} responds")));
     }
-    let voters = || rows.iter().filter(|row| row.votes);
-    let follow = |leader: &Row| {
+    let voters = || rows.iter().filter(|row| row.voter);
+    let has_quorum = |leader: &BrokerStatusRow| {
         let followers = voters().filter(|row| row.leader == Some(leader.id) && row.term == leader.term);
         followers.count() > voters().count() / 2
     };
-    let leader = rows.iter().find(|row| row.role == Some(Role::Leader) && follow(row));
+    let leader = rows.iter().find(|row| row.role == Some(RaftRole::Leader) && has_quorum(row));
     leader.map(|leader| leader.id).ok_or_else(|| {
         let brokers = plain_count(voters().count() as u64, "broker");
-        Exit::Unhealthy.because(format!("no leader that a majority of the {brokers} follows"))
+        CliExitCode::Unhealthy.because(format!("there is no leader that a majority of the {brokers} follows"))
     })
 }
 
-/// Compares the states of the brokers, each with the one before it, after the newest entry of which both have the hash.
+/// Compares the state hashes of adjacent brokers, at the highest index for which both have a hash.
 ///
 /// # Errors
-/// If two differ.
-pub fn compare(rows: &[Row]) -> Result<(), Failure> {
+/// Fails if two hashes differ.
+pub fn compare_state_hashes(rows: &[BrokerStatusRow]) -> Result<(), CliError> {
     let known: Vec<_> = rows.iter().filter(|row| !row.hashes.is_empty()).collect();
     for pair in known.windows(2) {
-        let of = |row: &Row, index| row.hashes.iter().find(|known| known.index == index).copied();
+        let of = |row: &BrokerStatusRow, index| row.hashes.iter().find(|known| known.index == index).copied();
         let common = pair[0].hashes.iter().rev().find_map(|one| Some((one, of(pair[1], one.index)?)));
         if let Some((one, _)) = common.filter(|(one, other)| one.hash != other.hash) {
-            return Err(Exit::Unhealthy.because(format!(
-                "the states of brokers {} and {} differ after entry {}: stop both, and compare their data directories with \
-                 `sequor wal verify`",
+            return Err(CliExitCode::Unhealthy.because(format!(
+                "the states of brokers {} and {} differ after entry {}: stop both, and compare their data \
+                 directories with `sequor wal verify`",
                 pair[0].id, pair[1].id, one.index
             )));
         }
@@ -201,23 +214,22 @@ pub fn compare(rows: &[Row]) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Whether there is room for the log to grow.
-pub fn room(lacking: Option<Resource>) -> &'static str {
+/// Returns "ok", or the resource shortage that prevents the log from growing.
+pub fn describe_resources(lacking: Option<SegmentResourceKind>) -> &'static str {
     match lacking {
         None => "ok",
-        Some(Resource::Disk) => "disk full",
-        Some(Resource::Files) => "too few files",
+        Some(SegmentResourceKind::Disk) => "disk full",
+        Some(SegmentResourceKind::Files) => "too few file descriptors",
         Some(_) => "too little memory",
     }
 }
 
 /// Returns the name of a Raft role, as tables show it.
-pub fn role(role: Role) -> &'static str {
+pub fn role(role: RaftRole) -> &'static str {
     match role {
-        Role::Follower => "follower",
-        Role::Candidate => "candidate",
-        Role::Leader => "leader",
-        Role::Learner => "learner",
+        RaftRole::Follower => "follower",
+        RaftRole::Candidate => "candidate",
+        RaftRole::Leader => "leader",
+        RaftRole::Learner => "learner",
     }
 }
-

@@ -1,22 +1,22 @@
-//! What the programs `sequor`, `sequor-gateway`, `sequor-migrate`, `sequor-capture` and `sequor-lab` share.
+//! Code shared by the programs `sequor`, `sequor-gateway`, `sequor-migrate`, `sequor-capture` and `sequor-lab`.
 //!
 //! This crate is internal, and does not depend on the broker. Data goes to stdout, and everything else to stderr.
 
+pub mod arg_parsing;
+pub mod cluster_monitor;
 pub mod cluster_status;
-pub mod content;
-pub mod context;
-mod descriptors;
-pub mod dev_control;
-pub mod exit;
-pub mod global;
-pub mod interruption;
-pub mod overview;
-pub mod parse;
-pub mod ports;
-pub mod program;
-mod recipe_errors;
-pub mod remote;
+pub mod connection;
+pub mod context_file;
+mod coordination_exit_codes;
+pub mod exit_codes;
+pub mod flag_or_env;
+pub mod free_ports;
+pub mod global_flags;
+mod open_file_limit;
+pub mod process_lifecycle;
+pub mod record_json;
 pub mod schedules;
-pub mod setting;
-pub mod slow;
+pub mod signals;
+pub mod slow_operation_notice;
 pub mod terminal;
+pub mod web_ui_demo_actions;

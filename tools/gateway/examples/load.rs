@@ -1,15 +1,15 @@
-//! How many messages a second a server of the protocol takes, and how soon live readers have one.
+//! A load generator for Durable Streams servers: measures append throughput, and the delivery latency to live readers.
 //!
 //! ```text
 //!   load http://127.0.0.1:4437 [--in-flight 256] [--seconds 10] [--streams 1] [--bytes 100] [--tokens FILE]
 //!   load http://127.0.0.1:4437 --readers 1000 [--messages 50] [--tokens FILE]
 //! ```
 //!
-//! Each connection is a producer that sends one message a request, with its number, and waits for the answer. HTTP is
-//! written by hand here, so that the load takes little of the processors that the server needs. Prints one line of
-//! JSON.
+//! Each connection is a producer that sends one message per request, with its sequence number, and waits for the
+//! response. The HTTP client is hand-written, so that the load generator leaves most of the CPU to the server. Prints
+//! one line of JSON.
 //!
-//! `--tokens` takes the file that the gateway has as `--bearer-tokens`. The connections take the names in it in turns.
+//! `--tokens` takes the same file as the gateway's `--bearer-tokens`. The connections use its tokens round-robin.
 
 use std::{
     env,
@@ -28,46 +28,46 @@ use tokio::{
     task::JoinSet,
 };
 
-type Outcome<T> = Result<T, Box<dyn Error + Send + Sync>>;
+type BoxResult<T> = Result<T, Box<dyn Error + Send + Sync>>;
 
-/// The server, and the tokens that the load sends to it.
+/// The server under test, and the bearer tokens to send to it.
 #[derive(Clone, Debug)]
 struct Server {
     host: String,
-    /// Empty if the server wants none.
+    /// The bearer tokens to send. Empty if the server requires no token.
     tokens: Arc<[String]>,
 }
 
-/// A connection that is kept.
+/// A keep-alive HTTP connection.
 struct Connection {
     socket: BufReader<TcpStream>,
-    /// The headers that each request has.
-    always: String,
+    /// The headers that are sent with every request.
+    common_headers: String,
 }
 
 impl Server {
-    async fn open(&self, number: u64) -> Outcome<Connection> {
+    async fn open(&self, number: u64) -> BoxResult<Connection> {
         let socket = TcpStream::connect(&self.host).await.map_err(|error| {
             format!(
-                "cannot connect to {}: {error}. Is a server there, and may it have so many connections?",
+                "cannot connect to {}: {error}. Is the server running, and does it allow this many connections?",
                 self.host
             )
         })?;
         socket.set_nodelay(true)?;
-        let mut always = format!("host: {}\r\n", self.host);
+        let mut common_headers = format!("host: {}\r\n", self.host);
         if !self.tokens.is_empty() {
             let token = &self.tokens[number as usize % self.tokens.len()];
-            always += &format!("authorization: Bearer {token}\r\n");
+            common_headers += &format!("authorization: Bearer {token}\r\n");
         }
-        Ok(Connection { socket: BufReader::new(socket), always })
+        Ok(Connection { socket: BufReader::new(socket), common_headers })
     }
 
-    async fn create(&self, path: &str) -> Outcome<()> {
-        match self.open(0).await?.ask("PUT", path, TYPE, "").await? {
+    async fn create(&self, path: &str) -> BoxResult<()> {
+        match self.open(0).await?.send("PUT", path, TYPE, "").await? {
             201 => Ok(()),
             status => Err(format!(
-                "the server answers {status} to who creates {path}: a gateway with tokens wants --tokens FILE, and the rule \
-                 `write stream:load*` for each name in it"
+                "creating {path} failed with status {status}: a gateway with bearer tokens needs --tokens FILE, \
+                 and the ACL rule `write stream:load*` for each name in that file"
             )
             .into()),
         }
@@ -75,22 +75,21 @@ impl Server {
 }
 
 impl Connection {
-    /// Sends a request, and returns the status. The body of the answer is read and forgotten.
-    async fn ask(&mut self, method: &str, path: &str, headers: &str, body: &str) -> Outcome<u16> {
-        let (always, length) = (&self.always, body.len());
-        let request =
-            format!("{method} {path} HTTP/1.1\r\n{always}{headers}content-length: {length}\r\n\r\n{body}");
+    /// Sends a request and returns the status. The response body is read and discarded.
+    async fn send(&mut self, method: &str, path: &str, headers: &str, body: &str) -> BoxResult<u16> {
+        let (common_headers, length) = (&self.common_headers, body.len());
+        let request = format!(
+            "{method} {path} HTTP/1.1\r\n{common_headers}{headers}content-length: {length}\r\n\r\n{body}"
+        );
         self.socket.get_mut().write_all(request.as_bytes()).await?;
         let (mut line, mut status, mut rest, mut is_chunked) = (String::new(), 0, 0, false);
         loop {
             line.clear();
             if self.socket.read_line(&mut line).await? == 0 {
-                return Err(
-                    "the server has closed a connection without an answer: look at what it says".into()
-                );
+                return Err("the server closed a connection without a response: check its log".into());
             }
             if status == 0 {
-                status = number(line.split(' ').nth(1).unwrap_or_default(), "a status of HTTP")?;
+                status = number(line.split(' ').nth(1).unwrap_or_default(), "an HTTP status")?;
             } else if line == "\r\n" {
                 break;
             } else if let Some(length) = line.to_ascii_lowercase().strip_prefix("content-length:") {
@@ -110,7 +109,7 @@ impl Connection {
     }
 }
 
-fn number<T: FromStr>(text: &str, what: &str) -> Outcome<T> {
+fn number<T: FromStr>(text: &str, what: &str) -> BoxResult<T> {
     text.parse().map_err(|_| format!("`{text}` is not {what}").into())
 }
 
@@ -118,8 +117,8 @@ fn option(name: &str) -> Option<String> {
     env::args().skip_while(|arg| *arg != format!("--{name}")).nth(1)
 }
 
-fn flag(name: &str, usual: u64) -> Outcome<u64> {
-    option(name).map_or(Ok(usual), |value| number(&value, &format!("a number for --{name}")))
+fn flag(name: &str, default: u64) -> BoxResult<u64> {
+    option(name).map_or(Ok(default), |value| number(&value, &format!("a number for --{name}")))
 }
 
 const TYPE: &str = "content-type: text/plain\r\n";
@@ -138,9 +137,9 @@ async fn main() -> ExitCode {
     }
 }
 
-async fn run() -> Outcome<String> {
+async fn run() -> BoxResult<String> {
     let url = env::args().nth(1).filter(|url| url.starts_with("http://"));
-    let url = url.ok_or("the address of the server comes first, such as http://127.0.0.1:4437")?;
+    let url = url.ok_or("the first argument must be the server's address, such as http://127.0.0.1:4437")?;
     let host = url.trim_start_matches("http://").trim_end_matches('/').to_owned();
     let lines = match option("tokens") {
         Some(path) => fs::read_to_string(&path).map_err(|error| format!("cannot read {path}: {error}"))?,
@@ -154,95 +153,97 @@ async fn run() -> Outcome<String> {
     }
 }
 
-/// How many messages the server takes.
-async fn write(server: &Server, run: u32) -> Outcome<String> {
+/// Measures append throughput and latency.
+async fn write(server: &Server, run: u32) -> BoxResult<String> {
     let (in_flight, streams) = (flag("in-flight", 256)?, flag("streams", 1)?.max(1));
     let (time, bytes) = (Duration::from_secs(flag("seconds", 10)?), flag("bytes", 100)? as usize);
     for stream in 0..streams {
         server.create(&format!("/v1/stream/load-{run}-{stream}")).await?;
     }
-    let begin = Arc::new(Barrier::new(in_flight as usize));
+    let barrier = Arc::new(Barrier::new(in_flight as usize));
     let mut producers = JoinSet::new();
     for id in 0..in_flight {
-        let (mut connection, begin) = (server.open(id).await?, Arc::clone(&begin));
+        let (mut connection, barrier) = (server.open(id).await?, Arc::clone(&barrier));
         producers.spawn(async move {
             let path = format!("/v1/stream/load-{run}-{}", id % streams);
-            begin.wait().await;
-            let (start, mut times) = (Instant::now(), Vec::new());
+            barrier.wait().await;
+            let (start, mut latencies) = (Instant::now(), Vec::new());
             for number in 0.. {
                 let body = format!("{id} {number} {}", "x".repeat(bytes));
                 let headers =
                     format!("{TYPE}producer-id: p{id}\r\nproducer-epoch: 0\r\nproducer-seq: {number}\r\n");
                 let sent = Instant::now();
-                let status = connection.ask("POST", &path, &headers, &body[..bytes]).await?;
+                let status = connection.send("POST", &path, &headers, &body[..bytes]).await?;
                 if status != 200 {
                     return Err(
-                        format!("the server answers {status} to message {number} of producer {id}").into()
+                        format!("message {number} of producer {id} failed with status {status}").into()
                     );
                 }
-                times.push(sent.elapsed());
+                latencies.push(sent.elapsed());
                 if start.elapsed() > time {
                     break;
                 }
             }
-            Outcome::Ok(times)
+            BoxResult::Ok(latencies)
         });
     }
     let start = Instant::now();
-    let mut times = Vec::new();
+    let mut latencies = Vec::new();
     while let Some(producer) = producers.join_next().await {
-        times.extend(producer??);
+        latencies.extend(producer??);
     }
-    let rate = times.len() as f64 / start.elapsed().as_secs_f64();
-    let at = percentiles(&mut times);
+    let rate = latencies.len() as f64 / start.elapsed().as_secs_f64();
+    let at = percentiles(&mut latencies);
     Ok(format!("{{\"appends_s\":{rate:.0},\"p50_ms\":{:.1},\"p99_ms\":{:.1}}}", at(0.5), at(0.99)))
 }
 
-/// How long it takes until all live readers have a message.
-async fn read(server: &Server, run: u32, readers: u64, messages: u64) -> Outcome<String> {
+/// Measures how long it takes until all live readers have received a message.
+async fn read(server: &Server, run: u32, readers: u64, messages: u64) -> BoxResult<String> {
     let path = format!("/v1/stream/load-read-{run}");
     server.create(&path).await?;
-    let (sender, mut heard) = mpsc::unbounded_channel();
+    let (sender, mut receiver) = mpsc::unbounded_channel();
     for id in 0..readers {
         let mut reader = server.open(id).await?;
-        let request = format!("GET {path}?offset=-1&live=sse HTTP/1.1\r\n{}\r\n", reader.always);
+        let request = format!("GET {path}?offset=-1&live=sse HTTP/1.1\r\n{}\r\n", reader.common_headers);
         reader.socket.get_mut().write_all(request.as_bytes()).await?;
         let sender = sender.clone();
         tokio::spawn(async move {
             let mut line = String::new();
             while reader.socket.read_line(&mut line).await.unwrap_or(0) > 0 {
                 if line.contains("message") || line.contains("upToDate") && !line.contains("message") {
-                    let _gone = sender.send(line.contains("message"));
+                    let _ignored = sender.send(line.contains("message"));
                 }
                 line.clear();
             }
         });
     }
     drop(sender);
-    let gone = "the server has closed the connections of all readers: look at what it says";
-    // Each says once that it has all there is.
+    let closed = "the server closed the connections of all readers: check its log";
+    // Each reader reports once that it is up to date.
     for _ in 0..readers {
-        heard.recv().await.ok_or(gone)?;
+        receiver.recv().await.ok_or(closed)?;
     }
-    // Servers end connections that were idle for some seconds.
+    // Connect only now, because servers close connections that are idle for a few seconds.
     let mut writer = server.open(0).await?;
-    let mut times = Vec::new();
+    let mut latencies = Vec::new();
     for number in 0..messages {
         let start = Instant::now();
-        writer.ask("POST", &path, TYPE, &format!("message {number}")).await?;
+        writer.send("POST", &path, TYPE, &format!("message {number}")).await?;
         let mut left = readers;
         while left > 0 {
-            left -= u64::from(heard.recv().await.ok_or(gone)?);
+            left -= u64::from(receiver.recv().await.ok_or(closed)?);
         }
-        times.push(start.elapsed());
+        latencies.push(start.elapsed());
     }
-    let at = percentiles(&mut times);
-    Ok(format!("{{\"readers\":{readers},\"all_have_it_p50_ms\":{:.1},\"p95_ms\":{:.1}}}", at(0.5), at(0.95)))
+    let at = percentiles(&mut latencies);
+    Ok(format!("{{\"readers\":{readers},\"delivery_p50_ms\":{:.1},\"p95_ms\":{:.1}}}", at(0.5), at(0.95)))
 }
 
-/// The time below which a part of all times lies. Milliseconds.
-fn percentiles(times: &mut [Duration]) -> impl Fn(f64) -> f64 {
-    times.sort_unstable();
-    let at = |part: f64| times.get((times.len() as f64 * part) as usize).copied().unwrap_or_default();
-    move |part| at(part).as_secs_f64() * 1000.0
+/// Returns a function that maps a quantile (0 to 1) to its latency in milliseconds.
+fn percentiles(latencies: &mut [Duration]) -> impl Fn(f64) -> f64 {
+    latencies.sort_unstable();
+    let at = |quantile: f64| {
+        latencies.get((latencies.len() as f64 * quantile) as usize).copied().unwrap_or_default()
+    };
+    move |quantile| at(quantile).as_secs_f64() * 1000.0
 }

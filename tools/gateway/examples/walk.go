@@ -1,6 +1,7 @@
-// A leader writes records, each once, with etcd's Go client. It talks to $ETCD_ENDPOINTS, or to `sequor dev`.
+// Elects a leader that writes each record exactly once, with etcd's Go client. Connects to $ETCD_ENDPOINTS, or to
+// `sequor dev`.
 //
-//	In a folder with a copy of this file: go mod init walk && go mod tidy && go run .
+//	In a directory with a copy of this file: go mod init walk && go mod tidy && go run .
 package main
 
 import (
@@ -31,7 +32,7 @@ func main() {
 	client := must(etcd.New(etcd.Config{Endpoints: endpoints, DialTimeout: 5 * time.Second}))
 	defer client.Close()
 
-	// The end of the session ends the leadership, and takes `/leader` away.
+	// When the session expires, this process loses the leadership and `/leader` is deleted.
 	session := must(concurrency.NewSession(client, concurrency.WithTTL(10)))
 	defer session.Close()
 	election := concurrency.NewElection(session, "election/walk")
@@ -42,26 +43,26 @@ func main() {
 	seen := <-client.Watch(ctx, "/leader", etcd.WithRev(published.Header.Revision))
 	fmt.Printf("the leader is %s\n", must(seen.Events, seen.Err())[0].Kv.Value)
 
-	// A transaction writes only if this process still leads, and if its keys are absent.
-	leads := etcd.Compare(etcd.CreateRevision(election.Key()), "=", election.Rev())
+	// Each transaction writes only if this process is still the leader and the keys do not exist.
+	isLeader := etcd.Compare(etcd.CreateRevision(election.Key()), "=", election.Rev())
 	write := func(prefix string, batch int) {
-		begin, written := time.Now(), 0
+		start, written := time.Now(), 0
 		for first := 0; first < records; first += batch {
-			conditions, puts := []etcd.Cmp{leads}, []etcd.Op{}
+			compares, puts := []etcd.Cmp{isLeader}, []etcd.Op{}
 			for number := first; number < first+batch; number++ {
 				key := fmt.Sprintf("%s%06d", prefix, number)
-				conditions = append(conditions, etcd.Compare(etcd.CreateRevision(key), "=", 0))
+				compares = append(compares, etcd.Compare(etcd.CreateRevision(key), "=", 0))
 				puts = append(puts, etcd.OpPut(key, fmt.Sprint("record ", number)))
 			}
-			done := must(client.Txn(ctx).If(conditions...).Then(puts...).Else(etcd.OpGet(election.Key())).Commit())
-			if done.Succeeded {
+			response := must(client.Txn(ctx).If(compares...).Then(puts...).Else(etcd.OpGet(election.Key())).Commit())
+			if response.Succeeded {
 				written += batch
-			} else if done.Responses[0].GetResponseRange().Count == 0 {
+			} else if response.Responses[0].GetResponseRange().Count == 0 {
 				log.Fatal("no longer the leader")
 			}
 		}
-		rate := records / time.Since(begin).Seconds()
-		fmt.Printf("%s: %d written, %d were there, %.0f records/s\n", prefix, written, records-written, rate)
+		rate := records / time.Since(start).Seconds()
+		fmt.Printf("%s: %d written, %d already existed, %.0f records/s\n", prefix, written, records-written, rate)
 	}
 	write("individual/", 1)
 	write("batched/", 100)

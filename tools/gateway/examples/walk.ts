@@ -1,14 +1,15 @@
-// A leader writes records, each once, with npm's `etcd3`. It talks to $ETCD_ENDPOINTS, or to `sequor dev`.
+// Elects a leader that writes each record exactly once, with npm's `etcd3`. Connects to $ETCD_ENDPOINTS, or to
+// `sequor dev`.
 //
-//     In a folder with a copy of this file: npm install etcd3 tsx && npx tsx walk.ts
+//     In a directory with a copy of this file: npm install etcd3 tsx && npx tsx walk.ts
 import { Etcd3 } from "etcd3";
 
 const RECORDS = 1000;
 const client = new Etcd3({ hosts: (process.env.ETCD_ENDPOINTS ?? "127.0.0.1:2379").split(",") });
 
-// A transaction writes only if this process still leads, and if its keys are absent.
+// Each transaction writes only if this process is still the leader and the keys do not exist.
 async function write(ownKey: string, prefix: string, batch: number) {
-  const begin = performance.now();
+  const start = performance.now();
   let written = 0;
   for (let first = 0; first < RECORDS; first += batch) {
     const txn = client.if(ownKey, "Create", ">", 0);
@@ -18,12 +19,12 @@ async function write(ownKey: string, prefix: string, batch: number) {
       txn.and(key, "Create", "==", 0);
       puts.push(client.put(key).value(`record ${number}`));
     }
-    const done = await txn.then(...puts).else(client.get(ownKey)).commit();
-    if (done.succeeded) written += batch;
-    else if (done.responses[0].response_range.kvs.length === 0) throw new Error("no longer the leader");
+    const response = await txn.then(...puts).else(client.get(ownKey)).commit();
+    if (response.succeeded) written += batch;
+    else if (response.responses[0].response_range.kvs.length === 0) throw new Error("no longer the leader");
   }
-  const rate = Math.round((RECORDS * 1000) / (performance.now() - begin));
-  console.log(`${prefix}: ${written} written, ${RECORDS - written} were there, ${rate} records/s`);
+  const rate = Math.round((RECORDS * 1000) / (performance.now() - start));
+  console.log(`${prefix}: ${written} written, ${RECORDS - written} already existed, ${rate} records/s`);
 }
 
 async function main() {
@@ -31,7 +32,7 @@ async function main() {
   const campaign = await client.election("walk", 10).campaign(name).wait();
   const ownKey = await campaign.getCampaignKey();
 
-  // The end of the campaign's lease ends the leadership, and takes `/leader` away.
+  // When the campaign's lease expires, this process loses the leadership and `/leader` is deleted.
   const { lease } = (await client.get(ownKey).exec()).kvs[0];
   const watcher = await client.watch().key("/leader").create();
   const seen = new Promise((resolve) => watcher.once("put", (kv) => resolve(kv.value)));

@@ -1,57 +1,57 @@
-//! `sequor gateway`: exactly-once streams over HTTP, for programs in any language. It speaks the open protocol *Durable
-//! Streams*, and keeps the streams as keys of the cluster. It also speaks etcd's API. A program of its own, because
-//! brokers learn neither HTTP nor gRPC.
+//! `sequor gateway`: exactly-once streams over HTTP, for programs in any language. The gateway implements the open
+//! *Durable Streams* protocol, and stores the streams as keys in the cluster. It also serves etcd's API. It is a
+//! separate binary, so that brokers need neither HTTP nor gRPC.
 //!
-//! | file | noun |
+//! | module | contents |
 //! |---|---|
-//! | `server.rs`, `door.rs`, `callers.rs` | sockets and their limits; who may come in, and in whose name the gateway asks |
-//! | `watch_limit.rs` | how many watches, waiters and live streams a user may have |
-//! | `site.rs`, `routes.rs` | which part answers a request; requests and answers of the protocol |
-//! | `name.rs`, `offset.rs`, `cursor.rs`, `json.rs`, `answer.rs`, `refusal.rs` | what is in them |
-//! | `keys.rs`, `about.rs`, `chunk.rs`, `parts.rs`, `producer.rs` | how a stream lies in the cluster |
-//! | `streams.rs`, `creation.rs`, `removal.rs`, `transaction.rs` | finding, creating, forking and deleting |
-//! | `restored.rs` | what becomes of streams when the cluster is restored from a backup |
-//! | `append.rs`, `writer.rs`, `known.rs`, `rights.rs`, `group.rs` | appending: all who wait share a transaction |
-//! | `reading.rs`, `feed.rs`, `news.rs`, `sse.rs` | reading, and waiting for more |
-//! | `log.rs`, `author.rs` | the log itself, as a stream, and who writes there |
-//! | `duty.rs`, `expiry.rs` | what one gateway does for all; cleaning up behind expired streams |
-//! | `subscriptions/` | waking workers when there is something new |
+//! | `server/` | the HTTP server: listeners, limits, authentication and request dispatch |
+//! | `streams/` | the Durable Streams protocol: storage, appends, reads, lifecycle and subscriptions |
+//! | `log/` | the log itself as a stream, and the producers that append to it |
 //! | `etcd/` | etcd's API |
-//! | `page/` | the live page |
+//! | `web_ui/` | the web UI |
 //!
-//! A gateway keeps nothing. There can be any number of them, and any of them can die at any moment.
+//! A gateway is stateless. Any number of gateways can run, and any of them can crash at any time.
 
 mod etcd;
 mod log;
-mod page;
 mod server;
 mod streams;
+mod web_ui;
 
 use std::{net::SocketAddr, path::PathBuf, process::ExitCode, sync::Arc, time::Duration};
 
 use axum::http::Uri;
 use clap::{Parser, ValueHint};
+use sequor_cli_common::{
+    arg_parsing, connection,
+    exit_codes::{CliError, CliExitCode, ErrorContext as _, cannot},
+    flag_or_env::env_unless_empty,
+    global_flags::{GlobalArgs, duration},
+    signals::ShutdownSignalListener,
+    terminal::buffered_stdout,
+};
 use sequor_client::{
     Client, Config,
-    protocol::{Lineage, ListMembers, Reads},
+    protocol::{ListMembersRequest, ReadConsistency, Timeline},
 };
+use server::{
+    auth::Authenticator, dispatch::Dispatcher, per_principal_clients::UserHandleCache,
+    watch_limit::WATCHES_MAX,
+};
+use streams::{routes::GatewayState, write::writer::StreamWriters};
 use tokio::runtime;
 use tracing_subscriber::filter::LevelFilter;
 use xxhash_rust::xxh3::xxh3_64;
 
-use sequor_cli_common::{parse, global::{Global, duration}, setting::unless_empty, exit::{Context as _, Exit, Failure, cannot}, interruption::Interruptions, remote, terminal::output};
+use crate::{streams::StreamStore, web_ui::WebUi};
 
-use server::{callers::Callers, door::Door, site::Site, watch_limit::WATCHES_MAX};
-use crate::{page::Pages, streams::Streams};
-use streams::{routes::Gateway, write::writer::Writers};
-
-/// How long an append waits for a leader, before its sender hears that nobody knows. The official clients wait 30 s.
-const PATIENCE: Duration = Duration::from_secs(20);
+/// The default request timeout: how long an append waits for a leader before its outcome is reported as unknown. The
+/// official Durable Streams clients wait 30 s.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 const EXAMPLES: &str = "\
-Streams are at http://ADDRESS/v1/stream/NAME, and etcd's clients use the same ADDRESS. Any number of gateways can \
-serve one cluster: none of them keeps anything. `sequor dev` starts one by itself. A browser \
-shows the cluster, live, at http://ADDRESS/.
+Streams are at http://ADDRESS/v1/stream/NAME, and etcd clients use the same ADDRESS. Gateways are stateless, so any \
+number of them can serve one cluster. `sequor dev` starts one automatically. The web UI is at http://ADDRESS/.
 
 Examples:
   sequor gateway
@@ -67,27 +67,28 @@ Examples:
 #[command(name = "sequor gateway", bin_name = "sequor gateway", version, after_help = EXAMPLES, max_term_width = 110)]
 struct Cli {
     #[command(flatten)]
-    global: Global,
+    global: GlobalArgs,
 
-    /// Addresses to listen on, separated by commas. Any other than the loopback address needs TLS and tokens.
-    #[arg(long, env = unless_empty("SEQUOR_GATEWAY_LISTEN"), value_name = "IP:PORT", default_value = "127.0.0.1:4437")]
+    /// Addresses to listen on, separated by commas. A non-loopback address requires TLS and bearer tokens.
+    #[arg(long, env = env_unless_empty("SEQUOR_GATEWAY_LISTEN"), value_name = "IP:PORT", default_value = "127.0.0.1:4437")]
     #[arg(value_delimiter = ',')]
     listen: Vec<SocketAddr>,
 
-    /// The URL that etcd's clients are told for this gateway, such as https://gw1.example:2379. Default: the last address
-    /// that it listens on, with the name of this machine in the place of 0.0.0.0.
-    #[arg(long, env = unless_empty("SEQUOR_GATEWAY_ADVERTISE"), value_name = "URL", value_parser = url)]
+    /// The URL to advertise to etcd clients, such as `https://gw1.example:2379`. Default: the last listen address, with
+    /// this machine's host name in place of 0.0.0.0.
+    #[arg(long, env = env_unless_empty("SEQUOR_GATEWAY_ADVERTISE"), value_name = "URL", value_parser = parse_advertise_url)]
     advertise: Option<String>,
 
     /// Certificate of this gateway, as a PEM file.
     #[arg(long, value_name = "FILE", requires = "tls_key", value_hint = ValueHint::FilePath)]
     tls_cert: Option<PathBuf>,
 
-    /// Its private key, as a PEM file.
+    /// Private key of the certificate, as a PEM file.
     #[arg(long, value_name = "FILE", requires = "tls_cert", value_hint = ValueHint::FilePath)]
     tls_key: Option<PathBuf>,
 
-    /// File with a name and a token in each line. Without one of them, nobody may come in. The rules of the name count.
+    /// File with a name and a bearer token on each line. Requests without one of these tokens are rejected. The ACL of
+    /// the token's name applies.
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
     bearer_tokens: Option<PathBuf>,
 
@@ -96,53 +97,59 @@ struct Cli {
     long_poll: Duration,
 
     /// Maximum number of watches per user, at most 15000. Lock and election waiters, observers and streams with live
-    /// readers count, too. Requests beyond it are rejected.
+    /// readers count as watches, too. Requests beyond the limit are rejected.
     #[arg(long, value_name = "N", default_value_t = WATCHES_MAX)]
     #[arg(value_parser = clap::value_parser!(u16).range(1..=i64::from(WATCHES_MAX)))]
     max_watches: u16,
 
-    /// The directory of the `sequor dev` that starts this gateway. The page has its buttons then.
+    /// The directory of the `sequor dev` that starts this gateway. Enables the control buttons in the web UI.
     #[arg(long, value_name = "DIR", hide = true, conflicts_with = "bearer_tokens")]
     dev: Option<PathBuf>,
 }
 
-fn url(text: &str) -> Result<String, &'static str> {
-    let is_one = |url: Uri| {
+fn parse_advertise_url(text: &str) -> Result<String, &'static str> {
+    let is_valid = |url: Uri| {
         matches!(url.scheme_str(), Some("http" | "https")) && url.port().is_some() && url.path() == "/"
     };
-    let whole = text.parse().is_ok_and(is_one).then(|| text.trim_end_matches('/').to_owned());
-    whole.ok_or("it has to be http://HOST:PORT or https://HOST:PORT")
+    let parsed = text.parse().is_ok_and(is_valid).then(|| text.trim_end_matches('/').to_owned());
+    parsed.ok_or("expected http://HOST:PORT or https://HOST:PORT")
 }
 
-/// How others reach an address that this machine listens on.
-fn host(address: SocketAddr) -> String {
+/// Returns the host and port at which other machines can reach a listen address.
+fn advertised_host(address: SocketAddr) -> String {
     match address.ip().is_unspecified() {
         true => format!("{}:{}", rustix::system::uname().nodename().to_string_lossy(), address.port()),
         false => address.to_string(),
     }
 }
 
-/// Does what the command line asks for. All that the program does.
+/// The entry point: parses the command line and runs the gateway.
 pub fn main() -> ExitCode {
-    let cli: Cli = match parse::read() {
+    let cli: Cli = match arg_parsing::read() {
         Ok(cli) => cli,
         Err(exit) => return exit,
     };
     let global = cli.global.clone();
-    sequor_cli_common::program::program("sequor gateway", &global, Some(LevelFilter::WARN), || {
-        let runtime = runtime::Builder::new_multi_thread().enable_all().build();
-        let runtime = runtime.map_err(cannot("start the runtime"))?;
-        let done = runtime.block_on(run(cli));
-        runtime.shutdown_background();
-        done
-    })
+    sequor_cli_common::process_lifecycle::run_program(
+        "sequor gateway",
+        &global,
+        Some(LevelFilter::WARN),
+        || {
+            let runtime = runtime::Builder::new_multi_thread().enable_all().build();
+            let runtime = runtime.map_err(cannot("start the runtime"))?;
+            let done = runtime.block_on(run(cli));
+            runtime.shutdown_background();
+            done
+        },
+    )
 }
 
-async fn run(cli: Cli) -> Result<(), Failure> {
-    let open = cli.listen.iter().find(|address| !address.ip().is_loopback());
-    if let Some(open) = open.filter(|_| cli.tls_cert.is_none() || cli.bearer_tokens.is_none()) {
-        return Err(Exit::Usage.because(format!(
-            "others can reach {open}: add --tls-cert, --tls-key and --bearer-tokens, or listen on 127.0.0.1"
+async fn run(cli: Cli) -> Result<(), CliError> {
+    let public = cli.listen.iter().find(|address| !address.ip().is_loopback());
+    if let Some(public) = public.filter(|_| cli.tls_cert.is_none() || cli.bearer_tokens.is_none()) {
+        return Err(CliExitCode::Usage.because(format!(
+            "{public} is reachable from other machines: pass --tls-cert, --tls-key and --bearer-tokens, or listen \
+             on 127.0.0.1"
         )));
     }
     let tls = match (&cli.tls_cert, &cli.tls_key) {
@@ -151,55 +158,70 @@ async fn run(cli: Cli) -> Result<(), Failure> {
         }
         _ => None,
     };
-    let door = match &cli.bearer_tokens {
-        Some(path) => Door::with_tokens(path).context(|| "cannot use the tokens".to_owned())?,
-        None => Door::default(),
+    let auth = match &cli.bearer_tokens {
+        Some(path) => {
+            Authenticator::with_tokens(path).context(|| "cannot load the bearer tokens".to_owned())?
+        }
+        None => Authenticator::default(),
     };
-    let mut stop = Interruptions::listen()?;
-    let mut config = remote::config(&cli.global)?;
-    if !cli.global.deadline.is_given() {
-        config.deadline = PATIENCE;
+    let mut stop = ShutdownSignalListener::listen()?;
+    let mut config = connection::config(&cli.global)?;
+    if !cli.global.request_timeout.is_explicit() {
+        config.request_timeout = REQUEST_TIMEOUT;
     }
     let scheme = if tls.is_some() { "https" } else { "http" };
     let (mut listeners, mut addresses) = (Vec::new(), Vec::new());
     for address in &cli.listen {
         let (listener, address) = server::listen(*address).await.context(|| {
-            format!("cannot listen on {address}: choose another address with --listen. `sequor dev` has a gateway, too")
+            format!("cannot listen on {address}: choose another address with --listen. Note that `sequor dev` also \
+                 runs a gateway")
         })?;
         listeners.push(listener);
         addresses.push(address);
     }
     let (first, last) = (addresses[0], addresses[addresses.len() - 1]);
-    let (client, history) = tokio::select! {
+    let (client, timeline) = tokio::select! {
         biased;
         _ = stop.next() => return Ok(()),
         connected = connect(&config) => connected?,
     };
     let (streams, writers) =
-        (Streams::new(client.clone(), history, cli.max_watches, None), Writers::default());
-    let serves_others = open.is_some() || cli.bearer_tokens.is_some();
-    tokio::spawn(streams::subscriptions::drive(streams.clone(), writers.clone(), serves_others));
-    tokio::spawn(streams::lifecycle::expiry::clean(streams.clone()));
-    let (long_poll, is_secure, room) = (cli.long_poll, tls.is_some(), streams::room(false));
-    let callers = Arc::new(Callers::new(config, streams.clone()));
-    let url = cli.advertise.unwrap_or_else(|| format!("{scheme}://{}", host(last)));
-    let member = etcd::Member::join(client.clone(), history, url.clone()).await;
-    let gateway = Gateway { callers, writers, streams, long_poll, room, is_secure, serves_others };
-    let site = Site::new(door, gateway, member, Pages::new(cli.dev));
-    output::say("sequor gateway", &format!("streams are at {scheme}://{first}/v1/stream/NAME"));
-    output::say("sequor gateway", &format!("etcd's clients are served at {url}"));
-    output::say("sequor gateway", &format!("see the cluster, live, at {scheme}://{}/", host(first)));
-    server::serve(listeners, site, tls, stop.next()).await;
+        (StreamStore::new(client.clone(), timeline, cli.max_watches, None), StreamWriters::default());
+    let allows_remote = public.is_some() || cli.bearer_tokens.is_some();
+    tokio::spawn(streams::subscriptions::run_notifier(streams.clone(), writers.clone(), allows_remote));
+    tokio::spawn(streams::lifecycle::expiry::run_cleanup(streams.clone()));
+    let (long_poll, is_secure, body_memory) =
+        (cli.long_poll, tls.is_some(), streams::body_memory_budget(false));
+    let callers = Arc::new(UserHandleCache::new(config, streams.clone()));
+    let url = cli.advertise.unwrap_or_else(|| format!("{scheme}://{}", advertised_host(last)));
+    let member = etcd::GatewayMember::join(client.clone(), timeline, url.clone()).await;
+    let gateway = GatewayState {
+        user_handles: callers,
+        writers,
+        streams,
+        long_poll_timeout: long_poll,
+        body_memory,
+        is_secure,
+        allows_remote,
+    };
+    let dispatcher = Dispatcher::new(auth, gateway, member, WebUi::new(cli.dev));
+    buffered_stdout::notice("sequor gateway", &format!("streams are at {scheme}://{first}/v1/stream/NAME"));
+    buffered_stdout::notice("sequor gateway", &format!("serving etcd's API at {url}"));
+    buffered_stdout::notice(
+        "sequor gateway",
+        &format!("the web UI is at {scheme}://{}/", advertised_host(first)),
+    );
+    server::serve(listeners, dispatcher, tls, stop.next()).await;
     client.close().await;
     Ok(())
 }
 
-/// Connects to the cluster, and asks for its history.
-async fn connect(config: &Config) -> Result<(Client, u64), Failure> {
+/// Connects to the cluster, and returns the client and a hash of the cluster's timeline.
+async fn connect(config: &Config) -> Result<(Client, u64), CliError> {
     let client = Client::connect(config).await?;
-    // Any broker knows it, and tells everybody.
-    let Lineage(history) = client.read(ListMembers, Reads::Stale).await?.genesis.lineage;
-    Ok((client, xxh3_64(&history) % streams::offset::END))
+    // A stale read suffices: every broker knows the timeline, and any client may read it.
+    let Timeline(timeline) = client.read(ListMembersRequest, ReadConsistency::Stale).await?.genesis.timeline;
+    Ok((client, xxh3_64(&timeline) % streams::offset::OFFSET_PART_LIMIT))
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! The program `sequor-gateway`. All of it is in the library beside this file.
+//! The `sequor-gateway` binary. The implementation is in the library of this crate.
 
 use std::process::ExitCode;
 

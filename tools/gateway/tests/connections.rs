@@ -14,7 +14,7 @@ use tokio::{
     time::timeout,
 };
 
-use crate::{access::guarded, gateway::Gateway};
+use crate::{access_control::start_with_tokens, gateway_harness::Gateway};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 const LOGIN: &str = r#"{"name": "shop", "password": "0123456789abcdef0123"}"#;
@@ -35,9 +35,9 @@ fn post(path: &str, body: impl Into<Body>) -> Request<Body> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_authentication_timeout_fails_no_request_and_applies_only_to_clients_that_must_authenticate() {
+async fn auth_timeout_fails_no_request_and_applies_only_when_tokens_are_required() {
     let cluster = Cluster::start(1).await.unwrap();
-    let (with_tokens, ..) = guarded(&cluster, "shop 0123456789abcdef0123\n", &[]).await;
+    let (with_tokens, ..) = start_with_tokens(&cluster, "shop 0123456789abcdef0123\n", &[]).await;
     let without_tokens = Gateway::start(&cluster);
     let mut idle = connect_http2(&without_tokens).await;
     let mut logged_in = connect_http2(&with_tokens).await;
@@ -47,7 +47,8 @@ async fn the_authentication_timeout_fails_no_request_and_applies_only_to_clients
     let body = stream::once(async { finished.await.map(|()| LOGIN) });
     let in_flight = slow.send_request(post("auth/authenticate", Body::from_stream(body)));
 
-    // This connection is the newest, so the timeouts of the others have expired when the gateway closes it.
+    // This connection is the newest, so by the time the gateway closes it, the timeouts of the other connections have
+    // expired too.
     let mut silent = connect(&with_tokens).await;
     timeout(TIMEOUT, silent.read_to_end(&mut Vec::new())).await.unwrap().unwrap();
 
@@ -57,7 +58,7 @@ async fn the_authentication_timeout_fails_no_request_and_applies_only_to_clients
     assert_eq!(idle.send_request(post("kv/put", r#"{"key": "YQ=="}"#)).await.unwrap().status(), 200);
 }
 
-/// Frame types of HTTP/2.
+/// HTTP/2 frame types.
 const HEADERS: u8 = 1;
 const RST_STREAM: u8 = 3;
 const SETTINGS: u8 = 4;
@@ -67,7 +68,8 @@ fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     [&(payload.len() as u32).to_be_bytes()[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
 }
 
-/// gRPC clients do this when the deadlines of many requests expire together. Raw frames put all of it into one write.
+/// gRPC clients cancel many requests at once when their deadlines expire together. The test uses raw frames to send
+/// everything in one write.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cancelling_many_requests_at_once_leaves_the_connection_open() {
     let cluster = Cluster::start(1).await.unwrap();

@@ -1,5 +1,6 @@
-//! etcd's API, where it meets what only sequor has: its own keys, guards and rules, its log, and many gateways.
-//! `benches/same-as-etcd --gateway` compares the answers with etcd's, and `benches/etcd-programs` runs real clients.
+//! Tests of the etcd API where it meets sequor's own features: internal keys, fences, ACLs, the log, and multiple
+//! gateways. `benches/compat/etcd-differential --gateway` compares the responses with etcd's, and
+//! `benches/compat/etcd-programs` runs real clients.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -7,20 +8,20 @@ use axum::http::Request;
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
-use sequor_broker::{setup::Validity, testing::Cluster};
+use sequor_broker::{setup::CertificateValidity, testing::Cluster};
 use sequor_client::{
-    Client, Keys, Step, Transaction,
-    protocol::{BrokerId, Rule, Scope},
+    Client, KeyRange, Op, Transaction,
+    protocol::{AclRule, BrokerId, FenceScope},
 };
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
 use crate::{
-    access::guarded,
-    gateway::{Gateway, Http, numbered, until},
+    access_control::start_with_tokens,
+    gateway_harness::{Gateway, Http, producer_append, read_until},
 };
 
-/// A client of the JSON form.
+/// A client of etcd's JSON API.
 struct Etcd {
     http: Http,
     url: String,
@@ -39,8 +40,8 @@ fn number(value: &Value) -> i64 {
     value.as_str().map_or(0, |digits| digits.parse().unwrap())
 }
 
-/// A request for the keys that begin with `NAME/`, with more fields.
-fn below(name: &str, mut more: Value) -> Value {
+/// Returns a request for the keys with the prefix `NAME/`, plus the fields in `more`.
+fn prefix_request(name: &str, mut more: Value) -> Value {
     (more["key"], more["range_end"]) = (bytes(&format!("{name}/")).into(), bytes(&format!("{name}0")).into());
     more
 }
@@ -59,16 +60,16 @@ impl Etcd {
         if self.token.is_empty() { request } else { request.header("authorization", self.token) }
     }
 
-    /// The answer, or the text of the error.
-    async fn ask(&self, path: &str, request: Value) -> Result<Value, String> {
-        let answer = self.http.send(self.request(path), &request.to_string()).await;
-        let body: Value = serde_json::from_str(&answer.body).unwrap();
-        if answer.status == 200 { Ok(body) } else { Err(body["message"].as_str().unwrap().to_owned()) }
+    /// Calls an endpoint. Returns the response, or the error message.
+    async fn call(&self, path: &str, request: Value) -> Result<Value, String> {
+        let response = self.http.send(self.request(path), &request.to_string()).await;
+        let body: Value = serde_json::from_str(&response.body).unwrap();
+        if response.status == 200 { Ok(body) } else { Err(body["message"].as_str().unwrap().to_owned()) }
     }
 
-    /// Returns the revision.
+    /// Puts a key and returns the revision.
     async fn put(&self, key: &str, value: &str) -> i64 {
-        let put = self.ask("kv/put", json!({ "key": bytes(key), "value": bytes(value) })).await;
+        let put = self.call("kv/put", json!({ "key": bytes(key), "value": bytes(value) })).await;
         number(&put.unwrap()["header"]["revision"])
     }
 
@@ -85,16 +86,17 @@ impl Etcd {
 struct Lines(Incoming);
 
 impl Lines {
-    /// Each message has to be one chunk, and one line.
+    /// Reads the next message, and asserts that it is exactly one chunk and one line.
     async fn next(&mut self) -> Value {
-        let chunk = timeout(Duration::from_secs(60), self.0.frame()).await.expect("a message comes");
+        let chunk =
+            timeout(Duration::from_secs(60), self.0.frame()).await.expect("a message arrives in time");
         let chunk = chunk.unwrap().unwrap().into_data().unwrap();
         assert!(chunk.ends_with(b"}\n"), "{chunk:?}");
         let mut message: Value = serde_json::from_slice(&chunk).unwrap();
         if message["result"].is_object() { message["result"].take() } else { message }
     }
 
-    /// The next so many events, such as `a/1=one`.
+    /// Reads the next `count` events, formatted like `a/1=one`.
     async fn events(&mut self, count: usize) -> Vec<String> {
         let mut all = Vec::new();
         while all.len() < count {
@@ -120,19 +122,19 @@ async fn start(brokers: u64) -> (Cluster, Gateway, Etcd, Client) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn keys_and_guards_are_those_of_the_cluster_and_its_own_keys_stay_hidden() {
+async fn etcd_api_shares_keys_and_fences_and_hides_internal_keys() {
     let (_cluster, _gateway, etcd, client) = start(1).await;
     let revision = etcd.put("a", "one").await;
     assert_eq!(client.kv().get("a").await.unwrap().unwrap().modified.0.cast_signed(), revision);
-    let lock = client.lock("deploy").guard(Scope::Prefix("deploy/".into())).acquire().await.unwrap();
-    let refused = etcd.ask("kv/put", json!({ "key": bytes("deploy/x") })).await.unwrap_err();
-    assert!(refused.starts_with("sequor: "), "{refused}");
+    let lock = client.lock("deploy").fence(FenceScope::Prefix("deploy/".into())).acquire().await.unwrap();
+    let rejected = etcd.call("kv/put", json!({ "key": bytes("deploy/x") })).await.unwrap_err();
+    assert!(rejected.starts_with("sequor: "), "{rejected}");
     lock.kv().put("deploy/x", "1").await.unwrap();
 
     let all = json!({ "key": "AA==", "rangeEnd": "AA==", "limit": 0, "sort_order": "NONE", "unknown": null });
-    assert_eq!(keys(&etcd.ask("kv/range", all).await.unwrap()["kvs"]), ["a", "deploy/x"]);
+    assert_eq!(keys(&etcd.call("kv/range", all).await.unwrap()["kvs"]), ["a", "deploy/x"]);
     let deleted =
-        etcd.ask("kv/deleterange", json!({ "key": "AA==", "range_end": bytes("b") })).await.unwrap();
+        etcd.call("kv/deleterange", json!({ "key": "AA==", "range_end": bytes("b") })).await.unwrap();
     assert_eq!((number(&deleted["deleted"]), client.holders("deploy").await.unwrap().len()), (1, 1));
     for (path, request, error) in [
         ("kv/put", json!({ "key": bytes("\0lock") }), "reserved"),
@@ -141,14 +143,14 @@ async fn keys_and_guards_are_those_of_the_cluster_and_its_own_keys_stay_hidden()
             json!({ "key": "YQ==", "value": bytes(&"x".repeat(1 << 20)) }),
             "etcdserver: request is too large",
         ),
-        ("kv/put", json!({ "key": bytes(&"x".repeat(4097)) }), "key is 4097 bytes, the limit is 4096"),
+        ("kv/put", json!({ "key": bytes(&"x".repeat(4097)) }), "key is 4097 bytes, but the limit is 4096"),
         ("kv/txn", json!({ "failure": [{ "request_txn": {} }] }), "etcdserver: not capable"),
         ("kv/range", json!({ "key": "YQ==", "sort_target": 9 }), "etcdserver: invalid sort option"),
-        ("kv/range", json!({ "key": 7 }), "another type"),
+        ("kv/range", json!({ "key": 7 }), "wrong type"),
         ("maintenance/snapshot", json!({}), "sequor backup"),
     ] {
-        let refused = etcd.ask(path, request).await.unwrap_err();
-        assert!(refused.contains(error), "{refused}");
+        let rejected = etcd.call(path, request).await.unwrap_err();
+        assert!(rejected.contains(error), "{rejected}");
     }
     let foreign =
         etcd.http.send(etcd.request("kv/range").header("origin", "https://shop.example"), "{}").await;
@@ -156,7 +158,7 @@ async fn keys_and_guards_are_those_of_the_cluster_and_its_own_keys_stay_hidden()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn answers_that_are_larger_than_those_of_the_brokers_are_whole() {
+async fn responses_larger_than_a_broker_message_are_complete() {
     let (_cluster, _gateway, etcd, client) = start(1).await;
     for key in ["a/1", "a/2", "a/3", "a/4"] {
         etcd.put(key, &"x".repeat(400_000)).await;
@@ -164,20 +166,22 @@ async fn answers_that_are_larger_than_those_of_the_brokers_are_whole() {
     let ops = json!([
         { "request_put": { "key": bytes("a/0") } },
         { "request_delete_range": { "key": bytes("a/4") } },
-        { "request_range": below("a", json!({ "sort_target": "CREATE", "sort_order": "DESCEND" })) },
+        { "request_range": prefix_request("a", json!({ "sort_target": "CREATE", "sort_order": "DESCEND" })) },
         { "request_put": { "key": bytes("a/5") } },
         { "request_delete_range": { "key": bytes("a/1"), "range_end": bytes("a/5"), "prev_kv": true } },
     ]);
-    let done = etcd.ask("kv/txn", json!({ "success": ops })).await.unwrap();
+    let done = etcd.call("kv/txn", json!({ "success": ops })).await.unwrap();
     assert_eq!(keys(&done["responses"][2]["response_range"]["kvs"]), ["a/0", "a/3", "a/2", "a/1"]);
     assert_eq!(keys(&done["responses"][4]["response_delete_range"]["prev_kvs"]), ["a/1", "a/2", "a/3"]);
 
-    // At an old revision, the brokers count only some thousand.
-    let many =
-        (0..9000).map(|at| Step::put(format!("b/{at}"), "")).fold(Transaction::new(), Transaction::then);
+    // At an old revision, the brokers count only up to a few thousand keys.
+    let many = (0..9000).map(|at| Op::put(format!("b/{at}"), "")).fold(Transaction::new(), Transaction::then);
     let revision = client.kv().transact(many).await.unwrap().revision.0;
-    client.kv().delete(Keys::one("b/7")).await.unwrap();
-    let page = etcd.ask("kv/range", below("b", json!({ "limit": 2, "revision": revision }))).await.unwrap();
+    client.kv().delete(KeyRange::one("b/7")).await.unwrap();
+    let page = etcd
+        .call("kv/range", prefix_request("b", json!({ "limit": 2, "revision": revision })))
+        .await
+        .unwrap();
     assert_eq!(
         (number(&page["count"]), page["more"].as_bool(), keys(&page["kvs"]).len()),
         (9000, Some(true), 2)
@@ -185,33 +189,34 @@ async fn answers_that_are_larger_than_those_of_the_brokers_are_whole() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_transaction_with_an_oversized_response_reports_the_limit_and_that_it_was_committed() {
+async fn oversized_txn_response_reports_the_limit_and_the_commit() {
     let (_cluster, _gateway, etcd, client) = start(1).await;
     client.kv().put("large", vec![0; 950_000]).await.unwrap();
     let mut ops = vec![json!({ "request_range": { "key": bytes("large") } }); 300];
     ops.push(json!({ "request_put": { "key": bytes("mark") } }));
-    let error = etcd.ask("kv/txn", json!({ "success": ops })).await.map(drop).unwrap_err();
+    let error = etcd.call("kv/txn", json!({ "success": ops })).await.map(drop).unwrap_err();
     let revision = client.kv().get("mark").await.unwrap().unwrap().modified;
     assert!(error.contains(&format!("committed at revision {revision},")), "{error}");
     assert!(error.contains("limit of 268435456 bytes"), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_old_watch_goes_on_as_far_as_the_log_says_what_has_happened() {
+async fn watch_from_a_compacted_revision_replays_from_the_log_where_possible() {
     let (_cluster, _gateway, etcd, _) = start(1).await;
     let first = etcd.put("a/1", "one").await;
     etcd.put("a/1", "two").await;
-    etcd.ask("kv/deleterange", json!({ "key": bytes("a/1") })).await.unwrap();
+    etcd.call("kv/deleterange", json!({ "key": bytes("a/1") })).await.unwrap();
     etcd.put("b/1", "one").await;
-    etcd.ask("kv/deleterange", below("b", json!({}))).await.unwrap();
+    etcd.call("kv/deleterange", prefix_request("b", json!({}))).await.unwrap();
     let last = etcd.put("a/2", "three").await;
-    etcd.ask("kv/compaction", json!({ "revision": last })).await.unwrap();
+    etcd.call("kv/compaction", json!({ "revision": last })).await.unwrap();
 
-    let mut whole = etcd.watch(below("a", json!({ "start_revision": 1 }))).await;
+    let mut whole = etcd.watch(prefix_request("a", json!({ "start_revision": 1 }))).await;
     assert_eq!(whole.events(4).await, ["a/1=one", "a/1=two", "a/1 DELETE", "a/2=three"]);
-    let mut cut = etcd.watch(below("b", json!({ "start_revision": first }))).await;
+    let mut cut = etcd.watch(prefix_request("b", json!({ "start_revision": first }))).await;
     assert_eq!(cut.events(1).await, ["b/1=one"]);
-    let mut with_previous = etcd.watch(below("a", json!({ "start_revision": first, "prev_kv": true }))).await;
+    let mut with_previous =
+        etcd.watch(prefix_request("a", json!({ "start_revision": first, "prev_kv": true }))).await;
     assert_eq!(with_previous.next().await["created"], true);
     for ended in [cut.next().await, with_previous.next().await] {
         assert_eq!(
@@ -223,50 +228,50 @@ async fn an_old_watch_goes_on_as_far_as_the_log_says_what_has_happened() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn progress_is_told_when_all_watches_have_told_everything_and_nothing_later() {
+async fn progress_response_follows_all_earlier_events_and_precedes_later_ones() {
     let (_cluster, _gateway, etcd, _) = start(1).await;
     let first = etcd.put("busy/1", "").await;
-    let create = |name| json!({ "create_request": below(name, json!({ "start_revision": first })) });
+    let create = |name| json!({ "create_request": prefix_request(name, json!({ "start_revision": first })) });
     let requests = format!("{}{}{}", create("busy"), create("quiet"), json!({ "progress_request": {} }));
     let mut lines = etcd.stream("watch", &requests).await;
-    let (mut told, mut progress) = (Vec::new(), None);
-    while progress.is_none_or(|progress| told.last() <= Some(&progress)) {
+    let (mut revisions, mut progress) = (Vec::new(), None);
+    while progress.is_none_or(|progress| revisions.last() <= Some(&progress)) {
         etcd.put("busy/1", "").await;
-        // It is silent while the quiet watch has not heard of the revision.
+        // No message arrives until the idle watch has caught up to the revision.
         let message = lines.next().await;
-        told.extend(
+        revisions.extend(
             message["events"].as_array().into_iter().flatten().map(|it| number(&it["kv"]["mod_revision"])),
         );
         if message["watch_id"] == "-1" {
             progress = Some(number(&message["header"]["revision"]));
-            assert_eq!(told.last().copied(), progress);
+            assert_eq!(revisions.last().copied(), progress);
         }
     }
-    assert!(told.iter().copied().eq(first..first + told.len() as i64), "{told:?}");
+    assert!(revisions.iter().copied().eq(first..first + revisions.len() as i64), "{revisions:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn locks_and_watches_outlive_a_leader_and_a_gateway() {
+async fn locks_and_watches_survive_leader_and_gateway_failures() {
     let (cluster, mut first, one, _) = start(3).await;
     let second = Gateway::start(&cluster);
     let other = Etcd::at(&second);
-    let members = one.ask("cluster/member/list", json!({})).await.unwrap();
+    let members = one.call("cluster/member/list", json!({})).await.unwrap();
     let urls =
         members["members"].as_array().unwrap().iter().map(|member| member["clientURLs"][0].as_str().unwrap());
     assert_eq!(urls.collect::<BTreeSet<_>>(), [&*first.url, &second.url].into());
 
     for id in [77, 78] {
-        one.ask("lease/grant", json!({ "TTL": 600, "ID": id })).await.unwrap();
+        one.call("lease/grant", json!({ "TTL": 600, "ID": id })).await.unwrap();
     }
-    let again = other.ask("lease/grant", json!({ "TTL": 600, "ID": 77 })).await;
+    let again = other.call("lease/grant", json!({ "TTL": 600, "ID": 77 })).await;
     assert_eq!(again.unwrap_err(), "etcdserver: lease already exists");
-    let mut queue = other.watch(below("l", json!({}))).await;
+    let mut queue = other.watch(prefix_request("l", json!({}))).await;
     assert_eq!(queue.next().await["created"], true);
     let take = |lease| json!({ "name": bytes("l"), "lease": lease });
-    assert_eq!(text(&one.ask("lock/lock", take(77)).await.unwrap()["key"]), "l/4d");
-    // Who goes away leaves the queue.
+    assert_eq!(text(&one.call("lock/lock", take(77)).await.unwrap()["key"]), "l/4d");
+    // A waiter that disconnects is removed from the queue.
     tokio::select! {
-        taken = one.ask("lock/lock", take(78)) => panic!("{taken:?}"),
+        taken = one.call("lock/lock", take(78)) => panic!("{taken:?}"),
         events = queue.events(2) => assert_eq!(events, ["l/4d=", "l/4e="]),
     }
     assert_eq!(queue.events(1).await, ["l/4e DELETE"]);
@@ -275,10 +280,10 @@ async fn locks_and_watches_outlive_a_leader_and_a_gateway() {
         assert_eq!(queue.events(1).await, ["l/4e="]);
         first.kill();
         cluster.kill(cluster.leader().await.unwrap()).await.unwrap();
-        other.ask("lease/revoke", json!({ "ID": "77" })).await.unwrap();
+        other.call("lease/revoke", json!({ "ID": "77" })).await.unwrap();
         number(&queue.next().await["events"][0]["kv"]["mod_revision"])
     };
-    let (taken, freed) = tokio::join!(other.ask("lock/lock", take(78)), meanwhile);
+    let (taken, freed) = tokio::join!(other.call("lock/lock", take(78)), meanwhile);
     assert!(number(&taken.unwrap()["header"]["revision"]) >= freed);
 
     for broker in cluster.brokers().into_iter().filter(|broker: &BrokerId| cluster.status(*broker).is_some())
@@ -290,7 +295,7 @@ async fn locks_and_watches_outlive_a_leader_and_a_gateway() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn at_the_limit_of_watches_only_requests_that_need_another_one_are_rejected() {
+async fn watch_limit_rejects_only_requests_that_need_a_new_watch() {
     let cluster = Cluster::start(1).await.unwrap();
     let gateway = Gateway::start_with(&cluster, &["--max-watches", "2"]);
     let (etcd, http) = (Etcd::at(&gateway), Http::new());
@@ -298,21 +303,21 @@ async fn at_the_limit_of_watches_only_requests_that_need_another_one_are_rejecte
     let live = |name: &str, kind: &str| Request::get(url(&format!("stream/{name}?offset=now&live={kind}")));
     http.create(&url("stream/followed")).await;
     http.create(&url("stream/other")).await;
-    let mut watch = etcd.watch(below("l", json!({}))).await;
+    let mut watch = etcd.watch(prefix_request("l", json!({}))).await;
     assert_eq!(watch.next().await["created"], true);
     let first_reader = http.open(live("followed", "sse"), "").await.unwrap();
 
     // A free lock needs no watch, and all readers of a stream share one.
     let lock = json!({ "name": bytes("l") });
-    etcd.ask("lock/lock", lock.clone()).await.unwrap();
+    etcd.call("lock/lock", lock.clone()).await.unwrap();
     let mut second_reader = http.open(live("followed", "sse"), "").await.unwrap().into_body();
-    let rejected = etcd.watch(below("l", json!({}))).await.next().await;
+    let rejected = etcd.watch(prefix_request("l", json!({}))).await.next().await;
     assert_eq!(rejected["canceled"], true);
     let mut errors = vec![
         rejected["cancel_reason"].to_string(),
         etcd.stream("election/observe", &lock.to_string()).await.next().await["error"].to_string(),
-        etcd.ask("lock/lock", lock.clone()).await.unwrap_err(),
-        etcd.ask("election/campaign", lock).await.unwrap_err(),
+        etcd.call("lock/lock", lock.clone()).await.unwrap_err(),
+        etcd.call("election/campaign", lock).await.unwrap_err(),
     ];
     for kind in ["sse", "long-poll"] {
         let rejected = http.send(live("other", kind), "").await;
@@ -324,14 +329,14 @@ async fn at_the_limit_of_watches_only_requests_that_need_another_one_are_rejecte
     assert_eq!(queue.iter().filter(|event| event.ends_with("DELETE")).count(), 2, "rejected waiters leave");
 
     for path in ["stream/followed", "log"] {
-        assert_eq!(http.send(numbered(&url(path), "p", 0, 0), "\"news\"").await.status, 200);
+        assert_eq!(http.send(producer_append(&url(path), "p", 0, 0), "\"news\"").await.status, 200);
         assert_eq!(http.read(&url(path)).await, ["news"]);
     }
-    until(&mut second_reader, "news").await;
+    read_until(&mut second_reader, "news").await;
     drop((first_reader, second_reader));
     // The gateway frees the permit when it notices that the readers have left.
     let accepted =
-        async { while etcd.watch(below("l", json!({}))).await.next().await["canceled"] == true {} };
+        async { while etcd.watch(prefix_request("l", json!({}))).await.next().await["canceled"] == true {} };
     timeout(Duration::from_secs(60), accepted).await.unwrap();
 }
 
@@ -339,7 +344,8 @@ async fn at_the_limit_of_watches_only_requests_that_need_another_one_are_rejecte
 async fn a_write_that_fails_with_no_leader_is_never_committed() {
     let (cluster, _gateway, etcd, client) = start(1).await;
     cluster.kill(BrokerId(1)).await.unwrap();
-    // The first write usually arrives before the gateway notices the outage, and the second one always afterwards.
+    // The first write usually arrives before the gateway notices the outage. The second write always arrives after the
+    // gateway has noticed it.
     let mut rejected = Vec::new();
     for key in ["first", "second"] {
         let request = etcd.request("kv/put").header("grpc-metadata-hasleader", "true");
@@ -359,29 +365,29 @@ async fn a_write_that_fails_with_no_leader_is_never_committed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_rules_of_a_user_count_for_each_key_also_for_those_of_a_lease() {
+async fn acls_apply_to_every_key_including_keys_attached_to_a_lease() {
     const SHOP: &str = "0123456789abcdef0123";
     const OPS: &str = "fedcba9876543210fedc";
     let cluster = Cluster::start(1).await.unwrap();
-    let context = cluster.dir().add_client("gateway", Validity::default()).unwrap();
+    let context = cluster.dir().add_client("gateway", CertificateValidity::default()).unwrap();
     let args = ["--context", context.to_str().unwrap()];
-    let (gateway, _, admin) = guarded(&cluster, &format!("shop {SHOP}\nops {OPS}\n"), &args).await;
+    let (gateway, _, admin) = start_with_tokens(&cluster, &format!("shop {SHOP}\nops {OPS}\n"), &args).await;
     for (name, rule) in
         [("gateway", "impersonate *"), ("shop", "write keys:shop/"), ("ops", "write keys:ops/")]
     {
-        admin.allow(name, &[rule.parse::<Rule>().unwrap()]).await.unwrap();
+        admin.allow(name, &[rule.parse::<AclRule>().unwrap()]).await.unwrap();
     }
-    let [nobody, wrong, shop, ops] =
+    let [anonymous, wrong, shop, ops] =
         ["", "no token of anybody", SHOP, OPS].map(|token| Etcd { token, ..Etcd::at(&gateway) });
     let read = || json!({ "key": bytes("shop/1") });
-    assert_eq!(nobody.ask("kv/range", read()).await.unwrap_err(), "etcdserver: user name is empty");
-    assert_eq!(wrong.ask("kv/range", read()).await.unwrap_err(), "etcdserver: invalid auth token");
-    let log_in = |name| nobody.ask("auth/authenticate", json!({ "name": name, "password": SHOP }));
+    assert_eq!(anonymous.call("kv/range", read()).await.unwrap_err(), "etcdserver: user name is empty");
+    assert_eq!(wrong.call("kv/range", read()).await.unwrap_err(), "etcdserver: invalid auth token");
+    let log_in = |name| anonymous.call("auth/authenticate", json!({ "name": name, "password": SHOP }));
     assert!(log_in("ops").await.unwrap_err().contains("authentication failed"));
     assert_eq!(log_in("shop").await.unwrap()["token"], SHOP);
 
-    let lease = json!({ "ID": shop.ask("lease/grant", json!({ "TTL": 600 })).await.unwrap()["ID"] });
-    shop.ask("kv/put", json!({ "key": bytes("shop/1"), "lease": lease["ID"] })).await.unwrap();
+    let lease = json!({ "ID": shop.call("lease/grant", json!({ "TTL": 600 })).await.unwrap()["ID"] });
+    shop.call("kv/put", json!({ "key": bytes("shop/1"), "lease": lease["ID"] })).await.unwrap();
     for (path, request) in [
         ("kv/range", read()),
         ("kv/txn", json!({ "compare": [read()] })),
@@ -390,11 +396,11 @@ async fn the_rules_of_a_user_count_for_each_key_also_for_those_of_a_lease() {
         ("lease/timetolive", json!({ "ID": lease["ID"], "keys": true })),
         ("kv/compaction", json!({ "revision": 2 })),
     ] {
-        assert_eq!(ops.ask(path, request).await.unwrap_err(), "etcdserver: permission denied", "{path}");
+        assert_eq!(ops.call(path, request).await.unwrap_err(), "etcdserver: permission denied", "{path}");
     }
-    let refused = ops.watch(read()).await.next().await;
-    assert!(refused["cancel_reason"].as_str().unwrap().contains("code = PermissionDenied"), "{refused}");
-    assert_eq!(ops.ask("lease/timetolive", lease.clone()).await.unwrap()["grantedTTL"], "600");
-    shop.ask("lease/revoke", lease.clone()).await.unwrap();
-    assert_eq!(shop.ask("lease/revoke", lease).await.unwrap_err(), "etcdserver: requested lease not found");
+    let rejected = ops.watch(read()).await.next().await;
+    assert!(rejected["cancel_reason"].as_str().unwrap().contains("code = PermissionDenied"), "{rejected}");
+    assert_eq!(ops.call("lease/timetolive", lease.clone()).await.unwrap()["grantedTTL"], "600");
+    shop.call("lease/revoke", lease.clone()).await.unwrap();
+    assert_eq!(shop.call("lease/revoke", lease).await.unwrap_err(), "etcdserver: requested lease not found");
 }

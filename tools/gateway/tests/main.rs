@@ -1,19 +1,19 @@
-//! These tests run gateways as processes beside a cluster, and kill gateways and brokers. The suite of the protocol
-//! tests what the protocol asks for: `tools/gateway/suite`.
+//! Integration tests that run gateways as processes next to a cluster, and kill gateways and brokers. Protocol
+//! conformance is tested separately, by `tools/gateway/suite`.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
-mod access;
+mod access_control;
+mod auth;
 mod connections;
-mod dev;
-mod door;
+mod dev_cluster;
 mod etcd;
-mod gateway;
-mod living;
-mod log;
-mod moving_in;
-mod once;
-mod page;
-mod proxy;
-mod restored;
-mod siege;
+mod etcd_restore;
+mod exactly_once;
+mod gateway_harness;
+mod log_endpoint;
+mod nginx_proxy;
+mod overload;
+mod restore_from_backup;
+mod stream_lifecycle;
+mod web_ui;

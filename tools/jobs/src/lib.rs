@@ -1,30 +1,38 @@
-//! Jobs: things that have to be done once, and a record of what became of each.
+//! Cron schedules, schema migrations and change data capture: jobs that must run once, with a record of each outcome.
 //!
-//! | file | noun |
+//! | module | purpose |
 //! |---|---|
-//! | `schedules.rs`, `schedule.rs`, `calendar.rs` | commands that are due at certain times, and when that is |
-//! | `keys.rs` | how schedules and their due times lie in the cluster |
-//! | `deciding.rs`, `due.rs` | how one worker opens the due times that have come, and how others run them |
-//! | `migrator/` | scripts in one order, and in which database each of them ran |
-//! | `capture.rs` | up to where the log has the changes of a database |
+//! | `schedules.rs`, `schedule_definition.rs`, `cron_expr.rs` | cron schedules, and their fire times |
+//! | `key_layout.rs` | the key layout of schedules and their runs |
+//! | `scheduler.rs`, `scheduled_run.rs` | how one worker creates due runs, and how other workers execute them |
+//! | `migrator/` | ordered migration scripts, and the databases in which each has run |
+//! | `cdc_state.rs` | the progress of change data capture (CDC) from a database into the log |
 //!
-//! All of it is keys, locks and leases of [`sequor_client`]. The brokers know nothing of jobs.
+//! Everything is built on the keys, locks and leases of [`sequor_client`]. The brokers know nothing about jobs.
 
-mod calendar;
-mod capture;
-mod deciding;
-mod due;
-mod keys;
+mod cdc_state;
+mod cron_expr;
+mod key_layout;
 mod migrator;
-mod schedule;
+mod schedule_definition;
+mod scheduled_run;
+mod scheduler;
 mod schedules;
 
 pub use self::{
-    calendar::{Calendar, CalendarError},
-    capture::{Capture, CaptureStanding, Gap, LastTransaction, OldRows, Position, Source},
-    deciding::Decided,
-    due::{Due, Refused},
-    migrator::{Identity, Migration, MigrationEvent, Migrator, MigratorError, News, Run, Script},
-    schedule::{CatchUp, Interrupted, Outcome, Overlap, Past, Pause, Schedule},
-    schedules::{ScheduleError, Schedules, Standing},
+    cdc_state::{
+        BackfillProgress, CdcGap, CdcSource, CdcState, CdcStatus, LastCapturedTransaction, SourceWalPosition,
+    },
+    cron_expr::{CronExpr, CronExprError},
+    migrator::{
+        Migration, MigrationEvent, MigrationEventReader, MigrationRunner, MigrationScript, Migrator,
+        MigratorError, RegisteredDatabase,
+    },
+    schedule_definition::{
+        InterruptedRunPolicy, MissedRunPolicy, OverlappingRunPolicy, PauseReason, Schedule,
+        ScheduleHistoryEntry, ScheduledRunOutcome,
+    },
+    scheduled_run::{DeclinedRunNotice, ScheduledRun},
+    scheduler::SchedulerTickResult,
+    schedules::{ScheduleClient, ScheduleError, ScheduleStatus},
 };

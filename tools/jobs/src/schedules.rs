@@ -1,106 +1,111 @@
-//! Schedules: commands that are due at certain times, each time once. `keys.rs` says how they lie in the cluster.
+//! Distributed cron: commands that run once per fire time. `key_layout.rs` describes the key layout.
 //!
-//! One transaction moves the next due time and opens the one that has come. So a due time can neither be left out nor
-//! come twice, whoever decides. From then on exactly one outcome is written for it.
+//! A single transaction advances the next fire time and creates the run for the elapsed one. So a fire time is never
+//! lost or duplicated, whichever worker is the scheduler. Each run then gets exactly one outcome.
 //!
-//! Who decides goes by the time on which the brokers agree, and not by his own clock. If even that was ahead, it is
-//! taken back what was decided about times that are yet to come.
+//! The scheduler uses the time that the brokers agree on, not its own clock. If the brokers' time was ahead and is
+//! corrected, the scheduler rolls back its decisions about future fire times.
 //!
-//! Each machine decides itself what may run there. A worker that may not run a command says so in a key. If nobody else
-//! takes the due time, it expires after a while, and its outcome names those who refused it.
+//! Each worker decides which commands it allows, and records a rejection for the others. If no other worker claims a
+//! rejected run, the run expires, and its outcome names the workers that rejected it.
 //!
-//! Each schedule says in which cluster it runs. In one that was restored from a backup it is paused, until somebody
-//! resumes it.
+//! Each schedule stores the ID of its cluster. In a cluster that was restored from a backup, the schedule is paused
+//! until a user resumes it.
 
 use std::time::Duration;
 
+use sequor_client::{
+    CallError, Client, Compare, CompareOp, KeyRange, KeyValue, Kv, KvError, Lease, LockError, Op, RangeQuery,
+    Transaction, WatchRequest, Watcher,
+    protocol::{Revision, SessionPurpose, limits::NAME_BYTES_MAX},
+    reserved_keys::{is_valid_name, reserved_prefix},
+};
 use thiserror::Error;
 use tokio::{task::JoinSet, time::sleep};
 
-use sequor_client::{
-    CallError, Client, Compare, KeyValue, Keys, Kv, KvError, Lease, LockError, Query, Relation, Step,
-    Transaction, Watch, Watcher,
-    protocol::{Purpose, Revision, limits::NAME_BYTES_MAX},
-    recipe::{is_name, reserved},
-};
-
 use crate::{
-    calendar::CalendarError,
-    keys::{both, due_of, key, next, read, time, times, unchanged, value},
-    schedule::{Outcome, Past, Pause, Schedule},
+    cron_expr::CronExprError,
+    key_layout::{
+        decode, encode, key, next_fire_time_key, parse_fire_time, run_key, runs_prefix, schedule_keys,
+        unchanged,
+    },
+    schedule_definition::{PauseReason, Schedule, ScheduleHistoryEntry, ScheduledRunOutcome},
 };
 
-/// Longest command, with its arguments. Bytes.
+/// Maximum size of a command and its arguments, in bytes.
 const COMMAND_BYTES_MAX: usize = 64 << 10;
-/// Outcomes since the last success that a [`Standing`] has at most. Count.
-const RECENT_MAX: u32 = 100;
-/// How long the worker that decides is waited for.
-const DECIDED_WITHIN: Duration = Duration::from_secs(40);
-/// Pause between two looks whether it has.
-const LOOK: Duration = Duration::from_millis(200);
+/// Maximum number of outcomes since the last success that a [`ScheduleStatus`] includes.
+const RECENT_OUTCOMES_MAX: u32 = 100;
+/// How long to wait for the scheduler to handle elapsed fire times.
+const SCHEDULER_TIMEOUT: Duration = Duration::from_secs(40);
+/// The polling interval while waiting for the scheduler.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// How a schedule does: [`Schedules::standings`].
+/// The status of a schedule: see [`ScheduleClient::statuses`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Standing {
+pub struct ScheduleStatus {
     /// The schedule's name.
     pub name: String,
-    /// The schedule.
+    /// The schedule's definition.
     pub schedule: Schedule,
-    /// The last due time whose command has ended with code 0. Milliseconds since 1970.
+    /// The fire time of the last run that exited with code 0, as Unix time in milliseconds.
     pub success_ms: Option<i64>,
-    /// What became of that and of the due times since, the oldest first. At most the newest 100.
-    pub recent: Vec<Past>,
+    /// The last successful run and the runs after it, oldest first. Limited to the newest 100.
+    pub recent: Vec<ScheduleHistoryEntry>,
 }
 
-impl Standing {
-    /// How many commands have begun since the last success, and were not done.
+impl ScheduleStatus {
+    /// Returns the number of failed runs since the last success.
     #[must_use]
     pub fn failures(&self) -> usize {
         self.recent.iter().filter(|past| past.outcome.is_failure()).count()
     }
 
-    /// The due times since the last success that nobody has begun, though the schedule was not paused.
-    pub fn skipped(&self) -> impl Iterator<Item = &Past> {
-        self.recent.iter().filter(|past| past.outcome.is_skip() && past.outcome != Outcome::Paused)
+    /// Returns the runs since the last success that were skipped for a reason other than a pause.
+    pub fn skipped(&self) -> impl Iterator<Item = &ScheduleHistoryEntry> {
+        self.recent
+            .iter()
+            .filter(|past| past.outcome.is_skip() && past.outcome != ScheduledRunOutcome::Paused)
     }
 }
 
-/// Why a schedule was not made or changed.
+/// An error from an operation on schedules.
 #[derive(Clone, Debug, Error)]
 pub enum ScheduleError {
-    /// It cannot be called that.
-    #[error("the name of a schedule has 1 to {NAME_BYTES_MAX} bytes, no control characters")]
-    Name,
-    /// Its command is too long.
-    #[error("a command has at most {COMMAND_BYTES_MAX} bytes")]
+    /// The name is empty, too long, or contains control characters.
+    #[error("a schedule name must have 1 to {NAME_BYTES_MAX} bytes and no control characters")]
+    InvalidName,
+    /// The command and its arguments exceed 64 KiB.
+    #[error("the command exceeds the limit of {COMMAND_BYTES_MAX} bytes")]
     TooLong,
-    /// There is none of this name.
+    /// No schedule has this name.
     #[error("there is no schedule {0}")]
-    NoSuch(String),
-    /// There is one of this name already.
-    #[error("there is a schedule {0} already: `sequor cron add --replace` changes it")]
+    NotFound(String),
+    /// A schedule with this name already exists.
+    #[error("schedule {0} already exists: use `sequor cron add --replace` to change it")]
     Exists(String),
-    /// Its command runs.
+    /// The schedule cannot be removed while one of its runs is executing.
     #[error(
-        "the command of {name} runs on {worker}, and without its schedule nobody would know: wait for it, or end it with \
-         `sequor cron cancel {name}`. `sequor cron pause {name}` keeps the next one from beginning"
+        "schedule {name} has a run executing on {worker}, and removing it would lose track of that run: wait for \
+         the run, or stop it with `sequor cron cancel {name}`. `sequor cron pause {name}` prevents new runs"
     )]
-    Runs {
-        /// The schedule.
+    Running {
+        /// The schedule's name.
         name: String,
-        /// The worker.
+        /// The worker that executes the run.
         worker: String,
     },
-    /// What has come is to be decided by the old times.
+    /// Timed out waiting for the scheduler to handle the elapsed fire times, which must happen before the schedule can
+    /// change.
     #[error(
-        "nobody has decided yet about due times of {0} that have come: the worker that does so does not answer. Try again \
-         in a minute"
+        "schedule {0} cannot be changed until the scheduler has handled its elapsed fire times, and the worker that \
+         holds the scheduler lock is not responding. Try again in a minute"
     )]
-    Undecided(String),
-    /// Its times make no sense.
+    SchedulerTimeout(String),
+    /// The cron expression or the time zone is invalid.
     #[error(transparent)]
-    Calendar(#[from] CalendarError),
-    /// Another worker decides now.
+    CronExpr(#[from] CronExprError),
+    /// The scheduler lock was lost, or could not be acquired.
     #[error(transparent)]
     Lock(#[from] LockError),
     /// Keys could not be read or written.
@@ -108,96 +113,105 @@ pub enum ScheduleError {
     Kv(#[from] KvError),
 }
 
-/// The schedules of a cluster.
+/// A handle to the cron schedules of a cluster. Each fire time of a schedule gets exactly one outcome.
 ///
-/// `sequor cron run` is the worker. A worker of one's own does the same:
+/// `sequor cron run` is the standard worker. A custom worker follows the same pattern:
 ///
 /// ```no_run
 /// use std::time::Duration;
 /// use sequor_client::Client;
-/// use sequor_jobs::{Outcome, Schedules};
+/// use sequor_jobs::{ScheduledRunOutcome, ScheduleClient};
 ///
 /// # fn run(command: &[String]) -> i32 { 0 }
 /// # async fn example(client: Client) -> Result<(), Box<dyn std::error::Error>> {
-/// let schedules = Schedules::new(&client);
+/// let schedules = ScheduleClient::new(&client);
 /// let lease = schedules.lease(Duration::from_secs(30)).await?;
-/// let lock = schedules.lead().acquire().await?;          // one worker decides what is due
-/// schedules.decide(&lock, client.time_ms().await?).await?;
-/// for due in schedules.next().await? {
-///     if let Some(due) = schedules.claim(&due, "me", &lease).await? {
-///         let code = run(&due.schedule.command);
-///         let (last_line, interruptions) = (String::new(), due.interruptions);
-///         let ran = Outcome::Ran { worker: "me".into(), code, took_ms: 0, last_line, interruptions };
-///         schedules.end(&due, ran).await?;
+/// let lock = schedules.scheduler_lock().acquire().await?; // one worker is the scheduler
+/// schedules.tick(&lock, client.time_ms().await?).await?;
+/// for pending in schedules.next_runs().await? {
+///     if let Some(claimed) = schedules.claim(&pending, "me", &lease).await? {
+///         let code = run(&claimed.schedule.command);
+///         let (last_line, interruptions) = (String::new(), claimed.interruptions);
+///         let outcome = ScheduledRunOutcome::Ran { worker: "me".into(), code, took_ms: 0, last_line, interruptions };
+///         schedules.finish(&claimed, outcome).await?;
 ///     }
 /// }
 /// # Ok(())
 /// # }
 /// ```
 #[derive(Clone, Debug)]
-pub struct Schedules {
+pub struct ScheduleClient {
     pub(crate) client: Client,
     pub(crate) kv: Kv,
 }
 
-impl Schedules {
-    /// The schedules of the cluster of this client.
+impl ScheduleClient {
+    /// Creates a handle to the schedules of the client's cluster.
     #[must_use]
     pub fn new(client: &Client) -> Self {
         Self { client: client.clone(), kv: client.kv() }
     }
 
-    /// A lease for a worker, with which it claims what is due.
+    /// Creates a lease with which a worker claims runs.
     ///
     /// # Errors
     ///
-    /// [`CallError`].
+    /// Returns [`CallError`] if the cluster does not respond or rejects the request.
     pub async fn lease(&self, ttl: Duration) -> Result<Lease, CallError> {
-        self.client.lease_for(Purpose::Lock, ttl).await
+        self.client.lease_for(SessionPurpose::Lock, ttl).await
     }
 
-    /// Makes a schedule. Its first due time is the next one after `now_ms`; what `next_ms` says does not matter.
+    /// Creates a schedule and returns it as stored. Its first fire time is the first one after `now_ms`; the given
+    /// `next_ms` is ignored.
     ///
     /// # Errors
     ///
-    /// [`ScheduleError`].
+    /// Returns [`ScheduleError::InvalidName`], [`ScheduleError::TooLong`] or [`ScheduleError::CronExpr`] if the name,
+    /// the command or the cron expression is invalid, [`ScheduleError::Exists`] if the name is taken, and
+    /// [`ScheduleError::Kv`] if the write fails.
     pub async fn add(&self, name: &str, schedule: Schedule, now_ms: i64) -> Result<Schedule, ScheduleError> {
-        if !is_name(name) {
-            return Err(ScheduleError::Name);
+        if !is_valid_name(name) {
+            return Err(ScheduleError::InvalidName);
         }
-        let schedule = self.sound(schedule, now_ms)?;
+        let schedule = self.validate(schedule, now_ms)?;
         let none = Transaction::new().when(Compare::absent(key("schedule", name)));
-        let made = self.kv.transact(written(none, name, &schedule)).await?;
-        if made.unmet.is_none() { Ok(schedule) } else { Err(ScheduleError::Exists(name.to_owned())) }
+        let created = self.kv.transact(put_schedule(none, name, &schedule)).await?;
+        if created.failed_compare.is_none() {
+            Ok(schedule)
+        } else {
+            Err(ScheduleError::Exists(name.to_owned()))
+        }
     }
 
-    /// The schedule as it begins.
-    fn sound(&self, schedule: Schedule, now_ms: i64) -> Result<Schedule, ScheduleError> {
+    /// Validates a new schedule, and sets its cluster and its first fire time.
+    fn validate(&self, schedule: Schedule, now_ms: i64) -> Result<Schedule, ScheduleError> {
         if schedule.command.iter().map(String::len).sum::<usize>() > COMMAND_BYTES_MAX {
             return Err(ScheduleError::TooLong);
         }
         let cluster = self.client.config().cluster;
-        Ok(Schedule { next_ms: schedule.following(now_ms)?, cluster, ..schedule })
+        Ok(Schedule { next_ms: schedule.first_fire_time_after(now_ms)?, cluster, ..schedule })
     }
 
-    /// Changes a schedule, or makes it if there is none. It keeps its history, and stays paused if it is. Due times
-    /// that have come are kept: those that nobody has begun follow the new schedule.
+    /// Replaces a schedule, or creates it if it does not exist. The schedule keeps its history, and stays paused if it
+    /// was. Pending runs are kept; the unclaimed ones use the new definition.
     ///
     /// # Errors
     ///
-    /// [`ScheduleError`].
+    /// Returns the validation errors of [`ScheduleClient::add`], [`ScheduleError::SchedulerTimeout`] if the scheduler
+    /// does not handle the elapsed fire times within 40 seconds, and [`ScheduleError::Kv`] if a read or write fails.
     pub async fn replace(&self, name: &str, new: Schedule, now_ms: i64) -> Result<Schedule, ScheduleError> {
-        let new = self.sound(new, now_ms)?;
+        let new = self.validate(new, now_ms)?;
         loop {
-            // What has come by the old times must not be left out.
-            let (old, revision) = match self.decided(name, now_ms).await {
-                Err(ScheduleError::NoSuch(_)) => match self.add(name, new.clone(), now_ms).await {
+            // Fire times that have elapsed under the old expression must not be lost.
+            let (old, revision) = match self.get_after_tick(name, now_ms).await {
+                Err(ScheduleError::NotFound(_)) => match self.add(name, new.clone(), now_ms).await {
                     Err(ScheduleError::Exists(_)) => continue,
-                    made => return made,
+                    created => return created,
                 },
-                decided => decided?,
+                result => result?,
             };
-            // Who has older time zones must not have the same due time come again.
+            // If the expression is unchanged, keep the stored next fire time. Recomputing it with older time zone data
+            // could repeat a run.
             let is_same = (&old.calendar, &old.zone) == (&new.calendar, &new.zone);
             let next_ms = if is_same { old.next_ms } else { new.next_ms };
             let new = Schedule { pause: old.pause, next_ms, ..new.clone() };
@@ -207,73 +221,76 @@ impl Schedules {
         }
     }
 
-    /// Pauses a schedule. Due times that come meanwhile are skipped, and so are those that wait for a worker.
+    /// Pauses a schedule. Its unclaimed runs are skipped, and so are all fire times during the pause.
     ///
     /// # Errors
     ///
-    /// [`ScheduleError::NoSuch`].
+    /// Returns [`ScheduleError::NotFound`] if the schedule does not exist, and [`ScheduleError::Kv`] if a read or write
+    /// fails.
     pub async fn pause(&self, name: &str) -> Result<(), ScheduleError> {
         loop {
             let (schedule, revision) = self.find(name).await?;
-            let paused = Schedule { pause: Some(Pause::Asked), ..schedule };
+            let paused = Schedule { pause: Some(PauseReason::Manual), ..schedule };
             if self.put(name, &paused, revision).await? {
                 return Ok(());
             }
         }
     }
 
-    /// Lets a paused schedule go on. What came before `now_ms` is skipped, also if it waited for a worker when the
+    /// Resumes a paused schedule. Fire times before `now_ms` are skipped, including runs that were unclaimed when the
     /// schedule was paused or the cluster was backed up.
     ///
     /// # Errors
     ///
-    /// [`ScheduleError`].
+    /// Returns [`ScheduleError::NotFound`] if the schedule does not exist, [`ScheduleError::SchedulerTimeout`] if the
+    /// scheduler does not handle the elapsed fire times within 40 seconds, and [`ScheduleError::Kv`] if a read or write
+    /// fails.
     pub async fn resume(&self, name: &str, now_ms: i64) -> Result<(), ScheduleError> {
         loop {
-            let (schedule, revision) = self.decided(name, now_ms).await?;
+            let (schedule, revision) = self.get_after_tick(name, now_ms).await?;
             if schedule.pause.is_none() {
                 return Ok(());
             }
-            // Perhaps no worker has decided since the pause.
-            let is_skipped = self.skip_waiting(name, revision).await?;
+            // Skip the unclaimed runs here, because the scheduler may not have run since the schedule was paused.
+            let is_skipped = self.skip_paused_runs(name, revision).await?;
             if is_skipped && self.put(name, &Schedule { pause: None, ..schedule }, revision).await? {
                 return Ok(());
             }
         }
     }
 
-    /// Writes a schedule, if nobody has changed it since this revision.
+    /// Stores a schedule if it is unchanged since `revision`. Returns whether it was stored.
     async fn put(&self, name: &str, schedule: &Schedule, revision: Revision) -> Result<bool, KvError> {
         let same = Transaction::new().when(unchanged(name, revision));
-        Ok(self.kv.transact(written(same, name, schedule)).await?.unmet.is_none())
+        Ok(self.kv.transact(put_schedule(same, name, schedule)).await?.failed_compare.is_none())
     }
 
     pub(crate) async fn find(&self, name: &str) -> Result<(Schedule, Revision), ScheduleError> {
-        let known = self.known(both(name)).await?.pop();
+        let known = self.read_schedules(schedule_keys(name)).await?.pop();
         let known = known.map(|(_, schedule, revision)| (schedule, revision));
-        known.ok_or_else(|| ScheduleError::NoSuch(name.to_owned()))
+        known.ok_or_else(|| ScheduleError::NotFound(name.to_owned()))
     }
 
-    /// A schedule, when it is decided about all its due times that have come: by the worker that does so, or here, if
-    /// there is none.
-    async fn decided(&self, name: &str, now_ms: i64) -> Result<(Schedule, Revision), ScheduleError> {
+    /// Returns a schedule once all its elapsed fire times have been handled. Waits for the scheduler, or acts as the
+    /// scheduler if there is none.
+    async fn get_after_tick(&self, name: &str, now_ms: i64) -> Result<(Schedule, Revision), ScheduleError> {
         let mut waited = Duration::ZERO;
         loop {
             let (schedule, revision) = self.find(name).await?;
-            // Times that nobody can tell are no reason to keep them.
-            if schedule.next_ms > now_ms || schedule.following(schedule.next_ms).is_err() {
+            // Do not wait for fire times that cannot be computed.
+            if schedule.next_ms > now_ms || schedule.first_fire_time_after(schedule.next_ms).is_err() {
                 return Ok((schedule, revision));
             }
-            match self.lead().wait(Duration::ZERO).acquire().await {
+            match self.scheduler_lock().wait(Duration::ZERO).acquire().await {
                 Ok(lock) => {
-                    self.decide(&lock, now_ms).await?;
+                    self.tick(&lock, now_ms).await?;
                     lock.release().await.map_err(LockError::from)?;
                 }
-                Err(LockError::Held { .. }) if waited < DECIDED_WITHIN => {
-                    sleep(LOOK).await;
-                    waited += LOOK;
+                Err(LockError::Held { .. }) if waited < SCHEDULER_TIMEOUT => {
+                    sleep(POLL_INTERVAL).await;
+                    waited += POLL_INTERVAL;
                 }
-                Err(LockError::Held { .. }) => return Err(ScheduleError::Undecided(name.to_owned())),
+                Err(LockError::Held { .. }) => return Err(ScheduleError::SchedulerTimeout(name.to_owned())),
                 Err(error) => return Err(error.into()),
             }
         }
@@ -283,124 +300,138 @@ impl Schedules {
     ///
     /// # Errors
     ///
-    /// [`ScheduleError::Runs`] while its command runs: a new schedule of this name could run it a second time at once.
+    /// Returns [`ScheduleError::Running`] while a run is executing, because a new schedule with the same name could
+    /// otherwise run the command concurrently. Returns [`ScheduleError::NotFound`] if the schedule does not exist.
     pub async fn remove(&self, name: &str) -> Result<(), ScheduleError> {
-        let there = Compare::Version(Keys::One(key("schedule", name)), Relation::Greater, 0);
-        let nothing_runs = Compare::Version(Keys::prefix(times("alive", name)), Relation::Equal, 0);
-        let mut remove = Transaction::new().when(there).when(nothing_runs).then(Step::delete(both(name)));
+        let exists = Compare::Version(KeyRange::One(key("schedule", name)), CompareOp::Greater, 0);
+        let nothing_runs =
+            Compare::Version(KeyRange::prefix(runs_prefix("alive", name)), CompareOp::Equal, 0);
+        let mut remove =
+            Transaction::new().when(exists).when(nothing_runs).then(Op::delete(schedule_keys(name)));
         for kind in ["open", "done", "stop", "refused"] {
-            remove = remove.then(Step::delete(Keys::prefix(times(kind, name))));
+            remove = remove.then(Op::delete(KeyRange::prefix(runs_prefix(kind, name))));
         }
-        remove = remove.then(Step::delete(Keys::One(key("success", name))));
-        match self.kv.transact(remove).await?.unmet {
+        remove = remove.then(Op::delete(KeyRange::One(key("success", name))));
+        match self.kv.transact(remove).await?.failed_compare {
             None => Ok(()),
-            Some(unmet) if unmet.compare == 0 => Err(ScheduleError::NoSuch(name.to_owned())),
+            Some(unmet) if unmet.compare == 0 => Err(ScheduleError::NotFound(name.to_owned())),
             Some(_) => {
-                let mut open = self.open_of(name).await?.into_iter();
-                let worker = open.find_map(|due| due.worker).unwrap_or_else(|| "a machine".to_owned());
-                Err(ScheduleError::Runs { name: name.to_owned(), worker })
+                let mut open = self.pending_runs_of(name).await?.into_iter();
+                let worker = open.find_map(|due| due.worker).unwrap_or_else(|| "a worker".to_owned());
+                Err(ScheduleError::Running { name: name.to_owned(), worker })
             }
         }
     }
 
-    /// All schedules, by their names.
+    /// Returns all schedules with their names, sorted by name.
     ///
     /// # Errors
     ///
-    /// [`KvError`].
+    /// Returns [`KvError::Read`] if the cluster does not respond or rejects the read.
     pub async fn list(&self) -> Result<Vec<(String, Schedule)>, KvError> {
-        Ok(self.all().await?.into_iter().map(|(name, schedule, _)| (name, schedule)).collect())
+        Ok(self
+            .list_with_revisions()
+            .await?
+            .into_iter()
+            .map(|(name, schedule, _)| (name, schedule))
+            .collect())
     }
 
-    pub(crate) async fn all(&self) -> Result<Vec<(String, Schedule, Revision)>, KvError> {
-        self.known(Keys::prefix(key("schedule", ""))).await
+    pub(crate) async fn list_with_revisions(&self) -> Result<Vec<(String, Schedule, Revision)>, KvError> {
+        self.read_schedules(KeyRange::prefix(key("schedule", ""))).await
     }
 
-    /// The schedules among these keys, each with the revision that has written its next due time.
-    async fn known(&self, keys: Keys) -> Result<Vec<(String, Schedule, Revision)>, KvError> {
-        let (all, prefix) = (self.kv.all(Query::new(keys)).await?.selection.items, key("schedule", ""));
-        // The next due time comes directly after its schedule.
+    /// Reads the schedules in `keys`, each with the revision that last wrote its next fire time.
+    async fn read_schedules(&self, keys: KeyRange) -> Result<Vec<(String, Schedule, Revision)>, KvError> {
+        let (all, prefix) = (self.kv.all(RangeQuery::new(keys)).await?.page.items, key("schedule", ""));
+        // The key of the next fire time sorts directly after the key of its schedule.
         let known = |pair: &[KeyValue]| {
             let [schedule, next] = pair else { return None };
             let name = String::from_utf8_lossy(&schedule.key[prefix.len()..]).into_owned();
-            let known = read::<Schedule>(schedule)?.read_in(self.client.config().cluster);
-            Some((name, Schedule { next_ms: read(next)?, ..known }, next.modified))
+            let known = decode::<Schedule>(schedule)?.for_cluster(self.client.config().cluster);
+            Some((name, Schedule { next_ms: decode(next)?, ..known }, next.modified))
         };
         Ok(all.chunks(2).filter_map(known).collect())
     }
 
-    /// How each schedule does, by their names.
+    /// Returns the status of every schedule, sorted by name.
     ///
     /// # Errors
     ///
-    /// [`KvError`].
-    pub async fn standings(&self) -> Result<Vec<Standing>, KvError> {
-        let (prefix, mut asked) = (key("success", ""), JoinSet::new());
-        let successes = self.kv.all(Query::new(Keys::prefix(prefix.clone()))).await?.selection.items;
+    /// Returns [`KvError::Read`] if the cluster does not respond or rejects a read.
+    pub async fn statuses(&self) -> Result<Vec<ScheduleStatus>, KvError> {
+        let (prefix, mut reads) = (key("success", ""), JoinSet::new());
+        let successes = self.kv.all(RangeQuery::new(KeyRange::prefix(prefix.clone()))).await?.page.items;
         for (name, schedule) in self.list().await? {
             let success = successes.iter().find(|item| item.key[prefix.len()..] == *name.as_bytes());
-            let (success_ms, kv) = (success.and_then(read::<i64>), self.kv.clone());
-            asked.spawn(async move {
-                let since = time("done", &name, success_ms.unwrap_or(0));
-                let since = Keys::between(since, time("done", &name, i64::MAX));
-                let recent = newest(&kv, since, RECENT_MAX).await?;
-                Ok(Standing { name, schedule, success_ms, recent })
+            let (success_ms, kv) = (success.and_then(decode::<i64>), self.kv.clone());
+            reads.spawn(async move {
+                let since = run_key("done", &name, success_ms.unwrap_or(0));
+                let since = KeyRange::between(since, run_key("done", &name, i64::MAX));
+                let recent = newest_outcomes(&kv, since, RECENT_OUTCOMES_MAX).await?;
+                Ok(ScheduleStatus { name, schedule, success_ms, recent })
             });
         }
-        let mut standings = asked.join_all().await.into_iter().collect::<Result<Vec<_>, KvError>>()?;
-        standings.sort_unstable_by(|one, other| one.name.cmp(&other.name));
-        Ok(standings)
+        let mut statuses = reads.join_all().await.into_iter().collect::<Result<Vec<_>, KvError>>()?;
+        statuses.sort_unstable_by(|one, other| one.name.cmp(&other.name));
+        Ok(statuses)
     }
 
-    /// The newest outcomes of a schedule, the oldest of them first.
+    /// Returns the newest `limit` outcomes of a schedule, oldest first.
     ///
     /// # Errors
     ///
-    /// [`ScheduleError::NoSuch`].
-    pub async fn history(&self, name: &str, limit: u32) -> Result<Vec<Past>, ScheduleError> {
+    /// Returns [`ScheduleError::NotFound`] if the schedule does not exist, and [`ScheduleError::Kv`] if a read fails.
+    pub async fn history(&self, name: &str, limit: u32) -> Result<Vec<ScheduleHistoryEntry>, ScheduleError> {
         self.find(name).await?;
-        Ok(newest(&self.kv, Keys::prefix(times("done", name)), limit).await?)
+        Ok(newest_outcomes(&self.kv, KeyRange::prefix(runs_prefix("done", name)), limit).await?)
     }
 
-    /// Tells of every change of a schedule and of a due time: when there is one, it is worth to look.
+    /// Watches all schedules and runs. A worker uses the events as a signal to check for runs to claim.
     ///
     /// # Errors
     ///
-    /// [`KvError`].
+    /// Returns [`KvError`] if the watch cannot be opened.
     pub async fn watch(&self) -> Result<Watcher, KvError> {
-        self.kv.watch(Watch::new(Keys::prefix(reserved("cron", "")))).await
+        self.kv.watch(WatchRequest::new(KeyRange::prefix(reserved_prefix("cron", "")))).await
     }
 
-    /// Forgets all but the newest outcomes of a schedule.
+    /// Deletes all but the newest `kept` outcomes of a schedule, and returns the number deleted.
     ///
     /// # Errors
     ///
-    /// [`ScheduleError::NoSuch`].
-    pub async fn forget(&self, name: &str, kept: u32) -> Result<u64, ScheduleError> {
+    /// Returns [`ScheduleError::NotFound`] if the schedule does not exist, and [`ScheduleError::Kv`] if a read or write
+    /// fails.
+    pub async fn prune_history(&self, name: &str, kept: u32) -> Result<u64, ScheduleError> {
         let (schedule, _) = self.find(name).await?;
-        let prefix = times("done", name);
-        // What is yet to come could begin a second time.
-        let mut until = time("done", name, schedule.next_ms);
+        let prefix = runs_prefix("done", name);
+        // Keep the outcomes of future fire times: without them, those runs could start a second time.
+        let mut until = run_key("done", name, schedule.next_ms);
         if kept > 0 {
-            let query = Query::new(Keys::prefix(prefix.clone())).descending().keys_only().limit(kept);
-            let newest = self.kv.all(query).await?.selection.items;
+            let query =
+                RangeQuery::new(KeyRange::prefix(prefix.clone())).descending().keys_only().limit(kept);
+            let newest = self.kv.all(query).await?.page.items;
             until = newest.last().map_or(until.clone(), |oldest| until.min(oldest.key.clone()));
         }
-        Ok(self.kv.delete(Keys::between(prefix, until)).await?)
+        Ok(self.kv.delete(KeyRange::between(prefix, until)).await?)
     }
 }
 
-fn written(step: Transaction, name: &str, schedule: &Schedule) -> Transaction {
-    let put = Step::put(key("schedule", name), value(schedule));
-    step.then(put).then(Step::put(next(name), value(&schedule.next_ms)))
+fn put_schedule(txn: Transaction, name: &str, schedule: &Schedule) -> Transaction {
+    let put = Op::put(key("schedule", name), encode(schedule));
+    txn.then(put).then(Op::put(next_fire_time_key(name), encode(&schedule.next_ms)))
 }
 
-/// The newest of these outcomes, the oldest of them first.
-async fn newest(kv: &Kv, outcomes: Keys, limit: u32) -> Result<Vec<Past>, KvError> {
-    let newest = kv.all(Query::new(outcomes).descending().limit(limit)).await?.selection.items;
+/// Returns the newest `limit` outcomes in the key range, oldest first.
+async fn newest_outcomes(
+    kv: &Kv,
+    outcomes: KeyRange,
+    limit: u32,
+) -> Result<Vec<ScheduleHistoryEntry>, KvError> {
+    let newest = kv.all(RangeQuery::new(outcomes).descending().limit(limit)).await?.page.items;
     let past = |item: &KeyValue| {
         let at = item.key.iter().rposition(|byte| *byte == 0)? + 1;
-        Some(Past { due_ms: due_of(&item.key[at..])?, outcome: read(item)? })
+        Some(ScheduleHistoryEntry { fire_time_ms: parse_fire_time(&item.key[at..])?, outcome: decode(item)? })
     };
     Ok(newest.iter().rev().filter_map(past).collect())
 }

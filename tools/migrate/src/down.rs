@@ -1,157 +1,176 @@
-//! `sequor migrate down`: takes scripts back. What does that is in the log, so an older binary finds it, too. And
-//! `forget`: a database is gone, with all that was done there.
+//! `sequor migrate down` reverts scripts. The down scripts are stored in the cluster, so an older binary of the
+//! application can also find them. `sequor migrate unregister` removes the records of a database that no longer exists.
 
 use std::time::Duration;
 
+use sequor_cli_common::{
+    connection,
+    exit_codes::{CliError, CliExitCode, ErrorContext as _},
+    global_flags::session_ttl,
+    process_lifecycle::print_progress,
+    slow_operation_notice::with_progress,
+    terminal::buffered_stdout,
+};
 use sequor_client::Client;
-use sequor_jobs::{Identity, Migration, MigrationEvent, Migrator};
+use sequor_jobs::{Migration, MigrationEvent, Migrator, RegisteredDatabase};
 
-use sequor_cli_common::{global::lifetime, exit::{Context as _, Exit, Failure}, remote, terminal::output};
-
-use crate::{database::Address, known, options::{Where, Which, script_name}, scripts::Wishes, turn::lead, up::{place_of, unpublished}};
-use sequor_cli_common::{program::print_progress, slow::patiently};
+use crate::{
+    database::DatabaseAddress,
+    lock_wait::acquire_runner,
+    migration_files::ScriptDirectives,
+    options::{MigrationSetArgs, TargetArgs, script_name},
+    reconcile_with_database,
+    up::{nothing_published, position_of},
+};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-Without --to, it takes back the newest script that is done. If another run changes that while this one waits for its \
-turn, it takes back nothing (exit code 3).
+Without --to, reverts the newest applied script. If another runner changes the applied scripts while this command \
+waits for the lock, nothing is reverted (exit code 3).
 
 Examples:
   sequor migrate down --name shop --database sqlite:shop.db
   sequor migrate down --name shop --database sqlite:shop.db --to 0004_orders      everything after it")]
 pub(crate) struct DownArgs {
     #[command(flatten)]
-    which: Which,
+    set: MigrationSetArgs,
     #[command(flatten)]
-    place: Where,
-    /// The script that is the newest one in the end.
+    target_args: TargetArgs,
+    /// Revert all scripts after this one.
     #[arg(long, value_name = "SCRIPT", value_parser = script_name)]
     to: Option<String>,
 }
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-A script that is done in no database can change. So tell the log if a database is gone that will not come back. One \
-that you have made anew, or restored from a dump, is another database: the log cannot know that the old one is gone.
+A script can only be modified while it is applied to no database, so delete the records of a database that is \
+permanently gone. This does not connect to the database. A database that was recreated or restored from a dump \
+counts as a new one: sequor cannot know that the old one is gone.
 
 Examples:
-  sequor migrate forget db.test/shop --name shop
-  sequor migrate forget 5f3a90c1d2e4b786 --name shop      if several databases have had its address")]
-pub(crate) struct ForgetArgs {
-    /// The database: as for --database, or its address or its number, as `sequor migrate why` shows them.
+  sequor migrate unregister db.test/shop --name shop
+  sequor migrate unregister 5f3a90c1d2e4b786 --name shop      if several databases have had this address")]
+pub(crate) struct DeleteArgs {
+    /// The database: a URL as for --database, or its address or ID as shown by `sequor migrate why`.
     #[arg(required = true)]
     database: Vec<String>,
     #[command(flatten)]
-    which: Which,
-    /// How long others wait when this machine or its connection dies: from 500ms to 1h.
-    #[arg(long, value_name = "TIME", default_value = "10s", value_parser = lifetime)]
+    set: MigrationSetArgs,
+    /// How long other runners wait if this machine or its connection dies: 500ms to 1h.
+    #[arg(long, value_name = "TIME", default_value = "10s", value_parser = session_ttl)]
     ttl: Duration,
 }
 
-pub(crate) async fn take_back(args: DownArgs, client: &Client) -> Result<(), Failure> {
-    let migrator = Migrator::new(client, &args.which.name);
+pub(crate) async fn revert(args: DownArgs, client: &Client) -> Result<(), CliError> {
+    let migrator = Migrator::new(client, &args.set.name);
     if migrator.migrations().await?.is_empty() {
-        return Err(unpublished(&args.which.name));
+        return Err(nothing_published(&args.set.name));
     }
-    let mut news = migrator.news().await?;
-    let mut run = lead(&migrator, args.place.ttl).await?;
-    let meanwhile = news.read().await?;
+    let mut reader = migrator.event_reader().await?;
+    let mut run = acquire_runner(&migrator, args.target_args.ttl).await?;
+    let concurrent_events = reader.read().await?;
     let (all, mut undone) = (migrator.migrations().await?, Vec::new());
     let names = all.iter().map(|migration| &migration.script.name);
-    let first = args.to.as_ref().map(|to| place_of(to, names)).transpose()?.map(|kept| kept + 1);
-    for address in args.place.on.addresses() {
-        known::look(address, &args.which.name).await?;
-        let (mut target, seen) = args.place.take_over(address, &migrator, &mut run, &all).await?;
-        let changes = meanwhile.iter().filter_map(|noted| match &noted.event {
-            MigrationEvent::Begun { .. } | MigrationEvent::Failed { .. } => None,
-            change => Some(change.place()),
+    let first = args.to.as_ref().map(|to| position_of(to, names)).transpose()?.map(|kept| kept + 1);
+    for address in args.target_args.databases.addresses() {
+        reconcile_with_database::read_states(address, &args.set.name).await?;
+        let (mut target, db_state) = args.target_args.take_over(address, &migrator, &mut run, &all).await?;
+        let changes = concurrent_events.iter().filter_map(|entry| match &entry.event {
+            MigrationEvent::Started { .. } | MigrationEvent::Failed { .. } => None,
+            change => Some(change.script_and_database()),
         });
         let mut changes =
-            changes.filter(|(_, database)| first.is_none() && *database == seen.identity.to_string());
+            changes.filter(|(_, database)| first.is_none() && *database == db_state.identity.to_string());
         if let Some((script, _)) = changes.next_back() {
-            return Err(Exit::Precondition.because(format!(
-                "nothing was taken back in {}: another run has done or taken back {script} while this one waited. Look at \
-                 `sequor migrate status`, and say with --to which script is to be the newest",
-                target.shown
+            return Err(CliExitCode::Precondition.because(format!(
+                "nothing was reverted in {}: another runner applied or reverted {script} while this command \
+                 waited. Check `sequor migrate status`, and pass --to with the newest script to keep",
+                target.display_name
             )));
         }
-        let states = &seen.states;
+        let states = &db_state.states;
         let done = all.iter().skip(first.unwrap_or(0)).rev();
         let done = done.filter(|migration| states.contains_key(&migration.script.name));
-        let wanted: Vec<_> = done.take(if first.is_some() { usize::MAX } else { 1 }).collect();
-        // All of them, or none: half a way back helps nobody.
-        if let Some(stuck) = wanted.iter().find(|migration| migration.script.down.is_none()) {
-            let text = format!("{} has no way back: no script says how to undo it", stuck.script.name);
-            return Err(Exit::Precondition.because(text));
+        let to_revert: Vec<_> = done.take(if first.is_some() { usize::MAX } else { 1 }).collect();
+        // Check all scripts first, to avoid a partial rollback.
+        if let Some(irreversible) = to_revert.iter().find(|migration| migration.script.down.is_none()) {
+            let text = format!("{} cannot be reverted: it has no down script", irreversible.script.name);
+            return Err(CliExitCode::Precondition.because(text));
         }
-        wanted.iter().try_for_each(|migration| seen.check_text(migration))?;
-        if wanted.is_empty() {
-            output::tell(&format!("{}  nothing to take back\n", target.shown))?;
+        to_revert.iter().try_for_each(|migration| db_state.check_digest(migration))?;
+        if to_revert.is_empty() {
+            buffered_stdout::print_best_effort(&format!("{}  nothing to revert\n", target.display_name))?;
         }
-        for migration in wanted {
-            let (script, database) = (migration.script.name.clone(), target.shown.clone());
+        for migration in to_revert {
+            let (script, database) = (migration.script.name.clone(), target.display_name.clone());
             let down = migration.script.down.as_deref().unwrap_or_default();
-            let place = format!("{script} in {database}");
-            patiently(&place, target.undo_script(&script, down, &states[&script])).await.context(|| place)?;
-            output::tell(&format!("{script}  {database}  taken back\n"))?;
-            run.undo(migration, &seen.identity, "taken back").await?;
+            let context = format!("{script} in {database}");
+            with_progress(&context, target.revert_script(&script, down, &states[&script]))
+                .await
+                .context(|| context)?;
+            buffered_stdout::print_best_effort(&format!("{script}  {database}  reverted\n"))?;
+            run.record_undo(migration, &db_state.identity, "reverted").await?;
             if !undone.contains(&migration) {
                 undone.push(migration);
             }
         }
     }
     for migration in undone {
-        tell_if_needed(&migrator, migration).await?;
+        warn_if_old_versions_blocked(&migrator, migration).await?;
     }
     Ok(())
 }
 
-/// Says so if a script that was taken back still keeps old versions of the program from starting.
-async fn tell_if_needed(migrator: &Migrator, migration: &Migration) -> Result<(), Failure> {
-    let Some(least) = Wishes::of(&migration.script.up).least else { return Ok(()) };
-    let others = migrator.begun_in(migration).await?;
+/// Warns if a reverted script still prevents old application versions from starting.
+async fn warn_if_old_versions_blocked(migrator: &Migrator, migration: &Migration) -> Result<(), CliError> {
+    let Some(min_version) = ScriptDirectives::parse(&migration.script.up).min_version else { return Ok(()) };
+    let others = migrator.started_in(migration).await?;
     if !others.is_empty() {
         print_progress(&format!(
-            "versions below {least} still cannot start: {} is done in {}. Take it back there, too. Or, if that \
-             database is gone, say so under the same --name: `sequor migrate forget {}`",
+            "versions below {min_version} still cannot start: {} is applied to {}. Revert it there too or, if \
+             that database is gone, run `sequor migrate unregister {}` with the same --name",
             migration.script.name,
-            known::names(&others),
-            known::numbers(&others)
+            reconcile_with_database::format_names(&others),
+            reconcile_with_database::format_ids(&others)
         ));
     }
     Ok(())
 }
 
-pub(crate) async fn forget(args: ForgetArgs, client: &Client) -> Result<(), Failure> {
-    let migrator = Migrator::new(client, &args.which.name);
-    let mut run = lead(&migrator, args.ttl).await?;
+pub(crate) async fn delete(args: DeleteArgs, client: &Client) -> Result<(), CliError> {
+    let migrator = Migrator::new(client, &args.set.name);
+    let mut run = acquire_runner(&migrator, args.ttl).await?;
     let all: Vec<_> = migrator.databases().await?.into_iter().map(|(known, _)| known).collect();
-    let gone: Result<Vec<_>, _> = args.database.iter().map(|name| named(name.trim(), &all)).collect();
-    let how = format!("forgotten: {} says that this database is gone", remote::own_name());
+    let gone: Result<Vec<_>, _> = args.database.iter().map(|name| find_database(name.trim(), &all)).collect();
+    let reason = format!("record deleted: {} declared this database gone", connection::process_name());
     for database in gone? {
-        for migration in run.forget(&database, &how).await? {
-            output::tell(&format!("{}  {database}  forgotten\n", migration.script.name))?;
+        for migration in run.unregister_database(&database, &reason).await? {
+            buffered_stdout::print_best_effort(&format!(
+                "{}  {database}  record deleted\n",
+                migration.script.name
+            ))?;
         }
     }
     Ok(())
 }
 
-/// The one database that has this address or this number.
-fn named(name: &str, all: &[Identity]) -> Result<Identity, Failure> {
-    let shown = name.parse::<Address>().map(|address| address.shown());
-    let name = shown.as_deref().unwrap_or(name);
-    let is_it =
-        |known: &&Identity| known.address == name || known.number() == name || known.to_string() == name;
-    match &all.iter().filter(is_it).cloned().collect::<Vec<_>>()[..] {
+/// Finds the single database whose address or ID is `name`.
+fn find_database(name: &str, all: &[RegisteredDatabase]) -> Result<RegisteredDatabase, CliError> {
+    let display_name = name.parse::<DatabaseAddress>().map(|address| address.display_name());
+    let name = display_name.as_deref().unwrap_or(name);
+    let matches_name = |known: &&RegisteredDatabase| {
+        known.address == name || known.hex_id() == name || known.to_string() == name
+    };
+    match &all.iter().filter(matches_name).cloned().collect::<Vec<_>>()[..] {
         [one] => Ok(one.clone()),
-        [] => Err(Exit::Precondition.because(format!(
-            "nothing is done in {name}, says the log. It knows these databases: {}",
-            known::names(all)
+        [] => Err(CliExitCode::Precondition.because(format!(
+            "the cluster has no record of database {name}. Known databases: {}",
+            reconcile_with_database::format_names(all)
         ))),
-        several => Err(Exit::Precondition.because(format!(
-            "several databases have had this address: {}. Name those that are gone by their numbers; `sequor migrate \
-             why` shows what was done in each, and when",
-            known::names(several)
+        several => Err(CliExitCode::Precondition.because(format!(
+            "the address is ambiguous, because several databases have had this address: {}. Specify the databases \
+             that no longer exist by their IDs; `sequor migrate why` shows what was applied to each, and when",
+            reconcile_with_database::format_names(several)
         ))),
     }
 }

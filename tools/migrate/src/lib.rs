@@ -1,46 +1,48 @@
-//! `sequor migrate`: schema migrations, each exactly once. A program of its own, because it has drivers of databases,
-//! which most users of `sequor` do not need.
+//! `sequor migrate`: applies each schema migration exactly once. It is a separate binary, because it contains database
+//! drivers, which most users of `sequor` do not need.
 //!
-//! | file | noun |
+//! | module | contents |
 //! |---|---|
-//! | `scripts.rs` | a folder of migrations, with the names that other tools use |
-//! | `sql/` | the statements of a script, and which of them cannot be part of a transaction |
-//! | `database/` | a connection: SQL as text there, rows as text back |
-//! | `target_database/` | one database, and what it says was done to it |
-//! | `known.rs` | what the log knows of a database, and how it comes to agree with the database |
-//! | `turn.rs` | how a command waits until it is the runner, and says what takes long |
-//! | `options.rs`, `telling.rs` | what commands are told, and what they tell |
-//! | `publish.rs`, `up.rs`, `down.rs`, `adopt.rs`, `status.rs` | the commands |
+//! | `migration_files.rs` | reads a directory of migrations, with the file names that other tools use |
+//! | `sql_splitter/` | splits a script into statements, and finds those that cannot run in a transaction |
+//! | `database/` | database connections, which take SQL and return rows as text |
+//! | `target_database/` | the database being migrated, and its history table |
+//! | `reconcile_with_database.rs` | reconciles the cluster's record of a database with its history table |
+//! | `lock_wait.rs` | waits for the migration lock, and reports long waits |
+//! | `options.rs`, `progress_messages.rs` | the flags that the commands share; progress output |
+//! | `publish_scripts.rs`, `up.rs`, `down.rs`, `mark_applied.rs`, `status.rs` | the commands |
 //!
-//! Order and scripts are in the log (`sequor_jobs::Migrator`), and so is the lock: a pooler cannot break it, and a
-//! runner that dies leaves nothing to be cleaned up. What was done is in the database, in the transaction that did it.
+//! The cluster stores the scripts, their order (`sequor_jobs::Migrator`) and the lock. A connection pooler therefore
+//! cannot break the lock, and a runner that crashes leaves nothing to clean up. The database records each applied
+//! script, in the transaction that applies it.
 
-mod adopt;
 mod database;
 mod down;
-mod known;
+mod lock_wait;
+mod mark_applied;
+mod migration_files;
 mod options;
-mod publish;
-mod scripts;
-mod sql;
+mod progress_messages;
+mod publish_scripts;
+mod reconcile_with_database;
+mod sql_splitter;
 mod status;
 mod target_database;
-mod telling;
-mod turn;
 mod up;
 
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
+use sequor_cli_common::{
+    arg_parsing, connection::with_client, exit_codes::CliError, global_flags::GlobalArgs,
+    process_lifecycle::block_on,
+};
 use tracing_subscriber::filter::LevelFilter;
 
-use sequor_cli_common::{program::block_on, parse, global::Global, exit::Failure};
-
-use sequor_cli_common::remote::connected;
-
 const EXAMPLES: &str = "\
-Publish the scripts when they are merged, and run them when you deploy, from as many machines at once as you like. One runner \
-works, the others wait. Whatever is killed, each script is done once in each database.
+Publish the scripts when they are merged, and apply them when you deploy, from any number of machines at once. \
+One runner works while the others wait. Even if runners are killed, each script is applied exactly once to each \
+database.
 
 Examples:
   sequor migrate up migrations --name shop --database postgres://shop@db/shop
@@ -49,57 +51,63 @@ Examples:
   sequor migrate adopt migrations --name shop --database postgres://shop@db/shop    golang-migrate, sqlx, goose, Flyway, dbmate
   sequor migrate why 0007_add_index --name shop";
 
-/// Schema migrations, each exactly once.
+/// Apply schema migrations, each exactly once.
 #[derive(Debug, Parser)]
 #[command(name = "sequor migrate", bin_name = "sequor migrate", version, after_help = EXAMPLES, max_term_width = 110)]
 struct Cli {
     #[command(flatten)]
-    global: Global,
+    global: GlobalArgs,
     #[command(subcommand)]
     command: Command,
 }
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Put the scripts of a folder into the log, behind those that are there. Their order is the same everywhere from
-    /// then on.
-    Publish(publish::PublishArgs),
-    /// Run what is missing.
+    /// Publish the scripts of a directory after the existing ones. This sets their order for all databases.
+    Publish(publish_scripts::PublishArgs),
+    /// Apply the pending scripts.
     Up(up::UpArgs),
-    /// Take the newest script back, or several.
+    /// Revert the newest script, or several.
     Down(down::DownArgs),
-    /// Say that a database is gone, and with it what was done there.
-    Forget(down::ForgetArgs),
-    /// Say what is done in each database, and who runs migrations now.
+    /// Delete sequor's records of a database that no longer exists.
+    Unregister(down::DeleteArgs),
+    /// Show which scripts are applied to each database, and the current runner.
     Status(status::StatusArgs),
-    /// Take over the history of another tool: what it has done is not done again.
-    Adopt(adopt::AdoptArgs),
-    /// Say what became of a statement that nobody can look up, after its runner was killed.
-    Settle(adopt::SettleArgs),
-    /// Print all that happened to a script.
+    /// Import the history of another migration tool, so that its applied scripts do not run again.
+    Adopt(mark_applied::AdoptArgs),
+    /// Record the outcome of an interrupted statement that cannot be checked automatically.
+    Resolve(mark_applied::ResolveArgs),
+    /// Print the history of a script.
     Why(status::WhyArgs),
 }
 
-/// Does what the command line asks for. All that the program does.
+/// The entry point: parses the command line and runs the subcommand.
 pub fn main() -> ExitCode {
-    let Cli { global, command } = match parse::read() {
+    let Cli { global, command } = match arg_parsing::read() {
         Ok(cli) => cli,
         Err(exit) => return exit,
     };
-    sequor_cli_common::program::program("sequor migrate", &global, Some(LevelFilter::WARN), || {
-        block_on(run(command, &global))
-    })
+    sequor_cli_common::process_lifecycle::run_program(
+        "sequor migrate",
+        &global,
+        Some(LevelFilter::WARN),
+        || block_on(run(command, &global)),
+    )
 }
 
-async fn run(command: Command, global: &Global) -> Result<(), Failure> {
+async fn run(command: Command, global: &GlobalArgs) -> Result<(), CliError> {
     match command {
-        Command::Publish(args) => publish::run(args, global).await,
+        Command::Publish(args) => publish_scripts::run(args, global).await,
         Command::Up(args) => up::run(args, global).await,
-        Command::Down(args) => connected(global, async |client| down::take_back(args, client).await).await,
-        Command::Forget(args) => connected(global, async |client| down::forget(args, client).await).await,
+        Command::Down(args) => with_client(global, async |client| down::revert(args, client).await).await,
+        Command::Unregister(args) => {
+            with_client(global, async |client| down::delete(args, client).await).await
+        }
         Command::Status(args) => status::run(args, global).await,
-        Command::Adopt(args) => adopt::run(args, global).await,
-        Command::Settle(args) => connected(global, async |client| adopt::settle(args, client).await).await,
+        Command::Adopt(args) => mark_applied::run(args, global).await,
+        Command::Resolve(args) => {
+            with_client(global, async |client| mark_applied::resolve(args, client).await).await
+        }
         Command::Why(args) => status::why(args, global).await,
     }
 }
@@ -109,7 +117,7 @@ mod tests {
     use clap::CommandFactory as _;
 
     use super::*;
-    use crate::database::Address;
+    use crate::database::DatabaseAddress;
 
     #[test]
     fn the_command_line_is_consistent() {
@@ -117,13 +125,15 @@ mod tests {
     }
 
     #[test]
-    fn the_end_of_a_line_is_no_part_of_an_address_or_a_name() {
+    fn trailing_newline_is_stripped_from_addresses_and_names() {
         let read = |address: &str| {
             let cli = Cli::try_parse_from(["migrate", "status", "--name", "shop\r\n", "--database", address])
                 .ok()?;
-            let Command::Status(status::StatusArgs { which, place, .. }) = cli.command else { return None };
+            let Command::Status(status::StatusArgs { set: which, databases, .. }) = cli.command else {
+                return None;
+            };
             assert_eq!(which.name, "shop");
-            Some(place.addresses().map(Address::shown).collect::<Vec<_>>())
+            Some(databases.addresses().map(DatabaseAddress::display_name).collect::<Vec<_>>())
         };
         for address in ["sqlite:/a.db\n", "sqlite:/a.db\r\n", " sqlite:/a.db \t\n", "sqlite:/a.db\u{a0}"] {
             assert_eq!(read(address).unwrap(), ["/a.db"], "{address:?}");

@@ -1,4 +1,4 @@
-//! The program `sequor-migrate`. All of it is in the library beside this file.
+//! The `sequor-migrate` binary. The implementation is in the library of this crate.
 
 use std::process::ExitCode;
 

@@ -1,95 +1,96 @@
-//! The options that several commands have.
+//! Command-line options that several subcommands share.
 
 use std::{convert::Infallible, ffi::OsStr, time::Duration};
 
 use clap::{builder::TypedValueParser, error::ErrorKind};
-use sequor_cli_common::{global::lifetime, setting::unless_empty};
+use sequor_cli_common::{flag_or_env::env_unless_empty, global_flags::session_ttl};
 
 use crate::{
-    database::{Address, DatabaseError},
-    scripts,
+    database::{DatabaseAddress, DatabaseError},
+    migration_files,
 };
 
-/// Which migrations.
+/// Selects the migration set.
 #[derive(Clone, Debug, clap::Args)]
-pub(crate) struct Which {
-    /// What these migrations are called: one name for each program that has some.
-    #[arg(long, env = unless_empty("SEQUOR_MIGRATIONS"), value_name = "NAME", value_parser = trimmed)]
+pub(crate) struct MigrationSetArgs {
+    /// The name of the migration set. Use one name per application.
+    #[arg(long, env = env_unless_empty("SEQUOR_MIGRATIONS"), value_name = "NAME", value_parser = trimmed)]
     pub(crate) name: String,
 }
 
-/// Where they are done.
+/// Selects the databases.
 #[derive(Clone, Debug, clap::Args)]
-pub(crate) struct Databases {
-    /// The database: postgres://USER:PASSWORD@HOST/NAME, mysql://USER:PASSWORD@HOST/NAME or sqlite:FILE. It can be
-    /// given several times; then no database gets a script before all have the one before it.
+pub(crate) struct DatabaseArgs {
+    /// The database: postgres://USER:PASSWORD@HOST/NAME, mysql://USER:PASSWORD@HOST/NAME or sqlite:FILE. If given
+    /// several times, each script is applied to all databases before the next script starts.
     #[arg(
         long,
-        env = unless_empty("DATABASE_URL"),
+        env = env_unless_empty("DATABASE_URL"),
         value_name = "URL",
         required = true,
         value_parser = AddressParser,
         hide_env_values = true
     )]
-    database: Vec<Addresses>,
+    database: Vec<DatabaseAddresses>,
 }
 
-impl Databases {
-    pub(crate) fn addresses(&self) -> impl Iterator<Item = &Address> {
+impl DatabaseArgs {
+    pub(crate) fn addresses(&self) -> impl Iterator<Item = &DatabaseAddress> {
         self.database.iter().flat_map(|addresses| &addresses.0)
     }
 }
 
-/// Where they are run, and how.
+/// Options that select the databases to migrate, and control the takeover from a previous runner.
 #[derive(Clone, Debug, clap::Args)]
-pub(crate) struct Where {
+pub(crate) struct TargetArgs {
     #[command(flatten)]
-    pub(crate) on: Databases,
+    pub(crate) databases: DatabaseArgs,
 
-    /// How long others wait when this machine or its connection dies: from 500ms to 1h.
-    #[arg(long, value_name = "TIME", default_value = "10s", value_parser = lifetime)]
+    /// How long other runners wait if this machine or its connection dies: 500ms to 1h.
+    #[arg(long, value_name = "TIME", default_value = "10s", value_parser = session_ttl)]
     pub(crate) ttl: Duration,
 
-    /// Take over a database that another cluster has migrated: because that is gone, or because the database is a
-    /// copy.
+    /// Take over a database that another cluster has migrated, because that cluster is gone or the database is a copy.
     #[arg(long)]
     pub(crate) from_another_cluster: bool,
 }
 
-/// Reads a name that may come from a file, with the end of its line.
+/// Parses a name and trims whitespace, because a name that comes from a file may end with a newline.
 fn trimmed(text: &str) -> Result<String, Infallible> {
     Ok(text.trim_ascii().to_owned())
 }
 
-/// Reads the name of a script.
+/// Parses and normalizes a script name.
 pub(crate) fn script_name(text: &str) -> Result<String, Infallible> {
-    Ok(scripts::name(text))
+    Ok(migration_files::normalize_name(text))
 }
 
-/// What one `--database` names, or the variable. White space divides addresses, and is no part of one.
+/// The whitespace-separated addresses in one `--database` value or in `DATABASE_URL`.
 #[derive(Clone, Debug)]
-pub(crate) struct Addresses(pub(crate) Vec<Address>);
+pub(crate) struct DatabaseAddresses(pub(crate) Vec<DatabaseAddress>);
 
-/// Reads addresses. The usual error would repeat them, with the password that may be in them.
+/// Parses database addresses. Unlike clap's default errors, its errors do not echo the value, which may contain a
+/// password.
 #[derive(Clone, Debug)]
 pub(crate) struct AddressParser;
 
 impl TypedValueParser for AddressParser {
-    type Value = Addresses;
+    type Value = DatabaseAddresses;
 
     fn parse_ref(
         &self,
         command: &clap::Command,
         _: Option<&clap::Arg>,
         value: &OsStr,
-    ) -> Result<Addresses, clap::Error> {
-        let wrong = |why: String| clap::Error::raw(ErrorKind::ValueValidation, why + "\n").with_cmd(command);
+    ) -> Result<DatabaseAddresses, clap::Error> {
+        let invalid =
+            |reason: String| clap::Error::raw(ErrorKind::ValueValidation, reason + "\n").with_cmd(command);
         let text =
-            value.to_str().ok_or_else(|| wrong("the address of the database is no UTF-8".to_owned()))?;
+            value.to_str().ok_or_else(|| invalid("the database address is not valid UTF-8".to_owned()))?;
         if text.trim().is_empty() {
-            return Err(wrong("the address of the database is empty".to_owned()));
+            return Err(invalid("the database address is empty".to_owned()));
         }
         let all: Result<_, DatabaseError> = text.split_whitespace().map(str::parse).collect();
-        all.map(Addresses).map_err(|error| wrong(error.to_string()))
+        all.map(DatabaseAddresses).map_err(|error| invalid(error.to_string()))
     }
 }

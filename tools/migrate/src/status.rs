@@ -1,14 +1,24 @@
-//! `sequor migrate status` and `why`: what is done where, and how it came to that.
+//! `sequor migrate status` and `why`: show the state of each script in each database, and a script's history.
 
-use sequor_cli_common::{global::{Global, Shape}, exit::Failure, remote, terminal::{output::Output, table::{Table, Tone}, visible::visible, words::moment}};
+use sequor_cli_common::{
+    connection,
+    exit_codes::CliError,
+    global_flags::{GlobalArgs, OutputFormat},
+    terminal::{
+        buffered_stdout::BufferedStdout,
+        humanize::format_timestamp,
+        sanitize::sanitize,
+        table::{RowStyle, Table},
+    },
+};
 use sequor_jobs::Migrator;
 use serde::Serialize;
 
 use crate::{
-    options::{Databases, Which, script_name},
-    target_database::Target,
-    telling::line,
-    up::{place_of, unpublished},
+    options::{DatabaseArgs, MigrationSetArgs, script_name},
+    progress_messages::format_event,
+    target_database::TargetDatabase,
+    up::{nothing_published, position_of},
 };
 
 #[derive(Debug, clap::Args)]
@@ -18,12 +28,12 @@ Examples:
   sequor migrate status --name shop --database sqlite:shop.db -o json")]
 pub(crate) struct StatusArgs {
     #[command(flatten)]
-    pub(crate) which: Which,
+    pub(crate) set: MigrationSetArgs,
     #[command(flatten)]
-    pub(crate) place: Databases,
-    /// How to print it.
+    pub(crate) databases: DatabaseArgs,
+    /// The output format.
     #[arg(short, long, default_value = "table")]
-    output: Shape,
+    output: OutputFormat,
 }
 
 #[derive(Debug, clap::Args)]
@@ -31,57 +41,63 @@ pub(crate) struct StatusArgs {
 Examples:
   sequor migrate why 0007_add_index --name shop")]
 pub(crate) struct WhyArgs {
-    /// The script.
+    /// The name of the script.
     #[arg(value_parser = script_name)]
     script: String,
     #[command(flatten)]
-    which: Which,
+    set: MigrationSetArgs,
 }
 
-/// A script in a database, as JSON.
+/// The JSON output for one script in one database.
 #[derive(Debug, Serialize)]
-struct Shown<'a> {
+struct ScriptStatusJson<'a> {
     script: &'a str,
     database: &'a str,
     state: &'a str,
 }
 
-pub(crate) async fn run(args: StatusArgs, global: &Global) -> Result<(), Failure> {
-    let client = remote::connect(global).await?;
-    let migrator = Migrator::new(&client, &args.which.name);
+pub(crate) async fn run(args: StatusArgs, global: &GlobalArgs) -> Result<(), CliError> {
+    let client = connection::connect(global).await?;
+    let migrator = Migrator::new(&client, &args.set.name);
     let (all, runner) = (migrator.migrations().await?, migrator.runner().await?);
     if all.is_empty() {
-        return Err(unpublished(&args.which.name));
+        return Err(nothing_published(&args.set.name));
     }
-    let (mut output, mut table) = (Output::new(), Table::new(["script", "database", "state"]));
-    for address in args.place.addresses() {
-        let mut target = Target::look(address, &args.which.name).await?;
+    let (mut output, mut table) = (BufferedStdout::new(), Table::new(["script", "database", "state"]));
+    for address in args.databases.addresses() {
+        let mut target = TargetDatabase::inspect(address, &args.set.name).await?;
         let states = target.states().await?;
         for script in all.iter().map(|migration| &migration.script) {
             let (tone, state) = match states.get(&script.name) {
-                None => (Tone::Plain, "to be done".to_owned()),
-                Some(state) if state.is_undoing => {
-                    (Tone::Bad, "half taken back: run `sequor migrate down` once more".to_owned())
+                None => (RowStyle::Plain, "pending".to_owned()),
+                Some(state) if state.is_reverting => {
+                    (RowStyle::Bad, "partially reverted: run `sequor migrate down` again".to_owned())
                 }
-                Some(state) if !target.knows(script, state) => {
-                    let how_far = if state.is_done { "done" } else { "interrupted" };
-                    (Tone::Bad, format!("{how_far}, but the script was another one"))
+                Some(state) if !target.matches_state(script, state) => {
+                    let progress = if state.is_done { "done" } else { "interrupted" };
+                    (RowStyle::Bad, format!("{progress}, but with a different version of the script"))
                 }
-                Some(state) if state.is_done => (Tone::Good, "done".to_owned()),
-                Some(state) => (Tone::Bad, format!("interrupted after {} parts", state.parts)),
+                Some(state) if state.is_done => (RowStyle::Good, "done".to_owned()),
+                Some(state) => (RowStyle::Bad, format!("interrupted after {} parts", state.parts)),
             };
             match args.output {
-                Shape::Json => {
-                    output.push_json(&Shown { script: &script.name, database: &target.shown, state: &state });
+                OutputFormat::Json => {
+                    output.push_json(&ScriptStatusJson {
+                        script: &script.name,
+                        database: &target.display_name,
+                        state: &state,
+                    });
                 }
-                Shape::Table => table.row(tone, [visible(&script.name), visible(&target.shown), state]),
+                OutputFormat::Table => {
+                    table.row(tone, [sanitize(&script.name), sanitize(&target.display_name), state]);
+                }
             }
         }
     }
-    if args.output == Shape::Table {
+    if args.output == OutputFormat::Table {
         output.buffer().extend_from_slice(table.text(..0).as_bytes());
         if let Some(runner) = runner {
-            output.line(&format!("{} runs migrations now", visible(&runner)));
+            output.line(&format!("{} is running migrations", sanitize(&runner)));
         }
     }
     output.flush().await?;
@@ -89,13 +105,20 @@ pub(crate) async fn run(args: StatusArgs, global: &Global) -> Result<(), Failure
     Ok(())
 }
 
-pub(crate) async fn why(args: WhyArgs, global: &Global) -> Result<(), Failure> {
-    let client = remote::connect(global).await?;
-    let migrator = Migrator::new(&client, &args.which.name);
-    place_of(&args.script, migrator.migrations().await?.iter().map(|migration| &migration.script.name))?;
-    let mut output = Output::new();
-    for noted in migrator.events().await?.iter().filter(|noted| noted.event.place().0 == args.script) {
-        output.line(&format!("{}  revision {}  {}", moment(noted.at_ms), noted.revision, line(noted)));
+pub(crate) async fn why(args: WhyArgs, global: &GlobalArgs) -> Result<(), CliError> {
+    let client = connection::connect(global).await?;
+    let migrator = Migrator::new(&client, &args.set.name);
+    position_of(&args.script, migrator.migrations().await?.iter().map(|migration| &migration.script.name))?;
+    let mut output = BufferedStdout::new();
+    for entry in
+        migrator.events().await?.iter().filter(|entry| entry.event.script_and_database().0 == args.script)
+    {
+        output.line(&format!(
+            "{}  revision {}  {}",
+            format_timestamp(entry.at_ms),
+            entry.revision,
+            format_event(entry)
+        ));
     }
     output.flush().await?;
     client.close().await;

@@ -1,7 +1,8 @@
-//! `sequor migrate up`: runs what is missing, in the order of the log.
+//! `sequor migrate up`: applies the pending scripts in published order.
 //!
-//! If nothing is missing, it says so at once and waits for nobody. Else it waits for its turn, and only then reads the
-//! databases and publishes its folder. If it loses the turn while it waits for old instances, it begins anew.
+//! If nothing is pending, the command returns at once without taking the lock. Otherwise it acquires the lock first,
+//! and only then reads the databases and publishes its directory. If it loses the lock while it waits for old
+//! instances, it starts over.
 
 use std::{
     collections::BTreeSet,
@@ -10,422 +11,492 @@ use std::{
 };
 
 use clap::ValueHint;
+use sequor_cli_common::{
+    connection::with_client,
+    exit_codes::{CliError, CliExitCode, ErrorContext as _},
+    global_flags::GlobalArgs,
+    process_lifecycle::print_progress,
+    signals::ShutdownSignalListener,
+    slow_operation_notice::with_progress,
+    terminal::buffered_stdout,
+};
 use sequor_client::{Client, LockError};
-use sequor_jobs::{Identity, Migration, MigrationEvent, Migrator, MigratorError, Run, Script};
+use sequor_jobs::{
+    Migration, MigrationEvent, MigrationRunner, MigrationScript, Migrator, MigratorError, RegisteredDatabase,
+};
 use tokio::time::sleep;
 
-use sequor_cli_common::{global::Global, exit::{Context as _, Exit, Failure}, interruption::Interruptions, terminal::output};
-
-use crate::{database::{Address, DatabaseError}, known::Seen, options::{Where, Which, script_name}, publish::{Difference, LogError, has_other_way_back, of_folder}, scripts::{self, Wishes}, target_database::{History, Target, TargetError}, turn::{LOOK, is_outage, lead}};
-use sequor_cli_common::{program::print_progress, remote::connected, slow::patiently};
+use crate::{
+    database::{DatabaseAddress, DatabaseError},
+    lock_wait::{POLL_INTERVAL, acquire_runner, is_outage},
+    migration_files::{self, ScriptDirectives},
+    options::{MigrationSetArgs, TargetArgs, script_name},
+    publish_scripts::{PublishError, ScriptDiff, has_different_down_script, in_published_order},
+    reconcile_with_database::DatabaseState,
+    target_database::{ApplyScriptError, ForeignMigrationHistory, TargetDatabase},
+};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-A script runs in one transaction, together with the note that it is done. Statements that PostgreSQL refuses there, such as \
-CREATE INDEX CONCURRENTLY, run by themselves; after a crash the runner looks up what became of them.
+A script runs in one transaction, together with the record that it was applied. Statements that PostgreSQL does \
+not allow in a transaction, such as CREATE INDEX CONCURRENTLY, run on their own; after a crash the runner looks \
+up their outcome.
 
-MariaDB commits whenever a statement changes a table. So a script that fails there keeps what came before the failure: mend the \
-rest, and run it again. After a crash the next runner goes on behind the last statement that was done. If the database cannot tell \
-whether one was done, the runner stops and asks; it repeats none without knowing.
+MariaDB commits implicitly after each DDL statement, so a script that fails there keeps the changes before the \
+failure: fix the rest and run it again. After a crash, the next runner continues after the last applied \
+statement. If the database cannot show whether a statement was applied, the runner stops and asks you to resolve \
+it; it never repeats a statement blindly.
 
-Comments of a script:
-  -- sequor: no transaction            each statement has its own
-  -- requires: no instance below 42    wait until no older version runs (see `sequor instance`); none can start after it
+Directives in a script's comments:
+  -- sequor: no transaction            run each statement on its own
+  -- requires: no instance below 42    wait until no older version runs (see `sequor instance`); none can start afterwards
 
 Examples:
   sequor migrate up migrations --name shop --database postgres://shop@db/shop
-  sequor migrate up --name shop --database sqlite:a.db --database sqlite:b.db     what was published, in both
+  sequor migrate up --name shop --database sqlite:a.db --database sqlite:b.db     all published scripts, in both
   sequor migrate up migrations --name shop --database sqlite:a.db --dry-run")]
 pub(crate) struct UpArgs {
-    /// Publish the scripts of this folder first, and run no others. Without it: all that are published.
+    /// Publish the scripts of this directory first, and apply only those. Default: apply all published scripts.
     #[arg(value_hint = ValueHint::DirPath)]
-    folder: Option<PathBuf>,
+    directory: Option<PathBuf>,
     #[command(flatten)]
-    which: Which,
+    set: MigrationSetArgs,
     #[command(flatten)]
-    place: Where,
+    target_args: TargetArgs,
     /// Stop after this script.
     #[arg(long, value_name = "SCRIPT", value_parser = script_name)]
     until: Option<String>,
-    /// What seems to be done is not: the history of another tool in this database is not about these migrations, and a
-    /// script that has the text or the number of one whose file is gone is another one.
+    /// Skip the checks against applying a script twice: ignore another tool's history in the database, and treat a
+    /// script as new even if it has the text or the number of a published script whose file is missing.
     #[arg(long)]
     ignore_history: bool,
-    /// Only say what would be run.
+    /// Only print what would be applied.
     #[arg(long)]
     dry_run: bool,
 }
 
-/// Nothing is published under this name.
-pub(crate) fn unpublished(name: &str) -> Failure {
-    Exit::Precondition.because(format!(
-        "nothing is published under the name {name}: look whether --name is right, or name the folder with the scripts"
+/// Returns the error for a migration set without published scripts.
+pub(crate) fn nothing_published(name: &str) -> CliError {
+    CliExitCode::Precondition.because(format!(
+        "no migration is published under the name {name}: check --name, or pass the directory that contains the \
+         scripts"
     ))
 }
 
-/// Where a script is among these.
-pub(crate) fn place_of<'a>(name: &str, mut all: impl Iterator<Item = &'a String>) -> Result<usize, Failure> {
+/// Returns the position of the script `name` in `all`.
+pub(crate) fn position_of<'a>(
+    name: &str,
+    mut all: impl Iterator<Item = &'a String>,
+) -> Result<usize, CliError> {
     all.position(|other| other == name)
-        .ok_or_else(|| Exit::Usage.because(format!("no script is called {name}")))
+        .ok_or_else(|| CliExitCode::Usage.because(format!("no migration script is named {name}")))
 }
 
-pub(crate) async fn run(args: UpArgs, global: &Global) -> Result<(), Failure> {
-    let folder = args.folder.as_deref().map(scripts::read).transpose()?;
-    connected(global, async |client| {
-        let migrator = Migrator::new(client, &args.which.name);
-        let mut up = Up { args: &args, folder: folder.as_deref(), migrator, count: 0, open: None };
+pub(crate) async fn run(args: UpArgs, global: &GlobalArgs) -> Result<(), CliError> {
+    let local_scripts = args.directory.as_deref().map(migration_files::read).transpose()?;
+    with_client(global, async |client| {
+        let migrator = Migrator::new(client, &args.set.name);
+        let mut up = UpCommand {
+            args: &args,
+            local_scripts: local_scripts.as_deref(),
+            migrator,
+            applied_count: 0,
+            connection: None,
+        };
         if args.dry_run {
             return up.dry_run().await;
         }
-        let mut interruptions = Interruptions::listen()?;
+        let mut interruptions = ShutdownSignalListener::listen()?;
         tokio::select! {
             biased;
             interruption = interruptions.next() => Err(interruption.into()),
-            worked = Box::pin(up.work(client)) => worked,
+            result = Box::pin(up.execute(client)) => result,
         }
     })
     .await
 }
 
-/// One `migrate up`.
-struct Up<'a> {
+/// The state of one `migrate up` invocation.
+struct UpCommand<'a> {
     args: &'a UpArgs,
-    folder: Option<&'a [Script]>,
+    local_scripts: Option<&'a [MigrationScript]>,
     migrator: Migrator,
-    /// How often it has done a script.
-    count: usize,
-    /// Its one connection, and to which database. A server has few of them, and closes those that are idle.
-    open: Option<(u64, Target)>,
+    /// Number of scripts applied so far, counted per database.
+    applied_count: usize,
+    /// The single open connection, with its database ID. Servers limit connections, and close idle ones.
+    connection: Option<(u64, TargetDatabase)>,
 }
 
-/// How a turn as the runner has ended.
-enum Turn {
+/// The result of one attempt while holding the migration lock.
+enum AttemptResult {
     Done,
-    /// It was lost while no script ran.
-    Lost,
+    /// The attempt must be repeated: while no script was running, the lock was lost, the cluster was unreachable, or
+    /// another client republished the script.
+    LockLost,
 }
 
-impl<'a> Up<'a> {
-    /// How many of these scripts are to be done.
-    fn up_to<'n>(&self, names: impl ExactSizeIterator<Item = &'n String>) -> Result<usize, Failure> {
+impl<'a> UpCommand<'a> {
+    /// Returns how many of the scripts in `names` to apply, given `--until`.
+    fn count_to_apply<'n>(
+        &self,
+        names: impl ExactSizeIterator<Item = &'n String>,
+    ) -> Result<usize, CliError> {
         let Some(until) = &self.args.until else { return Ok(names.len()) };
-        Ok(place_of(until, names)? + 1)
+        Ok(position_of(until, names)? + 1)
     }
 
-    /// What is to be done, in its order.
-    fn chosen<'p>(&self, published: &'p [Migration]) -> Result<Vec<&'p Migration>, Failure> {
-        let mut all = match self.folder {
-            Some(folder) => of_folder(published, folder)?,
-            None if published.is_empty() => return Err(unpublished(&self.args.which.name)),
+    /// Returns the migrations to apply, in order.
+    fn selected_migrations<'p>(&self, published: &'p [Migration]) -> Result<Vec<&'p Migration>, CliError> {
+        let mut all = match self.local_scripts {
+            Some(directory) => in_published_order(published, directory)?,
+            None if published.is_empty() => return Err(nothing_published(&self.args.set.name)),
             None => published.iter().collect(),
         };
-        all.truncate(self.up_to(all.iter().map(|migration| &migration.script.name))?);
+        all.truncate(self.count_to_apply(all.iter().map(|migration| &migration.script.name))?);
         Ok(all)
     }
 
-    async fn dry_run(&self) -> Result<(), Failure> {
+    async fn dry_run(&self) -> Result<(), CliError> {
         let published = self.migrator.migrations().await?;
         let mut names: Vec<_> = published.iter().map(|migration| &migration.script.name).collect();
-        if let Some(folder) = self.folder {
-            let difference = Difference::to_run(&published, folder);
+        if let Some(directory) = self.local_scripts {
+            let difference = ScriptDiff::for_apply(&published, directory);
             if !self.args.ignore_history {
                 difference.check_names(&self.migrator).await?;
             }
-            let gone: BTreeSet<_> = difference.gone.iter().map(|gone| &gone.script.name).collect();
+            let gone: BTreeSet<_> = difference.missing.iter().map(|gone| &gone.script.name).collect();
             names.retain(|name| !gone.contains(name));
-            // What is new comes behind what is published.
+            // New scripts come after the published ones.
             names.extend(difference.new.iter().map(|script| &script.name));
         }
-        names.truncate(self.up_to(names.iter().copied())?);
-        for address in self.args.place.on.addresses() {
-            let mut target = Target::look(address, &self.args.which.name).await?;
+        names.truncate(self.count_to_apply(names.iter().copied())?);
+        for address in self.args.target_args.databases.addresses() {
+            let mut target = TargetDatabase::inspect(address, &self.args.set.name).await?;
             let states = target.states().await?;
             for name in names.iter().filter(|name| states.get(**name).is_none_or(|state| !state.is_done)) {
-                output::print(&format!("{name}  {}  would be run\n", target.shown))?;
+                buffered_stdout::print(&format!("{name}  {}  would be run\n", target.display_name))?;
             }
         }
         Ok(())
     }
 
-    async fn work(&mut self, client: &Client) -> Result<(), Failure> {
+    async fn execute(&mut self, client: &Client) -> Result<(), CliError> {
         let before = self.migrator.migrations().await?;
-        let differs = |script: &&Script| script.down.is_some() && has_other_way_back(&before, script);
-        for Script { name, .. } in self.folder.unwrap_or_default().iter().filter(differs) {
+        let differs =
+            |script: &&MigrationScript| script.down.is_some() && has_different_down_script(&before, script);
+        for MigrationScript { name, .. } in self.local_scripts.unwrap_or_default().iter().filter(differs) {
             print_progress(&format!(
-                "the down script of {name} in this folder is not the published one, which stays. If it is newer, \
-                 `sequor migrate publish` replaces that"
+                "the down script of {name} in this directory differs from the published one, which is kept. If \
+                 the local one is newer, replace it with `sequor migrate publish`"
             ));
         }
-        // What is wrong is told in the turn: another runner may be about to mend it.
-        let mut is_done = self.is_done(client, &before).await.unwrap_or(false);
+        // Ignore errors here and report them under the lock, because another runner may be about to fix the cause.
+        let mut is_done = self.is_up_to_date(client, &before).await.unwrap_or(false);
         while !is_done {
-            let mut run = lead(&self.migrator, self.args.place.ttl).await?;
-            match self.turn(&mut run, &before).await? {
-                Turn::Done => {
-                    // If nobody hears it, the next one waits a little.
-                    let _unheard = run.end().await;
+            let mut run = acquire_runner(&self.migrator, self.args.target_args.ttl).await?;
+            match self.attempt(&mut run, &before).await? {
+                AttemptResult::Done => {
+                    // If the release fails, the next runner waits until the lease expires.
+                    let _ignored = run.release().await;
                     is_done = true;
                 }
-                Turn::Lost => {
-                    print_progress("has lost its turn while no script ran, and waits for the next one");
-                    self.open = None;
+                AttemptResult::LockLost => {
+                    print_progress("lost the lock while no script was running; waiting for it again");
+                    self.connection = None;
                 }
             }
         }
-        if self.count == 0 {
-            output::tell("nothing to do\n")?;
+        if self.applied_count == 0 {
+            buffered_stdout::print_best_effort("nothing to do\n")?;
         }
         Ok(())
     }
 
-    /// Whether a turn would change nothing, in the databases or in the log.
-    async fn is_done(&self, client: &Client, published: &[Migration]) -> Result<bool, Failure> {
-        let (chosen, known) = (self.chosen(published)?, self.migrator.databases().await?);
-        // While somebody runs them, the log is ahead of the databases, and no script is withdrawn.
+    /// Returns whether taking the lock would change nothing, in the databases or in the cluster.
+    async fn is_up_to_date(&self, client: &Client, published: &[Migration]) -> Result<bool, CliError> {
+        let (chosen, known) = (self.selected_migrations(published)?, self.migrator.databases().await?);
+        // Check for missing or withdrawable scripts only if no runner is active. An active runner records a script in
+        // the cluster before it applies it, and no script is withdrawn meanwhile.
         let (is_idle, mut ids) = (self.migrator.runner().await?.is_none(), BTreeSet::new());
-        for address in self.args.place.on.addresses() {
-            let shown = address.shown();
-            if known.iter().all(|(known, _)| known.address != shown) {
+        for address in self.args.target_args.databases.addresses() {
+            let display_name = address.display_name();
+            if known.iter().all(|(known, _)| known.address != display_name) {
                 return Ok(false);
             }
-            let mut target = Target::look(address, &self.args.which.name).await?;
-            let Some(identity) = target.among(&known, client.config().cluster).await? else {
+            let mut target = TargetDatabase::inspect(address, &self.args.set.name).await?;
+            let Some(identity) = target.registered_identity(&known, client.config().cluster).await? else {
                 return Ok(false);
             };
-            let ranks = self.migrator.ranks(Some(&identity)).await?;
-            let seen = Seen { identity, states: target.states().await? };
-            let differs = |it: &Migration| seen.is_news(it, &ranks) || (is_idle && seen.has_lost(it, &ranks));
-            let has_all = chosen.iter().all(|migration| seen.has_done(migration));
-            if !has_all || published.iter().any(differs) || !ids.insert(seen.identity.id) {
+            let ranks = self.migrator.started_ranks(Some(&identity)).await?;
+            let db_state = DatabaseState { identity, states: target.states().await? };
+            let differs = |it: &Migration| {
+                db_state.is_unrecorded(it, &ranks) || (is_idle && db_state.is_missing(it, &ranks))
+            };
+            let has_all = chosen.iter().all(|migration| db_state.has_applied(migration));
+            if !has_all || published.iter().any(differs) || !ids.insert(db_state.identity.id) {
                 return Ok(false);
             }
         }
-        match self.folder.filter(|_| is_idle) {
-            Some(folder) => {
-                Ok(Difference::to_run(published, folder).unused(&self.migrator).await?.is_empty())
-            }
+        match self.local_scripts.filter(|_| is_idle) {
+            Some(directory) => Ok(ScriptDiff::for_apply(published, directory)
+                .withdrawable_ranks(&self.migrator)
+                .await?
+                .is_empty()),
             None => Ok(true),
         }
     }
 
-    /// Does what is missing. `before` is what was published when this command began.
-    async fn turn(&mut self, run: &mut Run, before: &[Migration]) -> Result<Turn, Failure> {
+    /// Applies the pending scripts under the lock. `before` holds the scripts that were published when this command
+    /// started.
+    async fn attempt(
+        &mut self,
+        run: &mut MigrationRunner,
+        before: &[Migration],
+    ) -> Result<AttemptResult, CliError> {
         let mut published = self.migrator.migrations().await?;
-        let scripts: Vec<_> = match self.folder {
-            Some(folder) => folder.iter().collect(),
+        let scripts: Vec<_> = match self.local_scripts {
+            Some(directory) => directory.iter().collect(),
             None => {
                 self.check_withdrawn(before, &published)?;
-                self.chosen(&published)?.into_iter().map(|migration| &migration.script).collect()
+                self.selected_migrations(&published)?.into_iter().map(|migration| &migration.script).collect()
             }
         };
-        self.up_to(scripts.iter().map(|script| &script.name))?;
+        self.count_to_apply(scripts.iter().map(|script| &script.name))?;
         let databases = self.take_over(run, &published, &scripts).await?;
-        if let Some(folder) = self.folder {
-            let difference = Difference::to_run(&published, folder);
-            // An older folder leaves alone what others may wait to run.
-            let withdraws = !difference.new.is_empty() || self.migrator.waiting().await? == 0;
-            difference.put(&self.migrator, withdraws.then_some(run), self.args.ignore_history).await?;
+        if let Some(directory) = self.local_scripts {
+            let difference = ScriptDiff::for_apply(&published, directory);
+            // Withdraw scripts only if the directory has new scripts, or if no runner is waiting. Otherwise the
+            // directory may be outdated, and a waiting runner may need the scripts that it lacks.
+            let withdraws = !difference.new.is_empty() || self.migrator.waiter_count().await? == 0;
+            difference.publish(&self.migrator, withdraws.then_some(run), self.args.ignore_history).await?;
             if !difference.is_published() {
                 published = self.migrator.migrations().await?;
-                for (_, seen) in &databases {
-                    seen.tell(&self.migrator, run, &published).await?;
+                for (_, db_state) in &databases {
+                    db_state.reconcile(&self.migrator, run, &published).await?;
                 }
             }
         }
-        for migration in self.chosen(&published)? {
-            for (address, seen) in databases.iter().filter(|(_, seen)| !seen.has_done(migration)) {
-                seen.check_text(migration)?;
-                // The log does not know what a copy or a restored dump has done under names of their time.
+        for migration in self.selected_migrations(&published)? {
+            for (address, db_state) in
+                databases.iter().filter(|(_, db_state)| !db_state.has_applied(migration))
+            {
+                db_state.check_digest(migration)?;
+                // A copied or restored database may have the script under an old name that the cluster does not know.
                 if let Some(old) =
-                    seen.former_name(migration, &published).filter(|_| !self.args.ignore_history)
+                    db_state.former_name(migration, &published).filter(|_| !self.args.ignore_history)
                 {
-                    return Err(
-                        LogError::Renamed { old: old.clone(), new: migration.script.name.clone() }.into()
-                    );
+                    return Err(PublishError::Renamed {
+                        old: old.clone(),
+                        new: migration.script.name.clone(),
+                    }
+                    .into());
                 }
-                match self.begin(run, migration, &seen.identity).await {
-                    Err(MigratorError::Republished) => return Ok(Turn::Lost),
-                    Err(error) if is_outage(&error) => return Ok(Turn::Lost),
-                    begun => begun?,
+                match self.start_script(run, migration, &db_state.identity).await {
+                    Err(MigratorError::Republished) => return Ok(AttemptResult::LockLost),
+                    Err(error) if is_outage(&error) => return Ok(AttemptResult::LockLost),
+                    result => result?,
                 }
-                self.apply(run, migration, address, seen).await?;
+                self.apply(run, migration, address, db_state).await?;
             }
         }
-        Ok(Turn::Done)
+        Ok(AttemptResult::Done)
     }
 
-    /// Without a folder, nobody can publish again what was withdrawn during the wait.
-    fn check_withdrawn(&self, before: &[Migration], published: &[Migration]) -> Result<(), Failure> {
+    /// Fails if a selected script was withdrawn while this command waited for the lock. Without a directory, this
+    /// command cannot republish it.
+    fn check_withdrawn(&self, before: &[Migration], published: &[Migration]) -> Result<(), CliError> {
         let names: BTreeSet<_> = published.iter().map(|migration| &migration.script.name).collect();
-        let wanted = self.chosen(before).unwrap_or_default();
+        let wanted = self.selected_migrations(before).unwrap_or_default();
         match wanted.iter().find(|migration| !names.contains(&migration.script.name)) {
             None => Ok(()),
-            Some(Migration { script, .. }) => Err(Exit::Precondition.because(format!(
-                "{} was withdrawn while this command waited, and has not run. If it has to run, publish a folder \
-                 that has it. Then run this command again",
+            Some(Migration { script, .. }) => Err(CliExitCode::Precondition.because(format!(
+                "the script {} was withdrawn while this command waited, and has not run. If it should run, \
+                 publish a directory that contains it. Then run this command again",
                 script.name
             ))),
         }
     }
 
-    /// Takes each database over, before any of them gets one of these scripts.
+    /// Takes over all databases before any script is applied.
     async fn take_over(
         &mut self,
-        run: &mut Run,
+        run: &mut MigrationRunner,
         published: &[Migration],
-        scripts: &[&Script],
-    ) -> Result<Vec<(&'a Address, Seen)>, Failure> {
+        scripts: &[&MigrationScript],
+    ) -> Result<Vec<(&'a DatabaseAddress, DatabaseState)>, CliError> {
         let (args, mut databases) = (self.args, Vec::new());
-        for address in args.place.on.addresses() {
-            self.open = None;
-            let (mut target, seen) = args.place.take_over(address, &self.migrator, run, published).await?;
-            let other = match seen.states.is_empty() && !args.ignore_history {
-                true => target.other(scripts.iter().copied()).await?,
+        for address in args.target_args.databases.addresses() {
+            self.connection = None;
+            let (mut target, db_state) =
+                args.target_args.take_over(address, &self.migrator, run, published).await?;
+            let other = match db_state.states.is_empty() && !args.ignore_history {
+                true => target.foreign_history(scripts.iter().copied()).await?,
                 false => None,
             };
-            // The history of another program in this database has other numbers.
-            let is_known = |other: &History| scripts.iter().any(|script| other.knows(script));
+            // Ignore the history of another application in this database: its version numbers are different.
+            let is_known =
+                |other: &ForeignMigrationHistory| scripts.iter().any(|script| other.mentions(script));
             if let Some(other) = other.filter(is_known) {
-                return Err(Exit::Precondition.because(format!(
-                    "{} has a history of {}: take it over first, with `sequor migrate adopt`, or its migrations would \
-                     be run again; if it is not about these migrations, say --ignore-history",
-                    target.shown, other.tool
+                return Err(CliExitCode::Precondition.because(format!(
+                    "{} has a migration history from {}: import it first with `sequor migrate adopt`, or its \
+                     migrations would run again. If it does not belong to these migrations, pass --ignore-history",
+                    target.display_name, other.tool
                 )));
             }
-            self.open = Some((seen.identity.id, target));
-            databases.push((address, seen));
+            self.connection = Some((db_state.identity.id, target));
+            databases.push((address, db_state));
         }
         Ok(databases)
     }
 
-    /// Notes that a script is begun. Waits for old instances of the program if it has to.
-    async fn begin(
+    /// Records the start of a script, after waiting for old application instances to exit if the script requires it.
+    async fn start_script(
         &mut self,
-        run: &mut Run,
+        run: &mut MigrationRunner,
         migration: &Migration,
-        database: &Identity,
+        database: &RegisteredDatabase,
     ) -> Result<(), MigratorError> {
         loop {
-            let least = match run.begin(migration, database, Wishes::of(&migration.script.up).least).await {
-                Err(MigratorError::OldVersion { least, .. }) => least,
-                begun => return begun,
+            let min_version = match run
+                .record_start(migration, database, ScriptDirectives::parse(&migration.script.up).min_version)
+                .await
+            {
+                Err(MigratorError::OldVersionRunning { min_version, .. }) => min_version,
+                result => return result,
             };
-            // That may take hours.
-            self.open = None;
+            // Close the connection, because the wait may take hours.
+            self.connection = None;
             tokio::select! {
-                ended = self.wait_for_instances(&migration.script.name, least) => ended?,
+                ended = self.wait_for_instances(&migration.script.name, min_version) => ended?,
                 () = run.lost() => return Err(LockError::Lost.into()),
             }
         }
     }
 
-    /// Waits until no version of the program runs that is older than `least`.
-    async fn wait_for_instances(&self, script: &str, least: u64) -> Result<(), MigratorError> {
-        let mut told_of = None;
+    /// Waits until no application version older than `min_version` is running.
+    async fn wait_for_instances(&self, script: &str, min_version: u64) -> Result<(), MigratorError> {
+        let mut last_reported = None;
         loop {
             let mut versions = self.migrator.versions().await?;
-            versions.retain(|(version, _)| *version < least);
+            versions.retain(|(version, _)| *version < min_version);
             let Some(&(version, _)) = versions.first() else { return Ok(()) };
             let old: usize = versions.iter().map(|(_, count)| count).sum();
-            if told_of.replace((version, old)) != Some((version, old)) {
+            if last_reported.replace((version, old)) != Some((version, old)) {
                 print_progress(&format!(
-                    "{script} waits until no version below {least} runs: there are {old}, the oldest is {version}"
+                    "{script} is waiting for instances below version {min_version} to exit: {old} running, the \
+                     oldest is version {version}"
                 ));
             }
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// A connection to a database that this runner has taken over: the one that is open, if it still answers.
-    async fn connect(&mut self, run: &Run, address: &Address, seen: &Seen) -> Result<Target, TargetError> {
-        if let Some((id, mut target)) = self.open.take()
-            && id == seen.identity.id
-            && target.answers().await
+    /// Returns a connection to a database that this runner has taken over. Reuses the open connection if it still
+    /// responds.
+    async fn connect(
+        &mut self,
+        run: &MigrationRunner,
+        address: &DatabaseAddress,
+        db_state: &DatabaseState,
+    ) -> Result<TargetDatabase, ApplyScriptError> {
+        if let Some((id, mut target)) = self.connection.take()
+            && id == db_state.identity.id
+            && target.ping().await
         {
             return Ok(target);
         }
-        Target::come_back(address, &self.args.which.name, run).await
+        TargetDatabase::reconnect(address, &self.args.set.name, run).await
     }
 
-    /// Does a script that is begun, and notes what became of it.
+    /// Applies a started script, and records the outcome.
     async fn apply(
         &mut self,
-        run: &mut Run,
+        run: &mut MigrationRunner,
         migration: &Migration,
-        address: &Address,
-        seen: &Seen,
-    ) -> Result<(), Failure> {
-        let (script, database) = (&migration.script.name, &seen.identity);
-        let mut place = format!("{script} in {}", database.address);
-        let connecting = patiently(&database.address, self.connect(run, address, seen));
-        let mut target = connecting.await.context(|| place.clone())?;
-        if let Some(count) = target.steps(&migration.script) {
-            print_progress(&format!("{script} is done in {count} steps: MariaDB keeps each, also if a later one fails"));
+        address: &DatabaseAddress,
+        db_state: &DatabaseState,
+    ) -> Result<(), CliError> {
+        let (script, database) = (&migration.script.name, &db_state.identity);
+        let mut context = format!("{script} in {}", database.address);
+        let connecting = with_progress(&database.address, self.connect(run, address, db_state));
+        let mut target = connecting.await.context(|| context.clone())?;
+        if let Some(count) = target.non_atomic_part_count(&migration.script) {
+            print_progress(&format!(
+                "{script} is applied in {count} parts: MariaDB commits each part, even if a later one fails"
+            ));
         }
-        let begun = Instant::now();
+        let started_at = Instant::now();
         let applied = tokio::select! {
-            applied = patiently(&place, target.apply(&migration.script, seen.states.get(script))) => applied,
-            () = run.lost() => return Err(Exit::Precondition.because(
-                "another runner has taken over, because this one was not heard of for too long. What it has committed \
-                 counts",
+            applied = with_progress(&context, target.apply(&migration.script, db_state.states.get(script))) => applied,
+            () = run.lost() => return Err(CliExitCode::Precondition.because(
+                "another runner took over, because this runner's lease expired. Everything that this runner \
+                 committed stays applied",
             )),
         };
         match applied {
-            Ok(settled) => {
-                self.open = Some((database.id, target));
-                self.count += 1;
-                note_done(run, script, database, settled, begun.elapsed()).await
+            Ok(resolution) => {
+                self.connection = Some((database.id, target));
+                self.applied_count += 1;
+                record_done(run, script, database, resolution, started_at.elapsed()).await
             }
             Err(source) => {
-                note_failure(run, migration, database, &mut target, &source).await;
-                if seen.states.is_empty() && self.count == 0 && source.is_there_already() {
-                    place += ", where none of these scripts is noted as done. If what they make is there already, say \
-                              up to which one: `sequor migrate adopt DIR --up-to SCRIPT`";
+                record_failed(run, migration, database, &mut target, &source).await;
+                if db_state.states.is_empty() && self.applied_count == 0 && source.is_already_exists() {
+                    context += ", where none of these scripts is recorded as applied. If their changes already exist, \
+                         specify the last applied script: `sequor migrate adopt DIR --up-to SCRIPT`";
                 }
-                Err(source).context(|| place)
+                Err(source).context(|| context)
             }
         }
     }
 }
 
-async fn note_done(
-    run: &mut Run,
+async fn record_done(
+    run: &mut MigrationRunner,
     script: &str,
-    database: &Identity,
-    settled: Option<String>,
+    database: &RegisteredDatabase,
+    resolution: Option<String>,
     took: Duration,
-) -> Result<(), Failure> {
+) -> Result<(), CliError> {
     let took_ms = u64::try_from(took.as_millis()).unwrap_or(u64::MAX);
-    output::tell(&format!("{script}  {}  done in {took_ms} ms\n", database.address))?;
+    buffered_stdout::print_best_effort(&format!("{script}  {}  done in {took_ms} ms\n", database.address))?;
     let (script, database) = (script.to_owned(), database.to_string());
-    if let Some(found) = settled {
-        run.note(MigrationEvent::Settled { script: script.clone(), database: database.clone(), found })
-            .await?;
+    if let Some(found) = resolution {
+        run.record(MigrationEvent::Resolved {
+            script: script.clone(),
+            database: database.clone(),
+            finding: found,
+        })
+        .await?;
     }
-    Ok(run.note(MigrationEvent::Done { script, database, took_ms }).await?)
+    Ok(run.record(MigrationEvent::Done { script, database, took_ms }).await?)
 }
 
-/// What was refused as a whole may be mended. Who was replaced has nothing to say.
-async fn note_failure(
-    run: &mut Run,
+/// Records that a script failed. If the database rejected it without applying anything, the script may be modified
+/// afterwards. Errors are ignored, because a superseded runner cannot record anything.
+async fn record_failed(
+    run: &mut MigrationRunner,
     migration: &Migration,
-    database: &Identity,
-    target: &mut Target,
-    error: &TargetError,
+    database: &RegisteredDatabase,
+    target: &mut TargetDatabase,
+    error: &ApplyScriptError,
 ) {
-    let is_refused = matches!(
+    let is_rejected = matches!(
         error,
-        TargetError::Sql(_)
-            | TargetError::NoUndo(_)
-            | TargetError::ChangedHalfWay
-            | TargetError::Database(DatabaseError::Refused(_) | DatabaseError::Locked(_))
+        ApplyScriptError::Sql(_)
+            | ApplyScriptError::NonTransactionalTable(_)
+            | ApplyScriptError::AppliedPartChanged
+            | ApplyScriptError::Database(DatabaseError::Rejected(_) | DatabaseError::Locked(_))
     );
-    let later = target.states().await.map(|mut states| states.remove(&migration.script.name));
-    let is_open = matches!(&later, Ok(Some(later)) if later.is_open);
-    let may_change = is_refused && !is_open;
-    let _replaced = run.fail(migration, database, error.to_string(), may_change).await;
-    if may_change && later.is_ok_and(|later| later.is_none_or(|later| later.parts == 0)) {
-        // So it can be withdrawn.
-        let _replaced = run.undo(migration, database, "nothing of it is left in the database").await;
+    let state_after = target.states().await.map(|mut states| states.remove(&migration.script.name));
+    let is_open = matches!(&state_after, Ok(Some(state_after)) if state_after.is_in_doubt);
+    let may_change = is_rejected && !is_open;
+    let _ignored = run.record_failure(migration, database, error.to_string(), may_change).await;
+    if may_change
+        && state_after.is_ok_and(|state_after| state_after.is_none_or(|state_after| state_after.parts == 0))
+    {
+        // Record the script as reverted, so that it can be withdrawn.
+        let _ignored =
+            run.record_undo(migration, database, "the script left no changes in the database").await;
     }
 }

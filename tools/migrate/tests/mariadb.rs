@@ -1,5 +1,5 @@
-//! A MariaDB for all tests of this program, each with a database of its own. And what differs there: a statement that
-//! changes a table commits by itself.
+//! A MariaDB server shared by all tests in this binary, each with its own database. Also tests what is specific to
+//! MariaDB, where DDL statements commit implicitly.
 
 use std::{
     fs,
@@ -16,26 +16,29 @@ use std::{
 use rustix::process::{Pid, Signal, geteuid, kill_process};
 
 use super::{
-    FIRST, Place, cluster,
+    FIRST, TestEnv,
+    blocking_commands::wait_for_output,
+    cluster, combined_output,
     databases::{Databases, NOBODY, find},
-    ok, refused, rounds, said,
-    waits::hear,
+    expect_rejection, ok, rounds,
 };
 
-/// Ends the server and removes its files when the tests have ended, however they did: then its input is closed.
-const UNTIL_THE_END: &str =
+/// A shell wrapper that kills the server and removes its files when the wrapper's stdin closes. That happens even if
+/// the tests are killed.
+const CLEANUP_WRAPPER: &str =
     r#"folder=$1; shift; "$@" & cat > /dev/null; kill -9 $!; wait $!; rm -rf "$folder""#;
 
-/// The server of these tests, reached by a socket in this folder. None if it is not installed.
+/// Starts the shared server, and returns the directory that contains its socket. Returns `None` if MariaDB is not
+/// installed.
 fn server() -> Option<&'static Path> {
     static SERVER: OnceLock<Option<(PathBuf, ChildStdin)>> = OnceLock::new();
     let server = SERVER.get_or_init(|| {
         let (program, install) = (find("mariadbd")?, find("mariadb-install-db")?);
-        let folder = tempfile::tempdir().unwrap().keep();
-        let data = folder.join("data");
+        let dir = tempfile::tempdir().unwrap().keep();
+        let data = dir.join("data");
         let command = |program: &Path| {
             let mut command = Command::new(program);
-            command.arg("--no-defaults").arg(format!("--datadir={}", data.display())).current_dir(&folder);
+            command.arg("--no-defaults").arg(format!("--datadir={}", data.display())).current_dir(&dir);
             command.arg("--innodb-log-file-size=8M").stdin(Stdio::null());
             command
         };
@@ -45,43 +48,46 @@ fn server() -> Option<&'static Path> {
             }
         };
         if geteuid().is_root() {
-            chown(&folder, Some(NOBODY), Some(NOBODY)).unwrap();
+            chown(&dir, Some(NOBODY), Some(NOBODY)).unwrap();
         }
-        let mut made = command(&install);
-        made.args(["--auth-root-authentication-method=normal", "--skip-test-db", "--skip-name-resolve"]);
-        as_nobody(&mut made);
-        let made = made.output().unwrap();
-        assert!(made.status.success(), "{}", said(&made));
+        let mut install_db = command(&install);
+        install_db.args([
+            "--auth-root-authentication-method=normal",
+            "--skip-test-db",
+            "--skip-name-resolve",
+        ]);
+        as_nobody(&mut install_db);
+        let install_db = install_db.output().unwrap();
+        assert!(install_db.status.success(), "{}", combined_output(&install_db));
 
         let mut server = command(&program);
         server.args(["--skip-networking", "--innodb-flush-log-at-trx-commit=0"]);
-        server.arg(format!("--socket={}", folder.join("socket").display()));
+        server.arg(format!("--socket={}", dir.join("socket").display()));
         let mut shell = Command::new("sh");
-        shell
-            .args(["-c", UNTIL_THE_END, "sh"])
-            .arg(&folder)
-            .arg(server.get_program())
-            .args(server.get_args());
+        shell.args(["-c", CLEANUP_WRAPPER, "sh"]).arg(&dir).arg(server.get_program()).args(server.get_args());
         as_nobody(&mut shell);
-        // What it says goes beside its data. It outlives the signal that ends the tests.
-        let log = fs::File::create(folder.join("log")).unwrap();
+        // The server's log file is next to its data. The wrapper has its own process group, so that it survives a
+        // signal that kills the tests.
+        let log = fs::File::create(dir.join("log")).unwrap();
         let shell =
             shell.current_dir("/").process_group(0).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(log);
         let input = shell.spawn().unwrap().stdin.take().unwrap();
-        Some((folder, input))
+        Some((dir, input))
     });
-    server.as_ref().map(|(folder, _)| folder.as_path())
+    server.as_ref().map(|(dir, _)| dir.as_path())
 }
 
-/// Gives the databases of a test one in MariaDB. Its address.
+/// Creates a MariaDB database for a test, and returns its URL.
 pub(crate) fn add(databases: &Databases) -> Option<String> {
     static NEXT: AtomicU64 = AtomicU64::new(0);
     let socket = server()?.join("socket").display().to_string();
     let name = format!("shop{}", NEXT.fetch_add(1, Ordering::Relaxed));
     let client = find("mariadb")?;
-    let mut make = Command::new(&client);
-    make.args(["--no-defaults", "-uroot", "-S", &socket, "-e", &format!("CREATE DATABASE {name}")]);
-    cluster::wait_for("MariaDB to answer", || make.output().unwrap().status.success().then_some(()));
+    let mut create = Command::new(&client);
+    create.args(["--no-defaults", "-uroot", "-S", &socket, "-e", &format!("CREATE DATABASE {name}")]);
+    cluster::wait_for("MariaDB to accept connections", || {
+        create.output().unwrap().status.success().then_some(())
+    });
     let client = client.display();
     let script = format!("exec {client} --no-defaults -uroot -N -B -S {socket} {name}");
     fs::write(databases.path().join("mariadb"), script).unwrap();
@@ -90,14 +96,14 @@ pub(crate) fn add(databases: &Databases) -> Option<String> {
 
 const DATABASE: &str = "mariadb";
 
-/// None without a server.
-fn place(scripts: &[(&str, &str)]) -> Option<Place> {
-    let place = Place::new(scripts);
-    place.names().iter().any(|name| name == DATABASE).then_some(place)
+/// Creates a test environment, or returns `None` if MariaDB is not installed.
+fn mariadb_env(scripts: &[(&str, &str)]) -> Option<TestEnv> {
+    let env = TestEnv::new(scripts);
+    env.database_names().iter().any(|name| name == DATABASE).then_some(env)
 }
 
-fn start(place: &Place) -> Child {
-    place.up(DATABASE).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()
+fn start(env: &TestEnv) -> Child {
+    env.up(DATABASE).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()
 }
 
 fn kill(mut runner: Child) {
@@ -105,26 +111,26 @@ fn kill(mut runner: Child) {
     runner.wait().unwrap();
 }
 
-/// Waits until a session of this database carries out such a statement.
-fn wait_for_statement(place: &Place, like: &str) {
-    let runs = format!(
+/// Waits until a session of this database is executing a statement that contains `like`.
+fn wait_for_statement(env: &TestEnv, like: &str) {
+    let query = format!(
         "SELECT count(*) FROM information_schema.processlist WHERE db = DATABASE() AND info LIKE '%{like}%' \
          AND id <> CONNECTION_ID();"
     );
-    cluster::wait_for(like, || (place.ask(DATABASE, &runs) != "0").then_some(()));
+    cluster::wait_for(like, || (env.query(DATABASE, &query) != "0").then_some(()));
 }
 
-/// Somebody who writes to a table and does not commit. Statements that change the table wait for him.
+/// A session with an uncommitted write to a table, which blocks DDL on that table.
 struct Writer(Child);
 
 impl Writer {
-    fn start(place: &Place) -> Self {
+    fn start(env: &TestEnv) -> Self {
         let mut writer = Command::new("sh");
-        writer.arg(place.databases.path().join(DATABASE)).stdin(Stdio::piped()).stdout(Stdio::null());
+        writer.arg(env.databases.path().join(DATABASE)).stdin(Stdio::piped()).stdout(Stdio::null());
         let mut writer = writer.spawn().unwrap();
         let hold = b"BEGIN; INSERT INTO notes VALUES ('held'); SELECT 'written', SLEEP(600);\n";
         writer.stdin.as_mut().unwrap().write_all(hold).unwrap();
-        wait_for_statement(place, "written");
+        wait_for_statement(env, "written");
         Self(writer)
     }
 
@@ -135,10 +141,10 @@ impl Writer {
 }
 
 #[test]
-fn each_statement_is_done_once_whenever_the_runner_is_killed() {
-    let Some(place) = place(&[FIRST]) else { return };
-    ok(&mut place.up(DATABASE));
-    place.ask(DATABASE, "CREATE TABLE big (a int); INSERT INTO big SELECT seq FROM seq_1_to_200000;");
+fn each_statement_is_applied_once_whenever_the_runner_is_killed() {
+    let Some(env) = mariadb_env(&[FIRST]) else { return };
+    ok(&mut env.up(DATABASE));
+    env.query(DATABASE, "CREATE TABLE big (a int); INSERT INTO big SELECT seq FROM seq_1_to_200000;");
     for round in 0..rounds(6) {
         let script = format!(
             "SET @note = 'round {round}'; INSERT INTO notes VALUES (@note);
@@ -147,129 +153,132 @@ fn each_statement_is_done_once_whenever_the_runner_is_killed() {
              CREATE TABLE t{round} AS SELECT * FROM big; RENAME TABLE t{round} TO u{round}; DROP TABLE u{round};
              INSERT INTO notes VALUES (@note);"
         );
-        place.write(&format!("{:04}_round.sql", round + 2), &script);
-        let first = start(&place);
+        env.write(&format!("{:04}_round.sql", round + 2), &script);
+        let first = start(&env);
         std::thread::sleep(std::time::Duration::from_millis(round * 311 % 1500));
         kill(first);
-        ok(&mut place.up(DATABASE));
+        ok(&mut env.up(DATABASE));
         let count = format!("SELECT count(*) FROM notes WHERE note = 'round {round}';");
-        assert_eq!(place.ask(DATABASE, &count), "3", "round {round}");
+        assert_eq!(env.query(DATABASE, &count), "3", "round {round}");
     }
-    place.end();
+    env.shutdown();
 }
 
 #[test]
-fn a_frozen_runner_sends_no_other_statement_when_it_wakes_up() {
-    let Some(place) = place(&[FIRST]) else { return };
-    ok(&mut place.up(DATABASE));
-    place.ask(DATABASE, "CREATE TABLE big (a int); INSERT INTO big SELECT seq FROM seq_1_to_1000000;");
-    place.write(
+fn frozen_runner_executes_no_further_statement_after_waking() {
+    let Some(env) = mariadb_env(&[FIRST]) else { return };
+    ok(&mut env.up(DATABASE));
+    env.query(DATABASE, "CREATE TABLE big (a int); INSERT INTO big SELECT seq FROM seq_1_to_1000000;");
+    env.write(
         "0002_slow.sql",
         "INSERT INTO notes VALUES ('slow'); ALTER TABLE big ADD COLUMN b int, ALGORITHM = COPY;
          INSERT INTO notes VALUES ('slow'); CREATE TABLE last (a int); INSERT INTO notes VALUES ('slow');",
     );
-    let frozen = start(&place);
-    wait_for_statement(&place, "ALTER TABLE big");
+    let frozen = start(&env);
+    wait_for_statement(&env, "ALTER TABLE big");
     let signal = |signal| kill_process(Pid::from_child(&frozen), signal).unwrap();
     signal(Signal::STOP);
-    let output = place.up(DATABASE).output().unwrap();
-    let told = said(&output);
-    assert!(output.status.success() && told.contains("0002_slow"), "{told}");
+    let output = env.up(DATABASE).output().unwrap();
+    let output_text = combined_output(&output);
+    assert!(output.status.success() && output_text.contains("0002_slow"), "{output_text}");
     signal(Signal::CONT);
     let output = frozen.wait_with_output().unwrap();
-    assert!(!output.status.success(), "{}", said(&output));
-    assert_eq!(place.ask(DATABASE, "SELECT count(*) FROM notes WHERE note = 'slow';"), "3");
-    let why = ok(place.migrate("why", "").arg("0002_slow"));
-    assert!(why.contains("done by the runner before: ALTER TABLE big"), "{why}");
-    place.end();
+    assert!(!output.status.success(), "{}", combined_output(&output));
+    assert_eq!(env.query(DATABASE, "SELECT count(*) FROM notes WHERE note = 'slow';"), "3");
+    let explanation = ok(env.migrate("why", "").arg("0002_slow"));
+    assert!(explanation.contains("applied by the previous runner: ALTER TABLE big"), "{explanation}");
+    env.shutdown();
 }
 
 #[test]
-fn a_user_who_cannot_see_or_end_the_runner_before_says_which_connection_it_is() {
-    let Some(place) =
-        place(&[("0001_slow.sql", "INSERT INTO pause VALUES (SLEEP(IF(USER() LIKE 'root%', 600, 0)));")])
-    else {
+fn unprivileged_runner_reports_the_connection_that_blocks_it() {
+    let Some(env) = mariadb_env(&[(
+        "0001_slow.sql",
+        "INSERT INTO pause VALUES (SLEEP(IF(USER() LIKE 'root%', 600, 0)));",
+    )]) else {
         return;
     };
-    place.ask(
+    env.query(
         DATABASE,
         "CREATE TABLE pause (seconds int); CREATE USER other@localhost; GRANT ALL ON * TO other@localhost;",
     );
-    let frozen = start(&place);
-    wait_for_statement(&place, "SLEEP(IF");
+    let frozen = start(&env);
+    wait_for_statement(&env, "SLEEP(IF");
     kill_process(Pid::from_child(&frozen), Signal::STOP).unwrap();
-    let mut other = place.up(&place.url(DATABASE).replace("root@", "other@"));
+    let mut other = env.up(&env.url(DATABASE).replace("root@", "other@"));
     let mut other = other.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
-    let told = hear(&mut other, "KILL CONNECTION");
-    let advice = told.split('`').nth(1).unwrap();
-    place.ask(DATABASE, advice);
+    let output_text = wait_for_output(&mut other, "KILL CONNECTION");
+    let advice = output_text.split('`').nth(1).unwrap();
+    env.query(DATABASE, advice);
     assert!(other.wait().unwrap().success());
-    assert_eq!(place.ask(DATABASE, "SELECT count(*) FROM pause;"), "1");
+    assert_eq!(env.query(DATABASE, "SELECT count(*) FROM pause;"), "1");
     kill(frozen);
-    place.end();
+    env.shutdown();
 }
 
 #[test]
-fn what_nobody_can_know_is_asked_and_not_repeated() {
-    let Some(place) = place(&[FIRST]) else { return };
-    ok(&mut place.up(DATABASE));
-    place.write("0002_empty.sql", "TRUNCATE TABLE notes; INSERT INTO notes VALUES ('new');");
-    let writer = Writer::start(&place);
-    let first = start(&place);
-    wait_for_statement(&place, "TRUNCATE TABLE notes");
+fn statement_with_an_unknown_outcome_is_not_retried_until_resolved() {
+    let Some(env) = mariadb_env(&[FIRST]) else { return };
+    ok(&mut env.up(DATABASE));
+    env.write("0002_empty.sql", "TRUNCATE TABLE notes; INSERT INTO notes VALUES ('new');");
+    let writer = Writer::start(&env);
+    let first = start(&env);
+    wait_for_statement(&env, "TRUNCATE TABLE notes");
     kill(first);
     writer.end();
     for _ in 0..2 {
-        let asks = refused(&mut place.up(DATABASE), "TRUNCATE TABLE notes");
-        assert!(asks.contains("migrate settle"), "{asks}");
+        let message = expect_rejection(&mut env.up(DATABASE), "TRUNCATE TABLE notes");
+        assert!(message.contains("migrate resolve"), "{message}");
     }
-    ok(place.migrate("settle", DATABASE).args(["0002_empty", "--again"]));
-    ok(&mut place.up(DATABASE));
-    assert_eq!(place.ask(DATABASE, "SELECT note FROM notes;"), "new");
-    place.end();
+    ok(env.migrate("resolve", DATABASE).args(["0002_empty", "--again"]));
+    ok(&mut env.up(DATABASE));
+    assert_eq!(env.query(DATABASE, "SELECT note FROM notes;"), "new");
+    env.shutdown();
 }
 
 #[test]
-fn what_was_not_done_of_a_script_can_be_mended() {
-    let Some(place) = place(&[FIRST]) else { return };
-    let told = |text: &str| {
-        place.write("0002_two.sql", text);
-        let output = place.up(DATABASE).output().unwrap();
-        (output.status.code(), said(&output))
+fn unapplied_part_of_a_script_can_be_fixed() {
+    let Some(env) = mariadb_env(&[FIRST]) else { return };
+    let run_script = |text: &str| {
+        env.write("0002_two.sql", text);
+        let output = env.up(DATABASE).output().unwrap();
+        (output.status.code(), combined_output(&output))
     };
-    let (code, text) = told("CREATE TABLE two (a int); ALTER TABLE tow ADD COLUMN b int;");
+    let (code, text) = run_script("CREATE TABLE two (a int); ALTER TABLE tow ADD COLUMN b int;");
     assert!(code == Some(1) && text.contains("tow"), "{text}");
-    let (code, text) = told("CREATE TABLE two (a bigint); ALTER TABLE two ADD COLUMN b int;");
-    assert!(code == Some(3) && text.contains("put that back"), "{text}");
-    let (code, text) = told("CREATE TABLE two (a int); ALTER TABLE two ADD COLUMN b int;");
+    let (code, text) = run_script("CREATE TABLE two (a bigint); ALTER TABLE two ADD COLUMN b int;");
+    assert!(code == Some(3) && text.contains("was changed: restore it"), "{text}");
+    let (code, text) = run_script("CREATE TABLE two (a int); ALTER TABLE two ADD COLUMN b int;");
     assert!(code == Some(0), "{text}");
-    // A statement that was refused half way is not begun again by itself.
+    // A statement that failed halfway is not retried automatically.
     let (_, text) = {
-        place.write("0003_drop.sql", "DROP TABLE two, nowhere;");
-        let output = place.up(DATABASE).output().unwrap();
-        (output.status.code(), said(&output))
+        env.write("0003_drop.sql", "DROP TABLE two, nowhere;");
+        let output = env.up(DATABASE).output().unwrap();
+        (output.status.code(), combined_output(&output))
     };
     assert!(text.contains("nowhere"), "{text}");
-    refused(&mut place.up(DATABASE), "migrate settle");
-    ok(place.migrate("settle", DATABASE).args(["0003_drop", "--done"]));
-    assert_eq!(ok(&mut place.up(DATABASE)), "nothing to do\n");
-    place.end();
+    expect_rejection(&mut env.up(DATABASE), "migrate resolve");
+    ok(env.migrate("resolve", DATABASE).args(["0003_drop", "--done"]));
+    assert_eq!(ok(&mut env.up(DATABASE)), "nothing to do\n");
+    env.shutdown();
 }
 
 #[test]
-fn rows_that_no_rollback_brings_back_are_written_by_themselves() {
-    let Some(place) = place(&[("0001_log.sql", "CREATE TABLE log (a int) ENGINE = MyISAM;")]) else { return };
-    ok(&mut place.up(DATABASE));
+fn writes_to_non_transactional_tables_run_standalone() {
+    let Some(env) = mariadb_env(&[("0001_log.sql", "CREATE TABLE log (a int) ENGINE = MyISAM;")]) else {
+        return;
+    };
+    ok(&mut env.up(DATABASE));
     let rows = "INSERT INTO log VALUES (1); INSERT INTO log VALUES (2);";
-    place.write("0002_rows.sql", rows);
-    let refused = place.up(DATABASE).output().unwrap();
+    env.write("0002_rows.sql", rows);
+    let rejected = env.up(DATABASE).output().unwrap();
     assert!(
-        refused.status.code() == Some(2) && said(&refused).contains("the table log"),
+        rejected.status.code() == Some(2) && combined_output(&rejected).contains("the table log"),
         "{}",
-        said(&refused)
+        combined_output(&rejected)
     );
-    place.write("0002_rows.sql", &format!("-- sequor: no transaction\n{rows}"));
-    ok(&mut place.up(DATABASE));
-    assert_eq!(place.ask(DATABASE, "SELECT count(*) FROM log;"), "2");
-    place.end();
+    env.write("0002_rows.sql", &format!("-- sequor: no transaction\n{rows}"));
+    ok(&mut env.up(DATABASE));
+    assert_eq!(env.query(DATABASE, "SELECT count(*) FROM log;"), "2");
+    env.shutdown();
 }

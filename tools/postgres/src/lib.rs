@@ -1,12 +1,12 @@
-//! What `sequor-migrate` and `sequor-capture` share: PostgreSQL connection URLs, TLS verification and quoting.
+//! Code shared by `sequor-migrate` and `sequor-capture`: PostgreSQL connection URLs, TLS verification and quoting.
 //!
 //! This crate is internal.
 
-pub mod libpq;
+pub mod libpq_options;
 pub mod url;
 
-/// Text as a value in a statement.
+/// Quotes `text` as an SQL string literal.
 #[must_use]
-pub fn quoted(text: &str) -> String {
+pub fn quote_literal(text: &str) -> String {
     format!("'{}'", text.replace('\'', "''"))
 }

@@ -1,34 +1,38 @@
-//! The options behind the `?` of an address. A program and its migrations often share one, so some are for others.
+//! The query options of a database URL. An application and its migrations often share a URL, so some options are meant
+//! for other clients.
 
-use sequor_cli_common::program::print_progress;
+use sequor_cli_common::process_lifecycle::print_progress;
 
-/// An address without its options, and these, each with its value.
-pub fn options(url: &str) -> (&str, Vec<(&str, &str)>) {
+/// Splits a URL into its base and its options, as name and value pairs.
+pub fn split_options(url: &str) -> (&str, Vec<(&str, &str)>) {
     let (base, options) = url.split_once('?').unwrap_or((url, ""));
     let options = options.split('&').filter(|option| !option.is_empty());
     (base, options.map(|option| option.split_once('=').unwrap_or((option, ""))).collect())
 }
 
-/// Whether an unknown option can be left out. Not if it may be about who can read what is sent.
-pub fn is_for_others(option: &str) -> bool {
+/// Returns whether an unknown URL option can be ignored. An option that may affect encryption is never ignored.
+pub fn is_ignorable(option: &str) -> bool {
     let option = option.to_ascii_lowercase();
     !option.contains("ssl") && !option.contains("tls")
 }
 
 /// Prints which options of a URL are ignored.
-pub fn tell_left_out(options: &[String]) {
+pub fn report_ignored_options(options: &[String]) {
     if !options.is_empty() {
-        print_progress(&format!("leaves out what the address of the database says for others: {}", options.join(", ")));
+        print_progress(&format!(
+            "ignoring options of the database URL that are meant for other programs: {}",
+            options.join(", ")
+        ));
     }
 }
 
-/// An address without what may be a password. Where one with wrong signs ends, nobody can tell, so the rest is hidden,
-/// too.
-pub fn hidden(text: &str) -> String {
+/// Redacts anything that may be a password. In a malformed address the end of the password is unknown, so the rest is
+/// redacted too.
+pub fn redact(text: &str) -> String {
     match (text.split_once("://"), text.rsplit_once('@')) {
-        (Some((kind, _)), Some((_, place))) => format!("{kind}://…@{place}"),
+        (Some((kind, _)), Some((_, location))) => format!("{kind}://…@{location}"),
         (Some((kind, rest)), None) if rest.contains(':') => format!("{kind}://…"),
-        (None, Some((_, place))) => format!("…@{place}"),
+        (None, Some((_, location))) => format!("…@{location}"),
         _ => text.to_owned(),
     }
 }
@@ -36,10 +40,10 @@ pub fn hidden(text: &str) -> String {
 /// Advice for a URL that cannot be parsed.
 pub const ESCAPES: &str = "In a password, write a space as %20, / as %2F, # as %23, ? as %3F and @ as %40";
 
-/// Rejects a URL with a `?` before its `@`. A part of its password would be taken for options, and printed.
+/// Rejects a URL with a `?` before its `@`, because part of its password would be parsed as options and printed.
 ///
 /// # Errors
-/// Returns the reason.
+/// Returns a message for the user if the URL has a `?` before an `@`.
 pub fn check_password(url: &str) -> Result<(), String> {
     match url.split_once('?') {
         Some((_, options)) if options.contains('@') => Err("it has a ? before the @".to_owned()),

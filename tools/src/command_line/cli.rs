@@ -1,10 +1,10 @@
-//! The command line: the list of commands.
+//! The top-level command line parser and the list of commands.
 //!
-//! Each command's own flags are in the file of that command, and those that all have in `global.rs`. The first of these
-//! that is set gives the value of a flag:
+//! Each command defines its flags in its own file; the global flags are in `global_flags.rs`. A flag takes its value
+//! from the first of these sources that is set:
 //!
 //! 1. the flag on the command line
-//! 2. its environment variable; an empty variable counts as not set, so `SEQUOR_CONTEXT= sequor status` clears one
+//! 2. its environment variable; an empty variable counts as not set, so `SEQUOR_CONTEXT= sequor status` clears it
 //! 3. the context file or the broker's configuration file
 //! 4. the default that the help shows
 
@@ -14,21 +14,47 @@ use clap::{
     CommandFactory as _, Parser, Subcommand,
     error::{ContextKind, ContextValue, ErrorKind},
 };
-use sequor_cli_common::parse;
+use sequor_cli_common::{arg_parsing, global_flags::GlobalArgs};
 use tracing_subscriber::filter::LevelFilter;
 
-use crate::{command_line::{companion::CompanionArgs, completions::CompletionsArgs, man::ManArgs}, consumer::ConsumerArgs, cron::CronArgs, databases, gateway, ids::IdsArgs, instance::InstanceArgs, job::{JobArgs, once::OnceArgs}, kv::KvArgs, local::{bench::BenchArgs, dev::DevArgs, quickstart::QuickstartArgs}, locks::{guard::GuardArgs, lease::LeaseArgs, lock::{ElectArgs, LockArgs}, reboot_lock::RebootLockArgs}, operation::{access::AccessArgs, backup::BackupArgs, certs::CertsArgs, check::CheckArgs, member::MemberArgs, restore::RestoreArgs, serve::ServeArgs, status::StatusArgs, wal::WalArgs}, records::{append::AppendArgs, producer::ProducerArgs, tail::TailArgs, trim::TrimArgs}, rotate::RotateArgs, supervisor::WatchdogArgs, top::TopArgs};
-use sequor_cli_common::global::Global;
+use crate::{
+    admin::{
+        access::AccessArgs, backup::BackupArgs, certs::CertsArgs, check::CheckArgs, member::MemberArgs,
+        restore::RestoreArgs, serve::ServeArgs, status::StatusArgs, wal::WalArgs,
+    },
+    command_line::{
+        completions::CompletionsArgs, external_subcommands::ExternalSubcommandArgs, man_pages::ManArgs,
+    },
+    consumer::ConsumerArgs,
+    cron::CronArgs,
+    gateway,
+    id_allocation::IdsArgs,
+    job::{JobArgs, run_once::RunOnceArgs},
+    kv::KvArgs,
+    local_cluster::{bench::BenchArgs, dev::DevArgs, quickstart::QuickstartArgs},
+    locks::{
+        fence::FenceArgs,
+        lease::LeaseArgs,
+        lock::{ElectArgs, LockArgs},
+        reboot_lock::RebootLockArgs,
+    },
+    migrate_and_capture_launcher,
+    records::{append::AppendArgs, producer::ProducerArgs, tail::TailArgs, trim::TrimArgs},
+    register_app_version::InstanceArgs,
+    rotate::RotateArgs,
+    supervisor::WatchdogArgs,
+    top::TopArgs,
+};
 
 const EXAMPLES: &str = "\
 Examples:
-  sequor quickstart                                   demo: three brokers, and the leader is killed
+  sequor quickstart                                   demo: failover in a cluster of three brokers
   sequor dev                                          development cluster in ./sequor-dev
   seq 1000 | sequor append --producer numbers         write to it from the same directory
-  sequor tail                                         the newest ten records
+  sequor tail                                         print the last ten records
   sequor kv put config/mode fast                      write a key; see `sequor kv --help`
   sequor lock nightly -- ./nightly.sh                 run a command on one machine at a time
-  sequor certs init demo --brokers 3                  create a cluster: certificates and configuration
+  sequor certs init demo --brokers 3                  create the files of a cluster
   sequor serve --config demo/broker-1.toml            run one of its brokers
   sequor --context demo/context.toml append --producer import/1 lines.txt
   sequor --context demo/context.toml status
@@ -40,22 +66,22 @@ Exit codes, except for `check`:
   1 error   4 unreachable or timed out    6 not allowed
   2 usage";
 
-/// A replicated log that writes every record exactly once.
+/// A replicated log with exactly-once writes, a key-value view, locks and jobs.
 #[derive(Debug, Parser)]
 #[command(name = "sequor", version, after_help = EXAMPLES, max_term_width = 110)]
 pub(crate) struct Cli {
     #[command(flatten)]
-    pub(crate) global: Global,
+    pub(crate) global: GlobalArgs,
     #[command(subcommand)]
     pub(crate) command: Command,
 }
 
 impl Cli {
-    /// The default log level of the command. None for commands that log nothing.
-    pub(crate) fn usual_level(&self) -> Option<LevelFilter> {
+    /// Returns the default log level of the command, or `None` if the command does not log.
+    pub(crate) fn default_log_level(&self) -> Option<LevelFilter> {
         match self.command {
             Command::Certs(_) | Command::Restore(_) | Command::Completions(_) | Command::Man(_) => None,
-            // A line of the log would land in the middle of its screen.
+            // A log line would corrupt the full-screen display.
             Command::Top(_) => None,
             Command::Serve(_) => Some(LevelFilter::INFO),
             _ => Some(LevelFilter::WARN),
@@ -63,22 +89,25 @@ impl Cli {
     }
 }
 
-/// The commands as the help of `sequor` shows them. Those that no group names come last.
-const GROUPS: [(&str, &[&str]); 6] = [
+/// The sections of the command list in `sequor --help`. Commands that are not listed here go into the last section.
+const HELP_SECTIONS: [(&str, &[&str]); 6] = [
     ("Getting started", &["quickstart", "dev"]),
     ("Log", &["append", "tail", "producer", "consumer", "kv", "trim", "capture", "gateway"]),
-    ("Coordination", &["ids", "lock", "elect", "lease", "guard", "reboot-lock"]),
+    ("Coordination", &["ids", "lock", "elect", "lease", "fence", "reboot-lock"]),
     ("Jobs", &["once", "run", "cron", "migrate", "instance", "rotate"]),
-    ("Operations", &["certs", "access", "serve", "member", "status", "top", "check", "backup", "restore", "wal"]),
+    (
+        "Operations",
+        &["certs", "access", "serve", "member", "status", "top", "check", "backup", "restore", "wal"],
+    ),
     ("Other", &[]),
 ];
 
-/// The help of `sequor` itself, which has many commands: clap can only list them all in one piece.
-fn grouped(command: clap::Command) -> clap::Command {
-    let is_named = |name: &str| GROUPS.iter().any(|(_, names)| names.contains(&name));
+/// Replaces the top-level help with one that groups the commands into sections. Clap can only print a single list.
+fn with_help_sections(command: clap::Command) -> clap::Command {
+    let has_section = |name: &str| HELP_SECTIONS.iter().any(|(_, names)| names.contains(&name));
     let (all, mut text) = (command.clone(), String::new());
-    let shown = || all.get_subcommands().filter(|command| !command.is_hide_set());
-    for (heading, names) in GROUPS {
+    let visible_commands = || all.get_subcommands().filter(|command| !command.is_hide_set());
+    for (heading, names) in HELP_SECTIONS {
         let line = |command: &clap::Command| {
             format!(
                 "  {:<13}{}\n",
@@ -86,8 +115,10 @@ fn grouped(command: clap::Command) -> clap::Command {
                 command.get_about().map(ToString::to_string).unwrap_or_default()
             )
         };
-        let in_group = names.iter().filter_map(|name| shown().find(|command| command.get_name() == *name));
-        let others = shown().filter(|command| names.is_empty() && !is_named(command.get_name()));
+        let in_group =
+            names.iter().filter_map(|name| visible_commands().find(|command| command.get_name() == *name));
+        let others =
+            visible_commands().filter(|command| names.is_empty() && !has_section(command.get_name()));
         let lines: String = in_group.chain(others).map(line).collect();
         text += &format!("{heading}:\n{lines}\n");
     }
@@ -96,68 +127,70 @@ fn grouped(command: clap::Command) -> clap::Command {
     ))
 }
 
-/// Whether the command line names this command, however wrong the rest of it is.
-pub(crate) fn is_asked_for(command: &str) -> bool {
+/// Returns whether the command line invokes `command`, even if the other arguments are invalid.
+pub(crate) fn is_invoked(command: &str) -> bool {
     let read = Cli::command().ignore_errors(true).try_get_matches_from(env::args_os());
     read.is_ok_and(|matches| matches.subcommand_name() == Some(command))
 }
 
-/// What `sequor` alone says.
-const FIRST_STEPS: &str = "\
-sequor quickstart   see it work: three brokers, and the leader is killed
-sequor dev          a cluster to develop against, in this directory
-sequor --help       all commands
+/// Printed when `sequor` is run without arguments.
+const GETTING_STARTED: &str = "\
+sequor quickstart   demo: failover in a cluster of three brokers
+sequor dev          run a development cluster in this directory
+sequor --help       list all commands
 ";
 
 /// Parses the command line of `sequor`, with grouped help and hints for usage errors.
-pub(crate) fn read() -> Result<Cli, ExitCode> {
-    parse::read_with(grouped, usage)
+pub(crate) fn parse() -> Result<Cli, ExitCode> {
+    arg_parsing::read_with(with_help_sections, usage)
 }
 
 /// The text for a usage error, or for `sequor` without arguments.
 fn usage(error: &clap::Error) -> String {
     if error.kind() == ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand && env::args_os().len() == 1 {
-        return FIRST_STEPS.to_owned();
+        return GETTING_STARTED.to_owned();
     }
     match error.get(ContextKind::InvalidSubcommand) {
-        Some(ContextValue::String(name)) => parse::render(error) + &elsewhere(name),
-        _ => parse::render(error),
+        Some(ContextValue::String(name)) => arg_parsing::render(error) + &suggest_subcommands(name),
+        _ => arg_parsing::render(error),
     }
 }
 
-/// The commands of other commands that are called so: people who know etcd try `sequor get`.
-fn elsewhere(name: &str) -> String {
+/// Suggests nested subcommands with this name. For example, etcd users try `sequor get` for `sequor kv get`.
+fn suggest_subcommands(name: &str) -> String {
     let mut program = Cli::command();
     program.build();
     let commands = program.get_subcommands().filter(|command| !command.is_hide_set());
     let has = |command: &&clap::Command| command.find_subcommand(name).is_some();
     let found: Vec<_> =
         commands.filter(has).map(|command| format!("`sequor {} {name}`", command.get_name())).collect();
-    if found.is_empty() { String::new() } else { format!("\nThere is {}.\n", found.join(", ")) }
+    if found.is_empty() { String::new() } else { format!("\nDid you mean {}?\n", found.join(", ")) }
 }
 
-/// The commands. Clap reads the definition of a command only when somebody asks for it, and takes the doc comment of
-/// its arguments for its help then, if they have one.
+/// The subcommands.
+///
+/// Clap builds each subcommand's definition lazily (`defer`). As a side effect, a doc comment on a subcommand's
+/// arguments struct would replace the help text of its variant here.
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]
 pub(crate) enum Command {
-    /// Demo: append a file to three brokers, kill the leader half way, and check every record.
+    /// Demo: append a file to three brokers, kill the leader halfway, and verify every record.
     Quickstart(QuickstartArgs),
-    /// Run a development cluster in one process. It keeps its data.
+    /// Run a development cluster in one process. Its data persists across restarts.
     Dev(DevArgs),
     /// Create the certificates and configuration files of a cluster, and renew certificates.
     Certs(CertsArgs),
-    /// Say which client may do what.
+    /// Manage ACLs and quotas: what each client may read and write.
     Access(AccessArgs),
     /// Run one broker.
     Serve(ServeArgs),
-    /// Append the lines of a file as records. With --producer NAME, running it again writes no line twice.
+    /// Append the lines of a file as records. With --producer NAME, reruns write no duplicates.
     Append(AppendArgs),
-    /// Print the newest records, or the records from an offset on.
+    /// Print the newest records, or follow the log from an offset.
     Tail(TailArgs),
-    /// Forget the oldest records, to free disk space.
+    /// Delete the oldest records to free disk space.
     Trim(TrimArgs),
-    /// List, show and close producers, and look up whether a sequence number was written.
+    /// List, inspect and retire producers, and check whether a sequence number was written.
     Producer(ProducerArgs),
     /// Read, write and watch keys, with compare-and-set, transactions and history.
     Kv(KvArgs),
@@ -167,55 +200,55 @@ pub(crate) enum Command {
     RebootLock(RebootLockArgs),
     /// Elect one process as leader, or watch who the leader is.
     Elect(ElectArgs),
-    /// Grant, renew and revoke leases. A key that is put with a lease is deleted when the lease ends.
+    /// Grant, renew and revoke leases. Keys attached to a lease are deleted when it expires.
     Lease(LeaseArgs),
-    /// List and remove guards. A guard lets only the holder of a lock write to some keys or records.
-    Guard(GuardArgs),
-    /// Run consumer groups: a command processes each record once.
+    /// List and remove fences. A fenced scope accepts only writes with the current fencing token.
+    Fence(FenceArgs),
+    /// Run and manage consumer groups, which pipe each record to a command.
     Consumer(ConsumerArgs),
-    /// Get unique numbers.
+    /// Allocate unique IDs.
     Ids(IdsArgs),
-    /// Run a command once under a name, however often and wherever it is started.
-    Once(OnceArgs),
-    /// Run a job of several steps, each once.
+    /// Run a command once per name, no matter how often or where it is started.
+    Once(RunOnceArgs),
+    /// Run a multi-step job. Each step runs once per run.
     Run(JobArgs),
-    /// Run commands at certain times, each time on one machine.
+    /// Run commands on a schedule, each run on exactly one machine.
     Cron(CronArgs),
-    /// Take the logs of a program away once in each period, on each machine or on one of many.
+    /// Rotate log files once per period, on every machine or on one of many.
     Rotate(RotateArgs),
-    /// Run schema migrations: each script once in each database.
-    #[command(disable_help_flag = true, after_help = databases::MIGRATE_HELP)]
-    Migrate(CompanionArgs),
-    /// Copy the changes of a PostgreSQL database into the log, each exactly once.
-    #[command(disable_help_flag = true, after_help = databases::CAPTURE_HELP)]
-    Capture(CompanionArgs),
-    /// Serve exactly-once streams over HTTP, for programs in any language.
+    /// Run schema migrations: each script once per database.
+    #[command(disable_help_flag = true, after_help = migrate_and_capture_launcher::MIGRATE_HELP)]
+    Migrate(ExternalSubcommandArgs),
+    /// Copy the changes of a PostgreSQL database into the log exactly once (CDC).
+    #[command(disable_help_flag = true, after_help = migrate_and_capture_launcher::CAPTURE_HELP)]
+    Capture(ExternalSubcommandArgs),
+    /// Serve HTTP streams, the etcd API and the web UI.
     #[command(disable_help_flag = true, after_help = gateway::HELP)]
-    Gateway(CompanionArgs),
-    /// Run a program and tell migrations its version.
+    Gateway(ExternalSubcommandArgs),
+    /// Run an application and register its version, for migrations to check.
     Instance(InstanceArgs),
-    /// Runs a command for as long as its parent renews a lease.
+    /// Run a command for as long as the parent process renews a lease.
     #[command(hide = true)]
     Watchdog(WatchdogArgs),
     /// Show the state of every broker.
     Status(StatusArgs),
-    /// Watch brokers, groups, locks and schedules on a live screen.
+    /// Show a live dashboard of brokers, consumer groups, locks and schedules.
     Top(TopArgs),
-    /// Check the cluster for a monitor: what is wrong, and what to do. It has exit codes of its own.
+    /// Run health checks, with Nagios-style exit codes for monitoring systems.
     Check(CheckArgs),
-    /// List, add, replace and remove the brokers of a cluster, and choose its leader.
+    /// List, add, replace and remove brokers, and transfer leadership.
     Member(MemberArgs),
-    /// Copy everything that a running cluster holds into one file.
+    /// Back up a running cluster to a single file.
     Backup(BackupArgs),
-    /// Make a new cluster from a backup.
+    /// Create a new cluster from a backup.
     Restore(RestoreArgs),
-    /// Check, print or repair the data directory of a stopped broker.
+    /// Verify, dump or repair the data directory of a stopped broker.
     Wal(WalArgs),
     /// Measure append throughput and latency for each batch size.
     Bench(BenchArgs),
     /// Print the completion script for a shell.
     Completions(CompletionsArgs),
-    /// Print the manual page, or write one page for each command.
+    /// Print the man page, or write one page for each command.
     Man(ManArgs),
 }
 
@@ -224,7 +257,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_command_line_is_consistent() {
+    fn clap_definition_is_valid() {
         Cli::command().debug_assert();
     }
 }

@@ -1,11 +1,10 @@
-//! `sequor completions`: prints a script with which a shell completes the commands, flags and files of `sequor`.
+//! `sequor completions`: prints a shell completion script for the commands, flags and file arguments of `sequor`.
 //!
-//! The script is made from the definition of the command line, so it matches this binary.
+//! The script is generated from the clap definition, so it always matches this binary.
 
 use clap::{Command, ValueEnum};
 use clap_complete::aot;
-
-use sequor_cli_common::{exit::Failure, terminal::output};
+use sequor_cli_common::{exit_codes::CliError, terminal::buffered_stdout};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -15,7 +14,7 @@ Examples:
   sequor completions fish > ~/.config/fish/completions/sequor.fish
   source <(sequor completions bash)                   for this shell only")]
 pub(crate) struct CompletionsArgs {
-    /// The shell.
+    /// Shell to generate the script for.
     shell: Shell,
 }
 
@@ -27,8 +26,8 @@ enum Shell {
     Fish,
 }
 
-pub(crate) fn run(args: &CompletionsArgs, mut program: Command) -> Result<(), Failure> {
-    output::print(&script(args.shell, &mut program))
+pub(crate) fn run(args: &CompletionsArgs, mut program: Command) -> Result<(), CliError> {
+    buffered_stdout::print(&script(args.shell, &mut program))
 }
 
 fn script(shell: Shell, program: &mut Command) -> String {
@@ -40,7 +39,7 @@ fn script(shell: Shell, program: &mut Command) -> String {
     let mut script = Vec::new();
     let name = program.get_name().to_owned();
     aot::generate(shell, program, name, &mut script);
-    String::from_utf8(script).expect("what it is made of is text")
+    String::from_utf8(script).expect("clap generates UTF-8")
 }
 
 #[cfg(test)]
@@ -51,17 +50,17 @@ mod tests {
     use crate::command_line::cli::Cli;
 
     #[test]
-    fn every_shell_learns_every_command() {
+    fn script_for_each_shell_contains_every_command() {
         for shell in Shell::value_variants() {
             let script = script(*shell, &mut Cli::command());
             for command in Cli::command().get_subcommands() {
                 assert!(
                     script.contains(command.get_name()),
-                    "{shell:?} does not know {}",
+                    "the {shell:?} script lacks the command {}",
                     command.get_name()
                 );
             }
-            assert!(script.contains("length-prefixed"), "{shell:?} does not know a flag of a command");
+            assert!(script.contains("length-prefixed"), "the {shell:?} script lacks a subcommand's flag");
         }
     }
 }

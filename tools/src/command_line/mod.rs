@@ -1,8 +1,8 @@
-//! The command line itself: its commands and flags, its manual, and the programs beside this one.
+//! Command line parsing: commands, global flags, man pages, shell completions and external subcommands.
 
 pub mod cli;
-pub(crate) mod companion;
 pub(crate) mod completions;
-pub(crate) mod man;
-pub(crate) mod moment;
-pub(crate) mod scope;
+pub(crate) mod external_subcommands;
+pub(crate) mod fence_scope_arg;
+pub(crate) mod man_pages;
+pub(crate) mod time_arg;

@@ -1,145 +1,165 @@
-//! Which consumer groups there are, and how far they are behind: the records that they still have to process, and no
-//! others.
+//! `sequor consumer list` and `sequor consumer lag`. The lag counts only the records that a group still has to process,
+//! not those that its filter skips.
 
 use std::{collections::BTreeMap, time::Duration};
 
+use sequor_cli_common::{
+    exit_codes::{CliError, CliExitCode},
+    global_flags::OutputFormat,
+    terminal::{
+        buffered_stdout::{self, BufferedStdout},
+        humanize::{self, plain_count as count},
+        sanitize::sanitize,
+        table::{RowStyle, Table},
+    },
+};
+use sequor_client::{Client, ConsumerError, ConsumerGroupState, GroupLag, TailRecord, protocol::Offset};
 use serde::Serialize;
 use tokio::time::timeout;
 
-use sequor_client::{Client, ConsumerError, Group, Lag, TailRecord, protocol::Offset};
+/// Timeout for the log scan that computes the record counts that the brokers do not track.
+const SCAN_TIMEOUT: Duration = Duration::from_secs(3);
 
-use sequor_cli_common::{global::Shape, exit::{Exit, Failure}, terminal::{output::{self, Output}, table::{Table, Tone}, visible::visible, words::{self, plain_count as count}}};
-
-/// How long to read the log for what the brokers do not know.
-const LOOK: Duration = Duration::from_secs(3);
-
-/// A group, its lag, and what it has lost.
+/// A group's lag, and the records that it lost to trimming.
 #[derive(Debug, Default)]
-pub(crate) struct Standing {
-    pub(crate) lag: Lag,
-    /// How many of its records were trimmed before it had processed them. Count.
+pub(crate) struct GroupStatus {
+    pub(crate) lag: GroupLag,
+    /// Number of records that were trimmed before the group processed them.
     pub(crate) missed: u64,
-    /// If not, that is an upper bound.
-    pub(crate) is_missed_counted: bool,
+    /// Whether `missed` is exact. Otherwise it is an upper bound.
+    pub(crate) is_missed_exact: bool,
 }
 
-/// The group of this name, or its partitions: at least one.
-pub(super) async fn known(client: &Client, group: &str) -> Result<Vec<Group>, Failure> {
+/// Returns the group with this name, or its partitions. Fails if there is no such group.
+pub(super) async fn find_group(client: &Client, group: &str) -> Result<Vec<ConsumerGroupState>, CliError> {
     let known = client.partitions(group).await?;
-    if known.is_empty() { Err(absent(group)) } else { Ok(known) }
+    if known.is_empty() { Err(no_such_group(group)) } else { Ok(known) }
 }
 
-pub(super) fn absent(group: &str) -> Failure {
-    Exit::Precondition
-        .because(format!("there is no group {}: `sequor consumer run` begins one", visible(group)))
+pub(super) fn no_such_group(group: &str) -> CliError {
+    CliExitCode::Precondition
+        .because(format!("there is no group {}: `sequor consumer run` creates one", sanitize(group)))
 }
 
-/// What a look at the log finds. None if it takes too long, or if this client may not do it.
-async fn looked<T>(look: impl Future<Output = Result<T, ConsumerError>>) -> Result<Option<T>, Failure> {
-    match timeout(LOOK, look).await.map(|found| found.map_err(Failure::from)) {
-        Err(_) | Ok(Err(Failure::Told { exit: Exit::NotAllowed, .. })) => Ok(None),
+/// Runs a scan of the log. Returns `None` if the scan times out, or if this client may not read the log.
+async fn try_scan<T>(scan: impl Future<Output = Result<T, ConsumerError>>) -> Result<Option<T>, CliError> {
+    match timeout(SCAN_TIMEOUT, scan).await.map(|found| found.map_err(CliError::from)) {
+        Err(_) | Ok(Err(CliError::Message { exit: CliExitCode::NotAllowed, .. })) => Ok(None),
         Ok(found) => found.map(Some),
     }
 }
 
-/// The lags of all groups. The brokers leave out one that they cannot read, and this fails then.
-pub(crate) async fn all_lags(client: &Client) -> Result<Vec<Lag>, Failure> {
+/// Returns the lags of all groups. Fails if a group is unreadable, which the brokers' lag list would silently omit.
+pub(crate) async fn all_lags(client: &Client) -> Result<Vec<GroupLag>, CliError> {
     let (readable, lags) = tokio::join!(client.groups(), client.lags());
     readable?;
     Ok(lags?)
 }
 
-/// How these groups stand.
-pub(crate) async fn standings(client: &Client, mut lags: Vec<Lag>) -> Result<Vec<Standing>, Failure> {
-    looked(client.count(&mut lags)).await?;
-    let missed = looked(client.missed(&lags)).await?;
-    let standing = |(at, lag): (usize, Lag)| {
-        let most = lag.records.min(lag.first.0.saturating_sub(lag.open.0));
+/// Returns the status of each group in `lags`, scanning the log for exact counts where possible.
+pub(crate) async fn group_statuses(
+    client: &Client,
+    mut lags: Vec<GroupLag>,
+) -> Result<Vec<GroupStatus>, CliError> {
+    try_scan(client.count_exact_lags(&mut lags)).await?;
+    let missed = try_scan(client.missed_records(&lags)).await?;
+    let status = |(at, lag): (usize, GroupLag)| {
+        let bound = lag.records.min(lag.first.0.saturating_sub(lag.first_unprocessed.0));
         let missed = missed.as_ref().map(|missed| missed[at]);
-        Standing {
-            missed: missed.unwrap_or(most),
-            is_missed_counted: missed.is_some() && lag.is_counted,
+        GroupStatus {
+            missed: missed.unwrap_or(bound),
+            is_missed_exact: missed.is_some() && lag.is_exact,
             lag,
         }
     };
-    Ok(lags.into_iter().enumerate().map(standing).collect())
+    Ok(lags.into_iter().enumerate().map(status).collect())
 }
 
-/// The first record of the log that a group still has to process. None also if that is not found in time.
-async fn first_open(client: &Client, lag: &Lag) -> Result<Option<TailRecord>, Failure> {
-    let (group, log) = (Group { position: lag.open, ..lag.group.clone() }, client.end().await?);
-    Ok(looked(async { Ok(client.first_open(&group, &log).await?) }).await?.flatten())
+/// Returns the first record that a group still has to process, or `None` if there is none or the scan times out.
+async fn first_unprocessed(client: &Client, lag: &GroupLag) -> Result<Option<TailRecord>, CliError> {
+    let (group, log) =
+        (ConsumerGroupState { position: lag.first_unprocessed, ..lag.group.clone() }, client.end().await?);
+    Ok(try_scan(async { Ok(client.first_unprocessed(&group, &log).await?) }).await?.flatten())
 }
 
-/// Some records that a group has not processed.
+/// The count and starting offset of the records that a group has not processed.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Unprocessed {
-    /// None of them lies before this offset.
-    pub(crate) from: Offset,
-    /// Count.
+pub(crate) struct UnprocessedRecords {
+    /// Lower bound of the records' offsets.
+    pub(crate) first_offset: Offset,
+    /// Number of records.
     pub(crate) records: u64,
-    /// If not, that is an upper bound.
-    pub(crate) is_counted: bool,
+    /// Whether `records` is exact. Otherwise it is an upper bound.
+    pub(crate) is_exact: bool,
 }
 
-impl Unprocessed {
-    /// Those before an offset. None if there is none.
-    pub(crate) async fn before(client: &Client, lag: &Lag, end: Offset) -> Result<Option<Self>, Failure> {
-        let mut from = lag.open;
-        // The brokers know where the first one lies, unless the group has stopped in the middle of its records.
+impl UnprocessedRecords {
+    /// Returns the group's unprocessed records before `end`, or `None` if there are none.
+    pub(crate) async fn before_offset(
+        client: &Client,
+        lag: &GroupLag,
+        end: Offset,
+    ) -> Result<Option<Self>, CliError> {
+        let mut from = lag.first_unprocessed;
+        // The brokers report the exact offset of the first unprocessed record, unless the group stopped partway through
+        // a range of consecutive records that match its filter. In that case, scan the log for it.
         if lag.records > 0
             && from == lag.group.position
             && (lag.first..end).contains(&from)
-            && (lag.until > end || !lag.is_counted)
+            && (lag.until > end || !lag.is_exact)
         {
-            from = first_open(client, lag).await?.map_or(from, |open| open.offset);
+            from = first_unprocessed(client, lag).await?.map_or(from, |open| open.offset);
         }
         let records = lag.records.min(end.0.saturating_sub(from.0));
-        let is_counted = lag.is_counted
+        let is_counted = lag.is_exact
             && (lag.until <= end || records == 1 || lag.records == lag.until.0.saturating_sub(from.0));
-        Ok((records > 0).then_some(Self { from, records, is_counted }))
+        Ok((records > 0).then_some(Self { first_offset: from, records, is_exact: is_counted }))
     }
 
-    /// How many they are, for people.
-    pub(crate) fn words(&self) -> String {
-        format!("{}{}", if self.is_counted { "" } else { "up to " }, words::count(self.records, "record"))
+    /// Formats the count for messages, such as "up to 3 records".
+    pub(crate) fn describe(&self) -> String {
+        format!(
+            "{}{}",
+            if self.is_exact { "" } else { "up to " },
+            humanize::format_count(self.records, "record")
+        )
     }
 }
 
-/// A group and its lag, as JSON.
+/// The JSON output for a group and its lag.
 #[derive(Debug, Serialize)]
-struct Shown<'a> {
+struct GroupLagJson<'a> {
     group: &'a str,
     position: u64,
-    /// How many records the group still has to process. Count.
+    /// Number of records that the group still has to process.
     lag: u64,
     /// Whether `lag` or `trimmed` is an upper bound.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
-    at_most: bool,
-    /// The age of the first of them, if somebody has looked at it.
+    is_upper_bound: bool,
+    /// Age of the oldest unprocessed record, if it was read.
     #[serde(skip_serializing_if = "Option::is_none")]
     lag_ms: Option<u64>,
-    /// For how long records have waited, and the group has processed none.
+    /// How long records have been waiting without the group processing any.
     waiting_ms: u64,
-    /// How many of them are gone. Count.
+    /// Number of unprocessed records that were trimmed.
     #[serde(skip_serializing_if = "is_zero")]
     trimmed: u64,
-    /// How often the first record has failed. Count.
+    /// Number of failed attempts on the next record.
     #[serde(skip_serializing_if = "is_zero")]
     failures: u64,
-    /// Why its command has failed, if it has processed nothing since.
+    /// The command's last error, if the group has processed nothing since.
     #[serde(skip_serializing_if = "Option::is_none")]
-    fault: Option<&'a str>,
-    /// How many records the group has set aside. Count.
+    last_error: Option<&'a str>,
+    /// Number of dead letters.
     #[serde(skip_serializing_if = "is_zero")]
-    set_aside: u64,
-    /// How many members are active or stand by. Count.
+    dead_letters: u64,
+    /// Number of active and standby members.
     members: u64,
-    /// Time since the group has moved.
+    /// Time since the group's position last changed.
     last_commit_ms: u64,
 }
 
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde asks so")]
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
 fn is_zero(count: &u64) -> bool {
     *count == 0
 }
@@ -148,99 +168,111 @@ fn age_ms(client: &Client, at_ms: i64) -> u64 {
     u64::try_from(client.wall_clock_ms() - at_ms).unwrap_or_default()
 }
 
-impl<'a> Shown<'a> {
-    fn of(client: &Client, Standing { lag, missed, is_missed_counted }: &'a Standing) -> Self {
+impl<'a> GroupLagJson<'a> {
+    fn new(
+        client: &Client,
+        GroupStatus { lag, missed, is_missed_exact: is_missed_counted }: &'a GroupStatus,
+    ) -> Self {
         Self {
             group: &lag.group.name,
             position: lag.group.position.0,
             lag: lag.records,
-            at_most: !lag.is_counted || *missed > 0 && !is_missed_counted,
+            is_upper_bound: !lag.is_exact || *missed > 0 && !is_missed_counted,
             lag_ms: (lag.records == 0).then_some(0),
             waiting_ms: lag.waiting_ms,
             trimmed: *missed,
             failures: lag.group.failures.into(),
-            fault: lag.group.fault.as_deref(),
-            set_aside: lag.set_aside,
+            last_error: lag.group.last_error.as_deref(),
+            dead_letters: lag.dead_letters,
             members: lag.members,
-            last_commit_ms: age_ms(client, lag.group.moved_ms),
+            last_commit_ms: age_ms(client, lag.group.updated_ms),
         }
     }
 
-    /// A divided group lacks what all of its partitions lack, and is as late as the last of them.
-    fn with(self, other: &Self) -> Self {
+    /// Combines two partitions of a group: counts are summed, and the position is that of the slowest partition.
+    fn merge(self, other: &Self) -> Self {
         Self {
             position: self.position.min(other.position),
             lag: self.lag + other.lag,
-            at_most: self.at_most || other.at_most,
+            is_upper_bound: self.is_upper_bound || other.is_upper_bound,
             waiting_ms: self.waiting_ms.max(other.waiting_ms),
             trimmed: self.trimmed + other.trimmed,
             failures: self.failures.max(other.failures),
-            fault: self.fault.or(other.fault),
-            set_aside: self.set_aside + other.set_aside,
+            last_error: self.last_error.or(other.last_error),
+            dead_letters: self.dead_letters + other.dead_letters,
             last_commit_ms: self.last_commit_ms.min(other.last_commit_ms),
             ..self
         }
     }
 }
 
-/// A time for people, in whole seconds.
-pub(crate) fn time(ms: u64) -> String {
+/// Formats a duration in milliseconds as whole seconds.
+pub(crate) fn format_ms(ms: u64) -> String {
     humantime::format_duration(Duration::from_secs(ms / 1000)).to_string()
 }
 
-pub(super) async fn list(client: &Client, shape: Shape) -> Result<(), Failure> {
-    let all = standings(client, all_lags(client).await?).await?;
-    let mut output = Output::new();
-    if shape == Shape::Json {
-        for standing in &all {
-            output.push_json(&Shown::of(client, standing));
+pub(super) async fn list(client: &Client, format: OutputFormat) -> Result<(), CliError> {
+    let all = group_statuses(client, all_lags(client).await?).await?;
+    let mut output = BufferedStdout::new();
+    if format == OutputFormat::Json {
+        for status in &all {
+            output.push_json(&GroupLagJson::new(client, status));
         }
         return output.flush().await;
     }
     let holders: BTreeMap<_, _> = client.held_locks("consumer/").await?.into_iter().collect();
-    let mut table = Table::new(["group", "position", "lag", "set aside", "last commit", "active member"]);
-    for standing in &all {
-        let (shown, holder) = (Shown::of(client, standing), holders.get(&standing.lag.group.own()));
-        let member = holder.map(|holder| visible(&String::from_utf8_lossy(&holder.value)));
-        let tone = if member.is_some() { Tone::Plain } else { Tone::Faint };
-        let member = member.unwrap_or_else(|| "nobody".to_owned());
-        let most = if standing.lag.is_counted { "" } else { "at most " };
-        let trimmed = match shown.trimmed {
+    let mut table = Table::new(["group", "position", "lag", "dead letters", "last commit", "active member"]);
+    for status in &all {
+        let (row, holder) =
+            (GroupLagJson::new(client, status), holders.get(&status.lag.group.producer_name()));
+        let member = holder.map(|holder| sanitize(&String::from_utf8_lossy(&holder.value)));
+        let style = if member.is_some() { RowStyle::Plain } else { RowStyle::Faint };
+        let member = member.unwrap_or_else(|| "none".to_owned());
+        let bound = if status.lag.is_exact { "" } else { "at most " };
+        let trimmed = match row.trimmed {
             0 => String::new(),
-            trimmed if standing.is_missed_counted => format!(" ({trimmed} trimmed)"),
+            trimmed if status.is_missed_exact => format!(" ({trimmed} trimmed)"),
             trimmed => format!(" (up to {trimmed} trimmed)"),
         };
-        let (position, set_aside) = (shown.position.to_string(), shown.set_aside.to_string());
-        let (behind, moved) = (format!("{most}{}{trimmed}", shown.lag), time(shown.last_commit_ms) + " ago");
-        table.row(tone, [visible(shown.group), position, behind, set_aside, moved, member]);
+        let (position, dead_letter) = (row.position.to_string(), row.dead_letters.to_string());
+        let (behind, moved) =
+            (format!("{bound}{}{trimmed}", row.lag), format_ms(row.last_commit_ms) + " ago");
+        table.row(style, [sanitize(row.group), position, behind, dead_letter, moved, member]);
     }
     output.buffer().extend_from_slice(table.text(1..5).as_bytes());
     output.flush().await
 }
 
-pub(super) async fn one(client: &Client, group: &str, shape: Shape) -> Result<(), Failure> {
-    let all = standings(client, client.lags_of(group).await?).await?;
-    let each = all.iter().map(|standing| Shown::of(client, standing));
-    let mut shown =
-        Shown { group, ..each.reduce(|sum, other| sum.with(&other)).ok_or_else(|| absent(group))? };
-    if let Some(last) = all.iter().filter(|it| it.lag.records > it.missed).min_by_key(|it| it.lag.open) {
-        shown.lag_ms = first_open(client, &last.lag).await?.map(|open| age_ms(client, open.record.timestamp));
+pub(super) async fn show(client: &Client, group: &str, format: OutputFormat) -> Result<(), CliError> {
+    let all = group_statuses(client, client.lags_of(group).await?).await?;
+    let each = all.iter().map(|status| GroupLagJson::new(client, status));
+    let mut row = GroupLagJson {
+        group,
+        ..each.reduce(|sum, other| sum.merge(&other)).ok_or_else(|| no_such_group(group))?
+    };
+    if let Some(last) =
+        all.iter().filter(|it| it.lag.records > it.missed).min_by_key(|it| it.lag.first_unprocessed)
+    {
+        row.lag_ms =
+            first_unprocessed(client, &last.lag).await?.map(|open| age_ms(client, open.record.timestamp));
     }
-    if shape == Shape::Json {
-        return output::print(&(serde_json::to_string(&shown).expect("it has a JSON form") + "\n"));
+    if format == OutputFormat::Json {
+        return buffered_stdout::print(
+            &(serde_json::to_string(&row).expect("serializing to JSON cannot fail") + "\n"),
+        );
     }
-    let most = if shown.at_most { "at most " } else { "" };
-    let (behind, trimmed) = (format!("{most}{} behind", count(shown.lag, "record")), shown.trimmed);
-    output::print(&match shown.lag_ms.map(time) {
-        _ if shown.lag == 0 => "0 records behind\n".to_owned(),
-        _ if trimmed == shown.lag => format!("{behind}, and all of them were trimmed\n"),
+    let bound = if row.is_upper_bound { "at most " } else { "" };
+    let (behind, trimmed) = (format!("{bound}{} behind", count(row.lag, "record")), row.trimmed);
+    buffered_stdout::print(&match row.lag_ms.map(format_ms) {
+        _ if row.lag == 0 => "0 records behind\n".to_owned(),
+        _ if trimmed == row.lag => format!("{behind}, and all of them were trimmed\n"),
         Some(age) if trimmed > 0 => {
             format!(
-                "{behind}. {most}{trimmed} of them were trimmed, and the first that is left is {age} old\n"
+                "{behind}. {bound}{trimmed} of them were trimmed, and the oldest remaining one is {age} old\n"
             )
         }
-        None if trimmed > 0 => format!("{behind}. {most}{trimmed} of them were trimmed\n"),
-        Some(age) => format!("{behind}, the first of them {age} old\n"),
+        None if trimmed > 0 => format!("{behind}. {bound}{trimmed} of them were trimmed\n"),
+        Some(age) => format!("{behind}; the oldest is {age} old\n"),
         None => format!("{behind}\n"),
     })
 }

@@ -5,35 +5,46 @@
 //!   the log ◄── results and position, in one transaction ── its stdout
 //! ```
 
-mod acknowledgements;
-mod aside;
-mod attempt;
-mod fault;
+mod ack_parser;
+mod command_error;
+mod command_process;
+mod dead_letters;
+mod group_member;
 mod lag;
-mod member;
-mod processing;
-mod sharing;
-mod way;
+mod options;
+mod partitioned_member;
+mod processing_loop;
 
 use std::{ffi::OsString, num::NonZeroU32, sync::atomic::AtomicU64, time::Duration};
 
-use serde::de::IgnoredAny;
-
+use sequor_cli_common::{
+    connection,
+    exit_codes::{CliError, CliExitCode},
+    global_flags::{GlobalArgs, OutputFormat, duration, number, session_ttl},
+    signals::ShutdownSignalListener,
+    terminal::{
+        cluster_wait_notice::{self, WaitNoticeDelay, notice},
+        sanitize::sanitize,
+        shell_quoting,
+    },
+};
 use sequor_client::{
     Client, LockError,
-    protocol::{Filter, Offset},
+    protocol::{Offset, RecordFilter},
 };
+use serde::de::IgnoredAny;
 
-pub(crate) use self::lag::{Standing, Unprocessed, all_lags, standings, time};
+pub(crate) use self::lag::{GroupStatus, UnprocessedRecords, all_lags, format_ms, group_statuses};
 use self::{
-    aside::AsideArgs,
-    lag::{absent, known},
-    member::Member,
-    way::{Mode, Prefetch, Way},
+    dead_letters::DeadLettersArgs,
+    group_member::GroupMember,
+    lag::{find_group, no_such_group},
+    options::{ConsumeOptions, DeliveryMode, PrefetchLimit},
 };
-
-use sequor_cli_common::{global::{Global, Shape, duration, lifetime, number}, exit::{Exit, Failure}, interruption::Interruptions, remote, terminal::{shell, visible::visible, waiting::{self, Told, say}}};
-use crate::{command_line::moment::{Moment, moment}, records::producer::not_forgotten};
+use crate::{
+    command_line::time_arg::{TimeArg, parse_time_arg},
+    records::producer::delete_failure,
+};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -48,74 +59,75 @@ pub(crate) struct ConsumerArgs {
 
 #[derive(Debug, clap::Subcommand)]
 enum ConsumerCommand {
-    /// Process records with a command. One member of the group is active and the others stand by, or they share the
-    /// work.
+    /// Pipe records to a command, as the active member of a group or for some of its partitions.
     #[command(after_help = "\
-The command reads records from its standard input. Each is a JSON object on a line, as `sequor tail -o json` prints \
-it:
+The command reads records from stdin, one JSON object per line, in the format of `sequor tail -o json`:
   {\"offset\":7,\"producer\":\"orders\",\"sequence\":7,\"timestamp\":1700000000000,\"key\":null,\"value\":\"order 7\"}
 
-On its standard output, the command acknowledges all records up to an offset, and adds the resulting records:
+On stdout, the command acknowledges all records up to an offset, and lists the result records to append:
   {\"ack\":7,\"results\":[\"invoice 7\",{\"key\":\"eu\",\"value\":\"statistics\"}]}
 
-sequor writes the results and the group's position in one transaction. After any crash, the results of each record \
-are in the log exactly once. Other effects of the command, such as mails or writes to a database, can happen twice: \
-the command may die after the effect and before its acknowledgement.
+sequor commits the results and the group's position in one transaction. After any crash, the results of each record \
+are in the log exactly once. External side effects, such as emails or database writes, can happen twice: the command \
+may crash after the side effect and before its acknowledgement.
 
-A group keeps its --producer and --key: it has passed all other records. Started with others, it does nothing.
+Without --partitions, one member of the group is active and the others stand by. A restarted group resumes at its \
+committed position. It skips its own results, and records that other groups derived from them.
 
-The group skips the records that it wrote itself, and what other groups have made of them. When it is started again, \
-it continues at its position.
+A group stores its filter (--producer and --key), because its position has moved past all other records. A member \
+with a different filter is rejected, unless you pass --change-filter.
 
-With --state, the group keeps what the command wants to know when it goes on, such as the next number or a sum. The \
-first line that the command reads is then {\"state\":1}, and its acknowledgements can set a new one. Results, position \
-and state are one transaction:
+With --state, the group stores a JSON value for the command, such as a counter or a sum. The first input line is \
+then {\"state\":1}, and an acknowledgement can set a new state. Results, position and state are committed in one \
+transaction:
   {\"ack\":7,\"results\":[\"invoice 42\"],\"state\":43}
 
-With --partitions, the members share the work. Each starts the command once for each partition that it has. All \
-records with the same key are in one partition, and are processed in their order. If members come or go, the others \
-hand over partitions. Results are in the log under consumer/GROUP/0, consumer/GROUP/1 and so on: `sequor tail \
---producer 'consumer/GROUP/*'` reads all. Each partition has a state of its own.
+With --partitions, the members share the work, and run one process of the command per assigned partition. Records \
+with the same key belong to the same partition and are processed in order. Partitions are rebalanced when members \
+join or leave. Each partition has its own state, and writes its results as the producer consumer/GROUP/0, \
+consumer/GROUP/1 and so on: `sequor tail --producer 'consumer/GROUP/*'` reads them all.
 
-With --set-aside-after, the group goes on if the command fails on a record. It gives the command that record alone, N \
-times with pauses, and then puts it aside: see `sequor help consumer set-aside`. A command that somebody kills counts \
-as no failure of the record. After ten records in a row it sets no more aside: then a database is down, or the command \
-is broken. It tries the next record again and again, and with --until-end it ends.
+With --max-attempts N, the group continues past a record on which the command fails. It delivers that record alone N \
+times, with backoff, and then makes it a dead letter: see `sequor help consumer dead-letters`. A command that is \
+killed externally does not count as a failed attempt. After ten consecutive dead letters, the group assumes that the \
+command or a dependency is broken and creates no more. It then retries the next record indefinitely, or exits with \
+--until-end.
 
-  --mode exactly-once    as above
-  --mode at-most-once    a record counts as processed when it is sent to the command, read or not; sequor ignores the \
-command's output
+  --mode exactly-once    as described above
+  --mode at-most-once    a record counts as processed when it is sent to the command, even if the command never \
+reads it; sequor ignores the command's output
 
-If the cluster does not hear a member for --ttl, others may have its work. So the member ends its command, and joins \
-the group again when it can.
+If the cluster receives no keep-alive from a member for --ttl, other members may take over its work. The member then \
+stops its command, and rejoins the group when it can.
 
-Exit code: that of the command. 1 also if records were set aside, or if the command ends by itself without \
---until-end. 3: the group was deleted, or has another --producer, --key or --partitions. 4: with --until-end, the \
-cluster cannot be reached.
+Exit code: that of the command. Also 1 if this run created dead letters, or if the command exits on its own without \
+--until-end. 3: the group was deleted, or has a different --producer, --key or --partitions. 4: the cluster is \
+unreachable (with --until-end only).
 
 Examples:
   sequor consumer run billing --producer orders -- ./bill.py
-  sequor consumer run billing --partitions 8 -- ./bill.py       on several machines: they share the work
+  sequor consumer run billing --partitions 8 -- ./bill.py       several machines share the work
   sequor consumer run bills --until-end -- ./bill.py  stop at the current end of the log
   sequor consumer run invoices --state 1 -- ./invoices.py
   sequor consumer run log --from-end --mode at-most-once -- logger")]
     Run(Box<RunArgs>),
-    /// List all groups, and how far they are.
+    /// List all groups with their positions and lag.
     #[command(after_help = "\
-The lag is the number of records that the group still has to process. Records that it does not take do not count. \
-\"Last commit\" is the time since the group has moved. `sequor check` warns of groups that stand still.
+The lag is the number of records that the group still has to process. Records that do not match its filter are not \
+counted. \"Last commit\" is the time since the group's position last changed. `sequor check` warns about stalled \
+groups.
 
 Examples:
   sequor consumer list -o json | jq 'select(.lag > 1000)'")]
     List {
-        /// How to print the list: a table, or one JSON object a line.
+        /// Output format: a table, or one JSON object per line.
         #[arg(short, long, default_value = "table")]
-        output: Shape,
+        output: OutputFormat,
     },
-    /// Show how far a group is behind the end of the log, in records and in time.
+    /// Show the lag of a group, in records and in time.
     #[command(after_help = "\
-The lag is the number of records that the group still has to process, in all of its partitions. Records that it does \
-not take do not count. The time is the age of the first one.
+The lag is the number of records that the group still has to process, summed over its partitions. Records that do \
+not match its filter are not counted. The time is the age of the oldest unprocessed record.
 
 Exit code 3: there is no such group.
 
@@ -124,46 +136,46 @@ Examples:
     Lag {
         /// Name of the group.
         group: String,
-        /// How to print the lag.
+        /// Output format.
         #[arg(short, long, default_value = "table")]
-        output: Shape,
+        output: OutputFormat,
     },
-    /// Move a group to another offset, or to a moment.
+    /// Move a group's position to an offset or a point in time.
     #[command(after_help = "\
-A group that goes back processes records again, and writes their results again: that wants --yes. If it goes forward \
-over records that it has not processed, the command says how many it leaves out.
+Seeking backward reprocesses records and writes their results again, so it requires --yes. Seeking forward prints \
+how many unprocessed records are skipped.
 
-If a member is active, the brokers refuse its next acknowledgement. It starts its command again, at the new place.
+If a member is active, the brokers reject its next acknowledgement, and it restarts its command at the new position.
 
 Exit code 3: there is no such group or offset, or --yes is missing.
 
 Examples:
-  sequor consumer seek billing 8                      leave out what lies before offset 8
-  sequor consumer seek billing 0 --yes                process the whole log again
-  sequor consumer seek billing --since 2h --yes       process the last two hours again
-  sequor consumer seek billing --skip-trimmed         go on without the records that were trimmed")]
+  sequor consumer seek billing 8                      skip the records before offset 8
+  sequor consumer seek billing 0 --yes                reprocess the whole log
+  sequor consumer seek billing --since 2h --yes       reprocess the last two hours
+  sequor consumer seek billing --skip-trimmed         continue without the trimmed records")]
     Seek {
         /// Name of the group.
         group: String,
-        /// Offset of the next record for the group.
+        /// Offset of the next record to process.
         #[arg(value_parser = number, required_unless_present_any = ["since", "skip_trimmed"])]
         offset: Option<u64>,
-        /// Go on with the first record that was written at or after this time: how long ago, such as 10m or 2h, or a
-        /// date and time with its zone, such as 2026-12-20T12:00:00Z. The clock of the broker that led at that time
-        /// counts.
-        #[arg(long, value_name = "TIME", value_parser = moment, conflicts_with = "offset")]
-        since: Option<Moment>,
-        /// Leave out the records that were trimmed before the group had processed them, and no others. Partitions that
-        /// have missed nothing stay where they are.
+        /// Seek to the first record written at or after this time: a duration ago, such as 10m or 2h, or a timestamp
+        /// with a time zone, such as 2026-12-20T12:00:00Z. Write times come from the clock of the broker that was the
+        /// leader.
+        #[arg(long, value_name = "TIME", value_parser = parse_time_arg, conflicts_with = "offset")]
+        since: Option<TimeArg>,
+        /// Skip only the records that were trimmed before the group processed them. Partitions that missed nothing keep
+        /// their position.
         #[arg(long, conflicts_with_all = ["offset", "since"])]
         skip_trimmed: bool,
-        /// Go back, and process records again.
+        /// Confirm seeking backward, which reprocesses records.
         #[arg(long)]
         yes: bool,
     },
-    /// List the records that a group could not process, and have it try them again.
-    SetAside(AsideArgs),
-    /// Delete a group. If it is run again, it starts as a new group.
+    /// List, retry or drop the records that a group failed to process.
+    DeadLetters(DeadLettersArgs),
+    /// Delete a group. A later `consumer run` with the same name creates a new group.
     #[command(after_help = "\
 Exit code 3: there is no such group.
 
@@ -172,7 +184,7 @@ Examples:
     Delete {
         /// Name of the group.
         group: String,
-        /// Confirm: this cannot be undone.
+        /// Confirm the deletion, which cannot be undone.
         #[arg(long)]
         yes: bool,
     },
@@ -182,47 +194,47 @@ Examples:
 struct RunArgs {
     /// Name of the group.
     group: String,
-    /// Only records of this producer. `import/*` stands for all that begin like it.
+    /// Process only records of this producer. `import/*` matches all producers with that prefix.
     #[arg(long, value_name = "NAME")]
     producer: Option<String>,
-    /// Only records whose key has this prefix.
+    /// Process only records whose key has this prefix.
     #[arg(long, value_name = "PREFIX")]
     key: Option<String>,
-    /// Give the group another --producer or --key than before. It goes on at its position.
+    /// Allow a different --producer or --key than the group had before. The group keeps its position.
     #[arg(long)]
     change_filter: bool,
-    /// Share the work: divide it by keys into so many partitions, and give each member its part of them.
+    /// Split the records by key into N partitions, and distribute them among the members.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=60))]
     partitions: Option<u32>,
-    /// Give the command at most so many records that it has not acknowledged. Default: 10000, and 100 with
-    /// --partitions, because a partition is handed over when the command has processed what it was given. A command
-    /// that acknowledges none of them for 10 s gets more, unless this is set.
+    /// Maximum number of unacknowledged records to send to the command. Default: 10000, or 100 with --partitions,
+    /// because a rebalance waits until the command has processed them. Unless this flag is set, the limit grows if the
+    /// command acknowledges nothing for 10 s.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=100_000))]
     prefetch: Option<u32>,
-    /// Start a new group at the end of the log instead of its beginning.
+    /// Start a new group at the end of the log instead of at the start.
     #[arg(long)]
     from_end: bool,
-    /// Stop when the command has processed the records that were in the log at the start.
+    /// Exit after processing the records that were in the log when this member joined.
     #[arg(long)]
     until_end: bool,
-    /// When a record counts as processed.
+    /// Delivery guarantee: when a record counts as processed.
     #[arg(long, default_value = "exactly-once")]
-    mode: Mode,
-    /// How long the other members wait if this machine or its connection dies: from 500ms to 1h.
-    #[arg(long, value_name = "TIME", default_value = "10s", value_parser = lifetime)]
+    mode: DeliveryMode,
+    /// Session TTL: how long other members wait if this machine or its connection fails. From 500ms to 1h.
+    #[arg(long, value_name = "TIME", default_value = "10s", value_parser = session_ttl)]
     ttl: Duration,
-    /// Keep a state for the command. This JSON value is the first one.
-    #[arg(long, value_name = "INITIAL", value_parser = json)]
+    /// Store state for the command, starting with this JSON value.
+    #[arg(long, value_name = "INITIAL", value_parser = single_line_json)]
     state: Option<String>,
-    /// If the command fails so often on a record, put the record aside and go on.
+    /// After N failed attempts on a record, store it as a dead letter and continue.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
-    set_aside_after: Option<u32>,
-    /// Set no more than so many records aside one after the other. If the next one fails, too, the records are hardly
-    /// at fault: the group tries it until the command works again.
-    #[arg(long, value_name = "N", default_value_t = 10, requires = "set_aside_after",
+    max_attempts: Option<u32>,
+    /// Maximum number of consecutive dead letters. If the next record also fails, the command is probably broken, so
+    /// the group retries that record until it succeeds.
+    #[arg(long, value_name = "N", default_value_t = 10, requires = "max_attempts",
           value_parser = clap::value_parser!(u32).range(1..))]
-    set_aside_in_a_row: u32,
-    /// Kill the command if it has records and acknowledges none of them for so long. That is a failure.
+    max_consecutive_dead_letters: u32,
+    /// Kill the command if it acknowledges none of its pending records for this long. This counts as a failure.
     #[arg(long, value_name = "TIME", value_parser = duration)]
     timeout: Option<Duration>,
     /// The command that processes the records.
@@ -230,164 +242,183 @@ struct RunArgs {
     command: Vec<OsString>,
 }
 
-/// A JSON value on one line.
-fn json(text: &str) -> Result<String, String> {
+/// Validates a JSON value and puts it on a single line.
+fn single_line_json(text: &str) -> Result<String, String> {
     let checked = serde_json::from_str::<IgnoredAny>(text);
-    checked.map_err(|error| format!("it has to be JSON, such as 1 or {{\"next\":1}}: {error}"))?;
-    // Line feeds can only stand between its parts.
+    checked.map_err(|error| format!("expected JSON, such as 1 or {{\"next\":1}}: {error}"))?;
+    // Valid JSON has raw line breaks only between tokens.
     Ok(text.replace(['\n', '\r'], " "))
 }
 
-pub(crate) async fn run(args: ConsumerArgs, global: &Global) -> Result<(), Failure> {
+pub(crate) async fn run(args: ConsumerArgs, global: &GlobalArgs) -> Result<(), CliError> {
     match &args.command {
         ConsumerCommand::Delete { yes: false, .. } => {
-            return Err(
-                Exit::Usage.because("nothing was done: the group would begin anew. Say --yes to do it")
-            );
+            return Err(CliExitCode::Usage.because(
+                "the group was not deleted: deleting it discards its position. Pass --yes to confirm",
+            ));
         }
         ConsumerCommand::Run(args)
-            if args.mode == Mode::AtMostOnce
-                && (args.state.is_some() || args.set_aside_after.is_some() || args.timeout.is_some()) =>
+            if args.mode == DeliveryMode::AtMostOnce
+                && (args.state.is_some() || args.max_attempts.is_some() || args.timeout.is_some()) =>
         {
-            return Err(Exit::Usage.because(
-                "--state, --set-aside-after and --timeout need acknowledgements, which --mode at-most-once ignores",
+            return Err(CliExitCode::Usage.because(
+                "--mode at-most-once cannot be combined with --state, --max-attempts or --timeout: they need \
+                 acknowledgements, which that mode ignores",
             ));
         }
         _ => {}
     }
-    let mut interruptions = Interruptions::listen()?;
-    let client = remote::connect(global).await?;
+    let mut signals = ShutdownSignalListener::listen()?;
+    let client = connection::connect(global).await?;
     let work = async {
         match args.command {
-            ConsumerCommand::Run(args) => take_part(*args, &client, global, &mut interruptions).await,
+            ConsumerCommand::Run(args) => run_member(*args, &client, global, &mut signals).await,
             ConsumerCommand::List { output } => lag::list(&client, output).await,
-            ConsumerCommand::Lag { group, output } => lag::one(&client, &group, output).await,
+            ConsumerCommand::Lag { group, output } => lag::show(&client, &group, output).await,
             ConsumerCommand::Seek { group, skip_trimmed: true, .. } => skip_trimmed(&client, &group).await,
             ConsumerCommand::Seek { group, offset, since, yes, .. } => {
                 let offset = match (offset, since) {
                     (None, Some(since)) => since.offset(&client).await?,
-                    (offset, _) => Offset(offset.expect("clap wants one of the two")),
+                    (offset, _) => Offset(offset.expect("clap requires OFFSET or --since")),
                 };
                 seek(&client, group, offset, yes).await
             }
-            ConsumerCommand::SetAside(args) => aside::run(&client, args).await,
+            ConsumerCommand::DeadLetters(args) => dead_letters::run(&client, args).await,
             ConsumerCommand::Delete { group, .. } => {
-                for there in known(&client, &group).await? {
-                    if there.name == group && there.family() != group {
-                        return Err(Exit::Precondition.because(format!(
-                            "nothing was done: {} is a partition, and its group needs it. `sequor consumer delete {}` \
-                             deletes the group with all of its partitions",
-                            visible(&group),
-                            shell::word(there.family().as_ref())
+                for existing in find_group(&client, &group).await? {
+                    if existing.name == group && existing.base_name() != group {
+                        return Err(CliExitCode::Precondition.because(format!(
+                            "nothing was deleted: {} is a partition, and cannot be deleted on its own. `sequor \
+                             consumer delete {}` deletes the group with all of its partitions",
+                            sanitize(&group),
+                            shell_quoting::quote(existing.base_name().as_ref())
                         )));
                     }
                 }
-                // Somebody else may have been first.
-                match client.forget_group(&group).await {
+                // Succeed even if the group no longer exists: another client may have deleted it first.
+                match client.delete_group(&group).await {
                     Ok(_) => Ok(()),
-                    Err(LockError::Call(error)) => Err(not_forgotten(error)),
+                    Err(LockError::Call(error)) => Err(delete_failure(error)),
                     Err(error) => Err(error.into()),
                 }
             }
         }
     };
-    let done = Box::pin(waiting::during(&client, Told::Everybody, work)).await;
+    let done =
+        Box::pin(cluster_wait_notice::with_outage_notices(&client, WaitNoticeDelay::Always, work)).await;
     client.close().await;
     done
 }
 
-async fn take_part(
+async fn run_member(
     args: RunArgs,
     client: &Client,
-    global: &Global,
-    interruptions: &mut Interruptions,
-) -> Result<(), Failure> {
-    if let Some(name) = (Filter { producer: args.producer.clone(), ..Filter::default() }).one_producer()
+    global: &GlobalArgs,
+    signals: &mut ShutdownSignalListener,
+) -> Result<(), CliError> {
+    if let Some(name) =
+        (RecordFilter { producer: args.producer.clone(), ..RecordFilter::default() }).one_producer()
         && let Ok(None) = client.lookup(name).await
     {
-        let name = visible(name);
-        say(&format!(
-            "there is no producer {name} yet: `sequor producer list` shows those that there are. Streams of the \
-             gateway are not in the log: write to `/v1/log` there"
+        let name = sanitize(name);
+        notice(&format!(
+            "producer {name} does not exist yet: see `sequor producer list`. Gateway streams are not in the log: \
+             write to the gateway's `/v1/log` instead"
         ));
     }
-    let RunArgs { mode, until_end, ttl, state, timeout: patience, set_aside_in_a_row: in_a_row, .. } = args;
-    let joining = client.consumer(&args.group).ttl(ttl).value(remote::own_name());
-    let joining = args.producer.into_iter().fold(joining, sequor_client::Joining::producer);
-    let joining = args.key.into_iter().fold(joining, sequor_client::Joining::keys);
-    let joining = if args.from_end { joining.from_end() } else { joining };
-    let joining = if args.change_filter { joining.change_filter() } else { joining };
+    let RunArgs {
+        mode, until_end, ttl, state, timeout, max_consecutive_dead_letters: max_consecutive, ..
+    } = args;
+    let builder = client.consumer(&args.group).ttl(ttl).value(connection::process_name());
+    let builder = args.producer.into_iter().fold(builder, sequor_client::ConsumerBuilder::producer);
+    let builder = args.key.into_iter().fold(builder, sequor_client::ConsumerBuilder::keys);
+    let builder = if args.from_end { builder.from_end() } else { builder };
+    let builder = if args.change_filter { builder.change_filter() } else { builder };
     let records = args.prefetch.unwrap_or(if args.partitions.is_some() { 100 } else { 10_000 }) as usize;
-    let prefetch = Prefetch { records, is_fixed: args.prefetch.is_some() };
-    let set_aside =
-        args.set_aside_after.map(|failures| sequor_supervisor::restarts::Rules { failures, in_a_row });
-    let (end, aside) = (None, AtomicU64::default());
-    let way = Way { mode, until_end, end, ttl, prefetch, state, set_aside, patience, aside };
+    let prefetch = PrefetchLimit { records, is_fixed: args.prefetch.is_some() };
+    let dead_letter = args.max_attempts.map(|failures| sequor_supervisor::restart_policy::DeadLetterPolicy {
+        max_attempts: failures,
+        max_consecutive,
+    });
+    let (end, dead_letter_count) = (None, AtomicU64::default());
+    let options = ConsumeOptions {
+        mode,
+        until_end,
+        end_offset: end,
+        ttl,
+        prefetch,
+        initial_state: state,
+        dead_letter_policy: dead_letter,
+        ack_timeout: timeout,
+        dead_letter_count,
+    };
     let partitions = args.partitions.and_then(NonZeroU32::new);
-    let member = Member { client, group: &args.group, joining, partitions };
-    member.run(way, (&args.command, global), interruptions).await
+    let member = GroupMember { client, group: &args.group, builder, partitions };
+    member.run(options, (&args.command, global), signals).await
 }
 
-async fn seek(client: &Client, group: String, offset: Offset, yes: bool) -> Result<(), Failure> {
+async fn seek(client: &Client, group: String, offset: Offset, yes: bool) -> Result<(), CliError> {
     let before = client.lags_of(&group).await?;
-    let position = before.iter().map(|lag| lag.group.position).max().ok_or_else(|| absent(&group))?;
+    let position = before.iter().map(|lag| lag.group.position).max().ok_or_else(|| no_such_group(&group))?;
     let log = client.end().await?;
-    let wrong = if offset > log.end {
-        Some(format!("the log ends at offset {}, and has no {offset}", log.end))
+    let problem = if offset > log.end {
+        Some(format!("the log ends at offset {}, so offset {offset} does not exist", log.end))
     } else if offset < log.first {
         let first = log.first;
         Some(format!(
-            "offset {offset} was trimmed, and the log begins at offset {first}. --skip-trimmed goes on there"
+            "offset {offset} was trimmed; the log starts at offset {first}. Pass --skip-trimmed to continue there"
         ))
     } else if offset < position && !yes {
         Some(format!(
-            "group {} stands at offset {position}. It would process the records from offset {offset} on again, and write \
-             their results again. Say --yes to do it",
-            visible(&group)
+            "group {} is at offset {position}. It would reprocess the records from offset {offset} and write their \
+             results again. Pass --yes to confirm",
+            sanitize(&group)
         ))
     } else {
         None
     };
-    if let Some(wrong) = wrong {
-        return Err(Exit::Precondition.because(format!("nothing was done: {wrong}")));
+    if let Some(problem) = problem {
+        return Err(
+            CliExitCode::Precondition.because(format!("the group's offset was not changed: {problem}"))
+        );
     }
-    let mut left_out = Vec::new();
+    let mut skipped = Vec::new();
     for lag in &before {
-        left_out.extend(Unprocessed::before(client, lag, offset).await?);
+        skipped.extend(UnprocessedRecords::before_offset(client, lag, offset).await?);
     }
     if !client.seek(&group, offset).await? {
-        return Err(absent(&group));
+        return Err(no_such_group(&group));
     }
-    say_left_out(left_out);
+    print_skipped(skipped);
     Ok(())
 }
 
-async fn skip_trimmed(client: &Client, group: &str) -> Result<(), Failure> {
-    known(client, group).await?;
+async fn skip_trimmed(client: &Client, group: &str) -> Result<(), CliError> {
+    find_group(client, group).await?;
     let moved = client.skip_trimmed(group).await?;
     if moved.is_empty() {
-        say("the group has missed nothing, and stays where it is");
+        notice("the group missed no records; its position is unchanged");
     }
-    say_left_out(moved.iter().map(|(lag, missed)| Unprocessed {
-        from: lag.open,
+    print_skipped(moved.iter().map(|(lag, missed)| UnprocessedRecords {
+        first_offset: lag.first_unprocessed,
         records: *missed,
-        is_counted: lag.is_counted,
+        is_exact: lag.is_exact,
     }));
     Ok(())
 }
 
-/// Says what the partitions of a group leave out, if they do.
-fn say_left_out(all: impl IntoIterator<Item = Unprocessed>) {
-    let sum = |sum: Unprocessed, other: Unprocessed| Unprocessed {
-        from: sum.from.min(other.from),
+/// Prints how many unprocessed records the group skips, summed over its partitions. Prints nothing if there are none.
+fn print_skipped(all: impl IntoIterator<Item = UnprocessedRecords>) {
+    let sum = |sum: UnprocessedRecords, other: UnprocessedRecords| UnprocessedRecords {
+        first_offset: sum.first_offset.min(other.first_offset),
         records: sum.records + other.records,
-        is_counted: sum.is_counted && other.is_counted,
+        is_exact: sum.is_exact && other.is_exact,
     };
     if let Some(all) = all.into_iter().reduce(sum) {
-        say(&format!(
-            "the group leaves out {} that it has not processed, from offset {} on",
-            all.words(),
-            all.from
+        notice(&format!(
+            "the group skips {} that it has not processed, starting at offset {}",
+            all.describe(),
+            all.first_offset
         ));
     }
 }

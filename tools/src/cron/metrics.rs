@@ -1,48 +1,53 @@
-//! `/metrics` of a worker: how the schedules of the cluster do. Each worker tells of all of them.
+//! A worker's `/metrics` endpoint. Every worker reports the status of all schedules in the cluster.
 //!
-//! The names are a promise: dashboards and alerts use them. `docs/monitoring.md` explains them, and a test compares.
+//! The metric names are a stable interface for dashboards and alerts. `docs/monitoring.md` documents them, and a test
+//! checks that the two match.
 
 use std::{convert::Infallible, net::TcpListener};
 
-use sequor_broker::io::{Answer, Families, serve_http};
+use sequor_broker::io::{HttpResponse, MetricsBuilder, serve_http};
 use sequor_client::{Client, KvError};
-use sequor_jobs::{Schedules, Standing};
+use sequor_jobs::{ScheduleClient, ScheduleStatus};
 
-/// Answers monitors, until it is dropped. Without a listener it only waits.
+/// Serves `/metrics` until the future is dropped. Without a listener, it stays pending.
 pub(super) async fn serve(listener: Option<TcpListener>, client: Client) -> Infallible {
-    let answer = move |path: String| {
+    let response = move |path: String| {
         let client = client.clone();
         async move {
             match &*path {
-                "/metrics" => match text(&client).await {
-                    Ok(text) => Answer::metrics(text),
-                    Err(error) => Answer::unavailable(format!("the cluster does not answer: {error}")),
+                "/metrics" => match render(&client).await {
+                    Ok(text) => HttpResponse::metrics(text),
+                    Err(error) => HttpResponse::unavailable(format!("the cluster is unreachable: {error}")),
                 },
-                _ => Answer::not_found("/metrics"),
+                _ => HttpResponse::not_found("/metrics"),
             }
         }
     };
-    serve_http(listener, answer).await
+    serve_http(listener, response).await
 }
 
-async fn text(client: &Client) -> Result<String, KvError> {
-    let (standings, mut families) = (Schedules::new(client).standings().await?, Families::default());
-    let mut of_each = |name, help, value: fn(&Standing) -> Option<u64>| {
-        let labelled = |it: &Standing| Some(([("schedule", it.name.clone())], value(it)?));
-        families.gauge(name, help, standings.iter().filter_map(labelled));
+async fn render(client: &Client) -> Result<String, KvError> {
+    let (statuses, mut families) = (ScheduleClient::new(client).statuses().await?, MetricsBuilder::default());
+    let mut gauge_per_schedule = |name, help, value: fn(&ScheduleStatus) -> Option<u64>| {
+        let labelled = |it: &ScheduleStatus| Some(([("schedule", it.name.clone())], value(it)?));
+        families.gauge(name, help, statuses.iter().filter_map(labelled));
     };
-    of_each(
+    gauge_per_schedule(
         "sequor_schedule_last_success_timestamp_seconds",
-        "The last due time whose command ended with code 0.",
+        "Fire time of the last run that exited with code 0.",
         |it| Some(u64::try_from(it.success_ms?).ok()? / 1000),
     );
-    of_each("sequor_schedule_failures", "Commands that have failed since then, at most 100.", |it| {
-        Some(it.failures() as u64)
-    });
-    of_each("sequor_schedule_skipped", "Due times that were skipped since then, at most 100.", |it| {
-        Some(it.skipped().count() as u64)
-    });
-    of_each("sequor_schedule_paused", "Whether due times are skipped for now.", |it| {
+    gauge_per_schedule(
+        "sequor_schedule_failures",
+        "Number of failed runs since the last success, at most 100.",
+        |it| Some(it.failures() as u64),
+    );
+    gauge_per_schedule(
+        "sequor_schedule_skipped",
+        "Number of skipped runs since the last success, at most 100.",
+        |it| Some(it.skipped().count() as u64),
+    );
+    gauge_per_schedule("sequor_schedule_paused", "Whether the schedule is paused.", |it| {
         Some(it.schedule.pause.is_some().into())
     });
     Ok(families.text())

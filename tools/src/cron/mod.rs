@@ -1,36 +1,46 @@
-//! `sequor cron`: commands that are due at certain times, each time once, on one of many machines.
+//! `sequor cron`: a distributed cron. Each scheduled run executes once, on one of many machines.
 //!
-//! | file | noun |
+//! | file | contents |
 //! |---|---|
-//! | `worker.rs` | `cron run`: decides what is due, and takes it |
-//! | `job.rs` | the command of one due time, from its start to its outcome |
-//! | `allowed.rs` | the commands that a machine may run |
-//! | `listing.rs`, `outcome.rs` | `cron list`, `cron history`: how schedules do, and what became of a due time |
-//! | `metrics.rs` | the same for Prometheus |
+//! | `worker.rs` | `cron run`: creates scheduled runs and claims them |
+//! | `execute_run.rs` | executes one scheduled run and records its outcome |
+//! | `allowlist.rs` | the allowlist of commands that a machine may run |
+//! | `list_and_history.rs` | `cron list`, `cron history`: the status of schedules and the outcomes of runs |
+//! | `metrics.rs` | the status of schedules as Prometheus metrics |
 
-mod allowed;
-mod job;
-pub(crate) mod listing;
+mod allowlist;
+mod execute_run;
+pub(crate) mod list_and_history;
 mod metrics;
 mod worker;
 
 use std::time::Duration;
 
 use clap::{Subcommand, ValueEnum};
-
+use sequor_cli_common::{
+    connection,
+    exit_codes::{CliError, CliExitCode},
+    global_flags::{GlobalArgs, duration},
+    terminal::{
+        buffered_stdout,
+        cluster_wait_notice::{self, WaitNoticeDelay},
+        humanize::{format_count, format_timestamp, time},
+        sanitize::sanitize,
+    },
+};
 use sequor_client::{Client, protocol::ClusterId};
 use sequor_jobs::{
-    Calendar, CatchUp, Due, Interrupted, Overlap, Pause, Schedule, Schedules,
+    CronExpr, InterruptedRunPolicy, MissedRunPolicy, OverlappingRunPolicy, PauseReason, Schedule,
+    ScheduleClient, ScheduledRun,
 };
 use tokio::time::{Instant, sleep};
 
-use sequor_cli_common::{global::{Global, duration}, exit::{Exit, Failure}, remote, terminal::{output, visible::visible, waiting::{self, Told}, words::{count, moment, time}}};
-use crate::supervisor::ENDS_WITHIN;
+use crate::supervisor::KILL_TIMEOUT;
 
-/// How long a command that is to end is waited for: it has [`ENDS_WITHIN`] itself.
-const CANCELLED_WITHIN: Duration = ENDS_WITHIN.saturating_mul(2);
-/// Pause between two looks whether it has ended.
-const LOOK: Duration = Duration::from_millis(200);
+/// How long `cron cancel` waits for a command to exit. The command itself has a grace period of [`KILL_TIMEOUT`].
+const CANCEL_TIMEOUT: Duration = KILL_TIMEOUT.saturating_mul(2);
+/// Interval between checks whether a cancelled command has exited.
+const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct CronArgs {
@@ -42,90 +52,92 @@ pub(crate) struct CronArgs {
 enum CronCommand {
     /// Add a schedule, or change one.
     Add(AddArgs),
-    /// Run commands when they are due. Start it on as many machines as you like.
+    /// Start a worker that runs scheduled commands. Start one on as many machines as you like.
     Run(worker::RunArgs),
-    /// List all schedules, with their next due times.
-    List(listing::ListArgs),
-    /// Show what became of each due time of a schedule.
-    History(listing::HistoryArgs),
-    /// Skip due times until `resume`.
+    /// List all schedules with their next fire times.
+    List(list_and_history::ListArgs),
+    /// Show the outcome of each run of a schedule.
+    History(list_and_history::HistoryArgs),
+    /// Pause a schedule: skip its runs until `resume`.
     Pause(NameArgs),
-    /// Go on with a paused schedule.
+    /// Resume a paused schedule.
     Resume(ResumeArgs),
-    /// End the command of a schedule that runs now, on whichever machine.
+    /// Stop the running command of a schedule, on whichever machine it runs.
     Cancel(NameArgs),
-    /// Forget what became of old due times.
-    Forget(ForgetArgs),
+    /// Delete the recorded outcomes of a schedule's runs.
+    DeleteHistory(DeleteHistoryArgs),
     /// Remove a schedule and its history.
     Remove(NameArgs),
 }
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-The five fields are minute, hour, day of the month, month and day of the week, as in crontab(5); also @hourly, @daily and the like.
+The five fields are minute, hour, day of the month, month and day of the week, as in crontab(5). Shortcuts such as \
+@hourly and @daily also work.
 
-When the clocks change: if the hour begins with *, real time counts. Otherwise each due time counts once: one that does not \
-come is due when the clocks go forward, and one that comes twice is due the first time.
+Daylight saving time: if the hour field starts with *, the schedule follows elapsed time. Otherwise each fire time \
+runs once: a skipped local time fires when the clocks go forward, and a repeated local time fires at its first \
+occurrence.
 
 Examples:
   sequor cron add report \"30 2 * * *\" --timezone Europe/Berlin -- /usr/local/bin/report --daily
   sequor cron add sync \"*/5 * * * *\" --overlap wait -- /usr/local/bin/sync
   sequor cron add bill \"0 0 1 * *\" --catch-up all --interrupted leave -- /usr/local/bin/bill
-  sequor cron add sync \"*/9 * * * *\" --limit 5min --replace -- /usr/local/bin/sync")]
+  sequor cron add sync \"*/9 * * * *\" --timeout 5min --replace -- /usr/local/bin/sync")]
 struct AddArgs {
-    /// The schedule: 1 to 255 bytes.
+    /// Name of the schedule: 1 to 255 bytes.
     name: String,
 
-    /// When it is due: five fields, such as "30 2 * * *".
+    /// Cron expression with five fields, such as "30 2 * * *".
     when: String,
 
-    /// The time zone of the fields, such as Europe/Berlin.
+    /// Time zone of the cron expression, such as Europe/Berlin.
     #[arg(long, value_name = "ZONE", default_value = "UTC")]
     timezone: String,
 
-    /// Due times that came while no worker ran: skip them, do the last one, or do all. With `all`, no later one is
-    /// skipped either: it waits for those before it.
-    #[arg(long, value_name = "RULE", default_value = "last")]
-    catch_up: CatchUpRule,
+    /// Which runs to execute if they were missed while no worker was running: none, the last, or all. With `all`, later
+    /// runs are never skipped either; each waits for the previous one.
+    #[arg(long, value_name = "POLICY", default_value = "last")]
+    catch_up: CatchUpPolicy,
 
-    /// When the command of the due time before still runs: skip this one, wait, or run both. Default: skip; with
-    /// --catch-up all, wait.
-    #[arg(long, value_name = "RULE")]
-    overlap: Option<OverlapRule>,
+    /// What to do if the previous run is still running: skip the new run, wait, or allow both. Default: skip, or wait
+    /// with --catch-up all.
+    #[arg(long, value_name = "POLICY")]
+    overlap: Option<OverlapPolicy>,
 
-    /// When a machine dies while the command runs: leave it and say so, or run it again.
-    #[arg(long, value_name = "RULE", default_value = "leave")]
-    interrupted: InterruptedRule,
+    /// What to do if a worker dies during a run: leave the run marked as interrupted, or run it again.
+    #[arg(long, value_name = "POLICY", default_value = "leave")]
+    interrupted: InterruptedRunArg,
 
-    /// How long the command may take, such as 10min. Then it is ended, and counts as failed. Default: no limit.
+    /// Stop the command after this long, such as 10min, and count the run as failed. Default: no timeout.
     #[arg(long, value_name = "TIME", value_parser = duration)]
-    limit: Option<Duration>,
+    timeout: Option<Duration>,
 
-    /// If there is a schedule of this name, change it. It keeps its history and its open due times.
+    /// Replace an existing schedule with this name. Its history and pending runs are kept.
     #[arg(long)]
     replace: bool,
 
-    /// The command. It runs without a shell.
+    /// The command to run. It runs without a shell.
     #[arg(last = true, required = true)]
     command: Vec<String>,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
-enum CatchUpRule {
+enum CatchUpPolicy {
     None,
     Last,
     All,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
-enum OverlapRule {
+enum OverlapPolicy {
     Skip,
     Wait,
     Allow,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
-enum InterruptedRule {
+enum InterruptedRunArg {
     Leave,
     Again,
 }
@@ -137,7 +149,7 @@ Examples:
   sequor cron cancel report
   sequor cron remove report")]
 struct NameArgs {
-    /// The schedule.
+    /// Name of the schedule.
     name: String,
 }
 
@@ -147,165 +159,177 @@ Examples:
   sequor cron resume report
   sequor cron resume --restored")]
 struct ResumeArgs {
-    /// The schedule.
+    /// Name of the schedule.
     #[arg(required_unless_present = "restored")]
     name: Option<String>,
-    /// All schedules that are paused because the cluster was restored from a backup.
+    /// Resume all schedules that were paused by a restore from a backup.
     #[arg(long, conflicts_with = "name")]
     restored: bool,
 }
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-`sequor check` warns of failures until the next success, or until they are forgotten.
+`sequor check` warns about failed runs until the next success, or until their outcomes are deleted.
 
 Examples:
-  sequor cron forget report
-  sequor cron forget report --keep 100")]
-struct ForgetArgs {
-    /// The schedule.
+  sequor cron delete-history report
+  sequor cron delete-history report --keep 100")]
+struct DeleteHistoryArgs {
+    /// Name of the schedule.
     name: String,
-    /// How many outcomes stay, the newest ones.
+    /// Keep the newest N outcomes.
     #[arg(long, value_name = "N", default_value_t = 0)]
     keep: u32,
 }
 
-pub(crate) async fn run(args: CronArgs, global: &Global) -> Result<(), Failure> {
+pub(crate) async fn run(args: CronArgs, global: &GlobalArgs) -> Result<(), CliError> {
     if let CronCommand::Run(args) = &args.command {
-        args.check()?;
+        args.validate()?;
     }
-    let client = remote::connect(global).await?;
+    let client = connection::connect(global).await?;
     if let CronCommand::Run(args) = args.command {
         return worker::run(args, client, global).await;
     }
-    let done = waiting::during(&client, Told::Person, ask(args.command, &client)).await;
+    let done = cluster_wait_notice::with_outage_notices(
+        &client,
+        WaitNoticeDelay::Interactive,
+        run_admin_command(args.command, &client),
+    )
+    .await;
     client.close().await;
     done
 }
 
-async fn ask(command: CronCommand, client: &Client) -> Result<(), Failure> {
-    let schedules = Schedules::new(client);
+async fn run_admin_command(command: CronCommand, client: &Client) -> Result<(), CliError> {
+    let schedules = ScheduleClient::new(client);
     match command {
         CronCommand::Add(args) => add(args, client).await,
-        CronCommand::List(args) => listing::list(&args, client).await,
-        CronCommand::History(args) => listing::history(&args, client).await,
+        CronCommand::List(args) => list_and_history::list(&args, client).await,
+        CronCommand::History(args) => list_and_history::history(&args, client).await,
         CronCommand::Pause(args) => Ok(schedules.pause(&args.name).await?),
         CronCommand::Resume(args) => resume(args, client).await,
         CronCommand::Cancel(args) => cancel(&args.name, client).await,
-        CronCommand::Forget(args) => {
-            let forgotten = schedules.forget(&args.name, args.keep).await?;
-            output::print(&format!("{} forgotten\n", count(forgotten, "outcome")))
+        CronCommand::DeleteHistory(args) => {
+            let deleted = schedules.prune_history(&args.name, args.keep).await?;
+            buffered_stdout::print(&format!("{} deleted\n", format_count(deleted, "outcome")))
         }
         CronCommand::Remove(args) => Ok(schedules.remove(&args.name).await?),
-        CronCommand::Run(_) => unreachable!("it does not end like these"),
+        CronCommand::Run(_) => unreachable!("`cron run` is handled by the caller"),
     }
 }
 
-async fn add(args: AddArgs, client: &Client) -> Result<(), Failure> {
+async fn add(args: AddArgs, client: &Client) -> Result<(), CliError> {
     let schedule = Schedule {
         calendar: args.when,
         zone: args.timezone,
         command: args.command,
         catch_up: match args.catch_up {
-            CatchUpRule::None => CatchUp::None,
-            CatchUpRule::Last => CatchUp::Last,
-            CatchUpRule::All => CatchUp::All,
+            CatchUpPolicy::None => MissedRunPolicy::None,
+            CatchUpPolicy::Last => MissedRunPolicy::Last,
+            CatchUpPolicy::All => MissedRunPolicy::All,
         },
         overlap: match args.overlap {
-            None | Some(OverlapRule::Skip) => Overlap::Skip,
-            Some(OverlapRule::Wait) => Overlap::Wait,
-            Some(OverlapRule::Allow) => Overlap::Allow,
+            None | Some(OverlapPolicy::Skip) => OverlappingRunPolicy::Skip,
+            Some(OverlapPolicy::Wait) => OverlappingRunPolicy::Wait,
+            Some(OverlapPolicy::Allow) => OverlappingRunPolicy::Allow,
         },
         interrupted: match args.interrupted {
-            InterruptedRule::Leave => Interrupted::Leave,
-            InterruptedRule::Again => Interrupted::Again,
+            InterruptedRunArg::Leave => InterruptedRunPolicy::Leave,
+            InterruptedRunArg::Again => InterruptedRunPolicy::Again,
         },
-        limit: args.limit,
+        timeout: args.timeout,
         pause: None,
         next_ms: 0,
         cluster: ClusterId::default(),
     };
-    let (schedules, now_ms) = (Schedules::new(client), client.time_ms().await?);
-    let made = match args.replace {
+    let (schedules, now_ms) = (ScheduleClient::new(client), client.time_ms().await?);
+    let stored = match args.replace {
         true => schedules.replace(&args.name, schedule, now_ms).await?,
         false => schedules.add(&args.name, schedule, now_ms).await?,
     };
-    let (name, next) = (visible(&args.name), moment(made.next_ms));
-    let paused = match made.pause {
-        Some(_) => format!(". It is paused: `sequor cron resume {name}` lets it run"),
+    let (name, next) = (sanitize(&args.name), format_timestamp(stored.next_ms));
+    let paused = match stored.pause {
+        Some(_) => format!(". It is paused: resume it with `sequor cron resume {name}`"),
         None => String::new(),
     };
-    output::print(&format!(
-        "{name} is due at {next} (time zones of {}){paused}\n",
-        Calendar::zones_version()
+    buffered_stdout::print(&format!(
+        "{name} next runs at {next} (time zone database {}){paused}\n",
+        CronExpr::tzdb_version()
     ))?;
-    if let (CatchUpRule::All, Some(OverlapRule::Skip)) = (args.catch_up, args.overlap) {
-        waiting::say(
-            "--catch-up all skips no due time: in spite of --overlap skip, each waits for the one before",
+    if let (CatchUpPolicy::All, Some(OverlapPolicy::Skip)) = (args.catch_up, args.overlap) {
+        cluster_wait_notice::notice(
+            "--catch-up all never skips a run: despite --overlap skip, each run waits for the previous one",
         );
     }
     if args.replace {
-        say_what_waits(&schedules, &args.name).await?;
+        warn_about_pending_runs(&schedules, &args.name).await?;
     }
-    if !sequor_cli_common::schedules::pending::is_served(client).await? {
-        waiting::say(
-            "no worker runs, so nothing will happen. Start one on each machine that may run commands: `sequor cron run \
-             --allow FILE`, with the commands in the file, or `sequor cron run --allow-any`",
+    if !sequor_cli_common::schedules::pending_runs::has_worker(client).await? {
+        cluster_wait_notice::notice(
+            "no worker is running, so the schedule will not run. Start one on each machine that may run commands: \
+             `sequor cron run --allow FILE`, where the file lists the allowed commands, or `sequor cron run \
+             --allow-any`",
         );
     }
     Ok(())
 }
 
-/// Says how many due times of a schedule that was replaced will run its new command.
-async fn say_what_waits(schedules: &Schedules, name: &str) -> Result<(), Failure> {
-    let waits = |due: &&Due| due.name == name && due.worker.is_none();
-    let waiting = schedules.open().await?.iter().filter(waits).count();
+/// Prints how many pending runs of a replaced schedule will execute its new command.
+async fn warn_about_pending_runs(schedules: &ScheduleClient, name: &str) -> Result<(), CliError> {
+    let is_pending = |due: &&ScheduledRun| due.name == name && due.worker.is_none();
+    let waiting = schedules.pending_runs().await?.iter().filter(is_pending).count();
     if waiting > 0 {
-        let name = visible(name);
-        waiting::say(&format!(
-            "{} that were due before will run the new command as soon as a worker is free. To skip them: `sequor cron \
-             pause {name}`, and then `sequor cron resume {name}`",
-            count(waiting as u64, "run")
+        let name = sanitize(name);
+        cluster_wait_notice::notice(&format!(
+            "{} already pending will execute the new command as soon as a worker is free. To skip them, run `sequor \
+             cron pause {name}` and then `sequor cron resume {name}`",
+            format_count(waiting as u64, "run")
         ));
     }
     Ok(())
 }
 
-async fn resume(args: ResumeArgs, client: &Client) -> Result<(), Failure> {
-    let (schedules, now_ms) = (Schedules::new(client), client.time_ms().await?);
+async fn resume(args: ResumeArgs, client: &Client) -> Result<(), CliError> {
+    let (schedules, now_ms) = (ScheduleClient::new(client), client.time_ms().await?);
     if let Some(name) = args.name {
         return Ok(schedules.resume(&name, now_ms).await?);
     }
-    for (name, _) in schedules.list().await?.iter().filter(|(_, it)| it.pause == Some(Pause::Restored)) {
+    for (name, _) in schedules.list().await?.iter().filter(|(_, it)| it.pause == Some(PauseReason::Restored))
+    {
         schedules.resume(name, now_ms).await?;
-        output::print(&format!("{} goes on\n", visible(name)))?;
+        buffered_stdout::print(&format!("{} resumed\n", sanitize(name)))?;
     }
     Ok(())
 }
 
-/// Ends what runs of a schedule, and waits until it has ended.
-async fn cancel(name: &str, client: &Client) -> Result<(), Failure> {
-    let (schedules, until) = (Schedules::new(client), Instant::now() + CANCELLED_WITHIN);
+/// Cancels the running commands of a schedule, and waits until they have exited.
+async fn cancel(name: &str, client: &Client) -> Result<(), CliError> {
+    let (schedules, deadline) = (ScheduleClient::new(client), Instant::now() + CANCEL_TIMEOUT);
     let running = schedules.cancel(name).await?;
     if running.is_empty() {
-        return Err(Exit::Precondition.because(format!("no command of {} runs", visible(name))));
+        return Err(CliExitCode::Precondition
+            .because(format!("nothing was cancelled: schedule {} has no running command", sanitize(name))));
     }
     for due in running {
-        let (at, worker) = (moment(due.due_ms), visible(due.worker.as_deref().unwrap_or_default()));
-        // No command outlives the lease of its worker.
+        let (at, worker) =
+            (format_timestamp(due.fire_time_ms), sanitize(due.worker.as_deref().unwrap_or_default()));
+        // Wait until the run is no longer attached to its worker's lease. No command outlives that lease.
         while let Some(lease) = schedules.lease_of(&due).await? {
-            if Instant::now() > until {
-                return Err(Exit::Unreachable.because(format!(
-                    "{worker} has not said within {} that the command of {} has ended, and its lease {lease} still \
-                     lives. If that lease is not renewed any more, the command ends with it: `sequor lease ttl \
-                     {lease}` says when. If it is, see what that worker has logged",
-                    time(CANCELLED_WITHIN),
-                    visible(name)
+            if Instant::now() > deadline {
+                return Err(CliExitCode::Unreachable.because(format!(
+                    "{worker} did not confirm within {} that the command of {} exited, and its lease {lease} is \
+                     still alive. If the lease is no longer renewed, the command is stopped when it expires: see \
+                     `sequor lease ttl {lease}`. Otherwise, check that worker's log",
+                    time(CANCEL_TIMEOUT),
+                    sanitize(name)
                 )));
             }
-            sleep(LOOK).await;
+            sleep(CANCEL_POLL_INTERVAL).await;
         }
-        output::print(&format!("{}, due at {at}, has ended on {worker}\n", visible(name)))?;
+        buffered_stdout::print(&format!(
+            "{}, scheduled for {at}, was stopped on {worker}\n",
+            sanitize(name)
+        ))?;
     }
     Ok(())
 }

@@ -1,4 +1,5 @@
-//! `sequor cron run`: one worker decides what is due, and all of them run commands.
+//! `sequor cron run`: a cron worker. One elected worker is the scheduler, which creates runs at their fire times. All
+//! workers claim and execute runs.
 
 use std::{
     cell::RefCell,
@@ -12,353 +13,382 @@ use std::{
 };
 
 use clap::ValueHint;
+use sequor_cli_common::{
+    connection,
+    exit_codes::{CliError, CliExitCode, ErrorContext as _},
+    global_flags::{GlobalArgs, duration, session_ttl},
+    signals::ShutdownSignalListener,
+    terminal::{humanize::describe_clock_skew, output_queue},
+};
+use sequor_client::{Client, KvError, Lease, Lock, LockError, Watcher};
+use sequor_jobs::{OverlappingRunPolicy, ScheduleClient, ScheduleError, ScheduledRun};
 use tokio::{
     task::{self, JoinSet},
     time::{sleep, timeout},
 };
 
-use sequor_client::{Client, KvError, Lease, Lock, LockError, Watcher};
-use sequor_jobs::{Due, Overlap, ScheduleError, Schedules};
-
 use super::{
-    allowed::Allowed,
-    job::{Job, PAUSE, insist, pause_after, say},
+    allowlist::CommandAllowlist,
+    execute_run::{ClaimedRun, RETRY_DELAY, log, log_and_back_off, retry_until_ok},
     metrics,
 };
-use sequor_cli_common::{global::{Global, duration, lifetime}, exit::{Context as _, Exit, Failure}, interruption::Interruptions, remote, terminal::{outlet, words::clock_differs}};
-use crate::supervisor::{OnSignal, Place, Rules, Stop, Supervisor};
+use crate::supervisor::{CommandSlot, SignalPolicy, Supervisor, SupervisorConfig, SupervisorStopReason};
 
-/// Longest pause between two looks at the clock: it may be set meanwhile.
-const LOOK_MAX: Duration = Duration::from_secs(5);
-/// A worker that does not take a due time says so if nobody else has taken it for so long.
-const REFUSED_AFTER: Duration = Duration::from_secs(4);
-/// How often outcomes are forgotten that are too many.
-const TIDY_EVERY: Duration = Duration::from_secs(600);
+/// Maximum interval between checks of the clock, which may be adjusted at any time.
+const POLL_INTERVAL_MAX: Duration = Duration::from_secs(5);
+/// A worker records that it cannot claim a run once the run has been unclaimed for this long.
+const UNCLAIMED_REPORT_DELAY: Duration = Duration::from_secs(4);
+/// How often the scheduler deletes the outcomes that exceed `--keep`.
+const PRUNE_INTERVAL: Duration = Duration::from_secs(600);
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-A command runs on one machine only. It gets SEQUOR_DUE, the time at which it was due, and the context of the cluster.
+Each run executes on one machine only. The command gets its fire time in SEQUOR_FIRE_TIME, and the context of the \
+cluster.
 
-Only commands that the file of --allow names are run on this machine, each on a line, as for a shell. A last word * allows any \
-arguments. A running worker sees changes of the file.
+This machine runs only the commands listed in the --allow file: one per line, quoted as in a shell. A final * allows \
+any arguments. A running worker picks up changes to the file.
 
-On SIGTERM the worker takes nothing new, and waits for its commands as long as --grace says. Then it ends them, and they count \
-as interrupted.
+On SIGTERM, the worker claims no new runs and waits up to --grace for its commands. It then stops them, and they \
+count as interrupted.
 
-Exit code 6: the rule `cron` was taken from this client. The worker has ended its commands, and others go on.
+Exit code 6: the ACL rule `cron` was revoked from this client. The worker has stopped its commands, and other \
+workers continue.
 
 Examples:
   sequor cron run --allow /etc/sequor/commands
   sequor cron run --allow-any")]
 pub(super) struct RunArgs {
-    /// The commands that may run on this machine.
+    /// File that lists the commands that may run on this machine.
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
     allow: Option<PathBuf>,
 
-    /// Run whatever somebody has added. Who may write to the cluster can then run anything here.
+    /// Run any scheduled command. Every client with the ACL rule `cron` can then run anything on this machine.
     #[arg(long, conflicts_with = "allow")]
     allow_any: bool,
 
-    /// How long others wait when this machine or its connection dies: from 500ms to 1h.
-    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = lifetime)]
+    /// Lease TTL: how long other workers wait if this machine or its connection fails. From 500ms to 1h.
+    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = session_ttl)]
     ttl: Duration,
 
-    /// How long a due time waits for a machine that may run its command, if others may not. Then it expires.
+    /// How long a run waits for a worker whose allowlist permits its command. The run then expires.
     #[arg(long, value_name = "TIME", default_value = "1h", value_parser = duration)]
     expire: Duration,
 
-    /// How long a worker that is stopped waits for its commands. Then they have 10 s to end.
+    /// Grace period for running commands when the worker stops. After it, they are asked to exit, and killed 10 s
+    /// later.
     #[arg(long, value_name = "TIME", default_value = "1min", value_parser = duration)]
     grace: Duration,
 
-    /// How many commands run on this machine at a time. Further due times wait for room, or for another worker.
+    /// Maximum number of concurrent commands on this machine. Further runs wait for a free slot or another worker.
     #[arg(long, value_name = "N", default_value_t = 64, value_parser = clap::value_parser!(u16).range(1..))]
     max_commands: u16,
 
-    /// Answer /metrics by HTTP at this address: how all schedules do, for Prometheus. There is no password.
+    /// Serve Prometheus metrics for all schedules at /metrics on this address, without authentication.
     #[arg(long, value_name = "ADDRESS")]
     http: Option<SocketAddr>,
 
-    /// How many outcomes of each schedule are kept.
+    /// Number of outcomes to keep per schedule.
     #[arg(long, value_name = "N", default_value = "10000", value_parser = clap::value_parser!(u32).range(1..))]
     keep: u32,
 }
 
-fn listen(address: SocketAddr) -> Result<TcpListener, Failure> {
+fn listen(address: SocketAddr) -> Result<TcpListener, CliError> {
     let listener = TcpListener::bind(address).and_then(|listener| {
         listener.set_nonblocking(true)?;
-        say(&format!("answers http://{}/metrics", listener.local_addr()?));
+        log(&format!("serving http://{}/metrics", listener.local_addr()?));
         Ok(listener)
     });
-    listener.context(|| format!("cannot answer monitors at {address}"))
+    listener.context(|| format!("cannot serve metrics on {address}"))
 }
 
 impl RunArgs {
-    /// Whether a worker can begin with this.
-    pub(super) fn check(&self) -> Result<(), Failure> {
-        let is_said = self.allow_any || self.allow.is_some();
-        if is_said {
+    /// Checks that `--allow` or `--allow-any` was given.
+    pub(super) fn validate(&self) -> Result<(), CliError> {
+        let has_allowlist = self.allow_any || self.allow.is_some();
+        if has_allowlist {
             return Ok(());
         }
-        Err(Exit::Usage.because(
-            "say what may run on this machine: `--allow FILE`, a file with a command on each line, such as \
-             \"/usr/local/bin/report *\"; or `--allow-any`, if whoever may write to the cluster may run anything here",
+        Err(CliExitCode::Usage.because(
+            "specify which commands may run on this machine: `--allow FILE`, where the file has one command per \
+             line, such as \"/usr/local/bin/report *\"; or `--allow-any`, to let every client that may add \
+             schedules run \
+             anything here",
         ))
     }
 }
 
-pub(super) async fn run(args: RunArgs, client: Client, global: &Global) -> Result<(), Failure> {
-    let allowed = args.allow.as_deref().map_or(Ok(Allowed::All), Allowed::read)?;
-    let mut interruptions = Interruptions::listen()?;
+pub(super) async fn run(args: RunArgs, client: Client, global: &GlobalArgs) -> Result<(), CliError> {
+    let allowed = args.allow.as_deref().map_or(Ok(CommandAllowlist::All), CommandAllowlist::read)?;
+    let mut interruptions = ShutdownSignalListener::listen()?;
     let listener = args.http.map(listen).transpose()?;
-    let (schedules, name) = (Schedules::new(&client), remote::own_name());
-    let worker = Worker { client: client.clone(), schedules, name, allowed: RefCell::new(allowed), args };
+    let (schedules, name) = (ScheduleClient::new(&client), connection::process_name());
+    let worker =
+        CronWorker { client: client.clone(), schedules, name, allowlist: RefCell::new(allowed), args };
     let done = tokio::select! {
         done = worker.work(global, &mut interruptions) => done,
         never = metrics::serve(listener, client.clone()) => match never {},
     };
-    // The lock of the one that decides is free at once.
+    // Closing the client releases the scheduler lock immediately.
     client.close().await;
-    // All of its output is a log.
-    outlet::hurry();
+    // A worker prints only log lines, so do not wait for a slow reader.
+    output_queue::shorten_drain_timeout();
     done
 }
 
-struct Worker {
+struct CronWorker {
     client: Client,
-    schedules: Schedules,
+    schedules: ScheduleClient,
     name: String,
-    allowed: RefCell<Allowed>,
+    allowlist: RefCell<CommandAllowlist>,
     args: RunArgs,
 }
 
-impl Worker {
-    /// Decides what is due, as long as this is the one that does; then waits to be it again. Ends only if it is
-    /// refused.
-    async fn decide(&self) -> Result<Infallible, Failure> {
-        let locking = self.schedules.lead().ttl(self.args.ttl).value(self.name.clone());
+impl CronWorker {
+    /// Acts as the scheduler whenever this worker holds the scheduler lock. Returns only if the ACL denies access.
+    async fn run_scheduler(&self) -> Result<Infallible, CliError> {
+        let locking = self.schedules.scheduler_lock().ttl(self.args.ttl).value(self.name.clone());
         let turn = || async {
-            match self.decide_while(&locking.clone().acquire().await?).await {
+            match self.schedule_while_leader(&locking.clone().acquire().await?).await {
                 Err(ScheduleError::Lock(LockError::Lost)) => Ok(()),
                 decided => decided,
             }
         };
         loop {
-            insist("cannot say what is due", turn).await?;
-            say("another worker decides now what is due");
-            sleep(PAUSE).await;
+            retry_until_ok("cannot schedule runs", turn).await?;
+            log("another worker is now the scheduler");
+            sleep(RETRY_DELAY).await;
         }
     }
 
-    async fn decide_while(&self, lock: &Lock) -> Result<(), ScheduleError> {
-        let (mut changes, mut tidied) = (self.schedules.watch().await?, Instant::now());
-        let (mut told, mut is_wrong) = (BTreeSet::new(), false);
-        let patience_ms = i64::try_from(self.args.expire.as_millis()).unwrap_or(i64::MAX);
+    async fn schedule_while_leader(&self, lock: &Lock) -> Result<(), ScheduleError> {
+        let (mut changes, mut pruned_at) = (self.schedules.watch().await?, Instant::now());
+        let (mut logged, mut is_skew_logged) = (BTreeSet::new(), false);
+        let timeout_ms = i64::try_from(self.args.expire.as_millis()).unwrap_or(i64::MAX);
         loop {
             let now_ms = self.client.time_ms().await.map_err(KvError::from)?;
-            let begun = Instant::now();
-            if !is_wrong && let Some(how) = clock_differs(self.client.wall_clock_ms() - now_ms) {
-                is_wrong = true;
-                say(&format!(
-                    "the clock of this machine is {how} that of the brokers, which decides what is due"
+            let started = Instant::now();
+            if !is_skew_logged && let Some(how) = describe_clock_skew(self.client.wall_clock_ms() - now_ms) {
+                is_skew_logged = true;
+                log(&format!(
+                    "the clock of this machine is {how} that of the brokers, which determines the fire times"
                 ));
             }
-            let decided = self.schedules.decide(lock, now_ms).await?;
-            self.schedules.expire(lock, now_ms, patience_ms).await?;
-            for (name, error) in decided.unknown {
-                if told.insert(name.clone()) {
-                    say(&format!("{name}: nobody runs it: {error}"));
+            let decided = self.schedules.tick(lock, now_ms).await?;
+            self.schedules.expire(lock, now_ms, timeout_ms).await?;
+            for (name, error) in decided.invalid {
+                if logged.insert(name.clone()) {
+                    log(&format!("{name}: cannot be scheduled: {error}"));
                 }
             }
-            if tidied.elapsed() > TIDY_EVERY {
+            if pruned_at.elapsed() > PRUNE_INTERVAL {
                 for (name, _) in self.schedules.list().await? {
-                    self.schedules.forget(&name, self.args.keep).await?;
+                    self.schedules.prune_history(&name, self.args.keep).await?;
                 }
-                tidied = Instant::now();
+                pruned_at = Instant::now();
             }
-            let wait = decided.next_ms.map_or(LOOK_MAX, |next| {
+            let wait = decided.next_ms.map_or(POLL_INTERVAL_MAX, |next| {
                 let wait = Duration::from_millis(u64::try_from(next - now_ms).unwrap_or(0));
-                wait.saturating_sub(begun.elapsed()).min(LOOK_MAX)
+                wait.saturating_sub(started.elapsed()).min(POLL_INTERVAL_MAX)
             });
             tokio::select! {
                 () = sleep(wait) => {}
                 () = lock.lost() => return Ok(()),
-                news = news(&mut changes) => news?,
+                changed = wait_for_change(&mut changes) => changed?,
             }
         }
     }
 
-    /// Reads again which commands may run here. If the file cannot be read, what it said before counts.
-    fn read_allowed(&self) {
-        match self.args.allow.as_deref().map(Allowed::read) {
-            Some(Ok(allowed)) => *self.allowed.borrow_mut() = allowed,
-            Some(Err(error)) => say(&error.to_string()),
+    /// Reloads the allowlist. If the file cannot be read, the previous list stays in effect.
+    fn reload_allowlist(&self) {
+        match self.args.allow.as_deref().map(CommandAllowlist::read) {
+            Some(Ok(allowed)) => *self.allowlist.borrow_mut() = allowed,
+            Some(Err(error)) => log(&error.to_string()),
             None => {}
         }
     }
 
-    /// Takes what is due and may run here, with one lease after the other, until it is told to stop or refused.
-    async fn work(&self, global: &Global, interruptions: &mut Interruptions) -> Result<(), Failure> {
+    /// Claims and executes allowed runs, with a new lease whenever one is lost. Returns on a signal or an ACL denial.
+    async fn work(
+        &self,
+        global: &GlobalArgs,
+        interruptions: &mut ShutdownSignalListener,
+    ) -> Result<(), CliError> {
         let RunArgs { ttl, grace, max_commands, .. } = self.args;
-        let rules = Rules { places: max_commands.into(), on_signal: OnSignal::EndAfter(grace) };
+        let rules = SupervisorConfig {
+            max_slots: max_commands.into(),
+            on_signal: SignalPolicy::ShutdownAfter(grace),
+        };
         loop {
             let lease = tokio::select! {
-                lease = insist("cannot take what is due", || self.schedules.lease(ttl)) => lease?,
+                lease = retry_until_ok("cannot claim runs", || self.schedules.lease(ttl)) => lease?,
                 _ = interruptions.next() => return Ok(()),
             };
-            let supervisor = Supervisor::new(lease.tenure(), rules, global);
-            let (commands, taken, waiting, told) = Default::default();
-            let shift = Shift {
+            let supervisor = Supervisor::new(lease.validity(), rules, global);
+            let (commands, claimed, unclaimed_since, logged) = Default::default();
+            let session = WorkerSession {
                 worker: self,
                 lease: &lease,
                 supervisor: &supervisor,
                 commands,
-                taken,
-                waiting,
-                told,
+                claimed,
+                unclaimed_since,
+                logged_as_disallowed: logged,
             };
-            let Err(failure) = supervisor.during(interruptions, shift.work()).await;
-            supervisor.give_back(lease.revoke()).await;
-            match supervisor.stop() {
-                Some(Stop::Lost) => {}
-                Some(Stop::Signal(_)) => return Ok(()),
+            let Err(failure) = supervisor.supervise(interruptions, session.work()).await;
+            supervisor.release_lease(lease.revoke()).await;
+            match supervisor.stop_reason() {
+                Some(SupervisorStopReason::Lost) => {}
+                Some(SupervisorStopReason::Signal(_)) => return Ok(()),
                 _ => return Err(failure),
             }
         }
     }
 }
 
-/// A worker, for as long as one lease lives.
-struct Shift<'a> {
-    worker: &'a Worker,
+/// The state of a worker during the lifetime of one lease.
+struct WorkerSession<'a> {
+    worker: &'a CronWorker,
     lease: &'a Lease,
     supervisor: &'a Supervisor,
     commands: JoinSet<()>,
-    /// The due time of each of them.
-    taken: HashMap<task::Id, (String, i64)>,
-    /// The due times that this worker does not take, and since when.
-    waiting: BTreeMap<(String, i64), Instant>,
-    /// The schedules of which it has said that their commands may not run here.
-    told: BTreeSet<String>,
+    /// The schedule name and fire time of each task in `commands`.
+    claimed: HashMap<task::Id, (String, i64)>,
+    /// The runs that this worker cannot claim, each with the time since which it has been unclaimed.
+    unclaimed_since: BTreeMap<(String, i64), Instant>,
+    /// The schedules for which this worker has logged that their command is not allowed.
+    logged_as_disallowed: BTreeSet<String>,
 }
 
-impl Shift<'_> {
-    /// Only the supervisor ends this, after the last command: others rely on the one that decides until then.
-    async fn work(mut self) -> Result<Infallible, Failure> {
+impl WorkerSession<'_> {
+    /// Claims and executes runs, and acts as the scheduler when elected. Never returns: the supervisor drops this
+    /// future after the last command has exited, so that scheduling continues while this worker shuts down.
+    async fn work(mut self) -> Result<Infallible, CliError> {
         let (worker, supervisor) = (self.worker, self.supervisor);
-        let Err(refusal) = tokio::select! {
-            refused = worker.decide() => refused,
-            refused = self.take() => refused,
+        let Err(rejection) = tokio::select! {
+            rejected = worker.run_scheduler() => rejected,
+            rejected = self.claim_loop() => rejected,
         };
-        supervisor.refuse(refusal);
+        supervisor.stop_on_rejection(rejection);
         pending().await
     }
 
-    /// Takes what is due. It goes on through every error but a refusal: its commands need the lease.
-    async fn take(&mut self) -> Result<Infallible, Failure> {
+    /// Claims runs, and retries after every error except an ACL denial. Giving up would end the lease on which the
+    /// running commands depend.
+    async fn claim_loop(&mut self) -> Result<Infallible, CliError> {
         loop {
-            let Err(error) = self.follow().await;
-            pause_after("cannot take what is due", error.into()).await?;
+            let Err(error) = self.watch_and_claim().await;
+            log_and_back_off("cannot claim runs", error.into()).await?;
         }
     }
 
-    /// Looks at what is due, whenever something may have changed.
-    async fn follow(&mut self) -> Result<Infallible, KvError> {
+    /// Checks for claimable runs whenever the schedules may have changed.
+    async fn watch_and_claim(&mut self) -> Result<Infallible, KvError> {
         let mut changes = self.worker.schedules.watch().await?;
         loop {
-            self.look().await?;
+            self.claim_pending().await?;
             tokio::select! {
-                news = news(&mut changes) => news?,
-                () = sleep(LOOK_MAX) => {}
+                changed = wait_for_change(&mut changes) => changed?,
+                () = sleep(POLL_INTERVAL_MAX) => {}
                 Some(ended) = self.commands.join_next_with_id() => {
                     let (id, ()) = ended.unwrap_or_else(|error| resume_unwind(error.into_panic()));
-                    self.taken.remove(&id);
+                    self.claimed.remove(&id);
                 }
             }
         }
     }
 
-    async fn look(&mut self) -> Result<(), KvError> {
-        let Worker { schedules, name, allowed, .. } = self.worker;
-        let open = schedules.next().await?;
-        // The answer may have taken long.
-        self.worker.read_allowed();
+    async fn claim_pending(&mut self) -> Result<(), KvError> {
+        let CronWorker { schedules, name, allowlist: allowed, .. } = self.worker;
+        let open = schedules.next_runs().await?;
+        // Reload the allowlist after the request, which may have taken a long time.
+        self.worker.reload_allowlist();
         let running: BTreeSet<_> =
             open.iter().filter(|due| due.worker.is_some()).map(|due| &due.name).collect();
-        let (mut tried, mut left) = (BTreeSet::new(), Vec::new());
+        let (mut tried, mut unclaimed) = (BTreeSet::new(), Vec::new());
         for due in &open {
             let is_first = tried.insert(&due.name);
             if due.worker.is_some() {
-                self.take_up(due).await?;
+                self.recover_claim(due).await?;
             } else if !allowed.borrow().allows(&due.schedule.command) {
-                if self.told.insert(due.name.clone()) {
-                    say(&format!("{}: its command may not run on this machine", due.name));
+                if self.logged_as_disallowed.insert(due.name.clone()) {
+                    log(&format!("{}: its command is not allowed on this machine", due.name));
                 }
-                // A schedule whose command runs somewhere needs no such word.
-                left.extend((!running.contains(&due.name)).then_some((due, false)));
-            } else if due.schedule.pause.is_some() || !is_first && due.schedule.overlap != Overlap::Allow {
-                // Those behind the first one have to wait for it.
-            } else if let Some(place) = self.supervisor.free_place() {
-                if let Some(due) = schedules.claim(due, name, self.lease).await? {
-                    self.start(due, place);
-                }
-            } else if self.supervisor.stop().is_none()
-                && left.last().is_none_or(|(it, _)| it.name != due.name)
+                // Do not report a schedule whose command is already running on some worker.
+                unclaimed.extend((!running.contains(&due.name)).then_some((due, false)));
+            } else if due.schedule.pause.is_some()
+                || !is_first && due.schedule.overlap != OverlappingRunPolicy::Allow
             {
-                left.push((due, true));
+                // Later runs of a schedule wait for the first one.
+            } else if let Some(slot) = self.supervisor.try_reserve_slot() {
+                if let Some(due) = schedules.claim(due, name, self.lease).await? {
+                    self.start(due, slot);
+                }
+            } else if self.supervisor.stop_reason().is_none()
+                && unclaimed.last().is_none_or(|(it, _)| it.name != due.name)
+            {
+                unclaimed.push((due, true));
             }
         }
-        self.refuse(left).await
+        self.report_unclaimed(unclaimed).await
     }
 
-    /// Starts a due time that this worker has taken without knowing it: the answer to its claim was lost.
-    async fn take_up(&mut self, due: &Due) -> Result<(), KvError> {
-        let is_known = |(name, due_ms): &(String, i64)| (name, *due_ms) == (&due.name, due.due_ms);
+    /// Starts a run whose claim by this worker succeeded, although the response to the claim was lost.
+    async fn recover_claim(&mut self, due: &ScheduledRun) -> Result<(), KvError> {
+        let is_known =
+            |(name, fire_time_ms): &(String, i64)| (name, *fire_time_ms) == (&due.name, due.fire_time_ms);
         if due.worker.as_ref() == Some(&self.worker.name)
-            && !self.taken.values().any(is_known)
+            && !self.claimed.values().any(is_known)
             && self.worker.schedules.lease_of(due).await? == Some(self.lease.id())
-            && let Some(place) = self.supervisor.free_place()
+            && let Some(slot) = self.supervisor.try_reserve_slot()
         {
-            self.start(due.clone(), place);
+            self.start(due.clone(), slot);
         }
         Ok(())
     }
 
-    fn start(&mut self, due: Due, place: Place) {
-        let which = (due.name.clone(), due.due_ms);
-        let job = Job { due, schedules: self.worker.schedules.clone(), supervisor: self.supervisor.clone() };
-        self.taken.insert(self.commands.spawn(job.run(place)).id(), which);
+    fn start(&mut self, due: ScheduledRun, slot: CommandSlot) {
+        let run_key = (due.name.clone(), due.fire_time_ms);
+        let job = ClaimedRun {
+            scheduled_run: due,
+            schedules: self.worker.schedules.clone(),
+            supervisor: self.supervisor.clone(),
+        };
+        self.claimed.insert(self.commands.spawn(job.run(slot)).id(), run_key);
     }
 
-    /// Tells the others which due times this worker leaves, if nobody has taken them for a while. Each comes with
-    /// whether the reason is that it is full.
-    async fn refuse(&mut self, mut left: Vec<(&Due, bool)>) -> Result<(), KvError> {
-        let Worker { client, schedules, name, .. } = self.worker;
-        let before = std::mem::take(&mut self.waiting);
-        left.retain(|(due, _)| {
-            let which = (due.name.clone(), due.due_ms);
-            let since = before.get(&which).copied().unwrap_or_else(Instant::now);
-            self.waiting.insert(which, since);
-            since.elapsed() >= REFUSED_AFTER
+    /// Reports to the cluster the runs that this worker cannot claim, once they have been unclaimed for
+    /// `UNCLAIMED_REPORT_DELAY`. The `bool` of each run is true if this worker is at capacity, and false if its
+    /// allowlist forbids the command.
+    async fn report_unclaimed(&mut self, mut unclaimed: Vec<(&ScheduledRun, bool)>) -> Result<(), KvError> {
+        let CronWorker { client, schedules, name, .. } = self.worker;
+        let before = std::mem::take(&mut self.unclaimed_since);
+        unclaimed.retain(|(due, _)| {
+            let run_key = (due.name.clone(), due.fire_time_ms);
+            let since = before.get(&run_key).copied().unwrap_or_else(Instant::now);
+            self.unclaimed_since.insert(run_key, since);
+            since.elapsed() >= UNCLAIMED_REPORT_DELAY
         });
-        if left.is_empty() {
+        if unclaimed.is_empty() {
             return Ok(());
         }
-        let known = schedules.refusals().await?;
+        let known = schedules.rejections().await?;
         let own = known.iter().filter(|known| known.worker == *name);
-        let told: BTreeSet<_> = own.map(|known| (&known.name, known.due_ms)).collect();
-        for (due, is_full) in left.into_iter().filter(|(due, _)| !told.contains(&(&due.name, due.due_ms))) {
+        let logged: BTreeSet<_> = own.map(|known| (&known.name, known.fire_time_ms)).collect();
+        for (due, is_full) in
+            unclaimed.into_iter().filter(|(due, _)| !logged.contains(&(&due.name, due.fire_time_ms)))
+        {
             match is_full {
-                true => schedules.put_off(due, name, self.lease).await?,
-                false => schedules.refuse(due, name, client.time_ms().await?).await?,
+                true => schedules.defer(due, name, self.lease).await?,
+                false => schedules.reject(due, name, client.time_ms().await?).await?,
             }
         }
         Ok(())
     }
 }
 
-/// Waits for a change, and passes over those that have come with it.
-async fn news(changes: &mut Watcher) -> Result<(), KvError> {
+/// Waits for a change, and drains the other changes that are already available.
+async fn wait_for_change(changes: &mut Watcher) -> Result<(), KvError> {
     changes.next().await?;
     while let Ok(next) = timeout(Duration::ZERO, changes.next()).await {
         next?;

@@ -1,60 +1,72 @@
-//! `sequor run`: a job of several steps, each done once, that goes on where it was interrupted.
+//! `sequor run`: multi-step jobs. Each step runs once per run, and an interrupted run resumes where it stopped.
 //!
-//! | file | noun |
+//! | file | contents |
 //! |---|---|
-//! | `file.rs` | the job in a file |
-//! | `runner.rs` | runs it |
-//! | `once.rs` | `sequor once`: a job of one step, without a file |
-//! | `result.rs` | what is kept of a command's output |
+//! | `job_file.rs` | the job file format |
+//! | `runner.rs` | executes a job |
+//! | `run_once.rs` | `sequor once`: a single-step job without a file |
+//! | `output_tail.rs` | captures the tail of a command's output |
 
-mod file;
-pub(crate) mod once;
-mod result;
+mod job_file;
+mod output_tail;
+pub(crate) mod run_once;
 mod runner;
 
 use std::{borrow::Cow, collections::BTreeMap};
 
 use clap::Subcommand;
-use serde::Serialize;
-
+use sequor_cli_common::{
+    connection,
+    exit_codes::{CliError, CliExitCode},
+    global_flags::{GlobalArgs, OutputFormat},
+    terminal::{
+        buffered_stdout::BufferedStdout,
+        humanize::{format_count, format_timestamp},
+        sanitize::sanitize,
+        table::{RowStyle, Table},
+    },
+};
 use sequor_client::{
     Client,
-    steps::{JobRun, Noted, ONCE, RunState, StepEvent, Steps, forget_runs, runs},
+    durable_jobs::{
+        JobLedgerEntry, JobRunHandle, JobRunState, JobRunSummary, ONCE_PREFIX, StepEvent, purge_runs, runs,
+    },
 };
+use serde::Serialize;
 
-use sequor_cli_common::{global::{Global, Shape}, exit::{Exit, Failure}, remote, terminal::{output::Output, table::{Table, Tone}, visible::visible, words::{count, moment}}};
-
-/// How much of a result `why` shows to people. Characters.
-const RESULT_SHOWN_MAX: usize = 200;
+/// Maximum number of characters of a result that `sequor run why` prints as text.
+const RESULT_PREVIEW_CHARS: usize = 200;
 
 #[derive(Debug, clap::Args)]
 #[command(
     args_conflicts_with_subcommands = true,
     subcommand_negates_reqs = true,
     after_help = "\
-A job is a file:
+A job is a TOML file:
 
   name = \"close-month\"
 
   [[step]]
   name = \"export\"
   command = [\"./export.sh\"]
-  kind = \"idempotent\"            what to do if it was interrupted: run it again
+  kind = \"idempotent\"            if it was interrupted, run it again
 
   [[step]]
   name = \"pay\"
   command = [\"./pay.sh\"]
-  needs = [\"export\"]             $SEQUOR_RESULT_EXPORT is a file with the result
-  kind = \"transactional\"         ask `check` whether it was done: 0 is yes, 1 is no
+  needs = [\"export\"]             $SEQUOR_RESULT_EXPORT is a file with that step's result
+  kind = \"transactional\"         if it was interrupted, run `check`: 0 is done, 1 is not done
   check = [\"./is-paid.sh\"]
 
-Other keys of a step: retries = 3, backoff = \"10s\", limit = \"5min\". Without `kind`, an interrupted step waits for somebody to look.
+Other keys of a step: retries = 3, backoff = \"10s\", timeout = \"5min\". Without `kind`, an interrupted step must \
+be resolved manually with --resolve.
 
-The commands run in the directory where you are. What a command prints is its result. The same --id is the same run: started again, it goes on at the first step that is not done.
+Commands run in the current directory. The stdout of a command is the result of its step. The --id identifies the \
+run: starting it again resumes at the first step that is not done.
 
 Examples:
   sequor run close-month.toml --id 2026-12
-  sequor run close-month.toml --id 2026-12 --settle pay=done      it was interrupted, and somebody has looked
+  sequor run close-month.toml --id 2026-12 --resolve pay=done     mark an interrupted step as done
   sequor run status close-month 2026-12"
 )]
 pub(crate) struct JobArgs {
@@ -66,16 +78,16 @@ pub(crate) struct JobArgs {
 
 #[derive(Debug, Subcommand)]
 enum JobCommand {
-    /// Show how each step stands that a run has begun.
-    Status(ShownRun),
-    /// Print all that happened in a run.
-    Why(ShownRun),
+    /// Show the state of each started step of a run.
+    Status(ShowRunArgs),
+    /// Print all events of a run.
+    Why(ShowRunArgs),
     /// List the runs of a job, or the newest run of each job.
     History(HistoryArgs),
-    /// Ask a run to stop before its next step, or give up one that nobody runs.
+    /// Stop a run before its next step, or abandon a run that has no worker.
     Cancel(RunName),
-    /// Forget what happened in complete runs. They stay complete.
-    Forget(ForgetArgs),
+    /// Delete the events and results of completed runs. The runs stay completed.
+    DeleteHistory(DeleteHistoryArgs),
 }
 
 #[derive(Debug, clap::Args)]
@@ -83,12 +95,12 @@ enum JobCommand {
 Examples:
   sequor run status close-month 2026-12
   sequor run why close-month 2026-12 -o json")]
-struct ShownRun {
+struct ShowRunArgs {
     #[command(flatten)]
     name: RunName,
-    /// How to print it.
+    /// Output format.
     #[arg(short, long, default_value = "table")]
-    output: Shape,
+    output: OutputFormat,
 }
 
 #[derive(Debug, clap::Args)]
@@ -96,9 +108,9 @@ struct ShownRun {
 Examples:
   sequor run cancel close-month 2026-12")]
 struct RunName {
-    /// The name of the job.
+    /// Name of the job.
     job: String,
-    /// The run, as --id says it.
+    /// Id of the run, as given with --id.
     id: String,
 }
 
@@ -108,52 +120,54 @@ Examples:
   sequor run history
   sequor run history close-month -o json")]
 struct HistoryArgs {
-    /// The name of the job. Without it: the newest run of each job.
+    /// Name of the job. Default: list the newest run of each job.
     job: Option<String>,
-    /// How to print them.
+    /// Output format.
     #[arg(short, long, default_value = "table")]
-    output: Shape,
+    output: OutputFormat,
 }
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-Their steps are not done again, but the results are gone. Runs that are not complete stay as they are.
+The steps of these runs are not executed again, but their results are lost. Incomplete runs are not affected.
 
 Examples:
-  sequor run forget close-month
-  sequor run forget close-month --keep 12")]
-struct ForgetArgs {
-    /// The name of the job.
+  sequor run delete-history close-month
+  sequor run delete-history close-month --keep 12")]
+struct DeleteHistoryArgs {
+    /// Name of the job.
     job: String,
-    /// How many complete runs stay as they are, the newest ones.
+    /// Keep the history of the newest N completed runs.
     #[arg(long, value_name = "N", default_value_t = 0)]
     keep: usize,
 }
 
-pub(crate) async fn run(args: JobArgs, global: &Global) -> Result<(), Failure> {
+pub(crate) async fn run(args: JobArgs, global: &GlobalArgs) -> Result<(), CliError> {
     let Some(command) = args.command else { return runner::run(args.run, global).await };
-    let client = remote::connect(global).await?;
-    let mut output = Output::new();
+    let client = connection::connect(global).await?;
+    let mut output = BufferedStdout::new();
     match command {
         JobCommand::Status(args) => status(&args, &client, &mut output).await?,
-        JobCommand::Why(ShownRun { name, output: shape }) => {
-            for shown in known(&client, &name).await?.0.events().await?.iter().map(Shown::new) {
-                match shape {
-                    Shape::Json => output.push_json(&shown),
-                    Shape::Table => {
-                        let Shown { at_ms, revision, step, result, .. } = &shown;
-                        let (at, words) = (moment(*at_ms), shown.words());
-                        let result = result.as_ref().map(|result| end(result)).unwrap_or_default();
-                        output.line(&visible(&format!("{at}  revision {revision}  {step}  {words}{result}")));
+        JobCommand::Why(ShowRunArgs { name, output: format }) => {
+            for row in find_run(&client, &name).await?.0.events().await?.iter().map(StepEventJson::new) {
+                match format {
+                    OutputFormat::Json => output.push_json(&row),
+                    OutputFormat::Table => {
+                        let StepEventJson { at_ms, revision, step, result, .. } = &row;
+                        let (at, description) = (format_timestamp(*at_ms), row.describe());
+                        let result = result.as_ref().map(|result| result_preview(result)).unwrap_or_default();
+                        output.line(&sanitize(&format!(
+                            "{at}  revision {revision}  {step}  {description}{result}"
+                        )));
                     }
                 }
             }
         }
         JobCommand::History(args) => history(&args, &client, &mut output).await?,
-        JobCommand::Cancel(name) => _ = known(&client, &name).await?.0.cancel().await?,
-        JobCommand::Forget(args) => {
-            let forgotten = forget_runs(&client, &args.job, args.keep).await?;
-            output.line(&format!("{} forgotten", count(forgotten, "run")));
+        JobCommand::Cancel(name) => _ = find_run(&client, &name).await?.0.cancel().await?,
+        JobCommand::DeleteHistory(args) => {
+            let deleted = purge_runs(&client, &args.job, args.keep).await?;
+            output.line(&format!("deleted the history of {}", format_count(deleted, "run")));
         }
     }
     output.flush().await?;
@@ -161,108 +175,119 @@ pub(crate) async fn run(args: JobArgs, global: &Global) -> Result<(), Failure> {
     Ok(())
 }
 
-/// The steps of a run that has begun, and the last event of each.
-async fn known(client: &Client, name: &RunName) -> Result<(Steps, Vec<Noted<StepEvent>>), Failure> {
-    let steps = Steps::new(client, &name.job, &name.id);
+/// Returns a handle to a run, and the last event of each of its steps. Fails if the run does not exist.
+async fn find_run(
+    client: &Client,
+    name: &RunName,
+) -> Result<(JobRunHandle, Vec<JobLedgerEntry<StepEvent>>), CliError> {
+    let steps = JobRunHandle::new(client, &name.job, &name.id);
     let events = steps.last_events().await?;
     if events.is_empty() {
         let run = format!("run {} of {}", name.id, name.job);
-        return Err(Exit::Precondition.because(format!("there is no {}", visible(&run))));
+        return Err(CliExitCode::Precondition.because(format!("there is no {}", sanitize(&run))));
     }
     Ok((steps, events))
 }
 
-async fn status(args: &ShownRun, client: &Client, output: &mut Output) -> Result<(), Failure> {
-    let (steps, mut last) = known(client, &args.name).await?;
-    if args.output == Shape::Json {
-        // Only this form has the results.
-        for noted in steps.events().await? {
-            if let Some(known) = last.iter_mut().find(|known| known.event.step() == noted.event.step()) {
-                *known = noted;
+async fn status(args: &ShowRunArgs, client: &Client, output: &mut BufferedStdout) -> Result<(), CliError> {
+    let (steps, mut last) = find_run(client, &args.name).await?;
+    if args.output == OutputFormat::Json {
+        // Replace each step's last event with its full version, which includes the result. Only the JSON output needs
+        // it.
+        for record in steps.events().await? {
+            if let Some(known) = last.iter_mut().find(|known| known.event.step() == record.event.step()) {
+                *known = record;
             }
         }
-        last.iter().for_each(|noted| output.push_json(&Shown::new(noted)));
+        last.iter().for_each(|record| output.push_json(&StepEventJson::new(record)));
         return Ok(());
     }
     let mut table = Table::new(["step", "state", "since"]);
-    for shown in last.iter().map(Shown::new) {
-        table.row(shown.tone(), [visible(shown.step), visible(&shown.words()), moment(shown.at_ms)]);
+    for row in last.iter().map(StepEventJson::new) {
+        table.row(
+            row.row_style(),
+            [sanitize(row.step), sanitize(&row.describe()), format_timestamp(row.at_ms)],
+        );
     }
     output.buffer().extend_from_slice(table.text(..0).as_bytes());
     if let Some(worker) = steps.worker().await? {
-        output.line(&format!("{} runs it now", visible(&worker)));
+        output.line(&format!("running on {}", sanitize(&worker)));
     }
     Ok(())
 }
 
-/// What happened to a step, as JSON.
+/// The JSON output for an event of a step.
 #[derive(Debug, Serialize)]
-struct Shown<'a> {
+struct StepEventJson<'a> {
     step: &'a str,
-    /// `begun`, `done`, `failed` or `open`.
+    /// `started`, `done`, `failed` or `pending`.
     state: &'static str,
     at_ms: i64,
     revision: u64,
-    /// Who has begun it.
+    /// The worker that started the step.
     worker: Option<&'a str>,
-    /// Why it has failed, or who says that it is to be done again.
+    /// Why the step failed, or who or what decided that it must run again.
     reason: Option<&'a str>,
     result: Option<Cow<'a, str>>,
-    /// How many bytes of the result stood before that, and were not kept.
-    result_rest: u64,
+    /// Number of bytes that were dropped from the start of the result.
+    truncated_bytes: u64,
 }
 
-/// What a line for people shows of a result.
-fn end(result: &str) -> String {
+/// Returns the end of a result, for text output.
+fn result_preview(result: &str) -> String {
     let result = result.trim();
-    match result.char_indices().nth_back(RESULT_SHOWN_MAX) {
-        Some((begin, _)) => format!(" (`-o json` has all of it): … {}", &result[begin..]),
+    match result.char_indices().nth_back(RESULT_PREVIEW_CHARS) {
+        Some((begin, _)) => format!(" (truncated; see `-o json`): … {}", &result[begin..]),
         None => format!(": {result}"),
     }
 }
 
-impl<'a> Shown<'a> {
-    fn new(noted: &'a Noted<StepEvent>) -> Self {
-        let (at_ms, revision, step) = (noted.at_ms, noted.revision.0, noted.event.step());
+impl<'a> StepEventJson<'a> {
+    fn new(record: &'a JobLedgerEntry<StepEvent>) -> Self {
+        let (at_ms, revision, step) = (record.at_ms, record.revision.0, record.event.step());
         let (worker, reason, result, result_rest) = (None, None, None, 0);
-        let shown = Self { step, state: "", at_ms, revision, worker, reason, result, result_rest };
-        match &noted.event {
-            StepEvent::Begun { worker, .. } => Self { state: "begun", worker: Some(worker), ..shown },
-            StepEvent::Done { result, rest, .. } => Self {
+        let row =
+            Self { step, state: "", at_ms, revision, worker, reason, result, truncated_bytes: result_rest };
+        match &record.event {
+            StepEvent::Started { worker, .. } => Self { state: "started", worker: Some(worker), ..row },
+            StepEvent::Done { result, truncated_bytes: rest, .. } => Self {
                 state: "done",
                 result: Some(String::from_utf8_lossy(result)),
-                result_rest: *rest,
-                ..shown
+                truncated_bytes: *rest,
+                ..row
             },
-            StepEvent::Failed { reason, .. } => Self { state: "failed", reason: Some(reason), ..shown },
-            StepEvent::Open { source, .. } => Self { state: "open", reason: Some(source), ..shown },
+            StepEvent::Failed { reason, .. } => Self { state: "failed", reason: Some(reason), ..row },
+            StepEvent::Reset { source, .. } => Self { state: "pending", reason: Some(source), ..row },
         }
     }
 
-    fn words(&self) -> String {
+    fn describe(&self) -> String {
         match (self.state, self.worker.or(self.reason)) {
-            ("begun", Some(worker)) => format!("begun by {worker}"),
-            ("open", Some(source)) => format!("is to be done again, says {source}"),
+            ("started", Some(worker)) => format!("started by {worker}"),
+            ("pending", Some(source)) => format!("reset to pending by {source}"),
             (state, Some(reason)) => format!("{state}: {reason}"),
-            (state, None) if self.result_rest > 0 => {
-                format!("{state}, without {} of its result", count(self.result_rest, "byte"))
+            (state, None) if self.truncated_bytes > 0 => {
+                format!(
+                    "{state}, with {} of its result truncated",
+                    format_count(self.truncated_bytes, "byte")
+                )
             }
             (state, None) => state.to_owned(),
         }
     }
 
-    fn tone(&self) -> Tone {
+    fn row_style(&self) -> RowStyle {
         match self.state {
-            "done" => Tone::Good,
-            "failed" => Tone::Bad,
-            _ => Tone::Plain,
+            "done" => RowStyle::Good,
+            "failed" => RowStyle::Bad,
+            _ => RowStyle::Plain,
         }
     }
 }
 
-/// A run, as JSON.
+/// The JSON output for a run.
 #[derive(Debug, Serialize)]
-struct ListedRun<'a> {
+struct RunJson<'a> {
     job: &'a str,
     id: &'a str,
     at_ms: i64,
@@ -271,52 +296,47 @@ struct ListedRun<'a> {
     worker: Option<&'a str>,
 }
 
-/// How a run stands, for people.
-pub(crate) fn standing(run: &JobRun) -> String {
+/// Describes the state of a run.
+pub(crate) fn describe_run(run: &JobRunSummary) -> String {
     let at = match &run.state {
-        RunState::Complete { .. } => return "complete".to_owned(),
-        RunState::Failed { step, reason } => format!("{step} has failed: {reason}"),
-        RunState::Open { step } => format!("at {step}"),
+        JobRunState::Complete { .. } => return "complete".to_owned(),
+        JobRunState::Failed { step, reason } => format!("{step} failed: {reason}"),
+        JobRunState::InProgress { step } => format!("at {step}"),
     };
     match &run.worker {
-        Some(worker) => format!("runs on {worker}, {at}"),
+        Some(worker) => format!("running on {worker}, {at}"),
         None if run.is_cancelled => format!("cancelled, {at}"),
-        None => format!("stands still, {at}"),
+        None => format!("stalled, {at}"),
     }
 }
 
-async fn history(args: &HistoryArgs, client: &Client, output: &mut Output) -> Result<(), Failure> {
+async fn history(args: &HistoryArgs, client: &Client, output: &mut BufferedStdout) -> Result<(), CliError> {
     let mut runs = runs(client, args.job.as_deref()).await?;
     if let Some(job) = &args.job
         && runs.is_empty()
     {
-        return Err(Exit::Precondition.because(format!("there is no run of {}", visible(job))));
+        return Err(
+            CliExitCode::Precondition.because(format!("there is no run of the job {}", sanitize(job)))
+        );
     }
     if args.job.is_none() {
-        // `sequor once --list` has these.
-        runs.retain(|run| !run.job.starts_with(ONCE));
+        // Omit the runs of `once` tasks, which `sequor once --list` shows.
+        runs.retain(|run| !run.job.starts_with(ONCE_PREFIX));
         let newest: BTreeMap<_, _> = runs.into_iter().map(|run| (run.job.clone(), run)).collect();
         runs = newest.into_values().collect();
     }
     let mut table = Table::new(["job", "run", "since", "state"]);
     for run in &runs {
-        let (JobRun { job, id, at_ms, worker, .. }, state) = (run, standing(run));
-        let complete = matches!(run.state, RunState::Complete { .. });
-        if args.output == Shape::Json {
-            output.push_json(&ListedRun {
-                job,
-                id,
-                at_ms: *at_ms,
-                state,
-                complete,
-                worker: worker.as_deref(),
-            });
+        let (JobRunSummary { job, id, at_ms, worker, .. }, state) = (run, describe_run(run));
+        let complete = matches!(run.state, JobRunState::Complete { .. });
+        if args.output == OutputFormat::Json {
+            output.push_json(&RunJson { job, id, at_ms: *at_ms, state, complete, worker: worker.as_deref() });
             continue;
         }
-        let tone = if run.stands_still() { Tone::Bad } else { Tone::Plain };
-        table.row(tone, [visible(job), visible(id), moment(*at_ms), visible(&state)]);
+        let tone = if run.is_stalled() { RowStyle::Bad } else { RowStyle::Plain };
+        table.row(tone, [sanitize(job), sanitize(id), format_timestamp(*at_ms), sanitize(&state)]);
     }
-    if args.output == Shape::Table {
+    if args.output == OutputFormat::Table {
         output.buffer().extend_from_slice(table.text(..0).as_bytes());
     }
     Ok(())

@@ -1,4 +1,4 @@
-//! Runs a job: its steps one after the other, from the first that is not done.
+//! Executes a job: runs its steps in order, starting with the first one that is not done.
 
 use std::{
     fs::{self, Permissions},
@@ -10,398 +10,445 @@ use std::{
 };
 
 use clap::ValueHint;
+use sequor_cli_common::{
+    connection,
+    exit_codes::{CliError, CliExitCode, ErrorContext as _},
+    global_flags::{GlobalArgs, printable_name, session_ttl},
+    signals::ShutdownSignalListener,
+    terminal::{
+        buffered_stdout,
+        cluster_wait_notice::{self, WaitNoticeDelay},
+        humanize::time,
+        sanitize::sanitize,
+    },
+};
+use sequor_client::{
+    LockError,
+    durable_jobs::{CHUNKED_VALUE_BYTES_MAX, JobRunHandle, JobStepRunner, StepEvent, StepState, purge_runs},
+    protocol::Revision,
+};
 use tempfile::TempDir;
 use tokio::time::{sleep, timeout};
 
-use sequor_client::{
-    LockError,
-    protocol::Revision,
-    steps::{LONG_BYTES_MAX, StepEvent, StepRun, StepState, Steps, forget_runs},
-};
-
 use super::{
-    file::{Job, Kind, Step, variable},
-    result::Kept,
+    job_file::{Job, Step, StepRecoveryPolicy, result_env_var},
+    output_tail::OutputTail,
 };
-use sequor_cli_common::{global::{Global, lifetime, plain_name}, exit::{Context as _, Exit, Failure}, interruption::Interruptions, remote, terminal::{output, visible::visible, waiting::{self, Told}, words::time}};
-use crate::supervisor::{self, Command, END_AT_ONCE, End, Place, Stop, Supervisor, by_signal, last_line};
+use crate::supervisor::{
+    self, CommandExit, CommandSlot, STOP_ON_SIGNAL, SupervisedCommand, Supervisor, SupervisorStopReason,
+    last_line, signal_from_exit_code,
+};
 
-/// The id of a run whose command says none.
-const FIRST: &str = "1";
-/// How much is kept of a result that no other step needs. Bytes.
-const UNNEEDED_BYTES: usize = 64 << 10;
+/// The run id if `--id` is not given.
+const DEFAULT_RUN_ID: &str = "1";
+/// Maximum stored size in bytes of a step result that no other step needs.
+const UNUSED_RESULT_BYTES_MAX: usize = 64 << 10;
 
 #[derive(Debug, clap::Args)]
 pub(super) struct RunArgs {
-    /// The job.
+    /// The job file.
     #[arg(value_hint = ValueHint::FilePath, required = true)]
     file: Option<PathBuf>,
 
-    /// Which run of the job this is: what has the same id is done once. In a schedule, it is the due time. Without it,
-    /// a job is run once and never again.
-    #[arg(long, value_name = "ID", value_parser = plain_name, env = "SEQUOR_DUE")]
+    /// Id of the run: each id runs once. Under `sequor cron`, the default is the fire time. Without an id, the job runs
+    /// only once ever.
+    #[arg(long, value_name = "ID", value_parser = printable_name, env = "SEQUOR_FIRE_TIME")]
     id: Option<String>,
 
-    /// Say of a step that was begun whether it is done: STEP=done, or STEP=again to run it once more.
-    #[arg(long, value_name = "STEP=HOW", value_parser = settlement)]
-    settle: Option<(String, bool)>,
+    /// Resolve an interrupted step: STEP=done marks it as done, STEP=again runs it again.
+    #[arg(long, value_name = "STEP=OUTCOME", value_parser = parse_resolution)]
+    resolve: Option<(String, bool)>,
 
-    /// What the step has printed that is settled as done, for the steps that need it.
-    #[arg(long, value_name = "FILE", requires = "settle", value_hint = ValueHint::FilePath)]
+    /// File with the result of the step that --resolve marks as done. Later steps that need the result read it.
+    #[arg(long, value_name = "FILE", requires = "resolve", value_hint = ValueHint::FilePath)]
     result: Option<PathBuf>,
 
-    /// How many complete runs of this job keep their results, the newest ones.
+    /// Keep the results of the newest N completed runs of this job.
     #[arg(long, value_name = "N", default_value_t = 100)]
     keep: usize,
 
-    /// How long others wait when this machine or its connection dies: from 500ms to 1h.
-    #[arg(long, value_name = "TIME", default_value = "10s", value_parser = lifetime)]
+    /// Lock TTL: how long other runners wait if this machine or its connection fails. From 500ms to 1h.
+    #[arg(long, value_name = "TIME", default_value = "10s", value_parser = session_ttl)]
     ttl: Duration,
 }
 
-fn settlement(text: &str) -> Result<(String, bool), String> {
+fn parse_resolution(text: &str) -> Result<(String, bool), String> {
     match text.rsplit_once('=') {
         Some((step, "done")) => Ok((step.to_owned(), true)),
         Some((step, "again")) => Ok((step.to_owned(), false)),
-        _ => Err("write STEP=done or STEP=again".to_owned()),
+        _ => Err("expected STEP=done or STEP=again".to_owned()),
     }
 }
 
-fn say(text: &str) -> Result<(), Failure> {
-    output::tell(&format!("{}\n", visible(text)))
+fn print_line(text: &str) -> Result<(), CliError> {
+    buffered_stdout::print_best_effort(&format!("{}\n", sanitize(text)))
 }
 
-pub(super) async fn run(mut args: RunArgs, global: &Global) -> Result<(), Failure> {
-    let job = Job::read(args.file.as_deref().expect("clap wants one"))?;
-    let client = remote::connect(global).await?;
-    let mut interruptions = Interruptions::listen()?;
-    let steps = Steps::new(&client, &job.name, args.id.as_deref().unwrap_or(FIRST));
-    // Who cancels it from now on means this run, too.
+pub(super) async fn run(mut args: RunArgs, global: &GlobalArgs) -> Result<(), CliError> {
+    let job = Job::read(args.file.as_deref().expect("clap requires FILE"))?;
+    let client = connection::connect(global).await?;
+    let mut interruptions = ShutdownSignalListener::listen()?;
+    let steps = JobRunHandle::new(&client, &job.name, args.id.as_deref().unwrap_or(DEFAULT_RUN_ID));
+    // Clear an earlier cancellation. From here on, a cancellation applies to this invocation.
     steps.resume().await?;
-    let settled = last_of_settled(&args, &steps).await?;
+    let resolved_revision = revision_to_resolve(&args, &steps).await?;
     let done = loop {
-        let taking = async { Ok(steps.run(remote::own_name(), args.ttl).await?) };
-        let mut run = match interruptions.during(waiting::during(&client, Told::Person, taking)).await {
+        let acquire = async { Ok(steps.run(connection::process_name(), args.ttl).await?) };
+        let mut run = match interruptions
+            .run_until_signal(cluster_wait_notice::with_outage_notices(
+                &client,
+                WaitNoticeDelay::Interactive,
+                acquire,
+            ))
+            .await
+        {
             Ok(run) => run,
-            // It may have the lock already. To close the client gives that back.
+            // The lock may already have been granted. Closing the client releases it.
             Err(failure) => break Err(failure),
         };
-        let supervisor = Supervisor::new(run.tenure(), END_AT_ONCE, global);
-        let mut runner = Runner { job: &job, run: &mut run, supervisor: &supervisor };
-        let done = supervisor.during(&mut interruptions, runner.work(&args, settled)).await;
-        supervisor.give_back(run.end()).await;
-        match (done, supervisor.stop()) {
-            (Err(failure), None | Some(Stop::Lost)) if is_unheard(&failure, &supervisor) => {}
-            (Err(failure), Some(_)) if is_unheard(&failure, &supervisor) => break Err(supervisor.failure()),
+        let supervisor = Supervisor::new(run.validity(), STOP_ON_SIGNAL, global);
+        let mut runner = JobRunner { job: &job, run: &mut run, supervisor: &supervisor };
+        let done = supervisor.supervise(&mut interruptions, runner.work(&args, resolved_revision)).await;
+        supervisor.release_lease(run.release()).await;
+        match (done, supervisor.stop_reason()) {
+            (Err(failure), None | Some(SupervisorStopReason::Lost))
+                if is_lock_lost(&failure, &supervisor) => {}
+            (Err(failure), Some(_)) if is_lock_lost(&failure, &supervisor) => break Err(supervisor.failure()),
             (done, _) => break done,
         }
-        output::say(
+        buffered_stdout::notice(
             "sequor run",
-            "the cluster has not heard of this runner for too long, and another one may go on with the run. A step that ran \
-             was ended, and counts as interrupted. This runner goes on when it can",
+            "this runner lost its lock, and another runner may resume the run. Any running step was stopped, and \
+             counts as interrupted. This runner continues when it can",
         );
-        // That is noted. If it is not, somebody has to look again.
-        args.settle = None;
+        // Do not apply `--resolve` twice. Either the resolution has been recorded, or the operator must check the step
+        // again.
+        args.resolve = None;
     };
     if done.is_ok() {
-        // The next run does it otherwise.
-        let _kept = timeout(Duration::from_secs(5), forget_runs(&client, &job.name, args.keep)).await;
+        // Deleting old results is best effort: if it fails, the next run deletes them.
+        let _best_effort = timeout(Duration::from_secs(5), purge_runs(&client, &job.name, args.keep)).await;
     }
     client.close().await;
     done
 }
 
-/// The last event of the step that `--settle` names. What the user says is about this one, and no later one.
-async fn last_of_settled(args: &RunArgs, steps: &Steps) -> Result<Option<Revision>, Failure> {
-    let Some((step, _)) = &args.settle else { return Ok(None) };
+/// Returns the revision of the last event of the step that `--resolve` names. The resolution is rejected if the step
+/// has a newer event by the time the lock is acquired.
+async fn revision_to_resolve(args: &RunArgs, steps: &JobRunHandle) -> Result<Option<Revision>, CliError> {
+    let Some((step, _)) = &args.resolve else { return Ok(None) };
     Ok(steps
         .last_events()
         .await?
         .into_iter()
-        .find(|noted| noted.event.step() == step)
-        .map(|noted| noted.revision))
+        .find(|record| record.event.step() == step)
+        .map(|record| record.revision))
 }
 
-fn failed(step: &str, reason: &str) -> Failure {
-    Exit::Error.because(format!("the step {step} has failed: {reason}. Run the job again to go on with it"))
+fn failed(step: &str, reason: &str) -> CliError {
+    CliExitCode::Error.because(format!("the step {step} failed: {reason}. Run the job again to resume it"))
 }
 
-/// Whether the work has only ended because the cluster has not heard of this runner.
-fn is_unheard(failure: &Failure, supervisor: &Supervisor) -> bool {
+/// Returns whether the run failed only because this runner lost its lock.
+fn is_lock_lost(failure: &CliError, supervisor: &Supervisor) -> bool {
     match failure {
-        Failure::Told { exit: Exit::Unreachable, .. } => supervisor.stop().is_some(),
-        failure => *failure == supervisor::lost() || *failure == LockError::Lost.into(),
+        CliError::Message { exit: CliExitCode::Unreachable, .. } => supervisor.stop_reason().is_some(),
+        failure => *failure == supervisor::lock_lost() || *failure == LockError::Lost.into(),
     }
 }
 
-/// The holder of a run's lock.
-struct Runner<'a> {
+/// Executes the steps while holding the run's lock.
+struct JobRunner<'a> {
     job: &'a Job,
-    run: &'a mut StepRun,
+    run: &'a mut JobStepRunner,
     supervisor: &'a Supervisor,
 }
 
-impl Runner<'_> {
-    /// `settled` is the last event of the step that `--settle` names, as it was before the wait for the lock.
-    async fn work(&mut self, args: &RunArgs, settled: Option<Revision>) -> Result<(), Failure> {
-        match &args.settle {
-            Some((step, _)) if self.run.found(step) != settled => {
-                return Err(Exit::Precondition.because(format!(
-                    "nothing was done: another runner has gone on with the step {step} while this one waited. Look \
-                     again whether it needs --settle: `sequor run status`"
+impl JobRunner<'_> {
+    /// Runs the job. `resolved_revision` is the revision of the last event of the step that `--resolve` names, as read
+    /// before waiting for the lock.
+    async fn work(&mut self, args: &RunArgs, resolved_revision: Option<Revision>) -> Result<(), CliError> {
+        match &args.resolve {
+            Some((step, _)) if self.run.initial_revision(step) != resolved_revision => {
+                return Err(CliExitCode::Precondition.because(format!(
+                    "nothing was done: another runner continued the step {step} while this one was waiting. Check \
+                     with `sequor run status` whether it still needs --resolve"
                 )));
             }
-            _ => self.refuse_complete(args).await?,
+            _ => self.reject_if_complete(args).await?,
         }
-        if let Some((step, was_done)) = &args.settle {
-            self.settle_as_told(step, *was_done, args.result.as_deref()).await?;
+        if let Some((step, was_done)) = &args.resolve {
+            self.apply_resolution(step, *was_done, args.result.as_deref()).await?;
         }
         let job = self.job;
-        if let Some(gone) =
-            self.run.begun().into_iter().find(|name| job.steps.iter().all(|step| step.name != **name))
+        if let Some(removed) =
+            self.run.started_steps().into_iter().find(|name| job.steps.iter().all(|step| step.name != **name))
         {
-            return Err(Exit::Precondition.because(format!(
-                "this run has begun the step {gone}, which the job does not have now. If it has another name, it would \
-                 be done twice: give it the old one back. If it is gone, add `--settle {gone}=again`"
+            return Err(CliExitCode::Precondition.because(format!(
+                "this run has started the step {removed}, which is no longer in the job file. If the step was \
+                 renamed, restore its old name, so that it does not run twice. If the step was removed on purpose, \
+                 pass `--resolve {removed}=again`"
             )));
         }
         for step in &job.steps {
-            if let StepState::Begun { worker } = self.run.state(&step.name) {
-                self.settle(step, worker, &mut self.supervisor.place()?).await?;
+            if let StepState::Started { worker } = self.run.state(&step.name) {
+                self.resolve_interrupted(step, worker, &mut self.supervisor.reserve_slot()?).await?;
             }
             if let StepState::Done { .. } = self.run.state(&step.name) {
-                say(&format!("{}  was done before", step.name))?;
+                print_line(&format!("{}  already done", step.name))?;
                 continue;
             }
-            if self.run.steps().is_cancelled().await? {
+            if self.run.handle().is_cancelled().await? {
                 return Err(
-                    Exit::Precondition.because("somebody has cancelled this run; run it again to go on")
+                    CliExitCode::Precondition.because("this run was cancelled; run it again to resume")
                 );
             }
-            self.carry_out(step).await?;
+            self.run_with_retries(step).await?;
         }
         Ok(self.run.complete(job.commands(|_| true).as_bytes()).await?)
     }
 
-    /// Refuses a run that is complete, if this command may mean another one.
-    async fn refuse_complete(&self, args: &RunArgs) -> Result<(), Failure> {
+    /// Fails if the run is already complete and the user probably meant to start a different run.
+    async fn reject_if_complete(&self, args: &RunArgs) -> Result<(), CliError> {
         let (job, run) = (self.job, &*self.run);
         let is_done = |step: &Step| matches!(run.state(&step.name), StepState::Done { .. });
         if args.id.is_none() && job.steps.iter().all(is_done) {
-            return Err(Exit::Precondition.because(format!(
-                "nothing was done: the run {FIRST} of {} is complete, and this command does not say which run it is. \
-                 Add `--id`, for example --id \"$(date +%F)\" for one run each day",
+            return Err(CliExitCode::Precondition.because(format!(
+                "nothing was done: run {DEFAULT_RUN_ID} of {} is complete, and no run id was given. Pass `--id`, \
+                 for example --id \"$(date +%F)\" for one run per day",
                 job.name
             )));
         }
-        // The file can have more steps than when the run was complete.
-        if args.settle.is_none() && !run.steps().is_complete_with(job.commands(is_done).as_bytes()).await? {
-            return Err(Exit::Precondition.because(format!(
-                "nothing was done: this run of {} is complete, and it had other commands. If this is another job, give \
-                 it another name; if it is another run, another --id",
+        // Compare only the steps that are done, because steps may have been added to the file since the run completed.
+        if args.resolve.is_none() && !run.handle().matches_content(job.commands(is_done).as_bytes()).await? {
+            return Err(CliExitCode::Precondition.because(format!(
+                "nothing was done: this run of {} completed with different commands. Give a different job another \
+                 name, or a different run another --id",
                 job.name
             )));
         }
         Ok(())
     }
 
-    /// Notes what the user says of a step.
-    async fn settle_as_told(
+    /// Records the resolution given with `--resolve`.
+    async fn apply_resolution(
         &mut self,
         step: &str,
         was_done: bool,
         result: Option<&Path>,
-    ) -> Result<(), Failure> {
-        // The same command may be run twice, and must not do a step twice then.
-        let is_unsettled = match self.run.state(step) {
-            StepState::Open => false,
-            StepState::Begun { .. } => true,
-            StepState::Done { rest: 1.., .. } if self.job.needs(step) => true,
+    ) -> Result<(), CliError> {
+        // Accept the resolution only for a step that still needs one, so that repeating the same command line does not
+        // execute the step twice.
+        let is_unresolved = match self.run.state(step) {
+            StepState::Pending => false,
+            StepState::Started { .. } => true,
+            StepState::Done { truncated_bytes: 1.., .. } if self.job.is_needed(step) => true,
             StepState::Done { .. } => !was_done && self.job.steps.iter().all(|known| known.name != step),
         };
-        match (is_unsettled, was_done) {
+        match (is_unresolved, was_done) {
             (true, true) => {
                 let result = match result {
                     Some(path) => fs::read(path).context(|| format!("cannot read {}", path.display()))?,
-                    None if self.job.needs(step) => {
-                        return Err(Exit::Precondition.because(format!(
-                            "another step needs the result of {step}: add `--result FILE`, a file with what {step} has \
-                             printed"
+                    None if self.job.is_needed(step) => {
+                        return Err(CliExitCode::Precondition.because(format!(
+                            "another step needs the result of {step}: pass `--result FILE` with the output of {step}"
                         )));
                     }
                     None => Vec::new(),
                 };
-                Ok(self.run.done(step, result).await?)
+                Ok(self.run.finish_step(step, result).await?)
             }
             (true, false) => Ok(self
                 .run
-                .note(StepEvent::Open { step: step.to_owned(), source: remote::own_name() })
+                .record(StepEvent::Reset { step: step.to_owned(), source: connection::process_name() })
                 .await?),
-            _ => Err(Exit::Precondition.because(format!(
-                "nothing was done: the step {step} was not begun, or is done. Leave out --settle"
+            _ => Err(CliExitCode::Precondition.because(format!(
+                "nothing was done: the step {step} was not started, or is already done. Omit --resolve"
             ))),
         }
     }
 
-    /// Notes that a step is done, also if its result is too long for the steps that need it.
-    async fn done(&mut self, step: &Step, mut printed: Kept) -> Result<(), Failure> {
-        if printed.rest > 0 {
-            printed.cut(UNNEEDED_BYTES);
+    /// Records a step as done, even if its result is too large for the steps that need it.
+    async fn record_done(&mut self, step: &Step, mut captured: OutputTail) -> Result<(), CliError> {
+        if captured.dropped > 0 {
+            captured.truncate_front(UNUSED_RESULT_BYTES_MAX);
         }
-        let Kept { kept, rest, .. } = printed;
-        Ok(self.run.note(StepEvent::Done { step: step.name.clone(), result: kept.into(), rest }).await?)
+        let OutputTail { bytes: kept, dropped: rest, .. } = captured;
+        Ok(self
+            .run
+            .record(StepEvent::Done { step: step.name.clone(), result: kept.into(), truncated_bytes: rest })
+            .await?)
     }
 
-    /// Refuses a step that needs a result of which only the end is kept.
-    fn refuse_cut_results(&self, step: &Step) -> Result<(), Failure> {
+    /// Rejects a step that needs a result that was truncated.
+    fn reject_truncated_inputs(&self, step: &Step) -> Result<(), CliError> {
         for need in &step.needs {
-            let StepState::Done { result, rest: rest @ 1.. } = self.run.state(need) else { continue };
-            let why = match result.len() as u64 + rest {
-                bytes if bytes > LONG_BYTES_MAX as u64 => format!(
-                    "it has {bytes} bytes, and {LONG_BYTES_MAX} are possible. Let it write a file, and print the name"
-                ),
-                _ => "no step needed it then".to_owned(),
+            let StepState::Done { result, truncated_bytes: rest @ 1.. } = self.run.state(need) else {
+                continue;
             };
-            return Err(Exit::Error.because(format!(
-                "{need} is done, and {} needs its result, but only the end of that is kept: {why}. If {need} can be \
-                 done once more, add `--settle {need}=again`. Else add `--settle {need}=done --result FILE`",
+            let cause = match result.len() as u64 + rest {
+                bytes if bytes > CHUNKED_VALUE_BYTES_MAX as u64 => format!(
+                    "it has {bytes} bytes, and the limit is {CHUNKED_VALUE_BYTES_MAX}. Make the step write a file \
+                     and print its name"
+                ),
+                _ => "no step needed it when it ran".to_owned(),
+            };
+            return Err(CliExitCode::Error.because(format!(
+                "step {need} is done, and step {} needs its result, but the result was truncated: {cause}. If {need} \
+                 can safely run again, pass `--resolve {need}=again`. Otherwise pass `--resolve {need}=done --result \
+                 FILE`",
                 step.name
             )));
         }
         Ok(())
     }
 
-    /// Finds out what became of a step whose end nobody has seen.
-    async fn settle(&mut self, step: &Step, worker: String, place: &mut Place) -> Result<(), Failure> {
+    /// Resolves an interrupted step according to its `kind`.
+    async fn resolve_interrupted(
+        &mut self,
+        step: &Step,
+        worker: String,
+        slot: &mut CommandSlot,
+    ) -> Result<(), CliError> {
         let name = step.name.clone();
         let source = match step.kind {
-            Kind::Manual => {
-                return Err(Exit::Precondition.because(format!(
-                    "the step {name} was begun by {worker}, and interrupted: look whether it was done, and then add \
-                     `--settle {name}=done` or `--settle {name}=again`"
+            StepRecoveryPolicy::Manual => {
+                return Err(CliExitCode::Precondition.because(format!(
+                    "the step {name} was started by {worker} and interrupted: check whether it completed, and then \
+                     pass `--resolve {name}=done` or `--resolve {name}=again`"
                 )));
             }
-            Kind::Idempotent => "the job: it may be run again".to_owned(),
-            Kind::Transactional => match self.command(&step.check, step, place).await? {
-                Ended::Code(0, printed) => return self.done(step, printed).await,
-                Ended::Code(1, _) => "its check".to_owned(),
-                Ended::Code(code, _) => {
-                    let reason = format!("its check ended with {code}, which is neither yes (0) nor no (1)");
+            StepRecoveryPolicy::Idempotent => "the job file: the step is idempotent".to_owned(),
+            StepRecoveryPolicy::Transactional => match self.run_command(&step.check, step, slot).await? {
+                StepExit::Code(0, captured) => return self.record_done(step, captured).await,
+                StepExit::Code(1, _) => "its check".to_owned(),
+                StepExit::Code(code, _) => {
+                    let reason = format!("its check exited with {code}; expected 0 (done) or 1 (not done)");
                     return Err(failed(&name, &reason));
                 }
-                Ended::Killed(reason) => return Err(failed(&name, &reason)),
+                StepExit::Killed(reason) => return Err(failed(&name, &reason)),
             },
         };
-        Ok(self.run.note(StepEvent::Open { step: name, source }).await?)
+        Ok(self.run.record(StepEvent::Reset { step: name, source }).await?)
     }
 
-    /// Runs a step until it is done, or has failed too often.
-    async fn carry_out(&mut self, step: &Step) -> Result<(), Failure> {
-        let (name, mut pause) = (&step.name, step.backoff);
-        self.refuse_cut_results(step)?;
-        for left in (0..=step.retries).rev() {
+    /// Runs a step until it succeeds or its retries are exhausted.
+    async fn run_with_retries(&mut self, step: &Step) -> Result<(), CliError> {
+        let (name, mut delay) = (&step.name, step.backoff);
+        self.reject_truncated_inputs(step)?;
+        for retries_left in (0..=step.retries).rev() {
             let Some(reason) = self.attempt(step).await? else { break };
-            if left == 0 {
+            if retries_left == 0 {
                 return Err(failed(name, &reason));
             }
-            output::say("sequor run", &format!("{name} has failed ({reason}); again in {}", time(pause)));
-            sleep(pause).await;
-            pause = pause.saturating_mul(2).min(Duration::from_secs(3600));
+            buffered_stdout::notice(
+                "sequor run",
+                &format!("{name} failed ({reason}); retrying in {}", time(delay)),
+            );
+            sleep(delay).await;
+            delay = delay.saturating_mul(2).min(Duration::from_secs(3600));
         }
         Ok(())
     }
 
-    /// Runs a step once. Returns why it is not done.
-    async fn attempt(&mut self, step: &Step) -> Result<Option<String>, Failure> {
-        let (name, begun, mut place) = (&step.name, Instant::now(), self.supervisor.place()?);
-        self.run.begin(name).await?;
-        if self.supervisor.stop().is_some() {
-            // Else somebody would have to look whether it was done.
-            let source = "its runner, who has not started it".to_owned();
-            self.run.note(StepEvent::Open { step: name.clone(), source }).await?;
+    /// Runs a step once. Returns the reason if it failed.
+    async fn attempt(&mut self, step: &Step) -> Result<Option<String>, CliError> {
+        let (name, started_at, mut slot) = (&step.name, Instant::now(), self.supervisor.reserve_slot()?);
+        self.run.start_step(name).await?;
+        if self.supervisor.stop_reason().is_some() {
+            // Record that the step never started. Otherwise it would count as interrupted, and need manual resolution.
+            let source = "its runner, which stopped before starting it".to_owned();
+            self.run.record(StepEvent::Reset { step: name.clone(), source }).await?;
             return Err(self.supervisor.failure());
         }
-        let (reason, is_unclear) = match self.command(&step.command, step, &mut place).await? {
-            Ended::Code(0, printed) => {
-                self.done(step, printed).await?;
-                return say(&format!("{name}  done in {}", time(begun.elapsed()))).map(|()| None);
+        let (reason, is_outcome_unknown) = match self.run_command(&step.command, step, &mut slot).await? {
+            StepExit::Code(0, captured) => {
+                self.record_done(step, captured).await?;
+                return print_line(&format!("{name}  done in {}", time(started_at.elapsed()))).map(|()| None);
             }
-            Ended::Code(code, printed) => {
-                let line = last_line(&printed.kept);
-                let line = if line.is_empty() { line } else { format!(", and it printed: {line}") };
-                (format!("exit code {code}{line}"), step.kind == Kind::Transactional)
+            StepExit::Code(code, captured) => {
+                let line = last_line(&captured.bytes);
+                let line = if line.is_empty() { line } else { format!(", last output: {line}") };
+                (format!("exit code {code}{line}"), step.kind == StepRecoveryPolicy::Transactional)
             }
-            Ended::Killed(reason) => (reason, true),
+            StepExit::Killed(reason) => (reason, true),
         };
-        // Nobody knows how far it came, as if its runner had died. A program also fails if it has committed, and the
-        // answer of the database was lost.
-        if is_unclear {
-            self.settle(step, remote::own_name(), &mut place).await?;
+        // The step's outcome is unknown, so resolve it as if its runner had died. This includes a transactional step
+        // that exited with an error, because it may have committed and then lost the database's response.
+        if is_outcome_unknown {
+            self.resolve_interrupted(step, connection::process_name(), &mut slot).await?;
             if let StepState::Done { .. } = self.run.state(name) {
-                return say(&format!("{name}  was done, says its check; but {reason}")).map(|()| None);
+                return print_line(&format!("{name}  done according to its check, although: {reason}"))
+                    .map(|()| None);
             }
         }
-        self.run.note(StepEvent::Failed { step: name.clone(), reason: reason.clone() }).await?;
+        self.run.record(StepEvent::Failed { step: name.clone(), reason: reason.clone() }).await?;
         Ok(Some(reason))
     }
 
-    /// Writes the results that a step needs into a private folder. Returns the command, and that folder.
-    fn prepare(&self, words: &[String], step: &Step) -> Result<(Command, TempDir), Failure> {
+    /// Writes the results that a step needs to a private temporary directory. Returns the command and the directory.
+    fn prepare(&self, argv: &[String], step: &Step) -> Result<(SupervisedCommand, TempDir), CliError> {
         let own = Permissions::from_mode(0o700);
-        let folder = tempfile::Builder::new().prefix("sequor-run-").permissions(own).tempdir();
-        let cannot = || "cannot write the results into a temporary folder: see TMPDIR".to_owned();
-        let folder = folder.context(cannot)?;
-        let mut command = Command::new(words).unattended().limit(Some(step.limit)).stdout(Stdio::piped());
+        let dir = tempfile::Builder::new().prefix("sequor-run-").permissions(own).tempdir();
+        let cannot = || "cannot write the results to a temporary directory: check TMPDIR".to_owned();
+        let dir = dir.context(cannot)?;
+        let mut command =
+            SupervisedCommand::new(argv).unattended().with_timeout(Some(step.timeout)).stdout(Stdio::piped());
         command =
             command.env("SEQUOR_STEP", &step.name).env("SEQUOR_STEP_TOKEN", self.run.token().to_string());
         for need in &step.needs {
             if let StepState::Done { result, .. } = self.run.state(need) {
-                let file = folder.path().join(variable(need));
+                let file = dir.path().join(result_env_var(need));
                 fs::write(&file, result).context(cannot)?;
-                command = command.env(variable(need), file);
+                command = command.env(result_env_var(need), file);
             }
         }
-        // A person sees it anyway, with colours and bars.
-        Ok((command.pipe_stderr(!stderr().is_terminal()), folder))
+        // On a terminal, pass stderr through so that colors and progress bars work.
+        Ok((command.pipe_stderr(!stderr().is_terminal()), dir))
     }
 
-    /// Runs a command of a step. What it prints is its own result.
-    async fn command(&self, words: &[String], step: &Step, place: &mut Place) -> Result<Ended, Failure> {
-        let started =
-            self.prepare(words, step).and_then(|(command, folder)| Ok((place.start(command)?, folder)));
+    /// Runs the command or the check of a step, and captures its stdout.
+    async fn run_command(
+        &self,
+        argv: &[String],
+        step: &Step,
+        slot: &mut CommandSlot,
+    ) -> Result<StepExit, CliError> {
+        let started = self.prepare(argv, step).and_then(|(command, dir)| Ok((slot.start(command)?, dir)));
         let (mut outputs, _folder) = match started {
             Ok(started) => started,
-            Err(error) if self.supervisor.stop().is_some() => return Err(error),
+            Err(error) if self.supervisor.stop_reason().is_some() => return Err(error),
             Err(error) => {
-                output::say("sequor run", &visible(&error.to_string()));
-                return Ok(Ended::Code(127, Kept::new(0)));
+                buffered_stdout::notice("sequor run", &sanitize(&error.to_string()));
+                return Ok(StepExit::Code(127, OutputTail::new(0)));
             }
         };
-        let stdout = outputs.stdout.take().expect("it is piped");
-        let said = supervisor::Printed::by(outputs);
-        let most = if self.job.needs(&step.name) { LONG_BYTES_MAX } else { UNNEEDED_BYTES };
-        let mut printed = Kept::new(most);
-        let ended = printed.read_to_end(stdout, place).await;
-        // This also passes on the end of what it has said.
-        let line = said.last_line().await;
-        let End::Code(code) = ended? else {
-            return Ok(Ended::Killed(format!("it took longer than {}", time(step.limit))));
+        let stdout = outputs.stdout.take().expect("stdout is piped");
+        let stderr_tail = supervisor::OutputForwarder::start(outputs);
+        let max_bytes =
+            if self.job.is_needed(&step.name) { CHUNKED_VALUE_BYTES_MAX } else { UNUSED_RESULT_BYTES_MAX };
+        let mut captured = OutputTail::new(max_bytes);
+        let ended = captured.read_to_end(stdout, slot).await;
+        // Waiting for the last line also forwards the remainder of the command's stderr.
+        let line = stderr_tail.last_line().await;
+        let CommandExit::Code(code) = ended? else {
+            return Ok(StepExit::Killed(format!("it timed out after {}", time(step.timeout))));
         };
         if code != 0 && !line.is_empty() {
-            // Of a failure, the last line is told, and most programs write it to stderr.
-            printed.kept = line.into();
+            // A failure is reported with the last line of output, which most programs write to stderr.
+            captured.bytes = line.into();
         }
-        Ok(match by_signal(code) {
-            Some(signal) => Ended::Killed(format!("it was ended by signal {signal}")),
-            None => Ended::Code(code.into(), printed),
+        Ok(match signal_from_exit_code(code) {
+            Some(signal) => StepExit::Killed(format!("it was killed by signal {signal}")),
+            None => StepExit::Code(code.into(), captured),
         })
     }
 }
 
-/// How a command has ended.
-enum Ended {
-    /// By itself, with this code and what it has printed.
-    Code(i32, Kept),
-    /// By somebody else. Nobody knows how far it came.
+/// How the command of a step ended.
+enum StepExit {
+    /// The command exited with this code and this output.
+    Code(i32, OutputTail),
+    /// The command was killed for this reason, so its progress is unknown.
     Killed(String),
 }

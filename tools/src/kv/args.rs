@@ -6,20 +6,20 @@ use clap::{
     ValueEnum,
     builder::{OsStringValueParser, TypedValueParser},
 };
-
+use sequor_cli_common::global_flags::{OutputFormat, duration, lease_ttl, number};
 use sequor_client::{
     Kv, KvError,
-    protocol::{Offset, Reads, Revision},
+    protocol::{Offset, ReadConsistency, Revision},
 };
 
-use super::script;
-use sequor_cli_common::global::{Shape, duration, lease_lifetime, number};
+use super::txn_script;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-Each transaction that changes keys makes a new revision. Earlier revisions can be read for an hour, or until they \
-are compacted; `sequor kv retain` changes the hour. Keys and values are bytes. For a VALUE of `-`, the command reads \
-the value from standard input, byte for byte: `printf %s 5 | sequor kv put n -` stores no line feed, and `echo 5` does.
+Each transaction that changes keys creates a new revision. Old revisions stay readable for one hour, or until they \
+are compacted; `sequor kv retain` changes the retention time. Keys and values are bytes. For a VALUE of `-`, the \
+command reads the value from standard input, byte for byte: `printf %s 5 | sequor kv put n -` stores no newline, but \
+`echo 5` does.
 
 Exit code 3: the key does not exist, or a condition did not hold.
 
@@ -40,7 +40,7 @@ pub(crate) struct KvArgs {
 pub(super) enum KvCommand {
     /// Set the value of a key.
     #[command(after_help = "\
-Without --ttl and --lease, the key stays for ever, also if it had a time to live before.
+Without --ttl or --lease, the key never expires, even if it had a TTL before.
 
 Examples:
   sequor kv put config/mode fast
@@ -48,11 +48,11 @@ Examples:
   sequor kv put alive/web-1 yes --ttl 30s             deleted after 30 s, unless you put it again")]
     Put {
         #[command(flatten)]
-        pair: Pair,
+        pair: KeyValueArgs,
         #[command(flatten)]
-        life: Life,
+        life: ExpiryArgs,
         #[command(flatten)]
-        output: Said,
+        output: OutputArgs,
     },
     /// Print the value of a key.
     #[command(after_help = "\
@@ -63,26 +63,27 @@ Examples:
   sequor kv get config/mode --at 17                   the value at revision 17
   sequor kv get config/mode --at-offset 5000          the value when record 5000 was written
   sequor kv get config/mode --stale                   from any broker, even without a leader
-  sequor kv get picture -o raw > picture.png          byte for byte, without a line feed
+  sequor kv get picture -o raw > picture.png          byte for byte, without a newline
   sequor kv get config/mode -o json | jq .modified    the revision that wrote the value")]
     Get {
         /// The key.
-        #[arg(value_parser = key())]
+        #[arg(value_parser = key_parser())]
         key: OsString,
         #[command(flatten)]
-        when: When,
-        /// How to print the value.
+        when: ReadArgs,
+        /// Output format.
         #[arg(short, long, default_value = "text")]
-        output: Format,
+        output: ValueFormat,
     },
     /// List keys and values in byte order of the keys.
     #[command(
         alias = "list",
         after_help = "\
-Without FROM and --prefix, the command lists all keys. All listed values belong to the same revision. If somebody \
-compacts that revision before a long list is complete, the command ends with an error: run it again.
+Without FROM and --prefix, the command lists all keys. All values are read at the same revision. If that revision is \
+compacted before a long list is complete, the command fails: run it again.
 
-With -o json, `newest` is the newest revision at the time of the answer: `sequor kv watch --from` the next one goes on there.
+With -o json, `current_revision` is the revision of the store at the time of the read. Pass the next revision to \
+`sequor kv watch --from` to follow all later changes.
 
 Examples:
   sequor kv range --prefix config/
@@ -90,32 +91,32 @@ Examples:
   sequor kv range --prefix jobs/ --limit 1 --descending -o json"
     )]
     Range {
-        /// First key of the range. Default: the first key of all.
+        /// Start of the range (inclusive). Default: the first key.
         #[arg(conflicts_with = "prefix")]
         from: Option<OsString>,
-        /// End of the range: the first key that is not listed. Default: after the last key of all.
+        /// End of the range (exclusive). Default: after the last key.
         #[arg(requires = "from")]
         until: Option<OsString>,
         /// Only keys with this prefix.
         #[arg(long)]
         prefix: Option<OsString>,
         #[command(flatten)]
-        when: When,
+        when: ReadArgs,
         /// Maximum number of keys to list.
         #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
         limit: Option<u32>,
         /// List in descending order, the last key first.
         #[arg(long)]
         descending: bool,
-        /// Leave the values out.
+        /// Omit the values.
         #[arg(long)]
         keys_only: bool,
         /// Print only the number of keys.
         #[arg(long, conflicts_with_all = ["limit", "descending", "keys_only", "output"])]
         count: bool,
-        /// How to print the keys: a table, or one JSON object a line.
+        /// Output format: a table, or one JSON object per line.
         #[arg(short, long, default_value = "table")]
-        output: Shape,
+        output: OutputFormat,
     },
     /// Set the value of a key only if the key does not exist.
     #[command(after_help = "\
@@ -123,37 +124,38 @@ Examples:
   sequor kv create deployed/42 \"$(hostname)\" && ./deploy 42    only one machine deploys")]
     Create {
         #[command(flatten)]
-        pair: Pair,
+        pair: KeyValueArgs,
         #[command(flatten)]
-        output: Said,
+        output: OutputArgs,
     },
-    /// Set the value of a key only if nobody has changed it since a revision.
+    /// Set the value of a key only if it was last modified at the given revision.
     #[command(after_help = "\
-The key keeps its lease: if it was put with --ttl, it ends at the same time as before.
+The key keeps its lease: if it was put with --ttl, its expiry time does not change.
 
 Examples:
   sequor kv update config/mode safe --revision 17")]
     Update {
         #[command(flatten)]
-        pair: Pair,
+        pair: KeyValueArgs,
         /// The revision that wrote the current value: `modified` in `sequor kv get -o json`.
         #[arg(long, value_parser = number)]
         revision: u64,
         #[command(flatten)]
-        output: Said,
+        output: OutputArgs,
     },
     /// Compare-and-set: set the value of a key only if it has the expected value.
     #[command(after_help = "\
-A shell drops the line feed at the end of \"$(sequor kv get KEY)\". For a value that ends with one, use `sequor kv update`.
+A shell strips the trailing newline from \"$(sequor kv get KEY)\". For a value that ends with one, use `sequor kv \
+update`.
 
-The key keeps its lease: if it was put with --ttl, it ends at the same time as before.
+The key keeps its lease: if it was put with --ttl, its expiry time does not change.
 
 Examples:
   sequor kv cas counter 41 42
   sequor kv cas counter --absent 1                    only if the key does not exist")]
     Cas {
         /// The key.
-        #[arg(value_parser = key())]
+        #[arg(value_parser = key_parser())]
         key: OsString,
         /// The value that the key must have now. A `-` is taken literally here.
         #[arg(allow_negative_numbers = true, required_unless_present = "absent")]
@@ -161,31 +163,31 @@ Examples:
         /// The new value. `-`: read it from standard input.
         #[arg(allow_negative_numbers = true, required_unless_present = "absent")]
         new: Option<OsString>,
-        /// Set this value if the key does not exist.
+        /// If the key does not exist, create it with this value.
         #[arg(long, value_name = "NEW", allow_negative_numbers = true, conflicts_with_all = ["expected", "new"])]
         absent: Option<OsString>,
         #[command(flatten)]
-        output: Said,
+        output: OutputArgs,
     },
     /// Add to a counter, and print its new value.
     #[command(after_help = "\
-A counter is a key whose value is a whole number from 0 to 18446744073709551615. A missing key counts as 0. Any number \
-of clients can add at once, and each gets another sum. The key keeps its time to live.
+A counter is a key whose value is an integer from 0 to 18446744073709551615. A missing key counts as 0. Any number \
+of clients can add concurrently, and each gets its own result. The key keeps its TTL.
 
-Exit code 3: the value is no such number, or the sum would be none. Nothing was written.
+Exit code 3: the value is not such an integer, or the sum would be out of range. Nothing was written.
 
 Examples:
   sequor kv add visits                                adds 1
   sequor kv add seats -2 && echo booked               never goes below 0")]
     Add {
         /// The key.
-        #[arg(value_parser = key())]
+        #[arg(value_parser = key_parser())]
         key: OsString,
-        /// What to add.
+        /// Amount to add. May be negative.
         #[arg(value_name = "N", default_value_t = 1, allow_negative_numbers = true)]
         by: i64,
         #[command(flatten)]
-        output: Said,
+        output: OutputArgs,
     },
     /// Delete keys.
     #[command(after_help = "\
@@ -194,38 +196,38 @@ Examples:
   sequor kv del --prefix jobs/old/")]
     Del {
         /// The key.
-        #[arg(required_unless_present = "prefix", value_parser = key())]
+        #[arg(required_unless_present = "prefix", value_parser = key_parser())]
         key: Option<OsString>,
         /// Delete all keys with this prefix, in one transaction.
         #[arg(long, conflicts_with = "key")]
         prefix: Option<OsString>,
-        /// Delete every key, if the prefix is empty.
+        /// Confirm deleting every key when the prefix is empty.
         #[arg(long, requires = "prefix")]
         yes: bool,
         #[command(flatten)]
-        output: Said,
+        output: OutputArgs,
     },
-    /// List the earlier values of a key, the newest first.
+    /// List the previous values of a key, newest first.
     #[command(after_help = "\
 Examples:
   sequor kv history config/mode
   sequor kv history config/mode -o json | jq -r .value")]
     History {
         /// The key.
-        #[arg(value_parser = key())]
+        #[arg(value_parser = key_parser())]
         key: OsString,
-        /// How to print the history.
+        /// Output format.
         #[arg(short, long, default_value = "table")]
-        output: Shape,
+        output: OutputFormat,
     },
-    /// Print every change of keys as it happens, also across changes of leader.
+    /// Print changes to keys as they happen. The watch survives leader changes.
     #[command(after_help = "\
-Each line has the revision, `put` or `del`, the key and its value. The watch prints each change exactly once. If a \
-compaction has removed changes that it still had to print, it prints the line `begin`, and then the current values \
-as `put`. After `begin`, forget everything that came before.
+Each line has the revision, `put` or `del`, the key and its value. The watch prints each change exactly once. If \
+changes were compacted before the watch could print them, it prints the line `begin`, followed by a snapshot of the \
+current values as `put` lines. After `begin`, discard all earlier state.
 
-With -o json there are two more kinds of line: {\"begin\":true}, and {\"until\":N} when all changes up to revision N \
-are printed.
+With -o json there are two more kinds of line: {\"begin\":true}, and {\"until\":N} once all changes up to revision N \
+have been printed.
 
 Examples:
   sequor kv watch --prefix config/
@@ -233,12 +235,12 @@ Examples:
   sequor kv watch jobs/done --count 1                 wait for the next change")]
     Watch {
         /// The key to watch. Without KEY and --prefix: all keys.
-        #[arg(value_parser = key())]
+        #[arg(value_parser = key_parser())]
         key: Option<OsString>,
         /// Watch all keys with this prefix.
         #[arg(long, conflicts_with = "key")]
         prefix: Option<OsString>,
-        /// Start with the changes of this revision. Default: only new changes.
+        /// Start at this revision. Default: only new changes.
         #[arg(long, value_name = "REVISION", value_parser = number)]
         from: Option<u64>,
         /// Print the current values first.
@@ -247,16 +249,16 @@ Examples:
         /// With -o json: print the previous value of the key, too.
         #[arg(long)]
         previous: bool,
-        /// Stop after this number of changes.
+        /// Exit after N changes.
         #[arg(short = 'n', long, value_name = "N", value_parser = number)]
         count: Option<u64>,
-        /// How to print the changes.
+        /// Output format.
         #[arg(short, long, default_value = "text")]
-        output: Lines,
+        output: LineFormat,
     },
-    /// Remove old values from the history of keys, up to a revision.
+    /// Discard the history of keys before a revision.
     #[command(after_help = "\
-Current values are never removed. You can repeat the command. It frees memory of the brokers; the log on their disks \
+Current values are never removed. The command is idempotent. It frees memory on the brokers; the log on their disks \
 keeps every value.
 
 Examples:
@@ -266,100 +268,100 @@ Examples:
         #[arg(value_parser = number)]
         revision: u64,
     },
-    /// Set how long old revisions stay readable, or print that time.
+    /// Set or print how long old revisions stay readable.
     #[command(after_help = "\
-The default is one hour, and the maximum is ten years. With 0s, old revisions are removed within seconds. The time holds \
-for the whole cluster. Revisions that are removed already stay removed.
+The default is one hour, and the maximum is ten years. With 0s, old revisions are removed within seconds. The \
+setting applies to the whole cluster. Raising it does not restore removed revisions.
 
 Examples:
-  sequor kv retain                                    print the time
+  sequor kv retain                                    print the retention time
   sequor kv retain 7days")]
     Retain {
-        /// How long, such as 90min or 7days. A number alone is in seconds. Without it, print the current setting.
+        /// Retention time, such as 90min or 7days. A bare number means seconds. Default: print the current setting.
         #[arg(value_parser = duration)]
         time: Option<Duration>,
     },
-    /// Run a transaction: compare, read, write and append in one atomic step.
-    #[command(after_help = script::HELP)]
+    /// Run a transaction: compare, read, write and append atomically.
+    #[command(after_help = txn_script::HELP)]
     Txn {
         /// File with the transaction. Default, or `-`: standard input.
         file: Option<PathBuf>,
-        /// How to print the result.
+        /// Output format.
         #[arg(short, long, default_value = "text")]
-        output: Lines,
+        output: LineFormat,
     },
 }
 
-/// Reads a key. No key is empty, but a variable can be.
-fn key() -> impl TypedValueParser<Value = OsString> {
+/// Returns a parser that rejects an empty key, which usually comes from an unset shell variable.
+fn key_parser() -> impl TypedValueParser<Value = OsString> {
     OsStringValueParser::new().try_map(|key| match key.is_empty() {
-        true => Err("a key has at least one byte. Is a variable not set?"),
+        true => Err("a key must not be empty. Is a shell variable unset?"),
         false => Ok(key),
     })
 }
 
 /// A key and its new value.
 #[derive(Debug, clap::Args)]
-pub(super) struct Pair {
+pub(super) struct KeyValueArgs {
     /// The key.
-    #[arg(value_parser = key())]
+    #[arg(value_parser = key_parser())]
     pub(super) key: OsString,
     /// The value. `-`: read it from standard input.
     #[arg(allow_negative_numbers = true)]
     pub(super) value: OsString,
 }
 
-/// The revision to read.
+/// The revision and consistency of a read.
 #[derive(Clone, Copy, Debug, clap::Args)]
-pub(super) struct When {
-    /// Read at this revision. Default: the newest.
+pub(super) struct ReadArgs {
+    /// Read at this revision. Default: the current revision.
     #[arg(long, value_name = "REVISION", value_parser = number)]
     pub(super) at: Option<u64>,
-    /// Read the revision that was the newest when the record at this offset was written. At the end of the log: the
-    /// newest of all.
+    /// Read at the revision that was current when the record at this offset was written. The end offset means the
+    /// current revision.
     #[arg(long, value_name = "OFFSET", value_parser = number, conflicts_with = "at")]
     pub(super) at_offset: Option<u64>,
-    /// Read from any broker, even without a leader. The answer may be out of date.
+    /// Read from any broker, even without a leader. The result may be stale.
     #[arg(long, conflicts_with = "at_offset")]
     pub(super) stale: bool,
 }
 
-impl When {
-    /// The keys with this kind of read, and the revision to read at.
-    pub(super) async fn of(self, kv: &Kv) -> Result<(Kv, Option<Revision>), KvError> {
+impl ReadArgs {
+    /// Returns a handle with the requested read consistency, and the revision to read at.
+    pub(super) async fn resolve(self, kv: &Kv) -> Result<(Kv, Option<Revision>), KvError> {
         let at = match self.at_offset {
             Some(offset) => Some(kv.revision_at(Offset(offset)).await?),
             None => self.at.map(Revision),
         };
-        // An old revision is the same on every broker. The first connected broker answers, which saves a way to the
-        // leader.
-        Ok((kv.reading(if self.stale { Reads::Stale } else { Reads::Any }), at))
+        // Read from any broker, not only the leader. Unless `--stale` is set, that broker uses ReadIndex, so the read
+        // is still linearizable.
+        Ok((kv.with_reads(if self.stale { ReadConsistency::Stale } else { ReadConsistency::Any }), at))
     }
 }
 
-/// How long a key lives.
+/// When a key expires.
 #[derive(Clone, Copy, Debug, clap::Args)]
-pub(super) struct Life {
+pub(super) struct ExpiryArgs {
     /// Delete the key after this time, from 500ms to 10years.
-    #[arg(long, value_name = "TIME", value_parser = lease_lifetime)]
+    #[arg(long, value_name = "TIME", value_parser = lease_ttl)]
     pub(super) ttl: Option<Duration>,
-    /// Delete the key when this lease ends: see `sequor lease`.
+    /// Attach the key to this lease, so that it is deleted when the lease ends: see `sequor lease`.
     #[arg(long, value_name = "N", value_parser = number, conflicts_with = "ttl")]
     pub(super) lease: Option<u64>,
 }
 
-/// How to print the result of a write.
+/// The output format of a write.
 #[derive(Debug, clap::Args)]
-pub(super) struct Said {
-    /// How to print the result.
+pub(super) struct OutputArgs {
+    /// Output format.
     #[arg(short, long, default_value = "text")]
-    pub(super) output: Lines,
+    pub(super) output: LineFormat,
 }
 
-/// How to print a value.
+/// Output format of `kv get`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(super) enum Format {
-    /// The value and a line feed.
+pub(super) enum ValueFormat {
+    /// The value, followed by a newline.
     Text,
     /// The value, byte for byte.
     Raw,
@@ -367,11 +369,11 @@ pub(super) enum Format {
     Json,
 }
 
-/// How to print lines.
+/// Output format for line-oriented results.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(super) enum Lines {
-    /// For people.
+pub(super) enum LineFormat {
+    /// Human-readable text.
     Text,
-    /// One JSON object a line.
+    /// One JSON object per line.
     Json,
 }

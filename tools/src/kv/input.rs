@@ -1,4 +1,4 @@
-//! Keys, values and transactions, as the user gives them: on the command line, in a file or on standard input.
+//! Reads keys, values and transactions from arguments, files and stdin.
 
 use std::{
     ffi::OsString,
@@ -9,39 +9,41 @@ use std::{
 };
 
 use bytes::Bytes;
+use sequor_cli_common::{
+    exit_codes::{CliError, CliExitCode, ErrorContext as _},
+    terminal::sanitize::sanitize_path,
+};
 use sequor_client::protocol::limits::KV_BYTES_MAX;
 
-use sequor_cli_common::{exit::{Context as _, Exit, Failure}, terminal::visible::visible_path};
-
-/// Longest text of a transaction, with its remarks: far more than any transaction needs. Bytes.
+/// Maximum size of a transaction's text in bytes, including comments. Far more than any transaction needs.
 pub(super) const SCRIPT_BYTES_MAX: usize = 16 << 20;
 
-pub(super) fn bytes(word: OsString) -> Bytes {
-    word.into_vec().into()
+pub(super) fn bytes(arg: OsString) -> Bytes {
+    arg.into_vec().into()
 }
 
-/// What a word says, or stdin if it is `-`.
-pub(super) fn value(word: OsString) -> Result<Bytes, Failure> {
-    if word == "-" { input(None, KV_BYTES_MAX) } else { Ok(bytes(word)) }
+/// Returns the bytes of the argument, or reads stdin if the argument is `-`.
+pub(super) fn read_value(arg: OsString) -> Result<Bytes, CliError> {
+    if arg == "-" { read_input(None, KV_BYTES_MAX) } else { Ok(bytes(arg)) }
 }
 
-/// What a file holds, or stdin: all of it, or an error if that is more than so many bytes.
-pub(super) fn input(file: Option<&Path>, bytes_max: usize) -> Result<Bytes, Failure> {
+/// Reads a whole file, or stdin if `file` is `None`. Fails if it is larger than `bytes_max`.
+pub(super) fn read_input(file: Option<&Path>, bytes_max: usize) -> Result<Bytes, CliError> {
     let mut read = Vec::new();
-    let most = bytes_max as u64 + 1;
+    let limit = bytes_max as u64 + 1;
     let done = match file {
-        None => stdin().lock().take(most).read_to_end(&mut read),
-        Some(path) => File::open(path).and_then(|file| file.take(most).read_to_end(&mut read)),
+        None => stdin().lock().take(limit).read_to_end(&mut read),
+        Some(path) => File::open(path).and_then(|file| file.take(limit).read_to_end(&mut read)),
     };
-    done.context(|| format!("cannot read {}", name_of(file)))?;
+    done.context(|| format!("cannot read {}", input_name(file)))?;
     if read.len() > bytes_max {
-        let from = name_of(file);
+        let from = input_name(file);
         let text = format!("nothing was written: {from} has more than {bytes_max} bytes");
-        return Err(Exit::Usage.because(text));
+        return Err(CliExitCode::Usage.because(text));
     }
     Ok(read.into())
 }
 
-pub(super) fn name_of(file: Option<&Path>) -> String {
-    file.map_or_else(|| "standard input".to_owned(), visible_path)
+pub(super) fn input_name(file: Option<&Path>) -> String {
+    file.map_or_else(|| "standard input".to_owned(), sanitize_path)
 }

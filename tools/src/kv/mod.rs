@@ -1,201 +1,251 @@
-//! `sequor kv`: keys and their values.
+//! `sequor kv`: commands for the key-value view.
 //!
-//! | file | |
+//! | file | contents |
 //! |---|---|
 //! | `args.rs` | the command line |
-//! | `mod.rs` | what each command does |
-//! | `input.rs` | what is written on the command line, in a file or on standard input |
-//! | `shown.rs` | how keys and changes are printed |
-//! | `script.rs` | a transaction as a text |
+//! | `mod.rs` | the implementation of each command |
+//! | `input.rs` | reads values from arguments, files and stdin |
+//! | `output_format.rs` | formats keys, watch events and transaction results |
+//! | `txn_script.rs` | parses the text and JSON forms of a transaction |
 
 mod args;
 mod input;
-mod script;
-mod shown;
+mod output_format;
+mod txn_script;
 
 use std::{ffi::OsString, path::Path, time::Duration};
 
 use bytes::Bytes;
+use sequor_cli_common::{
+    connection,
+    exit_codes::{CliError, CliExitCode, ErrorContext as _},
+    global_flags::{GlobalArgs, OutputFormat},
+    terminal::{
+        buffered_stdout::{BufferedStdout, StdoutCloseWatcher},
+        cluster_wait_notice::{self, WaitNoticeDelay, notice},
+        sanitize::sanitize,
+        table::{RowStyle, Table},
+    },
+};
+use sequor_client::{
+    CasResult, Client, KeyRange, KeyValue, Kv, KvError, Op, RangeQuery, Transaction, WatchEvent,
+    WatchRequest,
+    protocol::{OpResult, ProducerId, Revision},
+};
 use serde::Serialize;
 use tokio::time::timeout;
 
-use sequor_client::{
-    Client, KeyValue, Keys, Kv, KvError, Query, Step, Swap, Transaction, Watch, Watched,
-    protocol::{ProducerId, Revision, StepResult},
-};
-
 pub(crate) use self::args::KvArgs;
-use self::args::{Format, KvCommand, Life, Lines, When};
-use self::input::{SCRIPT_BYTES_MAX, bytes, input, name_of, value};
-use self::script::Script;
-use self::shown::{Event, Item, Outcome, line_of, line_of_change, short, told};
-use sequor_cli_common::{global::{Global, Shape}, exit::{Context as _, Exit, Failure}, remote, terminal::{output::{Output, Reader}, table::{Table, Tone}, visible::visible, waiting::{self, Told, say}}};
-use crate::records::pieces::{is_pipe, wall_clock_ms};
+use self::{
+    args::{ExpiryArgs, KvCommand, LineFormat, ReadArgs, ValueFormat},
+    input::{SCRIPT_BYTES_MAX, bytes, input_name, read_input, read_value},
+    output_format::{
+        KeyValueJson, TxnResultJson, WatchEventJson, describe_found, format_change, printable, truncate,
+    },
+    txn_script::TxnScript,
+};
+use crate::records::input_reader::{is_pipe, wall_clock_ms};
 
-/// The keys that were chosen by a key or a prefix, else all.
-fn chosen(key: Option<OsString>, prefix: Option<OsString>) -> Keys {
+/// Returns the keys selected by a key or a prefix, or all keys if neither is given.
+fn select_keys(key: Option<OsString>, prefix: Option<OsString>) -> KeyRange {
     match (key, prefix) {
-        (Some(key), _) => Keys::One(bytes(key)),
-        (None, Some(prefix)) => Keys::prefix(bytes(prefix)),
-        (None, None) => Keys::all(),
+        (Some(key), _) => KeyRange::One(bytes(key)),
+        (None, Some(prefix)) => KeyRange::prefix(bytes(prefix)),
+        (None, None) => KeyRange::all(),
     }
 }
 
-/// A command that has read all its input: nothing waits for a terminal while connections stand.
-enum Work {
-    Get(Bytes, When, Format),
-    Range(Query, When, Shape),
-    Count(Query, When),
-    Swap(Write, Lines),
-    Add(Bytes, i64, Lines),
-    Delete(Keys, Lines),
-    History(Bytes, Shape),
-    Watch(Watch, Option<u64>, Lines),
+/// A command whose input has been read completely, so that it never waits for stdin while it is connected.
+enum PreparedCommand {
+    Get(Bytes, ReadArgs, ValueFormat),
+    Range(RangeQuery, ReadArgs, OutputFormat),
+    Count(RangeQuery, ReadArgs),
+    Write(KeyWrite, LineFormat),
+    Add(Bytes, i64, LineFormat),
+    Delete(KeyRange, LineFormat),
+    History(Bytes, OutputFormat),
+    Watch(WatchRequest, Option<u64>, LineFormat),
     Compact(Revision),
     Retain(Option<Duration>),
-    Transact(Script, Lines),
+    Txn(TxnScript, LineFormat),
 }
 
-/// Something that gives one key a value.
-enum Write {
-    Put(Bytes, Bytes, Life),
+/// A write to a single key.
+enum KeyWrite {
+    Put(Bytes, Bytes, ExpiryArgs),
     Create(Bytes, Bytes),
     Update(Bytes, Bytes, Revision),
     Cas(Bytes, Bytes, Bytes),
 }
 
 impl KvCommand {
-    fn prepare(self) -> Result<Work, Failure> {
+    fn prepare(self) -> Result<PreparedCommand, CliError> {
         Ok(match self {
-            Self::Put { pair, life, output } => {
-                Work::Swap(Write::Put(bytes(pair.key), value(pair.value)?, life), output.output)
-            }
-            Self::Create { pair, output } => {
-                Work::Swap(Write::Create(bytes(pair.key), value(pair.value)?), output.output)
-            }
-            Self::Update { pair, revision, output } => Work::Swap(
-                Write::Update(bytes(pair.key), value(pair.value)?, Revision(revision)),
+            Self::Put { pair, life, output } => PreparedCommand::Write(
+                KeyWrite::Put(bytes(pair.key), read_value(pair.value)?, life),
+                output.output,
+            ),
+            Self::Create { pair, output } => PreparedCommand::Write(
+                KeyWrite::Create(bytes(pair.key), read_value(pair.value)?),
+                output.output,
+            ),
+            Self::Update { pair, revision, output } => PreparedCommand::Write(
+                KeyWrite::Update(bytes(pair.key), read_value(pair.value)?, Revision(revision)),
                 output.output,
             ),
             Self::Cas { key, expected, new, absent, output } => {
                 let write = match (expected, new.or(absent)) {
-                    (Some(expected), Some(new)) => Write::Cas(bytes(key), bytes(expected), value(new)?),
-                    (_, new) => Write::Create(bytes(key), value(new.unwrap_or_default())?),
+                    (Some(expected), Some(new)) => {
+                        KeyWrite::Cas(bytes(key), bytes(expected), read_value(new)?)
+                    }
+                    (_, new) => KeyWrite::Create(bytes(key), read_value(new.unwrap_or_default())?),
                 };
-                Work::Swap(write, output.output)
+                PreparedCommand::Write(write, output.output)
             }
-            Self::Add { key, by, output } => Work::Add(bytes(key), by, output.output),
-            Self::Get { key, when, output } => Work::Get(bytes(key), when, output),
-            Self::Range { from, until, prefix, when, limit, descending, keys_only, count, output } => {
+            Self::Add { key, by, output } => PreparedCommand::Add(bytes(key), by, output.output),
+            Self::Get { key, when: read_at, output } => PreparedCommand::Get(bytes(key), read_at, output),
+            Self::Range {
+                from,
+                until,
+                prefix,
+                when: read_at,
+                limit,
+                descending,
+                keys_only,
+                count,
+                output,
+            } => {
                 let keys = match from {
                     Some(from) => {
-                        let keys = Keys::Between { from: bytes(from), until: until.map(bytes) };
-                        keys.common(&Keys::all()).unwrap_or(keys)
+                        let keys = KeyRange::Between { from: bytes(from), until: until.map(bytes) };
+                        keys.intersection(&KeyRange::all()).unwrap_or(keys)
                     }
-                    None => chosen(None, prefix),
+                    None => select_keys(None, prefix),
                 };
                 let limit = limit.unwrap_or(0);
-                let query = Query { limit, descending, values: !keys_only, count, ..Query::new(keys) };
+                let query =
+                    RangeQuery { limit, descending, values: !keys_only, count, ..RangeQuery::new(keys) };
                 match count {
-                    true => Work::Count(query.limit(1).keys_only(), when),
-                    false => Work::Range(query, when, output),
+                    true => PreparedCommand::Count(query.limit(1).keys_only(), read_at),
+                    false => PreparedCommand::Range(query, read_at, output),
                 }
             }
             Self::Del { prefix: Some(prefix), yes: false, .. } if prefix.is_empty() => {
-                return Err(Exit::Usage.because(
-                    "nothing was deleted: the prefix is empty, and every key begins with that. Say --yes to delete all keys",
+                return Err(CliExitCode::Usage.because(
+                    "nothing was deleted: an empty prefix matches every key. Pass --yes to delete all keys",
                 ));
             }
-            Self::Del { key, prefix, yes: _, output } => Work::Delete(chosen(key, prefix), output.output),
-            Self::History { key, output } => Work::History(bytes(key), output),
-            Self::Watch { key, prefix, from, snapshot, previous, count, output } => {
-                let (keys, from) = (chosen(key, prefix), from.map(Revision));
-                Work::Watch(Watch { keys, from, snapshot, previous, replays: false }, count, output)
+            Self::Del { key, prefix, yes: _, output } => {
+                PreparedCommand::Delete(select_keys(key, prefix), output.output)
             }
-            Self::Compact { revision } => Work::Compact(Revision(revision)),
-            Self::Retain { time } => Work::Retain(time),
-            Self::Txn { file, output } => Work::Transact(read_script(file.as_deref())?, output),
+            Self::History { key, output } => PreparedCommand::History(bytes(key), output),
+            Self::Watch { key, prefix, from, snapshot, previous, count, output } => {
+                let (keys, from) = (select_keys(key, prefix), from.map(Revision));
+                PreparedCommand::Watch(
+                    WatchRequest { keys, from, snapshot, previous, replay_from_log: false },
+                    count,
+                    output,
+                )
+            }
+            Self::Compact { revision } => PreparedCommand::Compact(Revision(revision)),
+            Self::Retain { time } => PreparedCommand::Retain(time),
+            Self::Txn { file, output } => PreparedCommand::Txn(read_script(file.as_deref())?, output),
         })
     }
 }
 
-/// The transaction in a file, or on standard input.
-fn read_script(file: Option<&Path>) -> Result<Script, Failure> {
+/// Reads and parses a transaction from a file or stdin.
+fn read_script(file: Option<&Path>) -> Result<TxnScript, CliError> {
     let file = file.filter(|file| *file != Path::new("-"));
-    let text = input(file, SCRIPT_BYTES_MAX)?;
-    // JSON says itself where it ends. Half of `del --prefix user/7` would delete much more.
-    let is_whole = text.ends_with(b"\n") || text.trim_ascii_start().starts_with(b"{");
-    if !is_whole && !text.is_empty() && is_pipe(file) {
-        return Err(Exit::Usage.because(
-            "nothing was done: the last line of the transaction has no line feed, so its writer may have \
-             died. End it with one",
+    let text = read_input(file, SCRIPT_BYTES_MAX)?;
+    // Reject piped input whose last line has no newline, because it may be truncated. Truncated JSON fails to parse
+    // anyway, but a truncated `del --prefix user/7` would delete far more than intended.
+    let is_complete = text.ends_with(b"\n") || text.trim_ascii_start().starts_with(b"{");
+    if !is_complete && !text.is_empty() && is_pipe(file) {
+        return Err(CliExitCode::Usage.because(
+            "the transaction was not sent: the last line of the transaction has no newline, so its writer may \
+             have died. End the line with a newline",
         ));
     }
-    let script = script::parse(&text, wall_clock_ms());
-    let from = || format!("cannot read the transaction from {}", name_of(file));
-    script.map_err(|wrong| Exit::Usage.because(wrong)).context(from)
+    let script = txn_script::parse(&text, wall_clock_ms());
+    let from = || format!("cannot read the transaction from {}", input_name(file));
+    script.map_err(|error| CliExitCode::Usage.because(error)).context(from)
 }
 
-pub(crate) async fn run(args: KvArgs, global: &Global) -> Result<(), Failure> {
-    let work = args.command.prepare()?;
-    let client = remote::connect(global).await?;
-    let told = if matches!(work, Work::Watch(..)) { Told::Everybody } else { Told::Person };
-    waiting::during(&client, told, carry_out(&client, work)).await?;
+pub(crate) async fn run(args: KvArgs, global: &GlobalArgs) -> Result<(), CliError> {
+    let command = args.command.prepare()?;
+    let client = connection::connect(global).await?;
+    let notice_mode = if matches!(command, PreparedCommand::Watch(..)) {
+        WaitNoticeDelay::Always
+    } else {
+        WaitNoticeDelay::Interactive
+    };
+    cluster_wait_notice::with_outage_notices(&client, notice_mode, execute(&client, command)).await?;
     client.close().await;
     Ok(())
 }
 
-async fn carry_out(client: &Client, work: Work) -> Result<(), Failure> {
-    let writes = matches!(work, Work::Swap(..) | Work::Add(..) | Work::Delete(..) | Work::Transact(..));
+async fn execute(client: &Client, command: PreparedCommand) -> Result<(), CliError> {
+    let writes = matches!(
+        command,
+        PreparedCommand::Write(..)
+            | PreparedCommand::Add(..)
+            | PreparedCommand::Delete(..)
+            | PreparedCommand::Txn(..)
+    );
     let kv = client.kv();
-    let mut output = Output::new();
-    let done = match work {
-        Work::Get(key, when, format) => {
-            let (kv, at) = when.of(&kv).await?;
+    let mut output = BufferedStdout::new();
+    let done = match command {
+        PreparedCommand::Get(key, read_at, format) => {
+            let (kv, at) = read_at.resolve(&kv).await?;
             get(&kv, key, at, format, &mut output).await
         }
-        Work::Range(query, when, shape) => {
-            let (kv, at) = when.of(&kv).await?;
-            range(&kv, Query { at, ..query }, shape, &mut output).await
+        PreparedCommand::Range(query, read_at, output_format) => {
+            let (kv, at) = read_at.resolve(&kv).await?;
+            range(&kv, RangeQuery { at, ..query }, output_format, &mut output).await
         }
-        Work::Count(query, when) => {
-            let (kv, at) = when.of(&kv).await?;
-            let count = kv.range(Query { at, ..query }).await?.selection.count.unwrap_or_default();
+        PreparedCommand::Count(query, read_at) => {
+            let (kv, at) = read_at.resolve(&kv).await?;
+            let count = kv.range(RangeQuery { at, ..query }).await?.page.count.unwrap_or_default();
             output.line(&count.to_string());
             Ok(())
         }
-        Work::Swap(write, lines) => swap(&kv, write, lines, &mut output).await,
-        Work::Add(key, by, lines) => {
+        PreparedCommand::Write(write, line_format) => write_key(&kv, write, line_format, &mut output).await,
+        PreparedCommand::Add(key, by, line_format) => {
             let sum = kv.add(key, by).await?;
-            match lines {
-                Lines::Json => output.push_json(&Written::Added { sum }),
-                Lines::Text => output.line(&sum.to_string()),
+            match line_format {
+                LineFormat::Json => output.push_json(&WriteResultJson::Added { sum }),
+                LineFormat::Text => output.line(&sum.to_string()),
             }
             Ok(())
         }
-        Work::Delete(keys, lines) => delete(&kv, keys, lines, &mut output).await,
-        Work::History(key, shape) => history(&kv, key, shape, &mut output).await,
-        Work::Watch(watch, count, lines) => follow(&kv, watch, count, lines, &mut output).await,
-        Work::Compact(revision) => {
+        PreparedCommand::Delete(keys, line_format) => delete(&kv, keys, line_format, &mut output).await,
+        PreparedCommand::History(key, output_format) => history(&kv, key, output_format, &mut output).await,
+        PreparedCommand::Watch(watch, count, line_format) => {
+            watch_keys(&kv, watch, count, line_format, &mut output).await
+        }
+        PreparedCommand::Compact(revision) => {
             let oldest = kv.compact(revision).await?;
             output.line(&format!("the oldest revision that can be read is {oldest}"));
             Ok(())
         }
-        Work::Retain(time) => {
+        PreparedCommand::Retain(time) => {
             if let Some(time) = time {
-                kv.retain(time).await?;
+                kv.set_retention(time).await?;
             }
             let history = humantime::format_duration(kv.retention().await?);
             output.line(&format!("old revisions can be read for {history}"));
             Ok(())
         }
-        Work::Transact(script, lines) => transact(&kv, script, lines, &mut output).await,
+        PreparedCommand::Txn(script, line_format) => transact(&kv, script, line_format, &mut output).await,
     };
-    // What came before that which ended it is printed, too.
-    let told = output.flush().await;
+    // Also print the output that was produced before an error.
+    let flushed = output.flush().await;
     match done {
-        Ok(()) if writes => told.context(|| "the keys are written, but the answer is not".to_owned()),
-        done => done.and(told),
+        Ok(()) if writes => {
+            flushed.context(|| "the keys were written, but the result could not be printed".to_owned())
+        }
+        done => done.and(flushed),
     }
 }
 
@@ -203,185 +253,222 @@ async fn get(
     kv: &Kv,
     key: Bytes,
     at: Option<Revision>,
-    format: Format,
-    output: &mut Output,
-) -> Result<(), Failure> {
-    let query = Query { at, ..Query::new(Keys::One(key.clone())) };
-    let mut ranged = kv.range(query).await?;
-    let Some(found) = ranged.selection.items.pop() else {
-        return Err(Exit::Precondition.because(format!("there is no key {}", told(&key))));
+    format: ValueFormat,
+    output: &mut BufferedStdout,
+) -> Result<(), CliError> {
+    let query = RangeQuery { at, ..RangeQuery::new(KeyRange::One(key.clone())) };
+    let mut response = kv.range(query).await?;
+    let Some(found) = response.page.items.pop() else {
+        return Err(CliExitCode::Precondition.because(format!("there is no key {}", printable(&key))));
     };
     match format {
-        Format::Json => output.push_json(&Item::read_at(&found, Some(ranged.revision))),
-        Format::Text | Format::Raw => {
+        ValueFormat::Json => output.push_json(&KeyValueJson::read_at(&found, Some(response.revision))),
+        ValueFormat::Text | ValueFormat::Raw => {
             output.buffer().extend_from_slice(found.value.as_deref().unwrap_or_default());
-            output.buffer().extend((format == Format::Text).then_some(b'\n'));
+            output.buffer().extend((format == ValueFormat::Text).then_some(b'\n'));
         }
     }
     Ok(())
 }
 
-async fn range(kv: &Kv, query: Query, shape: Shape, output: &mut Output) -> Result<(), Failure> {
-    if shape == Shape::Table {
-        list(&kv.all(query).await?.selection.items, None, shape, output);
+async fn range(
+    kv: &Kv,
+    query: RangeQuery,
+    output_format: OutputFormat,
+    output: &mut BufferedStdout,
+) -> Result<(), CliError> {
+    if output_format == OutputFormat::Table {
+        list(&kv.all(query).await?.page.items, None, output_format, output);
         return Ok(());
     }
     let (mut next, mut newest) = (Some(query), None);
     while let Some(query) = next {
         let page = kv.range(query.clone()).await?;
-        // The other pages are of the same revision as the first one.
+        // All pages are read at the revision of the first one.
         let newest = *newest.get_or_insert(page.revision);
-        list(&page.selection.items, Some(newest), shape, output);
-        output.settle().await?;
-        next = query.following(&page);
+        list(&page.page.items, Some(newest), output_format, output);
+        output.flush_if_full().await?;
+        next = query.next_page(&page);
     }
     Ok(())
 }
 
-async fn history(kv: &Kv, key: Bytes, shape: Shape, output: &mut Output) -> Result<(), Failure> {
+async fn history(
+    kv: &Kv,
+    key: Bytes,
+    output_format: OutputFormat,
+    output: &mut BufferedStdout,
+) -> Result<(), CliError> {
     let mut items: Vec<KeyValue> = Vec::new();
     loop {
         let before = items.last().map(|item| item.modified);
-        let page = kv.history(key.clone(), before, 0).await?.selection;
+        let page = kv.history(key.clone(), before, 0).await?.page;
         items.extend(page.items);
         if page.rest.is_none() {
-            list(&items, None, shape, output);
+            list(&items, None, output_format, output);
             return Ok(());
         }
     }
 }
 
-fn list(items: &[KeyValue], newest: Option<Revision>, shape: Shape, output: &mut Output) {
-    if shape == Shape::Json {
-        return items.iter().for_each(|item| output.push_json(&Item::read_at(item, newest)));
+fn list(
+    items: &[KeyValue],
+    newest: Option<Revision>,
+    output_format: OutputFormat,
+    output: &mut BufferedStdout,
+) {
+    if output_format == OutputFormat::Json {
+        return items.iter().for_each(|item| output.push_json(&KeyValueJson::read_at(item, newest)));
     }
     let mut table = Table::new(["key", "modified", "version", "value"]);
     for item in items {
         let gone = (item.version == 0).then_some("deleted");
-        let value = item.value.as_ref().map_or(gone.unwrap_or_default().to_owned(), told);
-        let tone = if gone.is_some() { Tone::Faint } else { Tone::Plain };
-        table.row(tone, [told(&item.key), item.modified.to_string(), item.version.to_string(), value]);
+        let value = item.value.as_ref().map_or(gone.unwrap_or_default().to_owned(), printable);
+        let style = if gone.is_some() { RowStyle::Faint } else { RowStyle::Plain };
+        table.row(style, [printable(&item.key), item.modified.to_string(), item.version.to_string(), value]);
     }
     output.buffer().extend_from_slice(table.text(1..3).as_bytes());
 }
 
-/// What came of a write, as JSON.
+/// The JSON output for the result of a write.
 #[derive(Debug, Serialize)]
 #[serde(untagged)]
-enum Written<'a> {
-    Done { done: bool, revision: u64 },
-    Unmet { done: bool, found: Option<Item<'a>> },
+enum WriteResultJson<'a> {
+    Succeeded { succeeded: bool, revision: u64 },
+    CompareFailed { succeeded: bool, found: Option<KeyValueJson<'a>> },
     Added { sum: u64 },
     Deleted { deleted: u64, revision: u64 },
 }
 
-async fn swap(kv: &Kv, write: Write, lines: Lines, output: &mut Output) -> Result<(), Failure> {
+async fn write_key(
+    kv: &Kv,
+    write: KeyWrite,
+    line_format: LineFormat,
+    output: &mut BufferedStdout,
+) -> Result<(), CliError> {
     let swap = match write {
-        Write::Put(key, value, Life { ttl: Some(ttl), .. }) => {
-            kv.put_for(key, value, ttl).await.map(|revision| Swap::Done { revision })
+        KeyWrite::Put(key, value, ExpiryArgs { ttl: Some(ttl), .. }) => {
+            kv.put_with_ttl(key, value, ttl).await.map(|revision| CasResult::Written { revision })
         }
-        Write::Put(key, value, Life { lease, .. }) => {
-            let put = Step::put(key, value);
+        KeyWrite::Put(key, value, ExpiryArgs { lease, .. }) => {
+            let put = Op::put(key, value);
             let put = lease.map_or(put.clone(), |lease| put.with_lease(ProducerId(lease)));
             let done = kv.transact(Transaction::new().then(put)).await;
-            done.map(|done| Swap::Done { revision: done.revision })
+            done.map(|done| CasResult::Written { revision: done.revision })
         }
-        Write::Create(key, value) => kv.create(key, value).await,
-        Write::Update(key, value, revision) => kv.update(key, value, revision).await,
-        Write::Cas(key, expected, value) => kv.cas(key, Some(expected), value).await,
+        KeyWrite::Create(key, value) => kv.create(key, value).await,
+        KeyWrite::Update(key, value, revision) => kv.update(key, value, revision).await,
+        KeyWrite::Cas(key, expected, value) => kv.cas(key, Some(expected), value).await,
     };
-    if let (Lines::Json, Err(KvError::NoSuchKey { .. })) = (lines, &swap) {
-        output.push_json(&Written::Unmet { done: false, found: None });
+    if let (LineFormat::Json, Err(KvError::NoSuchKey { .. })) = (line_format, &swap) {
+        output.push_json(&WriteResultJson::CompareFailed { succeeded: false, found: None });
     }
     let swap = swap.map_err(|error| match &error {
-        KvError::Write(write) if write.outcome().is_unknown() => {
-            Failure::from(error).context("read the key to see whether it was written")
-        }
+        KvError::Write(write) if write.outcome().is_unknown() => CliError::from(error)
+            .context("the write may have been applied: read the key to see whether it was written"),
         _ => error.into(),
     });
     match swap? {
-        Swap::Done { revision } => {
-            match lines {
-                Lines::Json => output.push_json(&Written::Done { done: true, revision: revision.0 }),
-                Lines::Text => output.line(&format!("revision {revision}")),
+        CasResult::Written { revision } => {
+            match line_format {
+                LineFormat::Json => {
+                    output.push_json(&WriteResultJson::Succeeded { succeeded: true, revision: revision.0 });
+                }
+                LineFormat::Text => output.line(&format!("revision {revision}")),
             }
             Ok(())
         }
-        Swap::Unmet { found } => {
-            if lines == Lines::Json {
-                output.push_json(&Written::Unmet { done: false, found: found.as_ref().map(Item::new) });
+        CasResult::Conflict { current: found } => {
+            if line_format == LineFormat::Json {
+                output.push_json(&WriteResultJson::CompareFailed {
+                    succeeded: false,
+                    found: found.as_ref().map(KeyValueJson::new),
+                });
             }
-            let found = line_of(found.as_ref(), "the key is not there");
-            Err(Exit::Precondition.because(format!("nothing was written: {found}")))
+            let found = describe_found(found.as_ref(), "the key does not exist");
+            Err(CliExitCode::Precondition.because(format!("nothing was written: {found}")))
         }
     }
 }
 
-async fn delete(kv: &Kv, keys: Keys, lines: Lines, output: &mut Output) -> Result<(), Failure> {
-    let done = kv.transact(Transaction::new().then(Step::delete(keys))).await?;
+async fn delete(
+    kv: &Kv,
+    keys: KeyRange,
+    line_format: LineFormat,
+    output: &mut BufferedStdout,
+) -> Result<(), CliError> {
+    let done = kv.transact(Transaction::new().then(Op::delete(keys))).await?;
     let deleted = match done.results.first() {
-        Some(StepResult::Deleted { count, .. }) => *count,
+        Some(OpResult::Deleted { count, .. }) => *count,
         _ => 0,
     };
-    match lines {
-        Lines::Json => output.push_json(&Written::Deleted { deleted, revision: done.revision.0 }),
-        Lines::Text => output.line(&format!("deleted {deleted}")),
+    match line_format {
+        LineFormat::Json => {
+            output.push_json(&WriteResultJson::Deleted { deleted, revision: done.revision.0 });
+        }
+        LineFormat::Text => output.line(&format!("deleted {deleted}")),
     }
     Ok(())
 }
 
 async fn transact(
     kv: &Kv,
-    Script { transaction, conditions }: Script,
-    lines: Lines,
-    output: &mut Output,
-) -> Result<(), Failure> {
+    TxnScript { transaction, conditions }: TxnScript,
+    line_format: LineFormat,
+    output: &mut BufferedStdout,
+) -> Result<(), CliError> {
     let done = kv.transact(transaction).await?;
-    let outcome = Outcome::new(&done);
-    match lines {
-        Lines::Json => output.push_json(&outcome),
-        Lines::Text => output.buffer().extend_from_slice(outcome.to_string().as_bytes()),
+    let outcome = TxnResultJson::new(&done);
+    match line_format {
+        LineFormat::Json => output.push_json(&outcome),
+        LineFormat::Text => output.buffer().extend_from_slice(outcome.to_string().as_bytes()),
     }
-    match &done.unmet {
+    match &done.failed_compare {
         None => Ok(()),
-        Some(unmet) => {
-            let condition = conditions.get(unmet.compare as usize).cloned().unwrap_or_default();
-            let nothing = match condition.starts_with("end ") {
+        Some(failed_compare) => {
+            let condition = conditions.get(failed_compare.compare as usize).cloned().unwrap_or_default();
+            let fallback = match condition.starts_with("end ") {
                 true => format!("the log ends at {}", done.end),
                 false if done.duplicate => {
-                    "the answer was lost, and the brokers know no value of that time".to_owned()
+                    "the response was lost, and the brokers no longer have the compared value".to_owned()
                 }
                 false => "there is no such key".to_owned(),
             };
-            let (found, condition) = (line_of(unmet.found.as_ref(), &nothing), short(&visible(&condition)));
-            Err(Exit::Precondition
-                .because(format!("condition {} (`{condition}`) does not hold: {found}", unmet.compare + 1)))
+            let (found, condition) =
+                (describe_found(failed_compare.found.as_ref(), &fallback), truncate(&sanitize(&condition)));
+            Err(CliExitCode::Precondition.because(format!(
+                "condition {} (`{condition}`) does not hold: {found}",
+                failed_compare.compare + 1
+            )))
         }
     }
 }
 
-async fn follow(
+async fn watch_keys(
     kv: &Kv,
-    watch: Watch,
+    watch: WatchRequest,
     count: Option<u64>,
-    lines: Lines,
-    output: &mut Output,
-) -> Result<(), Failure> {
+    line_format: LineFormat,
+    output: &mut BufferedStdout,
+) -> Result<(), CliError> {
     let is_snapshot = watch.snapshot;
     if let Some(from) = watch.from {
-        let newest = kv.range(Query::new(watch.keys.clone()).limit(1).keys_only()).await?.revision;
+        let newest = kv.range(RangeQuery::new(watch.keys.clone()).limit(1).keys_only()).await?.revision;
         if newest.plus(1) < from {
-            say(&format!("waiting for revision {from}: the newest one is {newest}"));
+            notice(&format!("waiting for revision {from}: the current revision is {newest}"));
         }
     }
-    if let Keys::One(key) = &watch.keys
+    if let KeyRange::One(key) = &watch.keys
         && key.ends_with(b"/")
     {
-        say(&format!("this watches one key; `--prefix {0}` watches all that begin with {0}", told(key)));
+        notice(&format!(
+            "watching a single key; use `--prefix {0}` to watch all keys that start with {0}",
+            printable(key)
+        ));
     }
     let mut watcher = kv.watch(watch).await?;
-    let reader = Reader::of_stdout();
-    let (mut left, mut begun) = (count.unwrap_or(u64::MAX), false);
+    let reader = StdoutCloseWatcher::start();
+    let (mut left, mut has_started) = (count.unwrap_or(u64::MAX), false);
     while left > 0 {
         let event = match timeout(Duration::ZERO, watcher.next()).await {
             Ok(event) => event?,
@@ -389,20 +476,20 @@ async fn follow(
                 output.flush().await?;
                 tokio::select! {
                     event = watcher.next() => event?,
-                    gone = reader.gone() => return Err(gone),
+                    gone = reader.closed() => return Err(gone),
                 }
             }
         };
-        left -= u64::from(matches!(event, Watched::Changed(_)));
-        match (lines, &event) {
-            (Lines::Json, _) => output.push_json(&Event::new(&event)),
-            (Lines::Text, Watched::Changed(changed)) => output.line(&line_of_change(changed)),
-            // That a snapshot begins which was asked for says itself.
-            (Lines::Text, Watched::Begin) if begun || !is_snapshot => output.line("begin"),
-            (Lines::Text, Watched::Begin | Watched::Until(_)) => {}
+        left -= u64::from(matches!(event, WatchEvent::Changed(_)));
+        match (line_format, &event) {
+            (LineFormat::Json, _) => output.push_json(&WatchEventJson::new(&event)),
+            (LineFormat::Text, WatchEvent::Changed(changed)) => output.line(&format_change(changed)),
+            // Do not announce the initial snapshot if the user requested it.
+            (LineFormat::Text, WatchEvent::Reset) if has_started || !is_snapshot => output.line("begin"),
+            (LineFormat::Text, WatchEvent::Reset | WatchEvent::Progress(_)) => {}
         }
-        begun = true;
-        output.settle().await?;
+        has_started = true;
+        output.flush_if_full().await?;
     }
     Ok(())
 }

@@ -1,30 +1,39 @@
-//! `sequor lease`: leases, and the keys that are deleted when a lease ends.
+//! `sequor lease`: grants, renews, revokes and lists leases.
 
 use std::time::Duration;
 
 use bytes::Bytes;
+use sequor_cli_common::{
+    connection,
+    exit_codes::{CliError, CliExitCode},
+    global_flags::{GlobalArgs, OutputFormat, lease_ttl, number},
+    signals::ShutdownSignalListener,
+    terminal::{
+        buffered_stdout::{self, BufferedStdout},
+        cluster_wait_notice::{self, WaitNoticeDelay},
+        humanize::plain_count,
+        sanitize::sanitize,
+        table::{RowStyle, Table},
+    },
+};
+use sequor_client::{
+    CallError, Client,
+    protocol::{KeepAliveRequest, LeaseInfo, ListLeasesRequest, ProducerId, Rejection, SessionPurpose},
+};
 use serde::Serialize;
 use tokio::{task::JoinSet, time::sleep};
 
-use sequor_client::{
-    CallError, Client,
-    protocol::{KeepAlive, Lease, ListLeases, ProducerId, Purpose, Refusal},
-};
-
-use sequor_cli_common::{global::{Global, Shape, lease_lifetime, number}, exit::{Exit, Failure}, interruption::Interruptions, remote, terminal::{output::{self, Output}, table::{Table, Tone}, visible::visible, waiting::{self, Told}, words::plain_count}};
-
-/// Leases in one answer, as many as there can be.
-const PAGE: u32 = u32::MAX;
-/// Leases that are ended at the same time. Count.
+/// Page size for listing leases: as many as fit into one response.
+const PAGE_LIMIT: u32 = u32::MAX;
+/// Maximum number of concurrent revocations.
 const REVOCATIONS_MAX: usize = 128;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-A lease lives for its TTL, and its holder keeps it alive. If nobody does that for the length of the TTL, the lease \
-ends. The brokers then delete all keys that were put with it, in one step. `sequor lock` manages its lease by \
-itself.
+A lease expires if it receives no keep-alive within its TTL. The brokers then atomically delete all keys attached to \
+it. `sequor lock` manages its own lease.
 
-Exit code 3: there is no such lease, or it has ended.
+Exit code 3: there is no such lease, or it has expired.
 
 Examples:
   lease=$(sequor lease grant 30s)
@@ -37,87 +46,89 @@ pub(crate) struct LeaseArgs {
 
 #[derive(Debug, clap::Subcommand)]
 enum LeaseCommand {
-    /// Grant a new lease and print its number.
+    /// Grant a new lease and print its id.
     #[command(after_help = "\
 Examples:
   sequor lease grant 30s")]
     Grant {
-        /// TTL: how long the lease lives when nobody keeps it alive, from 500ms to 10years.
-        #[arg(value_parser = lease_lifetime)]
+        /// Time after which the lease expires without a keep-alive: from 500ms to 10years.
+        #[arg(value_parser = lease_ttl)]
         ttl: Duration,
     },
     /// Keep a lease alive until you stop this command.
     #[command(after_help = "\
-While the cluster cannot be reached, the command tries again until it hears that the lease has ended.
+While the cluster is unreachable, the command keeps retrying. It fails only when the cluster reports that the lease \
+has expired.
 
 Examples:
   sequor lease keepalive 42
   sequor lease keepalive 42 --once")]
     Keepalive {
-        /// Number of the lease.
+        /// Id of the lease.
         #[arg(value_parser = number)]
         lease: u64,
-        /// Renew the lease once, and end.
+        /// Renew the lease once and exit.
         #[arg(long)]
         once: bool,
     },
-    /// End leases now and delete their keys. You can repeat it.
+    /// Revoke leases and delete their keys. The command is idempotent.
     #[command(after_help = "\
---unused ends the leases that somebody has granted and forgotten. Whoever has just granted a lease and has not put a \
-key with it yet has to grant another one.
+--unused cleans up leaked leases. It also revokes a lease that was just granted and has no key yet, so its owner \
+must then grant a new one.
 
 Examples:
   sequor lease revoke 42
   sequor lease revoke --unused --yes
   sequor lease list -o json | jq 'select(.ttl_ms == 3600000).lease' | xargs sequor lease revoke")]
     Revoke {
-        /// Numbers of the leases.
+        /// Ids of the leases.
         #[arg(value_name = "LEASE", value_parser = number, required_unless_present = "unused")]
         leases: Vec<u64>,
-        /// End all granted leases that have no keys.
+        /// Revoke all granted leases that have no keys.
         #[arg(long, conflicts_with = "leases")]
         unused: bool,
         /// Confirm --unused.
         #[arg(long, requires = "unused")]
         yes: bool,
     },
-    /// Show how long a lease has left, and the keys that end with it.
+    /// Show the remaining TTL of a lease, and its keys.
     #[command(after_help = "\
 Examples:
   sequor lease ttl 42
-  sequor lease ttl 42 -o json | jq .left_ms")]
+  sequor lease ttl 42 -o json | jq .remaining_ms")]
     Ttl {
-        /// Number of the lease.
+        /// Id of the lease.
         #[arg(value_parser = number)]
         lease: u64,
-        /// How to print it.
+        /// Output format.
         #[arg(short, long, default_value = "table")]
-        output: Shape,
+        output: OutputFormat,
     },
-    /// List the leases that somebody has granted and that live.
+    /// List the explicitly granted leases that have not expired.
     #[command(after_help = "\
-Commands that write without a producer name have leases, too, and so have locks. --all lists them.
+Locks and anonymous producers also use leases. --all includes those.
 
 Examples:
   sequor lease list
   sequor lease list --all")]
     List {
-        /// List also the leases of locks and of writers.
+        /// Include the leases of locks and anonymous producers.
         #[arg(long)]
         all: bool,
-        /// How to print the list: a table, or one JSON object a line.
+        /// Output format: a table, or one JSON object per line.
         #[arg(short, long, default_value = "table")]
-        output: Shape,
+        output: OutputFormat,
     },
 }
 
-pub(crate) async fn run(args: LeaseArgs, global: &Global) -> Result<(), Failure> {
+pub(crate) async fn run(args: LeaseArgs, global: &GlobalArgs) -> Result<(), CliError> {
     if let LeaseCommand::Revoke { unused: true, yes: false, .. } = args.command {
-        return Err(Exit::Usage
-            .because("nothing was done: every granted lease without keys would end. Say --yes to do it"));
+        return Err(CliExitCode::Usage.because(
+            "nothing was revoked: this would revoke every granted lease that has no keys. Pass --yes to confirm",
+        ));
     }
-    let client = remote::connect(global).await?;
-    let mut output = Output::new();
+    let client = connection::connect(global).await?;
+    let mut output = BufferedStdout::new();
     let work = async {
         match args.command {
             LeaseCommand::Grant { ttl } => output.line(&client.grant(ttl).await?.to_string()),
@@ -126,32 +137,33 @@ pub(crate) async fn run(args: LeaseArgs, global: &Global) -> Result<(), Failure>
             LeaseCommand::Revoke { leases, .. } => {
                 revoke(&client, leases.into_iter().map(ProducerId).collect()).await?;
             }
-            LeaseCommand::Ttl { lease, output: shape } => {
-                ttl(&client, ProducerId(lease), shape, &mut output).await?;
+            LeaseCommand::Ttl { lease, output: format } => {
+                ttl(&client, ProducerId(lease), format, &mut output).await?;
             }
-            LeaseCommand::List { all, output: shape } => list(&client, all, shape, &mut output).await?,
+            LeaseCommand::List { all, output: format } => list(&client, all, format, &mut output).await?,
         }
         output.flush().await
     };
-    waiting::during(&client, Told::Person, work).await?;
+    cluster_wait_notice::with_outage_notices(&client, WaitNoticeDelay::Interactive, work).await?;
     client.close().await;
     Ok(())
 }
 
-async fn keep_alive(client: &Client, session: ProducerId, once: bool) -> Result<(), Failure> {
-    let mut interruptions = Interruptions::listen()?;
+async fn keep_alive(client: &Client, session: ProducerId, once: bool) -> Result<(), CliError> {
+    let mut interruptions = ShutdownSignalListener::listen()?;
     loop {
         let alive = tokio::select! {
-            alive = client.call(KeepAlive { sessions: vec![session] }) => match alive {
-                // Only the cluster knows whether the lease has ended: its time may stand still meanwhile.
-                Err(CallError::Unanswered { .. } | CallError::Unknown { .. }) if !once => continue,
+            alive = client.call(KeepAliveRequest { sessions: vec![session] }) => match alive {
+                // Keep retrying during an outage, even beyond the TTL. Log time may stop while the cluster is down, so
+                // only the cluster knows whether the lease has expired.
+                Err(CallError::TimedOut { .. } | CallError::Unknown { .. }) if !once => continue,
                 alive => alive?,
             },
             interruption = interruptions.next() => return Err(interruption.as_code()),
         };
         let ttl_ms = alive.ttls_ms.first().copied().unwrap_or_default();
         if ttl_ms == 0 {
-            return Err(CallError::Refused(Refusal::NoSuchLease { lease: session }).into());
+            return Err(CallError::Rejected(Rejection::NoSuchLease { lease: session }).into());
         }
         if once {
             return Ok(());
@@ -163,119 +175,136 @@ async fn keep_alive(client: &Client, session: ProducerId, once: bool) -> Result<
     }
 }
 
-/// A lease, as JSON.
+/// The JSON output for a lease.
 #[derive(Debug, Serialize)]
-struct Shown {
+struct LeaseJson {
     lease: u64,
     ttl_ms: u64,
-    left_ms: u64,
+    remaining_ms: u64,
     #[serde(flatten)]
-    more: More,
+    details: LeaseDetailsJson,
 }
 
-/// What only one of the two commands knows.
+/// The JSON fields that differ between `lease ttl` and `lease list`.
 #[derive(Debug, Serialize)]
 #[serde(untagged)]
-enum More {
+enum LeaseDetailsJson {
     Keys { keys: Vec<String> },
-    Summary { purpose: Purpose, has_keys: bool },
+    Summary { purpose: SessionPurpose, has_keys: bool },
 }
 
-async fn revoke(client: &Client, leases: Vec<ProducerId>) -> Result<(), Failure> {
-    let mut ending = JoinSet::new();
+async fn revoke(client: &Client, leases: Vec<ProducerId>) -> Result<(), CliError> {
+    let mut revocations = JoinSet::new();
     for lease in leases {
-        if ending.len() >= REVOCATIONS_MAX
-            && let Some(ended) = ending.join_next().await
+        if revocations.len() >= REVOCATIONS_MAX
+            && let Some(ended) = revocations.join_next().await
         {
             ended.expect("a revocation does not panic")?;
         }
         let client = client.clone();
-        ending.spawn(async move { client.revoke(lease).await });
+        revocations.spawn(async move { client.revoke(lease).await });
     }
-    while let Some(ended) = ending.join_next().await {
+    while let Some(ended) = revocations.join_next().await {
         ended.expect("a revocation does not panic")?;
     }
     Ok(())
 }
 
-/// A page of all leases. One key of each tells whether there are any.
-fn page_from(from: ProducerId) -> ListLeases {
-    ListLeases { from, limit: PAGE, keys_from: Bytes::new(), keys: 1 }
+/// Returns the request for one page of leases. It fetches one key per lease, to show whether the lease has any.
+fn page_from(from: ProducerId) -> ListLeasesRequest {
+    ListLeasesRequest { from, limit: PAGE_LIMIT, keys_from: Bytes::new(), keys: 1 }
 }
 
-async fn revoke_unused(client: &Client) -> Result<(), Failure> {
+async fn revoke_unused(client: &Client) -> Result<(), CliError> {
     let (mut next, mut count) = (Some(ProducerId(0)), 0);
     while let Some(from) = next {
         let page = client.call(page_from(from)).await?;
-        let unused =
-            page.leases.iter().filter(|lease| lease.purpose == Purpose::Lease && lease.keys.is_empty());
+        let unused = page
+            .leases
+            .iter()
+            .filter(|lease| lease.purpose == SessionPurpose::Lease && lease.keys.is_empty());
         let unused: Vec<_> = unused.map(|lease| lease.session).collect();
         count += unused.len() as u64;
         revoke(client, unused).await?;
         next = page.next;
     }
-    output::tell(&format!("{} ended\n", plain_count(count, "lease")))
+    buffered_stdout::print_best_effort(&format!("{} revoked\n", plain_count(count, "lease")))
 }
 
-async fn ttl(client: &Client, session: ProducerId, shape: Shape, output: &mut Output) -> Result<(), Failure> {
+async fn ttl(
+    client: &Client,
+    session: ProducerId,
+    format: OutputFormat,
+    output: &mut BufferedStdout,
+) -> Result<(), CliError> {
     let page = async |keys_from| {
-        let page = client.call(ListLeases::one(session, keys_from)).await?;
-        page.only(session).map_err(CallError::Refused)
+        let page = client.call(ListLeasesRequest::one(session, keys_from)).await?;
+        page.only(session).map_err(CallError::Rejected)
     };
-    let mut known = page(Bytes::new()).await?;
-    while let Some(from) = known.next.take() {
+    let mut info = page(Bytes::new()).await?;
+    while let Some(from) = info.next.take() {
         let page = page(from).await?;
-        known.keys.extend(page.keys);
-        known.next = page.next;
+        info.keys.extend(page.keys);
+        info.next = page.next;
     }
-    let keys: Vec<_> = known.keys.iter().map(|key| String::from_utf8_lossy(key).into_owned()).collect();
-    if shape == Shape::Json {
-        let (ttl_ms, left_ms) = (known.ttl_ms, known.left_ms);
-        output.push_json(&Shown { lease: session.0, ttl_ms, left_ms, more: More::Keys { keys } });
+    let keys: Vec<_> = info.keys.iter().map(|key| String::from_utf8_lossy(key).into_owned()).collect();
+    if format == OutputFormat::Json {
+        let (ttl_ms, left_ms) = (info.ttl_ms, info.remaining_ms);
+        output.push_json(&LeaseJson {
+            lease: session.0,
+            ttl_ms,
+            remaining_ms: left_ms,
+            details: LeaseDetailsJson::Keys { keys },
+        });
         return Ok(());
     }
     let mut facts = Table::new(["lease", &session.to_string()]);
-    facts.row(Tone::Plain, ["lives for".to_owned(), time(known.ttl_ms)]);
-    facts.row(Tone::Plain, ["left".to_owned(), time(known.left_ms)]);
-    keys.iter().for_each(|key| facts.row(Tone::Plain, ["key".to_owned(), visible(key)]));
+    facts.row(RowStyle::Plain, ["ttl".to_owned(), format_ms(info.ttl_ms)]);
+    facts.row(RowStyle::Plain, ["remaining".to_owned(), format_ms(info.remaining_ms)]);
+    keys.iter().for_each(|key| facts.row(RowStyle::Plain, ["key".to_owned(), sanitize(key)]));
     output.buffer().extend_from_slice(facts.text(0..0).as_bytes());
     Ok(())
 }
 
-async fn list(client: &Client, all: bool, shape: Shape, output: &mut Output) -> Result<(), Failure> {
-    let mut table = Table::new(["lease", "lives for", "left", "of", "keys"]);
+async fn list(
+    client: &Client,
+    all: bool,
+    format: OutputFormat,
+    output: &mut BufferedStdout,
+) -> Result<(), CliError> {
+    let mut table = Table::new(["lease", "ttl", "remaining", "used by", "keys"]);
     let mut next = Some(ProducerId(0));
     while let Some(from) = next {
         let page = client.call(page_from(from)).await?;
-        let shown = page.leases.iter().filter(|lease| all || lease.purpose == Purpose::Lease);
-        for &Lease { session, ttl_ms, left_ms, purpose, ref keys, .. } in shown {
+        let selected = page.leases.iter().filter(|lease| all || lease.purpose == SessionPurpose::Lease);
+        for &LeaseInfo { session, ttl_ms, remaining_ms: left_ms, purpose, ref keys, .. } in selected {
             let (lease, has_keys) = (session.0, !keys.is_empty());
-            if shape == Shape::Json {
-                output.push_json(&Shown {
+            if format == OutputFormat::Json {
+                output.push_json(&LeaseJson {
                     lease,
                     ttl_ms,
-                    left_ms,
-                    more: More::Summary { purpose, has_keys },
+                    remaining_ms: left_ms,
+                    details: LeaseDetailsJson::Summary { purpose, has_keys },
                 });
                 continue;
             }
             let of = match purpose {
-                Purpose::Writer => "a writer",
-                Purpose::Lock => "a lock",
-                Purpose::Lease => "a user",
+                SessionPurpose::Writer => "producer",
+                SessionPurpose::Lock => "lock",
+                SessionPurpose::Lease => "user",
             };
             let (of, keys) = (of.to_owned(), if has_keys { "yes" } else { "none" }.to_owned());
-            table.row(Tone::Plain, [lease.to_string(), time(ttl_ms), time(left_ms), of, keys]);
+            table.row(RowStyle::Plain, [lease.to_string(), format_ms(ttl_ms), format_ms(left_ms), of, keys]);
         }
-        output.settle().await?;
+        output.flush_if_full().await?;
         next = page.next;
     }
-    if shape == Shape::Table {
+    if format == OutputFormat::Table {
         output.buffer().extend_from_slice(table.text(0..3).as_bytes());
     }
     Ok(())
 }
 
-fn time(ms: u64) -> String {
+fn format_ms(ms: u64) -> String {
     humantime::format_duration(Duration::from_millis(ms)).to_string()
 }

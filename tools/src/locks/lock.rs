@@ -1,4 +1,5 @@
-//! `sequor lock` and `sequor elect`: one holder at a time, with a token that the brokers check.
+//! `sequor lock` and `sequor elect`: mutual exclusion, with a fencing token that the brokers check (Kleppmann,
+//! "Designing Data-Intensive Applications", chapter 8).
 
 use std::{
     borrow::Cow,
@@ -8,74 +9,87 @@ use std::{
     time::{Duration, UNIX_EPOCH},
 };
 
+use sequor_cli_common::{
+    connection,
+    exit_codes::{CliError, CliExitCode},
+    global_flags::{GlobalArgs, OutputFormat, duration, session_ttl},
+    signals::ShutdownSignalListener,
+    terminal::{
+        buffered_stdout::{self, BufferedStdout, StdoutCloseWatcher},
+        cluster_wait_notice::{self, NOTICE_DELAY, WaitNoticeDelay, notice},
+        sanitize::sanitize,
+        table::{RowStyle, Table},
+    },
+};
+use sequor_client::{
+    CallError, Client, Lock, LockBuilder, LockError, LockQueueEntry, StaleLockHolder,
+    protocol::{FenceScope, ReservedKeyspace},
+};
 use serde::Serialize;
 use tokio::time::sleep;
 
-use sequor_client::{
-    CallError, Claimant, Client, Lock, LockError, Locking, Superseded,
-    protocol::{Recipe, Scope},
+use crate::{
+    command_line::fence_scope_arg::{format_scope, scope},
+    supervisor::{self, SupervisedCommand},
 };
-
-use sequor_cli_common::{global::{Global, Shape, duration, lifetime}, exit::{Exit, Failure}, interruption::Interruptions, remote, terminal::{output::{self, Output, Reader}, table::{Table, Tone}, visible::visible, waiting::{self, SILENCE, Told, say}}};
-use crate::{command_line::scope::{scope, scope_word}, supervisor::{self, Command}};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-Waiting commands get the lock in the order in which they asked. The command finds its lock token in SEQUOR_TOKEN. \
-When the command and all that it has started have ended, `sequor lock` ends with the command's exit code, and the \
-next holder gets the lock at once. If this machine or its connection dies, the next holder gets the lock after --ttl.
+Waiters acquire the lock in FIFO order. The command gets its fencing token in SEQUOR_FENCING_TOKEN. When the command \
+and all of its child processes have exited, `sequor lock` exits with the command's exit code, and the next waiter \
+acquires the lock immediately. If this machine or its connection fails, the next waiter acquires the lock after --ttl.
 
-A command that was frozen could wake up and write after it has lost the lock. --guard prevents that: the brokers \
-refuse every write to the scope that lacks the newest token. `sequor append` and `sequor kv` send the token from \
-SEQUOR_TOKEN.
+A suspended command could resume and write after it has lost the lock. --fence prevents that: the brokers reject \
+every write to the scope that lacks the current fencing token. `sequor append` and `sequor kv` send the token from \
+SEQUOR_FENCING_TOKEN.
 
-  --guard deploy/          all keys with this prefix; also keys:deploy/
-  --guard producer:orders  the producer with this name
-  --guard log              every key and every record
+  --fence deploy/          all keys with this prefix; also keys:deploy/
+  --fence producer:orders  the producer with this name
+  --fence log              every key and every record
 
-The guard stays when the command ends: nobody can write there until somebody takes the lock with the same --guard. \
-`sequor guard remove` removes the guard.
+The fence stays after the command exits: the scope rejects all writes until the lock is acquired again with the same \
+--fence. `sequor fence remove` removes it.
 
-Exit code 3: somebody else holds the lock, or the lock was lost and the command was ended. -E chooses another code \
-for the first case: 3 could also be the command's own.
+Exit code 3: another client holds the lock, or the lock was lost and the command was stopped. Use -E to choose \
+another code for the first case, since the command itself may also exit with 3.
 
 Examples:
   sequor lock nightly -- ./nightly.sh
   sequor lock nightly --no-wait -E 75 -- ./nightly.sh
-  sequor lock deploy --guard deploy/ -- sequor kv put deploy/state running
+  sequor lock deploy --fence deploy/ -- sequor kv put deploy/state running
   sequor lock restart --slots 2 -- ./restart.sh
-  sequor lock deploy --show                           the holder, and who waits")]
+  sequor lock deploy --show                           list the holder and the waiters")]
 pub(crate) struct LockArgs {
     /// Name of the lock, 1 to 255 bytes.
     name: String,
 
     #[command(flatten)]
-    claim: Claim,
+    acquire_args: AcquireArgs,
 
-    /// How many holders the lock can have at the same time. Another number than that of the holders is refused.
+    /// Number of concurrent holders, as in a semaphore. It must match the number that the current holders use.
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=10_000),
-          conflicts_with = "guard")]
+          conflicts_with = "fence")]
     slots: u64,
 
-    /// Fail at once if somebody else holds the lock.
+    /// Fail immediately if another client holds the lock.
     #[arg(long, conflicts_with = "wait")]
     no_wait: bool,
 
-    /// Longest wait for the lock, such as 30s or 5min. Default: no limit.
+    /// Maximum time to wait for the lock, such as 30s or 5min. Default: no limit.
     #[arg(long, value_name = "TIME", value_parser = duration)]
     wait: Option<Duration>,
 
-    /// Exit code if the command was not started because somebody else holds the lock.
-    #[arg(short = 'E', long, value_name = "CODE", default_value_t = Exit::Precondition as u8)]
+    /// Exit code to use if the command did not run because another client holds the lock.
+    #[arg(short = 'E', long, value_name = "CODE", default_value_t = CliExitCode::Precondition as u8)]
     conflict_exit_code: u8,
 
-    /// Show who holds the lock, who waits for it, and whose writes were refused in the last hour after losing it.
+    /// Show the holders, the waiters, and former holders whose writes were rejected in the last hour.
     #[arg(long, conflicts_with = "command")]
     show: bool,
 
-    /// How to print the holders.
+    /// Output format.
     #[arg(short, long, default_value = "table")]
-    output: Shape,
+    output: OutputFormat,
 
     /// The command to run while holding the lock. Default: hold the lock until you stop `sequor lock`.
     #[arg(last = true)]
@@ -84,310 +98,346 @@ pub(crate) struct LockArgs {
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-An election is a lock whose holder everybody can see. `--observe` prints the leader, and prints again after every \
-change. Without a command, this process stays the leader until you stop it.
+An election is a lock whose holder publishes a value. `--observe` prints the current leader and every change of \
+leader. Without a command, this process stays the leader until you stop it.
 
-Exit code 3: this process lost its leadership, and the command was ended.
+Exit code 3: this process lost its leadership, and the command was stopped.
 
 Examples:
   sequor elect scheduler \"$(hostname)\" -- ./scheduler
-  sequor elect import --guard producer:import -- sequor append --producer import data
+  sequor elect import --fence producer:import -- sequor append --producer import data
   sequor elect scheduler --observe -o json")]
 pub(crate) struct ElectArgs {
     /// Name of the election, 1 to 255 bytes.
     name: String,
 
-    /// What others see as the leader. Default: the host name and the process id.
+    /// Value that observers see while this process is the leader. Default: the host name and the process id.
     value: Option<String>,
 
     #[command(flatten)]
-    claim: Claim,
+    acquire_args: AcquireArgs,
 
     /// Print the current leader, and every new one.
     #[arg(long, conflicts_with_all = ["command", "value"])]
     observe: bool,
 
-    /// How to print the leader.
+    /// Output format.
     #[arg(short, long, default_value = "table")]
-    output: Shape,
+    output: OutputFormat,
 
     /// The command to run as leader.
     #[arg(last = true)]
     command: Vec<OsString>,
 }
 
-// How a lock is taken.
+// The flags that `lock` and `elect` share.
 #[derive(Debug, clap::Args)]
-struct Claim {
-    /// How long others wait if this machine or its connection dies: from 500ms to 1h.
-    #[arg(long, value_name = "TIME", default_value = "10s", value_parser = lifetime)]
+struct AcquireArgs {
+    /// Lease TTL: how long waiters wait if this machine or its connection fails. From 500ms to 1h.
+    #[arg(long, value_name = "TIME", default_value = "10s", value_parser = session_ttl)]
     ttl: Duration,
 
-    /// Let only the holder write here: a key prefix, producer:NAME or log. Can be repeated.
+    /// Allow only the holder to write to this scope: a key prefix, producer:NAME or log. Can be repeated.
     #[arg(long, value_name = "SCOPE", value_parser = scope)]
-    guard: Vec<Scope>,
+    fence: Vec<FenceScope>,
 
-    /// Let go when the command itself has ended, and not the last process that it has started. For a script that
-    /// starts a daemon.
+    /// Release the lock when the command itself exits, without waiting for its child processes. Use it for scripts that
+    /// start a daemon.
     #[arg(long)]
     leave_running: bool,
 }
 
-impl Claim {
-    fn locking(&self, client: &Client, name: &str, value: String) -> Locking {
+impl AcquireArgs {
+    fn lock_builder(&self, client: &Client, name: &str, value: String) -> LockBuilder {
         let locking = client.lock(name).ttl(self.ttl).value(value);
-        self.guard.iter().cloned().fold(locking, Locking::guard)
+        self.fence.iter().cloned().fold(locking, LockBuilder::fence)
     }
 }
 
-/// Refuses the locks that schedules, jobs and the like take themselves: whoever held one would stop them, or wait for
-/// ever.
-fn refuse_own(name: &str) -> Result<(), Failure> {
-    if !Recipe::is_own_lock(name) {
+/// Rejects the lock names reserved for schedules, jobs and other built-in features. Taking such a lock would block that
+/// feature, or wait forever.
+fn reject_reserved_name(name: &str) -> Result<(), CliError> {
+    if !ReservedKeyspace::is_reserved_lock(name) {
         return Ok(());
     }
-    let all =
-        Recipe::own_locks().map(|own| if own.ends_with('/') { format!("{own}*") } else { own.to_owned() });
-    Err(Exit::Usage.because(format!(
-        "sequor takes the lock {} itself, for its own work. Give yours another name than {}",
-        visible(name),
+    let all = ReservedKeyspace::reserved_locks()
+        .map(|own| if own.ends_with('/') { format!("{own}*") } else { own.to_owned() });
+    Err(CliExitCode::Usage.because(format!(
+        "the lock name {} is reserved for sequor. Choose a name other than {}",
+        sanitize(name),
         all.collect::<Vec<_>>().join(", ")
     )))
 }
 
-pub(crate) async fn run(args: LockArgs, global: &Global) -> Result<(), Failure> {
+pub(crate) async fn run(args: LockArgs, global: &GlobalArgs) -> Result<(), CliError> {
     if !args.show {
-        refuse_own(&args.name)?;
+        reject_reserved_name(&args.name)?;
     }
-    let client = remote::connect(global).await?;
+    let client = connection::connect(global).await?;
     if args.show {
-        return waiting::during(&client, Told::Person, show(&client, &args.name, args.output)).await;
+        return cluster_wait_notice::with_outage_notices(
+            &client,
+            WaitNoticeDelay::Interactive,
+            show(&client, &args.name, args.output),
+        )
+        .await;
     }
-    let mut interruptions = Interruptions::listen()?;
-    let slots = usize::try_from(args.slots).expect("it has a limit");
-    let locking = args.claim.locking(&client, &args.name, remote::own_name()).slots(slots);
+    let mut interruptions = ShutdownSignalListener::listen()?;
+    let slots = usize::try_from(args.slots).expect("clap limits the range");
+    let locking =
+        args.acquire_args.lock_builder(&client, &args.name, connection::process_name()).slots(slots);
     let locking = match (args.no_wait, args.wait) {
         (true, _) => locking.wait(Duration::ZERO),
         (false, Some(wait)) => locking.wait(wait),
         (false, None) => locking,
     };
-    let taking = async {
+    let acquire = async {
         match locking.acquire().await {
-            Err(error @ (LockError::Held { .. } | LockError::TooLate)) => {
-                // What it means is in the code.
-                let _told = Failure::from(error).report("sequor");
-                Err(Failure::Code(args.conflict_exit_code))
+            Err(error @ (LockError::Held { .. } | LockError::TimedOut)) => {
+                // Print the message here, because `CliError::Code` carries only the exit code.
+                let _reported = CliError::from(error).report("sequor");
+                Err(CliError::Code(args.conflict_exit_code))
             }
             taken => Ok(taken?),
         }
     };
-    match Box::pin(take(&client, &args.name, global, taking, &mut interruptions)).await {
-        Ok(lock) if args.command.is_empty() => keep(client, lock, args.output, &mut interruptions).await,
-        Ok(lock) => hold(client, lock, &args.command, global, (&args.claim, &mut interruptions)).await,
-        Err(why) => give_up(client, why).await,
+    match Box::pin(acquire_lock(&client, &args.name, global, acquire, &mut interruptions)).await {
+        Ok(lock) if args.command.is_empty() => {
+            hold_until_signal(client, lock, args.output, &mut interruptions).await
+        }
+        Ok(lock) => {
+            run_while_holding(client, lock, &args.command, global, (&args.acquire_args, &mut interruptions))
+                .await
+        }
+        Err(failure) => close_and_fail(client, failure).await,
     }
 }
 
-/// Waits for the lock, and says who has it if that takes long. A signal ends the wait.
-async fn take(
+/// Waits for the lock, and prints its holders if the wait is long. A signal cancels the wait.
+async fn acquire_lock(
     client: &Client,
     name: &str,
-    global: &Global,
-    taking: impl Future<Output = Result<Lock, Failure>>,
-    interruptions: &mut Interruptions,
-) -> Result<Lock, Failure> {
-    let taking = async {
-        // Only a command that has reached the cluster waits through an outage.
+    global: &GlobalArgs,
+    acquire: impl Future<Output = Result<Lock, CliError>>,
+    interruptions: &mut ShutdownSignalListener,
+) -> Result<Lock, CliError> {
+    let acquire = async {
+        // Fail if the cluster is unreachable at the start. Outages that begin later, while waiting for the lock, are
+        // tolerated.
         let reached = async { client.end().await.err().filter(CallError::is_outage).map_or(Ok(()), Err) };
         if !global.tokens.is_empty() {
             let holders = client.holders(name).await?;
             let is_own =
-                |holder: &Claimant| holder.token.is_some_and(|token| global.tokens.contains(&token.0));
+                |holder: &LockQueueEntry| holder.token.is_some_and(|token| global.tokens.contains(&token.0));
             if !holders.is_empty() && holders.iter().all(is_own) {
-                return Err(Exit::Usage.because(format!(
-                    "this command runs inside of the lock {name}, and would wait for itself"
+                return Err(CliExitCode::Usage.because(format!(
+                    "this command would deadlock: it is nested inside a command that already holds the lock \
+                     {name}"
                 )));
             }
         }
         tokio::select! {
             biased;
-            lock = taking => lock,
-            Err(unanswered) = reached => Err(unanswered.into()),
+            lock = acquire => lock,
+            Err(outage) = reached => Err(outage.into()),
         }
     };
-    let telling = async {
-        // If nobody has it, something else holds this client up, such as a limit.
+    let log_waiting = async {
+        // Print nothing until the lock has a holder. Without one, something else is delaying this client, such as a
+        // quota.
         let holders = loop {
-            sleep(SILENCE).await;
+            sleep(NOTICE_DELAY).await;
             match client.holders(name).await {
                 Ok(holders) if !holders.is_empty() => break holders,
                 _ => {}
             }
         };
-        say(&format!("waiting for {name}: {}", LockError::Held { holders }));
+        notice(&format!("waiting for {name}: {}", LockError::Held { holders }));
         pending::<Infallible>().await
     };
     tokio::select! {
-        lock = waiting::during(client, Told::Person, taking) => lock,
-        never = telling => match never {},
+        lock = cluster_wait_notice::with_outage_notices(client, WaitNoticeDelay::Interactive, acquire) => lock,
+        never = log_waiting => match never {},
         interruption = interruptions.next() => Err(interruption.into()),
     }
 }
 
-/// Takes this process out of the queue for the lock.
-async fn give_up(client: Client, why: Failure) -> Result<(), Failure> {
+/// Closes the client, which removes it from the lock's queue, and returns the failure.
+async fn close_and_fail(client: Client, failure: CliError) -> Result<(), CliError> {
     client.close().await;
-    Err(why)
+    Err(failure)
 }
 
 /// Runs the command while holding the lock, then releases the lock.
-async fn hold(
+async fn run_while_holding(
     client: Client,
     lock: Lock,
     command: &[OsString],
-    global: &Global,
-    (claim, interruptions): (&Claim, &mut Interruptions),
-) -> Result<(), Failure> {
-    // The command also gets the tokens of the locks around this one.
+    global: &GlobalArgs,
+    (acquire_args, interruptions): (&AcquireArgs, &mut ShutdownSignalListener),
+) -> Result<(), CliError> {
+    // The command also gets the fencing tokens of enclosing `sequor lock` calls.
     let tokens = global.tokens.iter().copied().chain([lock.token().0]).map(|token| token.to_string());
-    let command = Command::new(command).env("SEQUOR_TOKEN", tokens.collect::<Vec<_>>().join(","));
-    let command = command.leave_running(claim.leave_running);
-    supervisor::hold((client, lock.tenure()), (command, global), interruptions, lock.release()).await
+    let command =
+        SupervisedCommand::new(command).env("SEQUOR_FENCING_TOKEN", tokens.collect::<Vec<_>>().join(","));
+    let command = command.leave_running(acquire_args.leave_running);
+    supervisor::run_under_lease((client, lock.validity()), (command, global), interruptions, lock.release())
+        .await
 }
 
-pub(crate) async fn elect(args: ElectArgs, global: &Global) -> Result<(), Failure> {
+pub(crate) async fn elect(args: ElectArgs, global: &GlobalArgs) -> Result<(), CliError> {
     if !args.observe {
-        refuse_own(&args.name)?;
+        reject_reserved_name(&args.name)?;
     }
-    let client = remote::connect(global).await?;
+    let client = connection::connect(global).await?;
     if args.observe {
-        return waiting::during(&client, Told::Everybody, observe(&client, &args.name, args.output)).await;
+        return cluster_wait_notice::with_outage_notices(
+            &client,
+            WaitNoticeDelay::Always,
+            observe(&client, &args.name, args.output),
+        )
+        .await;
     }
-    let mut interruptions = Interruptions::listen()?;
-    let locking = args.claim.locking(&client, &args.name, args.value.unwrap_or_else(remote::own_name));
-    let taking = async { Ok(locking.acquire().await?) };
-    match Box::pin(take(&client, &args.name, global, taking, &mut interruptions)).await {
-        Ok(lock) if args.command.is_empty() => keep(client, lock, args.output, &mut interruptions).await,
-        Ok(lock) => hold(client, lock, &args.command, global, (&args.claim, &mut interruptions)).await,
-        Err(why) => give_up(client, why).await,
+    let mut interruptions = ShutdownSignalListener::listen()?;
+    let locking = args.acquire_args.lock_builder(
+        &client,
+        &args.name,
+        args.value.unwrap_or_else(connection::process_name),
+    );
+    let acquire = async { Ok(locking.acquire().await?) };
+    match Box::pin(acquire_lock(&client, &args.name, global, acquire, &mut interruptions)).await {
+        Ok(lock) if args.command.is_empty() => {
+            hold_until_signal(client, lock, args.output, &mut interruptions).await
+        }
+        Ok(lock) => {
+            run_while_holding(client, lock, &args.command, global, (&args.acquire_args, &mut interruptions))
+                .await
+        }
+        Err(failure) => close_and_fail(client, failure).await,
     }
 }
 
-/// Prints that this process holds the lock, and keeps the lock until a signal ends the command.
-async fn keep(
+/// Prints that this process holds the lock, and holds it until a signal arrives.
+async fn hold_until_signal(
     client: Client,
     lock: Lock,
-    shape: Shape,
-    interruptions: &mut Interruptions,
-) -> Result<(), Failure> {
-    let (token, held) = (lock.token(), Held { held: true, token: lock.token().0 });
-    // It does not wait for the reader: the lock may be lost meanwhile.
-    output::print(&match shape {
-        Shape::Table => format!("it is yours until Ctrl-C, with token {token}\n"),
-        Shape::Json => serde_json::to_string(&held).expect("it has string keys") + "\n",
+    format: OutputFormat,
+    interruptions: &mut ShutdownSignalListener,
+) -> Result<(), CliError> {
+    let (token, held) = (lock.token(), AcquiredJson { held: true, fencing_token: lock.token().0 });
+    // Do not block on stdout: the lock may be lost in the meantime.
+    buffered_stdout::print(&match format {
+        OutputFormat::Table => format!("acquired with fencing token {token}; Ctrl-C releases it\n"),
+        OutputFormat::Json => serde_json::to_string(&held).expect("all map keys are strings") + "\n",
     })?;
     tokio::select! {
-        // If the cluster is gone, the command must still end.
+        // Return without closing the client, so that this process exits even if the cluster is unreachable.
         () = lock.lost() => Err(LockError::Lost.into()),
         interruption = interruptions.next() => {
             drop(lock);
-            give_up(client, interruption.as_code()).await
+            close_and_fail(client, interruption.as_code()).await
         }
     }
 }
 
-/// The report that this process holds the lock, as JSON.
+/// The JSON output when this process has acquired the lock.
 #[derive(Debug, Serialize)]
-struct Held {
+struct AcquiredJson {
     held: bool,
-    token: u64,
+    fencing_token: u64,
 }
 
-/// A holder of a lock, or somebody who waits for it, as JSON.
+/// The JSON output for a holder or a waiter of a lock.
 #[derive(Debug, Serialize)]
-struct Shown<'a> {
+struct LockEntryJson<'a> {
     value: Cow<'a, str>,
     lease: u64,
-    token: Option<u64>,
-    since: u64,
+    fencing_token: Option<u64>,
+    since_revision: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
-    refused: Option<Refused>,
+    rejected: Option<RejectedWriteJson>,
 }
 
-/// A refused write of a former holder, as JSON.
+/// The JSON output for a rejected write of a former holder.
 #[derive(Debug, Serialize)]
-struct Refused {
+struct RejectedWriteJson {
     scope: String,
     at_ms: i64,
 }
 
-impl<'a> Shown<'a> {
-    fn new(claimant: &'a Claimant) -> Self {
-        let Claimant { lease, value, token, since } = claimant;
+impl<'a> LockEntryJson<'a> {
+    fn new(entry: &'a LockQueueEntry) -> Self {
+        let LockQueueEntry { lease, value, token, since } = entry;
         let value = String::from_utf8_lossy(value);
-        Self { value, lease: lease.0, token: token.map(|token| token.0), since: since.0, refused: None }
+        Self {
+            value,
+            lease: lease.0,
+            fencing_token: token.map(|token| token.0),
+            since_revision: since.0,
+            rejected: None,
+        }
     }
 }
 
-async fn observe(client: &Client, name: &str, shape: Shape) -> Result<(), Failure> {
+async fn observe(client: &Client, name: &str, format: OutputFormat) -> Result<(), CliError> {
     let mut observer = client.observe(name).await?;
-    let (reader, mut output) = (Reader::of_stdout(), Output::new());
+    let (reader, mut output) = (StdoutCloseWatcher::start(), BufferedStdout::new());
     loop {
         let leader = tokio::select! {
             leader = observer.next() => leader?,
-            gone = reader.gone() => return Err(gone),
+            gone = reader.closed() => return Err(gone),
         };
-        match (shape, &leader) {
-            (Shape::Json, _) => output.push_json(&leader.as_ref().map(Shown::new)),
-            (Shape::Table, None) => output.line("nobody"),
-            (Shape::Table, Some(leader)) => {
-                output.line(&visible(&String::from_utf8_lossy(&leader.value)));
+        match (format, &leader) {
+            (OutputFormat::Json, _) => output.push_json(&leader.as_ref().map(LockEntryJson::new)),
+            (OutputFormat::Table, None) => output.line("no leader"),
+            (OutputFormat::Table, Some(leader)) => {
+                output.line(&sanitize(&String::from_utf8_lossy(&leader.value)));
             }
         }
         output.flush().await?;
     }
 }
 
-async fn show(client: &Client, name: &str, shape: Shape) -> Result<(), Failure> {
-    let claimants = client.claimants(name).await?;
-    let superseded = client.superseded(name).await?;
-    let guards = client.guards().await?;
-    let mut output = Output::new();
-    let mut table = Table::new(["lease", "token", "since revision", "who", "scope"]);
-    for claimant in &claimants {
-        if shape == Shape::Json {
-            output.push_json(&Shown::new(claimant));
+async fn show(client: &Client, name: &str, format: OutputFormat) -> Result<(), CliError> {
+    let entries = client.lock_entries(name).await?;
+    let superseded = client.stale_holders(name).await?;
+    let fences = client.fences().await?;
+    let mut output = BufferedStdout::new();
+    let mut table = Table::new(["lease", "fencing token", "since revision", "owner", "scope"]);
+    for entry in &entries {
+        if format == OutputFormat::Json {
+            output.push_json(&LockEntryJson::new(entry));
             continue;
         }
-        let (tone, token) = match claimant.token {
-            Some(token) => (Tone::Good, token.to_string()),
-            None => (Tone::Plain, "waits".to_owned()),
+        let (style, token) = match entry.token {
+            Some(token) => (RowStyle::Good, token.to_string()),
+            None => (RowStyle::Plain, "waiting".to_owned()),
         };
-        let own = guards.iter().filter(|guard| guard.lease == claimant.lease);
-        let own: Vec<_> = own.map(|guard| visible(&scope_word(&guard.scope))).collect();
-        let who = visible(&String::from_utf8_lossy(&claimant.value));
-        let (lease, since) = (claimant.lease.to_string(), claimant.since.to_string());
-        table.row(tone, [lease, token, since, who, own.join(", ")]);
+        let own = fences.iter().filter(|guard| guard.lease == entry.lease);
+        let own: Vec<_> = own.map(|guard| sanitize(&format_scope(&guard.scope))).collect();
+        let owner = sanitize(&String::from_utf8_lossy(&entry.value));
+        let (lease, since) = (entry.lease.to_string(), entry.since.to_string());
+        table.row(style, [lease, token, since, owner, own.join(", ")]);
     }
-    for Superseded { claimant, scope, at_ms } in &superseded {
-        let scope = scope_word(scope);
-        if shape == Shape::Json {
-            output.push_json(&Shown {
-                refused: Some(Refused { scope, at_ms: *at_ms }),
-                ..Shown::new(claimant)
+    for StaleLockHolder { entry, scope, at_ms } in &superseded {
+        let scope = format_scope(scope);
+        if format == OutputFormat::Json {
+            output.push_json(&LockEntryJson {
+                rejected: Some(RejectedWriteJson { scope, at_ms: *at_ms }),
+                ..LockEntryJson::new(entry)
             });
             continue;
         }
         let at = UNIX_EPOCH + Duration::from_millis(u64::try_from(*at_ms).unwrap_or(0));
-        let refused = format!("{}: refused at {}", visible(&scope), humantime::format_rfc3339_seconds(at));
-        let token = claimant.token.map_or_else(String::new, |token| token.to_string());
-        let who = visible(&String::from_utf8_lossy(&claimant.value)) + ", who has lost it";
-        table.row(Tone::Bad, [claimant.lease.to_string(), token, claimant.since.to_string(), who, refused]);
+        let rejected = format!("{}: rejected at {}", sanitize(&scope), humantime::format_rfc3339_seconds(at));
+        let token = entry.token.map_or_else(String::new, |token| token.to_string());
+        let owner = sanitize(&String::from_utf8_lossy(&entry.value)) + " (former holder)";
+        table.row(RowStyle::Bad, [entry.lease.to_string(), token, entry.since.to_string(), owner, rejected]);
     }
-    if shape == Shape::Table && claimants.is_empty() {
-        output.line("nobody has it, and nobody waits");
+    if format == OutputFormat::Table && entries.is_empty() {
+        output.line("no holders and no waiters");
     }
-    if shape == Shape::Table && !(claimants.is_empty() && superseded.is_empty()) {
+    if format == OutputFormat::Table && !(entries.is_empty() && superseded.is_empty()) {
         output.buffer().extend_from_slice(table.text(0..3).as_bytes());
     }
     output.flush().await

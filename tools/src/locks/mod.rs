@@ -1,6 +1,6 @@
-//! The commands for one at a time: `lock`, `elect`, `lease`, `guard` and `reboot-lock`.
+//! The mutual exclusion commands: `lock`, `elect`, `lease`, `fence` and `reboot-lock`.
 
-pub(crate) mod guard;
+pub(crate) mod fence;
 pub(crate) mod lease;
 pub(crate) mod lock;
 pub(crate) mod reboot_lock;

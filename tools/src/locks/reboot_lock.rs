@@ -1,27 +1,36 @@
-//! `sequor reboot-lock`: only some machines of a fleet are down at the same time.
+//! `sequor reboot-lock`: limits how many machines of a fleet are down at the same time.
 
 use std::{convert::Infallible, fs, future::pending, time::Duration};
 
+use sequor_cli_common::{
+    connection,
+    exit_codes::{CliError, CliExitCode},
+    global_flags::{GlobalArgs, OutputFormat, duration, printable_name},
+    signals::ShutdownSignalListener,
+    terminal::{
+        buffered_stdout::{self, BufferedStdout},
+        cluster_wait_notice::{self, NOTICE_DELAY, WaitNoticeDelay, notice},
+        humanize::format_timestamp,
+        sanitize::sanitize,
+        table::{RowStyle, Table},
+    },
+};
+use sequor_client::{HostIdentity, RebootLock};
 use serde::Serialize;
 use tokio::time::sleep;
 
-use sequor_client::{Machine, RebootLock};
-
-use sequor_cli_common::{global::{Global, Shape, duration, plain_name}, exit::{Exit, Failure}, interruption::Interruptions, remote, terminal::{output::{self, Output}, table::{Table, Tone}, visible::visible, waiting::{self, SILENCE, Told, say}, words::moment}};
-
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-A machine takes a slot before it goes down, and gives it back when it is up and well again. The slot belongs to the \
-machine and does not expire: as long as a machine is away, no other one takes its place. docs/locks.md has units for \
-systemd.
+A machine takes a slot before it goes down, and releases it when it is up and healthy again. The slot belongs to the \
+machine and does not expire, so no other machine can take it in the meantime. See docs/locks.md for systemd units.
 
-Exit code 3: all slots are taken, or another machine with the same name has one.
+Exit code 3: all slots are taken, or another machine with the same name holds one.
 
 Examples:
   sequor reboot-lock take && systemctl reboot
-  sequor reboot-lock release                          when the machine is back, and well
+  sequor reboot-lock release                          when the machine is back and healthy
   sequor reboot-lock list
-  sequor reboot-lock remove web-2 --yes               it will not come back")]
+  sequor reboot-lock remove web-2 --yes               if the machine will not come back")]
 pub(crate) struct RebootLockArgs {
     #[command(subcommand)]
     command: RebootLockCommand,
@@ -29,45 +38,45 @@ pub(crate) struct RebootLockArgs {
 
 #[derive(Debug, clap::Subcommand)]
 enum RebootLockCommand {
-    /// Wait until this machine may go down. You can repeat it: a machine keeps the slot that it has.
+    /// Acquire a reboot slot, waiting until one is free. Idempotent: a machine that has a slot keeps it.
     #[command(after_help = "\
 Examples:
   sequor reboot-lock take && systemctl reboot
   sequor reboot-lock take --fleet db --slots 2 --wait 1h && systemctl reboot")]
     Take {
         #[command(flatten)]
-        own: Own,
-        /// How many machines of the fleet may be down at the same time. Another number than that of the machines which
-        /// are down is refused.
+        host_args: HostArgs,
+        /// Number of machines of the fleet that may be down at the same time. It must match the number that the current
+        /// slot holders use.
         #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=10_000))]
         slots: u32,
-        /// Fail at once if this machine may not go down now.
+        /// Fail immediately if no slot is free.
         #[arg(long, conflicts_with = "wait")]
         no_wait: bool,
-        /// Longest wait, such as 30min. Default: no limit.
+        /// Maximum time to wait, such as 30min. Default: no limit.
         #[arg(long, value_name = "TIME", value_parser = duration)]
         wait: Option<Duration>,
     },
-    /// Say that this machine is up and well: the next one may go down.
+    /// Release this machine's reboot slot, so that the next machine can reboot.
     #[command(after_help = "\
 Examples:
   curl --fail http://localhost:8080/health && sequor reboot-lock release")]
     Release {
         #[command(flatten)]
-        own: Own,
+        host_args: HostArgs,
     },
-    /// List the machines that may be down, and those that wait.
+    /// List the machines that hold a slot or are waiting for one.
     #[command(after_help = "\
 Examples:
   sequor reboot-lock list --fleet db -o json")]
     List {
         #[command(flatten)]
-        fleet: Fleet,
-        /// How to print the list: a table, or one JSON object a line.
+        fleet: FleetArgs,
+        /// Output format: a table, or one JSON object per line.
         #[arg(short, long, default_value = "table")]
-        output: Shape,
+        output: OutputFormat,
     },
-    /// Take the slot of a machine away that will not come back.
+    /// Free the slot of a machine that will not come back.
     #[command(after_help = "\
 Examples:
   sequor reboot-lock remove web-2 --yes")]
@@ -75,123 +84,136 @@ Examples:
         /// Name of the machine.
         machine: String,
         #[command(flatten)]
-        fleet: Fleet,
-        /// Confirm it.
+        fleet: FleetArgs,
+        /// Confirm the removal.
         #[arg(long)]
         yes: bool,
     },
 }
 
 #[derive(Debug, clap::Args)]
-struct Fleet {
-    /// Name of the fleet. Each fleet has slots of its own.
-    #[arg(long, value_name = "NAME", default_value = "all", value_parser = plain_name)]
+struct FleetArgs {
+    /// Name of the fleet. Each fleet has its own slots.
+    #[arg(long, value_name = "NAME", default_value = "all", value_parser = printable_name)]
     fleet: String,
 }
 
 #[derive(Debug, clap::Args)]
-struct Own {
+struct HostArgs {
     /// Name of this machine in the fleet. Default: the host name.
-    #[arg(long, value_name = "NAME", value_parser = plain_name)]
+    #[arg(long, value_name = "NAME", value_parser = printable_name)]
     machine: Option<String>,
 
     #[command(flatten)]
-    fleet: Fleet,
+    fleet: FleetArgs,
 }
 
-impl Own {
-    fn machine(&self) -> Result<Machine, Failure> {
+impl HostArgs {
+    fn machine(&self) -> Result<HostIdentity, CliError> {
         let host = || rustix::system::uname().nodename().to_string_lossy().into_owned();
-        // Two machines can have the same host name by mistake. They must not share a slot.
+        // Identify the machine by its machine id as well, so that two machines with the same host name do not share a
+        // slot.
         let id = fs::read_to_string("/etc/machine-id").unwrap_or_default();
         let id = id.trim();
-        // An image for many machines has one of these.
+        // Machine images ship with an empty or uninitialized machine id.
         if self.machine.is_none() && (id.is_empty() || id == "uninitialized") {
-            return Err(Exit::Usage.because(
-                "/etc/machine-id says nothing, so another machine may have the same name: give this one its own with \
-                 --machine",
+            return Err(CliExitCode::Usage.because(
+                "/etc/machine-id is empty or uninitialized, so machines with the same host name cannot be \
+                 distinguished: pass a unique name with --machine",
             ));
         }
-        Ok(Machine { name: self.machine.clone().unwrap_or_else(host), id: id.to_owned() })
+        Ok(HostIdentity { name: self.machine.clone().unwrap_or_else(host), id: id.to_owned() })
     }
 }
 
-pub(crate) async fn run(args: RebootLockArgs, global: &Global) -> Result<(), Failure> {
+pub(crate) async fn run(args: RebootLockArgs, global: &GlobalArgs) -> Result<(), CliError> {
     if let RebootLockCommand::Remove { machine, yes: false, .. } = args.command {
-        return Err(Exit::Usage.because(format!(
-            "nothing was done: if {machine} is only slow to come back, two machines can be down then. Say --yes to do it"
+        return Err(CliExitCode::Usage.because(format!(
+            "the reboot slot was not released: if {machine} is still rebooting, releasing its slot could let too \
+             many machines be down at once. Pass --yes to confirm"
         )));
     }
-    let client = remote::connect(global).await?;
-    let mut interruptions = Interruptions::listen()?;
+    let client = connection::connect(global).await?;
+    let mut interruptions = ShutdownSignalListener::listen()?;
     let work = async {
         match args.command {
-            RebootLockCommand::Take { own, slots, no_wait, wait } => {
+            RebootLockCommand::Take { host_args, slots, no_wait, wait } => {
                 let wait = if no_wait { Some(Duration::ZERO) } else { wait };
-                let (lock, machine) = (client.reboot_lock(&own.fleet.fleet), own.machine()?);
+                let (lock, machine) = (client.reboot_lock(&host_args.fleet.fleet), host_args.machine()?);
                 tokio::select! {
-                    taken = lock.take(&machine, slots, wait) => taken?,
-                    never = tell(&lock) => match never {},
+                    taken = lock.acquire(&machine, slots, wait) => taken?,
+                    never = log_when_waiting(&lock) => match never {},
                 }
-                output::tell(&format!("{} may go down\n", visible(&machine.name)))
+                buffered_stdout::print_best_effort(&format!("{} may go down\n", sanitize(&machine.name)))
             }
-            RebootLockCommand::Release { own } => {
-                let machine = own.machine()?;
-                let had_one = client.reboot_lock(&own.fleet.fleet).release(&machine).await?;
+            RebootLockCommand::Release { host_args } => {
+                let machine = host_args.machine()?;
+                let had_one = client.reboot_lock(&host_args.fleet.fleet).release(&machine).await?;
                 let next = if had_one { "is back: the next machine may go down" } else { "had no slot" };
-                output::tell(&format!(
+                buffered_stdout::print_best_effort(&format!(
                     "{} {next} in the fleet {}\n",
-                    visible(&machine.name),
-                    visible(&own.fleet.fleet)
+                    sanitize(&machine.name),
+                    sanitize(&host_args.fleet.fleet)
                 ))
             }
             RebootLockCommand::List { fleet, output } => list(&client.reboot_lock(fleet.fleet), output).await,
             RebootLockCommand::Remove { machine, fleet, .. } => {
                 match client.reboot_lock(fleet.fleet).remove(&machine).await? {
                     true => Ok(()),
-                    false => Err(Exit::Precondition.because(format!("{machine} has no slot"))),
+                    false => Err(CliExitCode::Precondition
+                        .because(format!("{machine} has no slot in the reboot lock"))),
                 }
             }
         }
     };
-    let done = interruptions.during(waiting::during(&client, Told::Person, work)).await;
-    // Whoever waits leaves the queue.
+    let done = interruptions
+        .run_until_signal(cluster_wait_notice::with_outage_notices(
+            &client,
+            WaitNoticeDelay::Interactive,
+            work,
+        ))
+        .await;
+    // Closing the client removes a waiter from the queue.
     client.close().await;
     done
 }
 
-/// Says for whom this machine waits, if that takes long.
-async fn tell(lock: &RebootLock) -> Infallible {
-    sleep(SILENCE).await;
-    if let Ok(down) = lock.down().await {
-        let all = down.iter().map(|down| format!("{} since {}", down.machine.name, moment(down.since_ms)));
-        say(&format!("waiting until this machine may go down. Down: {}", all.collect::<Vec<_>>().join(", ")));
+/// Prints which machines hold the slots, if the wait is long.
+async fn log_when_waiting(lock: &RebootLock) -> Infallible {
+    sleep(NOTICE_DELAY).await;
+    if let Ok(down) = lock.holders().await {
+        let all =
+            down.iter().map(|down| format!("{} since {}", down.host.name, format_timestamp(down.since_ms)));
+        notice(&format!(
+            "waiting until this machine may go down. Down: {}",
+            all.collect::<Vec<_>>().join(", ")
+        ));
     }
     pending().await
 }
 
-/// A machine, as JSON.
+/// The JSON output for a machine that holds a slot or is waiting for one.
 #[derive(Debug, Serialize)]
-struct Shown {
+struct RebootSlotJson {
     machine: String,
     down_since_ms: Option<i64>,
 }
 
-async fn list(lock: &RebootLock, shape: Shape) -> Result<(), Failure> {
-    let (down, waiting) = (lock.down().await?, lock.waiting().await?);
-    let down: Vec<_> = down.into_iter().map(|down| (down.machine.name, Some(down.since_ms))).collect();
+async fn list(lock: &RebootLock, format: OutputFormat) -> Result<(), CliError> {
+    let (down, waiting) = (lock.holders().await?, lock.waiters().await?);
+    let down: Vec<_> = down.into_iter().map(|down| (down.host.name, Some(down.since_ms))).collect();
     let waiting = waiting.into_iter().map(|machine| (machine, None));
-    let (mut output, mut table) = (Output::new(), Table::new(["machine", "state"]));
+    let (mut output, mut table) = (BufferedStdout::new(), Table::new(["machine", "state"]));
     for (machine, down_since_ms) in down.into_iter().chain(waiting) {
-        if shape == Shape::Json {
-            output.push_json(&Shown { machine, down_since_ms });
+        if format == OutputFormat::Json {
+            output.push_json(&RebootSlotJson { machine, down_since_ms });
             continue;
         }
-        let state =
-            down_since_ms.map_or("waits".to_owned(), |since| format!("may be down since {}", moment(since)));
-        table.row(Tone::Plain, [visible(&machine), state]);
+        let state = down_since_ms
+            .map_or("waiting".to_owned(), |since| format!("may be down since {}", format_timestamp(since)));
+        table.row(RowStyle::Plain, [sanitize(&machine), state]);
     }
-    if shape == Shape::Table {
+    if format == OutputFormat::Table {
         output.buffer().extend_from_slice(table.text(0..0).as_bytes());
     }
     output.flush().await

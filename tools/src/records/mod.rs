@@ -1,19 +1,19 @@
 //! The commands for records: `append`, `tail`, `producer` and `trim`.
 //!
-//! | file | noun |
+//! | file | contents |
 //! |---|---|
-//! | `append.rs`, `append/`, `confirmation.rs` | `append`: the lines of a file, each exactly once, and what became of them |
-//! | `input_check.rs`, `past.rs` | whether the input is the same as before |
-//! | `form.rs`, `pieces.rs` | how records lie in a stream of bytes, and how they are read from one |
-//! | `tail.rs`, `content.rs` | `tail`: the log, as bytes or as JSON |
-//! | `producer.rs`, `trim.rs` | names and numbers, listed and closed; the oldest records, forgotten |
+//! | `append/`, `acks.rs` | `append`: writes each line of a file exactly once, and reports the outcome |
+//! | `changed_input_check.rs`, `producer_history.rs` | check that the input matches what the producer wrote before |
+//! | `framing.rs`, `input_reader.rs` | the framing of records in a byte stream, and the reader that splits an input |
+//! | `tail.rs` | `tail`: prints the log as bytes or as JSON |
+//! | `producer.rs`, `trim.rs` | inspect and retire producers; delete the oldest records |
 
+pub(crate) mod acks;
 pub(crate) mod append;
-pub(crate) mod confirmation;
-pub(crate) mod form;
-pub(crate) mod input_check;
-pub(crate) mod past;
-pub(crate) mod pieces;
+pub(crate) mod changed_input_check;
+pub(crate) mod framing;
+pub(crate) mod input_reader;
 pub(crate) mod producer;
+pub(crate) mod producer_history;
 pub mod tail;
 pub(crate) mod trim;

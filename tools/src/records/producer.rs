@@ -1,16 +1,25 @@
-//! `sequor producer`: shows what the brokers know of producers, and closes a name or a sequence number.
+//! `sequor producer`: inspects, annotates and retires producers, and resolves or aborts sequence numbers.
 
+use sequor_cli_common::{
+    connection,
+    exit_codes::{CliError, CliExitCode},
+    global_flags::{GlobalArgs, OutputFormat, number},
+    terminal::{
+        buffered_stdout::{self, BufferedStdout},
+        cluster_wait_notice::{self, WaitNoticeDelay},
+        humanize::plain_count,
+        sanitize::sanitize,
+        table::{RowStyle, Table},
+    },
+};
+use sequor_client::{
+    CallError, Client, Op, Transaction,
+    protocol::{self, AnnotateRequest, OpResult, Rejection, ResolveResponse, Sequence},
+};
 use serde::Serialize;
 
-use sequor_client::{
-    CallError, Client, Step, Transaction,
-    protocol::{self, Annotate, Refusal, Resolved, Sequence, StepResult},
-};
-
-use sequor_cli_common::{global::{Global, Shape, number}, exit::{Exit, Failure}, remote, terminal::{output::{self, Output}, table::{Table, Tone}, visible::visible, waiting::{self, Told}, words::plain_count}};
-
-/// Producers in one request.
-const PAGE: u32 = 512;
+/// Number of producers per list request.
+const PAGE_LIMIT: u32 = 512;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -35,63 +44,64 @@ Examples:
         /// List only the names after this one.
         #[arg(long, value_name = "NAME")]
         after: Option<String>,
-        /// How to print the list: a table, or one JSON object a line.
+        /// Output format: a table, or one JSON object per line.
         #[arg(short, long, default_value = "table")]
-        output: Shape,
+        output: OutputFormat,
     },
-    /// Show what the brokers know of a producer.
+    /// Show the state of a producer.
     #[command(after_help = "\
 Exit code 3: there is no such producer.
 
 Examples:
   sequor producer show import/1
-  sequor producer show import/1 -o json | jq .next")]
+  sequor producer show import/1 -o json | jq .next_sequence")]
     Show {
         /// Name of the producer.
         name: String,
-        /// How to print it.
+        /// Output format.
         #[arg(short, long, default_value = "table")]
-        output: Shape,
+        output: OutputFormat,
     },
-    /// Attach a note to a producer, for example whom to ask about it. `show` prints the note.
+    /// Attach a note to a producer, such as its owner. `show` prints the note.
     #[command(after_help = "\
 An empty note removes the previous one.
 
 Exit code 3: there is no such producer.
 
 Examples:
-  sequor producer note import/1 'nightly import of invoices; ask the billing team'")]
-    Note {
+  sequor producer annotate import/1 'nightly import of invoices; ask the billing team'")]
+    Annotate {
         /// Name of the producer.
         name: String,
         /// The note, at most 1,024 bytes.
         note: String,
     },
-    /// Close a producer for ever: nobody can open it or write with its name again.
+    /// Retire a producer permanently: its name can never be opened or written to again.
     ///
-    /// Its records stay in the log. The brokers remember the name, so nobody can create a new producer with it.
+    /// Its records stay in the log. The brokers keep the name, so that it cannot be reused.
     #[command(after_help = "\
-Exit code 3: there is no such producer, or somebody else opened it at the same moment. With --forget also: a \
-consumer group still has to process its records.
+Exit code 3: there is no such producer, or another client opened it concurrently. With --delete also: a consumer \
+group still has to process its records.
 
 Examples:
   sequor producer retire import/1 --yes")]
     Retire {
         /// Name of the producer.
         name: String,
-        /// Remove the name from the table of producers, too. It can be opened again, and then begins anew: the brokers
-        /// do not notice records that were written before.
+        /// Also delete the producer's state, which frees the name. A new producer with this name starts at sequence
+        /// number 0, and is not deduplicated against the old records.
         #[arg(long)]
-        forget: bool,
-        /// Confirm: this cannot be undone.
+        delete: bool,
+        /// Confirm the retirement, which cannot be undone.
         #[arg(long)]
         yes: bool,
     },
-    /// Show what became of a sequence number: committed, sealed, or open.
+    /// Show the outcome of a sequence number: committed, aborted, or unwritten.
     #[command(after_help = "\
---seal closes an open sequence number for ever, together with every open number before it. Nobody can write a record \
-with these numbers. The producer continues with the next number. With `sequor append` the numbers are the lines of a \
-file: the sealed lines can never be appended with this producer.
+--abort permanently aborts an unwritten sequence number, and every unwritten one before it. No record can ever be \
+written with \
+these sequence numbers, and the producer continues with the next one. With `sequor append`, sequence numbers are \
+line positions: the aborted lines can never be appended with this producer.
 
 Exit code 3: there is no such producer, or it is retired.
 
@@ -101,68 +111,68 @@ Examples:
     Resolve {
         /// Name of the producer.
         name: String,
-        /// The sequence number, counted from 0.
+        /// The sequence number, starting at 0.
         #[arg(value_parser = number)]
         sequence: u64,
-        /// If the number is open, close it for ever, with every open number before it.
+        /// If the sequence number is unwritten, abort it permanently, along with every unwritten one before it.
         #[arg(long, requires = "yes")]
-        seal: bool,
-        /// Confirm: this cannot be undone.
-        #[arg(long, requires = "seal")]
+        abort: bool,
+        /// Confirm --abort, which cannot be undone.
+        #[arg(long, requires = "abort")]
         yes: bool,
-        /// How to print the outcome.
+        /// Output format.
         #[arg(short, long, default_value = "table")]
-        output: Shape,
+        output: OutputFormat,
     },
 }
 
-/// A producer in a list, as JSON.
+/// The JSON output for a producer in `producer list`.
 #[derive(Debug, Serialize)]
-struct Listed<'a> {
+struct ProducerSummaryJson<'a> {
     name: &'a str,
     id: u64,
     epoch: u64,
-    next: u64,
-    sealed: u64,
+    next_sequence: u64,
+    aborted: u64,
     retired: bool,
 }
 
-impl<'a> Listed<'a> {
-    fn new(known: &'a protocol::Producer) -> Self {
-        let protocol::Producer { name, id, epoch, next, given_up, retired, .. } = known;
-        Self { name, id: id.0, epoch: epoch.0, next: next.0, sealed: *given_up, retired: *retired }
+impl<'a> ProducerSummaryJson<'a> {
+    fn new(known: &'a protocol::ProducerInfo) -> Self {
+        let protocol::ProducerInfo { name, id, epoch, next, aborted_count: given_up, retired, .. } = known;
+        Self { name, id: id.0, epoch: epoch.0, next_sequence: next.0, aborted: *given_up, retired: *retired }
     }
 }
 
-/// A single producer, as JSON.
+/// The JSON output of `producer show`.
 #[derive(Debug, Serialize)]
-struct Shown<'a> {
+struct ProducerJson<'a> {
     name: &'a str,
     id: u64,
     epoch: u64,
     instance: String,
-    next: u64,
+    next_sequence: u64,
     retired: bool,
     note: &'a str,
-    /// The newest sealed intervals: first number, and one past the last.
-    sealed: Vec<(u64, u64)>,
+    /// The newest aborted ranges of sequence numbers, each as start (inclusive) and end (exclusive).
+    aborted: Vec<(u64, u64)>,
     /// The newest batches.
-    batches: Vec<ShownBatch>,
+    batches: Vec<BatchJson>,
 }
 
-/// A remembered batch, as JSON.
+/// The JSON output for one of a producer's newest batches.
 #[derive(Debug, Serialize)]
-struct ShownBatch {
-    first: u64,
+struct BatchJson {
+    first_sequence: u64,
     records: u32,
     offset: u64,
     epoch: u64,
 }
 
-impl<'a> Shown<'a> {
-    fn new(known: &'a protocol::Producer) -> Self {
-        let batch = |batch: &protocol::Remembered| ShownBatch {
-            first: batch.first.0,
+impl<'a> ProducerJson<'a> {
+    fn new(known: &'a protocol::ProducerInfo) -> Self {
+        let batch = |batch: &protocol::BatchMetadata| BatchJson {
+            first_sequence: batch.first.0,
             records: batch.count,
             offset: batch.offset.0,
             epoch: batch.epoch.0,
@@ -172,191 +182,219 @@ impl<'a> Shown<'a> {
             id: known.id.0,
             epoch: known.epoch.0,
             instance: known.instance.to_string(),
-            next: known.next.0,
+            next_sequence: known.next.0,
             retired: known.retired,
             note: &known.note,
-            sealed: known.sealed.iter().map(|(first, end)| (first.0, end.0)).collect(),
+            aborted: known.aborted.iter().map(|(first, end)| (first.0, end.0)).collect(),
             batches: known.batches.iter().map(batch).collect(),
         }
     }
 }
 
-/// The outcome of a sequence number, as JSON.
+/// The JSON output for the outcome of a sequence number.
 #[derive(Debug, Serialize)]
-struct Outcome {
+struct ResolveJson {
     sequence: u64,
     outcome: &'static str,
     offset: Option<u64>,
-    /// The epoch that wrote it. None if the brokers have forgotten it.
+    /// The epoch that wrote the record. `None` if the brokers no longer have it.
     epoch: Option<u64>,
 }
 
-pub(crate) async fn run(args: ProducerArgs, global: &Global) -> Result<(), Failure> {
-    if let ProducerCommand::Retire { name, forget, yes: false } = args.command {
-        return Err(Exit::Usage.because(match forget {
+pub(crate) async fn run(args: ProducerArgs, global: &GlobalArgs) -> Result<(), CliError> {
+    if let ProducerCommand::Retire { name, delete, yes: false } = args.command {
+        return Err(CliExitCode::Usage.because(match delete {
             true => format!(
-                "producer {name:?} is not forgotten: the name would be free, and the brokers would not know any more what \
-                 was written under it. The same `sequor append` would write every record again. To do it, add --yes"
+                "producer {name:?} was not deleted: deleting it discards its deduplication state, so the same \
+                 `sequor append` would write every record again. Pass --yes to confirm"
             ),
             false => format!(
-                "producer {name:?} is not retired: nobody could ever write under the name or open it again, and there is no \
-                 way back. To do it, add --yes"
+                "producer {name:?} was not retired: retiring it permanently prevents opening it or writing to it. \
+                 Pass --yes to confirm"
             ),
         }));
     }
-    let client = remote::connect(global).await?;
+    let client = connection::connect(global).await?;
     let work = async {
         match args.command {
             ProducerCommand::List { after, output } => list(&client, after, output).await,
             ProducerCommand::Show { name, output } => show(&client, &name, output).await,
-            ProducerCommand::Note { name, note } => {
-                let producer = known(&client, &name).await?.id;
-                Ok(client.call(Annotate { producer, note }).await?)
+            ProducerCommand::Annotate { name, note } => {
+                let producer = find_producer(&client, &name).await?.id;
+                Ok(client.call(AnnotateRequest { producer, note }).await?)
             }
-            ProducerCommand::Retire { name, forget, yes: _ } => retire(&client, &name, forget).await,
-            ProducerCommand::Resolve { name, sequence, seal, output, .. } => {
-                resolve(&client, &name, Sequence(sequence), seal, output).await
+            ProducerCommand::Retire { name, delete, yes: _ } => retire(&client, &name, delete).await,
+            ProducerCommand::Resolve { name, sequence, abort, output, .. } => {
+                resolve(&client, &name, Sequence(sequence), abort, output).await
             }
         }
     };
-    waiting::during(&client, Told::Person, work).await?;
+    cluster_wait_notice::with_outage_notices(&client, WaitNoticeDelay::Interactive, work).await?;
     client.close().await;
     Ok(())
 }
 
-async fn list(client: &Client, after: Option<String>, shape: Shape) -> Result<(), Failure> {
-    let mut output = Output::new();
-    let mut table = Table::new(["name", "id", "epoch", "next", "sealed", "state"]);
+async fn list(client: &Client, after: Option<String>, format: OutputFormat) -> Result<(), CliError> {
+    let mut output = BufferedStdout::new();
+    let mut table = Table::new(["name", "id", "epoch", "next sequence", "aborted", "state"]);
     let mut next = Some(after.clone().unwrap_or_default());
     while let Some(from) = next {
-        let page = client.producers(from, PAGE).await?;
+        let page = client.producers(from, PAGE_LIMIT).await?;
         for known in page.producers.iter().filter(|known| after.as_ref() != Some(&known.name)) {
-            match shape {
-                Shape::Json => output.push_json(&Listed::new(known)),
-                Shape::Table => table.row(tone(known.retired), row(known)),
+            match format {
+                OutputFormat::Json => output.push_json(&ProducerSummaryJson::new(known)),
+                OutputFormat::Table => table.row(row_style(known.retired), row(known)),
             }
         }
-        output.settle().await?;
+        output.flush_if_full().await?;
         next = page.next;
     }
-    if shape == Shape::Table {
+    if format == OutputFormat::Table {
         output.buffer().extend_from_slice(table.text(1..5).as_bytes());
     }
     output.flush().await
 }
 
-fn row(known: &protocol::Producer) -> [String; 6] {
-    let protocol::Producer { name, id, epoch, next, given_up: sealed, retired, .. } = known;
+fn row(known: &protocol::ProducerInfo) -> [String; 6] {
+    let protocol::ProducerInfo { name, id, epoch, next, aborted_count: sealed, retired, .. } = known;
     let state = if *retired { "retired" } else { "open" };
-    [visible(name), id.to_string(), epoch.to_string(), next.to_string(), sealed.to_string(), state.to_owned()]
+    [
+        sanitize(name),
+        id.to_string(),
+        epoch.to_string(),
+        next.to_string(),
+        sealed.to_string(),
+        state.to_owned(),
+    ]
 }
 
-fn tone(retired: bool) -> Tone {
-    if retired { Tone::Faint } else { Tone::Plain }
+fn row_style(retired: bool) -> RowStyle {
+    if retired { RowStyle::Faint } else { RowStyle::Plain }
 }
 
+/// Returns the state of the producer with this name.
+///
 /// # Errors
-/// If there is no such producer.
-pub(crate) async fn known(client: &Client, name: &str) -> Result<protocol::Producer, Failure> {
-    client.lookup(name).await?.ok_or_else(|| absent(name))
+/// Fails if there is no such producer.
+pub(crate) async fn find_producer(client: &Client, name: &str) -> Result<protocol::ProducerInfo, CliError> {
+    client.lookup(name).await?.ok_or_else(|| no_such_producer(name))
 }
 
-fn absent(name: &str) -> Failure {
-    Exit::Precondition
-        .because(format!("there is no producer {name:?}: `sequor producer list` shows those that there are"))
+fn no_such_producer(name: &str) -> CliError {
+    CliExitCode::Precondition.because(format!("there is no producer {name:?}: see `sequor producer list`"))
 }
 
-async fn show(client: &Client, name: &str, shape: Shape) -> Result<(), Failure> {
-    let known = known(client, name).await?;
-    output::print(&match shape {
-        Shape::Json => json(&Shown::new(&known)),
-        Shape::Table => portrait(&known),
+async fn show(client: &Client, name: &str, format: OutputFormat) -> Result<(), CliError> {
+    let known = find_producer(client, name).await?;
+    buffered_stdout::print(&match format {
+        OutputFormat::Json => json(&ProducerJson::new(&known)),
+        OutputFormat::Table => render_producer(&known),
     })
 }
 
-/// What the brokers know of a producer, for people.
-fn portrait(known: &protocol::Producer) -> String {
-    let protocol::Producer { name, id, epoch, instance, next, batches, sealed, retired, note, .. } = known;
-    let mut facts = Table::new(["producer", &visible(name)]);
+/// Renders the state of a producer as a table.
+fn render_producer(known: &protocol::ProducerInfo) -> String {
+    let protocol::ProducerInfo {
+        name,
+        id,
+        epoch,
+        instance,
+        next,
+        batches,
+        aborted: sealed,
+        retired,
+        note,
+        ..
+    } = known;
+    let mut facts = Table::new(["producer", &sanitize(name)]);
     let mut fact = |tone, name: &str, value: String| facts.row(tone, [name.to_owned(), value]);
-    fact(Tone::Plain, "id", id.to_string());
-    fact(Tone::Plain, "epoch", epoch.to_string());
-    fact(Tone::Plain, "instance", instance.to_string());
-    fact(Tone::Plain, "next sequence", next.to_string());
-    let state = if *retired { "retired: closed for ever" } else { "open" };
-    fact(tone(*retired), "state", state.to_owned());
+    fact(RowStyle::Plain, "id", id.to_string());
+    fact(RowStyle::Plain, "epoch", epoch.to_string());
+    fact(RowStyle::Plain, "instance", instance.to_string());
+    fact(RowStyle::Plain, "next sequence", next.to_string());
+    let state = if *retired { "retired" } else { "open" };
+    fact(row_style(*retired), "state", state.to_owned());
     if !note.is_empty() {
-        fact(Tone::Plain, "note", visible(note));
+        fact(RowStyle::Plain, "note", sanitize(note));
     }
     for (first, end) in sealed {
-        fact(Tone::Plain, "sealed", format!("{first} to {}", end.0 - 1));
+        fact(RowStyle::Plain, "aborted", format!("{first} to {}", end.0 - 1));
     }
     for batch in batches {
         let last = batch.first.0 + u64::from(batch.count.max(1)) - 1;
-        let written =
-            format!("{} to {last}, from offset {} on, by epoch {}", batch.first, batch.offset, batch.epoch);
-        fact(Tone::Plain, "written", written);
+        let written = format!(
+            "{} to {last}, starting at offset {}, by epoch {}",
+            batch.first, batch.offset, batch.epoch
+        );
+        fact(RowStyle::Plain, "written", written);
     }
     facts.text(0..0)
 }
 
-/// Why a name is not forgotten.
-pub(crate) fn not_forgotten(error: CallError) -> Failure {
+/// Converts an error from deleting a producer or a group into a failure.
+pub(crate) fn delete_failure(error: CallError) -> CliError {
     match error {
-        CallError::Refused(why @ Refusal::Unprocessed { .. }) => {
-            Exit::Precondition.because(format!("nothing was done: {why}"))
+        CallError::Rejected(rejection @ Rejection::ProducerInUse { .. }) => {
+            CliExitCode::Precondition.because(format!("nothing was deleted: {rejection}"))
         }
         error => error.into(),
     }
 }
 
-async fn retire(client: &Client, name: &str, forget: bool) -> Result<(), Failure> {
-    if forget {
+async fn retire(client: &Client, name: &str, delete: bool) -> Result<(), CliError> {
+    if delete {
         let known = client.lookup(name).await?;
         if let Some(known) = &known {
-            client.forget(known.id, known.epoch).await.map_err(not_forgotten)?;
+            client.delete_producer(known.id, known.epoch).await.map_err(delete_failure)?;
         }
-        // A gateway would take the records of the next holder for repetitions. An earlier run may have ended
-        // before this.
-        let numbers = protocol::http_numbers(name).map(Step::delete);
-        let has_deleted = |result: &StepResult| matches!(result, StepResult::Deleted { count: 1.., .. });
+        // Also delete the sequence numbers that the gateway keeps for this producer name. Otherwise the gateway would
+        // treat the records of a new producer with this name as duplicates. Do this even if the producer is gone,
+        // because an earlier deletion may have stopped at this point.
+        let numbers = protocol::http_sequence_keys(name).map(Op::delete);
+        let has_deleted = |result: &OpResult| matches!(result, OpResult::Deleted { count: 1.., .. });
         let deleted = client.kv().transact(numbers.fold(Transaction::new(), Transaction::then)).await?;
         if known.is_some() || deleted.results.iter().any(has_deleted) {
-            return output::tell(&format!("{} is forgotten: the name is free\n", visible(name)));
+            return buffered_stdout::print_best_effort(&format!(
+                "{} is deleted: the name is free\n",
+                sanitize(name)
+            ));
         }
-        return Err(absent(name));
+        return Err(no_such_producer(name));
     }
-    let known = known(client, name).await?;
+    let known = find_producer(client, name).await?;
     let retired = client.retire(known.id, known.epoch).await?;
-    let records = plain_count(retired.next.0, "number");
-    output::tell(&format!("{} is retired: {records} used, and none will follow\n", visible(name)))
+    let records = plain_count(retired.next.0, "sequence number");
+    buffered_stdout::print_best_effort(&format!(
+        "{} is retired: {records} used, and none will follow\n",
+        sanitize(name)
+    ))
 }
 
 async fn resolve(
     client: &Client,
     name: &str,
     sequence: Sequence,
-    seal: bool,
-    shape: Shape,
-) -> Result<(), Failure> {
-    let known = known(client, name).await?;
-    let resolved = client.resolve(known.id, known.epoch, sequence, seal).await?;
+    abort: bool,
+    format: OutputFormat,
+) -> Result<(), CliError> {
+    let known = find_producer(client, name).await?;
+    let resolved = client.resolve(known.id, known.epoch, sequence, abort).await?;
     let (outcome, offset, epoch) = match resolved {
-        Resolved::Committed { offset, epoch } => {
+        ResolveResponse::Committed { offset, epoch } => {
             ("committed", offset.map(|offset| offset.0), epoch.map(|epoch| epoch.0))
         }
-        Resolved::Sealed => ("sealed", None, None),
-        Resolved::Open => ("open", None, None),
+        ResolveResponse::Aborted => ("aborted", None, None),
+        ResolveResponse::Unwritten => ("unwritten", None, None),
     };
-    output::print(&match shape {
-        Shape::Json => json(&Outcome { sequence: sequence.0, outcome, offset, epoch }),
-        Shape::Table => {
+    buffered_stdout::print(&match format {
+        OutputFormat::Json => json(&ResolveJson { sequence: sequence.0, outcome, offset, epoch }),
+        OutputFormat::Table => {
             let meaning = match (resolved, offset, epoch) {
-                (Resolved::Open, ..) => ": not written, and it may still be".to_owned(),
-                (Resolved::Sealed, ..) => ": it can never be written".to_owned(),
+                (ResolveResponse::Unwritten, ..) => ": not written yet, but it still can be".to_owned(),
+                (ResolveResponse::Aborted, ..) => ": it can never be written".to_owned(),
                 (_, Some(offset), Some(epoch)) => format!(" at offset {offset} by epoch {epoch}"),
                 (_, Some(offset), None) => format!(" at offset {offset}"),
-                (_, None, _) => ", too long ago for its offset to be remembered".to_owned(),
+                (_, None, _) => ", but its offset is no longer known".to_owned(),
             };
             format!("{outcome}{meaning}\n")
         }
@@ -364,5 +402,5 @@ async fn resolve(
 }
 
 fn json(value: &impl Serialize) -> String {
-    serde_json::to_string(value).expect("what is printed has string keys") + "\n"
+    serde_json::to_string(value).expect("all map keys are strings") + "\n"
 }

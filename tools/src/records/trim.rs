@@ -1,56 +1,69 @@
-//! `sequor trim`: forgets the oldest records, and waits until their disk space is free.
+//! `sequor trim`: deletes the oldest records, and waits until their disk space is free.
 //!
-//! A broker removes a file of its log when two checkpoints do not need it any more. A trim makes the brokers write
-//! them at once. Each checkpoint needs a new entry in the log. Every trim is one, so this command repeats it as long
-//! as a broker still waits.
+//! A broker deletes a segment once neither of its two checkpoints needs it. A trim makes the brokers write those
+//! checkpoints immediately, but each checkpoint needs a new log entry. Every trim request creates an entry, so this
+//! command repeats the trim until no broker is waiting for one.
 
 use std::{
     collections::BTreeMap,
     time::{Duration, Instant},
 };
 
+use sequor_cli_common::{
+    cluster_status::{self, BrokerStatusRow, STATUS_TIMEOUT},
+    connection,
+    exit_codes::{CliError, CliExitCode},
+    global_flags::{GlobalArgs, number},
+    terminal::{
+        buffered_stdout::BufferedStdout,
+        cluster_wait_notice::{self, NOTICE_DELAY, WaitNoticeDelay, notice},
+        sanitize::sanitize,
+    },
+};
 use sequor_client::{
-    Client, ConsumerError, Group, Lag,
-    protocol::{Counters, LogKeeper, Offset},
+    Client, ConsumerError, ConsumerGroupState, GroupLag,
+    protocol::{BrokerCounters, Offset, SegmentRetentionReason},
 };
 use tokio::time::sleep;
 
-use sequor_cli_common::{global::{Global, number}, exit::{Exit, Failure}, cluster_status::{self, ANSWER_TIMEOUT, Row}, remote, terminal::{output::Output, visible::visible, waiting::{self, SILENCE, Told, say}}};
-use crate::{consumer::{Unprocessed, all_lags}, operation::check};
+use crate::{
+    admin::check,
+    consumer::{UnprocessedRecords, all_lags},
+};
 
-/// Time between two looks at the brokers.
-const LOOK_EVERY: Duration = Duration::from_millis(200);
-/// If a broker still waits for a checkpoint after this time, it may lack an entry for it.
-const REPEAT_EVERY: Duration = Duration::from_secs(2);
-/// Groups that an error names. Count.
-const NAMED_MAX: usize = 3;
+/// Interval between polls of the brokers.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// The trim is repeated after this long, in case a broker needs another entry for its checkpoint.
+const REPEAT_INTERVAL: Duration = Duration::from_secs(2);
+/// Maximum number of groups that an error message names.
+const GROUPS_NAMED_MAX: usize = 3;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-Nobody can read the trimmed records any more. If a consumer group has not processed all of them, the command does \
-nothing, names the groups, and wants --keep-unread or --yes. All else stays: offsets never change, and the brokers still know which \
-records each producer has written, so none is written twice.
+Trimmed records can no longer be read. If a consumer group has not processed all of them, the command does nothing, \
+lists the groups, and requires --keep-unread or --yes. Nothing else changes: offsets stay the same, and the brokers \
+still deduplicate the writes of each producer.
 
-The command waits until the brokers have removed the files that nobody needs any more, and says on stderr how much \
-space that has freed. They remove whole files only (`segment_bytes`, 64 MiB by default), and never the newest one. \
-`--no-wait` leaves that to the brokers.
+The command waits until the brokers have deleted the unneeded segments, and prints the freed space on stderr. \
+Brokers delete only whole segments (`segment_bytes`, 64 MiB by default), and never the newest one. With `--no-wait`, \
+they do so in the background.
 
-To trim by size or age without this command, set `keep_bytes` or `keep_hours` in the configuration of the brokers.
+For automatic retention by size or age, set `keep_bytes` or `keep_hours` in the brokers' configuration.
 
-Prints the first offset that can be read.
+Prints the first offset that can still be read.
 
 Examples:
   sequor trim --before 1000000
   sequor trim --before 1000000 --keep-unread
   sequor trim --before 1000000 --yes")]
 pub(crate) struct TrimArgs {
-    /// Forget the records before this offset.
+    /// Delete the records before this offset.
     #[arg(long, value_name = "OFFSET", value_parser = number)]
     before: u64,
-    /// Keep the records that some consumer group has not processed.
+    /// Keep the records that a consumer group has not processed yet.
     #[arg(long, conflicts_with = "yes")]
     keep_unread: bool,
-    /// Forget the records also if some consumer group has not processed them.
+    /// Delete the records even if a consumer group has not processed them.
     #[arg(long)]
     yes: bool,
     /// Do not wait until the disk space is free.
@@ -58,155 +71,174 @@ pub(crate) struct TrimArgs {
     no_wait: bool,
 }
 
-pub(crate) async fn run(args: TrimArgs, global: &Global) -> Result<(), Failure> {
-    let client = remote::connect(global).await?;
-    let deadline = Instant::now() + remote::config(global)?.deadline;
-    let mut output = Output::new();
+pub(crate) async fn run(args: TrimArgs, global: &GlobalArgs) -> Result<(), CliError> {
+    let client = connection::connect(global).await?;
+    let deadline = Instant::now() + connection::config(global)?.request_timeout;
+    let mut output = BufferedStdout::new();
     let work = async {
-        // Nobody lacks what is not written.
+        // Clamp to the end offset: no group can miss records that do not exist yet.
         let mut before = Offset(args.before).min(client.end().await?.end);
-        let holding = holding(&client, before).await?;
+        let lagging = lagging_groups(&client, before).await?;
         if !args.yes {
-            if !args.keep_unread && !holding.is_empty() {
-                return Err(Exit::Precondition.because(format!(
-                    "nothing was trimmed: {}. --keep-unread keeps what they need, --yes forgets it, and `sequor consumer \
-                     delete` removes a group that nobody needs",
-                    lacks(&holding)
+            if !args.keep_unread && !lagging.is_empty() {
+                return Err(CliExitCode::Precondition.because(format!(
+                    "nothing was trimmed: {}. --keep-unread keeps those records, --yes deletes them anyway, and \
+                     `sequor consumer delete` removes a group that is no longer needed",
+                    describe_unprocessed(&lagging)
                 )));
             }
-            before = holding.first().map_or(before, |(_, open)| open.from);
-            holding.iter().for_each(|group| say(&held_by(group)));
+            before = lagging.first().map_or(before, |(_, unprocessed)| unprocessed.first_offset);
+            lagging.iter().for_each(|group| notice(&describe_retained(group)));
         }
-        let begun = look(&client).await?;
+        let initial = fetch_progress(&client).await?;
         let first = client.trim(before).await?;
         output.line(&first.to_string());
         output.flush().await?;
         if !args.no_wait {
             let brokers = wait_for_space(&client, first, deadline).await?;
-            brokers.iter().for_each(|(id, broker)| say(&broker.freed(*id, begun.get(id))));
+            brokers.iter().for_each(|(id, broker)| notice(&broker.describe_freed(*id, initial.get(id))));
         }
         Ok(())
     };
-    waiting::during(&client, Told::Person, work).await?;
+    cluster_wait_notice::with_outage_notices(&client, WaitNoticeDelay::Interactive, work).await?;
     client.close().await;
     Ok(())
 }
 
-/// The groups that still have to process records before an offset. The one that is furthest behind comes first.
-async fn holding(client: &Client, before: Offset) -> Result<Vec<(Group, Unprocessed)>, Failure> {
+/// Returns the groups that have unprocessed records before the offset `before`, the one furthest behind first.
+async fn lagging_groups(
+    client: &Client,
+    before: Offset,
+) -> Result<Vec<(ConsumerGroupState, UnprocessedRecords)>, CliError> {
     let mut lags = all_lags(client).await?;
-    // After the trim, nobody could tell any more whose records they were.
-    lags.retain(|lag| lag.open < before);
-    match client.count(&mut lags).await {
-        // A full disk takes no write, and needs this trim.
-        Err(ConsumerError::Kv(error)) => say(&format!("some groups may take this trim for a loss: {error}")),
+    // Count the unprocessed records before trimming: afterwards, it is impossible to tell which groups they matched.
+    lags.retain(|lag| lag.first_unprocessed < before);
+    match client.count_exact_lags(&mut lags).await {
+        // Counting the records writes to the cluster, which fails on a full disk. The trim must still proceed.
+        Err(ConsumerError::Kv(error)) => {
+            notice(&format!("some groups may report this trim as lost records: {error}"));
+        }
         counted => counted?,
     }
-    let mut holding = Vec::new();
+    let mut lagging = Vec::new();
     for lag in lags {
-        // What a group has lost already holds nothing back.
-        let mut left = Lag { is_counted: lag.is_counted && !lag.may_have_missed(), ..lag.clone() };
-        (left.open, left.group.position) = (lag.open.max(lag.first), lag.group.position.max(lag.first));
-        if left.open < left.until
-            && let Some(open) = Unprocessed::before(client, &left, before).await?
+        // Records that a group has already lost do not block the trim.
+        let mut remaining = GroupLag { is_exact: lag.is_exact && !lag.may_have_missed(), ..lag.clone() };
+        (remaining.first_unprocessed, remaining.group.position) =
+            (lag.first_unprocessed.max(lag.first), lag.group.position.max(lag.first));
+        if remaining.first_unprocessed < remaining.until
+            && let Some(unprocessed) = UnprocessedRecords::before_offset(client, &remaining, before).await?
         {
-            holding.push((left.group, open));
+            lagging.push((remaining.group, unprocessed));
         }
     }
-    holding.sort_by_key(|(_, open)| open.from);
-    Ok(holding)
+    lagging.sort_by_key(|(_, unprocessed)| unprocessed.first_offset);
+    Ok(lagging)
 }
 
-/// What these groups would lose. It names some of them.
-fn lacks(holding: &[(Group, Unprocessed)]) -> String {
-    let lack = |(group, open): &(Group, Unprocessed)| {
-        let (name, records, from) = (visible(&group.name), open.words(), open.from);
-        format!("the consumer group {name} has not processed {records}, from offset {from} on")
+/// Describes the records that the first few of these groups would lose.
+fn describe_unprocessed(lagging: &[(ConsumerGroupState, UnprocessedRecords)]) -> String {
+    let describe = |(group, unprocessed): &(ConsumerGroupState, UnprocessedRecords)| {
+        let (name, records, from) = (sanitize(&group.name), unprocessed.describe(), unprocessed.first_offset);
+        format!("the consumer group {name} has not processed {records}, starting at offset {from}")
     };
-    let named: Vec<_> = holding.iter().take(NAMED_MAX).map(lack).collect();
-    match holding.len() - named.len() {
+    let named: Vec<_> = lagging.iter().take(GROUPS_NAMED_MAX).map(describe).collect();
+    match lagging.len() - named.len() {
         0 => named.join("; "),
         others => format!("{}; and {others} more", named.join("; ")),
     }
 }
 
-fn held_by((group, open): &(Group, Unprocessed)) -> String {
-    let (name, family, position) = (visible(&group.name), visible(group.family()), open.from);
+fn describe_retained((group, unprocessed): &(ConsumerGroupState, UnprocessedRecords)) -> String {
+    let (name, group_name, position) =
+        (sanitize(&group.name), sanitize(group.base_name()), unprocessed.first_offset);
     format!(
-        "the records from offset {position} on stay for the consumer group {name}. `sequor consumer delete {family}` \
-         removes a group that nobody needs"
+        "the records from offset {position} on are kept for the consumer group {name}. `sequor consumer delete \
+         {group_name}` removes a group that is no longer needed"
     )
 }
 
-/// What a broker says of its log.
+/// A broker's progress in freeing disk space.
 #[derive(Clone, Copy, Debug)]
-struct Seen {
+struct TrimProgress {
     commit: u64,
     applied: u64,
     removed_bytes: u64,
-    kept_by: LogKeeper,
+    retention_reason: SegmentRetentionReason,
 }
 
-impl Seen {
-    /// How much space the broker has freed, and what it needs the rest for.
-    fn freed(&self, id: u64, begun: Option<&Self>) -> String {
-        // A broker that has started again counts from 0.
-        let before = begun.map_or(0, |begun| begun.removed_bytes);
-        let freed = self.removed_bytes.checked_sub(before).unwrap_or(self.removed_bytes);
+impl TrimProgress {
+    /// Describes how much space the broker has freed, and why it retains older segments.
+    fn describe_freed(&self, id: u64, initial: Option<&Self>) -> String {
+        // The counter restarts at 0 when the broker restarts.
+        let removed_before = initial.map_or(0, |initial| initial.removed_bytes);
+        let freed = self.removed_bytes.checked_sub(removed_before).unwrap_or(self.removed_bytes);
         let freed = format!("broker {id} has freed {} MiB", freed >> 20);
-        match self.kept_by {
-            LogKeeper::Readers => freed,
-            LogKeeper::Changes => {
+        match self.retention_reason {
+            SegmentRetentionReason::Readers => freed,
+            SegmentRetentionReason::Changes => {
                 freed
-                    + ". It keeps older files for watchers of keys: see `sequor kv retain`, `sequor kv compact`"
+                    + ". It retains older segments for key history: see `sequor kv retain`, `sequor kv compact`"
             }
-            LogKeeper::Values => freed + ". It keeps older files because keys have their values there",
-            LogKeeper::Checkpoints => freed + " so far, and goes on by itself",
+            SegmentRetentionReason::Values => {
+                freed + ". It retains older segments because they store the values of keys"
+            }
+            SegmentRetentionReason::Checkpoints => freed + " so far, and continues in the background",
         }
     }
 }
 
-/// Asks all brokers. Who does not answer is missing.
-async fn look(client: &Client) -> Result<BTreeMap<u64, Seen>, Failure> {
-    let brokers = cluster_status::Members::of(client, ANSWER_TIMEOUT).await?;
+/// Requests the progress of all brokers. Brokers that do not respond are omitted.
+async fn fetch_progress(client: &Client) -> Result<BTreeMap<u64, TrimProgress>, CliError> {
+    let brokers = cluster_status::KnownBrokers::discover(client, STATUS_TIMEOUT).await?;
     let (rows, healths) = tokio::join!(
-        brokers.ask(client, ANSWER_TIMEOUT),
-        check::ask(client, &brokers.brokers, ANSWER_TIMEOUT)
+        brokers.fetch_rows(client, STATUS_TIMEOUT),
+        check::fetch_health(client, &brokers.brokers, STATUS_TIMEOUT)
     );
-    let seen = |row: &Row| {
-        let Counters { removed_bytes, .. } = row.counters?;
-        let kept_by = healths.get(&row.id)?.log_kept_by;
-        Some((row.id, Seen { commit: row.commit?, applied: row.applied?, removed_bytes, kept_by }))
+    let to_progress = |row: &BrokerStatusRow| {
+        let BrokerCounters { removed_bytes, .. } = row.counters?;
+        let kept_by = healths.get(&row.id)?.retention_reason;
+        Some((
+            row.id,
+            TrimProgress {
+                commit: row.commit?,
+                applied: row.applied?,
+                removed_bytes,
+                retention_reason: kept_by,
+            },
+        ))
     };
-    Ok(rows.iter().filter_map(seen).collect())
+    Ok(rows.iter().filter_map(to_progress).collect())
 }
 
-/// Waits until every broker that answers has removed what nobody needs, or until the deadline.
+/// Waits until every reachable broker has deleted its unneeded segments, or until the deadline.
 async fn wait_for_space(
     client: &Client,
     first: Offset,
     deadline: Instant,
-) -> Result<BTreeMap<u64, Seen>, Failure> {
-    let (begun, mut repeated, mut is_told) = (Instant::now(), Instant::now(), false);
-    let mut goal = 0;
+) -> Result<BTreeMap<u64, TrimProgress>, CliError> {
+    let (started, mut repeated, mut is_logged) = (Instant::now(), Instant::now(), false);
+    let mut commit_index = 0;
     loop {
-        let brokers = look(client).await?;
-        if goal == 0 {
-            goal = brokers.values().map(|broker| broker.commit).max().unwrap_or(0);
+        let brokers = fetch_progress(client).await?;
+        if commit_index == 0 {
+            commit_index = brokers.values().map(|broker| broker.commit).max().unwrap_or(0);
         }
-        let waits = |broker: &Seen| broker.applied < goal || broker.kept_by == LogKeeper::Checkpoints;
+        let is_pending = |broker: &TrimProgress| {
+            broker.applied < commit_index || broker.retention_reason == SegmentRetentionReason::Checkpoints
+        };
         let waiting: Vec<_> =
-            brokers.iter().filter(|(_, broker)| waits(broker)).map(|(id, _)| id.to_string()).collect();
+            brokers.iter().filter(|(_, broker)| is_pending(broker)).map(|(id, _)| id.to_string()).collect();
         if waiting.is_empty() || Instant::now() >= deadline {
             return Ok(brokers);
         }
-        if begun.elapsed() >= SILENCE && !std::mem::replace(&mut is_told, true) {
-            say(&format!("waiting until they have removed the files: broker {}", waiting.join(", ")));
+        if started.elapsed() >= NOTICE_DELAY && !std::mem::replace(&mut is_logged, true) {
+            notice(&format!("waiting for segments to be deleted on broker {}", waiting.join(", ")));
         }
-        if repeated.elapsed() >= REPEAT_EVERY {
+        if repeated.elapsed() >= REPEAT_INTERVAL {
             client.trim(first).await?;
             repeated = Instant::now();
         }
-        sleep(LOOK_EVERY).await;
+        sleep(POLL_INTERVAL).await;
     }
 }

@@ -1,22 +1,23 @@
-//! `sequor rotate`: logs of a program, taken away once in each period.
+//! `sequor rotate`: rotates the log files of a program once per period.
 //!
-//! Run it on each machine as often as you like. The first run of a period does it, and the others see that it is done.
-//! So a machine that was off does it when it is back, and who was killed half way is followed by the next run, which
-//! does the rest.
+//! `sequor rotate` can run on each machine as often as needed. The first run in a period rotates the files, and later
+//! runs do nothing. A machine that was off therefore catches up when it is back. If a run is killed halfway, the next
+//! run completes the rotation.
 //!
-//! | file | noun |
+//! | file | contents |
 //! |---|---|
-//! | `period.rs` | how often, and what a period is called |
-//! | `files.rs` | a log, and what was taken from it: each change of a file can be repeated |
-//! | `packing.rs` | an old file on its way to being compressed |
-//! | `earlier.rs` | what earlier periods have left to do |
+//! | `period.rs` | the rotation periods and their names |
+//! | `file_operations.rs` | idempotent operations on a log file and its rotated files |
+//! | `compression.rs` | crash-safe compression of a rotated file |
+//! | `unfinished_rotations.rs` | incomplete rotations from earlier periods |
 //!
-//! Each file is a step of a run, as of `sequor run`: `sequor run why rotate/NAME ID` tells what happened.
+//! Rotating each log file is one step of a job run, as in `sequor run`. `sequor run why rotate/NAME ID` shows the
+//! events of a rotation.
 
-mod earlier;
-mod files;
-mod packing;
+mod compression;
+mod file_operations;
 mod period;
+mod unfinished_rotations;
 
 use std::{
     collections::BTreeSet,
@@ -28,347 +29,386 @@ use std::{
 };
 
 use clap::ValueHint;
-use sequor_client::Client;
-use sequor_client::steps::{StepEvent, StepRun, StepState, Steps, forget_runs, step_state};
+use sequor_cli_common::{
+    connection,
+    exit_codes::{CliError, CliExitCode, ErrorContext as _},
+    global_flags::{GlobalArgs, duration, session_ttl},
+    signals::ShutdownSignalListener,
+    terminal::{
+        buffered_stdout,
+        cluster_wait_notice::{self, WaitNoticeDelay},
+        sanitize::sanitize,
+    },
+};
+use sequor_client::{
+    Client,
+    durable_jobs::{JobRunHandle, JobStepRunner, StepEvent, StepState, purge_runs, step_state},
+};
 use tokio::task::spawn_blocking;
 
 use self::{
-    earlier::{COMMAND, Earlier},
-    files::{Log, Oldest, Rotated, text},
-    packing::Packing,
-    period::{Period, period_of},
+    compression::PendingCompression,
+    file_operations::{LogFile, RetentionCutoff, RotateOutcome, path_text},
+    period::{RotationPeriod, period_of},
+    unfinished_rotations::{COMMAND_STEP, UnfinishedRotations},
 };
-use sequor_cli_common::{global::{Global, duration, lifetime}, exit::{Context as _, Exit, Failure}, interruption::Interruptions, remote, terminal::{output, visible::visible, waiting::{self, Told}}};
-use crate::supervisor::{Command, END_AT_ONCE, Supervisor};
+use crate::supervisor::{STOP_ON_SIGNAL, SupervisedCommand, Supervisor};
 
-/// The step that is done when all others are.
-const WHOLE: &str = "rotation";
-/// Complete runs of which everything is kept that happened. Count.
+/// Name of the final step, which is done once all other steps are.
+const FINAL_STEP: &str = "rotation";
+/// Number of completed runs whose full history is kept.
 const RUNS_KEPT: usize = 100;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-The first run in a period renames each FILE to FILE-20261220 and makes an empty one. Then it runs the command, which tells \
-the program to open its log again. Further runs in the same period do nothing. If a run is killed, the next one does the rest; \
-only the command can run twice then. Empty files are left alone. An old file that a program of this machine \
-still writes to is neither compressed nor removed.
+The first run in a period renames each FILE to FILE-20261220 and creates an empty one. It then runs the command, \
+which should make the program reopen its log. Further runs in the same period do nothing. If a run is killed, the \
+next one finishes its work; only the command can then run twice. Empty files are skipped. A rotated file that a \
+process on this machine still has open for writing is neither compressed nor deleted.
 
-Start it on each machine, by cron or a timer, more often than the period: a machine that was off catches up.
+Run it on each machine from cron or a timer, more often than the period, so that a machine that was off catches up.
 
 Examples:
   sequor rotate shop /var/log/shop/*.log --keep 14 --compress -- systemctl reload shop
-  sequor rotate consul /var/log/consul/*.log --no-create --max-age 14d    each start of it begins another log
-  sequor rotate legacy /var/log/legacy.log --copy         its program cannot open it again
-  sequor rotate billing /mnt/logs/$(hostname).log         on a shared disk, each machine has a log of its own
+  sequor rotate consul /var/log/consul/*.log --no-create --max-age 14d    a new log at each start
+  sequor rotate legacy /var/log/legacy.log --copy         for a program that cannot reopen its log
+  sequor rotate billing /mnt/logs/$(hostname).log         one log per machine on a shared disk
   sequor run history rotate/shop                          which periods are done, and where")]
 pub(crate) struct RotateArgs {
-    /// What this rotation is called. Each set of files has a name of its own.
+    /// Name of the rotation. Use a different name for each set of files.
     name: String,
 
-    /// The logs.
+    /// The log files to rotate.
     #[arg(required = true, value_name = "FILE", value_hint = ValueHint::FilePath)]
     files: Vec<PathBuf>,
 
-    /// How often.
+    /// How often to rotate.
     #[arg(long, value_name = "PERIOD", default_value = "day")]
-    every: Period,
+    every: RotationPeriod,
 
-    /// The time zone in which a period begins, such as Europe/Berlin.
+    /// Time zone in which periods start, such as Europe/Berlin.
     #[arg(long, value_name = "ZONE", default_value = "UTC")]
     timezone: String,
 
-    /// How many old files of each log are kept. Without it: all.
+    /// Number of rotated files to keep per log. Default: all.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     keep: Option<u32>,
 
-    /// Remove old files of all logs that this rotation has had when they are older, such as 14d.
+    /// Delete rotated files older than this, such as 14d. Applies to all logs that this rotation has ever handled.
     #[arg(long, value_name = "TIME", value_parser = duration)]
     max_age: Option<Duration>,
 
-    /// Make no empty log after the renaming: for a program that makes one itself, or another one at each start.
+    /// Do not create an empty log after renaming: for a program that creates its own, or a new one at each start.
     #[arg(long, conflicts_with = "copy")]
     no_create: bool,
 
-    /// Compress old files with gzip. The newest one stays as it is until the next period, because the program may still
+    /// Compress rotated files with gzip. The newest one is left until the next period, because the program may still
     /// write to it.
     #[arg(long)]
     compress: bool,
 
-    /// Copy each log and then empty it, for a program that cannot open its log again. It has to append. Lines that it
-    /// writes at the moment of emptying are lost.
+    /// Copy each log and then truncate it, for a program that cannot reopen its log. The program must write in append
+    /// mode. Lines written at the moment of truncation are lost.
     #[arg(long)]
     copy: bool,
 
-    /// Go on when the command itself has ended, and not the last process that it has started. For a script that
-    /// restarts a daemon.
+    /// Continue when the command itself exits, without waiting for its child processes. Use it for scripts that restart
+    /// a daemon.
     #[arg(long, requires = "command")]
     leave_running: bool,
 
-    /// How long the next run waits when this one is killed: from 500ms to 1h.
-    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = lifetime)]
+    /// Lock TTL: how long the next run waits if this one is killed. From 500ms to 1h.
+    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = session_ttl)]
     ttl: Duration,
 
-    /// What to run after the logs were renamed, without a shell. It gets the new names in SEQUOR_ROTATED, one on each
+    /// Command to run after the logs are renamed, without a shell. It gets the new names in SEQUOR_ROTATED, one per
     /// line.
     #[arg(last = true)]
     command: Vec<String>,
 }
 
-pub(crate) async fn run(args: RotateArgs, global: &Global) -> Result<(), Failure> {
-    let client = remote::connect(global).await?;
-    let mut interruptions = Interruptions::listen()?;
-    let taken = interruptions.during(take_run(&args, &client)).await;
-    let Ok(Some((mut run, id))) = taken else {
+pub(crate) async fn run(args: RotateArgs, global: &GlobalArgs) -> Result<(), CliError> {
+    let client = connection::connect(global).await?;
+    let mut interruptions = ShutdownSignalListener::listen()?;
+    let rotated_path = interruptions.run_until_signal(acquire_run(&args, &client)).await;
+    let Ok(Some((mut run, id))) = rotated_path else {
         client.close().await;
-        return taken.map(drop);
+        return rotated_path.map(drop);
     };
-    let supervisor = Supervisor::new(run.tenure(), END_AT_ONCE, global);
+    let supervisor = Supervisor::new(run.validity(), STOP_ON_SIGNAL, global);
     let mut rotation =
-        Rotation { args: &args, client: &client, id: &id, run: &mut run, supervisor: &supervisor };
-    let done = supervisor.during(&mut interruptions, rotation.work()).await;
-    if supervisor.give_back(run.end()).await {
+        LogRotator { args: &args, client: &client, id: &id, run: &mut run, supervisor: &supervisor };
+    let done = supervisor.supervise(&mut interruptions, rotation.work()).await;
+    if supervisor.release_lease(run.release()).await {
         client.close().await;
     }
     done
 }
 
-/// Where its logs are.
-fn folders(args: &RotateArgs) -> Vec<u8> {
-    let folder = |path: &PathBuf| std::path::absolute(path).ok()?.parent().map(Path::to_path_buf);
-    let folders: BTreeSet<_> = args.files.iter().filter_map(folder).collect();
-    format!("{folders:?}").into_bytes()
+/// Returns the directories of the logs as bytes. A completed run stores them, so that a later run can detect that the
+/// same name is used for different logs.
+fn log_directories(args: &RotateArgs) -> Vec<u8> {
+    let parent_dir = |path: &PathBuf| std::path::absolute(path).ok()?.parent().map(Path::to_path_buf);
+    let parent_dirs: BTreeSet<_> = args.files.iter().filter_map(parent_dir).collect();
+    format!("{parent_dirs:?}").into_bytes()
 }
 
-/// What its runs belong to.
-fn job(args: &RotateArgs) -> String {
+/// Returns the name of the job that the rotation's runs belong to.
+fn job_name(args: &RotateArgs) -> String {
     format!("rotate/{}", args.name)
 }
 
-/// The id of this machine's run in the period that runs now.
-async fn id_now(args: &RotateArgs, client: &Client) -> Result<String, Failure> {
+/// Returns the id of this machine's run for the current period.
+async fn current_run_id(args: &RotateArgs, client: &Client) -> Result<String, CliError> {
     let period = args.every.name(&args.timezone, client.time_ms().await?)?;
     Ok(format!("{}/{period}", rustix::system::uname().nodename().to_string_lossy()))
 }
 
-/// Waits for the lock of this period's run. Returns it with its id; none if it is done.
-async fn take_run(args: &RotateArgs, client: &Client) -> Result<Option<(StepRun, String)>, Failure> {
-    let mut id = id_now(args, client).await?;
+/// Acquires the lock for the current period's run. Returns the run and its id, or `None` if it is already done.
+async fn acquire_run(
+    args: &RotateArgs,
+    client: &Client,
+) -> Result<Option<(JobStepRunner, String)>, CliError> {
+    let mut id = current_run_id(args, client).await?;
     loop {
-        let steps = Steps::new(client, job(args), &id);
+        let steps = JobRunHandle::new(client, job_name(args), &id);
         if was_done(args, &steps, &id).await? {
             return Ok(None);
         }
-        let taking = async { Ok(steps.run(remote::own_name(), args.ttl).await?) };
-        let run = waiting::during(client, Told::Person, taking).await?;
-        // The period may have ended during the wait. Newer lines under its name would be the first to be removed.
-        let waited_for = std::mem::replace(&mut id, id_now(args, client).await?);
+        let acquire = async { Ok(steps.run(connection::process_name(), args.ttl).await?) };
+        let run =
+            cluster_wait_notice::with_outage_notices(client, WaitNoticeDelay::Interactive, acquire).await?;
+        // The period may have ended while waiting for the lock. Newer lines must not be stored under the old period's
+        // name, or they would be deleted too early.
+        let waited_for = std::mem::replace(&mut id, current_run_id(args, client).await?);
         if waited_for == id {
             return Ok(Some((run, id)));
         }
-        let _unheard = run.end().await;
+        let _best_effort = run.release().await;
     }
 }
 
-/// Whether another run has done it in this period.
-async fn was_done(args: &RotateArgs, steps: &Steps, id: &str) -> Result<bool, Failure> {
+/// Returns whether the rotation is already done for this period. Fails if it was done with different logs.
+async fn was_done(args: &RotateArgs, steps: &JobRunHandle, id: &str) -> Result<bool, CliError> {
     let events = steps.events().await?;
-    let StepState::Done { .. } = step_state(events.iter().map(|noted| &noted.event), WHOLE) else {
+    let StepState::Done { .. } = step_state(events.iter().map(|record| &record.event), FINAL_STEP) else {
         return Ok(false);
     };
-    // A program can begin another log at each start, also behind a link. But then the one before is gone, or named
-    // here, too.
-    let done: BTreeSet<_> = events.iter().map(|noted| noted.event.step()).collect();
-    let named: BTreeSet<_> = args.files.iter().map(|path| text(&followed(path))).collect();
-    let is_new = |path: &PathBuf| !path.is_symlink() && !done.contains(&*text(&followed(path)));
-    let is_left_out =
+    // Detect whether this period was rotated with a different set of logs. A program may create a new log file at each
+    // start, possibly behind a symlink. That does not count as a different set if the previous file is gone, or is also
+    // listed.
+    let done: BTreeSet<_> = events.iter().map(|record| record.event.step()).collect();
+    let named: BTreeSet<_> = args.files.iter().map(|path| path_text(&resolve_path(path))).collect();
+    let is_new = |path: &PathBuf| !path.is_symlink() && !done.contains(&*path_text(&resolve_path(path)));
+    let is_omitted =
         |step: &&str| !named.contains(*step) && Path::new(step).is_absolute() && Path::new(step).exists();
-    let is_other = args.files.iter().any(is_new) && done.iter().any(is_left_out);
-    if is_other || !steps.is_complete_with(&folders(args)).await? {
-        return Err(Exit::Precondition.because(format!(
-            "nothing was done: other logs were rotated as {} in this period. Give these another name",
+    let is_other = args.files.iter().any(is_new) && done.iter().any(is_omitted);
+    if is_other || !steps.matches_content(&log_directories(args)).await? {
+        return Err(CliExitCode::Precondition.because(format!(
+            "nothing was rotated: different log files were rotated under the name {} in this period. Use another \
+             name for these files",
             args.name
         )));
     }
-    output::tell(&format!("{}  {id}  was done before\n", visible(&args.name)))?;
+    buffered_stdout::print_best_effort(&format!("{}  {id}  already done\n", sanitize(&args.name)))?;
     Ok(true)
 }
 
-/// Where a log is. The working directory of the next run may be another one.
-fn followed(path: &Path) -> PathBuf {
-    files::followed(path).unwrap_or_else(|_| path.to_owned())
+/// Returns the absolute path of a log with symlinks resolved, because the next run may have another working directory.
+fn resolve_path(path: &Path) -> PathBuf {
+    file_operations::resolve_symlinks(path).unwrap_or_else(|_| path.to_owned())
 }
 
-/// The holder of the lock of a period's run.
-struct Rotation<'a> {
+/// Performs one period's rotation while holding the lock for its run.
+struct LogRotator<'a> {
     args: &'a RotateArgs,
     client: &'a Client,
     id: &'a str,
-    run: &'a mut StepRun,
+    run: &'a mut JobStepRunner,
     supervisor: &'a Supervisor,
 }
 
-impl Rotation<'_> {
-    async fn work(&mut self) -> Result<(), Failure> {
+impl LogRotator<'_> {
+    async fn work(&mut self) -> Result<(), CliError> {
         let (args, client) = (self.args, self.client);
-        if was_done(args, self.run.steps(), self.id).await? {
+        if was_done(args, self.run.handle(), self.id).await? {
             return Ok(());
         }
-        let files: Vec<_> = args.files.iter().map(|path| followed(path)).collect();
+        let files: Vec<_> = args.files.iter().map(|path| resolve_path(path)).collect();
         let finish = async |path: &Path, period: &str| self.rotate(path, period).await;
-        let Earlier { logs: earlier, untold: mut rotated, unfinished } =
-            Earlier::than(client, &job(args), self.id, finish).await?;
-        // `*` finds what was taken before, too. Two names can lead to one log.
-        let is_old = |path: &Path| Log(path).is_old_one_of(&files) || Log(path).is_old_one_of(&earlier);
+        let UnfinishedRotations { logs: earlier, awaiting_command: mut rotated, unfinished } =
+            UnfinishedRotations::load(client, &job_name(args), self.id, finish).await?;
+        // Exclude rotated files, which a glob also matches. The set also deduplicates paths that resolve to the same
+        // log.
+        let is_old =
+            |path: &Path| LogFile(path).is_rotated_from(&files) || LogFile(path).is_rotated_from(&earlier);
         let mut logs: BTreeSet<_> = files.iter().filter(|path| !is_old(path)).collect();
-        let mut is_there = !rotated.is_empty();
+        let mut any_log_exists = !rotated.is_empty();
         for path in &logs {
-            is_there |= path.exists() || self.run.state(&text(path)) != StepState::Open;
-            rotated.extend(self.take(path).await?.then(|| Log(path).of(period_of(self.id))));
+            any_log_exists |= path.exists() || self.run.state(&path_text(path)) != StepState::Pending;
+            rotated.extend(
+                self.rotate_step(path).await?.then(|| LogFile(path).rotated_path(period_of(self.id))),
+            );
         }
-        let is_told = matches!(self.run.state(COMMAND), StepState::Done { .. });
-        if !args.command.is_empty() && !rotated.is_empty() && !is_told {
-            self.command(&rotated).await?;
+        let has_command_run = matches!(self.run.state(COMMAND_STEP), StepState::Done { .. });
+        if !args.command.is_empty() && !rotated.is_empty() && !has_command_run {
+            self.run_command(&rotated).await?;
         }
-        // The program has let go of what they have taken. Nobody goes on with a period that is over.
+        // The program has now reopened its logs, so the unfinished runs of past periods can be cancelled.
         for steps in unfinished {
             steps.cancel().await?;
         }
         logs.extend(&earlier);
-        self.tidy(logs).await?;
-        // Perhaps the names are wrong: then the period must not be over.
-        if is_there {
-            self.run.done(WHOLE, "").await?;
-            self.run.complete(&folders(args)).await?;
-            forget_runs(client, &job(args), RUNS_KEPT).await?;
+        self.prune_and_compress(logs).await?;
+        // If no log exists, the paths may be wrong, so leave the period incomplete.
+        if any_log_exists {
+            self.run.finish_step(FINAL_STEP, "").await?;
+            self.run.complete(&log_directories(args)).await?;
+            purge_runs(client, &job_name(args), RUNS_KEPT).await?;
         }
         Ok(())
     }
 
-    /// Does the step of a log, unless it is done. False if there was nothing.
-    async fn take(&mut self, path: &Path) -> Result<bool, Failure> {
-        let (step, period) = (text(path), period_of(self.id).to_owned());
-        let taken = Log(path).of(&period);
+    /// Runs the step that rotates one log, unless it is done. Returns false if there was nothing to rotate.
+    async fn rotate_step(&mut self, path: &Path) -> Result<bool, CliError> {
+        let (step, period) = (path_text(path), period_of(self.id).to_owned());
+        let rotated_path = LogFile(path).rotated_path(&period);
         match self.run.state(&step) {
             StepState::Done { result, .. } => return Ok(!result.is_empty()),
-            StepState::Open if !path.exists() => {
-                return output::tell(&(visible(&format!("{step}  does not exist")) + "\n")).map(|()| false);
+            StepState::Pending if !path.exists() => {
+                return buffered_stdout::print_best_effort(
+                    &(sanitize(&format!("{step}  does not exist")) + "\n"),
+                )
+                .map(|()| false);
             }
-            StepState::Open => {
+            StepState::Pending => {
                 let period = period.clone();
-                if self.file("look at", path, move |log| log.is_taken(&period)).await? {
-                    return Err(Exit::Error.because(format!(
-                        "there is {} already, or the same with .gz, and this rotation has not made it: move it away, \
-                         or let the other program rotate this log for the rest of the period",
-                        taken.display()
+                if self.run_file_op("inspect", path, move |log| log.has_rotated_file(&period)).await? {
+                    return Err(CliExitCode::Error.because(format!(
+                        "cannot rotate the log file: {} or its .gz already exists, and this rotation did not create \
+                         it. Move that file away, or let the program that created it rotate this log for the rest of \
+                         the period",
+                        rotated_path.display()
                     )));
                 }
-                // Only somebody who was killed after this note can have made a file of that name.
-                self.run.begin(&step).await?;
+                // Once the start of this step is recorded, a file with the rotated name can only come from an earlier
+                // attempt that was killed.
+                self.run.start_step(&step).await?;
             }
-            StepState::Begun { .. } => {}
+            StepState::Started { .. } => {}
         }
         let rotated = self.rotate(path, &period).await?;
-        let (became, result) = match rotated {
-            Rotated::Yes => (format!("is now {}", text(&taken)), taken.as_os_str().as_bytes().to_vec()),
-            Rotated::Empty => ("is empty, and stays".to_owned(), Vec::new()),
-            Rotated::Absent => ("does not exist".to_owned(), Vec::new()),
-            Rotated::NoFile => ("is no file, and stays".to_owned(), Vec::new()),
+        let (outcome, result) = match rotated {
+            RotateOutcome::Rotated => {
+                (format!("is now {}", path_text(&rotated_path)), rotated_path.as_os_str().as_bytes().to_vec())
+            }
+            RotateOutcome::Empty => ("is empty; skipped".to_owned(), Vec::new()),
+            RotateOutcome::Absent => ("does not exist".to_owned(), Vec::new()),
+            RotateOutcome::NotAFile => ("is not a regular file; skipped".to_owned(), Vec::new()),
         };
-        self.run.done(&step, result).await?;
-        output::tell(&(visible(&format!("{step}  {became}")) + "\n"))?;
-        Ok(rotated == Rotated::Yes)
+        self.run.finish_step(&step, result).await?;
+        buffered_stdout::print_best_effort(&(sanitize(&format!("{step}  {outcome}")) + "\n"))?;
+        Ok(rotated == RotateOutcome::Rotated)
     }
 
-    /// Gives a log the name of a period, or does what is left of that.
-    async fn rotate(&self, path: &Path, period: &str) -> Result<Rotated, Failure> {
-        let (period, is_copied, is_made_again) = (period.to_owned(), self.args.copy, !self.args.no_create);
-        let take = move |log: Log<'_>| {
-            if is_copied { log.copy(&period) } else { log.rename(&period, is_made_again) }
+    /// Renames or copies a log to its name for `period`, or finishes an interrupted attempt.
+    async fn rotate(&self, path: &Path, period: &str) -> Result<RotateOutcome, CliError> {
+        let (period, is_copied, recreate) = (period.to_owned(), self.args.copy, !self.args.no_create);
+        let take = move |log: LogFile<'_>| {
+            if is_copied { log.copy(&period) } else { log.rename(&period, recreate) }
         };
-        self.file("rotate", path, take).await
+        self.run_file_op("rotate", path, take).await
     }
 
-    /// Runs the command. One that was interrupted runs again: to miss it would leave the program with its old log.
-    async fn command(&mut self, rotated: &[PathBuf]) -> Result<(), Failure> {
-        let mut place = self.supervisor.place()?;
-        self.run.begin(COMMAND).await?;
+    /// Runs the post-rotation command. An interrupted command runs again, because skipping it would leave the program
+    /// writing to its old log.
+    async fn run_command(&mut self, rotated: &[PathBuf]) -> Result<(), CliError> {
+        let mut slot = self.supervisor.reserve_slot()?;
+        self.run.start_step(COMMAND_STEP).await?;
         let names: Vec<_> = rotated.iter().map(|path| path.as_os_str().as_bytes()).collect();
-        let command = Command::new(&self.args.command).unattended().leave_running(self.args.leave_running);
+        let command =
+            SupervisedCommand::new(&self.args.command).unattended().leave_running(self.args.leave_running);
         let reason =
-            match place.run(command.env("SEQUOR_ROTATED", OsStr::from_bytes(&names.join(&b'\n')))).await? {
-                0 => return Ok(self.run.done(COMMAND, "").await?),
+            match slot.run(command.env("SEQUOR_ROTATED", OsStr::from_bytes(&names.join(&b'\n')))).await? {
+                0 => return Ok(self.run.finish_step(COMMAND_STEP, "").await?),
                 code => format!("exit code {code}"),
             };
-        self.run.note(StepEvent::Failed { step: COMMAND.to_owned(), reason: reason.clone() }).await?;
-        Err(Exit::Error.because(format!(
-            "the logs are rotated, and the command has failed: {reason}. The next run tries it again"
+        self.run.record(StepEvent::Failed { step: COMMAND_STEP.to_owned(), reason: reason.clone() }).await?;
+        Err(CliExitCode::Error.because(format!(
+            "the logs were rotated, but the post-rotation command failed: {reason}. The next run retries the command"
         )))
     }
 
-    /// Removes and compresses the old files of these logs.
-    async fn tidy(&self, mut logs: BTreeSet<&PathBuf>) -> Result<(), Failure> {
-        let (args, oldest, mut in_use) = (self.args, self.oldest().await?, BTreeSet::new());
-        // The folder of an earlier log may be gone.
+    /// Deletes and compresses the rotated files of these logs.
+    async fn prune_and_compress(&self, mut logs: BTreeSet<&PathBuf>) -> Result<(), CliError> {
+        let (args, cutoff, mut in_use) = (self.args, self.retention_cutoff().await?, BTreeSet::new());
+        // The directory of an earlier log may no longer exist.
         logs.retain(|path| path.parent().is_some_and(Path::is_dir));
-        // This comes first: `gzip` may need the room.
-        for path in logs.iter().filter(|_| args.keep.is_some() || oldest.is_some()) {
-            let (kept, oldest) = (args.keep.map_or(usize::MAX, |kept| kept as usize), oldest.clone());
-            let prune = move |log: Log<'_>| log.prune(kept, oldest.as_ref());
-            in_use.extend(self.file("remove the old files of", path, prune).await?);
+        // Delete first: `gzip` may need the disk space.
+        for path in logs.iter().filter(|_| args.keep.is_some() || cutoff.is_some()) {
+            let (kept, cutoff) = (args.keep.map_or(usize::MAX, |kept| kept as usize), cutoff.clone());
+            let prune = move |log: LogFile<'_>| log.prune(kept, cutoff.as_ref());
+            in_use.extend(self.run_file_op("delete the rotated files of", path, prune).await?);
         }
         for path in logs.iter().filter(|_| args.compress) {
             let left = usize::from(!args.copy);
-            let (used, free) =
-                self.file("look at the old files of", path, move |log| log.plain(left)).await?;
+            let (used, free) = self
+                .run_file_op("list the rotated files of", path, move |log| log.uncompressed(left))
+                .await?;
             in_use.extend(used);
             for old in free {
                 in_use.extend((!self.compress(&old).await?).then_some(old));
             }
         }
-        for path in in_use.iter().map(|path| visible(&text(path))) {
-            let told =
-                format!("{path} stays as it is: a program still writes to it. Tell it to open its log again");
-            output::say("sequor rotate", &told);
+        for path in in_use.iter().map(|path| sanitize(&path_text(path))) {
+            let message = format!(
+                "{path} is skipped: a process is still writing to it. Make that process reopen its log"
+            );
+            buffered_stdout::notice("sequor rotate", &message);
         }
         Ok(())
     }
 
-    /// Where the files begin that are too old.
-    async fn oldest(&self) -> Result<Option<Oldest>, Failure> {
+    /// Returns the retention cutoff for `--max-age`.
+    async fn retention_cutoff(&self) -> Result<Option<RetentionCutoff>, CliError> {
         let Some(age) = self.args.max_age else { return Ok(None) };
         let now_ms = u64::try_from(self.client.time_ms().await?).unwrap_or(0);
         let then = Duration::from_millis(now_ms).saturating_sub(age);
         let then_ms = i64::try_from(then.as_millis()).unwrap_or(i64::MAX);
         let period = self.args.every.name(&self.args.timezone, then_ms)?;
-        Ok(Some(Oldest { period, written: UNIX_EPOCH + then }))
+        Ok(Some(RetentionCutoff { period, modified_cutoff: UNIX_EPOCH + then }))
     }
 
-    /// Replaces an old file by a compressed one. False if it stays, because somebody has written to it meanwhile.
-    async fn compress(&self, old: &Path) -> Result<bool, Failure> {
-        let (packing, [from, to]) = self.file("compress", old, |old| Packing::begin(old.0)).await?;
-        let gzip = Command::new(&["gzip", "-c"]).unattended().stdin(from).stdout(to);
-        match self.supervisor.place()?.run(gzip).await? {
+    /// Replaces a rotated file with a compressed one. Returns false if the file was modified in the meantime, and is
+    /// kept.
+    async fn compress(&self, old: &Path) -> Result<bool, CliError> {
+        let (compression, [from, to]) =
+            self.run_file_op("compress", old, |old| PendingCompression::start(old.0)).await?;
+        let gzip = SupervisedCommand::new(&["gzip", "-c"]).unattended().stdin(from).stdout(to);
+        match self.supervisor.reserve_slot()?.run(gzip).await? {
             0 => {}
             code => {
                 let old = old.display();
-                return Err(Exit::Error
-                    .because(format!("gzip has ended with exit code {code}, so {old} stays as it is")));
+                return Err(CliExitCode::Error
+                    .because(format!("gzip exited with code {code}, so {old} was not compressed")));
             }
         }
-        self.file("compress", old, |_| packing.finish()).await
+        self.run_file_op("compress", old, |_| compression.finish()).await
     }
 
-    /// Changes files on a thread of its own, while this one keeps the lock. Nothing begins once the lock is lost.
-    async fn file<T: Send + 'static>(
+    /// Runs a file operation on a blocking thread, so that this thread keeps renewing the lock. No operation starts
+    /// after the lock is lost.
+    async fn run_file_op<T: Send + 'static>(
         &self,
-        what: &'static str,
+        action: &'static str,
         path: &Path,
-        change: impl FnOnce(Log<'_>) -> io::Result<T> + Send + 'static,
-    ) -> Result<T, Failure> {
-        // Without a place, the change is not waited for when the supervisor stops: this process ends, and so does it.
-        drop(self.supervisor.place()?);
+        change: impl FnOnce(LogFile<'_>) -> io::Result<T> + Send + 'static,
+    ) -> Result<T, CliError> {
+        // Reserve a slot only to check that the supervisor is not stopping, and release it at once. A stopping
+        // supervisor need not wait for the file operation, which ends with this process anyway.
+        drop(self.supervisor.reserve_slot()?);
         let own = path.to_owned();
-        let changed = spawn_blocking(move || change(Log(&own))).await.map_err(io::Error::other).flatten();
-        changed.context(|| format!("cannot {what} {}", path.display()))
+        let changed = spawn_blocking(move || change(LogFile(&own))).await.map_err(io::Error::other).flatten();
+        changed.context(|| format!("cannot {action} {}", path.display()))
     }
 }

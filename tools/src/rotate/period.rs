@@ -1,17 +1,17 @@
-//! How often logs are taken away, and what each period is called.
+//! The rotation periods and their names.
 
-use sequor_jobs::{Calendar, CalendarError};
+use sequor_jobs::{CronExpr, CronExprError};
 
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
-pub(super) enum Period {
+pub(super) enum RotationPeriod {
     Hour,
     Day,
     Week,
     Month,
 }
 
-impl Period {
-    /// When it begins.
+impl RotationPeriod {
+    /// Returns the cron expression for the start of the period.
     fn calendar(self) -> &'static str {
         match self {
             Self::Hour => "0 * * * *",
@@ -21,17 +21,17 @@ impl Period {
         }
     }
 
-    /// What the period that runs now is called: the date of its first day, or the hour too.
-    pub(super) fn name(self, zone: &str, now_ms: i64) -> Result<String, CalendarError> {
-        let calendar = Calendar::new(self.calendar(), zone)?;
-        let never = || CalendarError::Never(self.calendar().to_owned());
-        let begin = calendar.last(now_ms).and_then(|begin| calendar.local(begin)).ok_or_else(never)?;
+    /// Returns the name of the current period: the date of its first day, plus the hour for hourly periods.
+    pub(super) fn name(self, zone: &str, now_ms: i64) -> Result<String, CronExprError> {
+        let calendar = CronExpr::new(self.calendar(), zone)?;
+        let never = || CronExprError::NeverFires(self.calendar().to_owned());
+        let begin = calendar.last(now_ms).and_then(|begin| calendar.format_local(begin)).ok_or_else(never)?;
         let digits = begin.chars().filter(char::is_ascii_digit);
         Ok(digits.take(if matches!(self, Self::Hour) { 10 } else { 8 }).collect())
     }
 }
 
-/// The period of a run.
+/// Returns the period part of a run id.
 pub(super) fn period_of(id: &str) -> &str {
     id.rsplit('/').next().unwrap_or(id)
 }
@@ -41,15 +41,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_period_is_called_by_its_first_day() {
+    fn period_is_named_after_its_first_day() {
         // 22:30 UTC on Sunday, 20 December 2026: Monday in Moscow.
         let now_ms = 1_797_805_800_000;
-        let name = |period: Period, zone| period.name(zone, now_ms).unwrap();
-        assert_eq!(name(Period::Hour, "UTC"), "2026122022");
-        assert_eq!(name(Period::Day, "UTC"), "20261220");
-        assert_eq!(name(Period::Week, "UTC"), "20261214");
-        assert_eq!(name(Period::Month, "UTC"), "20261201");
-        assert_eq!(name(Period::Week, "Europe/Moscow"), "20261221");
-        assert!(Period::Day.name("Europe/Atlantis", now_ms).is_err());
+        let name = |period: RotationPeriod, zone| period.name(zone, now_ms).unwrap();
+        assert_eq!(name(RotationPeriod::Hour, "UTC"), "2026122022");
+        assert_eq!(name(RotationPeriod::Day, "UTC"), "20261220");
+        assert_eq!(name(RotationPeriod::Week, "UTC"), "20261214");
+        assert_eq!(name(RotationPeriod::Month, "UTC"), "20261201");
+        assert_eq!(name(RotationPeriod::Week, "Europe/Moscow"), "20261221");
+        assert!(RotationPeriod::Day.name("Europe/Atlantis", now_ms).is_err());
     }
 }

@@ -1,6 +1,7 @@
-//! A command that is to be started, and its watchdog as the holder sees it.
+//! The builder for a supervised command, and the lease holder's handle to its watchdog.
 //!
-//! If the watchdog is killed, the holder becomes the parent of its processes, as the system's subreaper. It kills them.
+//! The lease holder is a child subreaper. If the watchdog is killed, its processes are reparented to the lease holder,
+//! which kills them.
 
 use std::{
     collections::BTreeSet,
@@ -15,132 +16,138 @@ use std::{
 };
 
 use rustix::process::{Pid, Signal, WaitOptions, getpid, kill_process, set_child_subreaper, waitpid};
+use sequor_cli_common::{exit_codes::CliError, terminal::buffered_stdout};
+use sequor_supervisor::{
+    SupervisorMessage, TimeSinceBoot, WatchdogExitMessage, watchdog::EXIT_AFTER_KILL_TIMEOUT,
+};
 use tokio::{
     process::{Child, ChildStderr, ChildStdout},
     time::sleep,
 };
 
-use sequor_supervisor::{Report, Time, Word, watchdog::KILLED_WITHIN};
-
 use super::{
-    descendants::{self, Process},
-    link::{Brief, Link, News},
-    watchdog::{SURVIVE, cannot_start, own_program, pid},
+    descendant_processes::{self, ProcStat},
+    watchdog::{UNKILLABLE_MESSAGE, cannot_start, pid, self_exe},
+    watchdog_socket::{WatchdogInit, WatchdogLink, WatchdogMessage},
 };
-use sequor_cli_common::{exit::Failure, terminal::output};
 
-/// Pause between two rounds of killing.
-const PAUSE: Duration = Duration::from_millis(2);
+/// Delay between rounds of killing orphans.
+const KILL_ROUND_DELAY: Duration = Duration::from_millis(2);
 
-/// The watchdogs of this process that nobody has waited for yet. So no other process has their numbers.
+/// The pids of this process's watchdogs that have not been reaped yet, and therefore cannot have been reused.
 static WATCHDOGS: Mutex<BTreeSet<i32>> = Mutex::new(BTreeSet::new());
 
 fn watchdogs() -> MutexGuard<'static, BTreeSet<i32>> {
     WATCHDOGS.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// What is to be started. Unless told otherwise, it shares input, outputs and terminal with this process.
+/// A command to run under supervision. By default it inherits stdin, stdout, stderr and the terminal.
 #[derive(Debug, Default)]
-pub(crate) struct Command {
-    words: Vec<OsString>,
-    variables: Vec<(OsString, OsString)>,
-    stdin: Input,
+pub(crate) struct SupervisedCommand {
+    argv: Vec<OsString>,
+    env: Vec<(OsString, OsString)>,
+    stdin: StdinSource,
     stdout: Option<Stdio>,
     stderr: Option<Stdio>,
     is_unattended: bool,
     leaves_running: bool,
-    pub(super) limit: Option<Duration>,
+    pub(super) timeout: Option<Duration>,
 }
 
 #[derive(Debug, Default)]
-enum Input {
+enum StdinSource {
     #[default]
-    Shared,
-    Empty,
+    Inherit,
+    Null,
     From(OwnedFd),
 }
 
-/// The outputs of a command that are piped.
+/// The piped output streams of a command.
 #[derive(Debug, Default)]
-pub(crate) struct Outputs {
+pub(crate) struct OutputPipes {
     pub(crate) stdout: Option<ChildStdout>,
     pub(crate) stderr: Option<ChildStderr>,
 }
 
-impl Command {
-    /// A program and its arguments.
-    pub(crate) fn new(words: &[impl AsRef<OsStr>]) -> Self {
-        Self { words: words.iter().map(Into::into).collect(), ..Self::default() }
+impl SupervisedCommand {
+    /// Creates a command from a program and its arguments.
+    pub(crate) fn new(argv: &[impl AsRef<OsStr>]) -> Self {
+        Self { argv: argv.iter().map(Into::into).collect(), ..Self::default() }
     }
 
     pub(crate) fn env(mut self, name: impl Into<OsString>, value: impl Into<OsString>) -> Self {
-        self.variables.push((name.into(), value.into()));
+        self.env.push((name.into(), value.into()));
         self
     }
 
     pub(crate) fn stdin(self, from: impl Into<OwnedFd>) -> Self {
-        Self { stdin: Input::From(from.into()), ..self }
+        Self { stdin: StdinSource::From(from.into()), ..self }
     }
 
     pub(crate) fn stdout(self, to: impl Into<Stdio>) -> Self {
         Self { stdout: Some(to.into()), ..self }
     }
 
-    /// Pipes its standard error, if that `is_wanted`.
+    /// Pipes the command's stderr if `is_wanted` is true.
     pub(crate) fn pipe_stderr(self, is_wanted: bool) -> Self {
         Self { stderr: is_wanted.then(Stdio::piped), ..self }
     }
 
-    /// Nobody sits beside it. Ctrl-C does not reach it, and it has no terminal: if it wants to ask something, it fails
-    /// at once instead of waiting for ever.
+    /// Detaches the command from the terminal, with stdin from `/dev/null`. Ctrl-C does not reach it, and an
+    /// interactive prompt fails immediately instead of hanging.
     pub(crate) fn unattended(self) -> Self {
-        Self { is_unattended: true, stdin: Input::Empty, ..self }
+        Self { is_unattended: true, stdin: StdinSource::Null, ..self }
     }
 
-    /// Whether it is over when the command itself has ended, and not the last process that it has started.
+    /// Sets whether the command counts as finished when its own process exits, even if descendants are still running.
     pub(crate) fn leave_running(self, leaves_running: bool) -> Self {
         Self { leaves_running, ..self }
     }
 
-    /// How long it may take.
-    pub(crate) fn limit(self, limit: Option<Duration>) -> Self {
-        Self { limit, ..self }
+    /// Sets the maximum run time.
+    pub(crate) fn with_timeout(self, limit: Option<Duration>) -> Self {
+        Self { timeout: limit, ..self }
     }
 
-    /// Starts its watchdog, for a lease with this time to live that is sure until then. When all processes have ended,
-    /// a task calls `ended`.
+    /// Starts the command's watchdog. `lease` holds the TTL and the time until which the lease is known to be valid. A
+    /// background task calls `ended` when all processes have exited.
     pub(super) fn start(
         self,
-        lease: (Duration, Time),
+        lease: (Duration, TimeSinceBoot),
         context: Option<&Path>,
-        ended: impl FnOnce(Option<Report>) + Send + 'static,
-    ) -> Result<(Watched, Outputs), Failure> {
-        let cannot = cannot_start(&self.words[0]);
+        ended: impl FnOnce(Option<WatchdogExitMessage>) + Send + 'static,
+    ) -> Result<(WatchdogHandle, OutputPipes), CliError> {
+        let cannot = cannot_start(&self.argv[0]);
         let (mut child, link) = self.spawn(lease, context).map_err(cannot)?;
-        let outputs = Outputs { stdout: child.stdout.take(), stderr: child.stderr.take() };
-        let pid = child.id().and_then(pid).expect("nobody has waited for it");
+        let outputs = OutputPipes { stdout: child.stdout.take(), stderr: child.stderr.take() };
+        let pid = child.id().and_then(pid).expect("the child has not been reaped");
         watchdogs().insert(pid.as_raw_pid());
-        let watched = Watched { pid, link: Arc::new(link) };
-        let (following, started) = (watched.clone(), Process::find(pid).map(|seen| seen.started));
-        tokio::spawn(async move { ended(following.follow(child, started).await) });
-        Ok((watched, outputs))
+        let handle = WatchdogHandle { pid, link: Arc::new(link) };
+        let (following, started) = (handle.clone(), ProcStat::find(pid).map(|seen| seen.start_ticks));
+        tokio::spawn(async move { ended(following.wait(child, started).await) });
+        Ok((handle, outputs))
     }
 
-    fn spawn(self, (ttl, until): (Duration, Time), context: Option<&Path>) -> io::Result<(Child, Link)> {
+    fn spawn(
+        self,
+        (ttl, until): (Duration, TimeSinceBoot),
+        context: Option<&Path>,
+    ) -> io::Result<(Child, WatchdogLink)> {
         let stdin = match self.stdin {
-            Input::Shared => io::stdin().as_fd().try_clone_to_owned()?,
-            Input::Empty => File::open("/dev/null")?.into(),
-            Input::From(from) => from,
+            StdinSource::Inherit => io::stdin().as_fd().try_clone_to_owned()?,
+            StdinSource::Null => File::open("/dev/null")?.into(),
+            StdinSource::From(from) => from,
         };
-        let brief =
-            Brief { ttl, until, leaves_running: self.leaves_running, has_terminal: !self.is_unattended };
-        let (link, other_end) = Link::open(brief, stdin.as_fd())?;
-        let mut watchdog = tokio::process::Command::new(own_program()?);
-        watchdog.arg0("sequor").arg("watchdog").arg(getpid().to_string()).arg("--").args(self.words);
-        watchdog
-            .envs(context.map(|context| ("SEQUOR_CONTEXT", context)))
-            .envs(self.variables)
-            .stdin(other_end);
+        let init = WatchdogInit {
+            ttl,
+            until,
+            leaves_running: self.leaves_running,
+            has_terminal: !self.is_unattended,
+        };
+        let (link, other_end) = WatchdogLink::open(init, stdin.as_fd())?;
+        let mut watchdog = tokio::process::Command::new(self_exe()?);
+        watchdog.arg0("sequor").arg("watchdog").arg(getpid().to_string()).arg("--").args(self.argv);
+        watchdog.envs(context.map(|context| ("SEQUOR_CONTEXT", context))).envs(self.env).stdin(other_end);
         watchdog.stdout(self.stdout.unwrap_or_else(Stdio::inherit));
         watchdog.stderr(self.stderr.unwrap_or_else(Stdio::inherit));
         if self.is_unattended {
@@ -151,37 +158,38 @@ impl Command {
     }
 }
 
-/// A watchdog that runs.
+/// A handle to a running watchdog.
 #[derive(Clone, Debug)]
-pub(super) struct Watched {
+pub(super) struct WatchdogHandle {
     pid: Pid,
-    link: Arc<Link>,
+    link: Arc<WatchdogLink>,
 }
 
-impl Watched {
-    pub(super) fn tell(&self, word: Word) {
-        // If a word is lost, the watchdog does nothing. The supervisor kills it then, when the lease ends.
-        self.link.send(&word);
-        self.send(Signal::CONT);
+impl WatchdogHandle {
+    pub(super) fn send_message(&self, control: SupervisorMessage) {
+        // If a message is lost, the watchdog does nothing, and the supervisor kills it when the lease expires.
+        self.link.send(&control);
+        self.send_signal(Signal::CONT);
     }
 
     pub(super) fn kill(&self) {
-        self.send(Signal::KILL);
+        self.send_signal(Signal::KILL);
     }
 
-    fn send(&self, signal: Signal) {
+    fn send_signal(&self, signal: Signal) {
         if watchdogs().contains(&self.pid.as_raw_pid()) {
-            let _is_gone = kill_process(self.pid, signal);
+            let _best_effort = kill_process(self.pid, signal);
         }
     }
 
-    /// Waits until the watchdog and all that it has watched have ended. It was `started` at that tick of the system.
-    async fn follow(self, mut child: Child, started: Option<u64>) -> Option<Report> {
+    /// Waits until the watchdog and all of its processes have exited. `started` is its start time in clock ticks since
+    /// boot.
+    async fn wait(self, mut child: Child, started: Option<u64>) -> Option<WatchdogExitMessage> {
         let mut report = None;
-        while let Some(news) = self.link.next().await {
-            match news {
-                News::Remark(text) => output::say("sequor", &text),
-                News::Report(last) => report = Some(last),
+        while let Some(message) = self.link.next().await {
+            match message {
+                WatchdogMessage::Log(text) => buffered_stdout::notice("sequor", &text),
+                WatchdogMessage::Report(last) => report = Some(last),
             }
         }
         let _status = child.wait().await;
@@ -193,27 +201,28 @@ impl Watched {
     }
 }
 
-/// Kills what a watchdog has left that was killed itself.
+/// Kills the processes orphaned by a watchdog that was itself killed.
 async fn kill_orphans(started: u64) {
-    // A shell may have started others before it became this program.
-    let is_younger = |child| Process::find(child).is_none_or(|child| child.started >= started);
+    // Do not kill children that are older than the watchdog: a shell may have started them before it exec'ed this
+    // program.
+    let is_younger = |child| ProcStat::find(child).is_none_or(|child| child.start_ticks >= started);
     let is_orphan = |child: Pid| !watchdogs().contains(&child.as_raw_pid()) && is_younger(child);
-    let begun = Instant::now();
-    while begun.elapsed() < KILLED_WITHIN {
-        let killed = descendants::signal(Signal::KILL, is_orphan);
+    let started_at = Instant::now();
+    while started_at.elapsed() < EXIT_AFTER_KILL_TIMEOUT {
+        let killed = descendant_processes::signal(Signal::KILL, is_orphan);
         if killed.is_empty() {
             break;
         }
-        sleep(PAUSE).await;
-        // Nobody asks how they have ended.
+        sleep(KILL_ROUND_DELAY).await;
+        // Reap the killed processes; their exit status is irrelevant.
         killed.into_iter().for_each(|process| _ = waitpid(Some(process), WaitOptions::NOHANG));
     }
-    if let Some(named) = descendants::named(is_orphan) {
-        output::say("sequor", &format!("{SURVIVE}: {named}"));
+    if let Some(description) = descendant_processes::describe(is_orphan) {
+        buffered_stdout::notice("sequor", &format!("{UNKILLABLE_MESSAGE}: {description}"));
     }
 }
 
-/// Whether a command with this exit code was ended by a signal, or had a command whose end it reports: by which one.
-pub(crate) fn by_signal(code: u8) -> Option<u8> {
+/// Returns the signal that a shell-style exit code (128 + signal) stands for, if any.
+pub(crate) fn signal_from_exit_code(code: u8) -> Option<u8> {
     code.checked_sub(128).filter(|signal| (1..=64).contains(signal))
 }

@@ -1,32 +1,33 @@
-//! Runs commands for as long as a lease is held, and not longer. Nothing else in sequor starts a command of a user.
+//! Runs commands for as long as a lease is held, and no longer. All user commands that sequor starts go through this
+//! module.
 //!
 //! ```text
 //!   sequor lock ── starts ──► sequor watchdog ── starts ──► the command ── starts ──► …
 //! ```
 //!
-//! The crate `sequor-supervisor` decides. This module tells it what happens, and carries its orders out.
+//! The sans-io crate `sequor-supervisor` makes the decisions. This module feeds it events and executes its actions.
 //!
-//! | file | noun |
+//! | file | contents |
 //! |---|---|
-//! | `mod.rs` | [`Supervisor`] and [`Place`]: what the commands of sequor use |
-//! | `command.rs` | what is to be started, and its watchdog as the holder sees it |
+//! | `mod.rs` | [`Supervisor`] and [`CommandSlot`]: the API for sequor's subcommands |
+//! | `command.rs` | the command builder, and the lease holder's handle to a watchdog |
 //! | `watchdog.rs` | `sequor watchdog`: the process between the holder and a command |
-//! | `link.rs` | the socket between the two |
-//! | `clock.rs`, `signals.rs` | the time and the signals of this machine |
-//! | `terminal.rs` | the settings of the terminal, which a killed command cannot put back |
-//! | `descendants.rs` | all that a process has started |
-//! | `printed.rs` | what a command prints, and its last line |
-//! | `absent.rs` | why a program cannot be found whose file is there |
+//! | `watchdog_socket.rs` | the socket between the holder and the watchdog |
+//! | `boottime_clock.rs`, `signals.rs` | the boot-time clock and signal conversions |
+//! | `terminal_settings.rs` | restores the terminal settings after a command is killed |
+//! | `descendant_processes.rs` | finds and signals all descendants of a process |
+//! | `output_forwarder.rs` | forwards a command's output and keeps its last line |
+//! | `exec_not_found_hint.rs` | explains ENOENT for a program whose file exists |
 
-mod absent;
-mod clock;
+mod boottime_clock;
 mod command;
-mod descendants;
-mod link;
-mod printed;
+mod descendant_processes;
+mod exec_not_found_hint;
+mod output_forwarder;
 mod signals;
-mod terminal;
+mod terminal_settings;
 mod watchdog;
+mod watchdog_socket;
 
 use std::{
     collections::BTreeMap,
@@ -36,348 +37,401 @@ use std::{
     time::Duration,
 };
 
+use sequor_cli_common::{
+    context_file,
+    exit_codes::{CliError, cannot},
+    global_flags::GlobalArgs,
+    signals::{ShutdownSignalListener, SignalListener},
+    terminal::{
+        buffered_stdout,
+        humanize::{plain_count, time},
+    },
+};
+use sequor_client::{CallError, LeaseValidity};
+pub(crate) use sequor_supervisor::{
+    KILL_TIMEOUT,
+    supervisor::{SignalPolicy, SupervisorConfig, SupervisorStopReason},
+};
+use sequor_supervisor::{
+    UnixSignal, WatchdogExitMessage,
+    supervisor::{self as core, CommandOutcome, SupervisorAction, SupervisorEvent, SupervisorWarning},
+};
 use tokio::{
     sync::{Notify, oneshot},
     time::timeout,
 };
 
-use sequor_client::{CallError, Tenure};
-pub(crate) use sequor_supervisor::{
-    ENDS_WITHIN,
-    supervisor::{OnSignal, Rules, Stop},
-};
-use sequor_supervisor::{
-    Report, Signal,
-    supervisor::{self as core, Ending, Event, Order, Remark},
-};
-
-use self::{clock::Alarm, command::Watched};
+use self::{boottime_clock::BootClockTimer, command::WatchdogHandle};
 pub(crate) use self::{
-    command::{Command, Outputs, by_signal},
-    printed::{LAST_WORDS, Printed, last_line},
-    watchdog::{WatchdogArgs, become_command, bound, lost, watch},
+    command::{OutputPipes, SupervisedCommand, signal_from_exit_code},
+    output_forwarder::{OUTPUT_DRAIN_TIMEOUT, OutputForwarder, last_line},
+    watchdog::{WatchdogArgs, die_with_parent, exec_command, lock_lost, run_watchdog},
 };
-use sequor_cli_common::{global::Global, context, exit::{Failure, cannot}, interruption::{Interruptions, Listener}, terminal::{output, words::{plain_count, time}}};
 
-/// Longest wait for the cluster to learn that a lease is given back.
-const FAREWELL: Duration = Duration::from_secs(5);
+/// Timeout for releasing a lease.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Stands for the report of a watchdog that could not be started.
-const UNSTARTED: Option<Report> = Some(Report::Code(127));
+/// The exit message that stands in for a watchdog that could not be started.
+const SPAWN_FAILED: Option<WatchdogExitMessage> = Some(WatchdogExitMessage::Exited(127));
 
-/// For a holder whose command is the program that the user talks to.
-pub(crate) const PASS_ON: Rules = Rules { places: usize::MAX, on_signal: OnSignal::PassOn };
-/// For a holder that has work of its own, which a signal ends.
-pub(crate) const END_AT_ONCE: Rules = Rules { on_signal: OnSignal::EndAfter(Duration::ZERO), ..PASS_ON };
+/// The policy for a lease holder that only wraps the user's command: signals are forwarded to the command.
+pub(crate) const FORWARD_SIGNALS: SupervisorConfig =
+    SupervisorConfig { max_slots: usize::MAX, on_signal: SignalPolicy::Forward };
+/// The policy for a lease holder that runs its own logic, not just one command: a signal stops the holder immediately.
+pub(crate) const STOP_ON_SIGNAL: SupervisorConfig =
+    SupervisorConfig { on_signal: SignalPolicy::ShutdownAfter(Duration::ZERO), ..FORWARD_SIGNALS };
 
-/// The commands under one lease. They are only looked after within [`Supervisor::during`].
+/// Supervises the commands that run under one lease. It is only active within [`Supervisor::supervise`].
 #[derive(Clone, Debug)]
-pub(crate) struct Supervisor(Arc<Shared>);
+pub(crate) struct Supervisor(Arc<SupervisorShared>);
 
 #[derive(Debug)]
-struct Shared {
-    tenure: Tenure,
-    rules: Rules,
-    /// What a command asks `sequor` for, it asks the same cluster.
+struct SupervisorShared {
+    lease_validity: LeaseValidity,
+    config: SupervisorConfig,
+    /// The context file passed to commands, so that nested `sequor` calls use the same cluster.
     context: Option<PathBuf>,
-    state: Mutex<State>,
+    state: Mutex<SupervisorState>,
     changed: Notify,
 }
 
 #[derive(Debug)]
-struct State {
+struct SupervisorState {
     core: core::Supervisor,
-    slots: BTreeMap<core::Place, Slot>,
-    refusal: Option<Failure>,
-    gives_back: bool,
-    has_left: bool,
+    slots: BTreeMap<core::ConcurrencySlotId, RunningCommand>,
+    rejection: Option<CliError>,
+    should_release: bool,
+    has_exited: bool,
 }
 
-/// A command that runs.
+/// A running command.
 #[derive(Debug)]
-struct Slot {
-    watched: Watched,
-    ending: oneshot::Sender<Ending>,
+struct RunningCommand {
+    watchdog: WatchdogHandle,
+    outcome_tx: oneshot::Sender<CommandOutcome>,
 }
 
-/// How a command has ended, with all that it has started.
+/// How a command ended, together with all of its descendants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum End {
-    /// By itself, with this code, as a shell says it: see [`by_signal`].
+pub(crate) enum CommandExit {
+    /// The command exited on its own with this shell-style exit code: see [`signal_from_exit_code`].
     Code(u8),
-    /// It has taken longer than its limit.
-    Overdue,
-    /// The caller has ended it.
+    /// The command exceeded its timeout.
+    TimedOut,
+    /// The caller cancelled the command.
     Cancelled,
 }
 
 impl Supervisor {
-    pub(crate) fn new(tenure: Tenure, rules: Rules, global: &Global) -> Self {
-        let core = core::Supervisor::new(rules, tenure.ttl(), clock::now() + tenure.left());
-        let state = State { core, slots: BTreeMap::new(), refusal: None, gives_back: false, has_left: false };
-        let context = context::find(global).ok().and_then(|found| std::path::absolute(found).ok());
-        Self(Arc::new(Shared { tenure, rules, context, state: Mutex::new(state), changed: Notify::new() }))
+    pub(crate) fn new(lease_validity: LeaseValidity, config: SupervisorConfig, global: &GlobalArgs) -> Self {
+        let core = core::Supervisor::new(
+            config,
+            lease_validity.ttl(),
+            boottime_clock::now() + lease_validity.remaining(),
+        );
+        let state = SupervisorState {
+            core,
+            slots: BTreeMap::new(),
+            rejection: None,
+            should_release: false,
+            has_exited: false,
+        };
+        let context = context_file::find(global).ok().and_then(|found| std::path::absolute(found).ok());
+        Self(Arc::new(SupervisorShared {
+            lease_validity,
+            config,
+            context,
+            state: Mutex::new(state),
+            changed: Notify::new(),
+        }))
     }
 
-    /// Does some work that starts commands. When this returns, all of them have ended.
+    /// Runs the future `work`, which may start commands. When this function returns, all of those commands have exited.
     ///
     /// # Errors
-    /// Those of the work. If the supervisor stops, the work is given up once it has no [`Place`] any more: then the
-    /// error says why it stops.
-    pub(crate) async fn during<T>(
+    /// Returns the error of `work`. If the supervisor stops, `work` is dropped once it holds no [`CommandSlot`], and
+    /// the error is the reason for stopping.
+    pub(crate) async fn supervise<T>(
         &self,
-        interruptions: &mut Interruptions,
-        work: impl Future<Output = Result<T, Failure>>,
-    ) -> Result<T, Failure> {
-        // Unless they are passed on, they end this program as they end any other.
-        let others =
-            Listener::new(if self.0.rules.on_signal == OnSignal::PassOn { signals::OTHERS } else { &[] })?;
-        let alarm = Alarm::new().map_err(cannot("set a timer"))?;
+        interruptions: &mut ShutdownSignalListener,
+        work: impl Future<Output = Result<T, CliError>>,
+    ) -> Result<T, CliError> {
+        // Listen for SIGQUIT, SIGUSR1 and SIGUSR2 only if they are forwarded to the command. Otherwise they keep their
+        // default action.
+        let others = SignalListener::new(if self.0.config.on_signal == SignalPolicy::Forward {
+            signals::EXTRA_SIGNALS
+        } else {
+            &[]
+        })?;
+        let alarm = BootClockTimer::new().map_err(cannot("set a timer"))?;
         let mut driving = pin!(self.drive(interruptions, others, alarm));
         let done = tokio::select! {
             biased;
             () = &mut driving => return Err(self.failure()),
             done = Box::pin(work) => done,
         };
-        self.handle(Event::Finished);
+        self.handle(SupervisorEvent::Finished);
         driving.await;
         done
     }
 
-    /// Gives the lease back after [`Supervisor::during`], so that the next holder goes on at once. False if it is lost:
-    /// then the cluster may be away, and nobody should wait for it.
-    pub(crate) async fn give_back(&self, release: impl Future<Output = Result<(), CallError>>) -> bool {
-        let gives_back = self.state().gives_back;
-        if gives_back && !matches!(timeout(FAREWELL, release).await, Ok(Ok(()))) {
-            let ttl = humantime::format_duration(self.0.tenure.ttl());
-            let text = format!("the cluster was not told that the lock is free: others may wait for {ttl}");
-            output::say("sequor", &text);
+    /// Releases the lease after [`Supervisor::supervise`], so that the next holder can start immediately. Returns false
+    /// if the lease was lost; the cluster may then be unreachable, and the caller should not wait for it.
+    pub(crate) async fn release_lease(&self, release: impl Future<Output = Result<(), CallError>>) -> bool {
+        let should_release = self.state().should_release;
+        if should_release && !matches!(timeout(RELEASE_TIMEOUT, release).await, Ok(Ok(()))) {
+            let ttl = humantime::format_duration(self.0.lease_validity.ttl());
+            let text = format!("could not release the lock: other clients may wait for up to {ttl}");
+            buffered_stdout::notice("sequor", &text);
         }
-        gives_back
+        should_release
     }
 
-    /// A place for a command. Keep it until the cluster has the outcome.
+    /// Reserves a slot for a command. Hold it until the command's outcome is recorded in the cluster.
     ///
     /// # Errors
-    /// If the supervisor stops.
-    pub(crate) fn place(&self) -> Result<Place, Failure> {
-        self.free_place().ok_or_else(|| self.failure())
+    /// Fails if the supervisor is stopping.
+    pub(crate) fn reserve_slot(&self) -> Result<CommandSlot, CliError> {
+        self.try_reserve_slot().ok_or_else(|| self.failure())
     }
 
-    /// The same for a holder with a limit: none if all places are taken, too.
-    pub(crate) fn free_place(&self) -> Option<Place> {
-        let id = self.act(|state, now| state.core.occupy(now))?;
-        Some(Place { supervisor: self.clone(), id, ending: None })
+    /// Reserves a slot for a command. Returns `None` if the supervisor is stopping or all slots are in use.
+    pub(crate) fn try_reserve_slot(&self) -> Option<CommandSlot> {
+        let id = self.step_and_wake(|state, now| state.core.acquire_slot(now))?;
+        Some(CommandSlot { supervisor: self.clone(), id, outcome_rx: None })
     }
 
-    /// The cluster does not allow this holder its work: all commands end, and the lease is given back.
-    pub(crate) fn refuse(&self, refusal: Failure) {
-        self.state().refusal.get_or_insert(refusal);
-        self.handle(Event::Refused);
+    /// Stops the supervisor because the cluster denied this lease holder access. All commands are stopped, and the
+    /// lease is released.
+    pub(crate) fn stop_on_rejection(&self, rejection: CliError) {
+        self.state().rejection.get_or_insert(rejection);
+        self.handle(SupervisorEvent::Rejected);
     }
 
-    /// Why it stops, if it does.
-    pub(crate) fn stop(&self) -> Option<Stop> {
-        self.state().core.stop()
+    /// Returns why the supervisor is stopping, if it is.
+    pub(crate) fn stop_reason(&self) -> Option<SupervisorStopReason> {
+        self.state().core.stop_reason()
     }
 
-    /// Why it stops, as an error.
-    pub(crate) fn failure(&self) -> Failure {
-        match self.stop() {
-            Some(Stop::Refused) => self.state().refusal.clone().expect("it came with the event"),
-            Some(Stop::Signal(signal) | Stop::Insisted(signal)) => signals::failure(signal),
-            Some(Stop::Lost) => lost(),
-            // Nothing else ends a command before it has begun.
-            None => signals::failure(Signal::Quit),
+    /// Returns the supervisor's stop reason as an error.
+    pub(crate) fn failure(&self) -> CliError {
+        match self.stop_reason() {
+            Some(SupervisorStopReason::Rejected) => {
+                self.state().rejection.clone().expect("the rejection is stored before the event")
+            }
+            Some(SupervisorStopReason::Signal(signal) | SupervisorStopReason::Forced(signal)) => {
+                signals::failure(signal)
+            }
+            Some(SupervisorStopReason::Lost) => lock_lost(),
+            // Without a stop reason, the cause must be SIGQUIT: it is the only signal that stops a command before it
+            // starts but leaves the supervisor running.
+            None => signals::failure(UnixSignal::Quit),
         }
     }
 
-    async fn drive(&self, interruptions: &mut Interruptions, mut others: Listener, alarm: Alarm) {
-        let mut tenure = self.0.tenure.clone();
+    async fn drive(
+        &self,
+        interruptions: &mut ShutdownSignalListener,
+        mut others: SignalListener,
+        alarm: BootClockTimer,
+    ) {
+        let mut lease_validity = self.0.lease_validity.clone();
         loop {
-            self.decide(|_, _| ());
+            self.step(|_, _| ());
             let next = match &*self.state() {
-                State { has_left: true, .. } => return,
+                SupervisorState { has_exited: true, .. } => return,
                 state => state.core.next_tick(),
             };
             let received = tokio::select! {
                 interruption = interruptions.0.next() => interruption,
                 other = others.next() => other,
-                () = tenure.changed() => continue,
+                () = lease_validity.changed() => continue,
                 () = self.0.changed.notified() => continue,
-                () = alarm.at(next) => continue,
+                () = alarm.sleep_until(next) => continue,
             };
-            self.handle(Event::Signal(signals::of(received.signal), received.is_from_key));
+            self.handle(SupervisorEvent::Signal(
+                signals::from_raw(received.signal),
+                received.is_from_keyboard,
+            ));
         }
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, SupervisorState> {
         self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn handle(&self, event: Event) {
-        self.act(|state, now| state.core.handle(now, event));
+    fn handle(&self, event: SupervisorEvent) {
+        self.step_and_wake(|state, now| state.core.handle(now, event));
     }
 
-    /// As [`Supervisor::decide`]. The next tick may be due at another time then.
-    fn act<T>(&self, happened: impl FnOnce(&mut State, Duration) -> T) -> T {
+    /// Like [`Supervisor::step`], but also wakes the driver, because the next tick may have moved.
+    fn step_and_wake<T>(&self, update: impl FnOnce(&mut SupervisorState, Duration) -> T) -> T {
         self.0.changed.notify_one();
-        self.decide(happened)
+        self.step(update)
     }
 
-    /// Tells the core how the lease stands and what else has happened, and carries its orders out.
-    fn decide<T>(&self, happened: impl FnOnce(&mut State, Duration) -> T) -> T {
+    /// Passes the lease's remaining time and the given update to the sans-io supervisor, and executes the resulting
+    /// actions.
+    fn step<T>(&self, update: impl FnOnce(&mut SupervisorState, Duration) -> T) -> T {
         let mut state = self.state();
-        // In this order, a freeze between the two makes the lease look shorter.
-        let (now, left) = (clock::now(), self.0.tenure.left());
-        state.core.handle(now, if left.is_zero() { Event::Lost } else { Event::Renewed(now + left) });
-        let result = happened(&mut state, now);
+        // Read the clock first, so that a pause between the two reads can only shorten the lease.
+        let (now, left) = (boottime_clock::now(), self.0.lease_validity.remaining());
+        state.core.handle(
+            now,
+            if left.is_zero() { SupervisorEvent::Lost } else { SupervisorEvent::Renewed(now + left) },
+        );
+        let result = update(&mut state, now);
         state.core.tick(now);
-        while let Some(order) = state.core.poll_order() {
-            self.carry_out(&mut state, order);
+        while let Some(action) = state.core.poll_action() {
+            self.execute(&mut state, action);
         }
         result
     }
 
-    fn carry_out(&self, state: &mut State, order: Order) {
-        let watched = |place| state.slots.get(&place).map(|slot| &slot.watched);
-        match order {
-            Order::Tell(place, word) => watched(place).into_iter().for_each(|it| it.tell(word)),
-            Order::Kill(place) => watched(place).into_iter().for_each(Watched::kill),
-            Order::Ended(place, ending) => {
-                // The caller may have released the place.
-                let _unheard = state.slots.remove(&place).map(|slot| slot.ending.send(ending));
+    fn execute(&self, state: &mut SupervisorState, action: SupervisorAction) {
+        let watchdog = |slot_id| state.slots.get(&slot_id).map(|slot| &slot.watchdog);
+        match action {
+            SupervisorAction::Send(slot_id, message) => {
+                watchdog(slot_id).into_iter().for_each(|it| it.send_message(message));
             }
-            Order::Say(remark) => output::say("sequor", &words(remark)),
-            Order::GiveBack => state.gives_back = true,
-            Order::Leave => state.has_left = true,
+            SupervisorAction::Kill(slot_id) => watchdog(slot_id).into_iter().for_each(WatchdogHandle::kill),
+            SupervisorAction::Ended(slot_id, ending) => {
+                // The caller may have dropped the slot.
+                let _receiver_dropped = state.slots.remove(&slot_id).map(|slot| slot.outcome_tx.send(ending));
+            }
+            SupervisorAction::Warn(warning) => buffered_stdout::notice("sequor", &describe_notice(warning)),
+            SupervisorAction::ReleaseLease => state.should_release = true,
+            SupervisorAction::Exit => state.has_exited = true,
         }
     }
 }
 
-fn words(remark: Remark) -> String {
-    match remark {
-        Remark::Full(places) => format!(
-            "work waits, and this worker runs {} already, as many as --max-commands allows. `sequor cron list` shows \
-             them, and `sequor cron cancel` ends one that hangs",
-            plain_count(places as u64, "command")
+fn describe_notice(warning: SupervisorWarning) -> String {
+    match warning {
+        SupervisorWarning::Full(slot_count) => format!(
+            "runs are waiting, but this worker is already running {}, the limit of --max-commands. `sequor cron \
+             list` shows them, and `sequor cron cancel` stops one that hangs",
+            plain_count(slot_count as u64, "command")
         ),
-        Remark::Grace(Duration::ZERO) => {
+        SupervisorWarning::GracePeriod(Duration::ZERO) => {
             format!(
-                "ends its command, and waits up to {} for that. Another signal kills it",
-                time(ENDS_WITHIN)
+                "stopping the command, and waiting up to {} for it to exit. Another signal kills it",
+                time(KILL_TIMEOUT)
             )
         }
-        Remark::Unwatched => {
-            "the watchdog of a command has ended before it, so the command was killed".to_owned()
+        SupervisorWarning::WatchdogKilled => {
+            "the watchdog of a command exited unexpectedly, so the command was killed".to_owned()
         }
-        Remark::Grace(grace) => {
-            format!("takes nothing new, and waits up to {} for its commands", time(grace))
+        SupervisorWarning::GracePeriod(grace) => {
+            format!("accepting no new work, and waiting up to {} for running commands", time(grace))
         }
-        Remark::Unwritten(count) => format!(
-            "ends, and could not tell the cluster what became of {}",
-            plain_count(count as u64, "command")
-        ),
+        SupervisorWarning::UnrecordedOutcomes(count) => {
+            format!("exiting without having recorded the outcome of {}", plain_count(count as u64, "command"))
+        }
     }
 }
 
-/// Room for one command at a time. If it is dropped, what still runs there is killed.
+/// A reservation to run one command at a time. Dropping it kills the command, if it is still running.
 #[derive(Debug)]
-pub(crate) struct Place {
+pub(crate) struct CommandSlot {
     supervisor: Supervisor,
-    id: core::Place,
-    /// None unless a command was started whose end the caller has not seen.
-    ending: Option<oneshot::Receiver<Ending>>,
+    id: core::ConcurrencySlotId,
+    /// Receives the outcome of the started command. `None` once the caller has received it.
+    outcome_rx: Option<oneshot::Receiver<CommandOutcome>>,
 }
 
-impl Place {
-    /// Starts a command. The one before must have ended.
+impl CommandSlot {
+    /// Starts a command. The slot's previous command must have exited.
     ///
     /// # Errors
-    /// If the system cannot, or the supervisor stops.
-    pub(crate) fn start(&mut self, command: Command) -> Result<Outputs, Failure> {
+    /// Fails if the process cannot be spawned, or if the supervisor is stopping.
+    pub(crate) fn start(&mut self, command: SupervisedCommand) -> Result<OutputPipes, CliError> {
         let (id, supervisor, shared) = (self.id, self.supervisor.clone(), &self.supervisor.0);
-        let ended = move |report| supervisor.handle(Event::Ended(id, report));
-        let started = self.supervisor.act(|state, now| {
-            let Some(until) = state.core.start(now, id, command.limit) else { return Ok(None) };
-            let started = command.start((shared.tenure.ttl(), until), shared.context.as_deref(), ended);
-            let (watched, outputs) =
-                started.inspect_err(|_| state.core.handle(now, Event::Ended(id, UNSTARTED)))?;
+        let ended = move |report| supervisor.handle(SupervisorEvent::WatchdogExited(id, report));
+        let started = self.supervisor.step_and_wake(|state, now| {
+            let Some(until) = state.core.start(now, id, command.timeout) else { return Ok(None) };
+            let started =
+                command.start((shared.lease_validity.ttl(), until), shared.context.as_deref(), ended);
+            let (watchdog, outputs) = started
+                .inspect_err(|_| state.core.handle(now, SupervisorEvent::WatchdogExited(id, SPAWN_FAILED)))?;
             let (ending, ended) = oneshot::channel();
-            state.slots.insert(id, Slot { watched, ending });
-            self.ending = Some(ended);
-            Ok::<_, Failure>(Some(outputs))
+            state.slots.insert(id, RunningCommand { watchdog, outcome_tx: ending });
+            self.outcome_rx = Some(ended);
+            Ok::<_, CliError>(Some(outputs))
         });
         started?.ok_or_else(|| self.supervisor.failure())
     }
 
-    /// Waits until the last process has ended. Cancel safe.
+    /// Waits until the command and all of its descendants have exited. Cancel safe.
     ///
     /// # Errors
-    /// If the command was ended because of the lease ([`lost`]), or because the supervisor stops.
-    pub(crate) async fn ended(&mut self) -> Result<End, Failure> {
-        let Some(ending) = &mut self.ending else { return Ok(End::Cancelled) };
-        let ending = ending.await.expect("each start has an end");
-        self.ending = None;
+    /// Fails if the command was stopped because the lease was lost ([`lock_lost`]), or because the supervisor is
+    /// stopping.
+    pub(crate) async fn wait(&mut self) -> Result<CommandExit, CliError> {
+        let Some(ending) = &mut self.outcome_rx else { return Ok(CommandExit::Cancelled) };
+        let ending = ending.await.expect("every started command reports its exit");
+        self.outcome_rx = None;
         match ending {
-            Ending::Code(code) => Ok(End::Code(code)),
-            Ending::Overdue => Ok(End::Overdue),
-            Ending::Cancelled => Ok(End::Cancelled),
-            Ending::Lost => Err(lost()),
-            Ending::Stopped => Err(self.supervisor.failure()),
+            CommandOutcome::Code(code) => Ok(CommandExit::Code(code)),
+            CommandOutcome::TimedOut => Ok(CommandExit::TimedOut),
+            CommandOutcome::Cancelled => Ok(CommandExit::Cancelled),
+            CommandOutcome::Lost => Err(lock_lost()),
+            CommandOutcome::Stopped => Err(self.supervisor.failure()),
         }
     }
 
-    /// Runs a command that has no limit. Returns its exit code.
+    /// Runs a command that has no timeout, and returns its exit code.
     ///
     /// # Errors
-    /// As of [`Place::start`] and [`Place::ended`].
-    pub(crate) async fn run(&mut self, command: Command) -> Result<u8, Failure> {
+    /// Fails in the same cases as [`CommandSlot::start`] and [`CommandSlot::wait`].
+    pub(crate) async fn run(&mut self, command: SupervisedCommand) -> Result<u8, CliError> {
         self.start(command)?;
-        match self.ended().await? {
-            End::Code(code) => Ok(code),
-            end => unreachable!("{end:?}, and nobody has asked for it"),
+        match self.wait().await? {
+            CommandExit::Code(code) => Ok(code),
+            end => unreachable!("{end:?}, although the command has no timeout and was not cancelled"),
         }
     }
 
-    /// Ends the command: SIGTERM now, and SIGKILL after [`ENDS_WITHIN`].
+    /// Stops the command: SIGTERM now, and SIGKILL after [`KILL_TIMEOUT`].
     pub(crate) fn cancel(&self) {
-        self.supervisor.handle(Event::Cancel(self.id));
+        self.supervisor.handle(SupervisorEvent::Cancel(self.id));
     }
 
-    /// Kills the command at once.
+    /// Kills the command immediately.
     pub(crate) fn kill(&self) {
-        self.supervisor.handle(Event::Kill(self.id));
+        self.supervisor.handle(SupervisorEvent::Kill(self.id));
     }
 }
 
-impl Drop for Place {
+impl Drop for CommandSlot {
     fn drop(&mut self) {
-        self.supervisor.handle(Event::Release(self.id));
+        self.supervisor.handle(SupervisorEvent::Release(self.id));
     }
 }
 
-/// Runs one command under a lease, and gives the lease back. The command gets the signals, and its exit code is ours.
+/// Runs one command under a lease, and then releases the lease. Forwards signals to the command, and propagates its
+/// exit code.
 ///
 /// # Errors
-/// If it cannot be started, or the lease has ended; and its code, if that is not 0.
-pub(crate) async fn hold(
-    (client, tenure): (sequor_client::Client, Tenure),
-    (command, global): (Command, &Global),
-    interruptions: &mut Interruptions,
+/// Fails if the command cannot be started, if the lease is lost, or with the command's exit code if that is not 0.
+pub(crate) async fn run_under_lease(
+    (client, lease_validity): (sequor_client::Client, LeaseValidity),
+    (command, global): (SupervisedCommand, &GlobalArgs),
+    interruptions: &mut ShutdownSignalListener,
     release: impl Future<Output = Result<(), CallError>>,
-) -> Result<(), Failure> {
-    let supervisor = Supervisor::new(tenure, PASS_ON, global);
-    let settings = terminal::Settings::read();
-    let code = supervisor.during(interruptions, async { supervisor.place()?.run(command).await }).await;
-    if !matches!(code, Ok(code) if by_signal(code).is_none()) {
-        settings.into_iter().for_each(terminal::Settings::restore);
+) -> Result<(), CliError> {
+    let supervisor = Supervisor::new(lease_validity, FORWARD_SIGNALS, global);
+    let settings = terminal_settings::TerminalSettings::read();
+    let code =
+        supervisor.supervise(interruptions, async { supervisor.reserve_slot()?.run(command).await }).await;
+    if !matches!(code, Ok(code) if signal_from_exit_code(code).is_none()) {
+        settings.into_iter().for_each(terminal_settings::TerminalSettings::restore);
     }
-    if supervisor.give_back(release).await {
+    if supervisor.release_lease(release).await {
         client.close().await;
     }
     match code? {
         0 => Ok(()),
-        code => Err(Failure::Code(code)),
+        code => Err(CliError::Code(code)),
     }
 }

@@ -1,42 +1,40 @@
-//! The signals that a holder listens for, in the words of the system and of the supervisor.
+//! Converts between OS signals and the supervisor's signal type.
 
 use rustix::process::Signal as Raw;
+use sequor_cli_common::{exit_codes::CliError, signals::ShutdownSignal};
+use sequor_supervisor::UnixSignal;
 
-use sequor_supervisor::Signal;
+/// Signals that sequor does not use itself, but that a supervised command may use.
+pub(super) const EXTRA_SIGNALS: &[Raw] = &[Raw::QUIT, Raw::USR1, Raw::USR2];
 
-use sequor_cli_common::{exit::Failure, interruption::Interruption};
-
-/// Signals that mean nothing to this program, and perhaps something to its command.
-pub(super) const OTHERS: &[Raw] = &[Raw::QUIT, Raw::USR1, Raw::USR2];
-
-pub(super) fn raw(signal: Signal) -> Raw {
+pub(super) fn to_raw(signal: UnixSignal) -> Raw {
     match signal {
-        Signal::HangUp => Raw::HUP,
-        Signal::Interrupt => Raw::INT,
-        Signal::Quit => Raw::QUIT,
-        Signal::Terminate => Raw::TERM,
-        Signal::User1 => Raw::USR1,
-        Signal::User2 => Raw::USR2,
+        UnixSignal::HangUp => Raw::HUP,
+        UnixSignal::Interrupt => Raw::INT,
+        UnixSignal::Quit => Raw::QUIT,
+        UnixSignal::Terminate => Raw::TERM,
+        UnixSignal::User1 => Raw::USR1,
+        UnixSignal::User2 => Raw::USR2,
     }
 }
 
-pub(super) fn of(signal: Raw) -> Signal {
+pub(super) fn from_raw(signal: Raw) -> UnixSignal {
     match signal {
-        Raw::HUP => Signal::HangUp,
-        Raw::INT => Signal::Interrupt,
-        Raw::QUIT => Signal::Quit,
-        Raw::USR1 => Signal::User1,
-        Raw::USR2 => Signal::User2,
-        _ => Signal::Terminate,
+        Raw::HUP => UnixSignal::HangUp,
+        Raw::INT => UnixSignal::Interrupt,
+        Raw::QUIT => UnixSignal::Quit,
+        Raw::USR1 => UnixSignal::User1,
+        Raw::USR2 => UnixSignal::User2,
+        _ => UnixSignal::Terminate,
     }
 }
 
-/// The error of a program that this signal has ended.
-pub(super) fn failure(signal: Signal) -> Failure {
+/// Returns the failure of a program that this signal stopped.
+pub(super) fn failure(signal: UnixSignal) -> CliError {
     match signal {
-        Signal::HangUp => Interruption::HungUp.into(),
-        Signal::Interrupt => Interruption::Interrupted.into(),
-        Signal::Terminate => Interruption::Terminated.into(),
-        other => Failure::Code(u8::try_from(128 + raw(other).as_raw()).unwrap_or(1)),
+        UnixSignal::HangUp => ShutdownSignal::HungUp.into(),
+        UnixSignal::Interrupt => ShutdownSignal::Interrupted.into(),
+        UnixSignal::Terminate => ShutdownSignal::Terminated.into(),
+        other => CliError::Code(u8::try_from(128 + to_raw(other).as_raw()).unwrap_or(1)),
     }
 }

@@ -1,14 +1,13 @@
-//! `sequor watchdog`: the process between a holder and its command. It carries out what a
-//! [`Watchdog`] decides.
+//! `sequor watchdog`: the process between a lease holder and its command. It executes the actions of a [`Watchdog`].
 //!
-//! | it is | so that |
+//! | the watchdog | so that |
 //! |---|---|
-//! | the system's subreaper | nothing that the command starts gets out of sight |
-//! | in a session of its own | Ctrl-Z does not stop it, and its end sends SIGHUP to no group |
-//! | deaf to signals | `pkill sequor` reaches the command once, by way of the holder |
-//! | woken when the holder dies | it does its work also if somebody has stopped it |
+//! | is a child subreaper | no descendant of the command escapes it |
+//! | has its own session | Ctrl-Z does not stop it, and its exit sends no SIGHUP to any group |
+//! | ignores signals | `pkill sequor` reaches the command only once, through the holder |
+//! | gets SIGCONT when the holder dies | it still acts if it has been suspended |
 //!
-//! If the holder and the watchdog are killed at once, the system still kills the command itself.
+//! If the lease holder and the watchdog are killed together, the kernel still kills the command's own process.
 
 use std::{
     ffi::{OsStr, OsString},
@@ -23,59 +22,62 @@ use rustix::process::{
     Pid, Signal, WaitOptions, WaitStatus, getpid, getppid, kill_process, set_child_subreaper,
     set_parent_process_death_signal, setsid, wait,
 };
+use sequor_cli_common::{
+    exit_codes::{CliError, CliExitCode},
+    signals::{ShutdownSignalListener, SignalListener},
+    terminal::buffered_stdout,
+};
+use sequor_supervisor::{
+    SupervisorMessage, WatchdogExitMessage,
+    watchdog::{Watchdog, WatchdogAction, WatchdogEvent, WatchdogWarning},
+};
 use tokio::signal::unix::{SignalKind, signal};
 
-use sequor_supervisor::{
-    Report, Word,
-    watchdog::{Event, Order, Remark, Watchdog},
-};
-
 use super::{
-    absent,
-    clock::{Alarm, now},
-    descendants::{self, Process},
-    link::{Link, News},
-    signals,
+    boottime_clock::{BootClockTimer, now},
+    descendant_processes::{self, ProcStat},
+    exec_not_found_hint, signals,
+    watchdog_socket::{WatchdogLink, WatchdogMessage},
 };
-use sequor_cli_common::{exit::{Exit, Failure}, interruption::{Interruptions, Listener}, terminal::output};
 
-/// What is said of processes that were killed, and have not ended.
-pub(super) const SURVIVE: &str = "cannot end what another user has started, or what hangs in the system";
-/// Longest pause between two looks at the command. Whoever has started sequor may have blocked SIGCHLD.
-const LOOK: Duration = Duration::from_secs(1);
-/// As a shell says it: there is no such program; it cannot be run.
-const ABSENT: u8 = 127;
-const UNRUNNABLE: u8 = 126;
+/// The message for processes that survive SIGKILL.
+pub(super) const UNKILLABLE_MESSAGE: &str =
+    "cannot kill processes that belong to another user or are stuck in the kernel";
+/// Maximum interval between checks of the command, in case the parent of sequor has blocked SIGCHLD.
+const POLL_INTERVAL_MAX: Duration = Duration::from_secs(1);
+/// The shell's exit code for a program that is not found.
+const EXIT_NOT_FOUND: u8 = 127;
+const EXIT_NOT_EXECUTABLE: u8 = 126;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct WatchdogArgs {
-    /// The process that has started this one.
+    /// Pid of the parent process.
     parent: u32,
-    /// Become the command.
+    /// Replace this process with the command.
     #[arg(long)]
     pub(crate) exec: bool,
-    /// Give the command a session of its own, without a terminal.
+    /// Run the command in its own session, without a terminal.
     #[arg(long)]
     no_terminal: bool,
-    /// The command.
+    /// The command to run.
     #[arg(last = true, required = true)]
     command: Vec<OsString>,
 }
 
-/// What a command needs is gone.
-pub(crate) fn lost() -> Failure {
-    Exit::Precondition.because("the lock is lost: somebody else may have it. The command has ended")
+/// Returns the error for a command that was stopped because its lock was lost.
+pub(crate) fn lock_lost() -> CliError {
+    CliExitCode::Precondition
+        .because("the lock was lost, and another client may hold it. The command was stopped")
 }
 
-pub(super) fn cannot_start(program: &OsStr) -> impl Fn(io::Error) -> Failure + use<> {
+pub(super) fn cannot_start(program: &OsStr) -> impl Fn(io::Error) -> CliError + use<> {
     let text = format!("cannot start {}", program.display());
-    move |error| Failure::from(error).context(&text)
+    move |error| CliError::from(error).context(&text)
 }
 
-/// This program. It may have been replaced by a newer one since it was started; then it is still there by this name.
-pub(super) fn own_program() -> io::Result<PathBuf> {
-    let absent =
-        || io::Error::new(io::ErrorKind::NotFound, "`/proc` is not mounted, and this program needs it");
+/// Returns a path to the running executable that stays valid even if the file has been replaced by an upgrade.
+pub(super) fn self_exe() -> io::Result<PathBuf> {
+    let absent = || io::Error::new(io::ErrorKind::NotFound, "this program requires `/proc` to be mounted");
     Some(PathBuf::from("/proc/self/exe")).filter(|own| own.exists()).ok_or_else(absent)
 }
 
@@ -83,114 +85,117 @@ pub(super) fn pid(id: u32) -> Option<Pid> {
     Pid::from_raw(i32::try_from(id).ok()?)
 }
 
-/// A program that the system kills when this process is gone. By itself, that is only enough for a program of sequor
-/// that starts no others, and works under no lock.
-pub(crate) fn bound(words: &[OsString], has_terminal: bool) -> io::Result<Command> {
-    let mut command = Command::new(own_program()?);
+/// Returns a command that the kernel kills when this process dies. Without a watchdog, that is sufficient only for a
+/// sequor program that starts no children and holds no lock.
+pub(crate) fn die_with_parent(argv: &[OsString], has_terminal: bool) -> io::Result<Command> {
+    let mut command = Command::new(self_exe()?);
     command.args(["watchdog", "--exec", &getpid().to_string()]);
-    command.args((!has_terminal).then_some("--no-terminal")).arg("--").args(words);
+    command.args((!has_terminal).then_some("--no-terminal")).arg("--").args(argv);
     Ok(command)
 }
 
-/// Has the system send a signal when the parent is gone.
-fn bind(args: &WatchdogArgs, signal: Signal) -> Result<(), Failure> {
+/// Asks the kernel to send `signal` to this process when its parent dies. Fails if the parent is already gone.
+fn set_death_signal(args: &WatchdogArgs, signal: Signal) -> Result<(), CliError> {
     let bound = set_parent_process_death_signal(Some(signal));
     if bound.is_err() || getppid() != pid(args.parent) {
-        return Err(lost());
+        return Err(lock_lost());
     }
     Ok(())
 }
 
-pub(crate) fn become_command(args: &WatchdogArgs) -> Result<(), Failure> {
-    let (program, rest) = args.command.split_first().expect("clap wants one");
-    bind(args, Signal::KILL)?;
+pub(crate) fn exec_command(args: &WatchdogArgs) -> Result<(), CliError> {
+    let (program, rest) = args.command.split_first().expect("clap requires a command");
+    set_death_signal(args, Signal::KILL)?;
     if args.no_terminal {
         setsid().map_err(io::Error::from).map_err(cannot_start(program))?;
     }
     let mut source = Command::new(program).args(rest).exec();
     let is_absent = source.kind() == io::ErrorKind::NotFound;
-    if is_absent && let Some(needed) = absent::needed_by(program) {
+    if is_absent && let Some(needed) = exec_not_found_hint::diagnose(program) {
         source = io::Error::new(source.kind(), needed);
     }
-    // What it means is in the code. So nobody takes it for an answer of the command.
-    let _told = cannot_start(program)(source).report("sequor");
-    Err(Failure::Code(if is_absent { ABSENT } else { UNRUNNABLE }))
+    // Use the shell's exit codes, so that the caller does not mistake a failure to start for a result of the command.
+    let _reported = cannot_start(program)(source).report("sequor");
+    Err(CliError::Code(if is_absent { EXIT_NOT_FOUND } else { EXIT_NOT_EXECUTABLE }))
 }
 
-pub(crate) async fn watch(args: &WatchdogArgs) -> Result<(), Failure> {
+pub(crate) async fn run_watchdog(args: &WatchdogArgs) -> Result<(), CliError> {
     let cannot = cannot_start(&args.command[0]);
-    let _deaf = (Interruptions::listen()?, Listener::new(signals::OTHERS)?);
-    bind(args, Signal::CONT)?;
-    // For `top`. `pkill -9 sequor` should not find it.
-    let _is_called_exe = rustix::thread::set_name(c"lease-watchdog");
+    let _ignored_signals = (ShutdownSignalListener::listen()?, SignalListener::new(signals::EXTRA_SIGNALS)?);
+    set_death_signal(args, Signal::CONT)?;
+    // Set the name that `top` shows, so that `pkill -9 sequor` does not match the watchdog.
+    let _best_effort = rustix::thread::set_name(c"lease-watchdog");
     set_child_subreaper(Some(getpid())).map_err(io::Error::from).map_err(&cannot)?;
-    let (mut children, alarm) =
-        (signal(SignalKind::child()).map_err(&cannot)?, Alarm::new().map_err(&cannot)?);
-    let (link, brief, stdin) = Link::accept().map_err(&cannot)?;
-    let mut driver = Driver {
-        core: Watchdog::new(brief.ttl, brief.until, brief.leaves_running),
+    let (mut children, timer) =
+        (signal(SignalKind::child()).map_err(&cannot)?, BootClockTimer::new().map_err(&cannot)?);
+    let (link, init, stdin) = WatchdogLink::accept().map_err(&cannot)?;
+    let mut driver = WatchdogDriver {
+        core: Watchdog::new(init.ttl, init.until, init.leaves_running),
         link,
-        words: &args.command,
-        has_terminal: brief.has_terminal,
+        argv: &args.command,
+        has_terminal: init.has_terminal,
         stdin: Some(stdin),
         command: None,
         is_orphaned: false,
     };
-    while driver.pass().is_none() {
+    while driver.run_iteration().is_none() {
         tokio::select! {
             _ = children.recv() => {}
-            word = driver.link.next(), if !driver.is_orphaned => driver.hear(word),
-            () = alarm.at(Some(driver.core.next_tick().min(now() + LOOK))) => {}
+            message = driver.link.next(), if !driver.is_orphaned => driver.handle_message(message),
+            () = timer.sleep_until(Some(driver.core.next_tick().min(now() + POLL_INTERVAL_MAX))) => {}
         }
     }
     Ok(())
 }
 
-struct Driver<'a> {
+struct WatchdogDriver<'a> {
     core: Watchdog,
-    link: Link,
-    words: &'a [OsString],
+    link: WatchdogLink,
+    argv: &'a [OsString],
     has_terminal: bool,
-    /// For the command. None once that is started.
+    /// The command's stdin. `None` once the command has been started.
     stdin: Option<OwnedFd>,
-    /// Until it was waited for.
+    /// The command's pid, until it is reaped.
     command: Option<Pid>,
     is_orphaned: bool,
 }
 
-impl Driver<'_> {
-    fn hear(&mut self, word: Option<Word>) {
-        // Such as `timeout`, which makes a group of its own.
-        let has_left =
-            || self.command.and_then(Process::find).is_some_and(|command| !command.is_in_foreground);
-        let word = word.map(|word| match word {
-            Word::Signal { signal, is_delivered: true } => Word::Signal { signal, is_delivered: !has_left() },
-            word => word,
+impl WatchdogDriver<'_> {
+    fn handle_message(&mut self, message: Option<SupervisorMessage>) {
+        // A command that creates its own process group, such as `timeout`, does not receive signals from the terminal.
+        let has_left_foreground =
+            || self.command.and_then(ProcStat::find).is_some_and(|command| !command.is_in_foreground);
+        let message = message.map(|message| match message {
+            SupervisorMessage::Signal { signal, is_delivered: true } => {
+                SupervisorMessage::Signal { signal, is_delivered: !has_left_foreground() }
+            }
+            message => message,
         });
-        self.is_orphaned = word.is_none();
-        self.core.handle(now(), word.map_or(Event::Orphaned, Event::Word));
+        self.is_orphaned = message.is_none();
+        self.core.handle(now(), message.map_or(WatchdogEvent::Orphaned, WatchdogEvent::Message));
     }
 
-    /// Takes all that has happened, and carries the orders out. Returns the report, when it is sent.
-    fn pass(&mut self) -> Option<Report> {
-        // What has ended before a word has come, has ended by itself.
+    /// Processes all pending events, and executes the resulting actions. Returns the watchdog's exit message once it
+    /// has been sent, and `None` until then.
+    fn run_iteration(&mut self) -> Option<WatchdogExitMessage> {
+        // Reap first: a command that exited before a message arrived counts as having exited on its own.
         self.reap();
         while !self.is_orphaned
-            && let Ok(word) = self.link.take()
+            && let Ok(message) = self.link.try_recv()
         {
-            self.hear(word);
+            self.handle_message(message);
         }
         self.core.tick(now());
-        while let Some(order) = self.core.poll_order() {
-            match order {
-                Order::Start => self.start(),
-                Order::Signal(signal) => self.signal_command(signals::raw(signal)),
-                Order::TerminateAll => self.signal_all(Signal::TERM),
-                Order::ContinueAll => self.signal_all(Signal::CONT),
-                Order::KillAll => self.signal_all(Signal::KILL),
-                Order::Say(remark) => self.say(remark),
-                Order::Report(report) => {
-                    self.link.send(&News::Report(report));
+        while let Some(action) = self.core.poll_action() {
+            match action {
+                WatchdogAction::Start => self.start(),
+                WatchdogAction::Signal(signal) => self.signal_command(signals::to_raw(signal)),
+                WatchdogAction::TerminateAll => self.signal_all(Signal::TERM),
+                WatchdogAction::ContinueAll => self.signal_all(Signal::CONT),
+                WatchdogAction::KillAll => self.signal_all(Signal::KILL),
+                WatchdogAction::Warn(warning) => self.log_warning(warning),
+                WatchdogAction::Report(report) => {
+                    self.link.send(&WatchdogMessage::Report(report));
                     return Some(report);
                 }
             }
@@ -203,57 +208,61 @@ impl Driver<'_> {
             match wait(WaitOptions::NOHANG) {
                 Ok(Some((process, status))) if Some(process) == self.command => {
                     self.command = None;
-                    self.core.handle(now(), Event::CommandEnded(code(status)));
+                    self.core.handle(now(), WatchdogEvent::CommandExited(shell_exit_code(status)));
                 }
                 Ok(Some(_)) => {}
                 Ok(None) => return,
-                Err(_no_child) => return self.core.handle(now(), Event::AllEnded),
+                Err(_no_child) => return self.core.handle(now(), WatchdogEvent::AllExited),
             }
         }
     }
 
     fn start(&mut self) {
-        let stdin = self.stdin.take().expect("it is started once");
-        let started =
-            bound(self.words, self.has_terminal).and_then(|mut command| command.stdin(stdin).spawn());
+        let stdin = self.stdin.take().expect("the command is started only once");
+        let started = die_with_parent(self.argv, self.has_terminal)
+            .and_then(|mut command| command.stdin(stdin).spawn());
         match started {
             Ok(command) => self.command = pid(command.id()),
             Err(error) => {
-                let _told = cannot_start(&self.words[0])(error).report("sequor");
-                self.core.handle(now(), Event::CommandEnded(UNRUNNABLE));
-                self.core.handle(now(), Event::AllEnded);
+                let _reported = cannot_start(&self.argv[0])(error).report("sequor");
+                self.core.handle(now(), WatchdogEvent::CommandExited(EXIT_NOT_EXECUTABLE));
+                self.core.handle(now(), WatchdogEvent::AllExited);
             }
         }
-        // The command stays in the group of the holder. Without a terminal, this process has a group of its own
-        // already.
-        let _leads_a_group = setsid();
+        // Start a new session for the watchdog; the command stays in the lease holder's process group. Without a
+        // terminal, the watchdog already leads a group, and `setsid` fails harmlessly.
+        let _may_fail = setsid();
     }
 
     fn signal_command(&self, signal: Signal) {
-        // One that has ended is still there until it is waited for.
-        let _of_another_user = self.command.map(|command| kill_process(command, signal));
+        // The pid stays valid until the process is reaped.
+        let _permission_denied = self.command.map(|command| kill_process(command, signal));
     }
 
     fn signal_all(&self, signal: Signal) {
-        // It takes a while to find the others.
+        // Signal the command first, because finding its descendants takes time.
         self.signal_command(signal);
-        descendants::signal(signal, |_| true);
+        descendant_processes::signal(signal, |_| true);
     }
 
-    fn say(&self, remark: Remark) {
-        let what = match remark {
-            Remark::Outlive => "waits for what its command has started",
-            Remark::Survive => SURVIVE,
+    fn log_warning(&self, warning: WatchdogWarning) {
+        let description = match warning {
+            WatchdogWarning::DescendantsRunning => "waiting for processes that the command started",
+            WatchdogWarning::SurvivedKill => UNKILLABLE_MESSAGE,
         };
-        let Some(text) = descendants::named(|_| true).map(|named| format!("{what}: {named}")) else { return };
-        if !self.link.send(&News::Remark(text.clone())) {
-            output::say("sequor", &text);
+        let Some(text) =
+            descendant_processes::describe(|_| true).map(|named| format!("{description}: {named}"))
+        else {
+            return;
+        };
+        if !self.link.send(&WatchdogMessage::Log(text.clone())) {
+            buffered_stdout::notice("sequor", &text);
         }
     }
 }
 
-/// The exit code, as a shell says it.
-fn code(status: WaitStatus) -> u8 {
+/// Returns the exit code as a shell reports it: 128 + the signal for a killed process.
+fn shell_exit_code(status: WaitStatus) -> u8 {
     let by_signal = || status.terminating_signal().map_or(1, |signal| 128 + signal);
     u8::try_from(status.exit_status().unwrap_or_else(by_signal)).unwrap_or(1)
 }

@@ -1,97 +1,105 @@
-//! `sequor top`: the cluster on one screen, anew each second.
+//! `sequor top`: a live dashboard of the cluster, refreshed every second.
 //!
-//! | file | noun |
+//! | file | contents |
 //! |---|---|
-//! | `sheet.rs` | the tables: what an overview is in words, and in which order |
-//! | `view.rs` | what the user has chosen with keys, and where everything is on the screen |
-//! | `terminal.rs` | the keys that come in, and the cells that go out |
+//! | `tables.rs` | builds and sorts the tables of an overview |
+//! | `screen_layout.rs` | the selection state and the screen layout |
+//! | `terminal.rs` | reads keys and draws cells |
 //!
-//! The figures are those of `overview/`, which the gateway's page shows, too.
+//! The data comes from `sequor_cli_common::cluster_monitor`, which the gateway's web UI also uses.
 
-mod sheet;
+mod screen_layout;
+mod tables;
 mod terminal;
-mod view;
 
 use std::io::{self, IsTerminal as _};
 
+use sequor_cli_common::{
+    cluster_monitor::{ClusterOverview, OverviewPoller},
+    connection,
+    exit_codes::{CliError, cannot},
+    global_flags::{GlobalArgs, OutputFormat},
+    signals::ShutdownSignalListener,
+    terminal::buffered_stdout,
+};
 use tokio::sync::watch;
 
 use self::{
-    sheet::{Order, Sheet},
-    terminal::{Input, Key, Terminal},
-    view::View,
+    screen_layout::DashboardState,
+    tables::{SortOrder, TopTable},
+    terminal::{KeyAction, Terminal, TerminalEvent},
 };
-use sequor_cli_common::{global::{Global, Shape}, exit::{Failure, cannot}, interruption::Interruptions, overview::{Lookout, Overview}, remote, terminal::output};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-It shows the brokers, consumer groups, locks and schedules, and what has happened since it began. It only reads, and \
-needs the rule `read state` for the lists.
+Shows the brokers, consumer groups, locks and schedules, and the events since it started. It only reads, and needs \
+the ACL rule `read state` for the lists.
 
 Keys:
-  up, down, k, j    choose a row
+  up, down, k, j    select a row
   tab               go to the next table
-  enter             look closer at the row, and back
-  s                 sort by name, or with the busiest and those in trouble first
-  q                 leave
+  enter             show or hide the details of the row
+  s                 sort by name, or with the busiest and the failing rows first
+  q                 quit
 
-Without a terminal, or with -o, it looks for a second, prints one round and ends. Exit code 4: no broker answers. \
-5: no leader has a majority.
+Without a terminal, or with -o, it samples for one second, prints the result and exits. Exit code 4: no broker \
+responds. 5: no leader has a quorum.
 
 Examples:
   sequor top
-  sequor top -o json | jq '.brokers[] | {id, version: .figures.version}'")]
+  sequor top -o json | jq '.brokers[] | {id, version: .metrics.version}'")]
 pub(crate) struct TopArgs {
-    /// Print one round in this form, also on a terminal.
+    /// Print a single snapshot in this format and exit, even on a terminal.
     #[arg(short, long)]
-    output: Option<Shape>,
+    output: Option<OutputFormat>,
 }
 
-pub(crate) async fn run(args: TopArgs, global: &Global) -> Result<(), Failure> {
-    let client = remote::connect(global).await?;
-    let mut lookout = Lookout::new(client.clone()).await?;
+pub(crate) async fn run(args: TopArgs, global: &GlobalArgs) -> Result<(), CliError> {
+    let client = connection::connect(global).await?;
+    let mut poller = OverviewPoller::new(client.clone()).await?;
     let done = match args.output {
-        None if io::stdin().is_terminal() && io::stdout().is_terminal() => follow(lookout).await,
-        shape => print(lookout.look_twice().await, shape.unwrap_or(Shape::Table)),
+        None if io::stdin().is_terminal() && io::stdout().is_terminal() => run_interactive(poller).await,
+        format => print(poller.poll_with_rates().await, format.unwrap_or(OutputFormat::Table)),
     };
     client.close().await;
     done
 }
 
-fn print(overview: Overview, shape: Shape) -> Result<(), Failure> {
-    output::print(&match shape {
-        Shape::Json => serde_json::to_string(&overview).expect("it has string keys") + "\n",
-        Shape::Table => {
-            let sheets = Sheet::all(&overview, Order::Name).map(|sheet| sheet.text());
-            format!("{}\n\n{}", sheet::headline(&overview).1, sheets.join("\n"))
+fn print(overview: ClusterOverview, format: OutputFormat) -> Result<(), CliError> {
+    buffered_stdout::print(&match format {
+        OutputFormat::Json => serde_json::to_string(&overview).expect("all map keys are strings") + "\n",
+        OutputFormat::Table => {
+            let tables = TopTable::all(&overview, SortOrder::Name).map(|sheet| sheet.text());
+            format!("{}\n\n{}", tables::headline(&overview).1, tables.join("\n"))
         }
     })?;
     overview.failure.map_or(Ok(()), Err)
 }
 
-/// Draws each round, until the user leaves. A round that waits for a silent broker delays no key.
-async fn follow(mut lookout: Lookout) -> Result<(), Failure> {
-    let mut stop = Interruptions::listen()?;
-    let (tell, mut rounds) = watch::channel(lookout.look().await);
-    let looking = async {
+/// Redraws after each poll until the user quits. A poll that waits for an unreachable broker does not delay key
+/// presses.
+async fn run_interactive(mut poller: OverviewPoller) -> Result<(), CliError> {
+    let mut stop = ShutdownSignalListener::listen()?;
+    let (overview_tx, mut overview_rx) = watch::channel(poller.poll().await);
+    let polling = async {
         loop {
-            lookout.rest().await;
-            tell.send_replace(lookout.look().await);
+            poller.wait_for_next_poll().await;
+            overview_tx.send_replace(poller.poll().await);
         }
     };
-    let (mut terminal, mut view) = (Terminal::enter()?, View::default());
+    let (mut terminal, mut view) = (Terminal::enter()?, DashboardState::default());
     let drawing = async {
         loop {
-            let mut screen = terminal.blank();
-            view.draw(&rounds.borrow_and_update(), &mut screen);
+            let mut screen = terminal.blank_frame();
+            view.draw(&overview_rx.borrow_and_update(), &mut screen);
             terminal.show(screen).await?;
             tokio::select! {
-                _ = rounds.changed() => {}
-                input = terminal.input() => match input.map_err(cannot("read from the terminal"))? {
-                    Input::Resized => {}
-                    Input::Key(Key::Suspend) => terminal.suspend().await?,
-                    Input::Key(key) if view.press(key, &rounds.borrow()) => {}
-                    Input::Key(_) => return Ok(()),
+                _ = overview_rx.changed() => {}
+                input = terminal.next_event() => match input.map_err(cannot("read from the terminal"))? {
+                    TerminalEvent::Resized => {}
+                    TerminalEvent::Key(KeyAction::Suspend) => terminal.suspend().await?,
+                    TerminalEvent::Key(key) if view.handle_key(key, &overview_rx.borrow()) => {}
+                    TerminalEvent::Key(_) => return Ok(()),
                 },
             }
         }
@@ -99,6 +107,6 @@ async fn follow(mut lookout: Lookout) -> Result<(), Failure> {
     tokio::select! {
         done = drawing => done,
         signal = stop.next() => Err(signal.as_code()),
-        never = looking => never,
+        never = polling => never,
     }
 }

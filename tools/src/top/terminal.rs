@@ -1,7 +1,7 @@
-//! The terminal of `sequor top`: keys come in one by one, and only the cells that have changed go out.
+//! The terminal backend of `sequor top`: reads individual keys, and writes only the cells that changed.
 //!
-//! The backends of ratatui write to stdout themselves, and so would wait for a terminal that hangs. This one goes
-//! through the queue of `outlet.rs`, as all output does.
+//! The backends of ratatui write to stdout directly, and would block on a stalled terminal. This backend uses the queue
+//! in `output_queue.rs`, like all other output.
 
 use std::{collections::VecDeque, fmt::Write as _, io};
 
@@ -14,133 +14,148 @@ use rustix::{
     process::Signal,
     termios::{OptionalActions, Termios, tcgetattr, tcgetwinsize, tcsetattr},
 };
+use sequor_cli_common::{
+    exit_codes::{CliError, cannot},
+    signals::SignalListener,
+    terminal::{
+        buffered_stdout::{self, BufferedStdout},
+        table::wants_colour,
+    },
+};
 use signal_hook::low_level::emulate_default_handler;
 use tokio::io::{AsyncReadExt as _, Stdin};
 
-use sequor_cli_common::{exit::{Failure, cannot}, interruption::Listener, terminal::{output::{self, Output}, table::wants_colour}};
+/// Switches to the alternate screen, hides the cursor, and disables line wrapping.
+const ENTER_SCREEN: &str = "\x1b[?1049h\x1b[?25l\x1b[?7l";
+/// Reverts `ENTER_SCREEN`.
+const LEAVE_SCREEN: &str = "\x1b[0m\x1b[?7h\x1b[?25h\x1b[?1049l";
+/// Columns and rows of a terminal that does not report its size.
+const DEFAULT_SIZE: (u16, u16) = (80, 24);
+/// Maximum number of columns, and of rows, that are drawn.
+const DIMENSION_MAX: u16 = 500;
 
-/// Goes to the second screen, hides the cursor, and lets no line run over.
-const ENTER: &str = "\x1b[?1049h\x1b[?25l\x1b[?7l";
-/// Takes that back.
-const LEAVE: &str = "\x1b[0m\x1b[?7h\x1b[?25h\x1b[?1049l";
-/// Columns and lines of a terminal that tells none.
-const SIZE: (u16, u16) = (80, 24);
-/// What is drawn of a larger one. Columns, and lines.
-const SIDE_MAX: u16 = 500;
-
-/// What a key means.
+/// The action that a key press stands for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Key {
+pub(super) enum KeyAction {
     Up,
     Down,
     NextTable,
-    Closer,
+    ToggleDetails,
     Back,
     Sort,
     Repaint,
     Suspend,
-    Leave,
+    Quit,
 }
 
-/// What comes from the terminal.
+/// An event from the terminal.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Input {
-    Key(Key),
+pub(super) enum TerminalEvent {
+    Key(KeyAction),
     Resized,
 }
 
-/// The terminal at stdin and stdout. It is as before when this is dropped.
+/// The terminal on stdin and stdout, in raw mode. Dropping it restores the original settings.
 #[derive(Debug)]
 pub(super) struct Terminal {
-    modes: Termios,
+    original_termios: Termios,
     stdin: Stdin,
-    keys: VecDeque<Key>,
-    signals: Listener,
-    output: Output,
-    shown: Buffer,
-    in_colour: bool,
+    keys: VecDeque<KeyAction>,
+    signals: SignalListener,
+    output: BufferedStdout,
+    previous_frame: Buffer,
+    use_colour: bool,
 }
 
 impl Terminal {
-    pub(super) fn enter() -> Result<Self, Failure> {
-        let signals = Listener::new(&[Signal::WINCH, Signal::CONT, Signal::TSTP, Signal::QUIT])?;
-        let modes = tcgetattr(io::stdin()).map_err(cannot("ask the terminal for its modes"))?;
-        let (stdin, keys, output) = (tokio::io::stdin(), VecDeque::new(), Output::new());
-        let (shown, in_colour) = (Buffer::default(), wants_colour());
-        let mut terminal = Self { modes, stdin, keys, signals, output, shown, in_colour };
-        terminal.take().map_err(cannot("take the terminal's keys"))?;
+    pub(super) fn enter() -> Result<Self, CliError> {
+        let signals = SignalListener::new(&[Signal::WINCH, Signal::CONT, Signal::TSTP, Signal::QUIT])?;
+        let modes = tcgetattr(io::stdin()).map_err(cannot("read the terminal settings"))?;
+        let (stdin, keys, output) = (tokio::io::stdin(), VecDeque::new(), BufferedStdout::new());
+        let (previous_frame, in_colour) = (Buffer::default(), wants_colour());
+        let mut terminal = Self {
+            original_termios: modes,
+            stdin,
+            keys,
+            signals,
+            output,
+            previous_frame,
+            use_colour: in_colour,
+        };
+        terminal.enter_raw_mode().map_err(cannot("switch the terminal to raw mode"))?;
         Ok(terminal)
     }
 
-    /// Sets the terminal up, whatever a shell has done with it. The next screen is drawn whole.
-    fn take(&mut self) -> io::Result<()> {
-        let mut raw = self.modes.clone();
+    /// Enters raw mode and the alternate screen, whatever state a shell left behind. The next frame is drawn in full.
+    fn enter_raw_mode(&mut self) -> io::Result<()> {
+        let mut raw = self.original_termios.clone();
         raw.make_raw();
-        self.output.buffer().extend_from_slice(ENTER.as_bytes());
-        self.shown = Buffer::default();
+        self.output.buffer().extend_from_slice(ENTER_SCREEN.as_bytes());
+        self.previous_frame = Buffer::default();
         Ok(tcsetattr(io::stdin(), OptionalActions::Now, &raw)?)
     }
 
-    /// Gives the terminal back, and stands still until `fg`.
-    pub(super) async fn suspend(&mut self) -> Result<(), Failure> {
-        self.output.buffer().extend_from_slice(LEAVE.as_bytes());
+    /// Restores the terminal, and suspends the process until `fg`.
+    pub(super) async fn suspend(&mut self) -> Result<(), CliError> {
+        self.output.buffer().extend_from_slice(LEAVE_SCREEN.as_bytes());
         self.output.flush().await?;
-        tcsetattr(io::stdin(), OptionalActions::Now, &self.modes)
-            .map_err(cannot("give the terminal back"))?;
-        emulate_default_handler(Signal::TSTP.as_raw()).map_err(cannot("stop"))?;
-        self.take().map_err(cannot("take the terminal's keys"))
+        tcsetattr(io::stdin(), OptionalActions::Now, &self.original_termios)
+            .map_err(cannot("restore the terminal settings"))?;
+        emulate_default_handler(Signal::TSTP.as_raw()).map_err(cannot("suspend the process"))?;
+        self.enter_raw_mode().map_err(cannot("switch the terminal to raw mode"))
     }
 
-    /// An empty screen of the size that the terminal has now.
-    pub(super) fn blank(&self) -> Buffer {
+    /// Returns an empty frame with the terminal's current size.
+    pub(super) fn blank_frame(&self) -> Buffer {
         let size = tcgetwinsize(io::stdout()).ok().map(|size| (size.ws_col, size.ws_row));
-        let (width, height) = size.filter(|(width, height)| *width > 0 && *height > 0).unwrap_or(SIZE);
-        Buffer::empty(Rect::new(0, 0, width.min(SIDE_MAX), height.min(SIDE_MAX)))
+        let (width, height) =
+            size.filter(|(width, height)| *width > 0 && *height > 0).unwrap_or(DEFAULT_SIZE);
+        Buffer::empty(Rect::new(0, 0, width.min(DIMENSION_MAX), height.min(DIMENSION_MAX)))
     }
 
-    /// Makes the terminal look like this screen.
-    pub(super) async fn show(&mut self, screen: Buffer) -> Result<(), Failure> {
+    /// Draws a frame, writing only the cells that differ from the previous one.
+    pub(super) async fn show(&mut self, screen: Buffer) -> Result<(), CliError> {
         let mut text = String::new();
-        if self.shown.area != screen.area {
+        if self.previous_frame.area != screen.area {
             text += "\x1b[0m\x1b[2J";
-            self.shown = Buffer::empty(screen.area);
+            self.previous_frame = Buffer::empty(screen.area);
         }
-        let (mut cursor, mut pen) = (None, None);
-        for (x, y, cell) in self.shown.diff_iter(&screen) {
-            // Terminals differ on the width of some signs. So the cursor is placed anew after each but ASCII.
+        let (mut cursor, mut current_style) = (None, None);
+        for (x, y, cell) in self.previous_frame.diff_iter(&screen) {
+            // Terminals disagree on the width of some characters, so reposition the cursor after each non-ASCII one.
             if cursor != Some((x, y)) {
-                let _in_memory = write!(text, "\x1b[{};{}H", y + 1, x + 1);
+                let _infallible = write!(text, "\x1b[{};{}H", y + 1, x + 1);
             }
-            if pen.replace((cell.fg, cell.modifier)) != Some((cell.fg, cell.modifier)) {
-                text += &command(cell, self.in_colour);
+            if current_style.replace((cell.fg, cell.modifier)) != Some((cell.fg, cell.modifier)) {
+                text += &sgr_sequence(cell, self.use_colour);
             }
             text += cell.symbol();
             cursor = cell.symbol().is_ascii().then_some((x + 1, y));
         }
-        self.shown = screen;
+        self.previous_frame = screen;
         self.output.buffer().extend_from_slice(text.as_bytes());
         self.output.flush().await
     }
 
-    /// Waits for the next key, or for another size. Cancel safe.
-    pub(super) async fn input(&mut self) -> io::Result<Input> {
+    /// Waits for the next key press or resize. Cancel safe.
+    pub(super) async fn next_event(&mut self) -> io::Result<TerminalEvent> {
         loop {
             match self.keys.pop_front() {
-                Some(Key::Repaint) => return self.take().map(|()| Input::Resized),
-                Some(key) => return Ok(Input::Key(key)),
+                Some(KeyAction::Repaint) => return self.enter_raw_mode().map(|()| TerminalEvent::Resized),
+                Some(key) => return Ok(TerminalEvent::Key(key)),
                 None => {}
             }
             let mut bytes = [0; 256];
             tokio::select! {
                 received = self.signals.next() => match received.signal {
-                    Signal::CONT => self.keys.push_back(Key::Repaint),
-                    Signal::TSTP => self.keys.push_back(Key::Suspend),
-                    Signal::QUIT => self.keys.push_back(Key::Leave),
-                    _ => return Ok(Input::Resized),
+                    Signal::CONT => self.keys.push_back(KeyAction::Repaint),
+                    Signal::TSTP => self.keys.push_back(KeyAction::Suspend),
+                    Signal::QUIT => self.keys.push_back(KeyAction::Quit),
+                    _ => return Ok(TerminalEvent::Resized),
                 },
                 read = self.stdin.read(&mut bytes) => match read? {
-                    0 => return Ok(Input::Key(Key::Leave)),
-                    read => self.keys.extend(keys(&bytes[..read])),
+                    0 => return Ok(TerminalEvent::Key(KeyAction::Quit)),
+                    read => self.keys.extend(parse_keys(&bytes[..read])),
                 },
             }
         }
@@ -149,13 +164,13 @@ impl Terminal {
 
 impl Drop for Terminal {
     fn drop(&mut self) {
-        let _gone = output::print(LEAVE);
-        let _gone = tcsetattr(io::stdin(), OptionalActions::Now, &self.modes);
+        let _best_effort = buffered_stdout::print(LEAVE_SCREEN);
+        let _best_effort = tcsetattr(io::stdin(), OptionalActions::Now, &self.original_termios);
     }
 }
 
-/// What tells the terminal how a cell looks.
-fn command(cell: &Cell, in_colour: bool) -> String {
+/// Returns the ANSI SGR sequence for the style of a cell.
+fn sgr_sequence(cell: &Cell, in_colour: bool) -> String {
     let parts = [
         (cell.modifier.contains(Modifier::BOLD), ";1"),
         (cell.modifier.contains(Modifier::DIM), ";2"),
@@ -163,36 +178,39 @@ fn command(cell: &Cell, in_colour: bool) -> String {
         (in_colour && cell.fg == Color::Red, ";31"),
         (in_colour && cell.fg == Color::Green, ";32"),
     ];
-    format!("\x1b[0{}m", parts.iter().filter(|(is_so, _)| *is_so).map(|(_, part)| *part).collect::<String>())
+    format!(
+        "\x1b[0{}m",
+        parts.iter().filter(|(is_set, _)| *is_set).map(|(_, part)| *part).collect::<String>()
+    )
 }
 
-/// The keys in what a terminal has sent at once.
-fn keys(mut bytes: &[u8]) -> Vec<Key> {
+/// Parses the key presses in one read from the terminal.
+fn parse_keys(mut bytes: &[u8]) -> Vec<KeyAction> {
     let mut keys = Vec::new();
     while let [first, rest @ ..] = bytes {
         bytes = rest;
         keys.extend(match (first, rest) {
-            // A sequence ends with a letter or the like.
+            // An escape sequence ends with a byte from `@` upward.
             (0x1b, [b'[' | b'O', sequence @ ..]) => {
                 let end = sequence.iter().position(|byte| *byte >= b'@');
                 bytes = end.map_or(&[], |end| &sequence[end + 1..]);
                 match end.map(|end| sequence[end]) {
-                    Some(b'A') => Some(Key::Up),
-                    Some(b'B') => Some(Key::Down),
+                    Some(b'A') => Some(KeyAction::Up),
+                    Some(b'B') => Some(KeyAction::Down),
                     _ => None,
                 }
             }
-            (0x1b, _) => Some(Key::Back),
-            (b'k', _) => Some(Key::Up),
-            (b'j', _) => Some(Key::Down),
-            (b'\t', _) => Some(Key::NextTable),
-            (b'\r' | b'\n', _) => Some(Key::Closer),
-            (b's', _) => Some(Key::Sort),
+            (0x1b, _) => Some(KeyAction::Back),
+            (b'k', _) => Some(KeyAction::Up),
+            (b'j', _) => Some(KeyAction::Down),
+            (b'\t', _) => Some(KeyAction::NextTable),
+            (b'\r' | b'\n', _) => Some(KeyAction::ToggleDetails),
+            (b's', _) => Some(KeyAction::Sort),
             // Ctrl-L, and Ctrl-Z.
-            (12, _) => Some(Key::Repaint),
-            (26, _) => Some(Key::Suspend),
-            // With Ctrl-C, Ctrl-D and Ctrl-\.
-            (b'q' | 3 | 4 | 28, _) => Some(Key::Leave),
+            (12, _) => Some(KeyAction::Repaint),
+            (26, _) => Some(KeyAction::Suspend),
+            // `q`, Ctrl-C, Ctrl-D and Ctrl-\.
+            (b'q' | 3 | 4 | 28, _) => Some(KeyAction::Quit),
             _ => None,
         });
     }
@@ -204,9 +222,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_that_come_together_are_told_apart() {
-        assert_eq!(keys(b"j\x1b[B\x1bOA\rq"), [Key::Down, Key::Down, Key::Up, Key::Closer, Key::Leave]);
-        assert_eq!(keys(b"\x1b[1;5qs\x1b"), [Key::Sort, Key::Back], "the end of a sequence is no key");
-        assert_eq!(keys(b"x\x1b[1"), []);
+    fn several_keys_in_one_read_are_parsed_separately() {
+        assert_eq!(
+            parse_keys(b"j\x1b[B\x1bOA\rq"),
+            [KeyAction::Down, KeyAction::Down, KeyAction::Up, KeyAction::ToggleDetails, KeyAction::Quit]
+        );
+        assert_eq!(
+            parse_keys(b"\x1b[1;5qs\x1b"),
+            [KeyAction::Sort, KeyAction::Back],
+            "the final byte of an escape sequence is not a key"
+        );
+        assert_eq!(parse_keys(b"x\x1b[1"), []);
     }
 }

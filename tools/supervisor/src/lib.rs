@@ -1,75 +1,77 @@
-//! What sequor decides about the commands that it starts: `once`, `lock`, `elect`, `instance`, `cron run`, `run`,
-//! `consumer run` and `rotate` all use this.
+//! Sans-io process supervision for the commands that sequor runs under a lease. `once`, `lock`, `elect`, `instance`,
+//! `cron run`, `run`, `consumer run` and `rotate` all use this crate.
 //!
 //! ```text
-//!   the holder of a lease                       one process for each command
-//!   ┌────────────┐ ── Word: sure until, end ──► ┌──────────┐ ── starts, signals, kills ──► the command,
-//!   │ Supervisor │                              │ Watchdog │                               and all that
-//!   └────────────┘ ◄── Report: all have ended ─ └──────────┘                               it starts
+//!   the lease holder                               one process per command
+//!   ┌────────────┐ ── message: valid until, stop ─► ┌──────────┐ ── starts, signals, kills ──► the command
+//!   │ Supervisor │                                  │ Watchdog │                               and all its
+//!   └────────────┘ ◄── report: all have exited ──── └──────────┘                               descendants
 //! ```
 //!
-//! Events go in, orders come out, and time is an argument. The crate is `no_std`, so it cannot reach a process, a clock
-//! or a socket. `tools/src/supervisor` carries the orders out on real processes, and `sim/` in virtual time.
+//! The state machines take events and the current time, and emit actions. The crate is `no_std`, so it cannot access
+//! processes, clocks or sockets. `tools/src/supervisor` executes the actions on real processes, and `sim/` executes
+//! them in virtual time.
 //!
-//! | file | noun |
+//! | file | contents |
 //! |---|---|
-//! | `supervisor.rs` | the commands under one lease: which may start, which must end, when the lease is given back |
-//! | `watchdog.rs` | one command: it ends with the lease, whether the holder is frozen, stuck or dead |
-//! | `message.rs` | what the two say to each other |
-//! | `restarts.rs` | a command that fails on records: again, without the record, or not at all |
-//! | `sim/` | machines with faults, a judge, and the faults that it has to find |
+//! | `supervisor.rs` | the commands under one lease: which may start, which must stop, and when the lease is released |
+//! | `watchdog.rs` | stops one command before the lease expires, even if the holder is frozen, stuck or dead |
+//! | `watchdog_protocol.rs` | the messages between the supervisor and a watchdog |
+//! | `restart_policy.rs` | the retry and dead-letter policy for a command that fails on records |
+//! | `sim/` | deterministic simulation with faults, a checker, and injected bugs |
 //!
 //! # Invariants
 //!
-//! 1. No process of a command runs when its lease may have ended. This needs the holder or the watchdog, and not both.
-//! 2. A lease is given back only after the last process has ended.
-//! 3. An exit code counts only if all processes have ended by themselves, under the lease.
-//! 4. A holder that cannot work does not keep its lease.
+//! 1. No process of a command runs once its lease may have expired. The lease holder and the watchdog each enforce this
+//!    independently.
+//! 2. A lease is released only after the last process has exited.
+//! 3. An exit code counts only if all processes exited on their own while the lease was valid.
+//! 4. A lease holder that cannot run commands does not keep its lease.
 
 #![cfg_attr(not(test), no_std)]
 
 extern crate alloc;
 
-mod message;
-pub mod restarts;
+pub mod restart_policy;
 #[cfg(test)]
 mod sim;
 pub mod supervisor;
 pub mod watchdog;
+mod watchdog_protocol;
 
 use core::time::Duration;
 
-pub use self::message::{Cause, Report, Signal, Word};
+pub use self::watchdog_protocol::{SupervisorMessage, TerminationCause, UnixSignal, WatchdogExitMessage};
 
-/// A moment: how long after the start of the machine it is. Time in which the machine sleeps counts.
-pub type Time = Duration;
+/// An instant, as the time since the machine booted. Includes the time during which the machine was suspended.
+pub type TimeSinceBoot = Duration;
 
-/// How long a command has between SIGTERM and SIGKILL, if its lease lives for so long.
-pub const ENDS_WITHIN: Duration = Duration::from_secs(10);
+/// The time between SIGTERM and SIGKILL, unless the lease expires sooner.
+pub const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// When a command gets SIGTERM, if a lease of this time to live is sure until then.
-fn notice(until: Time, ttl: Duration) -> Time {
+/// Returns when a command gets SIGTERM, for a lease with this `ttl` that is valid until `until`.
+fn sigterm_deadline(until: TimeSinceBoot, ttl: Duration) -> TimeSinceBoot {
     until.saturating_sub(ttl / 4)
 }
 
-/// When it gets SIGKILL: it takes a moment to find and kill all of its processes.
-fn last_moment(until: Time, ttl: Duration) -> Time {
+/// Returns when a command gets SIGKILL. The margin allows time to find and kill all its processes.
+fn sigkill_deadline(until: TimeSinceBoot, ttl: Duration) -> TimeSinceBoot {
     until.saturating_sub(ttl / 20)
 }
 
 #[cfg(test)]
 thread_local! {
-    static PLANTED: core::cell::Cell<&'static str> = const { core::cell::Cell::new("") };
+    static INJECTED_BUG: core::cell::Cell<&'static str> = const { core::cell::Cell::new("") };
 }
 
-/// Whether a fault is built in, for the simulator to find.
+/// Returns whether the named bug is injected, for the simulator to find.
 #[cfg(test)]
-fn is_planted(fault: &str) -> bool {
-    PLANTED.get() == fault
+fn is_injected(bug: &str) -> bool {
+    INJECTED_BUG.get() == bug
 }
 
-/// Only tests have any.
+/// Always returns false: bugs are injected only in tests.
 #[cfg(not(test))]
-const fn is_planted(_fault: &str) -> bool {
+const fn is_injected(_fault: &str) -> bool {
     false
 }

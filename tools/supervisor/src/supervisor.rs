@@ -1,412 +1,452 @@
-//! The supervisor: the commands under one lease.
+//! The supervisor: manages the commands that run under one lease.
 //!
-//! Its caller takes a *place*, starts a command there, writes down what became of it, and releases the place. The
-//! supervisor *stops* for one of four reasons. Then it gives out no place any more, and leaves when all are released.
+//! The caller acquires a *slot*, starts a command in it, records the outcome, and releases the slot. The supervisor
+//! *stops* for one of four reasons. It then hands out no more slots, and exits when all slots are released.
 //!
-//! | it stops, because | its commands | outcomes that are not written down yet |
+//! | stop reason | its commands | outcomes that are not recorded yet |
 //! |---|---|---|
-//! | the lease is lost | are killed | are waited for: the cluster may still take them |
-//! | a signal has come | get the signal, or end after a grace: [`OnSignal`] | are waited for, up to the time to live |
-//! | another signal has come | are killed, unless they get the signals | are given up |
-//! | the cluster refuses this holder | end | are given up |
+//! | the lease is lost | are killed | are awaited: the cluster may still accept them |
+//! | a signal | get it, or are terminated after a grace period: [`SignalPolicy`] | are awaited, for up to the TTL |
+//! | a second signal | are killed, unless signals are forwarded to them | are abandoned |
+//! | the cluster rejects this holder | are terminated | are abandoned |
 
 use alloc::collections::{BTreeMap, VecDeque};
 use core::time::Duration;
 
-use crate::{Cause, Report, Signal, Time, Word, is_planted, last_moment};
+use crate::{
+    SupervisorMessage, TerminationCause, TimeSinceBoot, UnixSignal, WatchdogExitMessage, is_injected,
+    sigkill_deadline,
+};
 
-/// A signal that comes again within this time is the same one: it was sent to the process and to its group.
-const SAME_SIGNAL: Duration = Duration::from_millis(200);
-/// How long those are waited for who only need their turn on a processor.
-const MOMENT: Duration = Duration::from_secs(1);
-/// It is said so often at most that all places are taken.
-const FULL_EVERY: Duration = Duration::from_secs(60);
-/// The exit code of a command that was killed, as a shell says it.
-const KILLED: u8 = 137;
+/// A signal that repeats within this window is a duplicate: it was sent to both the process and its group.
+const DUPLICATE_SIGNAL_WINDOW: Duration = Duration::from_millis(200);
+/// How long to wait for a process or task that only needs to get CPU time.
+const SCHEDULING_ALLOWANCE: Duration = Duration::from_secs(1);
+/// Minimum interval between two warnings that all slots are in use.
+const FULL_WARNING_INTERVAL: Duration = Duration::from_secs(60);
+/// The exit code of a command that was killed with SIGKILL, in shell convention.
+const SIGKILL_EXIT_CODE: u8 = 137;
 
-/// What differs between the users of a supervisor.
+/// The configuration of a [`Supervisor`].
 #[derive(Clone, Copy, Debug)]
-pub struct Rules {
-    /// How many commands run at a time. Count.
-    pub places: usize,
-    /// What SIGTERM, SIGINT and SIGHUP mean.
-    pub on_signal: OnSignal,
+pub struct SupervisorConfig {
+    /// Maximum number of concurrent commands.
+    pub max_slots: usize,
+    /// How to handle SIGTERM, SIGINT and SIGHUP.
+    pub on_signal: SignalPolicy,
 }
 
-/// What a signal to the holder means.
+/// How the lease holder handles a termination signal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum OnSignal {
-    /// It is for the command, which decides what to do.
-    PassOn,
-    /// The holder is to end. Its commands may go on for this long.
-    EndAfter(Duration),
+pub enum SignalPolicy {
+    /// Forward the signal to the command, which decides what to do.
+    Forward,
+    /// Shut down the lease holder. Its commands may keep running for this grace period.
+    ShutdownAfter(Duration),
 }
 
-/// Room for one command at a time.
+/// Identifies a concurrency slot, in which one command runs at a time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Place(u64);
+pub struct ConcurrencySlotId(u64);
 
-/// What happens to a supervisor.
+/// An input to a [`Supervisor`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Event {
-    /// The lease is sure to live until then.
-    Renewed(Time),
-    /// The lease is over, or its lock is gone.
+pub enum SupervisorEvent {
+    /// The lease was renewed, and is guaranteed valid until this time.
+    Renewed(TimeSinceBoot),
+    /// The lease has ended, or its lock was deleted.
     Lost,
-    /// The cluster does not allow this holder its work.
-    Refused,
-    /// The holder has got a signal. A terminal may have delivered it to the commands, too.
-    Signal(Signal, bool),
-    /// The caller wants a command ended.
-    Cancel(Place),
-    /// The caller wants it killed.
-    Kill(Place),
-    /// The caller needs the place no more. What still runs there is killed.
-    Release(Place),
-    /// The watchdog is gone, and so is all that it has watched. It has no report if it was killed.
-    Ended(Place, Option<Report>),
-    /// The caller has done its work.
+    /// The cluster's ACL denied a request of this lease holder.
+    Rejected,
+    /// The lease holder received a signal. The `bool` is true if a terminal has also delivered the signal to the
+    /// commands.
+    Signal(UnixSignal, bool),
+    /// The caller wants the command in this slot terminated gracefully.
+    Cancel(ConcurrencySlotId),
+    /// The caller wants the command in this slot killed.
+    Kill(ConcurrencySlotId),
+    /// The caller no longer needs the slot. A command that still runs in it is killed.
+    Release(ConcurrencySlotId),
+    /// The slot's watchdog and all its processes have exited. The exit message is `None` if the watchdog was killed.
+    WatchdogExited(ConcurrencySlotId, Option<WatchdogExitMessage>),
+    /// The caller has finished, and will start no more commands.
     Finished,
 }
 
-/// What a supervisor wants done.
+/// An action that the driver of a [`Supervisor`] must execute.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Order {
-    /// Tell the watchdog, and let it go on if somebody has stopped it.
-    Tell(Place, Word),
-    /// The watchdog does nothing: kill it, and all that it has watched.
-    Kill(Place),
-    /// Tell the caller how its command has ended. Each one that has started gets this once.
-    Ended(Place, Ending),
-    /// Say this.
-    Say(Remark),
-    /// Give the lease back: nothing runs under it.
-    GiveBack,
-    /// Give up what the caller still does. Nothing follows.
-    Leave,
+pub enum SupervisorAction {
+    /// Send a message to the slot's watchdog, and resume the watchdog if it is stopped.
+    Send(ConcurrencySlotId, SupervisorMessage),
+    /// The watchdog is unresponsive: kill it and all its processes.
+    Kill(ConcurrencySlotId),
+    /// Report to the caller how its command ended. Emitted exactly once for each started command.
+    Ended(ConcurrencySlotId, CommandOutcome),
+    /// Log a warning.
+    Warn(SupervisorWarning),
+    /// Release the lease: no process runs under it.
+    ReleaseLease,
+    /// Abort the caller and exit. This is the last action.
+    Exit,
 }
 
-/// How a command has ended, with all that it has started.
+/// How a command and all its descendants ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Ending {
-    /// By itself, with this code, as a shell says it.
+pub enum CommandOutcome {
+    /// The command exited on its own with this code, in shell convention.
     Code(u8),
-    /// It has taken longer than its limit.
-    Overdue,
-    /// The caller has wanted it.
+    /// The command exceeded its timeout.
+    TimedOut,
+    /// The caller cancelled the command.
     Cancelled,
     /// The lease was not renewed in time.
     Lost,
-    /// The supervisor stops.
+    /// The supervisor is stopping.
     Stopped,
 }
 
-/// Why a supervisor stops. Of two reasons, the later one in this list counts.
+/// The reason why a supervisor stops. If several apply, the one that is declared last takes precedence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Stop {
-    /// Somebody else may have the lock.
+pub enum SupervisorStopReason {
+    /// The lease is lost, so another client may hold the lock.
     Lost,
-    /// A signal asks for it.
-    Signal(Signal),
-    /// Another signal has come: somebody does not want to wait.
-    Insisted(Signal),
-    /// The cluster refuses this holder.
-    Refused,
+    /// A signal requested a shutdown.
+    Signal(UnixSignal),
+    /// A second signal requested an immediate shutdown.
+    Forced(UnixSignal),
+    /// The cluster denied this lease holder access.
+    Rejected,
 }
 
-/// What a supervisor has to say.
+/// A warning from a supervisor to the user.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Remark {
-    /// Work waits, and all places are taken. There are so many.
+pub enum SupervisorWarning {
+    /// A command is waiting to start, and all slots are in use. Contains the number of slots.
     Full(usize),
-    /// It takes nothing new, and its commands may go on for this long before they get SIGTERM.
-    Grace(Duration),
-    /// Somebody has killed a watchdog, and so its command was killed.
-    Unwatched,
-    /// It leaves, and so many outcomes are not written down.
-    Unwritten(usize),
+    /// The supervisor starts no new commands, and the running ones get SIGTERM after this grace period.
+    GracePeriod(Duration),
+    /// A watchdog was killed externally, so its command was killed too.
+    WatchdogKilled,
+    /// The supervisor exits with this number of outcomes unrecorded.
+    UnrecordedOutcomes(usize),
 }
 
 #[derive(Debug)]
-struct Occupant {
-    command: Option<Command>,
-    /// When its last command has ended.
-    idle_since: Time,
+struct SlotState {
+    command: Option<TrackedCommand>,
+    /// When the slot's last command ended.
+    idle_since: TimeSinceBoot,
     is_released: bool,
 }
 
 #[derive(Debug, Default)]
-struct Command {
-    limit: Option<Time>,
-    /// Why the supervisor ends it.
-    ending: Option<Ending>,
-    /// Whether the watchdog was told to kill.
-    is_doomed: bool,
-    /// When the watchdog is killed, if it has not done so by then.
-    kill_at: Option<Time>,
+struct TrackedCommand {
+    deadline: Option<TimeSinceBoot>,
+    /// Why the supervisor is terminating the command.
+    termination_reason: Option<CommandOutcome>,
+    /// Whether the watchdog was instructed to kill the command.
+    is_kill_requested: bool,
+    /// When to kill the watchdog itself, if it has not killed the command by then.
+    kill_at: Option<TimeSinceBoot>,
 }
 
-/// See the file's header.
+/// A sans-io state machine that manages the commands under one lease. Pass it [`SupervisorEvent`]s and the current
+/// time, and execute the [`SupervisorAction`]s that it emits.
 #[derive(Debug)]
 pub struct Supervisor {
-    rules: Rules,
+    config: SupervisorConfig,
     ttl: Duration,
-    until: Time,
-    /// A renewal takes that back no more.
+    valid_until: TimeSinceBoot,
+    /// Whether the lease is lost. A later renewal does not reset this.
     is_lost: bool,
-    is_refused: bool,
-    /// The last signal that has asked for an end, and when.
-    signal: Option<(Signal, Time)>,
-    has_insisted: bool,
+    is_rejected: bool,
+    /// The last termination signal, and when it arrived.
+    signal: Option<(UnixSignal, TimeSinceBoot)>,
+    is_forced: bool,
     is_finished: bool,
-    has_left: bool,
-    places: BTreeMap<Place, Occupant>,
-    next_place: Place,
-    said_full: Option<Time>,
-    orders: VecDeque<Order>,
+    has_exited: bool,
+    slots: BTreeMap<ConcurrencySlotId, SlotState>,
+    next_slot: ConcurrencySlotId,
+    last_full_warning: Option<TimeSinceBoot>,
+    actions: VecDeque<SupervisorAction>,
 }
 
 impl Supervisor {
-    /// For a lease of this time to live that is sure `until` then.
+    /// Creates a supervisor for a lease with the given `ttl` that is guaranteed valid until `until`.
     #[must_use]
-    pub fn new(rules: Rules, ttl: Duration, until: Time) -> Self {
+    pub fn new(config: SupervisorConfig, ttl: Duration, until: TimeSinceBoot) -> Self {
         Self {
-            rules,
+            config,
             ttl,
-            until,
+            valid_until: until,
             is_lost: false,
-            is_refused: false,
+            is_rejected: false,
             signal: None,
-            has_insisted: false,
+            is_forced: false,
             is_finished: false,
-            has_left: false,
-            places: BTreeMap::new(),
-            next_place: Place(0),
-            said_full: None,
-            orders: VecDeque::new(),
+            has_exited: false,
+            slots: BTreeMap::new(),
+            next_slot: ConcurrencySlotId(0),
+            last_full_warning: None,
+            actions: VecDeque::new(),
         }
     }
 
-    /// Why it stops, if it does.
+    /// Returns the reason why the supervisor is stopping, if it is.
     #[must_use]
-    pub fn stop(&self) -> Option<Stop> {
+    pub fn stop_reason(&self) -> Option<SupervisorStopReason> {
         match self.signal {
-            _ if self.is_refused => Some(Stop::Refused),
-            Some((signal, _)) if self.has_insisted => Some(Stop::Insisted(signal)),
-            Some((signal, _)) => Some(Stop::Signal(signal)),
-            None => self.is_lost.then_some(Stop::Lost),
+            _ if self.is_rejected => Some(SupervisorStopReason::Rejected),
+            Some((signal, _)) if self.is_forced => Some(SupervisorStopReason::Forced(signal)),
+            Some((signal, _)) => Some(SupervisorStopReason::Signal(signal)),
+            None => self.is_lost.then_some(SupervisorStopReason::Lost),
         }
     }
 
-    /// A place for work that waits. None if the supervisor stops, or if all places are taken.
-    pub fn occupy(&mut self, now: Time) -> Option<Place> {
+    /// Acquires a slot for a command that is waiting to start. Returns `None` if the supervisor is stopping, or if all
+    /// slots are in use.
+    pub fn acquire_slot(&mut self, now: TimeSinceBoot) -> Option<ConcurrencySlotId> {
         self.tick(now);
-        if self.stop().is_some() || self.is_finished {
+        if self.stop_reason().is_some() || self.is_finished {
             return None;
         }
-        if self.places.len() >= self.rules.places {
-            if self.said_full.is_none_or(|at| now >= at + FULL_EVERY) && !is_planted("full-in-silence") {
-                self.said_full = Some(now);
-                self.orders.push_back(Order::Say(Remark::Full(self.rules.places)));
+        if self.slots.len() >= self.config.max_slots {
+            if self.last_full_warning.is_none_or(|at| now >= at + FULL_WARNING_INTERVAL)
+                && !is_injected("full-in-silence")
+            {
+                self.last_full_warning = Some(now);
+                self.actions
+                    .push_back(SupervisorAction::Warn(SupervisorWarning::Full(self.config.max_slots)));
             }
             return None;
         }
-        let place = self.next_place;
-        self.next_place.0 += 1;
-        self.places.insert(place, Occupant { command: None, idle_since: now, is_released: false });
-        Some(place)
+        let slot = self.next_slot;
+        self.next_slot.0 += 1;
+        self.slots.insert(slot, SlotState { command: None, idle_since: now, is_released: false });
+        Some(slot)
     }
 
-    /// Lets a command start that may have a time limit. Start its watchdog with a lease that is sure until the moment
-    /// that this returns. None if it may not start, because the supervisor stops.
+    /// Registers the start of a command with the optional timeout `limit`. Returns the time until which the lease is
+    /// valid; pass it to the command's watchdog. Returns `None` if the command must not start because the supervisor is
+    /// stopping.
     ///
     /// # Panics
-    /// If the caller does not have the place, or another command runs there.
-    pub fn start(&mut self, now: Time, place: Place, limit: Option<Duration>) -> Option<Time> {
+    /// Panics if the caller does not hold the slot, or if another command runs in it.
+    pub fn start(
+        &mut self,
+        now: TimeSinceBoot,
+        slot: ConcurrencySlotId,
+        limit: Option<Duration>,
+    ) -> Option<TimeSinceBoot> {
         self.tick(now);
         let is_in_grace = !self.is_lost && self.grace_end().is_some_and(|at| now < at);
-        if self.stop().is_some_and(|stop| !(is_in_grace && matches!(stop, Stop::Signal(_)))) {
+        if self
+            .stop_reason()
+            .is_some_and(|stop| !(is_in_grace && matches!(stop, SupervisorStopReason::Signal(_))))
+        {
             return None;
         }
-        let command = Command { limit: limit.map(|limit| now.saturating_add(limit)), ..Command::default() };
-        let occupant = self.places.get_mut(&place).expect("the caller has the place");
-        assert!(occupant.command.replace(command).is_none(), "a place has one command at a time");
-        Some(self.until)
+        let command = TrackedCommand {
+            deadline: limit.map(|limit| now.saturating_add(limit)),
+            ..TrackedCommand::default()
+        };
+        let state = self.slots.get_mut(&slot).expect("the caller holds the slot");
+        assert!(state.command.replace(command).is_none(), "a slot runs one command at a time");
+        Some(self.valid_until)
     }
 
-    /// Takes an event. [`Supervisor::tick`] has to follow.
-    pub fn handle(&mut self, now: Time, event: Event) {
+    /// Handles an event. The caller must call [`Supervisor::tick`] afterwards.
+    pub fn handle(&mut self, now: TimeSinceBoot, event: SupervisorEvent) {
         match event {
-            Event::Renewed(until) => self.renew(until),
-            Event::Lost => self.lose(now),
-            Event::Refused => self.is_refused = !is_planted("refused-keeps-its-lease"),
-            Event::Signal(signal, is_delivered) => self.signal(now, signal, is_delivered),
-            Event::Cancel(place) => self.end(place, Ending::Cancelled),
-            Event::Kill(place) => self.kill(now, place, Ending::Cancelled),
-            Event::Release(place) => {
-                self.places.entry(place).and_modify(|occupant| occupant.is_released = true);
-                self.kill(now, place, Ending::Cancelled);
+            SupervisorEvent::Renewed(until) => self.renew(until),
+            SupervisorEvent::Lost => self.on_lease_lost(now),
+            SupervisorEvent::Rejected => self.is_rejected = !is_injected("refused-keeps-its-lease"),
+            SupervisorEvent::Signal(signal, is_delivered) => self.handle_signal(now, signal, is_delivered),
+            SupervisorEvent::Cancel(slot) => self.terminate(slot, CommandOutcome::Cancelled),
+            SupervisorEvent::Kill(slot) => self.kill(now, slot, CommandOutcome::Cancelled),
+            SupervisorEvent::Release(slot) => {
+                self.slots.entry(slot).and_modify(|state| state.is_released = true);
+                self.kill(now, slot, CommandOutcome::Cancelled);
             }
-            Event::Ended(place, report) => self.ended(now, place, report),
-            Event::Finished => self.is_finished = true,
+            SupervisorEvent::WatchdogExited(slot, report) => self.on_watchdog_exit(now, slot, report),
+            SupervisorEvent::Finished => self.is_finished = true,
         }
-        self.places.retain(|_, occupant| !occupant.is_released || occupant.command.is_some());
+        self.slots.retain(|_, state| !state.is_released || state.command.is_some());
     }
 
-    /// Does what is due.
-    pub fn tick(&mut self, now: Time) {
-        if now >= last_moment(self.until, self.ttl) {
-            self.lose(now);
+    /// Processes the deadlines that have expired by `now`.
+    pub fn tick(&mut self, now: TimeSinceBoot) {
+        if now >= sigkill_deadline(self.valid_until, self.ttl) {
+            self.on_lease_lost(now);
         }
         let is_grace_over = self.grace_end().is_some_and(|at| now >= at);
-        for place in self.running() {
-            let Some(command) = self.command(place) else { continue };
-            let is_overdue = command.limit.is_some_and(|at| now >= at);
+        for slot in self.running_slots() {
+            let Some(command) = self.command(slot) else { continue };
+            let is_timed_out = command.deadline.is_some_and(|at| now >= at);
             if command.kill_at.take_if(|at| now >= *at).is_some() {
-                self.orders.push_back(Order::Kill(place));
-            } else if self.has_insisted || self.is_finished {
-                self.kill(now, place, Ending::Stopped);
-            } else if is_overdue {
-                self.end(place, Ending::Overdue);
-            } else if is_grace_over || self.is_refused {
-                self.end(place, Ending::Stopped);
+                self.actions.push_back(SupervisorAction::Kill(slot));
+            } else if self.is_forced || self.is_finished {
+                self.kill(now, slot, CommandOutcome::Stopped);
+            } else if is_timed_out {
+                self.terminate(slot, CommandOutcome::TimedOut);
+            } else if is_grace_over || self.is_rejected {
+                self.terminate(slot, CommandOutcome::Stopped);
             }
         }
-        if self.leave_at().is_some_and(|at| now >= at) {
-            self.leave();
+        if self.exit_at().is_some_and(|at| now >= at) {
+            self.exit();
         }
     }
 
-    /// When [`Supervisor::tick`] has to be called next. None if only an event can change something.
+    /// Returns when [`Supervisor::tick`] must be called next, or `None` if only an event can change the state.
     #[must_use]
-    pub fn next_tick(&self) -> Option<Time> {
-        let of_command = |command: &Command| match command.ending {
+    pub fn next_tick(&self) -> Option<TimeSinceBoot> {
+        let deadlines = |command: &TrackedCommand| match command.termination_reason {
             Some(_) => [command.kill_at, None],
-            None => [command.limit, self.grace_end()],
+            None => [command.deadline, self.grace_end()],
         };
-        let commands = self.places.values().filter_map(|occupant| occupant.command.as_ref());
-        let lease = (!self.is_lost).then(|| last_moment(self.until, self.ttl));
-        commands.flat_map(of_command).chain([lease, self.leave_at()]).flatten().min()
+        let commands = self.slots.values().filter_map(|state| state.command.as_ref());
+        let lease = (!self.is_lost).then(|| sigkill_deadline(self.valid_until, self.ttl));
+        commands.flat_map(deadlines).chain([lease, self.exit_at()]).flatten().min()
     }
 
-    /// The next order.
-    pub fn poll_order(&mut self) -> Option<Order> {
-        self.orders.pop_front()
+    /// Returns the next action to execute, if any.
+    pub fn poll_action(&mut self) -> Option<SupervisorAction> {
+        self.actions.pop_front()
     }
 
-    fn command(&mut self, place: Place) -> Option<&mut Command> {
-        self.places.get_mut(&place)?.command.as_mut()
+    fn command(&mut self, slot: ConcurrencySlotId) -> Option<&mut TrackedCommand> {
+        self.slots.get_mut(&slot)?.command.as_mut()
     }
 
-    fn running(&self) -> alloc::vec::Vec<Place> {
-        self.places.iter().filter(|(_, it)| it.command.is_some()).map(|(place, _)| *place).collect()
+    fn running_slots(&self) -> alloc::vec::Vec<ConcurrencySlotId> {
+        self.slots.iter().filter(|(_, it)| it.command.is_some()).map(|(slot, _)| *slot).collect()
     }
 
-    /// When the commands have to end because of a signal.
-    fn grace_end(&self) -> Option<Time> {
-        match (self.signal, self.rules.on_signal) {
-            (Some((_, at)), OnSignal::EndAfter(grace)) => Some(at.saturating_add(grace)),
+    /// Returns when the grace period after a signal ends.
+    fn grace_end(&self) -> Option<TimeSinceBoot> {
+        match (self.signal, self.config.on_signal) {
+            (Some((_, at)), SignalPolicy::ShutdownAfter(grace)) => Some(at.saturating_add(grace)),
             _ => None,
         }
     }
 
-    fn renew(&mut self, until: Time) {
-        // Two readings of one renewal differ a little.
-        if self.is_lost || until <= self.until + self.ttl / 100 {
+    fn renew(&mut self, until: TimeSinceBoot) {
+        // Ignore jitter: two readings of the same renewal differ slightly.
+        if self.is_lost || until <= self.valid_until + self.ttl / 100 {
             return;
         }
-        self.until = until;
-        for (place, occupant) in &self.places {
-            if occupant.command.as_ref().is_some_and(|command| !command.is_doomed) {
-                self.orders.push_back(Order::Tell(*place, Word::Until(until)));
+        self.valid_until = until;
+        for (slot, state) in &self.slots {
+            if state.command.as_ref().is_some_and(|command| !command.is_kill_requested) {
+                self.actions.push_back(SupervisorAction::Send(*slot, SupervisorMessage::ValidUntil(until)));
             }
         }
     }
 
-    fn lose(&mut self, now: Time) {
+    fn on_lease_lost(&mut self, now: TimeSinceBoot) {
         self.is_lost = true;
-        self.running().into_iter().for_each(|place| self.kill(now, place, Ending::Lost));
+        self.running_slots().into_iter().for_each(|slot| self.kill(now, slot, CommandOutcome::Lost));
     }
 
-    fn signal(&mut self, now: Time, signal: Signal, is_delivered: bool) {
-        let running = self.running();
-        let is_passed_on = self.rules.on_signal == OnSignal::PassOn && !running.is_empty();
-        if is_passed_on {
-            let word = Word::Signal { signal, is_delivered };
-            self.orders.extend(running.iter().map(|place| Order::Tell(*place, word)));
+    fn handle_signal(&mut self, now: TimeSinceBoot, signal: UnixSignal, is_delivered: bool) {
+        let running = self.running_slots();
+        let is_forwarded = self.config.on_signal == SignalPolicy::Forward && !running.is_empty();
+        if is_forwarded {
+            let message = SupervisorMessage::Signal { signal, is_delivered };
+            self.actions.extend(running.iter().map(|slot| SupervisorAction::Send(*slot, message)));
         }
-        // Many programs only print their stacks on SIGQUIT.
-        if !signal.asks_to_end() || is_passed_on && signal == Signal::Quit {
+        // A forwarded SIGQUIT does not stop the supervisor, because many programs only dump their stacks on it.
+        if !signal.requests_termination() || is_forwarded && signal == UnixSignal::Quit {
             return;
         }
-        match (self.signal, self.rules.on_signal) {
-            (Some((_, at)), _) if now < at + SAME_SIGNAL => return,
-            (Some(_), _) => self.has_insisted |= !is_passed_on,
-            (None, OnSignal::EndAfter(grace)) if !running.is_empty() => {
-                self.orders.push_back(Order::Say(Remark::Grace(grace)));
+        match (self.signal, self.config.on_signal) {
+            (Some((_, at)), _) if now < at + DUPLICATE_SIGNAL_WINDOW => return,
+            (Some(_), _) => self.is_forced |= !is_forwarded,
+            (None, SignalPolicy::ShutdownAfter(grace)) if !running.is_empty() => {
+                self.actions.push_back(SupervisorAction::Warn(SupervisorWarning::GracePeriod(grace)));
             }
             (None, _) => {}
         }
         self.signal = Some((signal, now));
     }
 
-    fn end(&mut self, place: Place, why: Ending) {
-        if let Some(command) = self.command(place).filter(|command| command.ending.is_none()) {
-            command.ending = Some(why);
-            self.orders.push_back(Order::Tell(place, Word::End));
+    fn terminate(&mut self, slot: ConcurrencySlotId, reason: CommandOutcome) {
+        if let Some(command) = self.command(slot).filter(|command| command.termination_reason.is_none()) {
+            command.termination_reason = Some(reason);
+            self.actions.push_back(SupervisorAction::Send(slot, SupervisorMessage::Terminate));
         }
     }
 
-    fn kill(&mut self, now: Time, place: Place, why: Ending) {
-        let kill_at = self.until.min(now + MOMENT);
-        if let Some(command) = self.command(place).filter(|command| !command.is_doomed) {
-            (command.is_doomed, command.kill_at) = (true, Some(kill_at));
-            command.ending.get_or_insert(why);
-            self.orders.push_back(Order::Tell(place, Word::Until(Time::ZERO)));
+    fn kill(&mut self, now: TimeSinceBoot, slot: ConcurrencySlotId, reason: CommandOutcome) {
+        let kill_at = self.valid_until.min(now + SCHEDULING_ALLOWANCE);
+        if let Some(command) = self.command(slot).filter(|command| !command.is_kill_requested) {
+            (command.is_kill_requested, command.kill_at) = (true, Some(kill_at));
+            command.termination_reason.get_or_insert(reason);
+            self.actions
+                .push_back(SupervisorAction::Send(slot, SupervisorMessage::ValidUntil(TimeSinceBoot::ZERO)));
         }
     }
 
-    fn ended(&mut self, now: Time, place: Place, report: Option<Report>) {
-        let Some(occupant) = self.places.get_mut(&place) else { return };
-        let Some(command) = occupant.command.take() else { return };
-        occupant.idle_since = now;
-        let ending = match (report, command.ending) {
-            // It was sooner than the word that was to end it.
-            (Some(Report::Code(code)), _) => Ending::Code(code),
+    fn on_watchdog_exit(
+        &mut self,
+        now: TimeSinceBoot,
+        slot: ConcurrencySlotId,
+        report: Option<WatchdogExitMessage>,
+    ) {
+        let Some(state) = self.slots.get_mut(&slot) else { return };
+        let Some(command) = state.command.take() else { return };
+        state.idle_since = now;
+        let ending = match (report, command.termination_reason) {
+            // The command exited before the termination request reached the watchdog.
+            (Some(WatchdogExitMessage::Exited(code)), _) => CommandOutcome::Code(code),
             (_, Some(ending)) => ending,
-            (Some(Report::Ended(Cause::Lease)), None) => Ending::Lost,
-            (Some(Report::Ended(Cause::Asked)), None) => Ending::Stopped,
+            (Some(WatchdogExitMessage::Terminated(TerminationCause::LeaseExpiring)), None) => {
+                CommandOutcome::Lost
+            }
+            (Some(WatchdogExitMessage::Terminated(TerminationCause::Requested)), None) => {
+                CommandOutcome::Stopped
+            }
             (None, None) => {
-                self.orders.push_back(Order::Say(Remark::Unwatched));
-                Ending::Code(KILLED)
+                self.actions.push_back(SupervisorAction::Warn(SupervisorWarning::WatchdogKilled));
+                CommandOutcome::Code(SIGKILL_EXIT_CODE)
             }
         };
-        self.orders.push_back(Order::Ended(place, ending));
+        self.actions.push_back(SupervisorAction::Ended(slot, ending));
     }
 
-    /// When the supervisor leaves, as things stand.
-    fn leave_at(&self) -> Option<Time> {
-        let runs = self.places.values().any(|occupant| occupant.command.is_some());
-        if self.has_left || runs && !is_planted("gives-back-too-soon") {
+    /// Returns when the supervisor exits, given its current state.
+    fn exit_at(&self) -> Option<TimeSinceBoot> {
+        let is_running = self.slots.values().any(|state| state.command.is_some());
+        if self.has_exited || is_running && !is_injected("gives-back-too-soon") {
             return None;
         }
-        let idle_since = self.places.values().map(|occupant| occupant.idle_since).max();
-        match (self.stop(), self.signal, idle_since) {
-            _ if self.is_finished || self.is_refused || self.has_insisted => Some(Time::ZERO),
-            (Some(_), _, None) => Some(Time::ZERO),
+        let idle_since = self.slots.values().map(|state| state.idle_since).max();
+        match (self.stop_reason(), self.signal, idle_since) {
+            _ if self.is_finished || self.is_rejected || self.is_forced => Some(TimeSinceBoot::ZERO),
+            (Some(_), _, None) => Some(TimeSinceBoot::ZERO),
             (_, Some((_, at)), Some(since)) => {
-                Some(since.max(at) + if self.is_lost { MOMENT } else { self.ttl })
+                Some(since.max(at) + if self.is_lost { SCHEDULING_ALLOWANCE } else { self.ttl })
             }
             _ => None,
         }
     }
 
-    fn leave(&mut self) {
-        self.has_left = true;
-        if !self.places.is_empty() && matches!(self.stop(), Some(Stop::Signal(_))) && !self.is_finished {
-            self.orders.push_back(Order::Say(Remark::Unwritten(self.places.len())));
+    fn exit(&mut self) {
+        self.has_exited = true;
+        if !self.slots.is_empty()
+            && matches!(self.stop_reason(), Some(SupervisorStopReason::Signal(_)))
+            && !self.is_finished
+        {
+            self.actions
+                .push_back(SupervisorAction::Warn(SupervisorWarning::UnrecordedOutcomes(self.slots.len())));
         }
-        self.orders.extend((!self.is_lost).then_some(Order::GiveBack).into_iter().chain([Order::Leave]));
+        self.actions.extend(
+            (!self.is_lost)
+                .then_some(SupervisorAction::ReleaseLease)
+                .into_iter()
+                .chain([SupervisorAction::Exit]),
+        );
     }
 }
 
@@ -414,60 +454,108 @@ impl Supervisor {
 mod tests {
     use super::*;
 
-    const TERM: Event = Event::Signal(Signal::Terminate, false);
+    const TERM: SupervisorEvent = SupervisorEvent::Signal(UnixSignal::Terminate, false);
 
-    fn at(seconds: f64) -> Time {
-        Time::from_secs_f64(seconds)
+    fn at(seconds: f64) -> TimeSinceBoot {
+        TimeSinceBoot::from_secs_f64(seconds)
     }
 
-    /// One with a command, whose lease of 20 s is sure until second 20.
-    fn started(on_signal: OnSignal) -> (Supervisor, Place) {
-        let mut supervisor = Supervisor::new(Rules { places: 1, on_signal }, at(20.), at(20.));
-        let place = supervisor.occupy(at(0.)).unwrap();
-        assert_eq!(supervisor.start(at(0.), place, None), Some(at(20.)));
-        (supervisor, place)
+    /// Returns a supervisor with one running command and a 20 s lease that is valid until second 20.
+    fn started(on_signal: SignalPolicy) -> (Supervisor, ConcurrencySlotId) {
+        let mut supervisor = Supervisor::new(SupervisorConfig { max_slots: 1, on_signal }, at(20.), at(20.));
+        let slot = supervisor.acquire_slot(at(0.)).unwrap();
+        assert_eq!(supervisor.start(at(0.), slot, None), Some(at(20.)));
+        (supervisor, slot)
     }
 
-    fn orders(supervisor: &mut Supervisor, now: f64, events: &[Event]) -> Vec<Order> {
+    fn actions(supervisor: &mut Supervisor, now: f64, events: &[SupervisorEvent]) -> Vec<SupervisorAction> {
         events.iter().for_each(|event| supervisor.handle(at(now), *event));
         supervisor.tick(at(now));
-        core::iter::from_fn(|| supervisor.poll_order()).collect()
+        core::iter::from_fn(|| supervisor.poll_action()).collect()
     }
 
     #[test]
-    fn a_signal_gives_a_grace_and_only_another_one_kills() {
-        let (mut supervisor, place) = started(OnSignal::EndAfter(at(5.)));
-        assert_eq!(orders(&mut supervisor, 1., &[TERM]), [Order::Say(Remark::Grace(at(5.)))]);
-        assert_eq!(orders(&mut supervisor, 1.1, &[TERM]), [], "it was sent to the group, too");
+    fn first_signal_starts_the_grace_period_and_second_signal_kills() {
+        let (mut supervisor, slot) = started(SignalPolicy::ShutdownAfter(at(5.)));
+        assert_eq!(
+            actions(&mut supervisor, 1., &[TERM]),
+            [SupervisorAction::Warn(SupervisorWarning::GracePeriod(at(5.)))]
+        );
+        assert_eq!(
+            actions(&mut supervisor, 1.1, &[TERM]),
+            [],
+            "a duplicate signal, sent to the process group, is ignored"
+        );
         assert_eq!(supervisor.next_tick(), Some(at(6.)));
-        assert_eq!(orders(&mut supervisor, 6., &[]), [Order::Tell(place, Word::End)]);
-        assert_eq!(orders(&mut supervisor, 7., &[TERM]), [Order::Tell(place, Word::Until(Time::ZERO))]);
-        let ended = orders(&mut supervisor, 7., &[Event::Ended(place, Some(Report::Ended(Cause::Asked)))]);
-        assert_eq!(ended, [Order::Ended(place, Ending::Stopped), Order::GiveBack, Order::Leave]);
+        assert_eq!(
+            actions(&mut supervisor, 6., &[]),
+            [SupervisorAction::Send(slot, SupervisorMessage::Terminate)]
+        );
+        assert_eq!(
+            actions(&mut supervisor, 7., &[TERM]),
+            [SupervisorAction::Send(slot, SupervisorMessage::ValidUntil(TimeSinceBoot::ZERO))]
+        );
+        let ended = actions(
+            &mut supervisor,
+            7.,
+            &[SupervisorEvent::WatchdogExited(
+                slot,
+                Some(WatchdogExitMessage::Terminated(TerminationCause::Requested)),
+            )],
+        );
+        assert_eq!(
+            ended,
+            [
+                SupervisorAction::Ended(slot, CommandOutcome::Stopped),
+                SupervisorAction::ReleaseLease,
+                SupervisorAction::Exit
+            ]
+        );
     }
 
     #[test]
-    fn a_command_that_gets_the_signals_decides_itself() {
-        let (mut supervisor, place) = started(OnSignal::PassOn);
-        let passed = [Order::Tell(place, Word::Signal { signal: Signal::Terminate, is_delivered: false })];
+    fn forwarded_signals_never_kill_the_command() {
+        let (mut supervisor, slot) = started(SignalPolicy::Forward);
+        let forwarded = [SupervisorAction::Send(
+            slot,
+            SupervisorMessage::Signal { signal: UnixSignal::Terminate, is_delivered: false },
+        )];
         for now in [1., 2., 14.] {
-            assert_eq!(orders(&mut supervisor, now, &[TERM]), passed);
+            assert_eq!(actions(&mut supervisor, now, &[TERM]), forwarded);
         }
     }
 
     #[test]
-    fn what_has_ended_under_the_lease_counts_though_the_holder_was_frozen_after_it() {
-        let (mut supervisor, place) = started(OnSignal::PassOn);
-        assert_eq!(orders(&mut supervisor, 60., &[])[1], Order::Kill(place));
-        let ended = orders(&mut supervisor, 60., &[Event::Ended(place, Some(Report::Code(0)))]);
-        assert_eq!(ended, [Order::Ended(place, Ending::Code(0))], "the cluster may still take the outcome");
-        assert_eq!(orders(&mut supervisor, 61., &[Event::Release(place)]), [Order::Leave]);
+    fn exit_code_under_a_valid_lease_counts_even_if_the_holder_then_freezes() {
+        let (mut supervisor, slot) = started(SignalPolicy::Forward);
+        assert_eq!(actions(&mut supervisor, 60., &[])[1], SupervisorAction::Kill(slot));
+        let ended = actions(
+            &mut supervisor,
+            60.,
+            &[SupervisorEvent::WatchdogExited(slot, Some(WatchdogExitMessage::Exited(0)))],
+        );
+        assert_eq!(
+            ended,
+            [SupervisorAction::Ended(slot, CommandOutcome::Code(0))],
+            "the cluster may still accept the outcome"
+        );
+        assert_eq!(
+            actions(&mut supervisor, 61., &[SupervisorEvent::Release(slot)]),
+            [SupervisorAction::Exit]
+        );
     }
 
     #[test]
-    fn after_a_signal_an_outcome_is_not_waited_for_without_end() {
-        let (mut supervisor, place) = started(OnSignal::EndAfter(at(5.)));
-        orders(&mut supervisor, 1., &[Event::Ended(place, Some(Report::Code(0))), TERM]);
-        assert_eq!(orders(&mut supervisor, 19., &[]), [Order::Say(Remark::Unwritten(1)), Order::Leave]);
+    fn wait_for_unrecorded_outcomes_after_a_signal_is_bounded() {
+        let (mut supervisor, slot) = started(SignalPolicy::ShutdownAfter(at(5.)));
+        actions(
+            &mut supervisor,
+            1.,
+            &[SupervisorEvent::WatchdogExited(slot, Some(WatchdogExitMessage::Exited(0))), TERM],
+        );
+        assert_eq!(
+            actions(&mut supervisor, 19., &[]),
+            [SupervisorAction::Warn(SupervisorWarning::UnrecordedOutcomes(1)), SupervisorAction::Exit]
+        );
     }
 }

@@ -1,236 +1,279 @@
-//! The watchdog: it starts one command, and ends it unless it hears in time that the lease was renewed.
+//! The watchdog: starts one command, and terminates it unless a lease renewal arrives in time.
 //!
-//! It runs in a process of its own. So it does not matter why nothing comes: the holder may be cut off, frozen, stuck
-//! or dead.
+//! The watchdog runs in its own process, so it works even if the lease holder is partitioned, frozen, stuck or dead.
 //!
 //! ```text
 //!   renewed                                  SIGTERM        SIGKILL   until
 //!   ───┬────────────────────────────────────────┬──────────────┬────────┬──►
-//!      │            the command works           │◄─── a quarter of ttl ─►│
+//!      │            the command runs            │◄─── a quarter of ttl ─►│
 //! ```
 //!
-//! The work is the command and all that it has started. It is over when the last of these processes has ended.
+//! The watchdog supervises the command and all its descendants. The command counts as finished when the last of these
+//! processes has exited.
 
 use alloc::collections::VecDeque;
 use core::time::Duration;
 
-use crate::{Cause, ENDS_WITHIN, Report, Signal, Time, Word, is_planted, last_moment, notice};
+use crate::{
+    KILL_TIMEOUT, SupervisorMessage, TerminationCause, TimeSinceBoot, UnixSignal, WatchdogExitMessage,
+    is_injected, sigkill_deadline, sigterm_deadline,
+};
 
-/// How long processes are waited for that were killed. Those of another user cannot be killed at all.
-pub const KILLED_WITHIN: Duration = Duration::from_secs(2);
-/// The pause between two rounds of killing: a process may have started another one meanwhile. It grows slowly.
-const PAUSE_MIN: Duration = Duration::from_millis(2);
-const PAUSE_MAX: Duration = Duration::from_secs(1);
-/// When it is said that processes have outlived the command, and how often.
-const REMIND_AFTER: Duration = Duration::from_secs(1);
-const REMIND_EVERY: Duration = Duration::from_secs(3600);
-/// The exit codes of a command that SIGHUP, SIGINT, SIGQUIT or SIGTERM has ended.
-const ASKED_TO_END: [u8; 4] = [129, 130, 131, 143];
+/// How long to wait for processes to exit after SIGKILL. Processes of another user cannot be killed at all.
+pub const EXIT_AFTER_KILL_TIMEOUT: Duration = Duration::from_secs(2);
+/// The minimum interval between two rounds of SIGKILL, which repeat because a process may have forked meanwhile. The
+/// interval grows slowly.
+const KILL_INTERVAL_MIN: Duration = Duration::from_millis(2);
+const KILL_INTERVAL_MAX: Duration = Duration::from_secs(1);
+/// The delay before the first warning that descendants have outlived the command.
+const FIRST_WARNING_DELAY: Duration = Duration::from_secs(1);
+const WARN_INTERVAL: Duration = Duration::from_secs(3600);
+/// The exit codes of a command that was terminated by SIGHUP, SIGINT, SIGQUIT or SIGTERM.
+const SIGNAL_EXIT_CODES: [u8; 4] = [129, 130, 131, 143];
 
-/// What happens to a watchdog.
+/// An input to a [`Watchdog`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Event {
-    /// The supervisor says something.
-    Word(Word),
-    /// The holder has died.
+pub enum WatchdogEvent {
+    /// A message from the supervisor.
+    Message(SupervisorMessage),
+    /// The lease holder has died.
     Orphaned,
-    /// The command itself has ended with this code, as a shell says it.
-    CommandEnded(u8),
-    /// No process is left.
-    AllEnded,
+    /// The command's own process exited with this code, in shell convention.
+    CommandExited(u8),
+    /// All processes have exited.
+    AllExited,
 }
 
-/// What a watchdog wants done.
+/// An action that the driver of a [`Watchdog`] must execute.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Order {
+pub enum WatchdogAction {
     /// Start the command.
     Start,
-    /// Send a signal to the command itself.
-    Signal(Signal),
+    /// Send a signal to the command's own process.
+    Signal(UnixSignal),
     /// Send SIGTERM to all processes.
     TerminateAll,
-    /// Let stopped processes go on, so that they can end.
+    /// Send SIGCONT to all processes, so that stopped ones can exit.
     ContinueAll,
     /// Send SIGKILL to all processes.
     KillAll,
-    /// Say this, with the names of the processes that still run.
-    Say(Remark),
-    /// Tell the supervisor, and end. Nothing follows.
-    Report(Report),
+    /// Log a warning, with the names of the processes that are still running.
+    Warn(WatchdogWarning),
+    /// Send the exit message to the supervisor and exit. This is the last action.
+    Report(WatchdogExitMessage),
 }
 
-/// What a watchdog has to say about processes.
+/// A warning from a watchdog about remaining processes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Remark {
-    /// The command has ended, and they have not.
-    Outlive,
-    /// They were killed, and have not ended.
-    Survive,
+pub enum WatchdogWarning {
+    /// The command has exited, but some of its descendants are still running.
+    DescendantsRunning,
+    /// Some processes have not exited after SIGKILL.
+    SurvivedKill,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Stage {
-    /// The lease is not sure for long enough yet.
+enum WatchdogStage {
+    /// The command has not started, because the lease has too little time left.
     Waiting,
     Running,
-    /// The command has ended with this code. Others may still run.
-    Outlived(u8),
+    /// The command exited with this code. Its descendants may still be running.
+    Exited(u8),
     Reported,
 }
 
-/// Rounds of killing.
+/// The state of the repeated rounds of SIGKILL.
 #[derive(Clone, Copy, Debug)]
-struct Killing {
-    since: Time,
-    next: Time,
-    is_said: bool,
+struct KillRounds {
+    started_at: TimeSinceBoot,
+    next_round_at: TimeSinceBoot,
+    has_warned: bool,
 }
 
-/// See the file's header.
+/// A sans-io state machine that starts one command, and terminates it and its descendants before the lease can expire.
+/// Pass it [`WatchdogEvent`]s and the current time, and execute the [`WatchdogAction`]s that it emits.
 #[derive(Debug)]
 pub struct Watchdog {
     ttl: Duration,
-    /// Whether the work is over when the command itself has ended.
+    /// Whether descendants may keep running after the command exits, without being waited for.
     leaves_running: bool,
-    until: Time,
-    stage: Stage,
-    /// Why the command has to end, and when it is killed at the latest. A renewal takes that back no more.
-    ending: Option<(Cause, Time)>,
-    killing: Option<Killing>,
-    /// Whether somebody wants an end. Then what outlives the command gets SIGTERM.
-    is_asked: bool,
-    remind_at: Option<Time>,
-    orders: VecDeque<Order>,
+    valid_until: TimeSinceBoot,
+    stage: WatchdogStage,
+    /// Why the command is being terminated, and the deadline for SIGKILL. A later renewal does not reset this.
+    termination: Option<(TerminationCause, TimeSinceBoot)>,
+    kill_rounds: Option<KillRounds>,
+    /// Whether termination was requested. If so, descendants that outlive the command get SIGTERM.
+    is_termination_requested: bool,
+    warn_at: Option<TimeSinceBoot>,
+    actions: VecDeque<WatchdogAction>,
 }
 
 impl Watchdog {
-    /// For a lease of this time to live that is sure `until` then.
+    /// Creates a watchdog for a lease with the given `ttl` that is guaranteed valid until `until`. If `leaves_running`,
+    /// it does not wait for descendants after the command exits.
     #[must_use]
-    pub fn new(ttl: Duration, until: Time, leaves_running: bool) -> Self {
-        let (stage, orders) = (Stage::Waiting, VecDeque::new());
-        let (ending, killing, remind_at) = (None, None, None);
-        Self { ttl, leaves_running, until, stage, ending, killing, is_asked: false, remind_at, orders }
+    pub fn new(ttl: Duration, until: TimeSinceBoot, leaves_running: bool) -> Self {
+        let (stage, actions) = (WatchdogStage::Waiting, VecDeque::new());
+        let (termination, kill_rounds, warn_at) = (None, None, None);
+        Self {
+            ttl,
+            leaves_running,
+            valid_until: until,
+            stage,
+            termination,
+            kill_rounds,
+            is_termination_requested: false,
+            warn_at,
+            actions,
+        }
     }
 
-    /// Takes an event. Give it all that have come before the next [`Watchdog::tick`]: a renewal may be among them.
-    pub fn handle(&mut self, now: Time, event: Event) {
+    /// Handles an event. Pass all queued events before the next [`Watchdog::tick`], because one of them may be a
+    /// renewal.
+    pub fn handle(&mut self, now: TimeSinceBoot, event: WatchdogEvent) {
         match event {
-            _ if self.stage == Stage::Reported => {}
-            Event::Word(Word::Until(until)) => self.until = until,
-            Event::Word(Word::End) => self.end(now, Cause::Asked, now + ENDS_WITHIN),
-            Event::Word(Word::Signal { signal, is_delivered }) => self.pass_on(signal, is_delivered),
-            Event::Orphaned => self.until = Time::ZERO,
-            Event::CommandEnded(code) => {
-                (self.stage, self.remind_at) = (Stage::Outlived(code), Some(now + REMIND_AFTER));
-                let is_over = self.leaves_running && self.ending.is_none();
-                if is_over || self.ending.is_some() && is_planted("descendants-stay") {
+            _ if self.stage == WatchdogStage::Reported => {}
+            WatchdogEvent::Message(SupervisorMessage::ValidUntil(until)) => self.valid_until = until,
+            WatchdogEvent::Message(SupervisorMessage::Terminate) => {
+                self.terminate(now, TerminationCause::Requested, now + KILL_TIMEOUT);
+            }
+            WatchdogEvent::Message(SupervisorMessage::Signal { signal, is_delivered }) => {
+                self.forward_signal(signal, is_delivered);
+            }
+            WatchdogEvent::Orphaned => self.valid_until = TimeSinceBoot::ZERO,
+            WatchdogEvent::CommandExited(code) => {
+                (self.stage, self.warn_at) = (WatchdogStage::Exited(code), Some(now + FIRST_WARNING_DELAY));
+                let is_over = self.leaves_running && self.termination.is_none();
+                if is_over || self.termination.is_some() && is_injected("descendants-stay") {
                     self.report(now);
-                } else if self.is_asked || ASKED_TO_END.contains(&code) {
-                    self.orders.push_back(Order::TerminateAll);
+                } else if self.is_termination_requested || SIGNAL_EXIT_CODES.contains(&code) {
+                    self.actions.push_back(WatchdogAction::TerminateAll);
                 }
             }
-            Event::AllEnded => self.report(now),
+            WatchdogEvent::AllExited => self.report(now),
         }
     }
 
-    /// Does what is due.
-    pub fn tick(&mut self, now: Time) {
-        let (notice, last) = self.moments();
+    /// Processes the deadlines that have expired by `now`.
+    pub fn tick(&mut self, now: TimeSinceBoot) {
+        let (sigterm_at, sigkill_at) = self.lease_deadlines();
         match self.stage {
-            Stage::Reported => return,
-            Stage::Waiting if self.ending.is_some() || now >= last => return self.report(now),
-            Stage::Waiting if now >= notice => return,
-            Stage::Waiting => {
-                self.stage = Stage::Running;
-                self.orders.push_back(Order::Start);
+            WatchdogStage::Reported => return,
+            WatchdogStage::Waiting if self.termination.is_some() || now >= sigkill_at => {
+                return self.report(now);
             }
-            Stage::Running | Stage::Outlived(_) => {}
+            WatchdogStage::Waiting if now >= sigterm_at => return,
+            WatchdogStage::Waiting => {
+                self.stage = WatchdogStage::Running;
+                self.actions.push_back(WatchdogAction::Start);
+            }
+            WatchdogStage::Running | WatchdogStage::Exited(_) => {}
         }
-        if now >= notice {
-            self.end(now, Cause::Lease, last);
+        if now >= sigterm_at {
+            self.terminate(now, TerminationCause::LeaseExpiring, sigkill_at);
         }
         if self.kill_at().is_some_and(|at| now >= at) {
             self.kill(now);
-        } else if self.remind_at.is_some_and(|at| now >= at) {
-            self.remind_at = Some(now + REMIND_EVERY);
-            self.orders.extend(self.killing.is_none().then_some(Order::Say(Remark::Outlive)));
+        } else if self.warn_at.is_some_and(|at| now >= at) {
+            self.warn_at = Some(now + WARN_INTERVAL);
+            self.actions.extend(
+                self.kill_rounds
+                    .is_none()
+                    .then_some(WatchdogAction::Warn(WatchdogWarning::DescendantsRunning)),
+            );
         }
     }
 
-    /// When [`Watchdog::tick`] has to be called next.
+    /// Returns when [`Watchdog::tick`] must be called next.
     #[must_use]
-    pub fn next_tick(&self) -> Time {
-        let (notice, last) = self.moments();
-        let next = if self.stage == Stage::Waiting { last } else { self.kill_at().unwrap_or(notice) };
-        self.remind_at.map_or(next, |at| at.min(next))
+    pub fn next_tick(&self) -> TimeSinceBoot {
+        let (sigterm_at, sigkill_at) = self.lease_deadlines();
+        let next = if self.stage == WatchdogStage::Waiting {
+            sigkill_at
+        } else {
+            self.kill_at().unwrap_or(sigterm_at)
+        };
+        self.warn_at.map_or(next, |at| at.min(next))
     }
 
-    /// The next order.
-    pub fn poll_order(&mut self) -> Option<Order> {
-        self.orders.pop_front()
+    /// Returns the next action to execute, if any.
+    pub fn poll_action(&mut self) -> Option<WatchdogAction> {
+        self.actions.pop_front()
     }
 
-    /// When the lease calls for SIGTERM, and when for SIGKILL.
-    fn moments(&self) -> (Time, Time) {
-        let is_trusting = !self.until.is_zero() && is_planted("watchdog-trusts-its-holder");
-        let until = if is_trusting { Time::MAX } else { self.until };
-        (notice(until, self.ttl), last_moment(until, self.ttl))
+    /// Returns the SIGTERM and SIGKILL deadlines that follow from the lease.
+    fn lease_deadlines(&self) -> (TimeSinceBoot, TimeSinceBoot) {
+        let is_trusting = !self.valid_until.is_zero() && is_injected("watchdog-trusts-its-holder");
+        let until = if is_trusting { TimeSinceBoot::MAX } else { self.valid_until };
+        (sigterm_deadline(until, self.ttl), sigkill_deadline(until, self.ttl))
     }
 
-    /// When the next round of killing is due.
-    fn kill_at(&self) -> Option<Time> {
-        let first = self.ending.map(|(_, at)| at.min(self.moments().1));
-        self.killing.map(|killing| killing.next).or(first)
+    /// Returns when the next round of SIGKILL is due.
+    fn kill_at(&self) -> Option<TimeSinceBoot> {
+        let first = self.termination.map(|(_, at)| at.min(self.lease_deadlines().1));
+        self.kill_rounds.map(|kill_rounds| kill_rounds.next_round_at).or(first)
     }
 
-    fn end(&mut self, now: Time, cause: Cause, kill_at: Time) {
-        if self.ending.is_some() {
+    fn terminate(&mut self, now: TimeSinceBoot, cause: TerminationCause, kill_at: TimeSinceBoot) {
+        if self.termination.is_some() {
             return;
         }
-        self.ending = Some((cause, if is_planted("sigterm-is-enough") { Time::MAX } else { kill_at }));
-        // Without a lease, a stopped process must not run even for a moment.
-        if self.stage != Stage::Waiting && now < self.moments().1 {
-            self.pass_on(Signal::Terminate, false);
-            self.orders.push_back(Order::ContinueAll);
+        self.termination =
+            Some((cause, if is_injected("sigterm-is-enough") { TimeSinceBoot::MAX } else { kill_at }));
+        // Send SIGTERM and SIGCONT only before the lease's SIGKILL deadline. After it, a stopped process must not
+        // resume even briefly.
+        if self.stage != WatchdogStage::Waiting && now < self.lease_deadlines().1 {
+            self.forward_signal(UnixSignal::Terminate, false);
+            self.actions.push_back(WatchdogAction::ContinueAll);
         }
     }
 
-    fn pass_on(&mut self, signal: Signal, is_delivered: bool) {
-        self.is_asked |= signal.asks_to_end();
+    fn forward_signal(&mut self, signal: UnixSignal, is_delivered: bool) {
+        self.is_termination_requested |= signal.requests_termination();
         match self.stage {
-            Stage::Running if !is_delivered => self.orders.push_back(Order::Signal(signal)),
-            Stage::Outlived(_) if signal.asks_to_end() => self.orders.push_back(Order::TerminateAll),
-            Stage::Waiting if signal.asks_to_end() => self.ending = Some((Cause::Asked, Time::ZERO)),
+            WatchdogStage::Running if !is_delivered => self.actions.push_back(WatchdogAction::Signal(signal)),
+            WatchdogStage::Exited(_) if signal.requests_termination() => {
+                self.actions.push_back(WatchdogAction::TerminateAll);
+            }
+            WatchdogStage::Waiting if signal.requests_termination() => {
+                self.termination = Some((TerminationCause::Requested, TimeSinceBoot::ZERO));
+            }
             _ => {}
         }
     }
 
-    fn kill(&mut self, now: Time) {
-        let killing = self.killing.get_or_insert(Killing { since: now, next: now, is_said: false });
-        let waited = now - killing.since;
-        killing.next = now + (waited / 20).clamp(PAUSE_MIN, PAUSE_MAX);
-        self.orders.push_back(Order::KillAll);
-        if waited < KILLED_WITHIN {
+    fn kill(&mut self, now: TimeSinceBoot) {
+        let kill_rounds = self.kill_rounds.get_or_insert(KillRounds {
+            started_at: now,
+            next_round_at: now,
+            has_warned: false,
+        });
+        let waited = now - kill_rounds.started_at;
+        kill_rounds.next_round_at = now + (waited / 20).clamp(KILL_INTERVAL_MIN, KILL_INTERVAL_MAX);
+        self.actions.push_back(WatchdogAction::KillAll);
+        if waited < EXIT_AFTER_KILL_TIMEOUT {
             return;
         }
-        if !core::mem::replace(&mut killing.is_said, true) {
-            self.orders.push_back(Order::Say(Remark::Survive));
+        if !core::mem::replace(&mut kill_rounds.has_warned, true) {
+            self.actions.push_back(WatchdogAction::Warn(WatchdogWarning::SurvivedKill));
         }
-        // While the lease lives, it keeps others from working beside them.
-        if now >= self.until {
+        // While the lease is valid, keep waiting for the processes that survived SIGKILL: holding the lease keeps other
+        // holders from running alongside them.
+        if now >= self.valid_until {
             self.report(now);
         }
     }
 
-    fn report(&mut self, now: Time) {
-        // This machine may have slept while the command worked.
-        let is_in_time = now < self.until || is_planted("late-success");
-        self.orders.push_back(Order::Report(match (self.ending, self.stage) {
-            (Some((cause, _)), _) => Report::Ended(cause),
-            (None, Stage::Outlived(code)) if is_in_time => Report::Code(code),
-            (None, _) => Report::Ended(Cause::Lease),
+    fn report(&mut self, now: TimeSinceBoot) {
+        // The exit code counts only if the lease is still valid. It may have expired unnoticed while the machine was
+        // suspended.
+        let is_in_time = now < self.valid_until || is_injected("late-success");
+        self.actions.push_back(WatchdogAction::Report(match (self.termination, self.stage) {
+            (Some((cause, _)), _) => WatchdogExitMessage::Terminated(cause),
+            (None, WatchdogStage::Exited(code)) if is_in_time => WatchdogExitMessage::Exited(code),
+            (None, _) => WatchdogExitMessage::Terminated(TerminationCause::LeaseExpiring),
         }));
-        self.stage = Stage::Reported;
+        self.stage = WatchdogStage::Reported;
     }
 }
 
@@ -238,62 +281,89 @@ impl Watchdog {
 mod tests {
     use super::*;
 
-    fn at(seconds: f64) -> Time {
-        Time::from_secs_f64(seconds)
+    fn at(seconds: f64) -> TimeSinceBoot {
+        TimeSinceBoot::from_secs_f64(seconds)
     }
 
-    /// One whose lease of 20 s is sure until second 20.
+    /// Returns a running watchdog with a 20 s lease that is valid until second 20.
     fn started() -> Watchdog {
         let mut watchdog = Watchdog::new(at(20.), at(20.), false);
-        assert_eq!(orders(&mut watchdog, 0., &[]), [Order::Start]);
+        assert_eq!(actions(&mut watchdog, 0., &[]), [WatchdogAction::Start]);
         watchdog
     }
 
-    fn orders(watchdog: &mut Watchdog, now: f64, events: &[Event]) -> Vec<Order> {
+    fn actions(watchdog: &mut Watchdog, now: f64, events: &[WatchdogEvent]) -> Vec<WatchdogAction> {
         events.iter().for_each(|event| watchdog.handle(at(now), *event));
         watchdog.tick(at(now));
-        core::iter::from_fn(|| watchdog.poll_order()).collect()
+        core::iter::from_fn(|| watchdog.poll_action()).collect()
     }
 
     #[test]
-    fn a_command_is_asked_first_and_a_late_renewal_does_not_save_it() {
+    fn sigterm_precedes_sigkill_and_a_late_renewal_cancels_neither() {
         let mut watchdog = started();
         assert_eq!(watchdog.next_tick(), at(15.));
-        assert_eq!(orders(&mut watchdog, 15., &[]), [Order::Signal(Signal::Terminate), Order::ContinueAll]);
-        assert_eq!(orders(&mut watchdog, 16., &[Event::Word(Word::Until(at(36.)))]), []);
+        assert_eq!(
+            actions(&mut watchdog, 15., &[]),
+            [WatchdogAction::Signal(UnixSignal::Terminate), WatchdogAction::ContinueAll]
+        );
+        assert_eq!(
+            actions(&mut watchdog, 16., &[WatchdogEvent::Message(SupervisorMessage::ValidUntil(at(36.)))]),
+            []
+        );
         assert_eq!(watchdog.next_tick(), at(19.));
-        assert_eq!(orders(&mut watchdog, 19., &[]), [Order::KillAll]);
+        assert_eq!(actions(&mut watchdog, 19., &[]), [WatchdogAction::KillAll]);
     }
 
     #[test]
-    fn who_wakes_up_too_late_only_kills() {
-        assert_eq!(orders(&mut started(), 60., &[]), [Order::KillAll]);
+    fn watchdog_that_wakes_after_the_deadline_skips_sigterm() {
+        assert_eq!(actions(&mut started(), 60., &[]), [WatchdogAction::KillAll]);
     }
 
     #[test]
-    fn a_command_begins_only_when_its_lease_is_sure_for_a_while() {
+    fn command_starts_only_if_the_lease_has_enough_time_left() {
         let waiting = || Watchdog::new(at(20.), at(20.), false);
-        assert_eq!(orders(&mut waiting(), 16., &[]), []);
-        assert_eq!(orders(&mut waiting(), 16., &[Event::Word(Word::Until(at(36.)))]), [Order::Start]);
-        assert_eq!(orders(&mut waiting(), 19., &[]), [Order::Report(Report::Ended(Cause::Lease))]);
+        assert_eq!(actions(&mut waiting(), 16., &[]), []);
+        assert_eq!(
+            actions(&mut waiting(), 16., &[WatchdogEvent::Message(SupervisorMessage::ValidUntil(at(36.)))]),
+            [WatchdogAction::Start]
+        );
+        assert_eq!(
+            actions(&mut waiting(), 19., &[]),
+            [WatchdogAction::Report(WatchdogExitMessage::Terminated(TerminationCause::LeaseExpiring))]
+        );
     }
 
     #[test]
-    fn what_cannot_be_killed_is_named_and_keeps_the_lock_while_the_lease_lives() {
+    fn unkillable_processes_are_reported_and_keep_the_lock_until_expiry() {
         let mut watchdog = started();
-        orders(&mut watchdog, 0., &[Event::Word(Word::End)]);
-        assert_eq!(orders(&mut watchdog, 10., &[]), [Order::KillAll]);
-        assert_eq!(orders(&mut watchdog, 12., &[]), [Order::KillAll, Order::Say(Remark::Survive)]);
-        assert_eq!(orders(&mut watchdog, 19., &[]), [Order::KillAll]);
-        assert_eq!(orders(&mut watchdog, 20., &[])[1], Order::Report(Report::Ended(Cause::Asked)));
+        actions(&mut watchdog, 0., &[WatchdogEvent::Message(SupervisorMessage::Terminate)]);
+        assert_eq!(actions(&mut watchdog, 10., &[]), [WatchdogAction::KillAll]);
+        assert_eq!(
+            actions(&mut watchdog, 12., &[]),
+            [WatchdogAction::KillAll, WatchdogAction::Warn(WatchdogWarning::SurvivedKill)]
+        );
+        assert_eq!(actions(&mut watchdog, 19., &[]), [WatchdogAction::KillAll]);
+        assert_eq!(
+            actions(&mut watchdog, 20., &[])[1],
+            WatchdogAction::Report(WatchdogExitMessage::Terminated(TerminationCause::Requested))
+        );
     }
 
     #[test]
-    fn ctrl_c_reaches_the_command_once_and_ends_what_outlives_it() {
+    fn ctrl_c_reaches_the_command_once_and_terminates_its_descendants() {
         let mut watchdog = started();
-        let ctrl_c = Event::Word(Word::Signal { signal: Signal::Interrupt, is_delivered: true });
-        assert_eq!(orders(&mut watchdog, 1., &[ctrl_c]), []);
-        assert_eq!(orders(&mut watchdog, 2., &[Event::CommandEnded(1)]), [Order::TerminateAll]);
-        assert_eq!(orders(&mut watchdog, 2., &[Event::AllEnded]), [Order::Report(Report::Code(1))]);
+        let ctrl_c = WatchdogEvent::Message(SupervisorMessage::Signal {
+            signal: UnixSignal::Interrupt,
+            is_delivered: true,
+        });
+        assert_eq!(actions(&mut watchdog, 1., &[ctrl_c]), []);
+        assert_eq!(
+            actions(&mut watchdog, 2., &[WatchdogEvent::CommandExited(1)]),
+            [WatchdogAction::TerminateAll]
+        );
+        assert_eq!(
+            actions(&mut watchdog, 2., &[WatchdogEvent::AllExited]),
+            [WatchdogAction::Report(WatchdogExitMessage::Exited(1))]
+        );
     }
 }

@@ -1,8 +1,8 @@
-//! A cluster of real broker processes for the tests, and the program under test as its user runs it.
+//! A cluster of real broker processes for the tests, and helpers that run the program as a user does.
 //!
-//! Nothing here waits for time to pass: it waits for a condition, with a deadline.
+//! No helper sleeps for a fixed time: each waits for a condition, with a timeout.
 
-pub(crate) mod appending;
+pub(crate) mod append_process;
 
 use std::{
     ffi::OsString,
@@ -16,79 +16,79 @@ use std::{
 };
 
 use rustix::process::{Pid, Signal, kill_process};
-use sequor_cli::local::cluster::Cluster as Brokers;
-use sequor_cli_common::ports::free_addresses;
+use sequor_cli::local_cluster::cluster::LocalCluster;
+use sequor_cli_common::free_ports::free_addresses;
 use sequor_client::protocol::BrokerId;
 use serde_json::Value;
 use tempfile::TempDir;
 
-/// Longest wait for anything. The slowest thing is an election on a busy machine.
-pub(crate) const DEADLINE: Duration = Duration::from_secs(60);
-/// The smallest segments: less to fill with zeros at each start, and more of them.
+/// Timeout for every wait. The slowest event is an election on a busy machine.
+pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+/// The minimum segment size, so that a broker preallocates less at startup and its log has more segments.
 const SEGMENT_BYTES: u64 = 8 << 20;
-/// Pause between two looks at a condition.
-const LOOK: Duration = Duration::from_millis(20);
+/// Interval between two checks of a condition.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The program, without the environment of whoever runs the tests.
+/// Returns a command for the program under test, without the `SEQUOR_*` variables of the test's environment.
 pub(crate) fn sequor() -> Command {
-    without_own_variables(Command::new(env!("CARGO_BIN_EXE_sequor")))
+    without_sequor_variables(Command::new(env!("CARGO_BIN_EXE_sequor")))
 }
 
-/// Free addresses for brokers, as `--listen` takes them.
+/// Returns free addresses for brokers, in the format of `--listen`.
 pub(crate) fn free_listen(brokers: usize) -> String {
     let addresses = free_addresses(brokers).unwrap();
     addresses.iter().map(SocketAddr::to_string).collect::<Vec<_>>().join(",")
 }
 
-/// How much of something a test does: what the environment says, for those who want more.
-pub(crate) fn setting(name: &str, default: u64) -> u64 {
+/// Returns the number in the environment variable `name`, or `default` if it is not set. Used to size test workloads.
+pub(crate) fn env_or(name: &str, default: u64) -> u64 {
     std::env::var(name).map_or(default, |text| text.parse().expect("a number"))
 }
 
-fn without_own_variables(mut command: Command) -> Command {
-    own_variables().for_each(|name| _ = command.env_remove(name));
+fn without_sequor_variables(mut command: Command) -> Command {
+    sequor_variables().for_each(|name| _ = command.env_remove(name));
     command
 }
 
-fn own_variables() -> impl Iterator<Item = OsString> {
+fn sequor_variables() -> impl Iterator<Item = OsString> {
     let names = std::env::vars_os().map(|(name, _)| name);
     names.filter(|name| name.to_string_lossy().starts_with("SEQUOR_"))
 }
 
-/// Brokers count from 0 in tests; their ids count from 1.
+/// Converts a broker's index, which counts from 0, to its id, which counts from 1.
 fn id(broker: usize) -> BrokerId {
     BrokerId(broker as u64 + 1)
 }
 
-/// Runs a line that the program printed to be pasted, with the program under test first in the path, and not for long.
+/// Runs a shell command that `sequor` suggested in its output. The binary under test is first in `PATH`, and has a
+/// short timeout.
 pub(crate) fn paste(line: &str) -> Output {
     let own = Path::new(env!("CARGO_BIN_EXE_sequor")).parent().unwrap().to_path_buf();
     let path = std::env::var_os("PATH").unwrap_or_default();
     let path = std::env::join_paths(std::iter::once(own).chain(std::env::split_paths(&path))).unwrap();
-    let mut shell = without_own_variables(Command::new("sh"));
-    shell.args(["-c", line]).env("PATH", path).env("SEQUOR_DEADLINE", "100ms").output().unwrap()
+    let mut shell = without_sequor_variables(Command::new("sh"));
+    shell.args(["-c", line]).env("PATH", path).env("SEQUOR_REQUEST_TIMEOUT", "100ms").output().unwrap()
 }
 
-/// Whether the program is started to ignore a signal, because whoever runs the tests does, as under `nohup`. It then
-/// does.
+/// Returns whether the test process ignores a signal, as under `nohup`. The program under test then ignores it too.
 pub(crate) fn is_ignored(number: u32) -> bool {
     let status = fs::read_to_string("/proc/self/status").unwrap();
     let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:")).unwrap();
     u64::from_str_radix(mask.trim(), 16).unwrap() & 1 << (number - 1) != 0
 }
 
-/// How a process has ended: its exit code, or 128 and the number of the signal, as a shell says it.
-pub(crate) fn ended(status: ExitStatus) -> Option<i32> {
+/// Returns the exit code of a process, or 128 plus the signal number, as a shell reports it.
+pub(crate) fn shell_exit_code(status: ExitStatus) -> Option<i32> {
     status.code().or_else(|| status.signal().map(|signal| 128 + signal))
 }
 
-/// The exit code of a process that no signal has ended.
+/// Returns the exit code of a process. Panics if a signal terminated it.
 pub(crate) fn code(output: &Output) -> i32 {
     output.status.code().unwrap_or_else(|| panic!("ended by a signal: {output:?}"))
 }
 
-/// What a process has written to stderr.
-pub(crate) fn said(output: &Output) -> String {
+/// Returns the stderr of a process.
+pub(crate) fn stderr_of(output: &Output) -> String {
     String::from_utf8_lossy(&output.stderr).into_owned()
 }
 
@@ -96,56 +96,56 @@ pub(crate) fn send(child: &Child, signal: Signal) {
     kill_process(Pid::from_child(child), signal).unwrap();
 }
 
-/// The signal of Ctrl-C, or SIGTERM if whoever runs the tests has the first one ignored.
+/// Returns SIGINT, or SIGTERM if the test process ignores SIGINT.
 pub(crate) fn interrupt() -> Signal {
     if is_ignored(2) { Signal::TERM } else { Signal::INT }
 }
 
-/// Waits until `condition` gives something.
+/// Waits until `condition` returns a value.
 ///
 /// # Panics
-/// At the deadline, with the name of the condition.
+/// Panics with the description `what` if the timeout expires.
 pub(crate) fn wait_for<T>(what: &str, mut condition: impl FnMut() -> Option<T>) -> T {
     let start = Instant::now();
     loop {
         if let Some(found) = condition() {
             return found;
         }
-        assert!(start.elapsed() < DEADLINE, "waited {DEADLINE:?} in vain for: {what}");
-        std::thread::sleep(LOOK);
+        assert!(start.elapsed() < WAIT_TIMEOUT, "timed out after {WAIT_TIMEOUT:?} waiting for: {what}");
+        std::thread::sleep(POLL_INTERVAL);
     }
 }
 
-/// Three broker processes, and a directory for the test beside them.
+/// Three broker processes, and a temporary directory for the test.
 #[derive(Debug)]
 pub(crate) struct Cluster {
-    brokers: Brokers,
-    /// How many were ever made.
+    brokers: LocalCluster,
+    /// Number of brokers that were ever created.
     count: usize,
     dir: TempDir,
 }
 
 impl Cluster {
-    /// Makes a cluster with free ports and starts it.
+    /// Creates a cluster on free ports, and starts it.
     pub(crate) fn start() -> Self {
-        let mut cluster = Self::make("127.0.0.1");
+        let mut cluster = Self::create("127.0.0.1");
         (0..3).for_each(|broker| cluster.launch(broker));
         cluster
     }
 
-    /// Makes a cluster that is reached at free ports of this host, and starts none of its brokers.
-    pub(crate) fn make(host: &str) -> Self {
+    /// Creates a cluster on free ports of `host`, without starting any broker.
+    pub(crate) fn create(host: &str) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let listen = free_listen(3).replace("127.0.0.1", host);
-        let made = sequor()
+        let init_output = sequor()
             .args(["certs", "init", "--listen", &listen])
             .arg(dir.path().join("made"))
             .output()
             .unwrap();
-        assert!(made.status.success(), "{made:?}");
-        let mut brokers = Brokers::open(&dir.path().join("made")).unwrap();
-        brokers.run_by(Path::new(env!("CARGO_BIN_EXE_sequor")));
-        own_variables().for_each(|name| brokers.hide(name));
+        assert!(init_output.status.success(), "{init_output:?}");
+        let mut brokers = LocalCluster::open(&dir.path().join("made")).unwrap();
+        brokers.set_program(Path::new(env!("CARGO_BIN_EXE_sequor")));
+        sequor_variables().for_each(|name| brokers.remove_variable(name));
         Self { brokers, count: 3, dir }
     }
 
@@ -155,19 +155,19 @@ impl Cluster {
         self.brokers.set_variable("SEQUOR_BUG".into(), name.into());
     }
 
-    /// A path in the test's own directory.
+    /// Returns a path in the test's directory.
     pub(crate) fn path(&self, name: &str) -> PathBuf {
         self.dir.path().join(name)
     }
 
-    /// Starts a broker that does not run.
+    /// Starts a broker that is not running.
     pub(crate) fn launch(&mut self, broker: usize) {
         self.brokers.set(id(broker), "segment_bytes", SEGMENT_BYTES.to_string());
         self.brokers.launch(id(broker)).unwrap();
     }
 
-    /// Starts the broker that `member add` or `member replace` has made last. It has the next id.
-    pub(crate) fn launch_newcomer(&mut self) {
+    /// Starts the broker that `member add` or `member replace` has created last. It has the next id.
+    pub(crate) fn launch_new_member(&mut self) {
         self.count += 1;
         let id = self.count;
         for name in [format!("broker-{id}.toml"), format!("broker-{id}.pem"), format!("broker-{id}.key")] {
@@ -185,18 +185,18 @@ impl Cluster {
         self.brokers.kill(id(broker)).unwrap();
     }
 
-    /// Hands a running broker over to the test, which has to end it.
+    /// Transfers ownership of a running broker's process to the test, which must stop it.
     pub(crate) fn take(&mut self, broker: usize) -> Child {
-        self.brokers.release(id(broker)).expect("it runs")
+        self.brokers.release(id(broker)).expect("the broker is running")
     }
 
-    /// Kills all brokers with SIGKILL, as nearly at once as one can.
+    /// Kills all brokers with SIGKILL, as simultaneously as possible.
     pub(crate) fn kill_all(&mut self) {
         let all: Vec<_> = (0..self.count).map(id).collect();
         self.brokers.kill_all(&all).unwrap();
     }
 
-    /// Kills all brokers with SIGKILL, and starts them in this order while the old processes may still be dying.
+    /// Kills all brokers with SIGKILL, and restarts them in this order while the old processes may still be exiting.
     pub(crate) fn restart_all(&mut self, order: [usize; 3]) {
         let mut dying = order.map(|broker| self.take(broker));
         dying.iter_mut().for_each(|child| child.kill().unwrap());
@@ -204,47 +204,47 @@ impl Cluster {
         dying.iter_mut().for_each(|child| _ = child.wait().unwrap());
     }
 
-    /// A command on this cluster.
+    /// Returns a command that uses this cluster.
     pub(crate) fn command(&self, args: &[&str]) -> Command {
         let mut command = sequor();
         command.arg("--context").arg(self.path("made/context.toml")).args(args);
         command
     }
 
-    /// Runs a command on this cluster to its end.
+    /// Runs a command against this cluster, and waits for it.
     pub(crate) fn run(&self, args: &[&str]) -> Output {
         self.command(args).output().unwrap()
     }
 
-    /// Runs a command that reads `input`; its exit code, what it printed, and what it said.
-    pub(crate) fn feed(&self, args: &[&str], input: &[u8]) -> (i32, String, String) {
+    /// Runs a command with `input` on stdin. Returns its exit code, stdout and stderr.
+    pub(crate) fn run_with_input(&self, args: &[&str], input: &[u8]) -> (i32, String, String) {
         let mut command = self.command(args);
         let piped = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = piped.spawn().unwrap();
-        // A command that refuses its input need not read all of it.
-        let _refused = child.stdin.take().unwrap().write_all(input);
+        // A command that rejects its input need not read all of it.
+        let _rejected = child.stdin.take().unwrap().write_all(input);
         let output = child.wait_with_output().unwrap();
         let text = |bytes| String::from_utf8(bytes).unwrap();
         (code(&output), text(output.stdout), text(output.stderr))
     }
 
-    /// Runs a command that has to succeed; what it printed.
+    /// Runs a command that must succeed, and returns its stdout.
     pub(crate) fn ok(&self, args: &[&str]) -> Vec<u8> {
         let output = self.run(args);
         assert!(output.status.success(), "{args:?}: {}", String::from_utf8_lossy(&output.stderr));
         output.stdout
     }
 
-    /// What each broker says of itself.
+    /// Returns the status of each broker.
     pub(crate) fn status(&self) -> Vec<Value> {
-        // A broker that is dead says nothing: this is how long it is waited for.
-        let output = self.run(&["--deadline", "1s", "status", "-o", "json"]);
+        // The timeout limits the wait for a dead broker.
+        let output = self.run(&["--request-timeout", "1s", "status", "-o", "json"]);
         let status: Value = serde_json::from_slice(&output.stdout)
             .unwrap_or_else(|error| panic!("{error}: {output:?}\n{}", self.logs()));
         status["brokers"].as_array().unwrap().clone()
     }
 
-    /// The broker that leads, once a majority of those that run follow it. Counted from 0.
+    /// Waits until a majority follows a leader, and returns the leader's index, counted from 0.
     pub(crate) fn leader(&self) -> usize {
         let leader = wait_for("a leader", || {
             let status = self.status();
@@ -256,29 +256,29 @@ impl Cluster {
     }
 
     /// Waits until some broker has applied the log up to `end`.
-    pub(crate) fn reach(&self, end: u64) {
+    pub(crate) fn wait_for_offset(&self, end: u64) {
         wait_for(&format!("the log to reach offset {end}"), || {
             let ends = self.status().into_iter().filter_map(|broker| broker["end_offset"].as_u64());
             ends.max().filter(|found| *found >= end)
         });
     }
 
-    /// Waits until every broker answers and has applied what the leader has.
-    pub(crate) fn whole(&self) {
-        wait_for("all brokers to be level", || {
+    /// Waits until every broker responds and has applied everything that the leader has.
+    pub(crate) fn wait_until_converged(&self) {
+        wait_for("all brokers to catch up", || {
             let status = self.status();
             let leader = status.iter().find(|broker| broker["role"] == "leader")?;
-            let level = |broker: &Value| {
+            let is_caught_up = |broker: &Value| {
                 broker["leader"] == leader["id"]
                     && broker["end_offset"].as_u64() >= leader["end_offset"].as_u64()
             };
-            status.iter().all(level).then_some(())
+            status.iter().all(is_caught_up).then_some(())
         });
     }
 
-    /// Ends the brokers, and what a test that failed has left behind: it would keep the output of the tests open for
-    /// ever.
-    fn kill_all_here(&self) {
+    /// Kills the brokers and any processes that a failed test has left behind, which would keep the test output open
+    /// forever.
+    fn kill_leftover_processes(&self) {
         let own = self.dir.path().as_os_str().as_encoded_bytes();
         let processes = fs::read_dir("/proc").unwrap().filter_map(|entry| {
             let entry = entry.ok()?;
@@ -287,12 +287,12 @@ impl Cluster {
             Pid::from_raw(entry.file_name().to_str()?.parse().ok()?)
         });
         for process in processes {
-            // One that has ended meanwhile is none to end.
+            // The process may have exited meanwhile.
             let _ = kill_process(process, Signal::KILL);
         }
     }
 
-    /// The brokers' logs, for the message of a test that failed.
+    /// Returns the ends of the brokers' logs, for the message of a failed test.
     pub(crate) fn logs(&self) -> String {
         let log = |id: usize| {
             let text = fs::read_to_string(self.path(&format!("made/broker-{id}.log"))).unwrap_or_default();
@@ -308,6 +308,6 @@ impl Drop for Cluster {
         if std::thread::panicking() {
             eprintln!("{}", self.logs());
         }
-        self.kill_all_here();
+        self.kill_leftover_processes();
     }
 }

@@ -5,14 +5,14 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Waits until `condition` gives something.
+/// Polls `condition` until it returns a value. Panics after 60 seconds.
 pub(crate) fn wait_for<T>(what: &str, mut condition: impl FnMut() -> Option<T>) -> T {
     let start = Instant::now();
     loop {
         if let Some(found) = condition() {
             return found;
         }
-        assert!(start.elapsed() < Duration::from_secs(60), "waited in vain for: {what}");
+        assert!(start.elapsed() < Duration::from_secs(60), "timed out waiting for: {what}");
         sleep(Duration::from_millis(20));
     }
 }

@@ -1,57 +1,64 @@
-//! A directory on a real machine. The log appends with positioned writes, and reads through a read-only
-//! memory map.
+//! A [`Disk`] on a real file system. The log appends with positioned writes, and reads through a read-only memory map.
 //!
-//! Linux keeps the file and the map coherent, so the map shows a write at once. The log does not write
-//! through the map: a full disk would then cause a signal, and each page would cost a page fault.
+//! Linux keeps the file and the map coherent, so a write is immediately visible through the map. The log does not write
+//! through the map, because a full disk would then raise a signal, and each page would cost a page fault.
 //!
-//! This is the only file in the workspace with `unsafe` code: the calls that make a map, and the calls that
-//! release its pages.
-#![expect(unsafe_code, reason = "a file can be mapped only by promising that nobody shortens it")]
+//! This is the only file in this crate with `unsafe` code: the calls that create a map, and the calls that evict its
+//! pages.
+#![expect(unsafe_code, reason = "mapping a file is sound only if the file is never shortened")]
 
-use std::fs::{self, File, OpenOptions, TryLockError};
-use std::io::{self, BufWriter, ErrorKind, IoSlice, IoSliceMut, Write};
-use std::num::NonZeroU64;
-use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::thread;
-use std::time::{Duration, Instant};
+use std::{
+    fs::{self, File, OpenOptions, TryLockError},
+    io::{self, BufWriter, ErrorKind, IoSlice, IoSliceMut, Write},
+    num::NonZeroU64,
+    os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt},
+    path::{Path, PathBuf},
+    sync::Arc,
+    thread,
+    time::{Duration, Instant},
+};
 
 use bytes::Bytes;
 use memmap2::{Mmap, MmapMut, MmapOptions};
-use rustix::fs::{Advice, AtFlags, FallocateFlags, OFlags, StatxFlags, statx};
-use rustix::io::{Errno, ReadWriteFlags, preadv2};
-use rustix::mm::Advice as MapAdvice;
+use rustix::{
+    fs::{Advice, AtFlags, FallocateFlags, OFlags, StatxFlags, statx},
+    io::{Errno, ReadWriteFlags, preadv2},
+    mm::Advice as MapAdvice,
+};
 
-pub use super::directory::OpenDirError;
-use super::directory::{self, LOCK, TEMPORARY};
-use super::headroom::Headroom;
-use super::{Disk, PAGE_BYTES, Region, Resource, check_range, sector};
-use crate::Haste;
+pub use super::fs_helpers::OpenDirError;
+use super::{
+    Disk, FixedSizeFile, OsResource, PAGE_BYTES, check_range,
+    fs_helpers::{self, LOCK, TEMPORARY_SUFFIX},
+    resource_limits::RemainingOsResources,
+    sector_size,
+};
+use crate::IoPriority;
 
-/// What `statfs(2)` says of a `tmpfs`.
+/// The file system type that `statfs(2)` reports for `tmpfs`.
 const TMPFS: i64 = 0x0102_1994;
-/// Zeros are written in pieces of this size. Bytes.
+/// Size in bytes of one write when a file is zero-filled.
 const FILL_BYTES: usize = 1 << 20;
-/// Without haste, the thread pauses after each piece for this many times as long as the piece took. Count.
-const PAUSES: u32 = 3;
-/// The longest pause.
+/// At low priority, the pause after each chunk is this multiple of the time that the chunk took to write.
+const PAUSE_FACTOR: u32 = 3;
+/// Maximum pause after a chunk.
 const PAUSE_MAX: Duration = Duration::from_millis(20);
-/// A new file is written in such steps: many kernels give the processor to nobody else while a write copies its bytes.
-const STEP_BYTES: usize = 16 << 10;
-/// So many bytes are given to the disk at once. A pause follows, and a sync after so many parts.
+/// Size in bytes of each write when a file is replaced. It is small because many kernels do not preempt a write while
+/// it copies data.
+const WRITE_BYTES: usize = 16 << 10;
+/// Number of bytes that are flushed to the disk at once when a file is replaced.
 const PART_BYTES: usize = 256 << 10;
 const PART_PAUSE: Duration = Duration::from_millis(20);
 const PARTS_PER_SYNC: usize = 64;
-/// Zeros that fill up the last page of a write.
-static PAGE: [u8; PAGE_BYTES] = [0; PAGE_BYTES];
-/// Number of pages that are probed before the whole range is requested. The kernel mostly drops pages in the
-/// order in which they came, so a few pages stand for all. Count.
+/// Zeros that pad the last page of a write.
+static ZERO_PAGE: [u8; PAGE_BYTES] = [0; PAGE_BYTES];
+/// Number of pages to probe before a whole range is prefetched. The kernel mostly evicts pages in the order in which
+/// they were loaded, so a few pages are representative.
 const PROBES: u64 = 4;
-/// Most chunks that Linux accepts in one vectored write. Count.
+/// Maximum number of buffers that Linux accepts in one vectored write (`IOV_MAX`).
 const CHUNKS_MAX: usize = 1024;
 
-/// A directory of a real machine, locked for this process.
+/// A directory on a real file system, exclusively locked by this process.
 #[derive(Debug)]
 pub struct MmapDisk {
     directory: Arc<Directory>,
@@ -62,9 +69,9 @@ struct Directory {
     path: PathBuf,
     /// The open directory, needed to sync it.
     handle: File,
-    /// Whether it is a `tmpfs`, which has no disk.
-    is_memory: bool,
-    /// The lock, held as long as this disk or any region of it is open.
+    /// Whether the directory is on a `tmpfs`, which has no backing disk.
+    is_tmpfs: bool,
+    /// The directory lock, held as long as this disk or any of its files is open.
     _lock: File,
 }
 
@@ -78,20 +85,21 @@ struct MmapRegion {
 }
 
 impl MmapDisk {
-    /// Opens and locks an existing directory. The lock lives as long as this disk or any region of it.
+    /// Opens and locks an existing directory. The lock is held until this disk and all its open files are dropped.
     ///
     /// # Errors
-    /// The directory does not exist or is in use by another process, or the file system failed.
+    /// Returns [`OpenDirError::NotFound`] if the directory does not exist, [`OpenDirError::InUse`] if it is already
+    /// locked, and [`OpenDirError::Io`] if the file system fails.
     pub fn open(directory: impl AsRef<Path>) -> Result<Self, OpenDirError> {
         let path = directory.as_ref().to_path_buf();
         let failed = |operation, source| OpenDirError::Io { operation, path: path.clone(), source };
         if !path.is_dir() {
-            return Err(OpenDirError::Absent { path });
+            return Err(OpenDirError::NotFound { path });
         }
         let handle = File::open(&path).map_err(|source| failed("open", source))?;
         let lock = OpenOptions::new().create(true).truncate(false).write(true).open(path.join(LOCK));
-        let lock = lock.map_err(|source| failed("make a lock in", source))?;
-        // Somebody may have removed the lock file as a stale one. The directory stays.
+        let lock = lock.map_err(|source| failed("create the lock file in", source))?;
+        // Lock the directory too, because an operator may have deleted the lock file as stale.
         for locked in [&lock, &handle] {
             match locked.try_lock() {
                 Ok(()) => {}
@@ -99,15 +107,15 @@ impl MmapDisk {
                 Err(TryLockError::Error(source)) => return Err(failed("lock", source)),
             }
         }
-        let is_memory = rustix::fs::fstatfs(&handle).is_ok_and(|system| system.f_type == TMPFS);
-        Ok(Self { directory: Arc::new(Directory { path, handle, is_memory, _lock: lock }) })
+        let is_tmpfs = rustix::fs::fstatfs(&handle).is_ok_and(|system| system.f_type == TMPFS);
+        Ok(Self { directory: Arc::new(Directory { path, handle, is_tmpfs, _lock: lock }) })
     }
 
     fn path(&self, name: &str) -> PathBuf {
         self.directory.path.join(name)
     }
 
-    fn region(&self, name: &str, file: File) -> io::Result<Arc<dyn Region>> {
+    fn map_file(&self, name: &str, file: File) -> io::Result<Arc<dyn FixedSizeFile>> {
         let map = match file.metadata()?.len() {
             0 => Bytes::new(),
             _ => Bytes::from_owner(map(&file)?),
@@ -122,64 +130,62 @@ impl MmapDisk {
 
 /// Maps a whole file for reading.
 fn map(file: &File) -> io::Result<Mmap> {
-    // SAFETY: The directory is locked for this process, and this process never shortens a mapped file. Files
-    // have a fixed length from the moment they are made. They are replaced by a rename, never rewritten. The
-    // log reads a range of the map only after the write to that range was synced, and never writes there
-    // again. So no slice changes while somebody reads it.
+    // SAFETY: The directory is locked by this process, which never shortens a mapped file. Files have a fixed length
+    // from their creation, and are replaced by a rename, never rewritten. The log reads a range of the map only after
+    // the write to that range was synced, and never writes there again. So no slice changes while it is being read.
     unsafe { MmapOptions::new().map(file) }
 }
 
-/// Maps a whole file for writing. We measured this way of writing and rejected it. It exists only for the
-/// benchmark that compares both ways. Do not use it elsewhere: a full disk would cause a signal, not an
-/// error.
+/// Maps a whole file for writing. This exists only for the benchmark that compares mapped writes with positioned
+/// writes. Do not use it elsewhere: a full disk would raise a signal instead of an error.
 ///
 /// # Errors
-/// Whatever the file system answers.
+/// Returns an I/O error if the file cannot be mapped.
 #[cfg(feature = "mapped-writes")]
 pub fn map_for_writing(file: &File) -> io::Result<memmap2::MmapMut> {
-    // SAFETY: The benchmark makes the file for itself, in its own directory. Nobody shortens or reads the
-    // file while the map exists.
+    // SAFETY: The benchmark creates a private file in its own directory. Nothing else shortens or reads the file while
+    // the map exists.
     unsafe { MmapOptions::new().map_mut(file) }
 }
 
 /// Writes `bytes` zeros and syncs them.
 ///
-/// The zeros go past the page cache if the file system allows it. Otherwise the cache would need a page for
-/// each piece, and most of these pages would stay unused until blocks are written there, perhaps much later.
+/// Uses direct I/O if the file system supports it. Otherwise the zeros would occupy the page cache, and most of those
+/// pages would stay unused until blocks are written there, possibly much later.
 ///
-/// If haste begins meanwhile, this only reserves the rest of the file. Mostly, the log has then taken another spare into
-/// use: it writes faster than this, in large blocks. Each sync there takes a little longer, because it also changes what
-/// the file system knows of the file. But the disk writes everything once, and not twice.
-fn fill(path: &Path, file: &File, bytes: u64, haste: &Haste) -> io::Result<()> {
-    let begun_in_haste = haste.is_needed();
+/// If the I/O priority is raised during the fill, the rest of the file is only allocated, not zeroed. That usually
+/// means that the log has taken another spare segment, and is writing large blocks faster than this function writes
+/// zeros. Each sync in the unzeroed part is a little slower, because it also updates file system metadata, but the disk
+/// writes that part once instead of twice.
+fn zero_fill(path: &Path, file: &File, bytes: u64, priority: &IoPriority) -> io::Result<()> {
+    let started_at_high_priority = priority.is_high();
     let is_reserved = match rustix::fs::fallocate(file, FallocateFlags::empty(), 0, bytes) {
         Ok(()) => true,
-        // Some file systems cannot reserve space, but can still write zeros. A signal may interrupt the call
-        // too, as fallocate(2) allows. A retry could then go on for as long as signals come, so the file is
-        // filled without a reservation.
+        // Some file systems cannot preallocate, but can still write zeros. A signal may also interrupt fallocate(2).
+        // Retrying could loop for as long as signals arrive, so the file is filled without preallocation.
         Err(Errno::OPNOTSUPP | Errno::INTR) => false,
         Err(error) => return Err(error.into()),
     };
-    let flags = OFlags::DIRECT.bits().try_into().expect("a flag of open is an int");
+    let flags = OFlags::DIRECT.bits().try_into().expect("open flags fit in an int");
     let direct = OpenOptions::new().write(true).custom_flags(flags).open(path);
-    // Writes past the page cache need a buffer that begins on a page, as a map does.
+    // Direct I/O needs a page-aligned buffer, which an anonymous map provides.
     let zeros = MmapMut::map_anon(FILL_BYTES)?;
     let mut filled = 0;
-    let is_overtaken = || is_reserved && !begun_in_haste && haste.is_needed();
+    let is_priority_raised = || is_reserved && !started_at_high_priority && priority.is_high();
     if let Ok(direct) = direct {
-        let mut taken = Duration::ZERO;
-        while bytes - filled >= FILL_BYTES as u64 && !is_overtaken() {
-            // Fail early if there is no room for the file.
+        let mut chunk_duration = Duration::ZERO;
+        while bytes - filled >= FILL_BYTES as u64 && !is_priority_raised() {
+            // Pause only if the space is allocated. Otherwise a full disk must be detected quickly.
             if is_reserved {
-                pause(taken, haste);
+                pause(chunk_duration, priority);
             }
-            let begun = Instant::now();
+            let started = Instant::now();
             match direct.write_all_at(&zeros, filled) {
                 Ok(()) => {
                     filled += FILL_BYTES as u64;
-                    taken = begun.elapsed();
+                    chunk_duration = started.elapsed();
                 }
-                // The file system has other rules for direct writes, or does not support them after all.
+                // The file system has other alignment rules for direct I/O, or does not support it after all.
                 Err(error) if matches!(error.kind(), ErrorKind::InvalidInput | ErrorKind::Unsupported) => {
                     break;
                 }
@@ -187,69 +193,67 @@ fn fill(path: &Path, file: &File, bytes: u64, haste: &Haste) -> io::Result<()> {
             }
         }
     }
-    // Through the page cache, the sync is what keeps the disk busy, and a sync has no pieces to pause
-    // between.
-    while filled < bytes && !is_overtaken() {
-        let piece = usize::try_from(bytes - filled).map_or(FILL_BYTES, |left| left.min(FILL_BYTES));
-        file.write_all_at(&zeros[..piece], filled)?;
-        filled += piece as u64;
+    // Buffered writes are not throttled: the disk is busy only during the final sync, which cannot be paused.
+    while filled < bytes && !is_priority_raised() {
+        let chunk = usize::try_from(bytes - filled).map_or(FILL_BYTES, |left| left.min(FILL_BYTES));
+        file.write_all_at(&zeros[..chunk], filled)?;
+        filled += chunk as u64;
     }
     file.sync_all()
 }
 
-/// Pauses, so that others can use the disk. `taken` is how long the last piece took.
-fn pause(taken: Duration, haste: &Haste) {
-    if !haste.is_needed() {
-        thread::sleep((taken * PAUSES).min(PAUSE_MAX));
+/// Pauses at low priority, so that other writers can use the disk. `chunk_duration` is the duration of the last write.
+fn pause(chunk_duration: Duration, priority: &IoPriority) {
+    if !priority.is_high() {
+        thread::sleep((chunk_duration * PAUSE_FACTOR).min(PAUSE_MAX));
     }
 }
 
 impl Disk for MmapDisk {
     fn list(&self) -> io::Result<Vec<String>> {
         self.sync_directory()?;
-        directory::names(&self.directory.path)
+        fs_helpers::list_files(&self.directory.path)
     }
 
-    fn create(&self, name: &str, bytes: u64, haste: &Haste) -> io::Result<Arc<dyn Region>> {
-        // The rest below a limit is reserved for small files, of which there are few. It is not for another
-        // segment.
-        match Headroom::now().segments(bytes) {
-            Some((0, Resource::Files)) if bytes >= FILL_BYTES as u64 => return Err(Errno::MFILE.into()),
+    fn create(&self, name: &str, bytes: u64, priority: &IoPriority) -> io::Result<Arc<dyn FixedSizeFile>> {
+        // Refuse a new segment if it would use the headroom reserved below an OS resource limit. Small files may use
+        // that headroom.
+        match RemainingOsResources::now().remaining_segments(bytes) {
+            Some((0, OsResource::Files)) if bytes >= FILL_BYTES as u64 => return Err(Errno::MFILE.into()),
             Some((0, _)) if bytes >= FILL_BYTES as u64 => return Err(Errno::NOMEM.into()),
             _ => {}
         }
         let path = self.path(name);
         let file = OpenOptions::new().read(true).write(true).create_new(true).open(&path)?;
-        let made = fill(&path, &file, bytes, haste).and_then(|()| self.sync_directory());
-        made.and_then(|()| self.region(name, file)).or_else(|error| {
-            // The partial file takes room that others may need. If removing it fails too, recovery removes
-            // it.
+        let created = zero_fill(&path, &file, bytes, priority).and_then(|()| self.sync_directory());
+        created.and_then(|()| self.map_file(name, file)).or_else(|error| {
+            // Delete the partial file to free its space. If that fails too, recovery deletes it.
             fs::remove_file(&path)?;
             Err(error)
         })
     }
 
-    fn open(&self, name: &str) -> io::Result<Arc<dyn Region>> {
+    fn open(&self, name: &str) -> io::Result<Arc<dyn FixedSizeFile>> {
         let file = OpenOptions::new().read(true).write(true).open(self.path(name))?;
         rustix::fs::fadvise(&file, 0, None, Advice::DontNeed)?;
-        self.region(name, file)
+        self.map_file(name, file)
     }
 
-    fn open_cached(&self, name: &str) -> io::Result<Arc<dyn Region>> {
-        self.region(name, OpenOptions::new().read(true).write(true).open(self.path(name))?)
+    fn open_cached(&self, name: &str) -> io::Result<Arc<dyn FixedSizeFile>> {
+        self.map_file(name, OpenOptions::new().read(true).write(true).open(self.path(name))?)
     }
 
     fn read(&self, name: &str) -> io::Result<Option<Bytes>> {
-        directory::small_file(&self.path(name))
+        fs_helpers::read_small_file(&self.path(name))
     }
 
-    fn replace_with(&self, name: &str, pieces: &[&[u8]], haste: &Haste) -> io::Result<()> {
-        let temporary = self.path(&format!("{name}{TEMPORARY}"));
-        let mut file = BufWriter::with_capacity(STEP_BYTES, File::create(&temporary)?);
-        // A large sync would hold up those of the log. So would many, for each is a commit of the file system's
-        // journal. So the disk gets one part after the other, with pauses, and only then this thread waits for it.
+    fn replace_with(&self, name: &str, chunks: &[&[u8]], priority: &IoPriority) -> io::Result<()> {
+        let temporary = self.path(&format!("{name}{TEMPORARY_SUFFIX}"));
+        let mut file = BufWriter::with_capacity(WRITE_BYTES, File::create(&temporary)?);
+        // One large sync would delay the log's syncs, and so would many small ones, because each commits the file
+        // system's journal. So the data is flushed in parts, with pauses, before this thread waits for the final sync.
         let (mut part, mut parts) = (0, 0);
-        for step in pieces.iter().flat_map(|piece| piece.chunks(STEP_BYTES)) {
+        for step in chunks.iter().flat_map(|chunk| chunk.chunks(WRITE_BYTES)) {
             file.write_all(step)?;
             part += step.len();
             if part < PART_BYTES {
@@ -260,10 +264,10 @@ impl Disk for MmapDisk {
             if parts % PARTS_PER_SYNC == 0 {
                 file.get_ref().sync_data()?;
             } else {
-                // It begins to write what it is not to keep.
+                // `DontNeed` starts the writeback of dirty pages without waiting for it.
                 rustix::fs::fadvise(file.get_ref(), 0, None, Advice::DontNeed)?;
             }
-            if !haste.is_needed() {
+            if !priority.is_high() {
                 thread::sleep(PART_PAUSE);
             }
         }
@@ -273,7 +277,7 @@ impl Disk for MmapDisk {
     }
 
     fn sector_bytes(&self) -> u32 {
-        sector::bytes_below(&self.directory.path)
+        sector_size::physical_sector_bytes(&self.directory.path)
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
@@ -287,44 +291,44 @@ impl Disk for MmapDisk {
     }
 }
 
-/// How many names a file has.
+/// Returns the number of hard links to a file.
 ///
-/// This asks for nothing else. `fstat` also asks for the times of the file. Since Linux 6.13, the next write then stores
-/// an exact time, and the file system has to log it. Writes of 4 KiB, each with its sync, took a third longer.
-fn links(file: &File) -> io::Result<u64> {
+/// Requests only the link count, because `fstat` also queries the timestamps. Since Linux 6.13, that makes the next
+/// write store a fine-grained timestamp, which the file system has to journal. Synced 4 KiB writes took a third longer.
+fn link_count(file: &File) -> io::Result<u64> {
     match statx(file, "", AtFlags::EMPTY_PATH, StatxFlags::NLINK) {
-        Ok(known) => Ok(known.stx_nlink.into()),
-        // Old sandboxes do not know this call.
+        Ok(stat) => Ok(stat.stx_nlink.into()),
+        // Old sandboxes do not support `statx`.
         Err(_) => Ok(file.metadata()?.nlink()),
     }
 }
 
 impl MmapRegion {
-    /// Whether a page is in memory, or beyond the end of the file. Does not wait for the disk.
-    fn has_page(&self, position: u64) -> bool {
-        // A `tmpfs` does not answer this question.
-        self.directory.is_memory
+    /// Returns whether a page is in the page cache or past the end of the file. Does not block.
+    fn is_page_cached(&self, position: u64) -> bool {
+        // `tmpfs` does not support `RWF_NOWAIT`.
+        self.directory.is_tmpfs
             || preadv2(&self.file, &mut [IoSliceMut::new(&mut [0])], position, ReadWriteFlags::NOWAIT).is_ok()
     }
 
-    /// Writes the chunks, and then this number of zeros.
+    /// Writes the chunks, followed by `zeros` zero bytes.
     fn write(&self, position: u64, chunks: &[Bytes], zeros: usize) -> io::Result<()> {
         let bytes: usize = chunks.iter().map(Bytes::len).sum();
         check_range(&self.name, self.bytes(), position, bytes as u64)?;
         let mut slices: Vec<IoSlice<'_>> = chunks.iter().map(|chunk| IoSlice::new(chunk)).collect();
-        slices.push(IoSlice::new(&PAGE[..zeros]));
+        slices.push(IoSlice::new(&ZERO_PAGE[..zeros]));
         let mut left = &mut slices[..];
         let mut position = position;
         IoSlice::advance_slices(&mut left, 0);
         while !left.is_empty() {
-            let pieces = &left[..left.len().min(CHUNKS_MAX)];
-            match rustix::io::pwritev(&self.file, pieces, position) {
+            let batch = &left[..left.len().min(CHUNKS_MAX)];
+            match rustix::io::pwritev(&self.file, batch, position) {
                 Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
                 Ok(written) => {
                     position += written as u64;
                     IoSlice::advance_slices(&mut left, written);
                 }
-                // A signal interrupted the write before it wrote anything. That is not an error of the disk.
+                // A signal interrupted the write before it wrote anything. This is not a disk error.
                 Err(Errno::INTR) => (),
                 Err(error) => return Err(error.into()),
             }
@@ -333,7 +337,7 @@ impl MmapRegion {
     }
 }
 
-impl Region for MmapRegion {
+impl FixedSizeFile for MmapRegion {
     fn name(&self) -> &str {
         &self.name
     }
@@ -356,9 +360,9 @@ impl Region for MmapRegion {
 
     fn sync(&self) -> io::Result<()> {
         self.file.sync_data()?;
-        // The system goes on to write into a file that somebody has deleted. Nothing of it is there after a restart.
-        match links(&self.file)? {
-            0 => Err(io::Error::new(ErrorKind::NotFound, "somebody has deleted the file")),
+        // Writes to a deleted file still succeed, but the data would be lost after a restart.
+        match link_count(&self.file)? {
+            0 => Err(io::Error::new(ErrorKind::NotFound, "the file was deleted while it was open")),
             _ => Ok(()),
         }
     }
@@ -369,12 +373,12 @@ impl Region for MmapRegion {
         Ok(self.map.slice(at..at + bytes))
     }
 
-    fn scan(&self, position: u64, into: &mut [u8]) -> io::Result<()> {
+    fn read_into(&self, position: u64, into: &mut [u8]) -> io::Result<()> {
         check_range(&self.name, self.bytes(), position, into.len() as u64)?;
         self.file.read_exact_at(into, position)
     }
 
-    fn forget(&self, position: u64, bytes: u64) {
+    fn evict(&self, position: u64, bytes: u64) {
         let end = position.saturating_add(bytes).min(self.bytes());
         let range = usize::try_from(position).ok().zip(usize::try_from(end).ok()).map(|(from, to)| from..to);
         let Some(pages) = range.and_then(|range| self.map.get(range)) else { return };
@@ -392,9 +396,9 @@ impl Region for MmapRegion {
         });
     }
 
-    fn expect(&self, position: u64, bytes: u64) {
-        // Asking the kernel about all pages takes longer than the log takes to read them.
-        if (0..PROBES).all(|probe| self.has_page(position + bytes / PROBES * probe)) {
+    fn prefetch(&self, position: u64, bytes: u64) {
+        // Probe a few pages first, because a prefetch of cached pages takes longer than reading them.
+        if (0..PROBES).all(|probe| self.is_page_cached(position + bytes / PROBES * probe)) {
             return;
         }
         // A length of 0 would mean the rest of the file. If the kernel ignores the hint, that only costs
@@ -406,8 +410,10 @@ impl Region for MmapRegion {
     fn is_in_memory(&self, position: u64, bytes: u64) -> bool {
         let (page, last) = (PAGE_BYTES as u64, position + bytes.saturating_sub(1));
         let step = (bytes / PROBES).max(page);
-        (position..=last).step_by(usize::try_from(step).unwrap_or(usize::MAX)).all(|at| self.has_page(at))
-            && (position / page == last / page || self.has_page(last))
+        (position..=last)
+            .step_by(usize::try_from(step).unwrap_or(usize::MAX))
+            .all(|at| self.is_page_cached(at))
+            && (position / page == last / page || self.is_page_cached(last))
     }
 }
 
@@ -416,17 +422,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_segment_that_the_log_overtakes_is_as_good_as_others() {
+    fn segment_is_valid_if_priority_is_raised_during_zero_fill() {
         const BYTES: u64 = 64 << 20;
         let directory = tempfile::tempdir().unwrap();
         let disk = MmapDisk::open(directory.path()).unwrap();
-        let (haste, path) = (Haste::default(), directory.path().join("file"));
+        let (priority, path) = (IoPriority::default(), directory.path().join("file"));
         let region = thread::scope(|scope| {
-            let made = scope.spawn(|| disk.create("file", BYTES, &haste));
-            // It has its length as soon as it is reserved.
-            while !made.is_finished() && fs::metadata(&path).map_or(0, |file| file.len()) < BYTES {}
-            haste.set(true);
-            made.join().unwrap()
+            let created = scope.spawn(|| disk.create("file", BYTES, &priority));
+            // The file has its full length as soon as it is allocated.
+            while !created.is_finished() && fs::metadata(&path).map_or(0, |file| file.len()) < BYTES {}
+            priority.set_high(true);
+            created.join().unwrap()
         })
         .unwrap();
         region.write_at(BYTES / 2, &[Bytes::from(vec![1; PAGE_BYTES])]).unwrap();

@@ -1,61 +1,59 @@
-//! The disk as the log sees it: one directory, and files of fixed length.
+//! The storage abstraction of the log: one directory of fixed-length files.
 //!
-//! There are three implementations. `mmap` is a directory on a real machine. `read_only` is the same
-//! directory for a caller who only inspects it. `memory` is for tests and for the simulator, which can crash
-//! it at any moment. The code above this file is the same for all three.
+//! There are three implementations. `mmap` is a directory on a real file system. `read_only` opens such a directory for
+//! inspection. `memory` is for tests and the simulator, which can crash it at any moment. The rest of the crate does
+//! not depend on which one is used.
 
 #[cfg(feature = "mmap")]
-mod directory;
-#[cfg(feature = "mmap")]
-pub mod headroom;
+mod fs_helpers;
 #[cfg(any(test, feature = "memory"))]
 pub mod memory;
 #[cfg(feature = "mmap")]
 pub mod mmap;
-pub mod prefixed;
 #[cfg(feature = "mmap")]
 pub mod read_only;
 #[cfg(feature = "mmap")]
-mod sector;
+pub mod resource_limits;
+#[cfg(feature = "mmap")]
+mod sector_size;
+pub mod virtual_subdirectory;
 
-use std::fmt::Debug;
-use std::io;
-use std::sync::Arc;
+use std::{fmt::Debug, io, sync::Arc};
 
 use bytes::Bytes;
 
-use crate::Haste;
+use crate::IoPriority;
 
-/// Every disk writes a sector of this size whole or not at all. Bytes.
+/// Minimum sector size in bytes. Every disk writes a sector of this size atomically.
 pub const SECTOR_BYTES_MIN: u32 = 512;
-/// The largest sector that a log can begin its blocks on. Bytes.
+/// Maximum sector size in bytes to which a log can align its blocks.
 pub const SECTOR_BYTES_MAX: u32 = 64 << 10;
-/// Size of a page of the page cache, which the kernel writes at once. Bytes.
+/// Size in bytes of a page of the page cache, the unit in which the kernel writes.
 #[cfg(any(test, feature = "memory", feature = "mmap"))]
 const PAGE_BYTES: usize = 4096;
-/// Largest file that [`Disk::read`] brings into memory. Bytes.
+/// Maximum size in bytes of a file that [`Disk::read`] loads into memory.
 pub const SMALL_FILE_BYTES_MAX: u64 = 512 << 20;
 
-/// Error numbers of Linux that [`io::ErrorKind`] has no name for: too many open files in this process
-/// (`EMFILE`), and on the whole machine.
+/// Linux error number for too many open files in this process. It has no [`io::ErrorKind`], and neither has `ENFILE`,
+/// the system-wide equivalent.
 const EMFILE: i32 = 24;
 const ENFILE: i32 = 23;
 
-/// A resource that may run out when the log makes another file. It can become available again.
+/// A resource that can be temporarily exhausted when the log creates a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Resource {
-    /// Space on the disk.
+pub enum OsResource {
+    /// Disk space.
     Disk,
-    /// Open files.
+    /// File descriptors.
     Files,
     /// Mapped memory.
     Memory,
 }
 
-impl Resource {
-    /// The resource that ran out, if this error says so.
+impl OsResource {
+    /// Returns the exhausted resource, if `error` indicates one.
     #[must_use]
-    pub fn lacked_by(error: &io::Error) -> Option<Self> {
+    pub fn from_error(error: &io::Error) -> Option<Self> {
         match (error.kind(), error.raw_os_error()) {
             (io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded, _) => Some(Self::Disk),
             (io::ErrorKind::OutOfMemory, _) => Some(Self::Memory),
@@ -65,140 +63,140 @@ impl Resource {
     }
 }
 
-/// One directory. Only one process uses it at a time.
+/// A directory of files, used by one process at a time.
 pub trait Disk: Send + Sync + Debug {
-    /// The names of all files in ascending order, without the disk's own files (lock, temporary files). The
-    /// disk syncs the directory first. So after any later crash, the listed files are still there, and no
-    /// others appear.
+    /// Returns the names of all files in ascending order, excluding the lock file and temporary files. Syncs the
+    /// directory first, so that a later crash neither loses a listed file nor brings back a deleted one.
     ///
     /// # Errors
-    /// Whatever the directory answers.
+    /// Returns an I/O error if the directory cannot be synced or read.
     fn list(&self) -> io::Result<Vec<String>>;
 
-    /// Makes a file of `bytes` zeros, and syncs the file and the directory. The zeros are written, so that later syncs
-    /// are fast. Without haste, the disk may pause between writes. If haste begins meanwhile, it may only reserve the
-    /// rest. A crash in the middle may leave a shorter file of zeros; an error leaves no file.
+    /// Creates a file of `bytes` zeros, and syncs the file and the directory. The zeros are actually written, so that
+    /// later syncs are fast. At low priority, the disk may pause between writes. If the priority is raised meanwhile,
+    /// the rest of the file may be allocated without writing zeros. A crash may leave a shorter file of zeros; an error
+    /// leaves no file.
     ///
     /// # Errors
-    /// `AlreadyExists`; an error for a lacking [`Resource`], which may pass; or any other error of the file
-    /// system.
-    fn create(&self, name: &str, bytes: u64, haste: &Haste) -> io::Result<Arc<dyn Region>>;
+    /// Returns `AlreadyExists` if the file exists, a possibly transient error if an [`OsResource`] is exhausted, or any
+    /// other file system error.
+    fn create(&self, name: &str, bytes: u64, priority: &IoPriority) -> io::Result<Arc<dyn FixedSizeFile>>;
 
-    /// Opens an existing file. First drops its clean pages from the page cache, so that recovery reads what
-    /// is really on the disk.
+    /// Opens an existing file. First evicts its clean pages from the page cache, so that recovery reads what is really
+    /// on disk.
     ///
     /// # Errors
-    /// `NotFound`, or whatever the file system answers.
-    fn open(&self, name: &str) -> io::Result<Arc<dyn Region>>;
+    /// Returns `NotFound` if the file does not exist, or any other file system error.
+    fn open(&self, name: &str) -> io::Result<Arc<dyn FixedSizeFile>>;
 
     /// Like [`Self::open`], but leaves the pages of the file in the page cache.
     ///
     /// # Errors
-    /// Those of [`Self::open`].
-    fn open_cached(&self, name: &str) -> io::Result<Arc<dyn Region>> {
+    /// Fails in the same cases as [`Self::open`].
+    fn open_cached(&self, name: &str) -> io::Result<Arc<dyn FixedSizeFile>> {
         self.open(name)
     }
 
-    /// The content of a small file, `None` if it does not exist.
+    /// Reads a small file into memory. Returns `None` if it does not exist.
     ///
     /// # Errors
-    /// `InvalidData` above [`SMALL_FILE_BYTES_MAX`], or whatever the file system answers.
+    /// Returns `InvalidData` if the file exceeds [`SMALL_FILE_BYTES_MAX`], or any other file system error.
     fn read(&self, name: &str) -> io::Result<Option<Bytes>>;
 
-    /// Replaces the whole content of a file, or nothing of it: writes a temporary file, syncs it, renames it,
-    /// and syncs the directory.
+    /// Atomically replaces the content of a file: writes a temporary file, syncs it, renames it, and syncs the
+    /// directory.
     ///
     /// # Errors
-    /// Whatever the file system answers. The file then holds the old or the new content.
+    /// Returns an I/O error if any of these steps fails. The file then holds either the old or the new content.
     fn replace(&self, name: &str, content: &[u8]) -> io::Result<()> {
-        self.replace_with(name, &[content], &Haste::at_once())
+        self.replace_with(name, &[content], &IoPriority::high())
     }
 
-    /// The same, with a content in several pieces. Without haste, the disk is left to others between two parts of it.
+    /// Like [`Self::replace`], but takes the content in several chunks. At low priority, the write pauses periodically
+    /// to leave the disk to other writers.
     ///
     /// # Errors
-    /// As above.
-    fn replace_with(&self, name: &str, pieces: &[&[u8]], haste: &Haste) -> io::Result<()>;
+    /// Fails in the same cases as [`Self::replace`].
+    fn replace_with(&self, name: &str, chunks: &[&[u8]], priority: &IoPriority) -> io::Result<()>;
 
-    /// The size of a sector, which the disk writes whole or not at all, as far as the disk reports it. Bytes,
-    /// a power of two from [`SECTOR_BYTES_MIN`] to [`SECTOR_BYTES_MAX`].
+    /// Returns the size in bytes of the disk's atomic write unit, as reported by the device. It is a power of two from
+    /// [`SECTOR_BYTES_MIN`] to [`SECTOR_BYTES_MAX`].
     fn sector_bytes(&self) -> u32 {
         SECTOR_BYTES_MIN
     }
 
-    /// Gives a file another name, and syncs the directory. A file that had the new name is gone. After a crash, the
-    /// file has either the old name or the new one. Regions of both files that are open stay readable.
+    /// Atomically renames a file and syncs the directory. An existing file with the new name is replaced. Open handles
+    /// to both files stay readable.
     ///
     /// # Errors
-    /// `NotFound`, or whatever the file system answers.
+    /// Returns `NotFound` if `from` does not exist, or any other file system error.
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
 
-    /// Removes a file and syncs the directory. Regions of the file that are open stay readable.
+    /// Deletes a file and syncs the directory. Open handles to the file stay readable.
     ///
     /// # Errors
-    /// `NotFound`, or whatever the file system answers.
+    /// Returns `NotFound` if the file does not exist, or any other file system error.
     fn remove(&self, name: &str) -> io::Result<()>;
 }
 
-/// One file, whose length never changes.
-pub trait Region: Send + Sync + Debug {
-    /// Its name in the directory.
+/// An open file of fixed length.
+pub trait FixedSizeFile: Send + Sync + Debug {
+    /// Returns the name of the file in its directory.
     fn name(&self) -> &str;
 
-    /// Its length in bytes.
+    /// Returns the length of the file in bytes.
     fn bytes(&self) -> u64;
 
-    /// Writes the chunks one after another, beginning at `position`.
+    /// Writes the chunks contiguously, starting at `position`.
     ///
     /// # Errors
-    /// `InvalidInput` if the chunks reach beyond the end of the file, or any error of the file system. After
-    /// an error, any part of the chunks may have been written.
+    /// Returns `InvalidInput` if the chunks extend past the end of the file, or any other file system error. After an
+    /// error, any part of the chunks may have been written.
     fn write_at(&self, position: u64, chunks: &[Bytes]) -> io::Result<()>;
 
-    /// Like [`Self::write_at`], for a caller who knows that only zeros follow the chunks. The disk may write
-    /// some of those zeros again. It can then write whole pages and need not read them first.
+    /// Like [`Self::write_at`], but the caller guarantees that only zeros follow the chunks. The disk may rewrite some
+    /// of those zeros, so that it writes whole pages and avoids a read-modify-write.
     ///
     /// # Errors
-    /// Those of [`Self::write_at`].
+    /// Fails in the same cases as [`Self::write_at`].
     fn append_at(&self, position: u64, chunks: &[Bytes]) -> io::Result<()> {
         self.write_at(position, chunks)
     }
 
-    /// Returns once everything written before is on the disk.
+    /// Blocks until all earlier writes are durable (`fdatasync`).
     ///
     /// # Errors
-    /// Any error of the file system. Nobody knows then which of the written bytes are on the disk. Never
+    /// Returns an I/O error if the sync fails. It is then unknown which writes are durable, and the caller must never
     /// retry.
     fn sync(&self) -> io::Result<()>;
 
-    /// `bytes` bytes from `position` on, without a copy if the disk can do that. Nobody may write to this
-    /// range any more.
+    /// Reads `bytes` bytes at `position`, without copying if possible. The range must never be written again.
     ///
     /// # Errors
-    /// `InvalidInput` if the range reaches beyond the end, or whatever the file system answers.
+    /// Returns `InvalidInput` if the range extends past the end of the file, or any other file system error.
     fn read(&self, position: u64, bytes: usize) -> io::Result<Bytes>;
 
-    /// A hint that nobody is expected to read this range soon, so the kernel can reuse its pages. A later
-    /// read returns the same bytes, perhaps from the disk. `position` is a multiple of the page size.
-    fn forget(&self, _position: u64, _bytes: u64) {}
+    /// Hints that this range will not be read soon, so the kernel can evict its pages. A later read returns the same
+    /// bytes, possibly from disk. `position` must be a multiple of the page size.
+    fn evict(&self, _position: u64, _bytes: u64) {}
 
-    /// A hint that somebody is about to read this range. Does not wait for the disk.
-    fn expect(&self, _position: u64, _bytes: u64) {}
+    /// Hints that this range will be read soon, so the kernel can prefetch it. Does not block.
+    fn prefetch(&self, _position: u64, _bytes: u64) {}
 
-    /// Whether this range can be read without waiting for the disk. Checks only a few pages of it.
+    /// Returns whether this range can be read without blocking on the disk. Samples only a few of its pages.
     fn is_in_memory(&self, _position: u64, _bytes: u64) -> bool {
         true
     }
 
-    /// Fills `into` with the bytes from `position` on, through a read call. A bad sector then causes an
-    /// error, where a memory map would cause a signal.
+    /// Fills `into` with the bytes at `position`, using a read system call. A bad sector then causes an error, whereas
+    /// a memory map would raise a signal.
     ///
     /// # Errors
-    /// `InvalidInput` if the range reaches beyond the end, or whatever the file system answers.
-    fn scan(&self, position: u64, into: &mut [u8]) -> io::Result<()>;
+    /// Returns `InvalidInput` if the range extends past the end of the file, or any other file system error.
+    fn read_into(&self, position: u64, into: &mut [u8]) -> io::Result<()>;
 }
 
-/// Checks that a range lies inside a file of this length.
+/// Checks that a byte range is within a file of `file_bytes` bytes.
 #[cfg(any(test, feature = "memory", feature = "mmap"))]
 fn check_range(name: &str, file_bytes: u64, position: u64, bytes: u64) -> io::Result<()> {
     match position.checked_add(bytes) {
@@ -206,7 +204,7 @@ fn check_range(name: &str, file_bytes: u64, position: u64, bytes: u64) -> io::Re
         _ => Err(io::Error::new(
             io::ErrorKind::InvalidInput,
             format!(
-                "{bytes} bytes at {position} reach beyond the end of {name}, which has {file_bytes} bytes"
+                "{bytes} bytes at offset {position} extend past the end of {name}, which has {file_bytes} bytes"
             ),
         )),
     }

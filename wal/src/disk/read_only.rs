@@ -1,27 +1,30 @@
-//! A directory on a real machine, opened only for reading. This disk never makes, changes or syncs a file.
+//! A read-only [`Disk`] on a real file system. It never creates, modifies or syncs a file.
 //!
-//! A reader must not see a log while a broker writes it, and no broker may start while somebody reads. So
-//! this disk takes the lock shared: other readers may hold it too, but no broker. A directory without the
-//! file `LOCK` was never opened by a broker; it may be a copy, for example. Such a directory is read without
-//! a lock, because making the file would change the directory.
+//! A reader must not see a log while a broker writes it, so this disk takes a shared lock, which admits other readers
+//! but no broker. A directory without the file `LOCK`, such as a copy, was never opened by a broker. It is read without
+//! a lock, because creating the file would modify the directory.
 //!
-//! Files are read, not mapped. So a bad sector causes an error that names the file, not a signal. No file
-//! stays open, because a log may have more segments than a process may have open files.
+//! Files are read, not mapped, so a bad sector causes an error that names the file instead of a signal. No file stays
+//! open, because a log may have more segments than the process's limit on open files.
 
-use std::fs::{File, TryLockError};
-use std::io;
-use std::os::unix::fs::FileExt;
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::{
+    fs::{File, TryLockError},
+    io,
+    os::unix::fs::FileExt,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
 
 use bytes::Bytes;
 use rustix::fs::Advice;
 
-use super::directory::{self, LOCK, OpenDirError};
-use super::{Disk, Region, check_range};
-use crate::Haste;
+use super::{
+    Disk, FixedSizeFile, check_range,
+    fs_helpers::{self, LOCK, OpenDirError},
+};
+use crate::IoPriority;
 
-/// A directory on a real machine, opened only for reading.
+/// A directory on a real file system, opened read-only.
 #[derive(Debug)]
 pub struct ReadOnlyDisk {
     directory: Arc<Directory>,
@@ -30,7 +33,7 @@ pub struct ReadOnlyDisk {
 #[derive(Debug)]
 struct Directory {
     path: PathBuf,
-    /// A shared lock, held as long as this disk or any region of it is open.
+    /// A shared lock, held as long as this disk or any of its files is open.
     _lock: Option<File>,
 }
 
@@ -42,16 +45,17 @@ struct ReadOnlyRegion {
 }
 
 impl ReadOnlyDisk {
-    /// Opens an existing directory that no broker has open. No broker can open it while this disk or any
-    /// region of it exists.
+    /// Opens an existing directory that no broker is using. No broker can open it until this disk and all its open
+    /// files are dropped.
     ///
     /// # Errors
-    /// The directory does not exist or is in use by another process, or the file system failed.
+    /// Returns [`OpenDirError::NotFound`] if the directory does not exist, [`OpenDirError::InUse`] if a broker has
+    /// locked it, and [`OpenDirError::Io`] if the file system fails.
     pub fn open(directory: impl AsRef<Path>) -> Result<Self, OpenDirError> {
         let path = directory.as_ref().to_path_buf();
         let failed = |operation, source| OpenDirError::Io { operation, path: path.clone(), source };
         if !path.is_dir() {
-            return Err(OpenDirError::Absent { path });
+            return Err(OpenDirError::NotFound { path });
         }
         let lock = match File::open(path.join(LOCK)) {
             Ok(lock) => lock,
@@ -72,14 +76,14 @@ impl ReadOnlyDisk {
 
 impl Disk for ReadOnlyDisk {
     fn list(&self) -> io::Result<Vec<String>> {
-        directory::names(&self.directory.path)
+        fs_helpers::list_files(&self.directory.path)
     }
 
-    fn create(&self, name: &str, _bytes: u64, _haste: &Haste) -> io::Result<Arc<dyn Region>> {
-        Err(refused(name))
+    fn create(&self, name: &str, _bytes: u64, _priority: &IoPriority) -> io::Result<Arc<dyn FixedSizeFile>> {
+        Err(read_only_error(name))
     }
 
-    fn open(&self, name: &str) -> io::Result<Arc<dyn Region>> {
+    fn open(&self, name: &str) -> io::Result<Arc<dyn FixedSizeFile>> {
         let file = File::open(self.directory.path.join(name))?;
         rustix::fs::fadvise(&file, 0, None, Advice::DontNeed)?;
         let (name, bytes) = (name.to_owned(), file.metadata()?.len());
@@ -87,23 +91,23 @@ impl Disk for ReadOnlyDisk {
     }
 
     fn read(&self, name: &str) -> io::Result<Option<Bytes>> {
-        directory::small_file(&self.directory.path.join(name))
+        fs_helpers::read_small_file(&self.directory.path.join(name))
     }
 
-    fn replace_with(&self, name: &str, _pieces: &[&[u8]], _haste: &Haste) -> io::Result<()> {
-        Err(refused(name))
+    fn replace_with(&self, name: &str, _chunks: &[&[u8]], _priority: &IoPriority) -> io::Result<()> {
+        Err(read_only_error(name))
     }
 
     fn rename(&self, from: &str, _to: &str) -> io::Result<()> {
-        Err(refused(from))
+        Err(read_only_error(from))
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
-        Err(refused(name))
+        Err(read_only_error(name))
     }
 }
 
-impl Region for ReadOnlyRegion {
+impl FixedSizeFile for ReadOnlyRegion {
     fn name(&self) -> &str {
         &self.name
     }
@@ -113,26 +117,26 @@ impl Region for ReadOnlyRegion {
     }
 
     fn write_at(&self, _position: u64, _chunks: &[Bytes]) -> io::Result<()> {
-        Err(refused(&self.name))
+        Err(read_only_error(&self.name))
     }
 
     fn sync(&self) -> io::Result<()> {
-        Err(refused(&self.name))
+        Err(read_only_error(&self.name))
     }
 
     fn read(&self, position: u64, bytes: usize) -> io::Result<Bytes> {
         let mut content = vec![0; bytes];
-        self.scan(position, &mut content)?;
+        self.read_into(position, &mut content)?;
         Ok(content.into())
     }
 
-    fn scan(&self, position: u64, into: &mut [u8]) -> io::Result<()> {
+    fn read_into(&self, position: u64, into: &mut [u8]) -> io::Result<()> {
         check_range(&self.name, self.bytes, position, into.len() as u64)?;
         File::open(self.directory.path.join(&self.name))?.read_exact_at(into, position)
     }
 }
 
-fn refused(name: &str) -> io::Error {
-    let why = format!("{name} is in a directory that is only looked at");
-    io::Error::new(io::ErrorKind::ReadOnlyFilesystem, why)
+fn read_only_error(name: &str) -> io::Error {
+    let message = format!("cannot modify {name}: the directory is open read-only");
+    io::Error::new(io::ErrorKind::ReadOnlyFilesystem, message)
 }

@@ -1,103 +1,109 @@
-//! A checkpoint: the state of the state machine at one index, in one sections file. With it, a broker can
+//! Checkpoint files. A checkpoint stores the state machine at one index in a sections file, so that a broker can
 //! rebuild its state without the log before that index.
 //!
-//! The checkpoint at index 0 is the genesis: it names the first members. Every data directory has it from the
-//! start. The broker defines what the sections mean; this file only adds the entry after which the state
-//! holds.
+//! The checkpoint at index 0 is the initial checkpoint, which lists the initial members. Every data directory has it
+//! from the start. The broker defines the meaning of the sections; this module only adds the position of the last
+//! included entry.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use crate::format::entry::{u32_at, u64_at};
-use crate::format::sections::{File, FileError, Section};
-use crate::{Disk, Haste, Index, Position, SyncError, Term};
+use crate::{
+    Disk, EntryId, Index, IoPriority, SyncError, Term,
+    format::{
+        entry::{u32_at, u64_at},
+        sections_file::{FileSection, MultiSectionFile, MultiSectionFileError},
+    },
+};
 
 const PREFIX: &str = "checkpoint-";
 
-/// Id of the section that holds the position. No other section may have this id.
-const POSITION: u32 = u32::MAX;
+/// Id of the section that holds the checkpoint's log position. No other section may have this id.
+const POSITION_SECTION: u32 = u32::MAX;
 const POSITION_BYTES: usize = 20;
 
-/// The state, and the last entry that it includes.
+/// The serialized state machine, with the position of the last entry applied to it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Checkpoint {
-    /// Index of the last entry that the state includes; 0 for the genesis.
+    /// Index of the last entry that the state includes; 0 for the initial checkpoint.
     pub index: Index,
-    /// Term of that entry.
+    /// Term of the last included entry.
     pub term: Term,
-    /// Chained checksum of that entry.
+    /// Chained checksum of the last included entry.
     pub chain: u32,
-    /// The state. No section here may have the id `u32::MAX`, which holds the position.
-    pub sections: Vec<Section>,
+    /// The serialized state machine. No section may have the id `u32::MAX`, which is reserved for the log position.
+    pub sections: Vec<FileSection>,
 }
 
-/// Why a checkpoint could not be written or read.
+/// An error from reading or writing a checkpoint.
 #[derive(Debug, thiserror::Error)]
 pub enum CheckpointError {
-    /// The file has no valid position, or its position has another index than its name.
+    /// The file has no valid position section, or the index in that section differs from the index in the file name.
     #[error(
-        "{name} does not say after which entry it holds: keep the directory as it is and do not run a broker on it"
+        "{name} does not record a valid log position: leave the directory unchanged and do not start a broker on it"
     )]
     NoPosition {
-        /// The file.
+        /// Name of the checkpoint file.
         name: String,
     },
-    /// The file could not be read or written.
+    /// The checkpoint file could not be read or written.
     #[error(transparent)]
-    File(#[from] FileError),
+    File(#[from] MultiSectionFileError),
 }
 
 impl Checkpoint {
-    /// The entry after which the state holds.
+    /// Returns the position of the last entry that the state includes.
     #[must_use]
-    pub fn position(&self) -> Position {
-        Position { index: self.index, term: self.term, chain: self.chain }
+    pub fn position(&self) -> EntryId {
+        EntryId { index: self.index, term: self.term, chain: self.chain }
     }
 
-    /// The content of the section `id`.
+    /// Returns the content of the section `id`, if it exists.
     #[must_use]
     pub fn section(&self, id: u32) -> Option<Bytes> {
-        self.sections.iter().find(|section| section.id == id).map(Section::content)
+        self.sections.iter().find(|section| section.id == id).map(FileSection::content)
     }
 
-    /// Writes the checkpoint to its file. The file is whole and synced before this returns. Older checkpoints
-    /// stay. Without haste, this leaves most of the disk's time to others.
+    /// Atomically writes and syncs the checkpoint file. Older checkpoints are kept. At low priority, the write is
+    /// throttled to leave most of the disk bandwidth to other writers.
     ///
     /// # Errors
-    /// An error of the file. Also if a section has the reserved id `u32::MAX`.
-    pub fn save(&self, disk: &dyn Disk, haste: &Haste) -> Result<(), CheckpointError> {
+    /// Returns [`CheckpointError::File`] if the write fails, if the sections exceed the limits of a sections file, or
+    /// if a section has a duplicate id or the reserved id `u32::MAX`.
+    pub fn save(&self, disk: &dyn Disk, priority: &IoPriority) -> Result<(), CheckpointError> {
         let mut position = BytesMut::with_capacity(POSITION_BYTES);
         position.put_u64_le(self.index);
         position.put_u64_le(self.term);
         position.put_u32_le(self.chain);
-        let mut sections = vec![Section::new(POSITION, position)];
+        let mut sections = vec![FileSection::new(POSITION_SECTION, position)];
         sections.extend(self.sections.iter().cloned());
-        Ok(File { sections }.save(disk, &file_name(self.index), haste)?)
+        Ok(MultiSectionFile { sections }.save(disk, &file_name(self.index), priority)?)
     }
 
-    /// The content of the file of the checkpoint at `index`, not verified; `None` if there is no such file.
+    /// Returns the raw, unverified content of the checkpoint file at `index`, or `None` if the file does not exist.
     ///
     /// # Errors
-    /// If the file cannot be read.
-    pub fn image(disk: &dyn Disk, index: Index) -> Result<Option<Bytes>, CheckpointError> {
+    /// Returns [`CheckpointError::File`] if the file cannot be read.
+    pub fn read_raw(disk: &dyn Disk, index: Index) -> Result<Option<Bytes>, CheckpointError> {
         let name = file_name(index);
-        disk.read(&name).map_err(|source| FileError::Io { operation: "read", name, source }.into())
+        disk.read(&name)
+            .map_err(|source| MultiSectionFileError::Io { operation: "read", name, source }.into())
     }
 
-    /// Writes such a content. [`Self::load`] verifies it.
+    /// Atomically writes `content` as the checkpoint file at `index`, without verifying it. [`Self::load`] verifies it.
     ///
     /// # Errors
-    /// The error of the disk.
-    pub fn write_image(disk: &dyn Disk, index: Index, content: &[u8]) -> Result<(), SyncError> {
+    /// Returns [`SyncError`] if the write or the sync fails.
+    pub fn write_raw(disk: &dyn Disk, index: Index, content: &[u8]) -> Result<(), SyncError> {
         let name = file_name(index);
         disk.replace(&name, content).map_err(|source| SyncError::new("write", &name, source))
     }
 
-    /// The indexes of all checkpoints in the directory, the highest first.
+    /// Returns the indexes of all checkpoints in the directory, highest first.
     ///
     /// # Errors
-    /// If the directory cannot be read.
+    /// Returns [`CheckpointError::File`] if the directory cannot be listed.
     pub fn list(disk: &dyn Disk) -> Result<Vec<Index>, CheckpointError> {
-        let names = disk.list().map_err(|source| FileError::Io {
+        let names = disk.list().map_err(|source| MultiSectionFileError::Io {
             operation: "list",
             name: "the data directory".into(),
             source,
@@ -107,10 +113,10 @@ impl Checkpoint {
         Ok(all)
     }
 
-    /// Removes all checkpoints but the newest ones and the genesis.
+    /// Deletes all checkpoints except the `kept` newest ones and the initial checkpoint at index 0.
     ///
     /// # Errors
-    /// If the directory cannot be read, or a file cannot be removed.
+    /// Returns [`CheckpointError::File`] if the directory cannot be listed or a file cannot be deleted.
     pub fn prune(disk: &dyn Disk, kept: usize) -> Result<(), CheckpointError> {
         for index in Self::list(disk)?.into_iter().skip(kept).filter(|index| *index > 0) {
             Self::remove(disk, index)?;
@@ -118,48 +124,51 @@ impl Checkpoint {
         Ok(())
     }
 
-    /// Removes the checkpoint at `index`, because it is damaged and a later one is there.
+    /// Deletes the checkpoint at `index`, for example because it is corrupt and a later checkpoint exists.
     ///
     /// # Errors
-    /// If the file cannot be removed.
+    /// Returns [`CheckpointError::File`] if the file cannot be deleted.
     pub fn remove(disk: &dyn Disk, index: Index) -> Result<(), CheckpointError> {
         let name = file_name(index);
-        disk.remove(&name).map_err(|source| FileError::Io { operation: "remove", name, source }.into())
+        disk.remove(&name)
+            .map_err(|source| MultiSectionFileError::Io { operation: "remove", name, source }.into())
     }
 
-    /// Reads the checkpoint with the highest index; `None` if the directory has no checkpoint.
+    /// Loads the checkpoint with the highest index. Returns `None` if the directory has no checkpoint.
     ///
     /// # Errors
-    /// Whatever is wrong with the checkpoint with the highest index. This never falls back to an older one.
+    /// Fails if the directory cannot be listed, or if [`Self::load`] fails for that checkpoint. Never falls back to an
+    /// older checkpoint.
     pub fn load_latest(disk: &dyn Disk) -> Result<Option<Self>, CheckpointError> {
         Self::list(disk)?.first().map_or(Ok(None), |index| Self::load(disk, *index))
     }
 
-    /// Reads the checkpoint at `index`; `None` if the directory has no checkpoint there.
+    /// Loads and verifies the checkpoint at `index`. Returns `None` if it does not exist.
     ///
     /// # Errors
-    /// Whatever is wrong with that checkpoint.
+    /// Returns [`CheckpointError::File`] if the file cannot be read, and otherwise fails as [`Self::decode`] does.
     pub fn load(disk: &dyn Disk, index: Index) -> Result<Option<Self>, CheckpointError> {
-        Self::image(disk, index)?.map(|content| Self::decode(index, &content)).transpose()
+        Self::read_raw(disk, index)?.map(|content| Self::decode(index, &content)).transpose()
     }
 
-    /// Reads the content of the file of the checkpoint at `index`.
+    /// Decodes and verifies the raw content of the checkpoint file at `index`.
     ///
     /// # Errors
-    /// Whatever is wrong with it.
+    /// Returns [`CheckpointError::File`] if the content is corrupt or has a newer format, and
+    /// [`CheckpointError::NoPosition`] if its position is missing or does not match `index`.
     pub fn decode(index: Index, content: &Bytes) -> Result<Self, CheckpointError> {
         let name = file_name(index);
-        let mut file = File::decode(&name, content)?;
-        let position = file.section(POSITION).filter(|content| content.len() == POSITION_BYTES);
+        let mut file = MultiSectionFile::decode(&name, content)?;
+        let position = file.section(POSITION_SECTION).filter(|content| content.len() == POSITION_BYTES);
         let position = position.filter(|content| u64_at(content, 0) == index);
         let Some(position) = position else { return Err(CheckpointError::NoPosition { name }) };
-        file.sections.retain(|section| section.id != POSITION);
+        file.sections.retain(|section| section.id != POSITION_SECTION);
         let (term, chain) = (u64_at(&position, 8), u32_at(&position, 16));
         Ok(Self { index, term, chain, sections: file.sections })
     }
 }
 
-/// The indexes of all checkpoints, taken from the names of their files.
+/// Returns the checkpoint indexes that occur in these file names.
 pub(crate) fn indexes(names: &[String]) -> impl Iterator<Item = Index> {
     names.iter().filter_map(|name| file_index(name))
 }

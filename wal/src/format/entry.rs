@@ -1,4 +1,4 @@
-//! One entry of the log. Its bytes are the same on every broker.
+//! The entry format. An entry has the same bytes on every broker.
 //!
 //! ```text
 //!   0        4      5       6        8           16         24        28
@@ -6,36 +6,36 @@
 //!   | u32    | u8   | u8    | u16    | u64       | u64      | u32     | `length` bytes
 //! ```
 //!
-//! All numbers are little endian. `flags` and `zero` are 0 in this format. If one of them is not 0, the entry
-//! is damaged or has a later format, and the broker does not serve it.
+//! All integers are little endian. `flags` and `zero` are 0 in this format. An entry with other values is corrupt or
+//! has a newer format, and the broker does not serve it.
 //!
-//! `chain` ties every entry to all entries before it: `chain(i) = CRC32(chain(i-1), index, term, kind,
-//! data)`, and `chain(0) = CRC32(cluster id)`. If two brokers have the same chain at an index, their logs are
-//! the same up to that index. The chain also finds an entry that is whole but at the wrong place, for example
-//! after a stale or misdirected write. A checksum of the entry alone would miss that.
+//! `chain` is a chained checksum that covers the entry and all entries before it: `chain(i) = CRC32(chain(i-1), index,
+//! term, kind, data)`, and `chain(0) = CRC32(cluster id)`. If two brokers have the same chained checksum at an index,
+//! their logs are identical up to that index. It also detects an intact entry in the wrong location, for example after
+//! a stale or misdirected write, which a per-entry checksum would miss.
 
 use bytes::{BufMut, Bytes};
 
-/// Position of an entry in the log. The first entry has index 1; index 0 is the position before it.
+/// A Raft log index. The first entry has index 1; index 0 is the position before it.
 pub type Index = u64;
 
-/// Number of a leadership. Terms never fall along the log; 0 is the term before the first election.
+/// A Raft term. Terms never decrease along the log; 0 is the term before the first election.
 pub type Term = u64;
 
-/// Bytes of an entry before its data.
+/// Size of an entry header in bytes.
 pub const ENTRY_HEADER_BYTES: usize = 28;
 
-/// What the data of an entry is.
+/// The type of an entry's payload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
-pub enum Kind {
+pub enum EntryKind {
     /// A command for the state machine.
     Normal = 1,
-    /// A change of the members. Raft treats it differently.
+    /// A Raft membership change.
     ConfChange = 2,
 }
 
-impl Kind {
+impl EntryKind {
     fn from_byte(byte: u8) -> Option<Self> {
         match byte {
             1 => Some(Self::Normal),
@@ -45,70 +45,71 @@ impl Kind {
     }
 }
 
-/// One entry of the log.
+/// A Raft log entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
-    /// Its place.
+    /// Index of the entry in the log.
     pub index: Index,
-    /// Term of the leader that proposed it.
+    /// Term of the leader that proposed the entry.
     pub term: Term,
-    /// What its data is.
-    pub kind: Kind,
-    /// The log does not interpret it. May be empty.
+    /// Type of the payload.
+    pub kind: EntryKind,
+    /// The payload, which is opaque to the log. May be empty.
     pub data: Bytes,
 }
 
 impl Entry {
-    /// Bytes of the entry in a block: header and data.
+    /// Returns the encoded size of the entry in bytes, including its header.
     #[must_use]
     pub fn encoded_bytes(&self) -> usize {
         ENTRY_HEADER_BYTES + self.data.len()
     }
 }
 
-/// An entry's position in the history, without its data. The next entry builds on it.
+/// Identifies an entry by its index, term and chained checksum, without its data.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Position {
+pub struct EntryId {
     /// Index of the entry.
     pub index: Index,
-    /// Its term.
+    /// Term of the entry.
     pub term: Term,
     /// The chained checksum up to and including this entry.
     pub chain: u32,
 }
 
-impl Position {
-    /// The position before the first entry of a cluster's log.
+impl EntryId {
+    /// Returns the id of index 0, the position before the first entry of a cluster's log.
     #[must_use]
     pub fn start(cluster: &[u8; 16]) -> Self {
         Self { index: 0, term: 0, chain: chain_start(cluster) }
     }
 
-    /// The position of `entry`, which follows this one.
+    /// Returns the id of `entry`, which must directly follow the entry that `self` identifies.
     #[must_use]
-    pub fn then(self, entry: &Entry) -> Self {
+    pub fn advance(self, entry: &Entry) -> Self {
         Self { index: entry.index, term: entry.term, chain: chain(self.chain, entry) }
     }
 }
 
-/// The chained checksum of `entry`, computed from that of the previous entry.
+/// Computes the chained checksum of `entry` from the chained checksum of the previous entry.
 #[must_use]
 pub fn chain(previous: u32, entry: &Entry) -> u32 {
     chain_link(previous, entry.index, entry.term, entry.kind, &entry.data)
 }
 
-/// The chained checksum at index 0. It differs between clusters, so their logs differ from the start.
+/// Returns the chained checksum at index 0. It depends on the cluster id, so the logs of different clusters never
+/// match.
 #[must_use]
 pub fn chain_start(cluster: &[u8; 16]) -> u32 {
     crc32fast::hash(cluster)
 }
 
-/// The chained checksum of the entry with this header and this data. Ignores the chain in the header.
-pub(crate) fn chain_of(previous: u32, header: &Header, data: &[u8]) -> u32 {
+/// Computes the chained checksum of the entry with this header and data. Ignores the checksum stored in the header.
+pub(crate) fn chain_of(previous: u32, header: &EntryHeader, data: &[u8]) -> u32 {
     chain_link(previous, header.index, header.term, header.kind, data)
 }
 
-fn chain_link(previous: u32, index: Index, term: Term, kind: Kind, data: &[u8]) -> u32 {
+fn chain_link(previous: u32, index: Index, term: Term, kind: EntryKind, data: &[u8]) -> u32 {
     let mut fixed = [0; 21];
     fixed[..4].copy_from_slice(&previous.to_le_bytes());
     fixed[4..12].copy_from_slice(&index.to_le_bytes());
@@ -120,22 +121,22 @@ fn chain_link(previous: u32, index: Index, term: Term, kind: Kind, data: &[u8]) 
     crc.finalize()
 }
 
-/// The fixed part of an entry, as it lies in a block.
+/// The fixed-size header of an entry, as stored in a block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Header {
-    /// Bytes of data that follow.
+pub(crate) struct EntryHeader {
+    /// Size of the payload in bytes.
     pub(crate) length: u32,
-    pub(crate) kind: Kind,
+    pub(crate) kind: EntryKind,
     pub(crate) index: Index,
     pub(crate) term: Term,
     pub(crate) chain: u32,
 }
 
-impl Header {
-    /// The header of `entry`, whose chained checksum is `chain`.
+impl EntryHeader {
+    /// Builds the header of `entry`, whose chained checksum is `chain`.
     pub(crate) fn of(entry: &Entry, chain: u32) -> Self {
-        let length =
-            u32::try_from(entry.data.len()).expect("append bounds an entry by the block, a block by u32");
+        let length = u32::try_from(entry.data.len())
+            .expect("append limits an entry to a block, and a block's length fits in u32");
         Self { length, kind: entry.kind, index: entry.index, term: entry.term, chain }
     }
 
@@ -149,8 +150,8 @@ impl Header {
         into.put_u32_le(self.chain);
     }
 
-    /// Reads a header. `None` if these bytes cannot begin an entry of this format. The caller must still
-    /// compare the length with the room that is left.
+    /// Decodes a header. Returns `None` if the bytes are not an entry header of this format. The caller must still
+    /// check the length against the remaining bytes.
     pub(crate) fn decode(from: &[u8]) -> Option<Self> {
         let from: &[u8; ENTRY_HEADER_BYTES] = from.first_chunk()?;
         if from[5..8] != [0; 3] {
@@ -158,28 +159,28 @@ impl Header {
         }
         Some(Self {
             length: u32_at(from, 0),
-            kind: Kind::from_byte(from[4])?,
+            kind: EntryKind::from_byte(from[4])?,
             index: u64_at(from, 8),
             term: u64_at(from, 16),
             chain: u32_at(from, 24),
         })
     }
 
-    /// Bytes of the entry with its data.
+    /// Returns the encoded size of the entry in bytes, including its payload.
     pub(crate) fn encoded_bytes(&self) -> u64 {
         ENTRY_HEADER_BYTES as u64 + u64::from(self.length)
     }
 }
 
-/// Position of the format number in the header of a segment and of a sections file, after the magic.
-pub(crate) const FORMAT_AT: usize = 4;
+/// Byte offset of the format version in the header of a segment or sections file, after the magic number.
+pub(crate) const FORMAT_OFFSET: usize = 4;
 
-/// The little endian u32 at `at`. Panics if `from` is shorter: callers have compared lengths.
+/// Reads the little-endian u32 at offset `at`. Panics if `from` is too short; callers check the length first.
 pub(crate) fn u32_at(from: &[u8], at: usize) -> u32 {
     u32::from_le_bytes(from[at..at + 4].try_into().expect("a slice of four"))
 }
 
-/// The little endian u64 at `at`. Panics if `from` is shorter: callers have compared lengths.
+/// Reads the little-endian u64 at offset `at`. Panics if `from` is too short; callers check the length first.
 pub(crate) fn u64_at(from: &[u8], at: usize) -> u64 {
     u64::from_le_bytes(from[at..at + 8].try_into().expect("a slice of eight"))
 }
@@ -189,38 +190,38 @@ mod tests {
     use super::*;
 
     fn entry(index: Index, data: &'static [u8]) -> Entry {
-        Entry { index, term: 3, kind: Kind::Normal, data: Bytes::from_static(data) }
+        Entry { index, term: 3, kind: EntryKind::Normal, data: Bytes::from_static(data) }
     }
 
     #[test]
-    fn a_header_survives_the_round_trip() {
-        let header = Header::of(&entry(7, b"seven"), 0xAABB_CCDD);
+    fn header_encoding_round_trips() {
+        let header = EntryHeader::of(&entry(7, b"seven"), 0xAABB_CCDD);
         let mut bytes = Vec::new();
         header.encode(&mut bytes);
         assert_eq!(bytes.len(), ENTRY_HEADER_BYTES);
-        assert_eq!(Header::decode(&bytes), Some(header));
+        assert_eq!(EntryHeader::decode(&bytes), Some(header));
     }
 
     #[test]
-    fn a_header_with_unknown_kind_or_flags_is_none() {
+    fn header_with_unknown_kind_or_flags_is_rejected() {
         let mut bytes = Vec::new();
-        Header::of(&entry(7, b""), 1).encode(&mut bytes);
+        EntryHeader::of(&entry(7, b""), 1).encode(&mut bytes);
         for (at, value) in [(4, 0), (4, 3), (5, 1), (6, 1), (7, 1)] {
             let mut changed = bytes.clone();
             changed[at] = value;
-            assert_eq!(Header::decode(&changed), None, "byte {at} = {value}");
+            assert_eq!(EntryHeader::decode(&changed), None, "byte {at} = {value}");
         }
-        assert_eq!(Header::decode(&bytes[..27]), None);
+        assert_eq!(EntryHeader::decode(&bytes[..27]), None);
     }
 
     #[test]
-    fn the_chain_depends_on_every_field_and_on_the_past() {
+    fn chained_checksum_covers_every_field_and_previous_entries() {
         let one = entry(1, b"a");
         let base = chain(5, &one);
         assert_ne!(base, chain(6, &one));
         assert_ne!(base, chain(5, &Entry { index: 2, ..one.clone() }));
         assert_ne!(base, chain(5, &Entry { term: 4, ..one.clone() }));
-        assert_ne!(base, chain(5, &Entry { kind: Kind::ConfChange, ..one.clone() }));
+        assert_ne!(base, chain(5, &Entry { kind: EntryKind::ConfChange, ..one.clone() }));
         assert_ne!(base, chain(5, &entry(1, b"b")));
     }
 }

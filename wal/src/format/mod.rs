@@ -1,11 +1,11 @@
 //! The on-disk formats. `docs/wal-format.md` has their byte layouts.
 
 pub(crate) mod block;
-pub(crate) mod entry;
-pub(crate) mod segment;
-pub mod sections;
-pub(crate) mod vote;
-pub(crate) mod identity;
 pub(crate) mod checkpoint;
-pub(crate) mod table;
-pub(crate) mod extract;
+pub(crate) mod entry;
+pub(crate) mod identity_file;
+pub mod sections_file;
+pub(crate) mod segment;
+pub(crate) mod segment_table;
+pub(crate) mod serialized_entries;
+pub(crate) mod vote_file;

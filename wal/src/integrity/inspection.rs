@@ -1,231 +1,242 @@
-//! The inspection: reads everything in a data directory and changes nothing.
+//! Read-only inspection of a data directory.
 //!
-//! Recovery reads a directory to open its log, and stops at the first fault that prevents that. The
-//! inspection reports all faults. Both read the segments with the same code (`survey.rs`, `fold.rs`). So
-//! everything that recovery refuses is a finding, and if there are no findings, recovery opens the log.
+//! Recovery stops at the first fault that prevents it from opening the log, whereas an inspection reports all faults.
+//! Both read the segments with the same code (`segment_scan.rs`, `replay.rs`). An inspection therefore reports
+//! everything that recovery would reject, and if it reports nothing, recovery succeeds.
 //!
-//! | file | what must be true |
+//! | file | checks |
 //! |---|---|
-//! | `identity` | it exists and is readable; it has an incarnation if the broker was ever started |
-//! | `checkpoint-…` | at least one exists; all are readable; each has the index of its name and the chain of the log |
-//! | `vote` | all four copies are good, no entry has a later term, and the newest segment that it names is there |
-//! | `segment-…` | everything that recovery checks: headers, blocks, entries, their order and their chain |
+//! | `identity` | exists and is readable; has an incarnation if the broker was ever started |
+//! | `checkpoint-…` | at least one exists; all are readable; each matches its file name and the log's checksum |
+//! | `vote` | all four copies are valid; no entry has a later term; the newest recorded segment exists |
+//! | `segment-…` | everything that recovery checks: headers, blocks, entries, their order and their checksums |
 //!
-//! A start needs only one good copy of each generation of the vote, and repairs the other copy.
+//! To start, a broker needs only one valid copy of each generation of the vote, and repairs the other copy.
 //!
-//! A finding is damage: bytes that differ from what was once made durable. Two things are not findings: the
-//! end of a log that a crash tore, and anything that a cut hides. [`Inspection::torn`] says where the torn
-//! end is.
+//! A finding is a corruption: bytes that differ from what was made durable. A torn write at the end of the log is not a
+//! finding ([`InspectionReport::torn_write`] returns its location), and neither is anything that a truncation hides.
 
-use crate::format::checkpoint::{self, Checkpoint, CheckpointError};
-use crate::recovery::end::check_end;
-use crate::format::entry;
-use crate::recovery::fold::{Cut, FAULTS_MAX, Fold};
-use crate::format::identity::{self, IdentityError};
-use crate::format::segment::{self, Found, Header};
-use crate::recovery::survey::{Owner, Survey, Used, segments_of};
-use crate::format::vote::{self, Record, VoteFile};
-use crate::integrity::walk::Walk;
-use crate::{Damage, Disk, Identity, Index, OpenError, Position, Vote};
+use crate::{
+    BrokerIdentity, CorruptionDetails, Disk, EntryId, Index, OpenError, Vote,
+    format::{
+        checkpoint::{self, Checkpoint, CheckpointError},
+        entry,
+        identity_file::{self, IdentityFileError},
+        segment::{self, DecodedHeader, SegmentHeader},
+        vote_file::{self, VoteFile, VoteRecord},
+    },
+    integrity::block_iterator::RawLogIter,
+    recovery::{
+        detect_lost_segments::check_end,
+        replay::{FAULTS_MAX, LogReplay, Truncation},
+        segment_scan::{SegmentOwner, SegmentScanner, UsedSegment, segments_of},
+    },
+};
 
-/// Most findings that are kept for one directory. Further findings are only counted. Count.
+/// Maximum number of findings that are stored for one directory. Further findings are only counted.
 pub const FINDINGS_MAX: usize = FAULTS_MAX;
 
-/// The places where bytes differ from what was once made durable.
+/// The corruptions that an inspection found.
 #[derive(Clone, Debug, Default)]
-pub struct Findings {
-    listed: Vec<Damage>,
+pub struct CorruptionFindings {
+    listed: Vec<CorruptionDetails>,
     count: u64,
 }
 
 /// The result of an inspection.
 #[derive(Debug)]
-pub struct Inspection {
-    identity: Option<Identity>,
-    vote: Option<Record>,
-    findings: Findings,
-    torn: Option<Damage>,
-    lost_end: Option<Damage>,
-    last: Position,
+pub struct InspectionReport {
+    identity: Option<BrokerIdentity>,
+    vote: Option<VoteRecord>,
+    findings: CorruptionFindings,
+    torn_write: Option<CorruptionDetails>,
+    lost_end: Option<CorruptionDetails>,
+    last: EntryId,
     commit: Index,
-    used: Vec<Used>,
+    used_segments: Vec<UsedSegment>,
     spares: u64,
-    cuts: Vec<Cut>,
+    truncations: Vec<Truncation>,
 }
 
-/// Why a directory could not be inspected at all.
+/// An error that prevents the inspection of a directory.
 #[derive(Debug, thiserror::Error)]
 pub enum InspectError {
-    /// The directory holds nothing of a broker.
+    /// The directory holds no broker files.
     #[error(
-        "this is no data directory: it has neither an identity nor a checkpoint nor a log. The data directories of a \
-         cluster are those that `data` names in the brokers' configurations"
+        "this is not a data directory: it has no identity, checkpoint or log. The `data` setting in a broker's \
+         configuration is the path of its data directory"
     )]
     NoData,
-    /// Its files could not be listed.
+    /// The directory could not be listed.
     #[error("could not list the files of the data directory")]
     List {
-        /// What the disk said.
+        /// The underlying I/O error.
         source: std::io::Error,
     },
 }
 
-impl Findings {
+impl CorruptionFindings {
     /// Adds a finding.
-    pub fn push(&mut self, damage: Damage) {
+    pub fn push(&mut self, corruption: CorruptionDetails) {
         if self.listed.len() < FINDINGS_MAX {
-            self.listed.push(damage);
+            self.listed.push(corruption);
         }
         self.count += 1;
     }
 
-    /// The first [`FINDINGS_MAX`] findings.
+    /// Returns the first [`FINDINGS_MAX`] findings.
     #[must_use]
-    pub fn listed(&self) -> &[Damage] {
+    pub fn listed(&self) -> &[CorruptionDetails] {
         &self.listed
     }
 
-    /// The number of all findings.
+    /// Returns the total number of findings.
     #[must_use]
     pub fn count(&self) -> u64 {
         self.count
     }
 
-    /// Whether there are none.
+    /// Returns whether there are no findings.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.count == 0
     }
 }
 
-/// Inspects a data directory. Reads every file once, and holds one whole segment (at most 1 GiB) in memory.
-/// Writes and syncs nothing.
+/// Inspects a data directory without writing or syncing anything. Reads every file once, and holds one whole segment
+/// (at most 1 GiB) in memory.
 ///
 /// # Errors
-/// Only if there is nothing to inspect. Whatever is wrong with a single file is a finding.
-pub fn inspect(disk: &dyn Disk) -> Result<Inspection, InspectError> {
+/// Returns [`InspectError::List`] if the directory cannot be listed, and [`InspectError::NoData`] if it holds no broker
+/// files. A problem with a single file is a finding, not an error.
+pub fn inspect(disk: &dyn Disk) -> Result<InspectionReport, InspectError> {
     let names = disk.list().map_err(|source| InspectError::List { source })?;
     let has_segments = segments_of(&names).next().is_some();
-    if !has_segments && checkpoint::indexes(&names).next().is_none() && !has(&names, identity::NAME) {
+    if !has_segments && checkpoint::indexes(&names).next().is_none() && !has(&names, identity_file::NAME) {
         return Err(InspectError::NoData);
     }
-    let mut findings = Findings::default();
-    let was_started = has_segments || has(&names, vote::NAME);
-    let identity = look_at_identity(disk, was_started, &mut findings);
+    let mut findings = CorruptionFindings::default();
+    let was_started = has_segments || has(&names, vote_file::NAME);
+    let identity = check_identity(disk, was_started, &mut findings);
     let owner = identity.as_ref().and_then(owner).or_else(|| first_owner(disk, &names));
-    let mut vote = owner.and_then(|owner| look_at_vote(disk, &names, owner.incarnation, &mut findings));
-    // Without an owner, no segment has a readable header, but there may still be segments.
-    let start = owner.unwrap_or(Owner { cluster: [0; 16], incarnation: [0; 16] });
-    let (survey, used, damages, more) = look_at_segments(disk, &names, start);
-    let Survey { fold, blank, .. } = &survey;
+    let mut vote = owner.and_then(|owner| check_vote(disk, &names, owner.incarnation, &mut findings));
+    // If the owner is unknown because no segment has a readable header, scan with a placeholder owner: segment files
+    // may still exist.
+    let start = owner.unwrap_or(SegmentOwner { cluster: [0; 16], incarnation: [0; 16] });
+    let (scanner, used, corruptions, more) = scan_segments(disk, &names, start);
+    let SegmentScanner { replay, blank_segments: blank, .. } = &scanner;
     let end = owner.map_or(Ok(0), |owner| check_end(disk, &names, owner.incarnation));
-    let lost_end = match end.and_then(|in_use| survey.expect_header(in_use)) {
-        Err(OpenError::EndLost(damage)) => Some(damage),
+    let lost_end = match end.and_then(|in_use| scanner.check_not_zeroed(in_use)) {
+        Err(OpenError::EndLost(corruption)) => Some(corruption),
         _ => None,
     };
-    lost_end.clone().into_iter().for_each(|damage| findings.push(damage));
-    if let Some(Err(damage)) = vote.map(|record| vote::check_age(record.vote, fold.latest)) {
-        findings.push(damage);
+    lost_end.clone().into_iter().for_each(|corruption| findings.push(corruption));
+    if let Some(Err(corruption)) =
+        vote.map(|record| vote_file::check_not_stale(record.vote, replay.highest_term_entry))
+    {
+        findings.push(corruption);
         vote = None;
     }
-    look_at_checkpoints(disk, &names, owner.map(|_| fold), &mut findings);
-    damages.into_iter().for_each(|damage| findings.push(damage));
+    check_checkpoints(disk, &names, owner.map(|_| replay), &mut findings);
+    corruptions.into_iter().for_each(|corruption| findings.push(corruption));
     findings.count += more;
-    Ok(Inspection {
+    Ok(InspectionReport {
         identity,
         vote,
-        torn: fold.torn().cloned(),
+        torn_write: replay.torn_write().cloned(),
         lost_end,
-        last: fold.last,
-        commit: fold.commit,
-        spares: blank.len() as u64 + u64::from(survey.has_unfinished()),
-        cuts: fold.cuts.clone(),
-        used,
+        last: replay.last,
+        commit: replay.commit,
+        spares: blank.len() as u64 + u64::from(scanner.has_unfinished()),
+        truncations: replay.truncations.clone(),
+        used_segments: used,
         findings,
     })
 }
 
-/// What is wrong with the checkpoints and the vote, as far as these files tell by themselves.
-pub(crate) fn look_beside_the_log(disk: &dyn Disk, incarnation: [u8; 16]) -> Vec<Damage> {
-    let (names, mut findings) = (disk.list().unwrap_or_default(), Findings::default());
-    look_at_checkpoints(disk, &names, None, &mut findings);
-    look_at_vote(disk, &names, incarnation, &mut findings);
+/// Returns the corruptions in the checkpoints and the vote file that can be detected without reading the log.
+pub(crate) fn check_metadata_files(disk: &dyn Disk, incarnation: [u8; 16]) -> Vec<CorruptionDetails> {
+    let (names, mut findings) = (disk.list().unwrap_or_default(), CorruptionFindings::default());
+    check_checkpoints(disk, &names, None, &mut findings);
+    check_vote(disk, &names, incarnation, &mut findings);
     findings.listed
 }
 
-impl Inspection {
-    /// The identity in this directory, if it is readable.
+impl InspectionReport {
+    /// Returns the identity of the directory, if it is readable.
     #[must_use]
-    pub fn identity(&self) -> Option<&Identity> {
+    pub fn identity(&self) -> Option<&BrokerIdentity> {
         self.identity.as_ref()
     }
 
-    /// The vote, if it is readable and the broker was ever started.
+    /// Returns the vote, if it is readable and the broker was ever started.
     #[must_use]
     pub fn vote(&self) -> Option<Vote> {
         self.vote.map(|record| record.vote)
     }
 
-    /// The newest segment in which the broker has begun a block, according to the vote file. 0 if it does not say.
+    /// Returns the id of the newest segment in use according to the vote file, or 0 if it is unknown.
     #[must_use]
     pub fn newest_segment(&self) -> u64 {
         self.vote.map_or(0, |record| record.newest)
     }
 
-    /// The places where bytes differ from what was once made durable.
+    /// Returns the corruptions that were found.
     #[must_use]
-    pub fn findings(&self) -> &Findings {
+    pub fn findings(&self) -> &CorruptionFindings {
         &self.findings
     }
 
-    /// Where a crash tore the end of the log. The next start hides it.
+    /// Returns the location of a torn write at the end of the log, if any. The next start truncates it.
     #[must_use]
-    pub fn torn(&self) -> Option<&Damage> {
-        self.torn.as_ref()
+    pub fn torn_write(&self) -> Option<&CorruptionDetails> {
+        self.torn_write.as_ref()
     }
 
-    /// The finding that the newest part of the log is lost, if it is. Nothing here tells what it held.
+    /// Returns the finding that the newest segments of the log are missing, if there is one. This directory alone
+    /// cannot show which entries were lost.
     #[must_use]
-    pub fn lost_end(&self) -> Option<&Damage> {
+    pub fn lost_end(&self) -> Option<&CorruptionDetails> {
         self.lost_end.as_ref()
     }
 
-    /// The findings in segments that are there, or have later ones.
-    pub fn damaged_segments(&self) -> impl Iterator<Item = &Damage> {
+    /// Returns the findings in segments, including missing segments before the last one, but excluding a lost end of
+    /// the log.
+    pub fn corrupt_segments(&self) -> impl Iterator<Item = &CorruptionDetails> {
         let listed = self.findings.listed.iter();
-        listed.filter(|damage| damage.is_in_log() && Some(*damage) != self.lost_end.as_ref())
+        listed.filter(|corruption| corruption.is_in_log() && Some(*corruption) != self.lost_end.as_ref())
     }
 
-    /// The last entry that the log would show after a start. With findings: the last entry before the first
-    /// finding.
+    /// Returns the last entry that recovery would restore. If there are findings, returns the last entry before the
+    /// first finding.
     #[must_use]
-    pub fn last(&self) -> Position {
+    pub fn last(&self) -> EntryId {
         self.last
     }
 
-    /// Highest commit index in the blocks up to [`Self::last`].
+    /// Returns the highest commit index in the blocks up to [`Self::last`].
     #[must_use]
     pub fn commit(&self) -> Index {
         self.commit
     }
 
-    /// Number of segments that hold blocks or other bytes.
+    /// Returns the number of segments that hold blocks or other data.
     #[must_use]
     pub fn segments(&self) -> u64 {
-        self.used.len() as u64
+        self.used_segments.len() as u64
     }
 
-    /// Number of spare segments.
+    /// Returns the number of spare segments.
     #[must_use]
     pub fn spares(&self) -> u64 {
         self.spares
     }
 
-    /// All blocks and entries in the order of the files, including hidden ones. Begins with the first segment
-    /// that has an entry at or above `from`. Reads the segments again, one at a time and whole.
+    /// Iterates over all blocks and entries in file order, including hidden ones. Starts at the first segment that has
+    /// an entry at or above `from`. Reads each segment into memory again, one at a time.
     #[must_use]
-    pub fn walk(&self, from: Index) -> Walk<'_> {
-        Walk::new(&self.used, &self.cuts, from)
+    pub fn iter_raw(&self, from: Index) -> RawLogIter<'_> {
+        RawLogIter::new(&self.used_segments, &self.truncations, from)
     }
 }
 
@@ -233,51 +244,64 @@ fn has(names: &[String], name: &str) -> bool {
     names.iter().any(|found| found == name)
 }
 
-/// The owner that all segments must have, once a broker was started on the directory.
-fn owner(identity: &Identity) -> Option<Owner> {
-    identity.incarnation.map(|incarnation| Owner { cluster: identity.cluster, incarnation })
+/// Returns the cluster id and incarnation that all segments must have, or `None` if no broker was ever started on the
+/// directory.
+fn owner(identity: &BrokerIdentity) -> Option<SegmentOwner> {
+    identity.incarnation.map(|incarnation| SegmentOwner { cluster: identity.cluster, incarnation })
 }
 
-/// The owner named by the first segment with a readable header.
-fn first_owner(disk: &dyn Disk, names: &[String]) -> Option<Owner> {
+/// Returns the cluster id and incarnation recorded in the first segment with a valid header.
+fn first_owner(disk: &dyn Disk, names: &[String]) -> Option<SegmentOwner> {
     segments_of(names).find_map(|(name, id)| {
         let region = disk.open(name).ok()?;
         let mut head = [0; segment::HEADER_BYTES];
-        region.scan(0, &mut head).ok()?;
-        match Header::read(&head, id, region.bytes()) {
-            Found::Header(Header { cluster, incarnation, .. }) => Some(Owner { cluster, incarnation }),
-            Found::Format(_) | Found::Nothing(_) => None,
+        region.read_into(0, &mut head).ok()?;
+        match SegmentHeader::read(&head, id, region.bytes()) {
+            DecodedHeader::Valid(SegmentHeader { cluster, incarnation, .. }) => {
+                Some(SegmentOwner { cluster, incarnation })
+            }
+            DecodedHeader::NewerFormat(_) | DecodedHeader::Invalid(_) => None,
         }
     })
 }
 
-fn look_at_identity(disk: &dyn Disk, was_started: bool, findings: &mut Findings) -> Option<Identity> {
-    let damage = |expected: &str, found: String| Damage {
-        file: identity::NAME.into(),
+fn check_identity(
+    disk: &dyn Disk,
+    was_started: bool,
+    findings: &mut CorruptionFindings,
+) -> Option<BrokerIdentity> {
+    let corruption = |expected: &str, found: String| CorruptionDetails {
+        file: identity_file::NAME.into(),
         offset: 0,
         expected: expected.into(),
         found,
     };
-    match Identity::load(disk) {
+    match BrokerIdentity::load(disk) {
         Ok(identity) => {
             if was_started && identity.incarnation.is_none() {
-                findings.push(damage("an incarnation, for the broker was started before", "none".into()));
+                findings
+                    .push(corruption("an incarnation, because the broker was started before", "none".into()));
             }
             return Some(identity);
         }
-        Err(IdentityError::File(error)) => findings.push(error.into_damage(identity::NAME)),
-        Err(IdentityError::NotInitialised) => {
-            findings.push(damage("the identity of a broker", "no file".into()));
+        Err(IdentityFileError::File(error)) => findings.push(error.into_corruption(identity_file::NAME)),
+        Err(IdentityFileError::NotInitialised) => {
+            findings.push(corruption("the identity of a broker", "no file".into()));
         }
-        Err(error) => findings.push(damage("the identity of a broker", error.to_string())),
+        Err(error) => findings.push(corruption("the identity of a broker", error.to_string())),
     }
     None
 }
 
-fn look_at_checkpoints(disk: &dyn Disk, names: &[String], fold: Option<&Fold>, findings: &mut Findings) {
+fn check_checkpoints(
+    disk: &dyn Disk,
+    names: &[String],
+    replay: Option<&LogReplay>,
+    findings: &mut CorruptionFindings,
+) {
     if checkpoint::indexes(names).next().is_none() {
-        let (expected, found) = ("the first state of the cluster".into(), "no file".into());
-        findings.push(Damage { file: checkpoint::file_name(0), offset: 0, expected, found });
+        let (expected, found) = ("the initial checkpoint".into(), "no file".into());
+        findings.push(CorruptionDetails { file: checkpoint::file_name(0), offset: 0, expected, found });
     }
     for index in checkpoint::indexes(names) {
         let file = checkpoint::file_name(index);
@@ -285,113 +309,124 @@ fn look_at_checkpoints(disk: &dyn Disk, names: &[String], fold: Option<&Fold>, f
             Ok(None) => {}
             Ok(Some(checkpoint)) => {
                 // An entry that cannot be read is already a finding of its segment.
-                let logged = fold.and_then(|fold| fold.position(index).ok().flatten());
-                let held = checkpoint.position();
-                if let Some(logged) = logged.filter(|logged| *logged != held) {
-                    let expected = format!("the state after the log's entry {logged:?}");
-                    findings.push(Damage { file, offset: 0, expected, found: format!("after {held:?}") });
+                let logged = replay.and_then(|replay| replay.position(index).ok().flatten());
+                let recorded = checkpoint.position();
+                if let Some(logged) = logged.filter(|logged| *logged != recorded) {
+                    let expected = format!("a checkpoint at the log's entry {logged:?}");
+                    findings.push(CorruptionDetails {
+                        file,
+                        offset: 0,
+                        expected,
+                        found: format!("one at {recorded:?}"),
+                    });
                 }
             }
-            Err(CheckpointError::File(error)) => findings.push(error.into_damage(&file)),
+            Err(CheckpointError::File(error)) => findings.push(error.into_corruption(&file)),
             Err(CheckpointError::NoPosition { .. }) => {
-                let (expected, found) = (format!("a section that says: after entry {index}"), "none".into());
-                findings.push(Damage { file, offset: 0, expected, found });
+                let (expected, found) = (format!("a position section with index {index}"), "none".into());
+                findings.push(CorruptionDetails { file, offset: 0, expected, found });
             }
         }
     }
 }
 
-fn look_at_vote(
+fn check_vote(
     disk: &dyn Disk,
     names: &[String],
     incarnation: [u8; 16],
-    findings: &mut Findings,
-) -> Option<Record> {
-    if !has(names, vote::NAME) {
-        // The vote file is made before the first segment.
+    findings: &mut CorruptionFindings,
+) -> Option<VoteRecord> {
+    if !has(names, vote_file::NAME) {
+        // The vote file is created before the first segment.
         if segments_of(names).next().is_some() {
-            findings.push(vote::missing());
+            findings.push(vote_file::missing());
         }
         return None;
     }
-    let region = disk.open(vote::NAME);
+    let region = disk.open(vote_file::NAME);
     match region.and_then(|region| VoteFile::inspect(&*region, incarnation)) {
-        Ok((record, damages)) => {
-            damages.into_iter().for_each(|damage| findings.push(damage));
+        Ok((record, corruptions)) => {
+            corruptions.into_iter().for_each(|corruption| findings.push(corruption));
             record
         }
         Err(source) => {
-            findings.push(unreadable(vote::NAME, &source));
+            findings.push(unreadable(vote_file::NAME, &source));
             None
         }
     }
 }
 
-/// Surveys all segments. The log may begin later than the first entry of the cluster, if there is a checkpoint of the
-/// state at that time.
-fn look_at_segments(disk: &dyn Disk, names: &[String], owner: Owner) -> Surveyed {
-    let whole = look_after(Position::start(&owner.cluster), disk, names, owner);
-    if whole.2.is_empty() {
-        return whole;
+/// Scans all segments. The log may have been trimmed, provided that a checkpoint covers the missing entries.
+fn scan_segments(disk: &dyn Disk, names: &[String], owner: SegmentOwner) -> ScanOutcome {
+    let untrimmed = scan_trimmed_log(EntryId::start(&owner.cluster), disk, names, owner);
+    if untrimmed.2.is_empty() {
+        return untrimmed;
     }
-    let known = || Checkpoint::list(disk).ok()?.into_iter().find_map(|at| Checkpoint::load(disk, at).ok()?);
-    let later = known().filter(|state| state.index > 0);
-    let later = later.map(|state| look_after(state.position(), disk, names, owner));
-    later.filter(|later| later.2.len() < whole.2.len()).unwrap_or(whole)
+    let latest_checkpoint =
+        || Checkpoint::list(disk).ok()?.into_iter().find_map(|at| Checkpoint::load(disk, at).ok()?);
+    let trimmed = latest_checkpoint().filter(|state| state.index > 0);
+    let trimmed = trimmed.map(|state| scan_trimmed_log(state.position(), disk, names, owner));
+    trimmed.filter(|trimmed| trimmed.2.len() < untrimmed.2.len()).unwrap_or(untrimmed)
 }
 
-/// What the segments hold, the damages in the order of the files, and the number of further damages.
-type Surveyed = (Survey, Vec<Used>, Vec<Damage>, u64);
+/// The scanner, the used segments, the corruptions in file order, and the number of further corruptions that were only
+/// counted.
+type ScanOutcome = (SegmentScanner, Vec<UsedSegment>, Vec<CorruptionDetails>, u64);
 
-/// Surveys all segments of a log that may begin after any entry up to `gone`.
-fn look_after(gone: Position, disk: &dyn Disk, names: &[String], owner: Owner) -> Surveyed {
-    let mut survey = Survey::new(owner, gone);
-    let (mut used, mut obstacles) = (Vec::new(), Vec::new());
+/// Scans all segments of a log that may have been trimmed up to the entry `trimmed_to`.
+fn scan_trimmed_log(
+    trimmed_to: EntryId,
+    disk: &dyn Disk,
+    names: &[String],
+    owner: SegmentOwner,
+) -> ScanOutcome {
+    let mut scanner = SegmentScanner::new(owner, trimmed_to);
+    let (mut used, mut segment_errors) = (Vec::new(), Vec::new());
     for (name, id) in segments_of(names) {
-        let known = obstacles.len();
-        obstacles.extend(survey.expect_no_gap(id).err());
-        obstacles.extend(survey.expect_finished().err());
-        if obstacles.len() > known {
-            survey.fold.lose_file();
+        let errors_before = segment_errors.len();
+        segment_errors.extend(scanner.check_no_gap(id).err());
+        segment_errors.extend(scanner.check_previous_finished().err());
+        if segment_errors.len() > errors_before {
+            scanner.replay.mark_file_lost();
         }
-        match survey.add(disk, name, id) {
+        match scanner.add(disk, name, id) {
             Ok(found) => used.extend(found),
             Err(error) => {
-                obstacles.push(damage_of(error, name));
-                survey.fold.lose_file();
+                segment_errors.push(to_corruption(error, name));
+                scanner.replay.mark_file_lost();
             }
         }
     }
-    let (mut damages, more) = survey.fold.damages();
-    damages.append(&mut obstacles);
-    damages.sort_by(|a, b| (&a.file, a.offset).cmp(&(&b.file, b.offset)));
-    (survey, used, damages, more)
+    let (mut corruptions, more) = scanner.replay.corruptions();
+    corruptions.append(&mut segment_errors);
+    corruptions.sort_by(|a, b| (&a.file, a.offset).cmp(&(&b.file, b.offset)));
+    (scanner, used, corruptions, more)
 }
 
-/// Describes what is wrong with a segment that cannot be part of the log.
-fn damage_of(error: OpenError, name: &str) -> Damage {
+/// Converts the error for a segment that cannot be part of the log into a finding.
+fn to_corruption(error: OpenError, name: &str) -> CorruptionDetails {
     let (offset, expected, found) = match error {
-        OpenError::Damaged(damage) => return damage,
+        OpenError::Corrupt(corruption) => return corruption,
         OpenError::Io { source, .. } => return unreadable(name, &source),
         OpenError::WrongFormat { found, supported, .. } => {
-            (entry::FORMAT_AT, format!("a segment of format {supported}"), format!("format {found}"))
+            (entry::FORMAT_OFFSET, format!("a segment of format {supported}"), format!("format {found}"))
         }
         OpenError::WrongCluster { .. } => (
-            segment::CLUSTER_AT,
+            segment::CLUSTER_OFFSET,
             "a segment of this cluster".into(),
-            "one of another cluster: this directory was mixed with another one".into(),
+            "a segment of another cluster: files from different data directories were mixed".into(),
         ),
         OpenError::WrongIncarnation { .. } => (
-            segment::INCARNATION_AT,
+            segment::INCARNATION_OFFSET,
             "a segment of this incarnation".into(),
-            "one of another incarnation: this directory was mixed with another one".into(),
+            "a segment of another incarnation: files from different data directories were mixed".into(),
         ),
         error => (0, "a segment of this log".into(), error.to_string()),
     };
-    Damage { file: name.into(), offset: offset as u64, expected, found }
+    CorruptionDetails { file: name.into(), offset: offset as u64, expected, found }
 }
 
-fn unreadable(name: &str, source: &std::io::Error) -> Damage {
-    let (expected, found) = ("bytes that can be read".into(), source.to_string());
-    Damage { file: name.into(), offset: 0, expected, found }
+fn unreadable(name: &str, source: &std::io::Error) -> CorruptionDetails {
+    let (expected, found) = ("readable data".into(), source.to_string());
+    CorruptionDetails { file: name.into(), offset: 0, expected, found }
 }

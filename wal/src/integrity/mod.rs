@@ -1,8 +1,8 @@
 //! Finds corruption in a data directory, and repairs it with entries from another replica.
 
+pub(crate) mod block_iterator;
 pub(crate) mod inspection;
-pub(crate) mod walk;
-pub(crate) mod scrub;
 pub(crate) mod repair;
-pub(crate) mod copies;
-pub(crate) mod held;
+pub(crate) mod salvage_entries;
+pub(crate) mod scrub;
+pub(crate) mod serve_repair_requests;

@@ -1,128 +1,146 @@
-//! The scrub: reads what a start has not read, and what nobody has read for long, to find damage while there are still
-//! good copies elsewhere.
+//! The scrub: verifies data that recovery skipped or that is rarely read, to detect corruption while other replicas
+//! still have valid copies.
 //!
-//! It verifies the sealed segments of a table (`table.rs`): the checksum of each block, and that each block continues
-//! the chain of the previous one. It reads one piece at a time, so that the caller can pause between two pieces. The
-//! pages that it brings into the page cache leave it again at once. Pages that somebody else uses are read from the
-//! cache; the next scrub may find them on the disk.
+//! The scrub verifies the sealed segments of a segment table (`segment_table.rs`): the checksum of each block, and that
+//! each block continues the checksum chain of the previous one. It reads one chunk at a time, so that the caller can
+//! throttle it. Pages that it loads into the page cache are evicted immediately. Pages that were already cached are
+//! read from the cache; a later scrub may verify them on disk.
 
-use std::io;
-use std::sync::Arc;
+use std::{io, sync::Arc};
 
-use crate::format::block::{self, Block, HEADER_BYTES, Salt, Unlike};
-use crate::disk::Region;
-use crate::integrity::inspection::look_beside_the_log;
-use crate::format::segment::{self, Found, Header};
-use crate::recovery::survey::segments_of;
-use crate::format::table::Row;
-use crate::{Damage, Disk, Position, Table};
+use crate::{
+    CorruptionDetails, Disk, EntryId, SegmentTable,
+    disk::FixedSizeFile,
+    format::{
+        block::{self, Block, ChecksumSalt, FormatMismatch, HEADER_BYTES},
+        segment::{self, DecodedHeader, SegmentHeader},
+        segment_table::SegmentRow,
+    },
+    integrity::inspection::check_metadata_files,
+    recovery::segment_scan::segments_of,
+};
 
-/// A piece has this size, unless a single block is larger. Bytes.
-const PIECE_BYTES: u64 = 1 << 20;
-/// Pages leave the page cache in multiples of this. Bytes.
+/// Size of one read in bytes, unless a single block is larger.
+const CHUNK_BYTES: u64 = 1 << 20;
+/// Granularity of page cache eviction, in bytes.
 const PAGE_BYTES: u64 = 4096;
 
-/// A scrub under way.
+/// An incremental verification of the checksums of a log's segments. Call [`Self::step`] until it returns `None`.
 #[derive(Debug)]
-pub struct Scrub {
+pub struct Scrubber {
     disk: Arc<dyn Disk>,
-    table: Table,
-    /// Number of the row that is read.
+    table: SegmentTable,
+    /// Index of the table row that is being verified.
     row: usize,
     /// The last entry verified, visible or not.
-    reached: Position,
-    place: Option<Place>,
-    /// Damage that was found before the scrub began.
-    found: Option<Damage>,
+    last_verified: EntryId,
+    cursor: Option<ScrubCursor>,
+    /// Corruption that was detected while the scrub was being set up.
+    initial_corruption: Option<CorruptionDetails>,
 }
 
-/// Where the next piece begins.
+/// The position of the next chunk to read.
 #[derive(Debug)]
-struct Place {
-    region: Arc<dyn Region>,
+struct ScrubCursor {
+    handle: Arc<dyn FixedSizeFile>,
     position: u64,
-    /// Size of the next block, if it did not fit into a piece. Bytes.
-    needs: u64,
+    /// Size in bytes of the next block, if it did not fit into the previous chunk.
+    next_block_bytes: u64,
 }
 
-impl Scrub {
-    /// Begins a scrub of all segments in the table.
+impl Scrubber {
+    /// Starts a scrub of all segments in `table`.
     #[must_use]
-    pub fn new(disk: Arc<dyn Disk>, table: Table) -> Self {
-        Self::begin(disk, table, None)
+    pub fn new(disk: Arc<dyn Disk>, table: SegmentTable) -> Self {
+        Self::with_initial_corruption(disk, table, None)
     }
 
-    pub(crate) fn begin(disk: Arc<dyn Disk>, table: Table, found: Option<Damage>) -> Self {
+    pub(crate) fn with_initial_corruption(
+        disk: Arc<dyn Disk>,
+        table: SegmentTable,
+        found: Option<CorruptionDetails>,
+    ) -> Self {
         let reached = table.start;
-        Self { disk, table, row: 0, reached, place: None, found }
+        Self { disk, table, row: 0, last_verified: reached, cursor: None, initial_corruption: found }
     }
 
-    /// Bytes that all segments of the table have together.
+    /// Returns the total size of the segments to verify, in bytes.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.table.rows.iter().map(|row| row.bytes).sum()
     }
 
-    /// The damage in the files beside the log: the checkpoints and the vote.
+    /// Returns the corruptions in the checkpoints and the vote file.
     ///
-    /// While the vote is being written, one copy of it may look damaged.
+    /// While the vote is being written, one of its copies may appear corrupt.
     #[must_use]
-    pub fn look_beside_the_log(&self) -> Vec<Damage> {
-        look_beside_the_log(&*self.disk, self.table.incarnation)
+    pub fn check_metadata_files(&self) -> Vec<CorruptionDetails> {
+        check_metadata_files(&*self.disk, self.table.incarnation)
     }
 
-    /// Reads and verifies the next piece. Returns its size, and `None` once everything is verified.
+    /// Reads and verifies the next chunk. Returns its size in bytes, or `None` once everything is verified.
     ///
     /// # Errors
-    /// The first place in a segment where the bytes are not what was once made durable, or cannot be read. The next
-    /// step goes on with the next segment.
-    pub fn step(&mut self) -> Result<Option<u64>, Damage> {
+    /// Returns the location of the first corrupt or unreadable bytes in a segment. The next call continues with the
+    /// next segment.
+    pub fn step(&mut self) -> Result<Option<u64>, CorruptionDetails> {
         let row = self.row;
-        self.read_piece().inspect_err(|_| {
-            if let Some(damaged) = self.table.rows.get(row) {
-                (self.row, self.reached, self.place) = (row + 1, damaged.last, None);
+        self.verify_chunk().inspect_err(|_| {
+            if let Some(corrupt_row) = self.table.rows.get(row) {
+                (self.row, self.last_verified, self.cursor) = (row + 1, corrupt_row.last, None);
             }
         })
     }
 
-    fn read_piece(&mut self) -> Result<Option<u64>, Damage> {
-        let Some(row) = self.table.rows.get(self.row) else { return self.found.take().map_or(Ok(None), Err) };
-        let place = match self.place.take() {
-            Some(place) => Some(place),
-            None => row.find(&*self.disk)?,
+    fn verify_chunk(&mut self) -> Result<Option<u64>, CorruptionDetails> {
+        let Some(row) = self.table.rows.get(self.row) else {
+            return self.initial_corruption.take().map_or(Ok(None), Err);
         };
-        // The log has left the segment out meanwhile.
-        let Some(mut place) = place else {
-            (self.row, self.reached) = (self.row + 1, row.last);
+        let cursor = match self.cursor.take() {
+            Some(cursor) => Some(cursor),
+            None => row.open_cursor(&*self.disk)?,
+        };
+        // The segment was trimmed after the scrub started.
+        let Some(mut cursor) = cursor else {
+            (self.row, self.last_verified) = (self.row + 1, row.last);
             return Ok(Some(0));
         };
-        let read = place.read(row, self.table.incarnation, &mut self.reached)?;
-        if self.reached.index < row.last.index {
-            self.place = Some(place);
+        let read = cursor.read(row, self.table.incarnation, &mut self.last_verified)?;
+        if self.last_verified.index < row.last.index {
+            self.cursor = Some(cursor);
         } else {
-            // Entries that a later segment hides may follow.
-            (self.row, self.reached) = (self.row + 1, row.last);
+            // Move on to the next segment. Any remaining entries in this one are hidden by a later truncation.
+            (self.row, self.last_verified) = (self.row + 1, row.last);
         }
         Ok(Some(read))
     }
 }
 
-impl Row {
-    /// Opens the file. `None` if it was removed because the log begins later.
-    fn find(&self, disk: &dyn Disk) -> Result<Option<Place>, Damage> {
+impl SegmentRow {
+    /// Opens the segment file and returns a cursor at its first block, or `None` if the segment was trimmed.
+    fn open_cursor(&self, disk: &dyn Disk) -> Result<Option<ScrubCursor>, CorruptionDetails> {
         let name = segment::file_name(self.segment);
         match disk.open_cached(&name) {
             Ok(region) => {
                 let mut head = [0; segment::HEADER_BYTES];
-                region.scan(0, &mut head).map_err(|source| unreadable(&name, 0, &source))?;
-                match Header::read(&head, self.segment, region.bytes()) {
-                    Found::Header(_) => Ok(Some(Place { region, position: self.alignment.into(), needs: 0 })),
-                    Found::Format(found) => {
+                region.read_into(0, &mut head).map_err(|source| unreadable(&name, 0, &source))?;
+                match SegmentHeader::read(&head, self.segment, region.bytes()) {
+                    DecodedHeader::Valid(_) => Ok(Some(ScrubCursor {
+                        handle: region,
+                        position: self.alignment.into(),
+                        next_block_bytes: 0,
+                    })),
+                    DecodedHeader::NewerFormat(found) => {
                         let expected = format!("format {}", segment::FORMAT);
-                        Err(Damage { file: name, offset: 0, expected, found: format!("format {found}") })
+                        Err(CorruptionDetails {
+                            file: name,
+                            offset: 0,
+                            expected,
+                            found: format!("format {found}"),
+                        })
                     }
-                    Found::Nothing(Unlike { expected, found }) => {
-                        Err(Damage { file: name, offset: 0, expected, found })
+                    DecodedHeader::Invalid(FormatMismatch { expected, found }) => {
+                        Err(CorruptionDetails { file: name, offset: 0, expected, found })
                     }
                 }
             }
@@ -139,36 +157,43 @@ impl Row {
     }
 }
 
-impl Place {
-    /// Reads one piece and verifies the blocks in it, up to the last entry of the row.
-    fn read(&mut self, row: &Row, incarnation: [u8; 16], reached: &mut Position) -> Result<u64, Damage> {
-        let (from, name) = (self.position, self.region.name());
-        // Up to where the next block would begin.
-        let length =
-            block::align_up(self.needs.max(PIECE_BYTES), row.alignment).min(self.region.bytes() - from);
-        let mut bytes = vec![0; usize::try_from(length).expect("a piece fits into memory")];
-        let was_cached = self.region.is_in_memory(from, length);
-        self.region.scan(from, &mut bytes).map_err(|source| unreadable(name, from, &source))?;
+impl ScrubCursor {
+    /// Reads one chunk and verifies its blocks, up to the last entry of `row`.
+    fn read(
+        &mut self,
+        row: &SegmentRow,
+        incarnation: [u8; 16],
+        reached: &mut EntryId,
+    ) -> Result<u64, CorruptionDetails> {
+        let (from, name) = (self.position, self.handle.name());
+        // Read up to an alignment boundary, where the next block could start.
+        let length = block::align_up(self.next_block_bytes.max(CHUNK_BYTES), row.alignment)
+            .min(self.handle.bytes() - from);
+        let mut bytes = vec![0; usize::try_from(length).expect("a chunk fits into memory")];
+        let was_cached = self.handle.is_in_memory(from, length);
+        self.handle.read_into(from, &mut bytes).map_err(|source| unreadable(name, from, &source))?;
         if !was_cached {
             let page = from / PAGE_BYTES * PAGE_BYTES;
-            self.region.forget(page, from + length - page);
+            self.handle.evict(page, from + length - page);
         }
         while reached.index < row.last.index {
-            let rest = &bytes[usize::try_from(self.position - from).expect("within the piece")..];
-            let damage = |Unlike { expected, found }| Damage {
+            let rest = &bytes[usize::try_from(self.position - from).expect("within the chunk")..];
+            let corruption = |FormatMismatch { expected, found }| CorruptionDetails {
                 file: name.into(),
                 offset: self.position,
                 expected,
                 found,
             };
-            let is_last = self.position + rest.len() as u64 == self.region.bytes();
-            if let Some(needs) = missing(rest, self.region.bytes() - self.position).filter(|_| !is_last) {
-                self.needs = needs;
+            let is_last = self.position + rest.len() as u64 == self.handle.bytes();
+            if let Some(next_block_bytes) =
+                partial_block_size(rest, self.handle.bytes() - self.position).filter(|_| !is_last)
+            {
+                self.next_block_bytes = next_block_bytes;
                 break;
             }
-            let salt = Salt { incarnation, segment: row.segment, position: self.position };
-            let block = block::read(rest, &salt).map_err(damage)?;
-            check(&block, *reached, row.last).map_err(damage)?;
+            let salt = ChecksumSalt { incarnation, segment: row.segment, position: self.position };
+            let block = block::read(rest, &salt).map_err(corruption)?;
+            check_continuity(&block, *reached, row.last).map_err(corruption)?;
             *reached = block.last;
             self.position = block::align_up(self.position + block.header.bytes(), row.alignment);
         }
@@ -176,28 +201,29 @@ impl Place {
     }
 }
 
-/// The size of the block that begins here, if it is not whole in these bytes.
-fn missing(from: &[u8], room: u64) -> Option<u64> {
+/// Returns the size of the block at the start of `from`, if `from` holds only part of it.
+fn partial_block_size(from: &[u8], remaining: u64) -> Option<u64> {
     match from.first_chunk::<HEADER_BYTES>() {
         None => Some(HEADER_BYTES as u64),
         Some(head) => {
-            let header = block::Header::decode(head, room).ok()?;
+            let header = block::BlockHeader::decode(head, remaining).ok()?;
             (header.bytes() > from.len() as u64).then(|| header.bytes())
         }
     }
 }
 
-/// Checks that the block follows what was read, and ends as the log remembers it.
-fn check(block: &Block, reached: Position, last: Position) -> Result<(), Unlike> {
+/// Checks that the block directly follows `reached`, the last verified entry. If the block ends at the index of `last`,
+/// the segment's last entry according to the table, also checks that the two match.
+fn check_continuity(block: &Block, reached: EntryId, last: EntryId) -> Result<(), FormatMismatch> {
     let before = block.header.predecessor();
     if before != reached {
-        return Err(Unlike {
+        return Err(FormatMismatch {
             expected: format!("a block after {reached:?}"),
             found: format!("one after {before:?}"),
         });
     }
     if block.last.index == last.index && block.last != last {
-        return Err(Unlike {
+        return Err(FormatMismatch {
             expected: format!("a block that ends with {last:?}"),
             found: format!("{:?}", block.last),
         });
@@ -205,7 +231,7 @@ fn check(block: &Block, reached: Position, last: Position) -> Result<(), Unlike>
     Ok(())
 }
 
-fn unreadable(file: &str, offset: u64, source: &io::Error) -> Damage {
-    let expected = "bytes that can be read".into();
-    Damage { file: file.into(), offset, expected, found: source.to_string() }
+fn unreadable(file: &str, offset: u64, source: &io::Error) -> CorruptionDetails {
+    let expected = "readable data".into();
+    CorruptionDetails { file: file.into(), offset, expected, found: source.to_string() }
 }

@@ -1,205 +1,203 @@
-//! The log: which entries it holds, which of them are durable, and where each one is found.
+//! The open log: tracks which entries exist, which are durable, and where each is stored.
 //!
 //! ```text
 //!   1                       durable       written              last
-//!   |--- on disk, proven ------|-- in flight --|--- staged -------|
+//!   |--- on disk, synced ------|-- in flight --|--- staged -------|
 //!   |        extents           |               tail               |
 //! ```
 //!
-//! The log has three watermarks. Entries above `durable` are in the tail, in memory. Entries at or below
-//! `durable` are read from disk. `written` is the end of the block in flight, if there is one; the next block
-//! begins there.
+//! The log has three watermarks. Entries above `durable` are in the in-memory tail. Entries at or below `durable` are
+//! read from disk. `written` is the end of the block in flight, if there is one; the next block starts there.
 //!
-//! No block is ever overwritten. Raft may replace a suffix of the log. If a part of that suffix was already
-//! written, the next block opens a new segment with the reason *cut*, which hides the suffix. Entries that
-//! were never written just leave the tail. The suffix is hidden only once the new block is durable. After a
-//! crash before that, the old entries are visible again, as on a broker that never heard of the new ones.
+//! No block is ever overwritten. Raft may replace a suffix of the log (Ongaro and Ousterhout 2014, section 5.3). If
+//! part of that suffix was already written, the next block starts a new segment and is marked as a *truncation*, which
+//! hides the suffix. Entries that were never written are simply dropped from the tail. The truncation takes effect once
+//! the new block is durable. After a crash before that, the old entries are visible again, as on a broker that never
+//! received the new ones.
 
-pub(crate) mod cache;
-pub(crate) mod extent;
-pub(crate) mod generations;
-pub(crate) mod tail;
-pub(crate) mod terms;
-pub(crate) mod ticket;
-pub(crate) mod spares;
-pub(crate) mod haste;
-pub(crate) mod removal;
-mod writing;
+pub(crate) mod entry_lookup;
+pub(crate) mod fsync_progress;
+pub(crate) mod io_priority;
+pub(crate) mod io_task;
+pub(crate) mod page_cache;
+pub(crate) mod preallocate;
+pub(crate) mod term_index;
+pub(crate) mod trim;
+pub(crate) mod unsynced_tail;
+mod write_path;
 
-use std::ops::Range;
-use std::sync::Arc;
+use std::{ops::Range, sync::Arc};
 
 use bytes::Bytes;
+use entry_lookup::{BlockLocation, ReadBlockingPolicy, SegmentExtents};
+use fsync_progress::DurabilityTracker;
+use page_cache::PageCacheTracker;
+use preallocate::SpareSegmentPool;
+use term_index::TermMap;
+use unsynced_tail::UnsyncedEntries;
 
-use cache::Cached;
-use extent::{BlockPlace, Extents, Wait};
-use crate::recovery::fold::Fold;
-use generations::Generations;
-use crate::format::segment::Active;
-use spares::Spares;
-use crate::format::table::Table;
-use tail::Tail;
-use terms::Terms;
-use crate::format::vote::Votes;
 use crate::{
-    Disk, Entry, Extract, Fetch, Index, Position, Prepared, ReadError, Removal, Resource, Scrub, Settings,
-    SpareOrder, SyncError, Term, Vote,
+    DeleteSegmentsTask, Disk, Entry, EntryId, Index, LogSettings, OsResource, PreallocateResult,
+    PreallocateTask, PrefetchTask, ReadError, Scrubber, SerializeEntriesTask, SyncError, Term, Vote,
+    format::{segment::ActiveSegment, segment_table::SegmentTable, vote_file::VoteTracker},
+    recovery::replay::LogReplay,
 };
 
-/// What a log has done since it was opened.
+/// I/O counters of a log since it was opened.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Counters {
-    /// Blocks synced.
+pub struct LogIoCounters {
+    /// Number of blocks synced.
     pub blocks: u64,
-    /// Bytes of those blocks, padding included.
+    /// Total size of the synced blocks in bytes, including padding.
     pub block_bytes: u64,
-    /// Syncs of segments.
+    /// Number of segment syncs.
     pub log_syncs: u64,
-    /// Syncs of the vote file.
+    /// Number of vote file syncs.
     pub vote_syncs: u64,
 }
 
-/// The log of one broker.
+/// The write-ahead log of one broker: its Raft entries and its vote.
 ///
 /// Invariants:
-/// - indexes have no gap and begin right after `start`; terms never fall; each chain continues the previous
+/// - indexes are contiguous from `start` on, terms never decrease, and each chained checksum continues the previous
 ///   one;
-/// - `commit` never falls, and nothing at or below it is ever cut;
-/// - `durable <= written <= last`, and `durable == written` while no ticket is in flight;
-/// - a block is made only after the sync of the previous block has returned, so it begins at `durable + 1`;
-/// - the tail holds exactly the entries above `durable`; the extents hold exactly those at or below it;
-/// - no byte of a segment is written twice. One exception: zeros may be written over the zeros at the end.
+/// - `commit` never decreases, and nothing at or below it is ever truncated;
+/// - `durable <= written <= last`, and `durable == written` while no write task is in flight;
+/// - a block is built only after the sync of the previous block has returned, so it starts at `durable + 1`;
+/// - the tail holds exactly the entries above `durable`, and the extents exactly those at or below it;
+/// - no byte of a segment is written twice, except that trailing zeros may be overwritten with zeros.
 #[derive(Debug)]
 pub struct Log {
-    settings: Settings,
+    settings: LogSettings,
     incarnation: [u8; 16],
-    start: Position,
-    terms: Terms,
-    extents: Extents,
-    tail: Tail,
+    start: EntryId,
+    terms: TermMap,
+    extents: SegmentExtents,
+    tail: UnsyncedEntries,
     written: Index,
     commit: Index,
-    active: Option<Active>,
-    /// After `written`, the active segment holds bytes that are not part of the log. The next block must hide
-    /// them.
-    cut_pending: bool,
-    /// The last block holds entries, and no later block proves yet that it was synced.
-    unproven: bool,
-    /// Among the entries that were ever durable: the last entry of the highest term.
-    latest: Position,
-    sync_marker_wanted: bool,
-    spares: Spares,
-    cached: Cached,
-    votes: Votes,
-    generations: Generations,
-    outstanding: Option<Outstanding>,
-    tickets: u64,
-    counters: Counters,
+    active: Option<ActiveSegment>,
+    /// Whether the active segment holds bytes after `written` that are not part of the log. The next block must then be
+    /// a truncation that hides them.
+    truncation_pending: bool,
+    /// Whether the last block holds entries and no later block proves yet that it was synced. Until one does, recovery
+    /// would mistake its corruption for a torn write.
+    is_last_block_unproven: bool,
+    /// The last entry of the highest term that was ever durable.
+    highest_term_entry: EntryId,
+    sync_marker_requested: bool,
+    spares: SpareSegmentPool,
+    page_cache: PageCacheTracker,
+    votes: VoteTracker,
+    generations: DurabilityTracker,
+    in_flight: Option<InFlightWrite>,
+    tasks_issued: u64,
+    counters: LogIoCounters,
 }
 
-/// The ticket in flight.
+/// The write task in flight.
 #[derive(Debug)]
-struct Outstanding {
+struct InFlightWrite {
     number: u64,
     has_vote: bool,
-    block: Option<InFlight>,
+    block: Option<InFlightBlock>,
 }
 
 #[derive(Debug)]
-struct InFlight {
-    /// Without the entries that were cut meanwhile.
-    place: BlockPlace,
+struct InFlightBlock {
+    /// The location of the block, excluding entries that were truncated while it was in flight.
+    location: BlockLocation,
     /// The last entry in the block.
-    written: Position,
+    written: EntryId,
     padded_bytes: u64,
     is_sync_marker: bool,
 }
 
 impl Log {
-    /// The log that recovery found. All its entries are durable.
+    /// Creates the log from the result of recovery. All its entries are durable.
     pub(crate) fn new(
-        settings: Settings,
+        settings: LogSettings,
         incarnation: [u8; 16],
-        found: Fold,
-        cut_pending: bool,
-        spares: Spares,
-        votes: Votes,
+        replay: LogReplay,
+        truncation_pending: bool,
+        spares: SpareSegmentPool,
+        votes: VoteTracker,
     ) -> Self {
-        assert_eq!(found.extents.last(), found.last.index, "the visible blocks end with the last entry");
-        assert!(found.commit <= found.last.index, "what was committed was durable");
+        assert_eq!(replay.extents.last(), replay.last.index, "the visible blocks end with the last entry");
+        assert!(replay.commit <= replay.last.index, "committed entries are durable");
         Self {
             settings,
             incarnation,
-            start: found.start,
-            terms: found.terms,
-            extents: found.extents,
-            tail: Tail::new(found.last),
-            written: found.last.index,
-            commit: found.commit,
-            active: found.active,
-            cut_pending,
-            unproven: found.unproven,
-            latest: found.latest,
-            sync_marker_wanted: false,
+            start: replay.start,
+            terms: replay.terms,
+            extents: replay.extents,
+            tail: UnsyncedEntries::new(replay.last),
+            written: replay.last.index,
+            commit: replay.commit,
+            active: replay.active,
+            truncation_pending,
+            is_last_block_unproven: replay.is_last_block_unproven,
+            highest_term_entry: replay.highest_term_entry,
+            sync_marker_requested: false,
             spares,
-            cached: Cached::default(),
+            page_cache: PageCacheTracker::default(),
             votes,
-            generations: Generations::default(),
-            outstanding: None,
-            tickets: 0,
-            counters: Counters::default(),
+            generations: DurabilityTracker::default(),
+            in_flight: None,
+            tasks_issued: 0,
+            counters: LogIoCounters::default(),
         }
     }
 
-    /// Index of the first entry.
+    /// Returns the index of the first entry.
     #[must_use]
     pub fn first_index(&self) -> Index {
         self.start.index + 1
     }
 
-    /// The last appended entry, durable or not.
+    /// Returns the id of the last appended entry, durable or not.
     #[must_use]
-    pub fn last(&self) -> Position {
+    pub fn last(&self) -> EntryId {
         self.tail.last()
     }
 
-    /// Index of [`Self::last`].
+    /// Returns the index of the last appended entry, durable or not.
     #[must_use]
     pub fn last_index(&self) -> Index {
         self.last().index
     }
 
-    /// Highest durable index: the sync of its block has returned.
+    /// Returns the highest index whose block has been synced.
     #[must_use]
     pub fn durable(&self) -> Index {
         self.tail.base().index
     }
 
-    /// Highest commit index known, from [`Self::set_commit`] or from recovery.
+    /// Returns the highest known commit index, from [`Self::set_commit`] or from recovery.
     #[must_use]
     pub fn commit(&self) -> Index {
         self.commit
     }
 
-    /// The settings that the log was opened with.
+    /// Returns the settings that the log was opened with.
     #[must_use]
-    pub fn settings(&self) -> &Settings {
+    pub fn settings(&self) -> &LogSettings {
         &self.settings
     }
 
-    /// Term of the entry at `index`. Also knows the term of the entry before the log; index 0 has term 0.
-    /// `None` for any other index.
+    /// Returns the term of the entry at `index`, or `None` if the index is out of range. The entry just before the log
+    /// is in range; index 0 has term 0.
     #[must_use]
     pub fn term(&self, index: Index) -> Option<Term> {
-        (self.start.index..=self.last_index()).contains(&index).then(|| self.terms.at(index))
+        (self.start.index..=self.last_index()).contains(&index).then(|| self.terms.term_at(index))
     }
 
-    /// Term and chain of the entry at `index`, after verifying its data. Also knows the entry before the log.
-    /// `None` for any other index.
+    /// Returns the term and chained checksum of the entry at `index` after verifying its data, or `None` if the index
+    /// is out of range. The entry just before the log is in range.
     ///
     /// # Errors
-    /// The entry is damaged or could not be read.
-    pub fn position(&self, index: Index) -> Result<Option<Position>, ReadError> {
+    /// Returns [`ReadError::Corrupt`] if the entry is corrupt, and [`ReadError::Io`] if it cannot be read.
+    pub fn position(&self, index: Index) -> Result<Option<EntryId>, ReadError> {
         if index > self.last_index() || index < self.start.index {
             return Ok(None);
         }
@@ -212,11 +210,12 @@ impl Log {
         }
     }
 
-    /// The entry at `index`, verified. Its data is a slice of the segment's memory map, or of the appended
-    /// entry.
+    /// Reads and verifies the entry at `index`. Its data is a zero-copy slice of the segment's memory map or of the
+    /// appended entry.
     ///
     /// # Errors
-    /// The entry is not in the log, is damaged, or could not be read.
+    /// Returns [`ReadError::OutOfRange`] if the entry is not in the log, [`ReadError::Corrupt`] if it is corrupt, and
+    /// [`ReadError::Io`] if it cannot be read.
     pub fn entry(&self, index: Index) -> Result<Entry, ReadError> {
         let (first, last) = (self.first_index(), self.last_index());
         if index < first || index > last {
@@ -228,50 +227,62 @@ impl Log {
         }
     }
 
-    /// A part of the data of the entry at `index`, not verified. This costs a fraction of [`Log::entry`]. The
-    /// caller knows the checksum of the part; if it does not match, call `entry` to learn what is wrong. If
-    /// the part reaches beyond the end of the data, the result ends there.
+    /// Reads a byte range of the data of the entry at `index` without verifying it, which is much cheaper than
+    /// [`Log::entry`]. The range is clamped to the end of the data. The caller verifies the range with its own
+    /// checksum, and on a mismatch calls [`Log::entry`] to locate the corruption.
     ///
     /// # Errors
-    /// The entry is not in the log, is damaged, or could not be read. [`ReadError::NotInMemory`] if the
-    /// caller does not wait for the disk.
-    pub fn part(&self, index: Index, part: Range<usize>, wait: Wait) -> Result<Bytes, ReadError> {
+    /// Returns [`ReadError::NotInMemory`] if `wait` is [`ReadBlockingPolicy::Never`] and the data is not in the page
+    /// cache. Otherwise fails as [`Log::entry`] does, except that only corrupt headers are detected.
+    pub fn read_range(
+        &self,
+        index: Index,
+        part: Range<usize>,
+        wait: ReadBlockingPolicy,
+    ) -> Result<Bytes, ReadError> {
         let (first, last) = (self.first_index(), self.last_index());
         if index < first || index > last {
             return Err(ReadError::OutOfRange { index, first, last });
         }
         match self.tail.entry(index) {
             Some(entry) => Ok(entry.data.slice(part.start..part.end.min(entry.data.len()))),
-            None => self.extents.part(index, part, wait),
+            None => self.extents.read_range(index, part, wait),
         }
     }
 
-    /// An order to load what [`Log::part`] did not find in memory. Any thread can run it.
+    /// Returns a task that loads a range that [`Log::read_range`] did not find in the page cache. The task can run on
+    /// any thread.
     ///
     /// # Panics
-    /// If the log does not hold `index`, or holds it only in memory.
+    /// Panics if the entry at `index` is not on disk.
     #[must_use]
-    pub fn fetch(&self, index: Index, part: Range<usize>) -> Fetch {
-        self.extents.fetch(index, part)
+    pub fn prefetch_task(&self, index: Index, part: Range<usize>) -> PrefetchTask {
+        self.extents.prefetch_task(index, part)
     }
 
-    /// An order to make an extract of the durable entries from `from` on: see [`Extract::run`].
+    /// Returns a task that serializes the durable entries in `from..to`, up to about `bytes_max` bytes. See
+    /// [`SerializeEntriesTask::run`].
     ///
     /// # Panics
-    /// If the log begins after `from`.
+    /// Panics if the log starts after `from`.
     #[must_use]
-    pub fn extract(&self, from: Index, to: Index, bytes_max: usize) -> Extract {
-        assert!(from >= self.first_index(), "the log begins after entry {from}");
+    pub fn serialize_task(&self, from: Index, to: Index, bytes_max: usize) -> SerializeEntriesTask {
+        assert!(from >= self.first_index(), "the log starts after entry {from}");
         let to = to.min(self.durable() + 1).max(from);
         let start = (from == self.first_index()).then_some(self.start);
-        Extract { start, extents: self.extents.within(from - 1..to), entries: from..to, bytes_max }
+        SerializeEntriesTask {
+            start,
+            extents: self.extents.clone_range(from - 1..to),
+            entries: from..to,
+            bytes_max,
+        }
     }
 
-    /// The entries from `from` up to, but not including, `to`: as many as fit into `bytes_max` (headers
-    /// included), and at least one. Empty if `from == to`.
+    /// Reads the entries in `from..to` that fit into `bytes_max` bytes, including headers, but always at least one. The
+    /// result is empty if `from == to`.
     ///
     /// # Errors
-    /// An entry is not in the log, is damaged, or could not be read.
+    /// Fails if [`Log::entry`] fails for one of the entries.
     pub fn entries(&self, from: Index, to: Index, bytes_max: u64) -> Result<Vec<Entry>, ReadError> {
         let mut entries = Vec::new();
         let mut bytes = 0;
@@ -286,25 +297,26 @@ impl Log {
         Ok(entries)
     }
 
-    /// Reads an entry from disk and compares it with the term that the log holds in memory.
-    fn read_durable(&self, index: Index) -> Result<(Entry, Position), ReadError> {
+    /// Reads an entry from disk, and checks its term against the term that the log holds in memory.
+    fn read_durable(&self, index: Index) -> Result<(Entry, EntryId), ReadError> {
         let (entry, position) = self.extents.read(index)?;
-        let term = self.terms.at(index);
+        let term = self.terms.term_at(index);
         if entry.term != term {
             let expected = format!("entry {index} of term {term}");
-            return Err(self.extents.damage(index, expected, format!("term {}", entry.term)));
+            return Err(self.extents.corruption(index, expected, format!("term {}", entry.term)));
         }
         Ok((entry, position))
     }
 
-    /// Appends entries without a gap. If the log already holds the first index, the log is first cut there.
+    /// Appends consecutive entries to the in-memory tail. If the log already holds the first index, it is truncated
+    /// there first.
     ///
     /// # Errors
-    /// Only a cut can fail: the entry before it could not be read. The log is then unchanged.
+    /// Returns [`ReadError`] if a truncation cannot read the entry before it. The log is then unchanged.
     ///
     /// # Panics
-    /// If there is a gap, if a term falls, if the cut is at or below the commit index, or if an entry is
-    /// larger than [`Settings::entry_data_bytes_max`].
+    /// Panics if the entries leave a gap, if a term decreases, if the first index is at or below the commit index, or
+    /// if an entry is larger than [`LogSettings::entry_data_bytes_max`].
     pub fn append(&mut self, entries: Vec<Entry>) -> Result<(), ReadError> {
         let (Some(first), Some(last)) = (entries.first(), entries.last()) else { return Ok(()) };
         let (first, last) = (first.index, last.index);
@@ -314,7 +326,7 @@ impl Log {
             self.commit
         );
         if first <= self.last_index() {
-            self.cut(first)?;
+            self.truncate(first)?;
         }
         let data_bytes_max = self.settings.entry_data_bytes_max();
         for entry in entries {
@@ -327,222 +339,234 @@ impl Log {
         Ok(())
     }
 
-    /// Removes all entries from `index` on. If some of them were written, the next block hides them.
-    fn cut(&mut self, index: Index) -> Result<(), ReadError> {
+    /// Removes all entries from `index` on. If some of them were already written, the next block hides them.
+    fn truncate(&mut self, index: Index) -> Result<(), ReadError> {
         let last = index - 1;
         if last < self.durable() {
-            let base = self.position(last)?.expect("a cut is not past the last entry");
-            self.extents.cut(base);
-            self.tail.restart(base);
+            let base = self.position(last)?.expect("a truncation is not past the last entry");
+            self.extents.truncate(base);
+            self.tail.reset(base);
         } else {
-            self.tail.cut_after(last);
+            self.tail.truncate_after(last);
         }
-        self.terms.cut(index);
+        self.terms.truncate(index);
         if self.written > last {
             self.written = last;
-            self.cut_pending = !crate::bugs::is_planted("cut-keeps-suffix");
+            self.truncation_pending = !crate::injected_bugs::is_injected("cut-keeps-suffix");
         }
-        if let Some(block) = self.outstanding.as_mut().and_then(|outstanding| outstanding.block.as_mut())
-            && block.place.last.index > last
+        if let Some(block) = self.in_flight.as_mut().and_then(|outstanding| outstanding.block.as_mut())
+            && block.location.last.index > last
         {
-            block.place.last = self.tail.last();
+            block.location.last = self.tail.last();
         }
         Ok(())
     }
 
-    /// The directory of the log.
+    /// Returns the disk that stores the log.
     #[must_use]
     pub fn disk(&self) -> Arc<dyn Disk> {
         self.spares.disk()
     }
 
-    /// The first index in each segment of the log, ascending. The newest segment counts once something in it is
-    /// durable.
-    pub fn firsts_of_segments(&self) -> impl DoubleEndedIterator<Item = Index> {
-        self.extents.firsts()
+    /// Returns the first index of each segment, in ascending order. The newest segment is included once it holds a
+    /// durable entry.
+    pub fn segment_first_indexes(&self) -> impl DoubleEndedIterator<Item = Index> {
+        self.extents.first_indexes()
     }
 
-    /// Lets the log begin later: leaves out the segments with entries before `index` only. Returns an order to remove
-    /// their files, or `None` if no segment can go. The segment that takes the next block always stays.
+    /// Trims the log: drops the segments that hold only entries before `index`, but never the last segment. Returns a
+    /// task that deletes their files, or `None` if no segment can be dropped.
     ///
-    /// The caller has the state after some entry that stays in the log, or after the one just before it, and opens the
-    /// log with it from now on: see [`open_after`](crate::open_after).
+    /// The caller must have a checkpoint at an entry that stays in the log, or at the entry just before it, and must
+    /// open the log with [`open_trimmed`](crate::open_trimmed) from now on.
     ///
     /// # Errors
-    /// The first block that would stay is damaged or could not be read. The log is then unchanged.
+    /// Returns [`ReadError`] if the first remaining block is corrupt or cannot be read. The log is then unchanged.
     ///
     /// # Panics
-    /// If `index` is above the commit index by more than one.
-    pub fn drop_segments_before(&mut self, index: Index) -> Result<Option<Removal>, ReadError> {
-        assert!(index <= self.commit + 1, "entry {index} is not committed, and so it may yet be replaced");
+    /// Panics if `index` exceeds the commit index by more than one.
+    pub fn drop_segments_before(&mut self, index: Index) -> Result<Option<DeleteSegmentsTask>, ReadError> {
+        assert!(index <= self.commit + 1, "entry {index} is not committed and may still be replaced");
         let Some((first_kept, start)) = self.extents.drop_segments_before(index, &self.terms)? else {
             return Ok(None);
         };
-        self.terms.begin_after(start.index);
+        self.terms.trim_before(start.index);
         self.start = start;
-        Ok(Some(Removal { disk: self.spares.disk(), first_kept }))
+        Ok(Some(DeleteSegmentsTask { disk: self.spares.disk(), first_kept }))
     }
 
-    /// Stages a vote. Setting the same vote again does nothing.
+    /// Stages a vote for the next write task. Setting the same vote again does nothing.
     ///
     /// # Panics
-    /// If the term falls, if a vote is changed within its term, or if the vote file was damaged.
+    /// Panics if the term decreases, if a vote changes within its term, or if the vote file was corrupt.
     pub fn set_vote(&mut self, vote: Vote) {
         if let Some(number) = self.votes.set(vote) {
             self.generations.vote(number);
         }
     }
 
-    /// Has the vote written again, because copies of it are damaged on the disk.
-    pub fn renew_vote(&mut self) {
-        self.votes.renew();
+    /// Schedules a rewrite of the vote file, to repair corrupt copies on disk.
+    pub fn rewrite_vote(&mut self) {
+        self.votes.schedule_rewrite();
     }
 
-    /// The highest term of any entry that was ever durable here, visible or not.
+    /// Returns the highest term of any entry that was ever durable in this log, including truncated entries.
     #[must_use]
     pub fn latest_term(&self) -> Term {
-        self.latest.term
+        self.highest_term_entry.term
     }
 
-    /// The last vote set, durable or not. The default vote if the vote file was damaged.
+    /// Returns the last staged vote, durable or not. Returns the default vote if the vote file was corrupt.
     #[must_use]
     pub fn vote(&self) -> Vote {
         self.votes.latest()
     }
 
-    /// Raises the commit index. Later blocks carry min(commit, durable). The commit index never falls, and it
-    /// needs no sync.
+    /// Advances the commit index, which never decreases. This causes no write or sync: later blocks record
+    /// `min(commit, durable)`.
     ///
     /// # Panics
-    /// If `commit` is above the last index.
+    /// Panics if `commit` is above the last index.
     pub fn set_commit(&mut self, commit: Index) {
         assert!(commit <= self.last_index(), "commit {commit} is above the last index {}", self.last_index());
         self.commit = self.commit.max(commit);
     }
 
-    /// Asks for a sync marker (an empty block), once nothing else is staged, if no later block yet proves the
-    /// last durable block. With a sync marker, rot in that block cannot be mistaken for a write that a crash
-    /// tore.
+    /// Requests a sync marker (an empty block) once nothing else is staged, unless a later block already proves that
+    /// the last block with entries is durable. With a sync marker, corruption of that block cannot be mistaken for a
+    /// torn write.
     pub fn request_sync_marker(&mut self) {
-        self.sync_marker_wanted = true;
+        self.sync_marker_requested = true;
     }
 
-    /// Whether a sync marker was requested, is of use, and is not written yet.
-    pub(crate) fn owes_sync_marker(&self) -> bool {
-        self.sync_marker_wanted && self.unproven
+    /// Returns whether a sync marker was requested and is needed, but is not written yet.
+    pub(crate) fn is_sync_marker_pending(&self) -> bool {
+        self.sync_marker_requested && self.is_last_block_unproven
     }
 
-    /// A number that grows with every append and vote. It stands for everything staged up to now.
+    /// Returns a counter that increases with every append and vote. It identifies everything staged so far; compare it
+    /// with [`Self::durable_generation`].
     #[must_use]
     pub fn generation(&self) -> u64 {
         self.generations.current()
     }
 
-    /// All entries and votes up to this generation are durable.
+    /// Returns the highest generation up to which all entries and votes are durable.
     #[must_use]
     pub fn durable_generation(&self) -> u64 {
         self.generations.durable()
     }
 
-    /// An order to make a spare segment, while fewer than [`Settings::spares`] are ready. At most one order
-    /// is out at a time, so that segments are used in the order of their ids.
-    pub fn poll_spare(&mut self) -> Option<SpareOrder> {
-        self.spares.order(&self.settings)
+    /// Returns a task that preallocates a spare segment, if fewer than [`LogSettings::spares`] are ready. At most one
+    /// such task is in flight, so that segments are used in id order.
+    pub fn poll_preallocate(&mut self) -> Option<PreallocateTask> {
+        self.spares.next_task(&self.settings)
     }
 
-    /// Finishes the segment that is being made as soon as possible. Call this before the log is closed,
-    /// because the caller then waits for the work under way.
-    pub fn hasten(&self) {
-        self.spares.hasten();
+    /// Raises the priority of the preallocation in flight. Call this before closing the log, because shutdown waits for
+    /// that task.
+    pub fn raise_preallocation_priority(&self) {
+        self.spares.raise_priority();
     }
 
-    /// How many of the most recently written bytes the page cache keeps. Keep at least what will be read
-    /// soon. `None` leaves the choice to the kernel. `cache.rs` explains what a limit saves.
-    pub fn keep_cached(&mut self, limit: Option<u64>) {
-        self.cached.limit_to(limit);
+    /// Limits how many of the most recently written bytes stay in the page cache. The limit should cover everything
+    /// that will be read soon. `None` leaves eviction to the kernel. `page_cache.rs` explains the benefit of a limit.
+    pub fn set_page_cache_limit(&mut self, limit: Option<u64>) {
+        self.page_cache.set_limit(limit);
     }
 
-    /// Takes the result of the order that is out.
+    /// Handles the result of the preallocation task in flight.
     ///
     /// # Panics
-    /// If the result belongs to another order.
-    pub fn handle_spare(&mut self, prepared: Prepared) {
-        self.spares.prepared(prepared, self.settings.spares);
+    /// Panics if the result does not belong to the preallocation task in flight.
+    pub fn handle_preallocated(&mut self, result: PreallocateResult) {
+        self.spares.complete_task(result, self.settings.spares);
     }
 
-    /// The resource that is lacking for another segment. It is set by the first order that fails, and cleared
-    /// once all wanted spares are ready. Meanwhile, appended entries use up the remaining spares; after that
-    /// they wait in memory.
+    /// Returns the exhausted resource that prevents the creation of another segment, if any. It is set by the first
+    /// failed preallocation, and cleared once all configured spare segments are ready. Meanwhile, appends use up the
+    /// remaining spare segments, and then wait in memory.
     #[must_use]
-    pub fn lacking(&self) -> Option<Resource> {
-        self.spares.lacking()
+    pub fn exhausted_resource(&self) -> Option<OsResource> {
+        self.spares.exhausted()
     }
 
-    /// Whether as many spares are ready as are wanted.
+    /// Returns whether all configured spare segments are ready.
     #[must_use]
-    pub fn has_reserve(&self) -> bool {
+    pub fn has_all_spares(&self) -> bool {
         self.spares.are_ready(self.settings.spares)
     }
 
-    /// Whether a spare segment is ready for entries that no longer fit into the active segment.
+    /// Returns whether a spare segment is ready for entries that no longer fit into the active segment.
     #[must_use]
     pub fn has_spare(&self) -> bool {
         self.spares.are_ready(1)
     }
 
-    /// Size of the entries that are in memory because they are not durable yet. Bytes.
+    /// Returns the size in bytes of the entries that are held in memory because they are not durable yet.
     #[must_use]
     pub fn tail_bytes(&self) -> usize {
         self.tail.bytes()
     }
 
-    /// The segments that hold only committed entries up to `index`, and that nobody writes to any more. A checkpoint
-    /// at `index` keeps this table, so that a start need not read them.
+    /// Returns the table of the sealed segments that hold only committed entries up to `index`. A checkpoint at `index`
+    /// stores this table, so that recovery need not read those segments.
     #[must_use]
-    pub fn table(&self, index: Index) -> Table {
+    pub fn segment_table(&self, index: Index) -> SegmentTable {
         let committed = index.min(self.commit);
-        Table::of(self.incarnation, (self.start, self.latest), &self.terms, &self.extents, committed)
+        SegmentTable::from_sealed_segments(
+            self.incarnation,
+            (self.start, self.highest_term_entry),
+            &self.terms,
+            &self.extents,
+            committed,
+        )
     }
 
-    /// A scrub of all entries that are proven to be on disk. It leaves out the last few blocks: if one of them is bad,
-    /// nobody could tell later whether a crash tore it.
+    /// Returns a scrub of all entries that are proven durable. It skips the last few blocks, because corruption there
+    /// could not be distinguished from a torn write later.
     #[must_use]
-    pub fn scrub(&self) -> Scrub {
-        let mut table = Table::whole(self.incarnation, (self.start, self.latest), &self.terms, &self.extents);
-        let proven = self.extents.last_mark().map(|first| self.position(first - 1)).transpose();
+    pub fn scrub(&self) -> Scrubber {
+        let mut table = SegmentTable::from_all_segments(
+            self.incarnation,
+            (self.start, self.highest_term_entry),
+            &self.terms,
+            &self.extents,
+        );
+        let proven = self.extents.last_indexed_block().map(|first| self.position(first - 1)).transpose();
         let (proven, found) = match proven {
             Ok(proven) => (proven.flatten(), None),
-            Err(ReadError::Damaged(damage)) => (None, Some(damage)),
+            Err(ReadError::Corrupt(corruption)) => (None, Some(corruption)),
             Err(_) => (None, None),
         };
-        table.end_with(proven.unwrap_or(self.start));
-        Scrub::begin(self.spares.disk(), table, found)
+        table.truncate_last_row(proven.unwrap_or(self.start));
+        Scrubber::with_initial_corruption(self.spares.disk(), table, found)
     }
 
-    /// Counts of the work done since the log was opened.
+    /// Returns the I/O counters since the log was opened.
     #[must_use]
-    pub fn counters(&self) -> Counters {
+    pub fn counters(&self) -> LogIoCounters {
         self.counters
     }
 
-    /// Writes and syncs on this thread everything that was appended, and the sync marker if one was requested. Returns
-    /// `false` if the disk has no room for it.
+    /// Writes and syncs all appended entries and any requested sync marker on the calling thread. Returns `false` if a
+    /// needed segment cannot be created, for example because the disk is full.
     ///
     /// # Errors
-    /// The first error of the disk.
-    pub fn write_out(&mut self) -> Result<bool, SyncError> {
-        while self.durable() < self.last_index() || self.owes_sync_marker() {
-            while let Some(order) = self.poll_spare() {
-                let prepared = order.run()?;
-                let is_full = matches!(prepared, Prepared::NoRoom { .. });
-                self.handle_spare(prepared);
-                // Otherwise the same order would come again at once.
+    /// Returns [`SyncError`] if a write or sync fails.
+    pub fn flush(&mut self) -> Result<bool, SyncError> {
+        while self.durable() < self.last_index() || self.is_sync_marker_pending() {
+            while let Some(task) = self.poll_preallocate() {
+                let result = task.run()?;
+                let is_full = matches!(result, PreallocateResult::Exhausted { .. });
+                self.handle_preallocated(result);
+                // Stop if the disk is full. Otherwise the failed preallocation would be retried immediately.
                 if is_full {
                     break;
                 }
             }
-            let Some(ticket) = self.poll_ticket() else { return Ok(false) };
-            self.handle_synced(ticket.run()?);
+            let Some(task) = self.poll_write() else { return Ok(false) };
+            self.handle_synced(task.run()?);
         }
         Ok(true)
     }

@@ -1,241 +1,266 @@
-//! Recovery: opens the log after any crash, so that everything it shows can be trusted.
+//! Crash recovery: opens the log so that every visible entry is verified and durable.
 //!
-//! 1. Recovery reads every segment whole, from the disk and not from the page cache, in ascending order of ids
-//!    (`survey.rs`). It finds the blocks in each segment (`segment.rs`) and folds them into the visible log
-//!    (`fold.rs`). The inspection (`inspection.rs`) does the same. If the caller has the table of an earlier state
-//!    (`table.rs`), recovery only opens the segments in the table, and reads those behind them.
-//! 2. The fold gives a verdict: all is well, or the tail is torn and will be cut, or durable bytes are
-//!    damaged. In the last case recovery changes nothing and does not open the log.
-//!    It does not open it either if the vote names a later segment than those that are there (`end.rs`).
-//! 3. Recovery removes leftovers: spares that a crash left unfinished, and segments that hold only a torn
-//!    first block. Segment ids have no gap from 1 on, so that a lost file is noticed. So recovery also
-//!    removes all segments above a leftover, the highest id first. These can only be spares.
-//! 4. After a kill, the bytes just read may exist only in the page cache. So recovery syncs the segment of
-//!    the last block, and writes the vote again and syncs it. Only then does the caller see anything, and the
-//!    caller takes all of it as durable.
+//! 1. Recovery reads every segment in ascending id order, from disk and not from the page cache (`segment_scan.rs`). It
+//!    finds the blocks in each segment (`format/segment.rs`) and replays them into the visible log (`replay.rs`), as an
+//!    inspection does (`integrity/inspection.rs`). If the caller has a segment table from a checkpoint
+//!    (`format/segment_table.rs`), recovery only opens the segments in the table and reads the later ones.
+//! 2. Replay has one of three results: the log is intact, its tail is torn and will be truncated, or durable bytes are
+//!    corrupt. On corruption, recovery fails without changing anything. It also fails if the vote file records a newer
+//!    segment than any that exists (`detect_lost_segments.rs`).
+//! 3. Recovery deletes leftovers: spare segments that a crash left unfinished, and segments that hold only a torn first
+//!    block. Segment ids are contiguous from 1, so that a lost file is detected. Recovery therefore also deletes all
+//!    segments above a leftover, highest id first. These can only be spare segments.
+//! 4. After a process crash, the bytes just read may exist only in the page cache. Recovery therefore syncs the segment
+//!    of the last block, and rewrites and syncs the vote. Only then does it return, and the caller treats everything as
+//!    durable.
 //!
-//! Recovery does not erase a torn tail. The next block goes to a new segment and hides the tail. Until then,
-//! every start finds the tail again.
+//! Recovery does not erase a torn tail. The next block starts a new segment and hides the tail. Until then, every start
+//! finds the torn tail again.
 
-pub(crate) mod fold;
-pub(crate) mod survey;
-pub(crate) mod end;
-pub(crate) mod truncated;
-pub mod installation;
+pub(crate) mod detect_lost_segments;
+pub(crate) mod replay;
+pub(crate) mod restore_lost_segments;
+pub(crate) mod segment_scan;
+pub mod snapshot_install;
 
-use std::collections::VecDeque;
-use std::sync::Arc;
+use std::{collections::VecDeque, sync::Arc};
 
-use end::check_end;
-use crate::error::{OpenError, io_error};
-use fold::Verdict;
-use crate::format::segment;
-use crate::log::spares::Spares;
-use survey::{Owner, Survey, segments_of};
-use crate::format::vote::{self, Record, VoteFile, Votes};
-use crate::{Damage, Disk, Identity, Index, Log, Position, Settings, SyncError, Table, Vote, VoteState};
+use detect_lost_segments::check_end;
+use replay::RecoveryPlan;
+use segment_scan::{SegmentOwner, SegmentScanner, segments_of};
 
-/// Recovery asks the disk for so many segments while it reads the first of them. Count.
-const SEGMENTS_AHEAD: usize = 4;
+use crate::{
+    BrokerIdentity, CorruptionDetails, Disk, EntryId, Index, Log, LogSettings, RecoveredVote, SegmentTable,
+    SyncError, Vote,
+    error::{OpenError, io_error},
+    format::{
+        segment,
+        vote_file::{self, VoteFile, VoteRecord, VoteTracker},
+    },
+    log::preallocate::SpareSegmentPool,
+};
 
-/// A log that was opened.
+/// Number of segments that recovery prefetches.
+const PREFETCH_SEGMENTS: usize = 4;
+
+/// The result of recovery: the opened log, the vote and the commit index.
 #[derive(Debug)]
-pub struct Opened {
+pub struct RecoveredLog {
     /// The log. All its entries are durable.
     pub log: Log,
-    /// The vote, written again and durable if it is known.
-    pub vote: VoteState,
-    /// Highest commit index found. Not above the last index.
+    /// The recovered vote. If it is known, it has been rewritten and is durable.
+    pub vote: RecoveredVote,
+    /// Highest commit index found. Never above the last index.
     pub commit: Index,
 }
 
-/// Opens the log of a data directory. Reads every segment once, and returns when all visible entries are
+/// Recovers and opens the log of a data directory. Reads every segment once, and returns when all visible entries are
 /// durable.
 ///
 /// # Errors
-/// Damage, files of another broker, or an error of the disk; see [`OpenError`]. Nothing was changed, unless a
-/// write or a sync failed.
-pub fn open(disk: Arc<dyn Disk>, identity: &Identity, settings: Settings) -> Result<Opened, OpenError> {
-    open_after(Position::start(&identity.cluster), disk, identity, settings, |_, _| {})
+/// - [`OpenError::Corrupt`] or [`OpenError::EndLost`] if durable data is corrupt or missing.
+/// - [`OpenError::WrongCluster`], [`OpenError::WrongIncarnation`] or [`OpenError::WrongFormat`] if a segment was
+///   written by another cluster, broker or version.
+/// - [`OpenError::NoIncarnation`] or [`OpenError::Settings`] if `identity` has no incarnation or `settings` is invalid.
+/// - [`OpenError::Io`] or [`OpenError::Sync`] if the disk fails.
+///
+/// The directory is unchanged, unless a write or a sync failed.
+pub fn open(
+    disk: Arc<dyn Disk>,
+    identity: &BrokerIdentity,
+    settings: LogSettings,
+) -> Result<RecoveredLog, OpenError> {
+    open_trimmed(EntryId::start(&identity.cluster), disk, identity, settings, |_, _| {})
 }
 
-/// Like [`open`], for a caller who has the state after the entry `gone`. Segments that hold only entries up
-/// to `gone` may be missing, the lowest ids first. If there is no segment at all, the log begins after
-/// `gone`.
+/// Like [`open`], for a log that may have been trimmed. The caller has the state after the entry `trimmed_to`, so the
+/// oldest segments may be missing if they hold only entries up to `trimmed_to`. If there are no segments, the log
+/// starts after `trimmed_to`.
 ///
-/// Before each segment, recovery calls `tell` with the number of segments read so far and the number of all
-/// segments. A large log takes minutes.
+/// Recovering a large log takes minutes. Before each segment, recovery calls `on_progress` with the number of segments
+/// read so far and the total number.
 ///
 /// # Errors
-/// As [`open`]. Also if the log holds another entry at that index, or ends before it.
-pub fn open_after(
-    gone: Position,
+/// Fails as [`open`] does. Also fails if the log holds a different entry at the index of `trimmed_to`, or ends before
+/// it.
+pub fn open_trimmed(
+    trimmed_to: EntryId,
     disk: Arc<dyn Disk>,
-    identity: &Identity,
-    settings: Settings,
-    tell: impl FnMut(u64, u64),
-) -> Result<Opened, OpenError> {
-    open_with(None, gone, disk, identity, settings, tell)
+    identity: &BrokerIdentity,
+    settings: LogSettings,
+    on_progress: impl FnMut(u64, u64),
+) -> Result<RecoveredLog, OpenError> {
+    open_with_table(None, trimmed_to, disk, identity, settings, on_progress)
 }
 
-/// Like [`open_after`], for a caller who has the table of an earlier state of this log. Recovery then reads only the
-/// segments behind those of the table. If the table does not fit, it reads everything.
+/// Like [`open_trimmed`], but uses the segment table of an earlier checkpoint to read only the segments that the table
+/// does not cover. Falls back to reading all segments if the table does not match the files.
 ///
 /// # Errors
-/// As [`open_after`].
-pub fn open_with(
-    table: Option<&Table>,
-    gone: Position,
+/// Fails in the same cases as [`open_trimmed`].
+pub fn open_with_table(
+    table: Option<&SegmentTable>,
+    trimmed_to: EntryId,
     disk: Arc<dyn Disk>,
-    identity: &Identity,
-    settings: Settings,
-    tell: impl FnMut(u64, u64),
-) -> Result<Opened, OpenError> {
-    open_trusting(Trust::Whole, table, gone, disk, identity, settings, tell)
+    identity: &BrokerIdentity,
+    settings: LogSettings,
+    on_progress: impl FnMut(u64, u64),
+) -> Result<RecoveredLog, OpenError> {
+    recover(LogEndCheck::Required, table, trimmed_to, disk, identity, settings, on_progress)
 }
 
-/// What the caller expects of the log.
+/// Whether recovery requires the newest part of the log to exist.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Trust {
-    /// Its newest part must be there.
-    Whole,
-    /// Its newest part is lost, and the vote with it.
-    TruncatedLog,
+pub(crate) enum LogEndCheck {
+    /// The newest part of the log must exist.
+    Required,
+    /// The check is skipped, because the newest part of the log and the vote are known to be lost.
+    Skipped,
 }
 
-pub(crate) fn open_trusting(
-    trust: Trust,
-    table: Option<&Table>,
-    gone: Position,
+pub(crate) fn recover(
+    end_check: LogEndCheck,
+    table: Option<&SegmentTable>,
+    trimmed_to: EntryId,
     disk: Arc<dyn Disk>,
-    identity: &Identity,
-    settings: Settings,
-    mut tell: impl FnMut(u64, u64),
-) -> Result<Opened, OpenError> {
+    identity: &BrokerIdentity,
+    settings: LogSettings,
+    mut on_progress: impl FnMut(u64, u64),
+) -> Result<RecoveredLog, OpenError> {
     let incarnation = identity.incarnation.ok_or(OpenError::NoIncarnation { broker: identity.broker })?;
-    if let Some(why) = settings.contradiction() {
-        return Err(OpenError::Settings { why });
+    if let Some(reason) = settings.validation_error() {
+        return Err(OpenError::Settings { reason });
     }
     let names = disk.list().map_err(|source| io_error("list", "the data directory", source))?;
-    let in_use = if trust == Trust::Whole { check_end(&*disk, &names, incarnation)? } else { 0 };
-    let owner = Owner { cluster: identity.cluster, incarnation };
-    let known = table.and_then(|table| table.open(owner, gone, &*disk, &names).ok());
-    // If the table does not fit, or something is wrong behind it, only a look at everything can tell what it is.
-    let mut read = |survey| read_all(survey, &*disk, &names, &mut tell);
-    let (mut survey, verdict) = match known.map(&mut read) {
+    let in_use = if end_check == LogEndCheck::Required { check_end(&*disk, &names, incarnation)? } else { 0 };
+    let owner = SegmentOwner { cluster: identity.cluster, incarnation };
+    let from_table = table.and_then(|table| table.open(owner, trimmed_to, &*disk, &names).ok());
+    // If the table does not match, or a later segment has a fault, only a full scan can identify the problem.
+    let mut read = |scanner| read_all(scanner, &*disk, &names, &mut on_progress);
+    let (mut scanner, plan) = match from_table.map(&mut read) {
         Some(Ok(read)) => read,
-        Some(Err(_)) | None => read(Survey::new(owner, gone))?,
+        Some(Err(_)) | None => read(SegmentScanner::new(owner, trimmed_to))?,
     };
-    survey.expect_header(in_use)?;
-    let vote = find_vote(&*disk, &names, incarnation, survey.fold.latest)?;
+    scanner.check_not_zeroed(in_use)?;
+    let vote = load_or_create_vote(&*disk, &names, incarnation, scanner.replay.highest_term_entry)?;
 
-    // From here on, recovery changes the disk. It first writes the vote again. The vote must not name a leftover as the
-    // newest segment when recovery removes it.
-    let newest = survey.fold.active.as_ref().map_or(0, |active| active.header.segment);
+    // From here on, recovery modifies the disk. It first rewrites the vote file, which must not record a segment as the
+    // newest if recovery is about to delete that segment.
+    let newest = scanner.replay.active.as_ref().map_or(0, |active| active.header.segment);
     let (vote, state) = match vote {
         Ok((mut file, vote)) => {
-            let record = Record { vote, newest };
-            if !crate::bugs::is_planted("trust-unsynced") {
+            let record = VoteRecord { vote, newest };
+            if !crate::injected_bugs::is_injected("trust-unsynced") {
                 rewrite(&mut file, record)?;
             }
-            (Some((file, record)), VoteState::Known(vote))
+            (Some((file, record)), RecoveredVote::Known(vote))
         }
-        Err(damage) => (None, VoteState::Damaged(damage)),
+        Err(corruption) => (None, RecoveredVote::Corrupt(corruption)),
     };
-    if !names.iter().any(|name| name == vote::NAME) && vote.is_none() {
-        vote::keep_missing(&*disk).map_err(|source| SyncError::new("create", vote::NAME, source))?;
+    if !names.iter().any(|name| name == vote_file::NAME) && vote.is_none() {
+        vote_file::mark_lost(&*disk).map_err(|source| SyncError::new("create", vote_file::NAME, source))?;
     }
-    let next_segment = remove_leftovers(&*disk, &survey, &verdict, &settings, gone)?;
-    let spares = survey.spares(next_segment);
-    let used = survey.fold.active.as_ref().map(|active| &active.region);
-    let unsynced = used.into_iter().chain(spares.iter().map(|spare| &spare.region));
-    for region in unsynced.filter(|_| !crate::bugs::is_planted("trust-unsynced")) {
-        region.sync().map_err(|source| SyncError::new("sync", region.name(), source))?;
+    let next_segment = remove_leftovers(&*disk, &scanner, &plan, &settings, trimmed_to)?;
+    let spares = scanner.spares(next_segment);
+    let used = scanner.replay.active.as_ref().map(|active| &active.handle);
+    let unsynced = used.into_iter().chain(spares.iter().map(|spare| &spare.handle));
+    for handle in unsynced.filter(|_| !crate::injected_bugs::is_injected("trust-unsynced")) {
+        handle.sync().map_err(|source| SyncError::new("sync", handle.name(), source))?;
     }
 
-    let commit = survey.fold.commit.max(gone.index);
-    survey.fold.commit = commit;
-    let spares = Spares::new(disk, (identity.cluster, incarnation), spares, next_segment);
-    let log = Log::new(settings, incarnation, survey.fold, verdict.cut_pending, spares, Votes::new(vote));
-    Ok(Opened { log, vote: state, commit })
+    let commit = scanner.replay.commit.max(trimmed_to.index);
+    scanner.replay.commit = commit;
+    let spares = SpareSegmentPool::new(disk, (identity.cluster, incarnation), spares, next_segment);
+    let log = Log::new(
+        settings,
+        incarnation,
+        scanner.replay,
+        plan.truncation_pending,
+        spares,
+        VoteTracker::new(vote),
+    );
+    Ok(RecoveredLog { log, vote: state, commit })
 }
 
-/// Step 3 of the file's header. Returns the id of the next segment.
+/// Deletes unfinished and torn segments and all segments above them (step 3 of recovery). Returns the next segment id.
 fn remove_leftovers(
     disk: &dyn Disk,
-    survey: &Survey,
-    verdict: &Verdict,
-    settings: &Settings,
-    gone: Position,
+    scanner: &SegmentScanner,
+    plan: &RecoveryPlan,
+    settings: &LogSettings,
+    trimmed_to: EntryId,
 ) -> Result<u64, SyncError> {
-    let next_segment = survey.first_leftover(&verdict.remove, settings).unwrap_or(survey.next_segment);
-    // The first segment of a log always begins with the first entry of the cluster.
-    let next_segment = next_segment.max(if gone.index > 0 { 2 } else { 1 });
-    for segment in (next_segment..survey.next_segment).rev() {
+    let next_segment =
+        scanner.first_leftover(&plan.segments_to_remove, settings).unwrap_or(scanner.next_segment);
+    // Segment 1 always starts with the first entry of the cluster, so a trimmed log must not reuse that id.
+    let next_segment = next_segment.max(if trimmed_to.index > 0 { 2 } else { 1 });
+    for segment in (next_segment..scanner.next_segment).rev() {
         let name = segment::file_name(segment);
         disk.remove(&name).map_err(|source| SyncError::new("remove", &name, source))?;
     }
     Ok(next_segment)
 }
 
-/// Reads all segments that the survey does not know yet.
+/// Reads all segments that the scanner has not seen yet.
 fn read_all(
-    mut survey: Survey,
+    mut scanner: SegmentScanner,
     disk: &dyn Disk,
     names: &[String],
-    tell: &mut impl FnMut(u64, u64),
-) -> Result<(Survey, Verdict), OpenError> {
-    let first = survey.next_segment;
+    on_progress: &mut impl FnMut(u64, u64),
+) -> Result<(SegmentScanner, RecoveryPlan), OpenError> {
+    let first = scanner.next_segment;
     let unread = || segments_of(names).filter(|(_, segment)| *segment >= first);
     let all = unread().count() as u64;
-    let mut ahead = VecDeque::with_capacity(SEGMENTS_AHEAD);
+    let mut ahead = VecDeque::with_capacity(PREFETCH_SEGMENTS);
     let mut rest = unread().peekable();
     for read in 0..all {
-        tell(read, all);
-        // A disk gives more if several reads wait for it.
-        while let Some((name, segment)) = rest.next_if(|_| ahead.len() < SEGMENTS_AHEAD) {
-            let region = disk.open(name).map_err(|source| io_error("open", name, source))?;
-            region.expect(0, region.bytes());
-            ahead.push_back((segment, region));
+        on_progress(read, all);
+        // Concurrent reads increase the disk's throughput.
+        while let Some((name, segment)) = rest.next_if(|_| ahead.len() < PREFETCH_SEGMENTS) {
+            let handle = disk.open(name).map_err(|source| io_error("open", name, source))?;
+            handle.prefetch(0, handle.bytes());
+            ahead.push_back((segment, handle));
         }
-        let (segment, region) = ahead.pop_front().expect("as many segments as were counted");
-        survey.expect_no_gap(segment)?;
-        survey.expect_finished()?;
-        survey.add_open(region, segment)?;
+        let (segment, handle) = ahead.pop_front().expect("as many segments as were counted");
+        scanner.check_no_gap(segment)?;
+        scanner.check_previous_finished()?;
+        scanner.add_open(handle, segment)?;
     }
-    let verdict = survey.fold.verdict()?;
-    survey.fold.check_start()?;
-    Ok((survey, verdict))
+    let plan = scanner.replay.recovery_plan()?;
+    scanner.replay.check_start()?;
+    Ok((scanner, plan))
 }
 
-/// Finds the vote, or makes the vote file if the directory is new. `latest` is the last entry of the highest
-/// term: the vote must not be older than that term.
-fn find_vote(
+/// Loads the vote, or creates the vote file if the directory is new. `latest` is the last entry of the highest term;
+/// the vote's term must not be lower.
+fn load_or_create_vote(
     disk: &dyn Disk,
     names: &[String],
     incarnation: [u8; 16],
-    latest: Position,
-) -> Result<Result<(VoteFile, Vote), Damage>, OpenError> {
-    if !names.iter().any(|name| name == vote::NAME) {
-        // The vote file is made before the first segment. So if there are segments, a missing vote file is a
-        // loss.
+    latest: EntryId,
+) -> Result<Result<(VoteFile, Vote), CorruptionDetails>, OpenError> {
+    if !names.iter().any(|name| name == vote_file::NAME) {
+        // The vote file is created before the first segment, so if segments exist, the vote file was lost.
         if segments_of(names).next().is_some() {
-            return Ok(Err(vote::missing()));
+            return Ok(Err(vote_file::missing()));
         }
-        let made = VoteFile::create(disk, incarnation, Record::default());
-        made.map_err(|source| SyncError::new("create", vote::NAME, source))?;
+        let created = VoteFile::create(disk, incarnation, VoteRecord::default());
+        created.map_err(|source| SyncError::new("create", vote_file::NAME, source))?;
     }
-    let region = disk.open(vote::NAME).map_err(|source| io_error("open", vote::NAME, source))?;
-    let found = VoteFile::load(region, incarnation).map_err(|source| io_error("read", vote::NAME, source))?;
-    Ok(found.and_then(|(file, Record { vote, .. })| vote::check_age(vote, latest).map(|()| (file, vote))))
+    let handle = disk.open(vote_file::NAME).map_err(|source| io_error("open", vote_file::NAME, source))?;
+    let found =
+        VoteFile::load(handle, incarnation).map_err(|source| io_error("read", vote_file::NAME, source))?;
+    Ok(found.and_then(|(file, VoteRecord { vote, .. })| {
+        vote_file::check_not_stale(vote, latest).map(|()| (file, vote))
+    }))
 }
 
-/// Writes the vote as the next two generations, each synced. All four copies are then good and durable.
-fn rewrite(file: &mut VoteFile, record: Record) -> Result<(), SyncError> {
+/// Writes and syncs the vote as the next two generations, so that all four copies are valid and durable.
+fn rewrite(file: &mut VoteFile, record: VoteRecord) -> Result<(), SyncError> {
     for _ in 0..2 {
         let update = file.update(record);
-        update.write().map_err(|source| SyncError::new("write", vote::NAME, source))?;
-        update.sync().map_err(|source| SyncError::new("sync", vote::NAME, source))?;
+        update.write().map_err(|source| SyncError::new("write", vote_file::NAME, source))?;
+        update.sync().map_err(|source| SyncError::new("sync", vote_file::NAME, source))?;
     }
     Ok(())
 }

@@ -1,7 +1,7 @@
-//! Kafka: an idempotent producer on a topic of one partition and three replicas, `acks=all`.
+//! Kafka driver: an idempotent producer with `acks=all`, on a topic with one partition and three replicas.
 //!
-//! Its library puts records together as it likes. With one record to a request it is left to do so, without waiting
-//! (`linger.ms=0`); with more, its batches are those of the requests.
+//! librdkafka batches records on its own. With one record per request, it does so without waiting (`linger.ms=0`). With
+//! more, its batch size is set to the request size.
 
 use std::time::Duration;
 
@@ -14,37 +14,37 @@ use rdkafka::{
 };
 
 use crate::{
-    How, Shape,
-    load::{Peer, PeerError, until_it_works},
+    BatchMode, RequestShape,
+    load::{Peer, PeerError, retry_until_ready},
 };
 
 const TOPIC: &str = "bench";
 const REPLICAS: i32 = 3;
-/// Longest wait for an answer about the cluster.
-const ASK_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a batch of more than one record may wait to be full. Milliseconds.
+/// Timeout of metadata and admin requests.
+const ADMIN_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a multi-record batch may wait to fill up, in milliseconds.
 const LINGER_MS: u64 = 5;
 
-/// A producer.
+/// A Kafka producer.
 pub(crate) struct Kafka {
     producer: FutureProducer,
-    shape: Shape,
+    shape: RequestShape,
 }
 
 impl Kafka {
     pub(crate) async fn connect(
         endpoints: &[String],
-        shape: Shape,
+        shape: RequestShape,
         flush_messages: Option<u64>,
     ) -> Result<Self, PeerError> {
-        if shape.how != How::Each {
+        if shape.how != BatchMode::Each {
             return Err(PeerError::cannot(
                 "write",
-                "Kafka has no transaction that is one request: use --how each",
+                "Kafka has no single-request transaction: use --how each",
             ));
         }
         let brokers = endpoints.join(",");
-        until_it_works(|| make_topic(&brokers, flush_messages)).await?;
+        retry_until_ready(|| create_topic(&brokers, flush_messages)).await?;
         let mut config = ClientConfig::new();
         config
             .set("bootstrap.servers", &brokers)
@@ -63,11 +63,11 @@ impl Kafka {
                 .set("batch.size", "8000000")
                 .set("message.max.bytes", "8000000");
         }
-        let producer: FutureProducer = config.create().map_err(PeerError::to("make a producer"))?;
-        until_it_works(|| async {
-            let found = producer.client().fetch_metadata(Some(TOPIC), ASK_TIMEOUT);
-            let found = found.map_err(PeerError::to("ask for the topic"))?;
-            let partition = found.topics().first().and_then(|topic| topic.partitions().first());
+        let producer: FutureProducer = config.create().map_err(PeerError::to("create a producer"))?;
+        retry_until_ready(|| async {
+            let metadata = producer.client().fetch_metadata(Some(TOPIC), ADMIN_TIMEOUT);
+            let metadata = metadata.map_err(PeerError::to("fetch the topic's metadata"))?;
+            let partition = metadata.topics().first().and_then(|topic| topic.partitions().first());
             let replicas = partition.map_or(0, |partition| partition.isr().len());
             match usize::try_from(REPLICAS).is_ok_and(|wanted| replicas == wanted) {
                 true => Ok(()),
@@ -79,7 +79,7 @@ impl Kafka {
     }
 }
 
-async fn make_topic(brokers: &str, flush_messages: Option<u64>) -> Result<(), PeerError> {
+async fn create_topic(brokers: &str, flush_messages: Option<u64>) -> Result<(), PeerError> {
     let mut config = ClientConfig::new();
     config.set("bootstrap.servers", brokers).set_log_level(rdkafka::config::RDKafkaLogLevel::Emerg);
     let admin: AdminClient<_> = config.create().map_err(PeerError::to("connect"))?;
@@ -89,11 +89,11 @@ async fn make_topic(brokers: &str, flush_messages: Option<u64>) -> Result<(), Pe
     if let Some(flush) = &flush {
         topic = topic.set("flush.messages", flush);
     }
-    let options = AdminOptions::new().request_timeout(Some(ASK_TIMEOUT));
-    let made = admin.create_topics([&topic], &options).await.map_err(PeerError::to("make the topic"))?;
-    match made.into_iter().next() {
+    let options = AdminOptions::new().request_timeout(Some(ADMIN_TIMEOUT));
+    let created = admin.create_topics([&topic], &options).await.map_err(PeerError::to("create the topic"))?;
+    match created.into_iter().next() {
         None | Some(Ok(_) | Err((_, RDKafkaErrorCode::TopicAlreadyExists))) => Ok(()),
-        Some(Err((_, error))) => Err(PeerError::cannot("make the topic", error)),
+        Some(Err((_, error))) => Err(PeerError::cannot("create the topic", error)),
     }
 }
 

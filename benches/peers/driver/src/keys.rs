@@ -1,4 +1,4 @@
-//! etcd's keys, asked as `sequor-lab bench kv` asks: the same keys, values and operations.
+//! etcd key-value workload. It uses the same keys, values and operations as `sequor-lab bench kv`.
 
 use std::{
     cell::Cell,
@@ -13,35 +13,35 @@ use tokio::sync::mpsc;
 use crate::{
     Op,
     etcd::Etcd,
-    figure::Tally,
     load::{Peer, PeerError},
-    point::Point,
+    measurement::LatencyStats,
+    sweep_point::LoadPoint,
 };
 
-/// Keys that one transaction of the filling writes, and transactions that are on their way at once. Count.
+/// For the initial load: the number of keys per transaction, and the number of transactions in flight.
 const FILL: (u64, usize) = (1000, 8);
-/// Watchers of one connection. Count.
+/// Number of watchers per connection.
 const WATCHERS_PER_CLIENT: u64 = 500;
-/// Changes that are timed with watchers. Count.
+/// Number of changes whose delivery to the watchers is timed.
 const CHANGES: u64 = 20;
 
-/// So many keys, of which one or two are drawn by lot for each request.
+/// A workload on `count` keys. Each request picks one or two of them at random.
 pub(crate) struct Keys {
     pub(crate) etcd: Etcd,
     pub(crate) op: Op,
     pub(crate) count: u64,
     pub(crate) value: Vec<u8>,
-    drawn: Cell<u64>,
+    rng_state: Cell<u64>,
 }
 
-/// A key of 32 bytes.
+/// Returns a 32-byte key.
 fn key(number: u64) -> String {
     format!("bench/{number:026}")
 }
 
 impl Keys {
     pub(crate) fn new(etcd: Etcd, op: Op, count: u64, size: usize) -> Self {
-        Self { etcd, op, count, value: vec![0x5a; size], drawn: Cell::new(0) }
+        Self { etcd, op, count, value: vec![0x5a; size], rng_state: Cell::new(0) }
     }
 
     /// Writes all keys.
@@ -59,16 +59,19 @@ impl Keys {
         try_join_all(writers).await.map(drop)
     }
 
-    fn draw(&self) -> String {
-        let next =
-            self.drawn.get().wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        self.drawn.set(next);
+    fn random_key(&self) -> String {
+        let next = self
+            .rng_state
+            .get()
+            .wrapping_mul(6_364_136_223_846_793_005)
+            .wrapping_add(1_442_695_040_888_963_407);
+        self.rng_state.set(next);
         key((next >> 33) % self.count)
     }
 
-    /// Two compares that hold, and two puts.
+    /// Returns a transaction with two compares that always succeed, and two puts.
     fn transaction(&self) -> Txn {
-        let (one, mut other) = (self.draw(), self.draw());
+        let (one, mut other) = (self.random_key(), self.random_key());
         if one == other {
             other.push('+');
         }
@@ -82,36 +85,36 @@ impl Peer for Keys {
     async fn request(&self, slot: usize) -> Result<(), PeerError> {
         let mut client = self.etcd.client(slot);
         let done = match self.op {
-            Op::Put => client.put(self.draw(), &self.value[..], None).await.map(drop),
-            Op::Get => client.get(self.draw(), None).await.map(drop),
+            Op::Put => client.put(self.random_key(), &self.value[..], None).await.map(drop),
+            Op::Get => client.get(self.random_key(), None).await.map(drop),
             Op::Txn => client.txn(self.transaction()).await.map(drop),
         };
-        done.map_err(PeerError::to("use a key"))
+        done.map_err(PeerError::to("run a key operation"))
     }
 }
 
-/// How changes reached watchers.
+/// The latency with which changes reach all watchers.
 #[derive(Debug, Serialize)]
-pub(crate) struct Heard {
+pub(crate) struct WatchLatency {
     watchers: u64,
-    /// From the moment a write was sent until the last watcher had heard of it.
+    /// Median time from sending a write until the last watcher has received it.
     p50_us: u64,
     max_us: u64,
 }
 
-/// Lets so many watch, and times changes until the last has heard of them.
-pub(crate) async fn watch(etcd: &Etcd, watchers: u64, size: usize) -> Result<Heard, PeerError> {
-    let (heard, mut hears) = mpsc::unbounded_channel();
+/// Starts `watchers` watches, and measures how long each change takes to reach the last of them.
+pub(crate) async fn watch(etcd: &Etcd, watchers: u64, size: usize) -> Result<WatchLatency, PeerError> {
+    let (event_sender, mut event_receiver) = mpsc::unbounded_channel();
     let mut clients = Vec::new();
     for first in (0..watchers).step_by(WATCHERS_PER_CLIENT as usize) {
         let mut client = Client::connect([&etcd.leader], None).await.map_err(PeerError::to("connect"))?;
         for _ in first..(first + WATCHERS_PER_CLIENT).min(watchers) {
             let options = WatchOptions::new().with_prefix();
             let stream = client.watch("watched/", Some(options)).await;
-            let (mut stream, heard) = (stream.map_err(PeerError::to("watch"))?, heard.clone());
+            let (mut stream, event_sender) = (stream.map_err(PeerError::to("watch"))?, event_sender.clone());
             tokio::spawn(async move {
-                while let Ok(Some(said)) = stream.message().await {
-                    if said.events().iter().any(|_| heard.send(()).is_err()) {
+                while let Ok(Some(response)) = stream.message().await {
+                    if response.events().iter().any(|_| event_sender.send(()).is_err()) {
                         break;
                     }
                 }
@@ -119,21 +122,21 @@ pub(crate) async fn watch(etcd: &Etcd, watchers: u64, size: usize) -> Result<Hea
         }
         clients.push(client);
     }
-    let (mut tally, mut longest) = (Tally::default(), Duration::ZERO);
-    // The first one only shows that all are there.
+    let (mut stats, mut longest) = (LatencyStats::default(), Duration::ZERO);
+    // The first change is not timed: it only confirms that all watches are established.
     for change in 0..=CHANGES {
-        let begun = Instant::now();
+        let started = Instant::now();
         etcd.client(0).put("watched/key", vec![0x5a; size], None).await.map_err(PeerError::to("put"))?;
         for _ in 0..watchers {
-            hears.recv().await;
+            event_receiver.recv().await;
         }
         if change > 0 {
-            longest = longest.max(begun.elapsed());
-            tally.answered(micros(begun.elapsed()));
+            longest = longest.max(started.elapsed());
+            stats.record(micros(started.elapsed()));
         }
     }
-    let figure = tally.figure(Point { batch: 1, in_flight: 1 }, size as u64, 1.0);
-    Ok(Heard { watchers, p50_us: figure.p50_us, max_us: micros(longest) })
+    let measurement = stats.to_measurement(LoadPoint { batch: 1, in_flight: 1 }, size as u64, 1.0);
+    Ok(WatchLatency { watchers, p50_us: measurement.p50_us, max_us: micros(longest) })
 }
 
 fn micros(time: Duration) -> u64 {

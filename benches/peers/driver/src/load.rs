@@ -1,4 +1,5 @@
-//! The closed loop: so many requests are on their way, and an answer lets the next one go.
+//! The closed-loop load generator: a fixed number of requests is in flight, and each response triggers the next
+//! request.
 
 use std::{
     cell::RefCell,
@@ -15,148 +16,148 @@ use tokio::{
 };
 
 use crate::{
-    cpu::{cpu_us, used_us},
-    figure::{Figure, Tally},
-    point::Point,
+    measurement::{LatencyStats, Measurement},
+    process_cpu_time::{cpu_us, cpu_us_between},
+    sweep_point::LoadPoint,
 };
 
-/// Longest wait for a system that was just started.
+/// How long to wait for a newly started system to become ready.
 const START_TIMEOUT: Duration = Duration::from_secs(120);
-/// Longest wait for one attempt: a system that is still looking for its leader may never answer it.
+/// Timeout of one attempt. A system that is still electing a leader may never respond.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Pause between two attempts.
-const LOOK: Duration = Duration::from_millis(250);
-/// Longest wait for an answer.
-const PATIENCE: Duration = Duration::from_secs(60);
-/// Requests that may fail before it is given up. Count.
+/// Delay between attempts.
+const RETRY_DELAY: Duration = Duration::from_millis(250);
+/// Timeout of a request.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
+/// Number of failed requests after which the run is aborted.
 const ERRORS_MAX: u64 = 100;
 
-/// A peer cannot be measured.
+/// An error that prevents measuring a peer system.
 #[derive(Debug, Error)]
 pub(crate) enum PeerError {
-    /// What the peer, or its library, said.
-    #[error("cannot {what}: {said}")]
+    /// The peer system or its client library returned an error.
+    #[error("cannot {what}: {message}")]
     Peer {
-        /// What was tried.
+        /// The operation that failed.
         what: &'static str,
-        /// What it answered.
-        said: String,
+        /// The error message.
+        message: String,
     },
-    /// It says nothing.
-    #[error("it does not answer")]
-    Silence,
-    /// There is no runtime.
+    /// The peer system did not respond in time.
+    #[error("the request timed out")]
+    Timeout,
+    /// The tokio runtime could not be started.
     #[error("cannot start the runtime: {0}")]
     Runtime(io::Error),
 }
 
 impl PeerError {
-    pub(crate) fn cannot(what: &'static str, said: impl Display) -> Self {
-        Self::Peer { what, said: said.to_string() }
+    pub(crate) fn cannot(what: &'static str, message: impl Display) -> Self {
+        Self::Peer { what, message: message.to_string() }
     }
 
-    /// For `map_err`.
+    /// Returns a closure for `map_err` that wraps an error of the operation `what`.
     pub(crate) fn to<E: Display>(what: &'static str) -> impl Fn(E) -> Self {
-        move |said| Self::cannot(what, said)
+        move |message| Self::cannot(what, message)
     }
 }
 
-/// Something that takes requests.
+/// A system under test.
 pub(crate) trait Peer {
-    /// Writes one batch, and waits until it is acknowledged. `slot` tells the requests in flight apart.
+    /// Writes one batch and waits until it is acknowledged. `slot` distinguishes the concurrent requests.
     async fn request(&self, slot: usize) -> Result<(), PeerError>;
 }
 
-/// Tries until it works, for a system may take its time to start.
-pub(crate) async fn until_it_works<T, F>(mut attempt: impl FnMut() -> F) -> Result<T, PeerError>
+/// Retries `attempt` until it succeeds or `START_TIMEOUT` expires, because a system may be slow to start.
+pub(crate) async fn retry_until_ready<T, F>(mut attempt: impl FnMut() -> F) -> Result<T, PeerError>
 where
     F: Future<Output = Result<T, PeerError>>,
 {
     let until = Instant::now() + START_TIMEOUT;
     loop {
-        let done = timeout(ATTEMPT_TIMEOUT, attempt()).await.unwrap_or(Err(PeerError::Silence));
+        let done = timeout(ATTEMPT_TIMEOUT, attempt()).await.unwrap_or(Err(PeerError::Timeout));
         match done {
-            Err(_) if Instant::now() < until => sleep(LOOK).await,
+            Err(_) if Instant::now() < until => sleep(RETRY_DELAY).await,
             done => return done,
         }
     }
 }
 
-/// What is measured, and how long.
+/// The parameters and duration of one measurement.
 #[derive(Debug)]
 pub(crate) struct Load {
-    pub(crate) point: Point,
+    pub(crate) point: LoadPoint,
     pub(crate) size: u64,
     pub(crate) warm_up: Duration,
     pub(crate) time: Duration,
     pub(crate) processes: Vec<u32>,
 }
 
-/// What came of the requests so far.
+/// The results of the requests so far.
 #[derive(Default)]
-struct Outcome {
-    tally: Tally,
+struct RunStats {
+    tally: LatencyStats,
     errors: u64,
 }
 
 impl Load {
-    /// Runs it. Only what is answered after warming up is counted.
-    pub(crate) async fn run(&self, peer: &impl Peer) -> Result<Figure, PeerError> {
+    /// Runs the load. Only responses that arrive after the warm-up are counted.
+    pub(crate) async fn run(&self, peer: &impl Peer) -> Result<Measurement, PeerError> {
         let start = Instant::now() + self.warm_up;
         let end = start + self.time;
-        let outcome = RefCell::new(Outcome::default());
+        let outcome = RefCell::new(RunStats::default());
         let in_flight = usize::try_from(self.point.in_flight).unwrap_or(usize::MAX);
         let slots = (0..in_flight).map(|slot| repeat(peer, slot, (start, end), &outcome));
-        // tokio lets a task do so much, and then nothing more in this turn. All of this is one task: with its budget
-        // spent by the first requests, the others and the clock would be polled in vain, turn after turn.
+        // All slots run in one task. With tokio's cooperative scheduling, the first requests would use up the task's
+        // budget on every poll, and starve the other slots and the timer.
         let everything = unconstrained(join(try_join_all(slots), self.cpu(start, end)));
         let (done, (own, nodes)) = everything.await;
         done?;
-        let Outcome { tally, errors } = outcome.into_inner();
+        let RunStats { tally, errors } = outcome.into_inner();
         if tally.requests() == 0 {
             return Err(PeerError::cannot(
                 "measure",
-                "nothing was acknowledged in the time that is measured",
+                "no request was acknowledged in the measurement window",
             ));
         }
         let records = (tally.requests() * self.point.batch) as f64;
         let each = |us: Option<u64>| us.map(|us| us as f64 / records);
-        let figure = tally.figure(self.point, self.size, self.time.as_secs_f64());
-        Ok(Figure {
+        let measurement = tally.to_measurement(self.point, self.size, self.time.as_secs_f64());
+        Ok(Measurement {
             client_cpu_us_per_record: each(own),
             broker_cpu_us_per_record: each(nodes),
             errors,
-            ..figure
+            ..measurement
         })
     }
 
-    /// CPU time of this process and of the nodes in the time that is measured, if they all lived until its end.
-    /// Microseconds.
+    /// Returns the CPU time in microseconds that this process and the nodes used in the measurement window. A value is
+    /// `None` if one of its processes exited.
     async fn cpu(&self, start: Instant, end: Instant) -> (Option<u64>, Option<u64>) {
         let used = || (cpu_us(&[std::process::id()]), cpu_us(&self.processes));
         sleep_until(start.into()).await;
         let before = used();
         sleep_until(end.into()).await;
         let after = used();
-        (used_us(before.0, after.0), used_us(before.1, after.1))
+        (cpu_us_between(before.0, after.0), cpu_us_between(before.1, after.1))
     }
 }
 
-/// One of those in flight: request after request until the end.
+/// Runs one slot: sends requests back to back until the end of the window.
 async fn repeat(
     peer: &impl Peer,
     slot: usize,
     (start, end): (Instant, Instant),
-    outcome: &RefCell<Outcome>,
+    outcome: &RefCell<RunStats>,
 ) -> Result<(), PeerError> {
     while Instant::now() < end {
         let sent = Instant::now();
-        let answer = timeout(PATIENCE, peer.request(slot)).await.map_err(|_| PeerError::Silence)?;
+        let response = timeout(REQUEST_TIMEOUT, peer.request(slot)).await.map_err(|_| PeerError::Timeout)?;
         let now = Instant::now();
         let mut outcome = outcome.borrow_mut();
-        match answer {
+        match response {
             Ok(()) if (start..end).contains(&now) => {
-                outcome.tally.answered(u64::try_from((now - sent).as_micros()).unwrap_or(u64::MAX));
+                outcome.tally.record(u64::try_from((now - sent).as_micros()).unwrap_or(u64::MAX));
             }
             Ok(()) => {}
             Err(error) => {
@@ -178,78 +179,78 @@ mod tests {
 
     use super::*;
 
-    /// Answers after a while; every `fails`th request fails.
+    /// A fake peer that responds after a delay. Every `fails`-th request fails.
     struct Slow {
         after: Duration,
         fails: u64,
-        asked: Cell<u64>,
+        requests: Cell<u64>,
     }
 
     impl Peer for Slow {
         async fn request(&self, _slot: usize) -> Result<(), PeerError> {
-            self.asked.set(self.asked.get() + 1);
+            self.requests.set(self.requests.get() + 1);
             sleep(self.after).await;
-            match self.asked.get().is_multiple_of(self.fails) {
-                true => Err(PeerError::cannot("answer", "it is told not to")),
+            match self.requests.get().is_multiple_of(self.fails) {
+                true => Err(PeerError::cannot("respond", "injected failure")),
                 false => Ok(()),
             }
         }
     }
 
     fn load(in_flight: u64) -> Load {
-        let point = Point { batch: 10, in_flight };
+        let point = LoadPoint { batch: 10, in_flight };
         let (warm_up, time) = (Duration::from_millis(200), Duration::from_secs(1));
         Load { point, size: 100, warm_up, time, processes: vec![std::process::id()] }
     }
 
     #[tokio::test]
-    async fn what_is_in_flight_overlaps() {
-        let peer = Slow { after: Duration::from_millis(20), fails: u64::MAX, asked: Cell::new(0) };
+    async fn in_flight_requests_run_concurrently() {
+        let peer = Slow { after: Duration::from_millis(20), fails: u64::MAX, requests: Cell::new(0) };
         let one = load(1).run(&peer).await.unwrap();
         let eight = load(8).run(&peer).await.unwrap();
-        // At most 50 requests in a second, each of ten records; how many less is the machine's business.
+        // One slot completes at most 50 requests per second, of ten records each. A slow machine may do fewer.
         assert!(one.records_per_s <= 510.0 && eight.records_per_s <= 4080.0);
         assert!(eight.records_per_s > 2.0 * one.records_per_s, "{one:?} {eight:?}");
         assert!(one.p50_us >= 20_000);
     }
 
-    /// Hands on a thousand messages before it waits for an answer.
-    struct Talkative {
-        answered: Vec<Cell<u64>>,
+    /// A fake peer that uses up tokio's budget a thousand times before it waits for a response.
+    struct BudgetHog {
+        record: Vec<Cell<u64>>,
     }
 
-    impl Peer for Talkative {
+    impl Peer for BudgetHog {
         async fn request(&self, slot: usize) -> Result<(), PeerError> {
             for _ in 0..1000 {
                 consume_budget().await;
             }
-            // What is on its way is waited for.
+            // Simulates waiting for the response.
             yield_now().await;
-            self.answered[slot].set(self.answered[slot].get() + 1);
+            self.record[slot].set(self.record[slot].get() + 1);
             Ok(())
         }
     }
 
     #[tokio::test]
-    async fn no_request_waits_for_those_before_it_and_the_clock_for_none() {
-        let peer = Talkative { answered: vec![Cell::default(); 16] };
-        let figure = load(16).run(&peer).await.unwrap();
-        let answered = || peer.answered.iter().map(Cell::get);
-        assert!(answered().min() > answered().max().map(|most| most / 2), "{:?}", peer.answered);
-        assert!(figure.client_cpu_us_per_record.unwrap() > 0.0, "{figure:?}");
+    async fn task_budget_does_not_starve_slots_or_the_timer() {
+        let peer = BudgetHog { record: vec![Cell::default(); 16] };
+        let measurement = load(16).run(&peer).await.unwrap();
+        let record = || peer.record.iter().map(Cell::get);
+        assert!(record().min() > record().max().map(|most| most / 2), "{:?}", peer.record);
+        assert!(measurement.client_cpu_us_per_record.unwrap() > 0.0, "{measurement:?}");
     }
 
     #[tokio::test]
-    async fn silence_is_no_figure() {
-        let peer = Slow { after: Duration::from_secs(3), fails: u64::MAX, asked: Cell::new(0) };
+    async fn run_without_responses_is_an_error() {
+        let peer = Slow { after: Duration::from_secs(3), fails: u64::MAX, requests: Cell::new(0) };
         load(1).run(&peer).await.unwrap_err();
     }
 
     #[tokio::test]
-    async fn a_peer_that_only_fails_is_given_up() {
-        let peer = Slow { after: Duration::ZERO, fails: 1, asked: Cell::new(0) };
+    async fn run_is_aborted_after_too_many_errors() {
+        let peer = Slow { after: Duration::ZERO, fails: 1, requests: Cell::new(0) };
         load(4).run(&peer).await.unwrap_err();
-        let peer = Slow { after: Duration::from_millis(10), fails: 10, asked: Cell::new(0) };
+        let peer = Slow { after: Duration::from_millis(10), fails: 10, requests: Cell::new(0) };
         assert!(load(1).run(&peer).await.unwrap().errors > 0);
     }
 }

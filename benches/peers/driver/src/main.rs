@@ -1,39 +1,39 @@
-//! The driver of the peers: one closed loop for all of them, in one thread, as the client of `sequor-lab bench append`
-//! is.
+//! Benchmark driver for peer systems. All of them get the same single-threaded closed loop as the client of
+//! `sequor-lab bench append`.
 //!
-//! A point is *batch x in flight*: so many requests are on their way all the time, each with so many records. What a
-//! request with more than one record is, each system has its own idea of:
+//! A point is *batch x in flight*: the number of records per request, and the number of requests that are always in
+//! flight. `--how` selects how a multi-record request is sent to each system:
 //!
 //! | `--how` | etcd | NATS | ZooKeeper | Kafka |
 //! |---|---|---|---|---|
-//! | `each` | a put for each record | a publish for each record | a setData for each record | a message for each record, which its library puts into batches |
+//! | `each` | a put per record | a publish per record | a setData per record | a message per record, client-batched |
 //! | `txn` | one transaction of puts | one atomic batch (2.12 and later) | one multi of setData | - |
 //! | `value` | one put of all the bytes | one publish of all the bytes | one setData of all the bytes | - |
 //!
-//! A request is answered when all of its records are. `value` is the cheapest by far, and none that could be told from
-//! outside as records: it shows what the system's log can do.
+//! A request is complete when all of its records are acknowledged. `value` is by far the cheapest, but readers cannot
+//! see individual records: it shows the upper bound of the system's log.
 //!
-//! Each is asked at its best: plaintext, at the leader, keys that are written again and again so that its state stays
-//! small.
+//! Each system runs in its fastest setup: no TLS, requests sent to the leader, and keys that are overwritten so that
+//! its state stays small.
 //!
-//! | file | noun |
+//! | file | contents |
 //! |---|---|
 //! | `load.rs` | the closed loop |
-//! | `keys.rs` | etcd's keys, for `benches/keys` |
-//! | `etcd.rs`, `nats.rs`, `zookeeper.rs`, `kafka.rs` | a request |
+//! | `keys.rs` | the etcd key-value workload, for `benches/perf/keys` |
+//! | `etcd.rs`, `nats.rs`, `zookeeper.rs`, `kafka.rs` | how to send one request to each system |
 
-#[path = "../../../src/cpu.rs"]
-mod cpu;
 mod etcd;
-#[path = "../../../src/figure.rs"]
-mod figure;
 #[cfg(feature = "kafka")]
 mod kafka;
 mod keys;
 mod load;
+#[path = "../../../src/measurement.rs"]
+mod measurement;
 mod nats;
-#[path = "../../../src/point.rs"]
-mod point;
+#[path = "../../../src/process_cpu_time.rs"]
+mod process_cpu_time;
+#[path = "../../../src/sweep_point.rs"]
+mod sweep_point;
 mod zookeeper;
 
 use std::{process::ExitCode, time::Duration};
@@ -42,12 +42,12 @@ use bytes::Bytes;
 use clap::{Parser, ValueEnum};
 
 use self::{
-    figure::{Figure, Figures},
     load::{Load, PeerError},
-    point::Point,
+    measurement::{BenchmarkOutput, Measurement},
+    sweep_point::LoadPoint,
 };
 
-/// Measures a peer that runs already, and prints what `sequor-lab bench append -o json` prints.
+/// Benchmark a running peer system, and print the results in the format of `sequor-lab bench append -o json`.
 #[derive(Debug, Parser)]
 #[command(
     name = "peer-driver",
@@ -58,50 +58,50 @@ Examples:
   peer-driver kafka --endpoint 127.0.0.1:9092 --point 1000x16 --flush-messages 1"
 )]
 struct Cli {
-    /// Which system it is.
+    /// The system to measure.
     system: System,
 
-    /// Where its nodes listen for clients: host:port, by commas.
+    /// Client addresses of the nodes, as comma-separated host:port.
     #[arg(long, value_delimiter = ',', required = true)]
     endpoint: Vec<String>,
 
-    /// Where to measure: records of a request, `x`, requests in flight. More than one by commas.
+    /// Loads to measure, as comma-separated BATCHxIN_FLIGHT: records per request, and requests in flight.
     #[arg(long, value_delimiter = ',', default_value = "1x1")]
-    point: Vec<Point>,
+    point: Vec<LoadPoint>,
 
-    /// What a request with more than one record is.
+    /// How to send a request with more than one record.
     #[arg(long, default_value = "each")]
-    how: How,
+    how: BatchMode,
 
-    /// Bytes of a record.
+    /// Size of a record in bytes.
     #[arg(long, default_value = "128")]
     size: usize,
 
-    /// How long each point is measured. Seconds.
+    /// How long to measure each point, in seconds.
     #[arg(long, default_value = "5", value_parser = clap::value_parser!(u64).range(1..=3600))]
     seconds: u64,
 
-    /// How long it is warmed up before. Seconds.
+    /// Warm-up time before each point, in seconds.
     #[arg(long, default_value = "2", value_parser = clap::value_parser!(u64).range(0..=600))]
     warm_up: u64,
 
-    /// Processes whose CPU time is counted: the nodes.
+    /// Process IDs of the nodes, whose CPU time is measured.
     #[arg(long, value_delimiter = ',')]
     process: Vec<u32>,
 
-    /// etcd: write so many keys, and do each --op with each --point on them, as `sequor-lab bench kv` does.
+    /// etcd only: write this many keys, then run each --op at each --point on them, as `sequor-lab bench kv` does.
     #[arg(long, value_parser = clap::value_parser!(u64).range(2..))]
     keys: Option<u64>,
 
-    /// What is done with keys.
+    /// Operations to run on the keys.
     #[arg(long, value_delimiter = ',', default_value = "put,get,txn", requires = "keys")]
     op: Vec<Op>,
 
-    /// With --keys: so many watch, and it is timed when the last of them hears of a change.
+    /// With --keys: start this many watchers, and measure how long a change takes to reach the last one.
     #[arg(long, default_value = "0", requires = "keys")]
     watchers: u64,
 
-    /// Kafka: sync each so many messages (`flush.messages` of the topic). By default never.
+    /// Kafka only: fsync after this many messages (the topic's `flush.messages`). Default: never.
     #[arg(long)]
     flush_messages: Option<u64>,
 }
@@ -114,44 +114,44 @@ enum System {
     Kafka,
 }
 
-/// What a request with more than one record is.
+/// How a request with more than one record is sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(crate) enum How {
-    /// A request of the system for each record.
+pub(crate) enum BatchMode {
+    /// One request to the system per record.
     Each,
-    /// One request that writes all records, or none.
+    /// One atomic request with all records.
     Txn,
-    /// One record with the bytes of all.
+    /// One record that holds the bytes of all records.
     Value,
 }
 
-/// What is done with keys.
+/// An operation of the key-value workload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Op {
-    /// One key gets another value.
+    /// Write one key.
     Put,
-    /// One key is read, linearizably.
+    /// Read one key, linearizably.
     Get,
-    /// Two keys are compared, and two are written.
+    /// Compare two keys and write two, in one transaction.
     Txn,
 }
 
-/// What a request writes.
+/// The payload of a request, and how it is sent.
 #[derive(Clone, Debug)]
-pub(crate) struct Shape {
-    pub(crate) how: How,
-    pub(crate) point: Point,
-    /// One record.
+pub(crate) struct RequestShape {
+    pub(crate) how: BatchMode,
+    pub(crate) point: LoadPoint,
+    /// The value of one record.
     pub(crate) record: Bytes,
-    /// As many bytes as all records of a request have.
+    /// A value as large as all records of a request together.
     pub(crate) whole: Bytes,
 }
 
-impl Shape {
-    fn new(how: How, point: Point, size: usize) -> Self {
+impl RequestShape {
+    fn new(how: BatchMode, point: LoadPoint, size: usize) -> Self {
         let all = usize::try_from(point.batch).unwrap_or(usize::MAX).saturating_mul(size);
-        // Of one record there is nothing to put together.
-        let how = if point.batch == 1 { How::Each } else { how };
+        // All modes are equivalent for a single record.
+        let how = if point.batch == 1 { BatchMode::Each } else { how };
         Self { how, point, record: vec![0x5a; size].into(), whole: vec![0x5a; all].into() }
     }
 }
@@ -159,10 +159,14 @@ impl Shape {
 fn main() -> ExitCode {
     let cli = Cli::parse();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let figures = runtime.map_err(PeerError::Runtime).and_then(|runtime| runtime.block_on(measure(&cli)));
-    match figures {
+    let measurements =
+        runtime.map_err(PeerError::Runtime).and_then(|runtime| runtime.block_on(measure(&cli)));
+    match measurements {
         Ok(results) => {
-            println!("{}", serde_json::to_string(&Figures { results }).expect("it has string keys"));
+            println!(
+                "{}",
+                serde_json::to_string(&BenchmarkOutput { results }).expect("the results serialize to JSON")
+            );
             ExitCode::SUCCESS
         }
         Err(error) => {
@@ -172,30 +176,31 @@ fn main() -> ExitCode {
     }
 }
 
-/// All operations on keys, one after the other. What watchers heard is printed at once.
-async fn measure_keys(cli: &Cli, count: u64) -> Result<Vec<Figure>, PeerError> {
-    let (mut figures, mut is_filled) = (Vec::new(), false);
+/// Measures each operation on keys in turn. The watch latency is printed immediately, not returned.
+async fn measure_keys(cli: &Cli, count: u64) -> Result<Vec<Measurement>, PeerError> {
+    let (mut measurements, mut is_filled) = (Vec::new(), false);
     for op in &cli.op {
         for point in &cli.point {
-            let etcd = etcd::Etcd::connect(&cli.endpoint, Shape::new(cli.how, *point, cli.size)).await?;
+            let etcd =
+                etcd::Etcd::connect(&cli.endpoint, RequestShape::new(cli.how, *point, cli.size)).await?;
             let keys = keys::Keys::new(etcd, *op, count, cli.size);
             if !std::mem::replace(&mut is_filled, true) {
                 keys.fill().await?;
             }
-            figures.push(cli.load(*point).run(&keys).await?);
+            measurements.push(cli.load(*point).run(&keys).await?);
         }
     }
     if cli.watchers > 0 {
-        let shape = Shape::new(cli.how, Point { batch: 1, in_flight: 1 }, cli.size);
-        let heard =
+        let shape = RequestShape::new(cli.how, LoadPoint { batch: 1, in_flight: 1 }, cli.size);
+        let latency =
             keys::watch(&etcd::Etcd::connect(&cli.endpoint, shape).await?, cli.watchers, cli.size).await?;
-        println!("{}", serde_json::to_string(&heard).expect("it has string keys"));
+        println!("{}", serde_json::to_string(&latency).expect("the results serialize to JSON"));
     }
-    Ok(figures)
+    Ok(measurements)
 }
 
 impl Cli {
-    fn load(&self, point: Point) -> Load {
+    fn load(&self, point: LoadPoint) -> Load {
         Load {
             point,
             size: self.size as u64,
@@ -206,15 +211,15 @@ impl Cli {
     }
 }
 
-async fn measure(cli: &Cli) -> Result<Vec<Figure>, PeerError> {
+async fn measure(cli: &Cli) -> Result<Vec<Measurement>, PeerError> {
     if let Some(count) = cli.keys {
         return measure_keys(cli, count).await;
     }
-    let mut figures = Vec::new();
+    let mut measurements = Vec::new();
     for point in &cli.point {
-        let shape = Shape::new(cli.how, *point, cli.size);
+        let shape = RequestShape::new(cli.how, *point, cli.size);
         let load = cli.load(*point);
-        figures.push(match cli.system {
+        measurements.push(match cli.system {
             System::Etcd => load.run(&etcd::Etcd::connect(&cli.endpoint, shape).await?).await?,
             System::Nats => load.run(&nats::Nats::connect(&cli.endpoint, shape).await?).await?,
             System::Zookeeper => {
@@ -225,8 +230,13 @@ async fn measure(cli: &Cli) -> Result<Vec<Figure>, PeerError> {
                 load.run(&kafka::Kafka::connect(&cli.endpoint, shape, cli.flush_messages).await?).await?
             }
             #[cfg(not(feature = "kafka"))]
-            System::Kafka => return Err(PeerError::cannot("use Kafka", "this driver was built without it")),
+            System::Kafka => {
+                return Err(PeerError::cannot(
+                    "use Kafka",
+                    "this driver was built without the `kafka` feature",
+                ));
+            }
         });
     }
-    Ok(figures)
+    Ok(measurements)
 }

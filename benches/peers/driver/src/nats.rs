@@ -1,4 +1,4 @@
-//! NATS JetStream: publishes to one stream of three replicas, at its leader.
+//! NATS JetStream driver: publishes to one stream with three replicas, through its leader.
 
 use std::{cell::Cell, time::Duration};
 
@@ -15,42 +15,43 @@ use futures_util::future::try_join_all;
 use serde::Deserialize;
 
 use crate::{
-    How, Shape,
-    load::{Peer, PeerError, until_it_works},
+    BatchMode, RequestShape,
+    load::{Peer, PeerError, retry_until_ready},
 };
 
 const STREAM: &str = "bench";
 const REPLICAS: usize = 3;
-/// Longest wait for the acknowledgement of one message.
+/// Timeout for the acknowledgement of one message.
 const ACK_TIMEOUT: Duration = Duration::from_secs(60);
-/// Messages of which nobody knows yet whether they are stored. Count.
+/// Maximum number of unacknowledged messages.
 const UNACKNOWLEDGED_MAX: usize = 1 << 20;
-/// Oldest bytes are dropped above this, so that a long run does not fill the disk. Bytes.
+/// Size limit of the stream in bytes. The oldest messages are dropped beyond it, so that a long run does not fill the
+/// disk.
 const STREAM_BYTES_MAX: i64 = 4 << 30;
 
 /// A connection to the leader of the stream.
 pub(crate) struct Nats {
     jetstream: Context,
-    shape: Shape,
-    /// Atomic batches so far: each has a name of its own.
+    shape: RequestShape,
+    /// Number of atomic batches so far, used to give each a unique ID.
     batches: Cell<u64>,
 }
 
-/// What comes back when a message was stored, or was not.
+/// JetStream's acknowledgement of a publish, which may carry an error.
 #[derive(Deserialize)]
-struct Acknowledged {
+struct PublishAck {
     #[serde(default)]
     error: Option<serde_json::Value>,
 }
 
 impl Nats {
-    pub(crate) async fn connect(endpoints: &[String], shape: Shape) -> Result<Self, PeerError> {
-        let leader = until_it_works(|| leader(endpoints, shape.how)).await?;
+    pub(crate) async fn connect(endpoints: &[String], shape: RequestShape) -> Result<Self, PeerError> {
+        let leader = retry_until_ready(|| leader(endpoints, shape.how)).await?;
         let jetstream = context(&endpoints[leader]).await?;
         Ok(Self { jetstream, shape, batches: Cell::new(0) })
     }
 
-    /// All messages of a request, or none: they carry the name of the batch, and the last one says that it is complete.
+    /// Publishes `count` messages as an atomic batch: each carries the batch ID, and the last one commits the batch.
     async fn publish_atomically(&self, record: &Bytes, count: u64) -> Result<(), PeerError> {
         let number = self.batches.get() + 1;
         self.batches.set(number);
@@ -68,11 +69,11 @@ impl Nats {
         }
         let mut last = headers(count);
         last.insert("Nats-Batch-Commit", "1");
-        let answer = client.request_with_headers(STREAM, last, record.clone()).await;
-        let answer = answer.map_err(PeerError::to("publish a batch"))?;
-        let answer: Acknowledged =
-            serde_json::from_slice(&answer.payload).map_err(PeerError::to("read an acknowledgement"))?;
-        answer.error.map_or(Ok(()), |error| Err(PeerError::cannot("publish a batch", error)))
+        let response = client.request_with_headers(STREAM, last, record.clone()).await;
+        let response = response.map_err(PeerError::to("publish a batch"))?;
+        let response: PublishAck =
+            serde_json::from_slice(&response.payload).map_err(PeerError::to("read an acknowledgement"))?;
+        response.error.map_or(Ok(()), |error| Err(PeerError::cannot("publish a batch", error)))
     }
 }
 
@@ -86,8 +87,8 @@ async fn context(endpoint: &str) -> Result<Context, PeerError> {
         .build(client))
 }
 
-/// Makes the stream, unless it is there, and says which node leads it. Nodes are named by their number.
-async fn leader(endpoints: &[String], how: How) -> Result<usize, PeerError> {
+/// Creates the stream if needed, and returns the index of the node that is its leader. Nodes are named `node-N`.
+async fn leader(endpoints: &[String], how: BatchMode) -> Result<usize, PeerError> {
     let context = context(&endpoints[0]).await?;
     let config = Config {
         name: STREAM.to_owned(),
@@ -95,16 +96,16 @@ async fn leader(endpoints: &[String], how: How) -> Result<usize, PeerError> {
         storage: StorageType::File,
         num_replicas: REPLICAS,
         max_bytes: STREAM_BYTES_MAX,
-        allow_atomic_publish: how == How::Txn,
+        allow_atomic_publish: how == BatchMode::Txn,
         ..Config::default()
     };
-    let stream = context.get_or_create_stream(config).await.map_err(PeerError::to("make the stream"))?;
+    let stream = context.get_or_create_stream(config).await.map_err(PeerError::to("create the stream"))?;
     let mut stream: jetstream::stream::Stream = stream;
-    let info = stream.info().await.map_err(PeerError::to("ask for the stream"))?;
+    let info = stream.info().await.map_err(PeerError::to("get the stream info"))?;
     let name = info.cluster.as_ref().and_then(|cluster| cluster.leader.as_deref());
     let number = name.and_then(|name| name.strip_prefix("node-")).and_then(|number| number.parse().ok());
     let number: usize =
-        number.ok_or_else(|| PeerError::cannot("find the leader", "the stream has none yet"))?;
+        number.ok_or_else(|| PeerError::cannot("find the leader", "the stream has no leader yet"))?;
     let stored = context.publish(STREAM, Bytes::new()).await.map_err(PeerError::to("publish"))?;
     stored.await.map_err(PeerError::to("publish"))?;
     Ok(number.min(endpoints.len() - 1))
@@ -112,11 +113,11 @@ async fn leader(endpoints: &[String], how: How) -> Result<usize, PeerError> {
 
 impl Peer for Nats {
     async fn request(&self, _slot: usize) -> Result<(), PeerError> {
-        let Shape { how, point, record, whole } = &self.shape;
+        let RequestShape { how, point, record, whole } = &self.shape;
         let (payload, count) = match how {
-            How::Each => (record, point.batch),
-            How::Txn => return self.publish_atomically(record, point.batch).await,
-            How::Value => (whole, 1),
+            BatchMode::Each => (record, point.batch),
+            BatchMode::Txn => return self.publish_atomically(record, point.batch).await,
+            BatchMode::Value => (whole, 1),
         };
         let mut stored = Vec::new();
         for _ in 0..count {

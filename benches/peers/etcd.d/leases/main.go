@@ -1,5 +1,5 @@
-// Keeps many leases of etcd alive from many clients, and says how many there are in the end: what benches/src/leases does
-// with sequor.
+// Keeps many etcd leases alive from many clients, and prints how many are left at the end. This is the etcd counterpart
+// of benches/src/lease_keep_alive_load.rs.
 package main
 
 import (
@@ -15,11 +15,11 @@ import (
 )
 
 func main() {
-	endpoints := flag.String("endpoints", "", "where etcd listens, by commas")
-	leases := flag.Int("leases", 100000, "how many leases")
-	clients := flag.Int("clients", 1000, "clients that share them")
-	ttl := flag.Int64("ttl", 60, "their time to live, in seconds")
-	seconds := flag.Int("seconds", 60, "how long they are kept alive")
+	endpoints := flag.String("endpoints", "", "comma-separated etcd addresses")
+	leases := flag.Int("leases", 100000, "number of leases")
+	clients := flag.Int("clients", 1000, "number of clients that share the leases")
+	ttl := flag.Int64("ttl", 60, "lease TTL in seconds")
+	seconds := flag.Int("seconds", 60, "how long to keep the leases alive")
 	flag.Parse()
 
 	ctx := context.Background()

@@ -1,14 +1,14 @@
-//! The report: one page of HTML that needs nothing else, by day and by night.
+//! The benchmark report: one self-contained HTML page with a light and a dark theme.
 //!
-//! | file | noun |
+//! | file | contents |
 //! |---|---|
-//! | `chart.rs` | one chart, as SVG |
-//! | `charts.rs` | which charts there are, from what was varied |
+//! | `svg_line_chart.rs` | renders one chart as SVG |
+//! | `chart_selection.rs` | selects the charts from the parameters that were varied |
 //!
-//! No script, no font, no picture of others: the page can be kept, mailed and read in ten years.
+//! The page uses no scripts, fonts or external images, so it can be archived and mailed.
 
-mod chart;
-mod charts;
+mod chart_selection;
+mod svg_line_chart;
 
 use std::{
     fmt::Write as _,
@@ -17,91 +17,96 @@ use std::{
     time::SystemTime,
 };
 
-use self::chart::{BOUND, COLOURS, Chart, GRID, INK, colour, number};
-use super::{
-    findings::Findings,
-    form::{short, time},
-    outcome::{self, Outcome},
+use sequor_cli_common::{
+    exit_codes::{CliError, cannot},
+    terminal::humanize::format_thousands,
 };
-use sequor_cli_common::{exit::{Failure, cannot}, terminal::words::grouped};
 
-/// Name of the page in its directory.
+use self::svg_line_chart::{BOUND, COLOURS, Chart, GRID, INK, colour, hex_colour};
+use super::{
+    append_result::{self, AppendBenchResult},
+    output_format::{format_micros, format_number},
+    sweep_results::SweepResults,
+};
+
+/// File name of the report.
 const NAME: &str = "index.html";
-/// Colours of lines by day, that can be told apart by almost everybody, and by night.
-const DAY: [&str; COLOURS] =
+/// Colourblind-friendly line colours for the light theme. `DARK` has those for the dark theme.
+const LIGHT: [&str; COLOURS] =
     ["#0072b2", "#c84e00", "#007a5a", "#a8437e", "#2d8fc4", "#a87400", "#5a4fa0", "#59666b"];
-const NIGHT: [&str; COLOURS] =
+const DARK: [&str; COLOURS] =
     ["#56b4e9", "#ff9e5e", "#4fd1a5", "#f0a6cf", "#9ad7ff", "#f0c95a", "#b3a7f5", "#b4c0c5"];
 
-/// See the module's header.
+/// A rendered HTML report.
 #[derive(Debug)]
-pub(super) struct Page(String);
+pub(super) struct HtmlReport(String);
 
-/// Makes the directory of a page, and makes sure that it can be written there: before anything is measured for it.
-pub(super) fn prepare(dir: &Path) -> Result<(), Failure> {
+/// Creates the report's directory and checks that it is writable. Call this before measuring, to fail early.
+pub(super) fn prepare(dir: &Path) -> Result<(), CliError> {
     let path = dir.join(NAME);
-    let tried = || {
+    let probe = || {
         fs::create_dir_all(dir)?;
         match fs::exists(&path)? {
-            // A page of before stays what it is until there is another.
+            // Leave an existing report unchanged until the new one replaces it.
             true => fs::OpenOptions::new().append(true).open(&path).map(drop),
             false => tempfile::tempfile_in(dir).map(drop),
         }
     };
-    tried().map_err(cannot(format_args!("write the report {}", path.display())))
+    probe().map_err(cannot(format_args!("write the report {}", path.display())))
 }
 
-/// Writes a page into a directory that was prepared; where it is then.
-pub(super) fn write(dir: &Path, page: &Page) -> Result<PathBuf, Failure> {
+/// Writes a report into a prepared directory and returns its path.
+pub(super) fn write(dir: &Path, page: &HtmlReport) -> Result<PathBuf, CliError> {
     let path = dir.join(NAME);
     let written = fs::write(&path, &page.0);
     written.map_err(cannot(format_args!("write the report {}", path.display())))?;
     Ok(path)
 }
 
-impl Page {
-    /// The page of what was found.
-    pub(super) fn of(findings: &Findings) -> Self {
+impl HtmlReport {
+    /// Renders the report of `bench append`.
+    pub(super) fn for_append(sweep_results: &SweepResults) -> Self {
         let mut body = String::new();
-        for sentence in &findings.advice {
+        for sentence in &sweep_results.advice {
             body.push_str(&element("p class=\"advice\"", sentence));
         }
-        for chart in charts::of(&findings.results, findings.limits.as_ref()) {
+        for chart in chart_selection::for_append(&sweep_results.results, sweep_results.limits.as_ref()) {
             body.push_str(&figure(&chart));
         }
         body.push_str(&element("h2", "Results"));
-        body.push_str(&results(&findings.results));
-        body.push_str(&element("h2", "What a cycle and a record cost"));
+        body.push_str(&results(&sweep_results.results));
+        body.push_str(&element("h2", "Cost per cycle and per record"));
         body.push_str(&element("p", COSTS));
-        body.push_str(&costs(&findings.results));
-        if let Some(limits) = &findings.limits {
-            body.push_str(&element("h2", "What this machine can do at all"));
-            body.push_str(&pairs(limits.rows().into_iter()));
-            for share in limits.shares(&findings.results) {
+        body.push_str(&costs(&sweep_results.results));
+        if let Some(limits) = &sweep_results.limits {
+            body.push_str(&element("h2", "Hardware limits"));
+            body.push_str(&key_value_table(limits.rows().into_iter()));
+            for share in limits.bound_comparisons(&sweep_results.results) {
                 body.push_str(&element("p", &share));
             }
         }
         body.push_str(&element("h2", "Machine and settings"));
-        body.push_str(&pairs(about(findings).into_iter()));
-        let doubts = findings.machine.doubts();
-        for doubt in doubts.iter().chain(&findings.settings.left_out).chain(&findings.doubts) {
-            body.push_str(&element("p class=\"doubt\"", doubt));
+        body.push_str(&key_value_table(environment_rows(sweep_results).into_iter()));
+        let warnings = sweep_results.machine.warnings();
+        for warning in warnings.iter().chain(&sweep_results.settings.skipped).chain(&sweep_results.warnings) {
+            body.push_str(&element("p class=\"doubt\"", warning));
         }
-        body.push_str(&element("h2", "How it was measured"));
+        body.push_str(&element("h2", "Method"));
         body.push_str(&element("p", METHOD));
-        let csv = element("pre", &outcome::csv(&findings.results));
-        let _ = writeln!(body, "<details><summary>All figures as CSV</summary>{csv}</details>");
-        Self::with("sequor-lab bench append", &body)
+        let csv = element("pre", &append_result::csv(&sweep_results.results));
+        let _ = writeln!(body, "<details><summary>All results as CSV</summary>{csv}</details>");
+        Self::from_body("sequor-lab bench append", &body)
     }
 
-    /// The page of what was found about keys: for each load its operation, requests in flight and operations a second.
-    pub(super) fn of_keys(speeds: &[(String, u64, f64)], text: &str) -> Self {
-        let mut body = figure(&charts::of_keys(speeds));
+    /// Renders the report of `bench kv`. Each entry of `speeds` is an operation, its requests in flight, and its
+    /// operations per second.
+    pub(super) fn for_kv(speeds: &[(String, u64, f64)], text: &str) -> Self {
+        let mut body = figure(&chart_selection::for_kv(speeds));
         body.push_str(&element("pre", text));
-        Self::with("sequor-lab bench kv", &body)
+        Self::from_body("sequor-lab bench kv", &body)
     }
 
-    fn with(title: &str, body: &str) -> Self {
+    fn from_body(title: &str, body: &str) -> Self {
         Self(format!(
             "<!DOCTYPE html>\n<html lang=\"en\"><head><meta charset=\"utf-8\"/>\
              <meta name=\"viewport\" content=\"width=device-width, initial-scale=1\"/>\
@@ -113,33 +118,34 @@ impl Page {
     }
 }
 
-const METHOD: &str = "Each load runs in a session of its own: first a warm-up that does not count, then a window in which \
-    every record counts that is acknowledged as durable on a majority of the brokers. In a closed loop the next request \
-    leaves when one is answered; in an open loop the clock decides, every request that was meant to leave in the window is \
-    timed from the moment at which it was, and one that never left counts as later than any other. A batch is the records of one request frame, made before the clock runs; requests are not joined. A \
-    round trip is made by a relay in user space that every link passes, between brokers and to the client; it shares the \
-    processors with what it delays. Brokers, relay and client run on one machine, and share its disk.";
+const METHOD: &str = "Each load runs in its own session: first a warm-up, then a measurement window that counts every \
+    record that is acknowledged as durable on a quorum. In a closed loop, each response triggers the next request. In \
+    an open loop, requests follow a fixed schedule and are timed from their scheduled time, and a request that was \
+    never sent counts as slower than all others. A batch is the records of one request frame, and is built before the \
+    measurement; requests are not coalesced. Round-trip times are emulated by a user-space proxy on every link, among \
+    the brokers and to the client. The brokers, the proxy and the client run on one machine, and share its CPUs and \
+    its disk.";
 
-const COSTS: &str = "Summed over all brokers. A cycle is what one pass of the leader commits: one entry of the log, \
-    whatever has gathered in it. The log is counted for each broker and byte of a value; the disk includes the zeros that \
-    segments are filled with ahead.";
+const COSTS: &str = "Summed over all brokers. A cycle is one group commit: the single log entry that one event-loop \
+    iteration of the leader proposes. Log and disk bytes are per broker and per byte of record values. Disk bytes \
+    include the preallocation of segments.";
 
-fn about(findings: &Findings) -> Vec<(&'static str, String)> {
-    let (machine, settings) = (&findings.machine, &findings.settings);
+fn environment_rows(sweep_results: &SweepResults) -> Vec<(&'static str, String)> {
+    let (machine, settings) = (&sweep_results.machine, &sweep_results.settings);
     let build = if machine.optimised { "release" } else { "debug" };
-    let mut about = vec![
+    let mut setup_rows = vec![
         ("sequor", format!("{}, {build} build", machine.sequor)),
         ("date", humantime::format_rfc3339_seconds(SystemTime::now()).to_string()),
         ("system", machine.system.clone()),
-        ("processor", format!("{}, {} of them", machine.processor, machine.processors)),
+        ("processor", format!("{}, {} CPUs", machine.processor, machine.processors)),
         ("memory", format!("{:.1} GB", machine.memory_bytes as f64 / 1e9)),
-        ("file system of the logs", machine.filesystem.clone().unwrap_or_else(|| "not known".to_owned())),
+        ("file system of the logs", machine.filesystem.clone().unwrap_or_else(|| "unknown".to_owned())),
         ("load average before", format!("{:.2}", machine.load_average)),
         ("cluster", settings.cluster.to_owned()),
         ("acknowledged by", format!("{} of the brokers, synced", settings.acks)),
         ("window", format!("{} s, after {} ms and 20 round trips", settings.seconds, settings.warm_up_ms)),
     ];
-    let mut timings: Vec<_> = findings
+    let mut timings: Vec<_> = sweep_results
         .results
         .iter()
         .filter_map(|outcome| Some((outcome.rtt_us?, outcome.heartbeat_ms?, outcome.election_ms?)))
@@ -149,25 +155,25 @@ fn about(findings: &Findings) -> Vec<(&'static str, String)> {
         let longest = election * 2;
         format!(
             "round trip {}: heartbeat {heartbeat} ms, election after {election} to {longest} ms",
-            time(*rtt)
+            format_micros(*rtt)
         )
     };
     let timings: Vec<_> = timings.iter().map(timing).collect();
     if !timings.is_empty() {
-        about.push(("brokers' patience", timings.join("; ")));
+        setup_rows.push(("broker timeouts", timings.join("; ")));
     }
     if !settings.set.is_empty() {
-        about.push(("keys set", settings.set.join(", ")));
+        setup_rows.push(("configuration overrides", settings.set.join(", ")));
     }
-    about
+    setup_rows
 }
 
-/// Text that stands for itself.
+/// Escapes text for HTML.
 fn escaped(text: &str) -> String {
     text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&quot;")
 }
 
-/// An element with text in it.
+/// Renders an element with escaped text content.
 fn element(tag: &str, text: &str) -> String {
     let name = tag.split(' ').next().unwrap_or(tag);
     format!("<{tag}>{}</{name}>\n", escaped(text))
@@ -185,15 +191,14 @@ fn figure(chart: &Chart) -> String {
         );
     }
     if !chart.bounds.is_empty() {
-        legend.push_str(
-            "<span class=\"name\"><span class=\"key bound dashed\"></span>what the machine allows</span>\n",
-        );
+        legend
+            .push_str("<span class=\"name\"><span class=\"key bound dashed\"></span>hardware limit</span>\n");
     }
     let title = element("figcaption", &chart.title);
     format!("<figure>{title}{}<div class=\"legend\">{legend}</div></figure>\n", chart.svg())
 }
 
-fn grid(head: &[&str], rows: impl Iterator<Item = Vec<String>>) -> String {
+fn html_table(head: &[&str], rows: impl Iterator<Item = Vec<String>>) -> String {
     let cells = |tag: &str, cells: &mut dyn Iterator<Item = String>| {
         cells.map(|cell| element(tag, &cell)).collect::<String>()
     };
@@ -204,53 +209,53 @@ fn grid(head: &[&str], rows: impl Iterator<Item = Vec<String>>) -> String {
     )
 }
 
-fn pairs(rows: impl Iterator<Item = (&'static str, String)>) -> String {
+fn key_value_table(rows: impl Iterator<Item = (&'static str, String)>) -> String {
     let rows: String = rows
         .map(|(name, value)| format!("<tr>{}{}</tr>\n", element("th", name), element("td", &value)))
         .collect();
     format!("<table class=\"pairs\"><tbody>{rows}</tbody></table>\n")
 }
 
-/// The heads of the cells of [`load`].
+/// The column headings for the cells of [`load_cells`].
 const LOAD: [&str; 5] = ["brokers", "round trip", "bytes", "batch", "load"];
 
-/// What was asked for: the first cells of a row.
-fn load(outcome: &Outcome) -> Vec<String> {
-    let pressure = match (outcome.in_flight, outcome.rate) {
+/// Returns the first cells of a row, which describe the load.
+fn load_cells(outcome: &AppendBenchResult) -> Vec<String> {
+    let load = match (outcome.in_flight, outcome.rate) {
         (Some(count), _) => format!("{count} in flight"),
-        (None, rate) => format!("{}/s", grouped(rate.unwrap_or(0))),
+        (None, rate) => format!("{}/s", format_thousands(rate.unwrap_or(0))),
     };
     vec![
         outcome.brokers.to_string(),
-        outcome.rtt_us.map_or_else(|| "not known".to_owned(), time),
+        outcome.rtt_us.map_or_else(|| "unknown".to_owned(), format_micros),
         outcome.size.to_string(),
         outcome.batch.to_string(),
-        pressure,
+        load,
     ]
 }
 
-/// What was measured, if it was.
-fn measured(value: Option<f64>, written: impl Fn(f64) -> String) -> String {
-    value.map_or_else(|| "-".to_owned(), written)
+/// Formats a value, or returns `-` if it is missing.
+fn format_optional(value: Option<f64>, format: impl Fn(f64) -> String) -> String {
+    value.map_or_else(|| "-".to_owned(), format)
 }
 
-fn results(outcomes: &[Outcome]) -> String {
+fn results(outcomes: &[AppendBenchResult]) -> String {
     let head = ["records/s", "requests/s", "MB/s", "p50", "p90", "p99", "p99.9", "longest"];
-    let row = |outcome: &Outcome| {
+    let row = |outcome: &AppendBenchResult| {
         let latency = &outcome.latency;
         let times = [latency.p50_us, latency.p90_us, latency.p99_us, latency.p999_us, latency.max_us];
-        let times = times.map(|us| outcome.late(us));
+        let times = times.map(|us| outcome.format_latency(us));
         let rates = [
-            measured(outcome.records_per_s, |records| grouped(records.round() as u64)),
-            measured(outcome.requests_per_s, short),
-            measured(outcome.bytes_per_s.map(|bytes| bytes / 1e6), short),
+            format_optional(outcome.records_per_s, |records| format_thousands(records.round() as u64)),
+            format_optional(outcome.requests_per_s, format_number),
+            format_optional(outcome.bytes_per_s.map(|bytes| bytes / 1e6), format_number),
         ];
-        [load(outcome), rates.to_vec(), times.to_vec()].concat()
+        [load_cells(outcome), rates.to_vec(), times.to_vec()].concat()
     };
-    grid(&[&LOAD[..], &head].concat(), outcomes.iter().map(row))
+    html_table(&[&LOAD[..], &head].concat(), outcomes.iter().map(row))
 }
 
-fn costs(outcomes: &[Outcome]) -> String {
+fn costs(outcomes: &[AppendBenchResult]) -> String {
     let head = [
         "records/sync",
         "syncs/cycle",
@@ -264,7 +269,7 @@ fn costs(outcomes: &[Outcome]) -> String {
         "client cpu us/record",
         "RSS MB",
     ];
-    let row = |outcome: &Outcome| {
+    let row = |outcome: &AppendBenchResult| {
         let costs = &outcome.costs;
         let ratios = [
             costs.records_per_sync,
@@ -279,16 +284,16 @@ fn costs(outcomes: &[Outcome]) -> String {
             costs.client_cpu_us_per_record,
             costs.rss_bytes.map(|bytes| bytes as f64 / 1e6),
         ];
-        let ratios = ratios.map(|ratio| measured(ratio, short));
-        [load(outcome), ratios.to_vec()].concat()
+        let ratios = ratios.map(|ratio| format_optional(ratio, format_number));
+        [load_cells(outcome), ratios.to_vec()].concat()
     };
-    grid(&[&LOAD[..], &head].concat(), outcomes.iter().map(row))
+    html_table(&[&LOAD[..], &head].concat(), outcomes.iter().map(row))
 }
 
 fn style() -> String {
     let mut style = String::from(STYLE);
-    let mut paint = |stands_for, name: &str| {
-        let number = number(stands_for);
+    let mut paint = |placeholder, name: &str| {
+        let number = hex_colour(placeholder);
         let _ = write!(
             style,
             "svg [stroke=\"{number}\"]{{stroke:var(--{name})}}svg [fill=\"{number}\"]{{fill:var(--{name})}}"
@@ -298,18 +303,18 @@ fn style() -> String {
     paint(GRID, "grid");
     paint(BOUND, "bound");
     (0..COLOURS).for_each(|line| paint(colour(line), &format!("l{line}")));
-    for (line, _) in DAY.iter().enumerate() {
+    for (line, _) in LIGHT.iter().enumerate() {
         let _ = write!(style, ".l{line}{{border-color:var(--l{line})}}");
     }
     let colours = |colours: [&str; COLOURS]| {
         let named = colours.iter().enumerate().map(|(line, colour)| format!("--l{line}:{colour};"));
         named.collect::<String>()
     };
-    let day = "--paper:#ffffff;--ink:#1b1f24;--faint:#59636e;--grid:#d9dee3;--bound:#b3261e;--band:#f4f6f8;";
-    let night =
-        "--paper:#14171a;--ink:#e6e9ec;--faint:#9aa4ad;--grid:#343a40;--bound:#ff8a80;--band:#1d2125;";
-    let _ = write!(style, ":root{{{day}{}}}", colours(DAY));
-    let _ = write!(style, "@media (prefers-color-scheme:dark){{:root{{{night}{}}}}}", colours(NIGHT));
+    let light =
+        "--paper:#ffffff;--ink:#1b1f24;--faint:#59636e;--grid:#d9dee3;--bound:#b3261e;--band:#f4f6f8;";
+    let dark = "--paper:#14171a;--ink:#e6e9ec;--faint:#9aa4ad;--grid:#343a40;--bound:#ff8a80;--band:#1d2125;";
+    let _ = write!(style, ":root{{{light}{}}}", colours(LIGHT));
+    let _ = write!(style, "@media (prefers-color-scheme:dark){{:root{{{dark}{}}}}}", colours(DARK));
     style
 }
 
@@ -334,27 +339,37 @@ pre{overflow-x:auto;font-size:12px}";
 #[cfg(test)]
 mod tests {
     use super::{
-        super::{findings::Settings, limits::EXAMPLE, machine::Machine, outcome::example},
+        super::{
+            append_result::example, hardware_limits::EXAMPLE, host_info::HostInfo,
+            sweep_results::SweepSettings,
+        },
         *,
     };
 
-    fn findings() -> Findings {
-        let settings = Settings {
+    fn sweep_results() -> SweepResults {
+        let settings = SweepSettings {
             seconds: 3,
             warm_up_ms: 500,
             acks: "quorum",
             cluster: "own",
             set: vec!["mtu=1452".into()],
-            left_out: vec!["left out: <one> & another".into()],
+            skipped: vec!["skipped: <one> & another".into()],
         };
         let results = [1, 16, 256].map(|batch| example(batch, 1, 2000.0 * batch as f64)).to_vec();
         let advice = vec!["Take batches of 256.".into()];
-        let doubts = vec!["batch 16: only 75 % & no more".into()];
-        Findings { machine: Machine::read(None), settings, limits: Some(EXAMPLE), results, advice, doubts }
+        let warnings = vec!["batch 16: only 75 % & no more".into()];
+        SweepResults {
+            machine: HostInfo::read(None),
+            settings,
+            limits: Some(EXAMPLE),
+            results,
+            advice,
+            warnings,
+        }
     }
 
     #[test]
-    fn a_place_where_no_page_can_be_is_refused_before_there_is_one() {
+    fn prepare_rejects_an_unwritable_location() {
         let dir = tempfile::tempdir().unwrap();
         prepare(&dir.path().join("new/deep")).unwrap();
         assert_eq!(fs::read_dir(dir.path().join("new/deep")).unwrap().count(), 0, "nothing is left behind");
@@ -363,10 +378,10 @@ mod tests {
         let error = prepare(&file).unwrap_err().to_string();
         assert!(error.contains("cannot write the report") && error.contains("file/index.html"), "{error}");
         fs::create_dir_all(dir.path().join("taken").join(NAME)).unwrap();
-        assert!(prepare(&dir.path().join("taken")).is_err(), "a directory has the page's name");
+        assert!(prepare(&dir.path().join("taken")).is_err(), "a directory has the report's file name");
     }
 
-    /// The tags of a page, each without its attributes; `/` before one that closes.
+    /// Returns the tag names of a page in order, without attributes. Closing tags start with `/`.
     fn tags(page: &str) -> Vec<&str> {
         let inner = page.split('<').skip(1).map(|rest| rest.split('>').next().unwrap());
         let opened = inner.filter(|tag| !tag.starts_with('!') && !tag.ends_with('/'));
@@ -375,7 +390,7 @@ mod tests {
 
     #[test]
     fn the_page_is_well_formed() {
-        let Page(page) = Page::of(&findings());
+        let HtmlReport(page) = HtmlReport::for_append(&sweep_results());
         let mut open = Vec::new();
         for tag in tags(&page) {
             match tag.strip_prefix('/') {
@@ -385,21 +400,21 @@ mod tests {
         }
         assert!(open.is_empty(), "{open:?}");
         assert_eq!(page.matches("<svg").count(), 2, "records and latency over batches");
-        assert!(page.contains("&lt;one&gt; &amp; another"), "text of others is text");
-        assert!(page.contains("only 75 % &amp; no more"), "what is doubtful is said");
+        assert!(page.contains("&lt;one&gt; &amp; another"), "text is escaped");
+        assert!(page.contains("only 75 % &amp; no more"), "warnings are shown");
     }
 
     #[test]
-    fn the_page_needs_nothing_but_itself() {
-        let Page(page) = Page::of(&findings());
+    fn report_is_self_contained() {
+        let HtmlReport(page) = HtmlReport::for_append(&sweep_results());
         for reference in ["http:", "https:", "//", "src=", "href=", "url(", "@import", "<script", "<link"] {
             assert!(!page.contains(reference), "{reference} in {page}");
         }
     }
 
     #[test]
-    fn every_colour_has_one_by_day_and_one_by_night() {
-        let Page(page) = Page::of(&findings());
+    fn every_colour_has_a_light_and_a_dark_variant() {
+        let HtmlReport(page) = HtmlReport::for_append(&sweep_results());
         let body = page.split("</style>").nth(1).unwrap();
         let used = body.split(['"', ' ']).filter(|word| word.starts_with('#') && word.len() == 7);
         for colour in used {

@@ -1,40 +1,41 @@
-//! What the `raft` crate names of `protobuf`: sizes, and a form for changes of the members. Sequor writes these changes
-//! in a form of its own and never calls the functions of raft that would want this one. So there is none.
+//! A stub of the parts of the `protobuf` crate that the `raft` crate uses: message sizes, and the encoding of
+//! membership changes. Sequor encodes membership changes itself and never calls the `raft` functions that need
+//! protobuf, so the encoding is not implemented.
 
 /// A message of the `raft` crate.
 pub trait Message {
-    /// The bytes that protobuf would need for this. Raft measures its limits in them.
+    /// Returns the size in bytes of the message's protobuf encoding. Raft applies its size limits to this value.
     fn compute_size(&self) -> u32;
 
-    /// Would read a message. There is no form to read.
+    /// Not implemented: this stub cannot decode messages.
     ///
     /// # Errors
     ///
-    /// Always.
+    /// Always returns [`ProtobufError`].
     fn merge_from_bytes(&mut self, _bytes: &[u8]) -> ProtobufResult<()> {
         Err(ProtobufError)
     }
 
-    /// Would write the message. There is no form to write.
+    /// Not implemented: this stub cannot encode messages.
     ///
     /// # Errors
     ///
-    /// Always.
+    /// Always returns [`ProtobufError`].
     fn write_to_bytes(&self) -> ProtobufResult<Vec<u8>> {
         Err(ProtobufError)
     }
 }
 
-/// Somebody asked for protobuf's form of a message.
+/// The error for any attempt to encode or decode a message as protobuf.
 #[derive(Debug)]
 pub struct ProtobufError;
 
-/// What reading or writing a message gives.
+/// The result of encoding or decoding a message.
 pub type ProtobufResult<T> = Result<T, ProtobufError>;
 
 impl std::fmt::Display for ProtobufError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("this build has no protobuf")
+        f.write_str("protobuf encoding is not supported in this build")
     }
 }
 

@@ -1,392 +1,482 @@
-//! Admission: the leader turns the queued requests into a log entry.
+//! Admission: the leader turns queued requests into log entries (group commit).
 //!
-//! In each pass the leader decides all queued requests, in their order. It decides them against a *draft*, which is a
-//! copy of the head state (`head.rs`). All their writes become **one** entry, or several if one would be too large. The
-//! draft becomes the new head state only if raft takes the entry, at the index and term that the leader expected.
-//! Otherwise the leader drops the draft, and nothing has changed. Drafts are cheap: a copy of the state is O(1).
+//! In each event-loop iteration, the leader evaluates all queued requests in order against a *draft*, which is a copy
+//! of its speculative state (`leader_state.rs`). All their writes become **one** entry, or several if one would be too
+//! large. The draft replaces the speculative state only if Raft accepts the entry at the expected index and term.
+//! Otherwise the draft is dropped, and nothing has changed. Drafts are cheap, because copying the state is O(1).
 //!
-//! If an operation panics, the leader rebuilds the draft without it (`Core::contain`). The request fails with an
-//! internal error, and the other requests of the draft stay as they were decided.
+//! If an operation panics, the leader rebuilds the draft without it (`BrokerCore::catch_and_roll_back`). That request
+//! fails with an internal error, and the other requests in the draft keep their results.
 //!
-//! A leader that steps down drops its head state (`notice_leadership` in `replies.rs`). A new one decides nothing until
-//! it has applied an entry of its own term, and so all earlier ones (`Replica::may_decide`).
+//! A leader that steps down drops its speculative state (`update_leadership` in `send_responses.rs`). A new leader
+//! evaluates nothing until it has applied an entry of its own term, and thus all earlier entries
+//! (`Replica::can_evaluate`).
 
 use std::collections::VecDeque;
 
-use sequor_protocol::limits::ENTRY_BYTES_MAX;
-use sequor_protocol::{Acks, Context, Feature, Limited, MemberChange, ProducerId, Refusal, Report, Request, Response, Token};
-use sequor_state::cluster::access::{Asker, meant_by};
-use sequor_state::effect::{self, Envelope};
-use sequor_state::machine::Machine;
-use sequor_state::ops::{Effect, Operation, Verdict, is_lasting};
-use sequor_state::panics::{self, Panic};
-use sequor_state::work::Meter;
-use sequor_wal::{Fetch, ReadError};
+use sequor_protocol::{
+    Acks, GetStatusResponse, LimitedResourceKind, MemberChange, ProducerId, ProtocolFeature, Rejection,
+    Request, RequestMetadata, Response, Token, limits::ENTRY_BYTES_MAX,
+};
+use sequor_state::{
+    catch_panic::{self, CaughtPanic},
+    cluster::authorization::{Principal, bind_to_principal},
+    cpu_cost::CostMeter,
+    entry_effects::{self, EntryDataHeader},
+    ops::{EntryEffect, EvaluationResult, Operation, is_final},
+    state_machine::StateMachine,
+};
+use sequor_wal::{PrefetchTask, ReadError};
 
-use super::draft::Draft;
-use super::head::{Head, Leader};
-use super::queue::{Arrived, Task};
-use super::waiting::Answer;
-use crate::core::reads::{Aside, Question, Tries};
-use crate::core::time::Time;
-use crate::core::{Caller, Core, EFFORT_PER_PASS_MAX, EFFORT_PER_WRITE, Halt, StreamId};
+use super::{
+    leader_state::{LeaderState, SpeculativeState},
+    next_entry_builder::EntryDraft,
+    pending_responses::PendingResponse,
+    request_queue::{DecodedRequest, QueuedRequest},
+};
+use crate::core::{
+    BrokerCore, HaltReason, RequestOrigin, StreamId, WORK_PER_ITERATION_MAX, WORK_PER_WRITE,
+    reads::{DiskReadRetries, DiskReadWaiter, ReadRequest},
+    time::MonotonicTime,
+};
 
-/// What the leader has found out about a request, before it writes anything.
-enum Evaluation {
-    /// The response needs no proof of leadership.
+/// The result of checking and evaluating a request, before it is added to the entry that the leader is building.
+enum AdmissionResult {
+    /// A response that can be sent at once, without first confirming leadership.
     Immediate(Response),
-    /// The request needs values that are only on the disk.
-    Lacks(ProducerId, Vec<Fetch>),
+    /// The request needs values that are only on disk.
+    NeedsDiskRead(ProducerId, Vec<PrefetchTask>),
     Unreadable(ReadError),
-    Decided(Verdict),
+    Evaluated(EvaluationResult),
 }
 
-impl Core {
-    /// Checks a request of a client and queues it for the next pass. The core refuses a malformed request at once. It
-    /// also answers a read at once, if the client accepts the current state of this broker.
-    pub fn handle_request(&mut self, now: Time, caller: Caller, context: &Context, request: Request) {
-        let request = meant_by(self.clients.who(caller.client), request);
+impl BrokerCore {
+    /// Validates a client's request and queues it for the next event-loop iteration. Malformed requests are rejected
+    /// immediately. Status requests, and stale reads that this broker's state can serve, bypass the queue.
+    pub fn handle_request(
+        &mut self,
+        now: MonotonicTime,
+        caller: RequestOrigin,
+        context: &RequestMetadata,
+        request: Request,
+    ) {
+        let request = bind_to_principal(self.clients.principal(caller.client), request);
         if matches!(request, Request::GetStatus(_)) {
             let (status, hashes, health) = (self.status(), self.state.hashes().to_vec(), self.health());
-            let report = Report { status, hashes, health, activity: self.activity(now) };
-            return self.reply(caller, Response::Status(Box::new(report)));
+            let report = GetStatusResponse { status, hashes, health, activity: self.activity(now) };
+            return self.reply(caller, Response::GetStatus(Box::new(report)));
         }
-        *if request.changes() { &mut self.requests.writes } else { &mut self.requests.reads } += 1;
-        let until = now + u64::from(context.deadline_ms) * 1000;
-        let early = matches!(&request, Request::Append(append) if append.acks == Acks::Leader);
+        *if request.is_write() {
+            &mut self.request_counters.writes
+        } else {
+            &mut self.request_counters.reads
+        } += 1;
+        let deadline = now + u64::from(context.timeout_ms) * 1000;
+        let early_ack = matches!(&request, Request::Append(append) if append.acks == Acks::Leader);
         let name = request.name();
         let queued = context
             .check()
             .and_then(|()| self.check_seen(context))
             .and_then(|()| {
-                let task = panics::catch(|| request.check().and_then(|()| Task::read(request)));
+                let task =
+                    catch_panic::catch(|| request.check().and_then(|()| DecodedRequest::decode(request)));
                 task.map_err(|panic| self.panics.fail_request(name, panic))?
             })
             .and_then(|task| match task {
-                Task::Ask(question) if self.knows_enough(context, &question) => {
-                    self.reads.ask(caller, question);
+                DecodedRequest::Read(read) if self.can_serve_stale(context, &read) => {
+                    self.reads.enqueue(caller, read);
                     Ok(())
                 }
                 task => {
-                    let (reads, tokens, tries) = (context.reads, context.tokens.clone(), Tries::default());
-                    self.queue.push(Arrived { caller, until, reads, tokens, tries, early, name, task })
+                    let (reads, tokens, retries) =
+                        (context.reads, context.tokens.clone(), DiskReadRetries::default());
+                    self.queue.push(QueuedRequest {
+                        caller,
+                        deadline,
+                        read_consistency: reads,
+                        tokens,
+                        retries,
+                        early_ack,
+                        name,
+                        request: task,
+                    })
                 }
             });
-        if let Err(refusal) = queued {
-            self.reply(caller, Response::Refused(refusal));
+        if let Err(rejection) = queued {
+            self.reply(caller, Response::Rejected(rejection));
         }
     }
 
-    /// Refuses a session that has seen another history, or more of the log than this leader has. A leader that may
-    /// decide has every committed entry in its head state. It can lack one only if it was deposed and does not know it
-    /// yet.
-    fn check_seen(&self, context: &Context) -> Result<(), Refusal> {
-        let lineage = self.settings.lineage;
-        match (context.seen, self.head()) {
-            (Some(seen), _) if seen.lineage != lineage => {
-                Err(Refusal::OtherLineage { expected: seen.lineage, found: lineage })
+    /// Rejects a client that has seen a different timeline, or a later end offset than the leader's speculative state
+    /// has. That state includes every committed entry, unless the leader was deposed and does not know it yet.
+    fn check_seen(&self, context: &RequestMetadata) -> Result<(), Rejection> {
+        let timeline = self.settings.timeline;
+        match (context.seen, self.speculative()) {
+            (Some(seen), _) if seen.timeline != timeline => {
+                Err(Rejection::TimelineMismatch { expected: seen.timeline, found: timeline })
             }
-            (Some(seen), Some(head)) if seen.end > head.machine.end() => Err(Refusal::Behind),
+            (Some(seen), Some(head)) if seen.end > head.machine.end() => Err(Rejection::ReplicaBehind),
             _ => Ok(()),
         }
     }
 
-    /// Decides all queued requests.
-    pub(in crate::core) fn admit(&mut self, now: Time, has_room: &dyn Fn(StreamId) -> bool) {
-        self.notice_leadership(now);
-        let Some(leading) = &mut self.leading else { return self.follow(now) };
-        if sequor_wal::bugs::is_planted("overlay-dropped-at-commit") {
-            leading.head.take_if(|head| head.index <= self.replica.commit());
+    /// Evaluates the queued requests, and proposes their writes.
+    pub(in crate::core) fn admit(&mut self, now: MonotonicTime, has_capacity: &dyn Fn(StreamId) -> bool) {
+        self.update_leadership(now);
+        let Some(leader_state) = &mut self.leader_state else { return self.serve_as_follower(now) };
+        if sequor_wal::injected_bugs::is_injected("overlay-dropped-at-commit") {
+            leader_state.speculative.take_if(|head| head.index <= self.replica.commit_index());
         }
-        if self.replica.may_decide() && leading.head.is_none() {
-            self.replica.bound_grace(now, self.state.machine());
-            leading.head = Some(Head {
+        if self.replica.can_evaluate() && leader_state.speculative.is_none() {
+            self.replica.cap_session_grace(now, self.state.machine());
+            leader_state.speculative = Some(SpeculativeState {
                 index: self.state.index(),
                 machine: self.state.machine().clone(),
-                keys: VecDeque::new(),
+                kv_views: VecDeque::new(),
             });
         }
-        if leading.head.is_none()
-            && let Some(refusal) = self.replica.shortage().filter(|_| self.replica.is_stalled())
+        if leader_state.speculative.is_none()
+            && let Some(rejection) = self.replica.disk_full_rejection().filter(|_| self.replica.is_stalled())
         {
-            // The reserve of disk space is used up. This leader cannot write even the entry that begins its term, and
-            // that may last long. So it refuses the requests instead of letting them wait.
-            while let Some(arrived) = self.queue.pop() {
-                self.reply(arrived.caller, Response::Refused(refusal.clone()));
+            // The disk space reserve is exhausted, so this leader cannot even write the first entry of its term. The
+            // disk may stay full for a long time, so reject the requests instead of queueing them.
+            while let Some(queued_request) = self.queue.pop() {
+                self.reply(queued_request.caller, Response::Rejected(rejection.clone()));
             }
         }
-        self.queue.resume_those(has_room);
+        self.queue.resume_unblocked(has_capacity);
         while self.queue.next_entry_bytes().is_some()
             && self.replica.may_propose()
             && !self.budget_exhausted()
         {
-            let Some(mut draft) = self.begin_draft(now) else { return };
-            self.fill(now, &mut draft, has_room);
-            self.submit(draft);
+            let Some(mut draft) = self.new_draft(now) else { return };
+            self.fill_draft(now, &mut draft, has_capacity);
+            self.propose_draft(draft);
         }
         if self.queue.next_entry_bytes().is_none() && self.replica.may_propose() {
             self.propose_internal(now);
         }
     }
 
-    /// The state against which this leader decides. None if it may not decide yet, or does not lead.
-    pub(in crate::core) fn head(&self) -> Option<&Head> {
-        self.leading.as_ref()?.head.as_ref()
+    /// Returns the leader's speculative state, or `None` if this broker is not the leader or cannot evaluate requests
+    /// yet.
+    pub(in crate::core) fn speculative(&self) -> Option<&SpeculativeState> {
+        self.leader_state.as_ref()?.speculative.as_ref()
     }
 
-    /// An empty draft of the next entry. None if this broker may not decide.
-    pub(super) fn begin_draft(&self, now: Time) -> Option<Draft> {
-        Some(Draft::new(&self.head()?.machine, self.replica.next_index(), self.replica.log_time_ms(now)))
+    /// Returns an empty draft of the next entry, or `None` if this broker cannot evaluate requests.
+    pub(super) fn new_draft(&self, now: MonotonicTime) -> Option<EntryDraft> {
+        Some(EntryDraft::new(
+            &self.speculative()?.machine,
+            self.replica.next_index(),
+            self.replica.log_time_ms(now),
+        ))
     }
 
-    /// The size up to which an entry takes further operations, in bytes. Any single operation fits a usual log. The
-    /// segments of a test can be smaller.
+    /// Returns the size in bytes up to which an entry accepts further operations. Any single operation fits with normal
+    /// settings, but tests may use smaller segments.
     pub(super) fn entry_bytes_max(&self) -> usize {
         ENTRY_BYTES_MAX.min(self.log().settings().entry_data_bytes_max())
     }
 
-    /// Runs one step of an operation, and charges its work to this pass. If the step panics, this rebuilds the draft
-    /// without the step's effects. The step cannot change the core, so nothing else has to be undone.
-    pub(super) fn contain<T>(
+    /// Runs `step` on the draft entry, and charges its CPU cost to this event-loop iteration. If `step` panics,
+    /// rebuilds the draft without its effects. `step` cannot modify the core, so nothing else has to be undone.
+    pub(super) fn catch_and_roll_back<T>(
         &self,
-        draft: &mut Draft,
-        step: impl FnOnce(&Self, &mut Draft) -> T,
-    ) -> Result<T, Panic> {
-        let (kept, effort, meter) = (draft.effects.len(), self.effort.get(), Meter::start());
-        let result = panics::catch(|| step(self, draft));
-        self.charge_measured(effort, meter);
+        draft: &mut EntryDraft,
+        step: impl FnOnce(&Self, &mut EntryDraft) -> T,
+    ) -> Result<T, CaughtPanic> {
+        let (kept, work_before, meter) = (draft.effects.len(), self.work_units.get(), CostMeter::start());
+        let result = catch_panic::catch(|| step(self, draft));
+        self.charge_measured(work_before, meter);
         if result.is_err() {
-            draft.roll_back(kept, &self.head().expect("a draft is made from the head state").machine);
-            // The entry ends here. Otherwise each further panic would rebuild it again.
-            self.works(EFFORT_PER_PASS_MAX);
+            draft.roll_back(
+                kept,
+                &self.speculative().expect("a draft is a copy of the speculative state").machine,
+            );
+            // Use up the CPU budget, which closes the entry. Otherwise each further panic would rebuild the draft
+            // again.
+            self.charge_work(WORK_PER_ITERATION_MAX);
         }
         result
     }
 
-    /// Decides as many queued requests as the size and the work budget of one entry allow.
-    fn fill(&mut self, now: Time, draft: &mut Draft, has_room: &dyn Fn(StreamId) -> bool) {
+    /// Evaluates as many queued requests as the size limit and CPU budget of one entry allow.
+    fn fill_draft(
+        &mut self,
+        now: MonotonicTime,
+        draft: &mut EntryDraft,
+        has_capacity: &dyn Fn(StreamId) -> bool,
+    ) {
         let bytes_max = self.entry_bytes_max();
         while let Some(bytes) = self.queue.next_entry_bytes().filter(|_| !self.budget_exhausted()) {
-            let is_for_members = self.queue.next_changes_members();
-            let is_full = is_for_members || draft.bytes + bytes > bytes_max;
+            let is_membership_change = self.queue.next_is_membership_change();
+            let is_full = is_membership_change || draft.bytes + bytes > bytes_max;
             if is_full && !draft.effects.is_empty() {
                 break;
             }
-            let Some(arrived) = self.queue.pop() else { break };
-            if arrived.until < now {
+            let Some(queued_request) = self.queue.pop() else { break };
+            if queued_request.deadline < now {
                 let log_time_ms = self.replica.log_time_ms(now);
-                self.reply(arrived.caller, Response::Refused(Refusal::DeadlinePassed { log_time_ms }));
+                self.reply(
+                    queued_request.caller,
+                    Response::Rejected(Rejection::DeadlinePassed { log_time_ms }),
+                );
                 continue;
             }
-            if let Some(producer) = self.queue.is_aside(&arrived.task) {
-                self.queue.set_aside(producer, arrived);
+            if let Some(producer) = self.queue.parked_producer(&queued_request.request) {
+                self.queue.park(producer, queued_request);
                 continue;
             }
-            if let Task::Change(Operation::Transact(transaction)) = &arrived.task
-                && !has_room(arrived.caller.stream)
+            if let DecodedRequest::Write(Operation::Txn(transaction)) = &queued_request.request
+                && !has_capacity(queued_request.caller.stream)
             {
-                self.queue.wait_for_room(transaction.line(), arrived);
+                self.queue.park_until_capacity(transaction.ordering_id(), queued_request);
                 continue;
             }
-            self.does(arrived.name);
-            match arrived.task {
-                Task::Ask(question) => draft.answers.push((arrived.caller, Answer::Question(question))),
-                task @ Task::Change(_) => {
-                    let Arrived { caller, name, .. } = arrived;
-                    if let Err(panic) = self.decide(now, draft, Arrived { task, ..arrived }) {
-                        let refusal = self.panics.fail_request(name, panic);
-                        draft.answers.push((caller, Answer::Nothing(Response::Refused(refusal))));
+            self.report_operation_start(queued_request.name);
+            match queued_request.request {
+                DecodedRequest::Read(read) => {
+                    draft.responses.push((queued_request.caller, PendingResponse::Read(read)));
+                }
+                task @ DecodedRequest::Write(_) => {
+                    let QueuedRequest { caller, name, .. } = queued_request;
+                    if let Err(panic) =
+                        self.admit_write(now, draft, QueuedRequest { request: task, ..queued_request })
+                    {
+                        let rejection = self.panics.fail_request(name, panic);
+                        draft
+                            .responses
+                            .push((caller, PendingResponse::NoWrite(Response::Rejected(rejection))));
                     }
                 }
             }
-            if is_for_members && !draft.effects.is_empty() {
+            if is_membership_change && !draft.effects.is_empty() {
                 break;
             }
         }
     }
 
-    /// Decides what a client wants to change. If that needs a value that is not in memory, sets it aside. After an
-    /// error, the request has no effect and no answer.
-    fn decide(&mut self, now: Time, draft: &mut Draft, mut arrived: Arrived) -> Result<(), Panic> {
-        if let Task::Change(Operation::KeepAlive(renewal)) = &mut arrived.task {
-            // No session has the id 0, so the response says that the lease has ended.
+    /// Evaluates a write request, and adds its effects and response to the draft. Parks the request if it needs a value
+    /// that is not in memory. After a panic, the request has no effect and no response.
+    fn admit_write(
+        &mut self,
+        now: MonotonicTime,
+        draft: &mut EntryDraft,
+        mut queued_request: QueuedRequest,
+    ) -> Result<(), CaughtPanic> {
+        if let DecodedRequest::Write(Operation::KeepAlive(renewal)) = &mut queued_request.request {
+            // Do not renew an expired lease whose removal panicked. Replace its ID with 0, which no session has, so
+            // that the response reports it as expired.
             let expired =
                 renewal.sessions.iter_mut().filter(|id| self.is_expiry_failing(**id, &draft.machine));
             expired.for_each(|id| *id = ProducerId(0));
         }
-        let Arrived { caller, tries, early, name, task: Task::Change(operation), tokens, .. } = &arrived
+        let QueuedRequest {
+            caller,
+            retries,
+            early_ack,
+            name,
+            request: DecodedRequest::Write(operation),
+            tokens,
+            ..
+        } = &queued_request
         else {
             return Ok(());
         };
         let caller = *caller;
-        let verdict = match self.contain(draft, |core, draft| core.evaluate(draft, &arrived, operation))? {
-            Evaluation::Decided(verdict) => verdict,
-            Evaluation::Immediate(response) => {
+        let evaluation = match self
+            .catch_and_roll_back(draft, |core, draft| core.evaluate(draft, &queued_request, operation))?
+        {
+            AdmissionResult::Evaluated(evaluation) => evaluation,
+            AdmissionResult::Immediate(response) => {
                 self.reply(caller, response);
                 return Ok(());
             }
-            Evaluation::Lacks(producer, lacking) => {
-                self.queue.set_aside(producer, Arrived { tries: tries.more(), ..arrived });
-                self.reads.set_aside(Aside::Producer(producer), lacking);
+            AdmissionResult::NeedsDiskRead(producer, fetches) => {
+                self.queue.park(producer, QueuedRequest { retries: retries.incremented(), ..queued_request });
+                self.reads.wait_for_disk(DiskReadWaiter::Producer(producer), fetches);
                 return Ok(());
             }
-            Evaluation::Unreadable(error) => {
-                self.halt(Halt::Log(error));
+            AdmissionResult::Unreadable(error) => {
+                self.halt(HaltReason::Log(error));
                 return Ok(());
             }
         };
-        if let Operation::ChangeMember(asked) = operation
-            && (matches!(verdict, Verdict::Write(_)) || asked.change == MemberChange::Lead)
-            && !matches!(verdict, Verdict::Refuse(_))
-            && let Some(refusal) = self.objection(now, &draft.machine, asked)
+        if let Operation::ChangeMember(change_request) = operation
+            && (matches!(evaluation, EvaluationResult::Write(_))
+                || change_request.change == MemberChange::TransferLeadership)
+            && !matches!(evaluation, EvaluationResult::Reject(_))
+            && let Some(rejection) = self.check_membership_change(now, &draft.machine, change_request)
         {
-            self.reply(caller, Response::Refused(refusal));
+            self.reply(caller, Response::Rejected(rejection));
             return Ok(());
         }
-        if let (Verdict::Refuse(Refusal::TooMany { of: Limited::BulkDeletions, .. }), Some(leader)) =
-            (&verdict, &mut self.leading)
+        if let (
+            EvaluationResult::Reject(Rejection::TooMany { of: LimitedResourceKind::BulkDeletions, .. }),
+            Some(leader),
+        ) = (&evaluation, &mut self.leader_state)
         {
-            leader.is_deletion_blocked = true;
+            leader.must_finish_bulk_deletions = true;
         }
-        let answer = self.contain(draft, |core, draft| {
-            let answer = core.write_down(draft, core.clients.who(caller.client), tokens, verdict);
+        let pending = self.catch_and_roll_back(draft, |core, draft| {
+            let pending = core.add_to_draft(draft, core.clients.principal(caller.client), tokens, evaluation);
             core.trigger_injected_panic(name);
-            answer
+            pending
         })?;
-        if *early && let Answer::Wrote(Response::Appended(appended)) = &answer {
-            draft.early.push((caller, Response::Accepted(appended.clone())));
+        if *early_ack && let PendingResponse::Write(Response::Append(appended)) = &pending {
+            draft.early_acks.push((caller, Response::Accepted(appended.clone())));
         }
-        draft.answers.push((caller, answer));
+        draft.responses.push((caller, pending));
         Ok(())
     }
 
-    /// Evaluates a request against the draft. Nothing changes.
-    fn evaluate(&self, draft: &Draft, arrived: &Arrived, operation: &Operation) -> Evaluation {
-        if let Some(asker) = self.clients.asker(arrived.caller.client)
-            && let Err(refusal) = draft.machine.check_access(asker, &operation.needs())
+    /// Evaluates a request against the draft without modifying it.
+    fn evaluate(
+        &self,
+        draft: &EntryDraft,
+        queued_request: &QueuedRequest,
+        operation: &Operation,
+    ) -> AdmissionResult {
+        if let Some(principal) = self.clients.restricted_principal(queued_request.caller.client)
+            && let Err(rejection) = draft.machine.check_access(principal, &operation.required_access())
         {
-            return Evaluation::Decided(Verdict::Refuse(refusal));
+            return AdmissionResult::Evaluated(EvaluationResult::Reject(rejection));
         }
-        if operation.level() > draft.machine.level() {
-            let what = Feature::Level(operation.level());
-            return Evaluation::Immediate(Response::Refused(Refusal::Unsupported { what }));
+        if operation.feature_level() > draft.machine.level() {
+            let what = ProtocolFeature::Level(operation.feature_level());
+            return AdmissionResult::Immediate(Response::Rejected(Rejection::Unsupported { what }));
         }
-        let values = self.applied().values(arrived.tries.wait());
-        let values = values.while_making(draft.machine.index(), &draft.values);
-        let is_late = sequor_wal::bugs::is_planted("compared-on-applied")
-            && matches!(operation, Operation::Transact(_));
+        let values = self.applied().value_reader(queued_request.retries.blocking_policy());
+        let values = values.with_draft(draft.machine.index(), &draft.values);
+        let is_late = sequor_wal::injected_bugs::is_injected("compared-on-applied")
+            && matches!(operation, Operation::Txn(_));
         let state = if is_late { self.state.machine() } else { &draft.machine };
-        let verdict = operation.decide(state, &values);
-        match (values.into_lacking(), arrived.task.producer()) {
-            (Ok(lacking), Some(producer)) if !lacking.is_empty() => {
-                return Evaluation::Lacks(producer, lacking);
+        let evaluation = operation.evaluate(state, &values);
+        match (values.into_fetches(), queued_request.request.producer()) {
+            (Ok(fetches), Some(producer)) if !fetches.is_empty() => {
+                return AdmissionResult::NeedsDiskRead(producer, fetches);
             }
             (Ok(_), _) => {}
-            (Err(error), _) => return Evaluation::Unreadable(error),
+            (Err(error), _) => return AdmissionResult::Unreadable(error),
         }
-        // A fact that no later entry can change needs no proof that this broker still leads.
-        let unproven = sequor_wal::bugs::is_planted("unproven-duplicate");
-        let is_final = is_lasting(operation, &verdict)
-            && (unproven || self.state.machine().decide(operation) == verdict);
-        match verdict {
-            Verdict::Known(response) if is_final => Evaluation::Immediate(response),
-            Verdict::Refuse(refusal) if is_final => Evaluation::Immediate(Response::Refused(refusal)),
-            verdict => match self.replica.cannot_write(operation, &verdict) {
-                Some(refusal) => Evaluation::Immediate(Response::Refused(refusal)),
-                None => Evaluation::Decided(verdict),
+        // Respond without confirming leadership if no later entry can change the result, and the applied state gives
+        // the same result.
+        let unproven = sequor_wal::injected_bugs::is_injected("unproven-duplicate");
+        let is_final = is_final(operation, &evaluation)
+            && (unproven || self.state.machine().evaluate(operation) == evaluation);
+        match evaluation {
+            EvaluationResult::AlreadyApplied(response) if is_final => AdmissionResult::Immediate(response),
+            EvaluationResult::Reject(rejection) if is_final => {
+                AdmissionResult::Immediate(Response::Rejected(rejection))
+            }
+            evaluation => match self.replica.write_rejection(operation, &evaluation) {
+                Some(rejection) => AdmissionResult::Immediate(Response::Rejected(rejection)),
+                None => AdmissionResult::Evaluated(evaluation),
             },
         }
     }
 
-    /// Whether a lease has expired in `state`, and the leader has failed to end it.
-    fn is_expiry_failing(&self, lease: ProducerId, state: &Machine) -> bool {
-        self.leading.as_ref().is_some_and(|leader| leader.backoffs.is_expiry_failing(lease, state))
+    /// Returns whether a lease has expired in `state`, and the leader panicked when it tried to remove the lease.
+    fn is_expiry_failing(&self, lease: ProducerId, state: &StateMachine) -> bool {
+        self.leader_state.as_ref().is_some_and(|leader| leader.backoffs.is_expiry_failing(lease, state))
     }
 
-    /// Adds what a verdict writes to the draft, with its note for the audit, unless a guard or a limit forbids it.
-    fn write_down(&self, draft: &mut Draft, asker: &Asker, tokens: &[Token], verdict: Verdict) -> Answer {
+    /// Adds an evaluation's effects and audit record to the draft, unless a fence or a quota rejects them.
+    fn add_to_draft(
+        &self,
+        draft: &mut EntryDraft,
+        principal: &Principal,
+        tokens: &[Token],
+        evaluation: EvaluationResult,
+    ) -> PendingResponse {
         let state = &draft.machine;
-        let effects = match &verdict {
-            Verdict::Write(effect) => std::slice::from_ref(effect),
-            Verdict::Commit(effects, _) => effects,
+        let effects = match &evaluation {
+            EvaluationResult::Write(effect) => std::slice::from_ref(effect),
+            EvaluationResult::Commit(effects, _) => effects,
             _ => &[],
         };
-        let may = match &verdict {
-            Verdict::Write(Effect::OpenSession(_)) => state.check_leases_of(asker),
-            Verdict::Write(_) => state.check_tokens(effects, tokens),
-            Verdict::Commit(..) => {
-                state.check_tokens(effects, tokens).and_then(|()| state.check_keys_of(asker, effects))
-            }
+        let allowed = match &evaluation {
+            EvaluationResult::Write(EntryEffect::OpenSession(_)) => state.check_lease_quota(principal),
+            EvaluationResult::Write(_) => state.check_fencing_tokens(effects, tokens),
+            EvaluationResult::Commit(..) => state
+                .check_fencing_tokens(effects, tokens)
+                .and_then(|()| state.check_key_quota(principal, effects)),
             _ => Ok(()),
         };
-        let may =
-            may.and_then(|()| match self.leading.as_ref().is_some_and(|leader| leader.backoffs.is_empty()) {
+        let allowed = allowed.and_then(|()| {
+            match self.leader_state.as_ref().is_some_and(|leader| leader.backoffs.is_empty()) {
                 true => Ok(()),
                 false => state.check_not_expired(effects, |lease| self.is_expiry_failing(lease, state)),
-            });
-        let changes = state.audited(asker, effects);
-        self.works(effects.iter().map(Effect::writes).sum::<usize>() * EFFORT_PER_WRITE);
-        let answer = match may.map_or_else(Verdict::Refuse, |()| verdict) {
-            Verdict::Write(effect) => Answer::Wrote(draft.write(effect)),
-            Verdict::Commit(effects, response) => {
-                effects.into_iter().for_each(|effect| _ = draft.write(effect));
-                Answer::Wrote(response)
             }
-            Verdict::Known(response) => Answer::Nothing(response),
-            Verdict::Refuse(refusal) => Answer::Nothing(Response::Refused(refusal)),
-            // This broker compares the records later, when it has applied those numbers and can read them.
-            Verdict::Regrouped(batch) => Answer::Question(Question::Regrouped(batch)),
+        });
+        let changes = state.audit_changes(principal, effects);
+        self.charge_work(effects.iter().map(EntryEffect::key_write_count).sum::<usize>() * WORK_PER_WRITE);
+        let pending = match allowed.map_or_else(EvaluationResult::Reject, |()| evaluation) {
+            EvaluationResult::Write(effect) => PendingResponse::Write(draft.write(effect)),
+            EvaluationResult::Commit(effects, response) => {
+                effects.into_iter().for_each(|effect| _ = draft.write(effect));
+                PendingResponse::Write(response)
+            }
+            EvaluationResult::AlreadyApplied(response) => PendingResponse::NoWrite(response),
+            EvaluationResult::Reject(rejection) => PendingResponse::NoWrite(Response::Rejected(rejection)),
+            // The batch resends sequence numbers with different batch boundaries. Its records are compared with the
+            // stored ones later, once this broker has applied them.
+            EvaluationResult::Rebatched(batch) => PendingResponse::Read(ReadRequest::Rebatched(batch)),
         };
-        if matches!(answer, Answer::Wrote(_))
-            && let Some(note) = draft.machine.note(asker, self.replica.agreed_ms(), changes)
+        if matches!(pending, PendingResponse::Write(_))
+            && let Some(note) = draft.machine.audit_effect(principal, self.replica.agreed_ms(), changes)
         {
             draft.write(note);
         }
-        answer
+        pending
     }
 
-    /// Proposes the draft's entry. If the draft writes nothing, starts a proof of leadership for its answers instead.
-    pub(super) fn submit(&mut self, draft: Draft) {
-        let Some(Leader { term, head: Some(head), .. }) = &mut self.leading else { return };
+    /// Proposes the draft's entry. If the draft writes nothing, starts a ReadIndex round for its responses instead.
+    pub(super) fn propose_draft(&mut self, draft: EntryDraft) {
+        let Some(LeaderState { term, speculative: Some(head), .. }) = &mut self.leader_state else { return };
         if draft.effects.is_empty() {
-            if !draft.answers.is_empty() {
-                let is_proven = sequor_wal::bugs::is_planted("unproven-read");
-                let needs = if is_proven { 0 } else { head.index };
-                let number = self.waiting.for_proof(needs, draft.answers);
-                if is_proven {
-                    self.waiting.proven(number, 0);
+            if !draft.responses.is_empty() {
+                let skip_read_index = sequor_wal::injected_bugs::is_injected("unproven-read");
+                let needs = if skip_read_index { 0 } else { head.index };
+                let round = self.pending_responses.wait_for_read_index(needs, draft.responses);
+                if skip_read_index {
+                    self.pending_responses.confirm_round(round, 0);
                 }
-                self.replica.ask_for_proof(number);
+                self.replica.request_read_index(round);
             }
             return;
         }
         let expected = (self.replica.next_index(), *term);
         let (level, log_time_ms) = (draft.machine.level(), draft.machine.log_time_ms());
         let wall_ms = u64::try_from(self.replica.agreed_ms()).unwrap_or_default();
-        let envelope = Envelope { level, log_time_ms, wall_ms };
-        let entry = effect::encode(envelope, &draft.effects);
+        let envelope = EntryDataHeader { level, log_time_ms, wall_ms };
+        let entry = entry_effects::encode(envelope, &draft.effects);
         match self.replica.propose(entry, head.machine.members(), draft.machine.members()) {
-            Some(place) => {
-                assert_eq!(place, expected, "raft put the entry elsewhere than admission decided it for");
-                head.index = place.0;
-                head.keys.push_back((place.0, draft.machine.kv().clone()));
+            Some(position) => {
+                assert_eq!(
+                    position, expected,
+                    "Raft appended the entry at another index or term than it was evaluated for"
+                );
+                head.index = position.0;
+                head.kv_views.push_back((position.0, draft.machine.kv().clone()));
                 head.machine = draft.machine;
                 self.counters.proposals += 1;
                 self.count_written(&draft.effects);
-                self.waiting.for_sync(place.0, place.1, draft.early);
-                self.waiting.for_entry(place.0, place.1, draft.answers);
+                self.pending_responses.wait_for_fsync(position.0, position.1, draft.early_acks);
+                self.pending_responses.wait_for_commit(position.0, position.1, draft.responses);
             }
             None => {
-                for (caller, _) in draft.answers {
-                    self.reply(caller, Response::Refused(Refusal::Unavailable));
+                for (caller, _) in draft.responses {
+                    self.reply(caller, Response::Rejected(Rejection::Unavailable));
                 }
             }
         }
     }
 
-    fn count_written(&mut self, effects: &[Effect]) {
+    fn count_written(&mut self, effects: &[EntryEffect]) {
         for effect in effects {
-            if let Effect::Append(written) = effect {
+            if let EntryEffect::Append(written) = effect {
                 self.counters.batches += 1;
                 self.counters.records += u64::from(written.op.batch.count());
             }

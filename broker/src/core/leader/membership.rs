@@ -1,87 +1,93 @@
-//! The leader changes the members of the cluster. Every broker then applies the change.
+//! Membership changes: the leader validates and proposes them, and every broker applies them.
 //!
-//! `members.rs` says which changes there are. The leader allows one only when
+//! `sequor_state::cluster::members` defines the membership changes. The leader allows a change only if:
 //!
-//! * the change before it is applied, and no joint configuration is left over;
-//! * who is to vote has nearly the whole log, because its copies count from then on;
-//! * it hears of a majority of the voters that there will be. Otherwise the cluster could write nothing more, and could
-//!   not even undo the change;
-//! * it is not itself the one to leave. A leader that removed itself would go on to lead, and would take no writes. So
-//!   it first hands leadership over, and the client asks the next leader.
+//! * the previous change is applied, and no joint configuration remains;
+//! * a learner that is to be promoted has nearly the whole log, because it counts towards the quorum from then on;
+//! * a quorum of the new voters has been in contact recently. Otherwise the cluster could commit nothing, not even the
+//!   reversal of the change;
+//! * the leader is not removing itself, which would leave a leader that accepts no writes. It transfers leadership
+//!   first, and the client retries at the new leader.
 //!
-//! Every change of voters goes through a joint configuration, which the leader ends as soon as it is applied.
+//! Every change of voters goes through a joint configuration (Ongaro and Ousterhout 2014, section 6), which the leader
+//! ends as soon as it is applied.
 //!
-//! A broker that applies its own removal stops. One that is removed before it can learn of it is told by the others:
-//! they take no message from it (`events.rs`), and their drivers call [`Core::handle_dismissal`] there.
+//! A broker that applies its own removal halts. If a broker is removed before it receives that entry, its peers ignore
+//! its messages (`driver_interface.rs`) and notify it of the removal, which triggers
+//! [`BrokerCore::handle_removal_notice`].
 
 use std::sync::Arc;
 
-use sequor_protocol::{BrokerId, ChangeMember, MemberChange, Members as Listed, Objection, Refusal};
-use sequor_state::cluster::members::Members;
-use sequor_state::machine::Machine;
+use sequor_protocol::{
+    BrokerId, ChangeMemberRequest, ListMembersResponse, MemberChange, MembershipError, Rejection,
+};
+use sequor_state::{cluster::members::ClusterMembership, state_machine::StateMachine};
 use sequor_wal::Index;
 
-use crate::core::time::Time;
-use crate::core::{Core, Halt};
+use crate::core::{BrokerCore, HaltReason, time::MonotonicTime};
 
-/// A learner may become a voter when it lacks at most this many entries. Count.
-const LACKS_MAX: u64 = 100;
+/// A learner can be promoted when it lags by at most this many entries.
+const PROMOTION_LAG_MAX: u64 = 100;
 
-impl Core {
-    /// Why the leader does not begin this change of the members now, if it does not.
-    pub(in crate::core) fn objection(
+impl BrokerCore {
+    /// Returns the rejection if the leader cannot start this membership change now. May start a leadership transfer.
+    pub(in crate::core) fn check_membership_change(
         &mut self,
-        now: Time,
-        state: &Machine,
-        asked: &ChangeMember,
-    ) -> Option<Refusal> {
-        let refuse = |member, why| Some(Refusal::Member { member, why });
-        match asked.change {
-            MemberChange::Move { .. } => return None,
-            // Only the broker itself answers that it leads. Until then, the client asks again.
-            MemberChange::Lead if asked.member == self.settings.broker => return None,
-            MemberChange::Lead if self.replica.lacks(now, asked.member).is_none() => {
-                return refuse(asked.member, Objection::Silent);
+        now: MonotonicTime,
+        state: &StateMachine,
+        request: &ChangeMemberRequest,
+    ) -> Option<Rejection> {
+        let reject = |member, reason| Some(Rejection::MembershipChange { member, reason });
+        match request.change {
+            MemberChange::SetAddress { .. } => return None,
+            // A leadership transfer succeeds only when the client's request reaches the target broker as the new
+            // leader. Until then, the client retries.
+            MemberChange::TransferLeadership if request.member == self.settings.broker => return None,
+            MemberChange::TransferLeadership
+                if self.replica.replication_lag(now, request.member).is_none() =>
+            {
+                return reject(request.member, MembershipError::Unreachable);
             }
-            MemberChange::Lead => {
-                self.replica.hand_over_to(now, [asked.member]);
-                return Some(Refusal::Unavailable);
+            MemberChange::TransferLeadership => {
+                self.replica.transfer_leadership_to(now, [request.member]);
+                return Some(Rejection::Unavailable);
             }
             MemberChange::Add { .. } | MemberChange::Promote | MemberChange::Remove => {}
         }
         if self.replica.is_changing_members() || *state.members() != *self.state.machine().members() {
-            return refuse(asked.member, Objection::Changing);
+            return reject(request.member, MembershipError::ChangeInProgress);
         }
-        let after = state.members().after(asked).ok().flatten()?;
-        if matches!(asked.change, MemberChange::Promote) {
-            match self.replica.lacks(now, asked.member) {
-                None => return refuse(asked.member, Objection::Silent),
-                Some(lacks) if lacks > LACKS_MAX => {
-                    return refuse(asked.member, Objection::Behind { lacks });
+        let after = state.members().with_change(request).ok().flatten()?;
+        if matches!(request.change, MemberChange::Promote) {
+            match self.replica.replication_lag(now, request.member) {
+                None => return reject(request.member, MembershipError::Unreachable),
+                Some(lag) if lag > PROMOTION_LAG_MAX => {
+                    return reject(request.member, MembershipError::Lagging { lag });
                 }
                 Some(_) => {}
             }
         }
         let voters: Vec<_> = after.voters().collect();
-        let heard = voters.iter().filter(|voter| self.replica.lacks(now, **voter).is_some()).count();
-        if heard <= voters.len() / 2 {
-            let (heard, voters) = (heard as u64, voters.len() as u64);
-            return refuse(asked.member, Objection::NoMajority { heard, voters });
+        let reachable =
+            voters.iter().filter(|voter| self.replica.replication_lag(now, **voter).is_some()).count();
+        if reachable <= voters.len() / 2 {
+            let (reachable, voters) = (reachable as u64, voters.len() as u64);
+            return reject(request.member, MembershipError::NoQuorum { reachable, voters });
         }
         let stays = |voter: &BrokerId| state.members().voters().any(|before| before == *voter);
         let successors: Vec<_> = voters.into_iter().filter(stays).collect();
-        // If all voters are new, one of them can lead only after the change. It hands over then.
+        // If all voters are new, none can take over before the change is applied. Leadership is transferred afterwards.
         if self.is_leaving(&after) && !successors.is_empty() {
-            self.replica.hand_over_to(now, successors);
-            return Some(Refusal::Unavailable);
+            self.replica.transfer_leadership_to(now, successors);
+            return Some(Rejection::Unavailable);
         }
         None
     }
 
-    /// Whether the leader takes the next step of a change now. It ends a joint configuration, and then removes the
-    /// voters that have left. A leader that is leaving hands leadership over instead.
-    pub(super) fn is_ready_to_settle_members(&mut self, now: Time) -> bool {
-        let Some(head) = self.head() else { return false };
+    /// Returns whether the leader should propose the next step of a membership change now: leaving the joint
+    /// configuration, then removing the former voters. A leader that is being removed transfers leadership instead.
+    pub(super) fn should_finish_membership_change(&mut self, now: MonotonicTime) -> bool {
+        let Some(head) = self.speculative() else { return false };
         let members = Arc::clone(self.state.machine().members());
         let is_under_way = || members != *head.machine.members();
         if !members.is_changing() || self.replica.is_changing_members() || is_under_way() {
@@ -89,41 +95,44 @@ impl Core {
         }
         let is_leaving = self.is_leaving(&members);
         if is_leaving {
-            self.replica.hand_over_to(now, members.voters());
+            self.replica.transfer_leadership_to(now, members.voters());
         }
         !is_leaving
     }
 
-    fn is_leaving(&self, members: &Members) -> bool {
+    fn is_leaving(&self, members: &ClusterMembership) -> bool {
         !members.voters().any(|voter| voter == self.settings.broker)
     }
 
-    /// Adds the name of the leader. A leader also adds how far each member's log reaches.
-    pub(in crate::core) fn say_who_lacks_what(&self, now: Time, listed: &mut Listed) {
-        listed.leader = self.leader();
-        if self.leads() {
-            listed.members.iter_mut().for_each(|member| member.lacks = self.replica.lacks(now, member.id));
+    /// Adds the current leader to a member list and, on the leader, each member's replication lag.
+    pub(in crate::core) fn add_replication_status(&self, now: MonotonicTime, list: &mut ListMembersResponse) {
+        list.leader = self.leader();
+        if self.is_leader() {
+            list.members
+                .iter_mut()
+                .for_each(|member| member.lag = self.replica.replication_lag(now, member.id));
         }
     }
 
-    /// Gives raft the configuration after an applied entry. `before` are the members before it.
-    pub(in crate::core) fn follow_members(
+    /// Passes the membership after an applied entry to Raft. `before` is the membership before that entry.
+    pub(in crate::core) fn apply_membership(
         &mut self,
         index: Index,
-        before: &Arc<Members>,
-    ) -> Result<(), Halt> {
+        before: &Arc<ClusterMembership>,
+    ) -> Result<(), HaltReason> {
         let after = Arc::clone(self.state.machine().members());
         if Arc::ptr_eq(before, &after) {
             return Ok(());
         }
-        self.replica.follow_members(index, before, &after);
+        self.replica.apply_membership(index, before, &after);
         let own = self.settings.broker;
-        if before.get(own).is_some() && after.get(own).is_none() { Err(Halt::Removed) } else { Ok(()) }
+        if before.get(own).is_some() && after.get(own).is_none() { Err(HaltReason::Removed) } else { Ok(()) }
     }
 
-    /// Whether a peer was removed from the cluster. The driver then tells it so, and lets it in no more.
+    /// Returns whether a peer was removed from the cluster. The driver then notifies the peer and rejects its
+    /// connections.
     #[must_use]
-    pub fn has_dismissed(&self, peer: BrokerId) -> bool {
+    pub fn is_removed_peer(&self, peer: BrokerId) -> bool {
         self.state.machine().members().has_left(peer)
     }
 }

@@ -1,11 +1,11 @@
-//! What a broker does with a request that it has to decide: from the queue to the answer.
+//! The leader's request path: queueing, evaluation, proposal and response.
 
 pub(super) mod admission;
-mod backoff;
-mod draft;
-pub(super) mod head;
-mod internal;
+mod leader_initiated_operations;
+pub(super) mod leader_state;
 pub(super) mod membership;
-pub(super) mod queue;
-pub(super) mod replies;
-pub(super) mod waiting;
+mod next_entry_builder;
+pub(super) mod pending_responses;
+pub(super) mod request_queue;
+mod retry_after_panic;
+pub(super) mod send_responses;

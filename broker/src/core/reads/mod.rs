@@ -1,262 +1,278 @@
-//! Everything that is read at this broker: questions, which have one answer, and readers, who get whatever comes.
+//! The read path: one-shot read requests, and streaming readers (subscriptions and watches).
 //!
-//! [`Reads`] looks at the applied state and at the log up to there ([`Applied`]). It decides nothing, and can change
-//! neither of them.
+//! [`ReadService`] has read-only access to the applied state and the log up to it ([`AppliedView`]).
 //!
-//! | file | |
+//! | file | contents |
 //! |---|---|
-//! | `question.rs` | what can be asked |
-//! | `asked.rs` | the questions that may be answered now, and whose turn it is |
-//! | `readers.rs` | those who follow the log or keys, and whose turn it is |
-//! | `subscription.rs`, `watcher.rs` | what such a reader gets next |
-//! | `time_search.rs`, `regrouped.rs` | answers for which the log is searched |
-//! | `copying.rs` | backups |
-//! | `found.rs`, `cold.rs` | whoever waits for the disk |
+//! | `read_request.rs` | the kinds of read requests |
+//! | `read_queue.rs` | the fair queue of reads that are ready to be served |
+//! | `delivery_scheduler.rs` | the scheduling of subscriptions and watches |
+//! | `subscription.rs`, `watcher.rs` | building the next delivery of a subscription or watch |
+//! | `watch_index.rs` | an index from keys to their idle watchers |
+//! | `offset_for_time.rs`, `retry_deduplication.rs` | reads that search the log |
+//! | `backup.rs` | backups |
+//! | `read_result.rs`, `disk_reads.rs` | reads that wait for the disk |
 
-mod asked;
-mod cold;
-mod copying;
-mod found;
-mod interest;
-mod question;
-mod readers;
-mod regrouped;
+mod backup;
+mod delivery_scheduler;
+mod disk_reads;
+mod offset_for_time;
+mod read_queue;
+mod read_request;
+mod read_result;
+mod retry_deduplication;
 mod subscription;
-mod time_search;
+mod watch_index;
 mod watcher;
 
-use sequor_protocol::{GetEnd, Lineage, Moment, Request, RequestId, Response, Subscribe};
-use sequor_state::ops::{self, KeysChange, View};
-use sequor_state::panics::catch;
-use sequor_wal::{Fetch, Wait};
-
-use super::Halt;
-use super::applied::state::Applied;
-use super::clients::{Caller, Clients, StreamId};
-use super::panics::Panics;
-use super::time::Time;
-use asked::Asked;
-use cold::Cold;
-use copying::Copying;
-use readers::{Readers, Source};
-use watcher::{Lately, Watcher};
-
-pub(super) use cold::Aside;
-pub(super) use found::{Found, Tries};
-pub(crate) use question::Question;
-
-pub use cold::{Read, Reading};
-pub use copying::{CopyDone, CopyJob};
-pub use readers::DELIVERIES_AHEAD_MAX;
+use backup::BackupSender;
+pub use backup::{BackupReadResult, BackupReadTask};
+pub use delivery_scheduler::DELIVERIES_AHEAD_MAX;
+use delivery_scheduler::{ReaderRegistry, ReaderSource};
+pub(super) use disk_reads::DiskReadWaiter;
+use disk_reads::PendingDiskReads;
+pub use disk_reads::{DiskReadCompletion, DiskReadTask};
+use read_queue::ReadQueue;
+pub(crate) use read_request::ReadRequest;
+pub(super) use read_result::{DiskReadRetries, ReadResult};
+use sequor_protocol::{GetEndRequest, OffsetSpec, Request, RequestId, Response, SubscribeRequest, Timeline};
+use sequor_state::{
+    catch_panic::catch,
+    ops::{self, KeyChanges, ReadContext},
+};
+use sequor_wal::{PrefetchTask, ReadBlockingPolicy};
 pub use subscription::Subscription;
+use watcher::{CachedDelivery, Watcher};
 
-/// See the file's header.
+use super::{
+    HaltReason,
+    applied_state::indexed_state_machine::AppliedView,
+    client_principals::{ClientRegistry, RequestOrigin, StreamId},
+    panic_counts::CaughtPanics,
+    time::MonotonicTime,
+};
+
+/// Serves read requests, subscriptions, watches and backups from the applied state.
 #[derive(Debug)]
-pub(super) struct Reads {
-    lineage: Lineage,
-    asked: Asked,
-    readers: Readers,
-    cold: Cold,
-    copying: Copying,
-    lately: Option<Lately>,
+pub(super) struct ReadService {
+    timeline: Timeline,
+    queue: ReadQueue,
+    readers: ReaderRegistry,
+    disk_reads: PendingDiskReads,
+    backups: BackupSender,
+    cached_delivery: Option<CachedDelivery>,
 }
 
-impl Reads {
-    pub(super) fn new(lineage: Lineage) -> Self {
-        let (asked, readers, cold, copying) = Default::default();
-        Self { lineage, asked, readers, cold, copying, lately: None }
+impl ReadService {
+    pub(super) fn new(timeline: Timeline) -> Self {
+        let (queue, readers, disk_reads, backups) = Default::default();
+        Self { timeline, queue, readers, disk_reads, backups, cached_delivery: None }
     }
 
-    /// True if nobody waits for an answer.
+    /// Returns whether no read is queued or waiting for the disk.
     pub(super) fn is_idle(&self) -> bool {
-        self.asked.is_empty() && self.cold.is_empty()
+        self.queue.is_empty() && self.disk_reads.is_empty()
     }
 
-    /// Lets time pass.
-    pub(super) fn tick(&mut self, now: Time) {
+    /// Advances the timers for watch progress notifications and backups.
+    pub(super) fn tick(&mut self, now: MonotonicTime) {
         self.readers.tick(now);
-        self.copying.forget_old(now);
+        self.backups.evict_expired(now);
     }
 
-    /// Takes a question that may be answered now.
-    pub(super) fn ask(&mut self, caller: Caller, question: Question) {
-        self.asked.push(caller, question, Tries::default());
+    /// Queues a read that is ready to be served.
+    pub(super) fn enqueue(&mut self, caller: RequestOrigin, read_request: ReadRequest) {
+        self.queue.push(caller, read_request, DiskReadRetries::default());
     }
 
-    /// The next question of a stream that has room for an answer.
-    pub(super) fn next_question(
+    /// Returns the next read whose stream has capacity for a response.
+    pub(super) fn next_request(
         &mut self,
-        has_room: impl Fn(StreamId) -> bool,
-    ) -> Option<(Caller, Question, Tries)> {
-        self.asked.next(has_room)
+        has_capacity: impl Fn(StreamId) -> bool,
+    ) -> Option<(RequestOrigin, ReadRequest, DiskReadRetries)> {
+        self.queue.next(has_capacity)
     }
 
-    /// Answers a question. A granted subscription or watch begins here. `None` if something has to come from the disk
-    /// first: the answer comes later then.
+    /// Serves a read, or starts the subscription or watch that it requests. Returns `None` if data must be read from
+    /// disk first; the response then follows later.
     ///
     /// # Errors
-    /// Why this broker must stop.
-    pub(super) fn answer(
+    ///
+    /// Returns a [`HaltReason`] if the log cannot be read or an entry cannot be decoded.
+    pub(super) fn serve(
         &mut self,
-        (now, log_time_ms): (Time, u64),
-        applied: Applied<'_>,
-        (caller, mut question, tries): (Caller, Question, Tries),
-    ) -> Result<Option<Response>, Halt> {
-        let (wait, mut tries) = (tries.wait(), tries.more());
-        let found = match &mut question {
-            Question::Asked(Request::GetEnd(GetEnd { at: Moment::Offset(offset) })) => {
-                applied.end_at(*offset, self.lineage, wait)?
+        (now, log_time_ms): (MonotonicTime, u64),
+        applied: AppliedView<'_>,
+        (caller, mut read_request, retries): (RequestOrigin, ReadRequest, DiskReadRetries),
+    ) -> Result<Option<Response>, HaltReason> {
+        let (wait, mut retries) = (retries.blocking_policy(), retries.incremented());
+        let found = match &mut read_request {
+            ReadRequest::Plain(Request::GetEnd(GetEndRequest { at: OffsetSpec::Offset(offset) })) => {
+                applied.end_at(*offset, self.timeline, wait)?
             }
-            Question::Asked(Request::CopyPiece(asked)) => {
-                self.copying.piece(now, applied, self.lineage, caller, *asked)
+            ReadRequest::Plain(Request::BackupChunk(chunk_request)) => {
+                self.backups.serve_chunk(now, applied, self.timeline, caller, *chunk_request)
             }
-            Question::Asked(request) => self.look_up(log_time_ms, applied, caller, request, wait)?,
-            Question::Search(search) => {
+            ReadRequest::Plain(request) => self.look_up(log_time_ms, applied, caller, request, wait)?,
+            ReadRequest::TimeSearch(search) => {
                 let before = search.clone();
-                let found = search.go_on(applied, self.lineage, wait)?;
-                tries = if *search == before { tries } else { Tries::default() };
+                let found = search.resume(applied, self.timeline, wait)?;
+                retries = if *search == before { retries } else { DiskReadRetries::default() };
                 found
             }
-            Question::Regrouped(batch) => Found::Answer(applied.compare(batch)?),
+            ReadRequest::Rebatched(batch) => ReadResult::Ready(applied.compare_rebatched(batch)?),
         };
         Ok(match found {
-            Found::Answer(response) => Some(response),
-            Found::Nothing => None,
-            Found::Lacks(fetches) => {
-                self.cold.set_aside(Aside::Question(caller, question.into(), tries), fetches);
+            ReadResult::Ready(response) => Some(response),
+            ReadResult::Pending => None,
+            ReadResult::NeedsDiskRead(fetches) => {
+                self.disk_reads.schedule(DiskReadWaiter::Read(caller, read_request.into(), retries), fetches);
                 None
             }
         })
     }
 
-    /// Answers from the state alone.
+    /// Serves a read that needs no search of the log.
     fn look_up(
         &mut self,
         log_time_ms: u64,
-        applied: Applied<'_>,
-        caller: Caller,
+        applied: AppliedView<'_>,
+        caller: RequestOrigin,
         request: &Request,
-        wait: Wait,
-    ) -> Result<Found, Halt> {
-        let values = applied.values(wait);
-        let view = View { state: applied.machine(), lineage: self.lineage, log_time_ms, values: &values };
-        let answer = ops::answer(request, view);
-        let lacking = values.into_lacking()?;
-        if !lacking.is_empty() {
-            return Ok(Found::Lacks(lacking));
+        wait: ReadBlockingPolicy,
+    ) -> Result<ReadResult, HaltReason> {
+        let values = applied.value_reader(wait);
+        let view =
+            ReadContext { state: applied.machine(), timeline: self.timeline, log_time_ms, values: &values };
+        let result = ops::execute_read(request, view);
+        let fetches = values.into_fetches()?;
+        if !fetches.is_empty() {
+            return Ok(ReadResult::NeedsDiskRead(fetches));
         }
         let source = match request {
-            Request::Subscribe(Subscribe { from, filter }) => {
-                Some(Source::Log(Subscription::filtered(*from, filter.clone())))
+            Request::Subscribe(SubscribeRequest { from, filter }) => {
+                Some(ReaderSource::Log(Subscription::filtered(*from, filter.clone())))
             }
             Request::Watch(watch) => {
-                Some(Source::Keys(Watcher::new(watch.clone(), applied.machine()).into()))
+                Some(ReaderSource::Keys(Watcher::new(watch.clone(), applied.machine()).into()))
             }
             _ => None,
         };
-        if let Some(source) = source.filter(|_| answer.is_ok()) {
+        if let Some(source) = source.filter(|_| result.is_ok()) {
             self.readers.add(caller, source);
         }
-        Ok(Found::Answer(answer.unwrap_or_else(Response::Refused)))
+        Ok(ReadResult::Ready(result.unwrap_or_else(Response::Rejected)))
     }
 
-    /// Wakes those who watch keys that the entry `index` has changed.
-    pub(super) fn note(&mut self, change: &KeysChange<'_>, index: sequor_wal::Index) {
-        self.readers.note(change, index);
+    /// Wakes the watchers of the keys that the entry at `index` changed.
+    pub(super) fn notify_watchers(&mut self, change: &KeyChanges<'_>, index: sequor_wal::Index) {
+        self.readers.notify_watchers(change, index);
     }
 
-    /// Sets somebody aside until these are in memory.
-    pub(super) fn set_aside(&mut self, who: Aside, fetches: Vec<Fetch>) {
-        self.cold.set_aside(who, fetches);
+    /// Parks a waiter until these disk reads complete.
+    pub(super) fn wait_for_disk(&mut self, waiter: DiskReadWaiter, fetches: Vec<PrefetchTask>) {
+        self.disk_reads.schedule(waiter, fetches);
     }
 
-    /// The next data to read from the disk.
-    pub(super) fn next_reading(&mut self) -> Option<Reading> {
-        self.cold.next_order()
+    /// Returns the next disk read to run.
+    pub(super) fn next_disk_read(&mut self) -> Option<DiskReadTask> {
+        self.disk_reads.next_task()
     }
 
-    /// Serves the question or the reader that waited for this. Returns anybody else.
-    pub(super) fn handle_read(&mut self, read: &Read) -> Option<Aside> {
-        match self.cold.take(read)? {
-            Aside::Question(caller, question, tries) => self.asked.push(caller, *question, tries),
-            Aside::Reader(reader) => self.readers.resume(reader),
+    /// Resumes the read or reader that waited for this disk read. Returns any other kind of waiter to the caller.
+    pub(super) fn handle_disk_read(&mut self, read: &DiskReadCompletion) -> Option<DiskReadWaiter> {
+        match self.disk_reads.take(read)? {
+            DiskReadWaiter::Read(caller, read_request, retries) => {
+                self.queue.push(caller, *read_request, retries);
+            }
+            DiskReadWaiter::Reader(reader) => self.readers.resume(reader),
             other => return Some(other),
         }
         None
     }
 
-    /// The next piece to read for a backup.
-    pub(super) fn next_copy_job(&mut self) -> Option<CopyJob> {
-        self.copying.next_job()
+    /// Returns the next read of a backup chunk.
+    pub(super) fn next_backup_read(&mut self) -> Option<BackupReadTask> {
+        self.backups.next_task()
     }
 
-    /// See [`Copying::handle_job`].
-    pub(super) fn handle_copy_job(&mut self, now: Time, done: CopyDone) -> Result<(Caller, Response), Halt> {
-        self.copying.handle_job(now, done, &mut self.asked)
+    /// See [`BackupSender::handle_completion`].
+    pub(super) fn handle_backup_read(
+        &mut self,
+        now: MonotonicTime,
+        done: BackupReadResult,
+    ) -> Result<(RequestOrigin, Response), HaltReason> {
+        self.backups.handle_completion(now, done, &mut self.queue)
     }
 
-    /// The next delivery for a reader, of about `bytes_max`.
+    /// Returns the next delivery for a subscription or watch, of about `bytes_max` bytes.
     ///
     /// # Errors
-    /// Why this broker must stop.
+    ///
+    /// Returns a [`HaltReason`] if the log cannot be read or an entry cannot be decoded.
     pub(super) fn next_delivery(
         &mut self,
-        applied: Applied<'_>,
-        clients: &Clients,
-        panics: &mut Panics,
+        applied: AppliedView<'_>,
+        clients: &ClientRegistry,
+        panics: &mut CaughtPanics,
         bytes_max: usize,
-    ) -> Result<Option<(Caller, Response)>, Halt> {
-        self.readers.look(applied);
+    ) -> Result<Option<(RequestOrigin, Response)>, HaltReason> {
+        self.readers.wake_idle(applied);
         while let Some(mut reader) = self.readers.take_next() {
-            if let Some(asker) = clients.asker(reader.caller.client)
-                && let Err(refusal) = applied.machine().check_access(asker, &[reader.need()])
+            if let Some(principal) = clients.restricted_principal(reader.caller.client)
+                && let Err(rejection) =
+                    applied.machine().check_access(principal, &[reader.required_permission()])
             {
-                return Ok(Some((reader.caller, Response::Refused(refusal))));
+                return Ok(Some((reader.caller, Response::Rejected(rejection))));
             }
-            let found = match reader.lacks_next(applied) {
-                Some(fetch) => Found::Lacks(vec![fetch]),
-                None => match catch(|| reader.read(applied, bytes_max, self.readers.round, &mut self.lately))
-                {
+            let found = match reader.required_fetch(applied) {
+                Some(fetch) => ReadResult::NeedsDiskRead(vec![fetch]),
+                None => match catch(|| {
+                    reader.read(applied, bytes_max, self.readers.progress_round, &mut self.cached_delivery)
+                }) {
                     Ok(found) => found?,
-                    Err(panic) => Found::Answer(Response::Refused(panics.fail_request("Delivery", panic))),
+                    Err(panic) => {
+                        ReadResult::Ready(Response::Rejected(panics.fail_request("Delivery", panic)))
+                    }
                 },
             };
             match found {
-                Found::Answer(response) => {
+                ReadResult::Ready(response) => {
                     let caller = reader.caller;
-                    if !matches!(response, Response::Refused(_)) {
-                        self.readers.put_back(reader.served());
+                    if !matches!(response, Response::Rejected(_)) {
+                        self.readers.put_back(reader.after_delivery());
                     }
                     return Ok(Some((caller, response)));
                 }
-                Found::Nothing => self.readers.put_back(reader.idle()),
-                Found::Lacks(fetches) => {
-                    self.cold.set_aside(Aside::Reader(reader.key()), fetches);
-                    self.readers.put_back(reader.aside());
+                ReadResult::Pending => self.readers.put_back(reader.idle()),
+                ReadResult::NeedsDiskRead(fetches) => {
+                    self.disk_reads.schedule(DiskReadWaiter::Reader(reader.id()), fetches);
+                    self.readers.put_back(reader.waiting_for_disk());
                 }
             }
         }
         Ok(None)
     }
 
-    /// Takes out a reader, because this broker does not lead.
-    pub(super) fn dismiss_one(&mut self) -> Option<Caller> {
-        self.readers.dismiss_one()
+    /// Removes one subscription or watch, and returns the request that started it. Used when this broker is no longer
+    /// the leader.
+    pub(super) fn evict_one(&mut self) -> Option<RequestOrigin> {
+        self.readers.evict_one()
     }
 
-    /// Notes that a reader has taken a delivery, or the answer to its request.
-    pub(super) fn handle_taken(&mut self, stream: StreamId, id: RequestId) {
-        self.readers.handle_taken((stream, id));
+    /// Records that a reader has consumed a delivery or its initial response.
+    pub(super) fn handle_delivery_consumed(&mut self, stream: StreamId, id: RequestId) {
+        self.readers.handle_delivery_consumed((stream, id));
     }
 
-    /// Ends a subscription that its reader no longer wants.
+    /// Ends a subscription that its client has cancelled.
     pub(super) fn handle_unsubscribed(&mut self, stream: StreamId, id: RequestId) {
         self.readers.remove((stream, id));
     }
 
-    /// Forgets a stream on which nobody listens any more.
-    pub(super) fn handle_left(&mut self, stream: StreamId) {
-        self.asked.forget(stream);
-        self.readers.forget(stream);
+    /// Drops the reads and readers of a closed stream.
+    pub(super) fn handle_stream_closed(&mut self, stream: StreamId) {
+        self.queue.remove_stream(stream);
+        self.readers.remove_stream(stream);
     }
 }

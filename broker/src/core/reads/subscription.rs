@@ -1,193 +1,205 @@
-//! A subscription: one reader of the log. It receives committed records, in order, straight from the mapped file.
+//! Log subscriptions, which deliver committed records in order, directly from the memory-mapped log.
 //!
-//! A subscription remembers the Raft index at which its next offset lies. So it can go on without a search. A
-//! delivery holds pieces of the log itself: from each entry, the chunks in which batches lie side by side. The
-//! first batch may begin before the offset that the client asked for.
+//! A subscription remembers the Raft index of its next offset, so it can continue without a search. A delivery consists
+//! of slices of the log itself: for each entry, the runs of adjacent batches. The first batch may start before the
+//! requested offset.
 
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use sequor_protocol::{Delivery, Filter, Offset, ProducerId, Refusal, Response};
-use sequor_state::effect::{Done, Effect, Effects, Write};
+use sequor_protocol::{Offset, ProducerId, RecordFilter, Rejection, Response, SubscriptionBatches};
+use sequor_state::entry_effects::{AppendOp, EntryEffect, EntryEffectIter, LoggedOp};
 use sequor_wal::Index;
 
-use super::Found;
-use crate::core::Halt;
-use crate::core::applied::state::Applied;
+use super::ReadResult;
+use crate::core::{HaltReason, applied_state::indexed_state_machine::AppliedView};
 
-/// Producers whose names a subscription remembers to have sent, at most. Then it forgets them, and sends names again.
-/// Count.
-const TOLD_MAX: usize = 4096;
-/// Maximum size of the names in one delivery, so that they fit into the body of a frame. Bytes.
+/// Maximum number of producer names that a subscription remembers having sent. Beyond that, it clears the set and sends
+/// names again.
+const SENT_NAMES_MAX: usize = 4096;
+/// Maximum size of the producer names in one delivery in bytes, so that they fit into a frame's body.
 const NAMES_BYTES_MAX: usize = 32 << 10;
-/// A delivery ends after the broker has left out so much of the log. Its reader learns then how far the broker has
-/// looked, and others have their turn. Bytes.
-const LEFT_OUT_BYTES_MAX: usize = 256 << 10;
-/// To look at the key of a record takes as long as to leave out so much of the log unseen. Bytes.
-const KEY_LOOK_BYTES: usize = 64;
-/// Size of a name in a delivery, beyond its text. Bytes.
+/// Maximum bytes of the log that a filter may skip in one delivery. The delivery then ends, which reports the scan
+/// position to the reader and lets other readers be served.
+const SKIPPED_BYTES_MAX: usize = 256 << 10;
+/// The cost of checking one record's key, expressed as bytes of the log skipped without inspection.
+const KEY_CHECK_COST_BYTES: usize = 64;
+/// Bytes that each name takes in a delivery in addition to its text.
 const NAME_OVERHEAD_BYTES: usize = 16;
 
-/// The position of a reader in the log.
+/// A reader's position in the log, and its filter.
 #[derive(Debug)]
 pub struct Subscription {
-    next: Offset,
-    at: Option<Index>,
-    told: BTreeSet<ProducerId>,
-    filter: Filter,
+    next_offset: Offset,
+    scan_index: Option<Index>,
+    sent_names: BTreeSet<ProducerId>,
+    filter: RecordFilter,
 }
 
 impl Subscription {
-    /// A subscription that begins at `from`.
+    /// Creates a subscription that starts at `from`.
     #[must_use]
     pub fn new(from: Offset) -> Self {
-        Self::filtered(from, Filter::default())
+        Self::filtered(from, RecordFilter::default())
     }
 
-    /// A subscription that leaves out batches without a record that the filter takes.
+    /// Creates a subscription that skips batches without a record that matches the filter.
     #[must_use]
-    pub fn filtered(from: Offset, filter: Filter) -> Self {
-        Self { next: from, at: None, told: BTreeSet::new(), filter }
+    pub fn filtered(from: Offset, filter: RecordFilter) -> Self {
+        Self { next_offset: from, scan_index: None, sent_names: BTreeSet::new(), filter }
     }
 
-    /// The next offset it will deliver.
+    /// Returns the next offset to deliver.
     #[must_use]
     pub fn next(&self) -> Offset {
-        self.next
+        self.next_offset
     }
 
-    /// The entry at which it goes on, if there is something to read.
-    pub(super) fn next_entry(&self, applied: Applied<'_>) -> Option<Index> {
-        let at = || self.at.unwrap_or_else(|| applied.state.positions().at_or_before(self.next.0));
-        (self.next < applied.machine().end()).then(|| at().max(applied.log().first_index()))
+    /// Returns the index at which to continue reading, or `None` if the subscription is caught up.
+    pub(super) fn next_entry(&self, applied: AppliedView<'_>) -> Option<Index> {
+        let at = || {
+            self.scan_index
+                .unwrap_or_else(|| applied.state.offset_index().index_lower_bound(self.next_offset.0))
+        };
+        (self.next_offset < applied.machine().end()).then(|| at().max(applied.log().first_index()))
     }
 
-    /// The next records: about `bytes_max`, but at least one batch. Only committed records are ever delivered.
+    /// Returns the next committed records: about `bytes_max` bytes, but at least one batch.
     ///
     /// # Errors
-    /// If the log cannot be read. This broker must stop.
-    pub(in crate::core) fn read(&mut self, applied: Applied<'_>, bytes_max: usize) -> Result<Found, Halt> {
-        if self.told.len() > TOLD_MAX {
-            self.told.clear();
+    ///
+    /// Returns a [`HaltReason`] if the log cannot be read, an entry cannot be decoded, or records are missing from the
+    /// log.
+    pub(in crate::core) fn read(
+        &mut self,
+        applied: AppliedView<'_>,
+        bytes_max: usize,
+    ) -> Result<ReadResult, HaltReason> {
+        if self.sent_names.len() > SENT_NAMES_MAX {
+            self.sent_names.clear();
         }
-        let (next, first, end) = (self.next, applied.machine().first(), applied.machine().end());
+        let (next, first, end) = (self.next_offset, applied.machine().first(), applied.machine().end());
         if next < first {
-            let refusal = Refusal::OffsetOutOfRange { asked: next, first, end };
-            return Ok(Found::Answer(Response::Refused(refusal)));
+            let rejection = Rejection::OffsetOutOfRange { requested: next, first, end };
+            return Ok(ReadResult::Ready(Response::Rejected(rejection)));
         }
-        let Some(mut index) = self.next_entry(applied) else { return Ok(Found::Nothing) };
-        let mut parcel = Parcel {
-            told: &mut self.told,
+        let Some(mut index) = self.next_entry(applied) else { return Ok(ReadResult::Pending) };
+        let mut builder = DeliveryBuilder {
+            sent_names: &mut self.sent_names,
             filter: &self.filter,
-            delivery: Delivery { next, end, names: Vec::new(), chunks: Vec::new() },
-            room_bytes: bytes_max,
-            left_out_bytes: 0,
+            delivery: SubscriptionBatches { next, end, names: Vec::new(), chunks: Vec::new() },
+            remaining_bytes: bytes_max,
+            skipped_bytes: 0,
             names_bytes: 0,
-            begun: false,
-            full: false,
+            has_batch: false,
+            is_full: false,
         };
-        while parcel.delivery.next < end && index <= applied.state.index() && parcel.room_bytes > 0 {
-            parcel.take_entry(applied, index)?;
-            if parcel.full {
+        while builder.delivery.next < end && index <= applied.state.index() && builder.remaining_bytes > 0 {
+            builder.add_entry(applied, index)?;
+            if builder.is_full {
                 break;
             }
             index += 1;
         }
-        let Parcel { delivery, .. } = parcel;
-        let has_moved = delivery.next > self.next;
-        (self.next, self.at) = (delivery.next, Some(index));
-        Ok(if has_moved { Found::Answer(Response::Delivery(delivery)) } else { Found::Nothing })
+        let DeliveryBuilder { delivery, .. } = builder;
+        let has_moved = delivery.next > self.next_offset;
+        (self.next_offset, self.scan_index) = (delivery.next, Some(index));
+        Ok(if has_moved { ReadResult::Ready(Response::Delivery(delivery)) } else { ReadResult::Pending })
     }
 }
 
-/// A delivery that is being put together.
-struct Parcel<'a> {
-    told: &'a mut BTreeSet<ProducerId>,
-    filter: &'a Filter,
-    delivery: Delivery,
-    room_bytes: usize,
-    left_out_bytes: usize,
+/// Assembles one delivery.
+struct DeliveryBuilder<'a> {
+    sent_names: &'a mut BTreeSet<ProducerId>,
+    filter: &'a RecordFilter,
+    delivery: SubscriptionBatches,
+    remaining_bytes: usize,
+    skipped_bytes: usize,
     names_bytes: usize,
-    /// True once the delivery has a batch.
-    begun: bool,
-    full: bool,
+    /// Whether the delivery has a batch.
+    has_batch: bool,
+    is_full: bool,
 }
 
-impl Parcel<'_> {
-    /// Takes a batch that has this many bytes in the log. Returns false if the reader already has the batch or does not
-    /// want it, or if the delivery is full. A delivery takes at least one batch.
-    fn take<'a>(
+impl DeliveryBuilder<'_> {
+    /// Adds a batch that takes `bytes` bytes in the log. Returns `false` if the batch was already delivered or is
+    /// filtered out, or if the delivery is full. The first batch always fits.
+    fn add_batch<'a>(
         &mut self,
-        written: &Done<Write>,
+        written: &LoggedOp<AppendOp>,
         bytes: usize,
         name: impl Fn(ProducerId) -> Option<&'a str>,
     ) -> bool {
-        let after = written.stamp.offset.plus(written.op.batch.count().into());
+        let after = written.assignment.offset.plus(written.op.batch.count().into());
         if after <= self.delivery.next {
             return false;
         }
         let batch = &written.op.batch;
-        let is_wanted = self.filter.takes_all()
+        let is_wanted = self.filter.matches_all()
             || match name(batch.producer()) {
-                Some(name) => self.filter.may_take(name, batch, written.stamp.offset),
-                None => self.filter.may_take(&format!("#{}", batch.producer()), batch, written.stamp.offset),
+                Some(name) => self.filter.may_match(name, batch, written.assignment.offset),
+                None => {
+                    self.filter.may_match(&format!("#{}", batch.producer()), batch, written.assignment.offset)
+                }
             };
         if !is_wanted {
-            let has_looked = self.filter.keys.is_some() || self.filter.partition.is_some();
-            self.left_out_bytes += bytes + usize::from(has_looked) * batch.count() as usize * KEY_LOOK_BYTES;
-            self.full = self.left_out_bytes >= LEFT_OUT_BYTES_MAX;
+            let has_checked_keys = self.filter.keys.is_some() || self.filter.partition.is_some();
+            self.skipped_bytes +=
+                bytes + usize::from(has_checked_keys) * batch.count() as usize * KEY_CHECK_COST_BYTES;
+            self.is_full = self.skipped_bytes >= SKIPPED_BYTES_MAX;
             self.delivery.next = after;
             return false;
         }
-        self.full = self.begun && (bytes > self.room_bytes || self.names_bytes >= NAMES_BYTES_MAX);
-        if self.full {
+        self.is_full =
+            self.has_batch && (bytes > self.remaining_bytes || self.names_bytes >= NAMES_BYTES_MAX);
+        if self.is_full {
             return false;
         }
-        self.tell(batch.producer(), name);
-        self.room_bytes = self.room_bytes.saturating_sub(bytes);
-        self.begun = true;
+        self.add_producer_name(batch.producer(), name);
+        self.remaining_bytes = self.remaining_bytes.saturating_sub(bytes);
+        self.has_batch = true;
         self.delivery.next = after;
         true
     }
 
-    /// Takes the batches of one entry. Batches that lie side by side become one stretch.
-    fn take_entry(&mut self, applied: Applied<'_>, index: Index) -> Result<(), Halt> {
-        let damaged = |cause| Halt::Entry { index, cause };
+    /// Adds the batches of one entry. Adjacent batches become one chunk.
+    fn add_entry(&mut self, applied: AppliedView<'_>, index: Index) -> Result<(), HaltReason> {
+        let undecodable = |cause| HaltReason::UndecodableEntry { index, cause };
         let data = applied.data_at(index)?;
         if data.is_empty() {
             return Ok(());
         }
-        let mut effects = Effects::open(data.clone()).map_err(damaged)?;
-        let mut stretch = 0..0;
-        while !self.full {
-            let begin = data.len() - effects.left_bytes();
+        let mut effects = EntryEffectIter::open(data.clone()).map_err(undecodable)?;
+        let mut run = 0..0;
+        while !self.is_full {
+            let begin = data.len() - effects.remaining_bytes();
             let Some(effect) = effects.next() else { break };
-            let Effect::Append(written) = effect.map_err(damaged)? else { continue };
-            if written.stamp.offset > self.delivery.next {
-                return Err(gap(applied, self.delivery.next));
+            let EntryEffect::Append(written) = effect.map_err(undecodable)? else { continue };
+            if written.assignment.offset > self.delivery.next {
+                return Err(missing_segment(applied, self.delivery.next));
             }
-            let end = data.len() - effects.left_bytes();
+            let end = data.len() - effects.remaining_bytes();
             let name = |id| applied.machine().producers().name(id).map(|name| &**name);
-            if self.take(&written, end - begin, name) {
-                if stretch.end != begin {
-                    self.put(data.slice(stretch));
-                    stretch = begin..begin;
+            if self.add_batch(&written, end - begin, name) {
+                if run.end != begin {
+                    self.push_chunk(data.slice(run));
+                    run = begin..begin;
                 }
-                stretch.end = end;
+                run.end = end;
             }
         }
-        self.put(data.slice(stretch));
+        self.push_chunk(data.slice(run));
         Ok(())
     }
 
-    fn put(&mut self, stretch: Bytes) {
-        if !stretch.is_empty() {
-            self.delivery.chunks.push(stretch);
+    fn push_chunk(&mut self, run: Bytes) {
+        if !run.is_empty() {
+            self.delivery.chunks.push(run);
         }
     }
 
-    fn tell<'a>(&mut self, producer: ProducerId, name: impl Fn(ProducerId) -> Option<&'a str>) {
-        if self.told.insert(producer)
+    fn add_producer_name<'a>(&mut self, producer: ProducerId, name: impl Fn(ProducerId) -> Option<&'a str>) {
+        if self.sent_names.insert(producer)
             && let Some(name) = name(producer)
         {
             self.names_bytes += name.len() + NAME_OVERHEAD_BYTES;
@@ -196,10 +208,11 @@ impl Parcel<'_> {
     }
 }
 
-/// The record that comes next is not in the log, though it was never trimmed: a file is missing.
-fn gap(applied: Applied<'_>, next: Offset) -> Halt {
-    let before = sequor_wal::Repair::segment_before(&*applied.log().disk()).ok().flatten();
-    let (expected, found) = (format!("the record at offset {next}"), "a log that begins later".into());
+/// Returns the error for a record that is missing from the log although it was never trimmed, which means that a
+/// segment file is missing.
+fn missing_segment(applied: AppliedView<'_>, next: Offset) -> HaltReason {
+    let before = sequor_wal::RepairPlan::segment_before(&*applied.log().disk()).ok().flatten();
+    let (expected, found) = (format!("the record at offset {next}"), "a log that starts later".into());
     let file = before.unwrap_or_else(|| "the log".into());
-    Halt::Log(sequor_wal::Damage { file, offset: 0, expected, found }.into())
+    HaltReason::Log(sequor_wal::CorruptionDetails { file, offset: 0, expected, found }.into())
 }

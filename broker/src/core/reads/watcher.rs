@@ -1,200 +1,227 @@
-//! A watcher of keys. It first receives the current versions, if it asks for them. Then it receives each change, in
-//! order, from the log.
+//! The broker side of a watch. A watcher first receives a snapshot of its keys, if it requested one, and then each
+//! change in order from the log.
 //!
 //! ```text
-//!   snapshot ──► all told ──► changes after its revision ──► …
-//!      ▲                          │
-//!      └── the next change is ◄───┘
+//!   snapshot ──► fully sent ──► changes after its revision ──► …
+//!      ▲                            │
+//!      └── the next change is ◄─────┘
 //!          compacted
 //! ```
 //!
-//! A snapshot is a clone of the view. It costs nothing to take, and it stays the same while the watcher reads it,
-//! however slowly. The broker keeps no list of changes, because the log has each of them. So a watcher can
-//! also ask for changes that are compacted: see [`Watch::replays`].
+//! A snapshot is a clone of the key-value view. It is free to take, and stays unchanged however slowly the watcher
+//! reads it. The broker keeps no list of changes, because the log contains them all. A watcher can therefore also
+//! request changes that are compacted: see [`WatchRequest::replay_from_log`].
 
 use bytes::Bytes;
-use sequor_protocol::{Changed, Changes, KeyValue, Keys, Query, Response, Revision, Watch};
-use sequor_state::keys::key_ranges::KeyRanges;
-use sequor_state::keys::kv::{Kv, Written};
-use sequor_state::keys::reader::Reader;
-use sequor_state::machine::Machine;
-use sequor_state::ops::KeysChange;
-use sequor_wal::{Index, Wait};
+use sequor_protocol::{
+    KeyChange, KeyRange, KeyValue, RangeQuery, Response, Revision, WatchBatch, WatchRequest,
+};
+use sequor_state::{
+    keys::{
+        key_ranges::KeyRanges,
+        kv::{KeyWrite, KvView},
+        mvcc_reader::KvReader,
+    },
+    ops::KeyChanges,
+    state_machine::StateMachine,
+};
+use sequor_wal::{Index, ReadBlockingPolicy};
 
-use super::Found;
-use crate::core::Halt;
-use crate::core::applied::state::Applied;
-use crate::core::applied::values::LogValues;
+use super::ReadResult;
+use crate::core::{
+    HaltReason,
+    applied_state::{indexed_state_machine::AppliedView, value_reader::LogValueReader},
+};
 
-/// How much of the log the broker reads for one watcher before it does something else. Bytes.
-const LOOK_BYTES_MAX: usize = 4 << 20;
+/// Maximum number of log bytes that the broker scans for one watcher before it serves other requests.
+const SCAN_BYTES_MAX: usize = 4 << 20;
 
-/// See the file's header.
+/// The keys and the position of one watch.
 #[derive(Clone, Debug)]
 pub(super) struct Watcher {
-    keys: Keys,
-    previous: bool,
-    replays: bool,
-    /// Whether the log does not say what the next revision has done.
-    is_stuck: bool,
+    keys: KeyRange,
+    wants_previous: bool,
+    replay_from_log: bool,
+    /// Whether the next revision cannot be reconstructed from the log, so that a new snapshot is needed.
+    needs_snapshot: bool,
     /// The first revision that the watcher has not received completely.
-    next: Revision,
-    /// How much of that revision it has received.
-    told: Told,
-    /// The index of an entry at or before the one that made that revision.
-    at: Option<Index>,
-    snapshot: Option<Snapshot>,
-    /// The revision up to which the watcher knows that it has received everything.
-    until: Revision,
-    /// The round in which it last received something: see `readers.rs`.
-    round: u64,
+    next_revision: Revision,
+    /// How much of the revision `next_key` the watcher has received.
+    cursor: RevisionCursor,
+    /// A lower bound on the Raft index of the entry that created the revision `next_key`.
+    scan_index: Option<Index>,
+    snapshot: Option<PendingWatchSnapshot>,
+    /// The latest revision that was reported to the watcher as completely delivered.
+    reported_revision: Revision,
+    /// The progress notification round of the watcher's last delivery: see `delivery_scheduler.rs`.
+    progress_round: u64,
 }
 
-/// How much of one revision a watcher has received.
+/// A watcher's position within one revision.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct Told {
-    /// Writes that it has received completely. Count.
-    writes: usize,
-    /// The next key of the write after them, which is a deletion.
-    next: Option<Bytes>,
+struct RevisionCursor {
+    /// Number of writes that the watcher has received completely.
+    delivered_writes: usize,
+    /// If the next write is a range deletion that was partly delivered: the first of its keys that is not delivered
+    /// yet.
+    next_key: Option<Bytes>,
 }
 
-/// The last delivery of changes from the log. Another watcher of the same keys, at the same position, receives the
-/// same. So the broker looks for the changes only once.
+/// The last delivery that was built from the log. Another watcher of the same keys at the same position reuses it, so
+/// the broker scans the log only once.
 #[derive(Debug)]
-pub(super) struct Lately {
-    /// The newest revision at that time.
-    newest: Revision,
-    keys: Keys,
-    previous: bool,
-    /// The position of the watcher before this delivery, and after it.
-    from: (Revision, Told),
-    to: (Revision, Told, Option<Index>),
-    changes: Changes,
+pub(super) struct CachedDelivery {
+    /// The latest revision when the delivery was built.
+    latest_revision: Revision,
+    keys: KeyRange,
+    wants_previous: bool,
+    /// The watcher's position before this delivery. `end_position` is its position afterwards.
+    start_position: (Revision, RevisionCursor),
+    end_position: (Revision, RevisionCursor, Option<Index>),
+    changes: WatchBatch,
 }
 
-impl Lately {
-    /// Whether this delivery takes the watcher further. One that found no change in much of the log ends where it
-    /// began, but for its place in the log.
-    fn is_for(&self, watcher: &Watcher, newest: Revision) -> bool {
-        let (next, told, at) = &self.to;
-        (self.newest, self.from.0, self.previous) == (newest, watcher.next, watcher.previous)
-            && self.from.1 == watcher.told
+impl CachedDelivery {
+    /// Returns whether `watcher` can reuse this delivery: it watches the same keys from the same position, and the
+    /// delivery moves it forward. A delivery without changes may move only its Raft index.
+    fn applies_to(&self, watcher: &Watcher, newest: Revision) -> bool {
+        let (next, cursor, at) = &self.end_position;
+        (self.latest_revision, self.start_position.0, self.wants_previous)
+            == (newest, watcher.next_revision, watcher.wants_previous)
+            && self.start_position.1 == watcher.cursor
             && self.keys == watcher.keys
-            && (*next != self.from.0 || *told != self.from.1 || watcher.at < *at)
+            && (*next != self.start_position.0
+                || *cursor != self.start_position.1
+                || watcher.scan_index < *at)
     }
 }
 
 /// The part of a snapshot that the watcher has not received yet.
 #[derive(Clone, Debug)]
-struct Snapshot {
-    /// The last entry that it includes.
-    at: Index,
-    kv: Kv,
-    rest: Keys,
-    begins: bool,
+struct PendingWatchSnapshot {
+    /// The index of the last entry that the snapshot includes.
+    applied_index: Index,
+    kv: KvView,
+    remaining_keys: KeyRange,
+    is_first_page: bool,
 }
 
 impl Watcher {
-    /// A new watcher. `state` is the current one.
-    pub(super) fn new(watch: Watch, state: &Machine) -> Self {
+    /// Creates a watcher. `state` is the current applied state.
+    pub(super) fn new(watch: WatchRequest, state: &StateMachine) -> Self {
         let kv = state.kv();
-        let from = watch.from.filter(|_| !sequor_wal::bugs::is_planted("watch-gap"));
+        let from = watch.from.filter(|_| !sequor_wal::injected_bugs::is_injected("watch-gap"));
         let next = from.unwrap_or_else(|| kv.revision().plus(1));
-        let Watch { keys, previous, replays, .. } = watch;
+        let WatchRequest { keys, previous, replay_from_log: replays, .. } = watch;
         let until = Revision(next.0.saturating_sub(1));
-        let (told, is_stuck) = Default::default();
-        let mut watcher =
-            Self { keys, previous, replays, is_stuck, next, told, at: None, snapshot: None, until, round: 0 };
+        let (cursor, is_stuck) = Default::default();
+        let mut watcher = Self {
+            keys,
+            wants_previous: previous,
+            replay_from_log: replays,
+            needs_snapshot: is_stuck,
+            next_revision: next,
+            cursor,
+            scan_index: None,
+            snapshot: None,
+            reported_revision: until,
+            progress_round: 0,
+        };
         if watch.snapshot {
-            watcher.start_over(state);
+            watcher.restart_with_snapshot(state);
         }
         watcher
     }
 
-    fn start_over(&mut self, state: &Machine) {
+    fn restart_with_snapshot(&mut self, state: &StateMachine) {
         let (at, kv) = (state.index(), state.kv().clone());
-        self.snapshot = Some(Snapshot { at, kv: kv.clone(), rest: self.keys.clone(), begins: true });
-        (self.next, self.told, self.at, self.is_stuck) =
-            (kv.revision().plus(1), Told::default(), None, false);
+        self.snapshot = Some(PendingWatchSnapshot {
+            applied_index: at,
+            kv: kv.clone(),
+            remaining_keys: self.keys.clone(),
+            is_first_page: true,
+        });
+        (self.next_revision, self.cursor, self.scan_index, self.needs_snapshot) =
+            (kv.revision().plus(1), RevisionCursor::default(), None, false);
     }
 
-    /// Tells the watcher the rest of a change, as far as the answer has room and the reader may look. False if there is
-    /// more.
-    fn hear(
+    /// Adds the undelivered part of a change to `items`, within the size and CPU limits of `reader`. Returns `false` if
+    /// more remains.
+    fn add_change(
         &mut self,
-        kv: &Kv,
-        change: &KeysChange<'_>,
-        reader: &mut Reader<'_>,
-        items: &mut Vec<Changed>,
+        kv: &KvView,
+        change: &KeyChanges<'_>,
+        reader: &mut KvReader<'_>,
+        items: &mut Vec<KeyChange>,
     ) -> bool {
-        let (mut begin, mut gone) = (0, KeyRanges::default());
+        let (mut begin, mut already_deleted) = (0, KeyRanges::default());
         for (at, written) in change.written.iter().enumerate() {
-            let is_new = at >= self.told.writes;
-            let is_heard = match written {
-                Written::Put { key, bytes, created, version, lease } => {
+            let is_new = at >= self.cursor.delivered_writes;
+            let is_added = match written {
+                KeyWrite::Put { key, bytes, created, version, lease } => {
                     let value = begin..begin + *bytes as usize;
                     begin = value.end;
                     let is_wanted = is_new && self.keys.contains(key);
                     !is_wanted || {
                         let (key, value) = (key.clone(), Some(change.values.slice(value)));
-                        let (created, modified) = (*created, change.at.plus(1));
+                        let (created, modified) = (*created, change.prev_revision.plus(1));
                         let now =
                             KeyValue { key, value, created, modified, version: *version, lease: *lease };
-                        self.hear_of(now, change.at, reader, items)
+                        self.add_item(now, change.prev_revision, reader, items)
                     }
                 }
-                Written::Delete { keys, .. } => {
-                    let is_heard = !is_new || self.hear_deletion(kv, keys, &gone, change.at, reader, items);
-                    gone.add_keys(keys);
-                    is_heard
+                KeyWrite::Delete { keys, .. } => {
+                    let is_added = !is_new
+                        || self.add_deletion(kv, keys, &already_deleted, change.prev_revision, reader, items);
+                    already_deleted.add_keys(keys);
+                    is_added
                 }
             };
-            if !is_heard {
+            if !is_added {
                 return false;
             }
             if is_new {
-                self.told = Told { writes: at + 1, next: None };
+                self.cursor = RevisionCursor { delivered_writes: at + 1, next_key: None };
             }
         }
         true
     }
 
-    fn hear_of(
+    fn add_item(
         &self,
         now: KeyValue,
         before: Revision,
-        reader: &mut Reader<'_>,
-        items: &mut Vec<Changed>,
+        reader: &mut KvReader<'_>,
+        items: &mut Vec<KeyChange>,
     ) -> bool {
-        let changed = reader.tell((now, before), self.previous, items.is_empty());
-        let is_heard = changed.is_some();
+        let changed = reader.watch_event((now, before), self.wants_previous, items.is_empty());
+        let is_added = changed.is_some();
         items.extend(changed);
-        is_heard
+        is_added
     }
 
-    /// Tells the watcher which keys a write has deleted, without those that an earlier write of the same revision had
+    /// Adds the keys that a deletion removed to `items`, except those that an earlier write of the same revision had
     /// deleted.
-    fn hear_deletion(
+    fn add_deletion(
         &mut self,
-        kv: &Kv,
-        keys: &Keys,
-        gone: &KeyRanges,
+        kv: &KvView,
+        keys: &KeyRange,
+        already_deleted: &KeyRanges,
         before: Revision,
-        reader: &mut Reader<'_>,
-        items: &mut Vec<Changed>,
+        reader: &mut KvReader<'_>,
+        items: &mut Vec<KeyChange>,
     ) -> bool {
-        let rest = self.told.next.as_ref().map(|next| keys.from(next, false));
-        let rest = rest.as_ref().unwrap_or(keys).common(&self.keys);
+        let rest = self.cursor.next_key.as_ref().map(|next| keys.remaining_from(next, false));
+        let rest = rest.as_ref().unwrap_or(keys).intersection(&self.keys);
         let at = before.plus(1);
         let deleted = |rest| match keys {
-            // The view may have forgotten it.
-            Keys::One(key) => Box::new([(key.clone(), true)].into_iter()),
-            Keys::Between { .. } => kv.deleted_at(rest, at),
+            // The key may already have been removed from the key-value view by compaction.
+            KeyRange::One(key) => Box::new([(key.clone(), true)].into_iter()),
+            KeyRange::Between { .. } => kv.deleted_at(rest, at),
         };
         for (key, is_deleted) in rest.iter().flat_map(deleted) {
             reader.charge_old_read(&key);
-            let is_told = !reader.is_spent() && {
+            let is_delivered = !reader.is_budget_exhausted() && {
                 let now = KeyValue {
                     key: key.clone(),
                     value: None,
@@ -203,170 +230,197 @@ impl Watcher {
                     version: 0,
                     lease: None,
                 };
-                !is_deleted || gone.contains(&key) || self.hear_of(now, before, reader, items)
+                !is_deleted || already_deleted.contains(&key) || self.add_item(now, before, reader, items)
             };
-            if !is_told {
-                self.told.next = Some(key);
+            if !is_delivered {
+                self.cursor.next_key = Some(key);
                 return false;
             }
         }
         true
     }
 
-    /// Whether only the view knows which of this watcher's keys a write has changed.
-    fn is_unsaid(&self, written: &Written) -> bool {
-        matches!(written, Written::Delete { keys: keys @ Keys::Between { .. }, .. } if keys.common(&self.keys).is_some())
+    /// Returns whether a write is a range deletion that overlaps the watched keys. The log does not list the keys that
+    /// it deleted; only the view does.
+    fn is_overlapping_range_delete(&self, written: &KeyWrite) -> bool {
+        matches!(written, KeyWrite::Delete { keys: keys @ KeyRange::Between { .. }, .. } if keys.intersection(&self.keys).is_some())
     }
 
-    /// The keys that it watches.
-    pub(super) fn keys(&self) -> &Keys {
+    /// Returns the watched keys.
+    pub(super) fn keys(&self) -> &KeyRange {
         &self.keys
     }
 
-    /// Lets a watcher that has received everything go on with this revision, which the entry `at` made. False if it
-    /// waits for a later one.
-    pub(super) fn go_to(&mut self, revision: Revision, at: Index) -> bool {
-        let has_come = revision >= self.next;
-        if has_come {
-            (self.next, self.told, self.at) = (revision, Told::default(), Some(at));
+    /// Moves a caught-up watcher to `revision`, which the entry at index `at` created. Returns `false` if the watcher
+    /// waits for a later revision.
+    pub(super) fn advance_to(&mut self, revision: Revision, at: Index) -> bool {
+        let is_reached = revision >= self.next_revision;
+        if is_reached {
+            (self.next_revision, self.cursor, self.scan_index) =
+                (revision, RevisionCursor::default(), Some(at));
         }
-        has_come
+        is_reached
     }
 
-    /// Whether the watcher does not know yet that it has received everything up to the newest revision.
-    pub(super) fn is_owed(&self, newest: Revision) -> bool {
-        self.until < newest
+    /// Returns whether the watcher has not been notified yet that it is up to date at the revision `newest`.
+    pub(super) fn needs_progress(&self, newest: Revision) -> bool {
+        self.reported_revision < newest
     }
 
-    /// An entry at or before the one with the next change. `None` if there is no such change, or if the watcher still
-    /// reads a snapshot.
-    pub(super) fn next_entry(&self, applied: Applied<'_>) -> Option<Index> {
-        let is_there = self.snapshot.is_none() && self.next <= applied.machine().kv().revision();
-        let at = || self.at.unwrap_or_else(|| applied.state.revisions().at_or_before(self.next.0));
-        is_there.then(|| at().max(applied.log().first_index()))
+    /// Returns a lower bound on the Raft index of the watcher's next undelivered change. Returns `None` if there is no
+    /// such change, or if the watcher is still receiving a snapshot.
+    pub(super) fn next_entry(&self, applied: AppliedView<'_>) -> Option<Index> {
+        let has_change = self.snapshot.is_none() && self.next_revision <= applied.machine().kv().revision();
+        let at = || {
+            self.scan_index
+                .unwrap_or_else(|| applied.state.revision_index().index_lower_bound(self.next_revision.0))
+        };
+        has_change.then(|| at().max(applied.log().first_index()))
     }
 
-    /// The next changes, of about `bytes_max`. `round` is the current one of `readers.rs`.
+    /// Returns the next changes, of about `bytes_max` bytes. `round` is the current progress notification round of
+    /// `delivery_scheduler.rs`.
     ///
     /// # Errors
-    /// If the log cannot be read. This broker must stop.
+    ///
+    /// Returns a [`HaltReason`] if the log cannot be read or an entry cannot be decoded.
     pub(super) fn read(
         &mut self,
-        applied: Applied<'_>,
+        applied: AppliedView<'_>,
         bytes_max: usize,
-        wait: Wait,
+        wait: ReadBlockingPolicy,
         round: u64,
-        lately: &mut Option<Lately>,
-    ) -> Result<Found, Halt> {
-        let is_void = |snapshot: &Snapshot| applied.is_void(snapshot.at);
-        let first = if self.replays { applied.first_logged_change() } else { applied.first_change() };
-        if self.snapshot.as_ref().map_or(self.next < first || self.is_stuck, is_void) {
-            match sequor_wal::bugs::is_planted("compaction-swallows-changes") {
+        cached: &mut Option<CachedDelivery>,
+    ) -> Result<ReadResult, HaltReason> {
+        let is_trimmed = |snapshot: &PendingWatchSnapshot| applied.may_be_trimmed(snapshot.applied_index);
+        let first = if self.replay_from_log {
+            applied.first_logged_revision()
+        } else {
+            applied.first_watchable_revision()
+        };
+        if self.snapshot.as_ref().map_or(self.next_revision < first || self.needs_snapshot, is_trimmed) {
+            match sequor_wal::injected_bugs::is_injected("compaction-swallows-changes") {
                 true => {
-                    (self.next, self.told, self.at) =
-                        (applied.machine().kv().oldest(), Told::default(), None);
+                    (self.next_revision, self.cursor, self.scan_index) =
+                        (applied.machine().kv().oldest(), RevisionCursor::default(), None);
                 }
-                false => self.start_over(applied.machine()),
+                false => self.restart_with_snapshot(applied.machine()),
             }
         }
         let newest = applied.machine().kv().revision();
-        lately.take_if(|lately| self.snapshot.is_some() || !lately.is_for(self, newest));
+        cached.take_if(|cached| self.snapshot.is_some() || !cached.applies_to(self, newest));
         let before = self.clone();
-        let values = applied.values(wait);
-        let changes = match (self.snapshot.take(), &*lately) {
-            (Some(snapshot), _) => tell_snapshot(snapshot, self, &values, bytes_max),
-            (None, Some(lately)) => {
-                (self.next, self.told, self.at) = lately.to.clone();
-                Some(lately.changes.clone())
+        let values = applied.value_reader(wait);
+        let changes = match (self.snapshot.take(), &*cached) {
+            (Some(snapshot), _) => next_snapshot_page(snapshot, self, &values, bytes_max),
+            (None, Some(cached)) => {
+                (self.next_revision, self.cursor, self.scan_index) = cached.end_position.clone();
+                Some(cached.changes.clone())
             }
             (None, None) => self.changes_from_log(applied, &values, bytes_max, round)?,
         };
-        let lacking = values.into_lacking()?;
-        if !lacking.is_empty() {
+        let fetches = values.into_fetches()?;
+        if !fetches.is_empty() {
             *self = before;
-            return Ok(Found::Lacks(lacking));
+            return Ok(ReadResult::NeedsDiskRead(fetches));
         }
-        let Some(changes) = changes else { return Ok(Found::Nothing) };
-        (self.round, self.until) = (round, changes.until.unwrap_or(self.until));
-        if lately.is_none() && !changes.begins && self.snapshot.is_none() && before.next <= newest {
-            let from = (before.next, before.told);
-            let (keys, previous) = (self.keys.clone(), self.previous);
-            let to = (self.next, self.told.clone(), self.at);
-            *lately = Some(Lately { newest, keys, previous, from, to, changes: changes.clone() });
+        let Some(changes) = changes else { return Ok(ReadResult::Pending) };
+        (self.progress_round, self.reported_revision) =
+            (round, changes.until.unwrap_or(self.reported_revision));
+        if cached.is_none()
+            && !changes.starts_snapshot
+            && self.snapshot.is_none()
+            && before.next_revision <= newest
+        {
+            let from = (before.next_revision, before.cursor);
+            let (keys, previous) = (self.keys.clone(), self.wants_previous);
+            let to = (self.next_revision, self.cursor.clone(), self.scan_index);
+            *cached = Some(CachedDelivery {
+                latest_revision: newest,
+                keys,
+                wants_previous: previous,
+                start_position: from,
+                end_position: to,
+                changes: changes.clone(),
+            });
         }
-        Ok(Found::Answer(Response::Changes(changes)))
+        Ok(ReadResult::Ready(Response::Changes(changes)))
     }
 
     fn changes_from_log(
         &mut self,
-        applied: Applied<'_>,
-        values: &LogValues<'_>,
+        applied: AppliedView<'_>,
+        values: &LogValueReader<'_>,
         bytes_max: usize,
         round: u64,
-    ) -> Result<Option<Changes>, Halt> {
+    ) -> Result<Option<WatchBatch>, HaltReason> {
         let (kv, last) = (applied.machine().kv(), applied.state.index());
-        // Each holder of a lock watches its key. Thousands of them must not each search the log for nothing.
-        if let Keys::One(key) = &self.keys
-            && kv.modified(key).is_some_and(|modified| modified < self.next)
+        // Skip the log scan if the single watched key is unchanged. There can be thousands of such watchers, because
+        // every lock holder watches its own key.
+        if let KeyRange::One(key) = &self.keys
+            && kv.modified(key).is_some_and(|modified| modified < self.next_revision)
         {
-            self.go_to(kv.revision().plus(1), last + 1);
+            self.advance_to(kv.revision().plus(1), last + 1);
         }
-        let mut changes = Changes::default();
-        let mut reader = Reader::of_page(kv, kv.revision(), values).with_room(bytes_max);
+        let mut changes = WatchBatch::default();
+        let mut reader = KvReader::for_page(kv, kv.revision(), values).with_response_limit(bytes_max);
         let mut index = self.next_entry(applied).unwrap_or(last + 1);
-        let mut looked_at = 0;
-        'log: while index <= last && self.next <= kv.revision() && looked_at < LOOK_BYTES_MAX {
+        let mut scanned_bytes = 0;
+        'log: while index <= last && self.next_revision <= kv.revision() && scanned_bytes < SCAN_BYTES_MAX {
             let (bytes, effects) = applied.effects_at(index)?;
-            looked_at += bytes;
+            scanned_bytes += bytes;
             for effect in effects {
                 let effect = effect?;
-                let Some(change) = effect.change_of_keys() else { continue };
-                let revision = change.at.plus(1);
-                if revision < self.next {
+                let Some(change) = effect.key_changes() else { continue };
+                let revision = change.prev_revision.plus(1);
+                if revision < self.next_revision {
                     continue;
                 }
-                self.is_stuck =
-                    revision < kv.oldest() && change.written.iter().any(|written| self.is_unsaid(written));
-                if self.is_stuck || !self.hear(kv, &change, &mut reader, &mut changes.items) {
+                self.needs_snapshot = revision < kv.oldest()
+                    && change.written.iter().any(|written| self.is_overlapping_range_delete(written));
+                if self.needs_snapshot || !self.add_change(kv, &change, &mut reader, &mut changes.items) {
                     break 'log;
                 }
-                (self.next, self.told) = (revision.plus(1), Told::default());
+                (self.next_revision, self.cursor) = (revision.plus(1), RevisionCursor::default());
             }
             index += 1;
         }
-        self.at = Some(index);
-        let until = Revision(self.next.0.saturating_sub(1));
-        // A watcher that has received only a part of a revision has the state of no revision.
-        changes.until = (self.told == Told::default()).then_some(until);
-        let has_looked_enough = looked_at >= LOOK_BYTES_MAX || reader.is_spent();
-        let is_due = round > self.round && until > self.until || has_looked_enough || self.is_stuck;
+        self.scan_index = Some(index);
+        let until = Revision(self.next_revision.0.saturating_sub(1));
+        // A watcher that has received only part of a revision has no consistent state to report.
+        changes.until = (self.cursor == RevisionCursor::default()).then_some(until);
+        let is_scan_limit_reached = scanned_bytes >= SCAN_BYTES_MAX || reader.is_budget_exhausted();
+        let is_due = round > self.progress_round && until > self.reported_revision
+            || is_scan_limit_reached
+            || self.needs_snapshot;
         Ok((!changes.items.is_empty() || is_due).then_some(changes))
     }
 }
 
-fn tell_snapshot(
-    mut snapshot: Snapshot,
+fn next_snapshot_page(
+    mut snapshot: PendingWatchSnapshot,
     watcher: &mut Watcher,
-    values: &LogValues<'_>,
+    values: &LogValueReader<'_>,
     bytes_max: usize,
-) -> Option<Changes> {
+) -> Option<WatchBatch> {
     let revision = snapshot.kv.revision();
     let read = |bytes_max| {
-        let reader = Reader::of_page(&snapshot.kv, revision, values).with_room(bytes_max);
-        reader.into_selection(&Query::new(snapshot.rest.clone()))
+        let reader = KvReader::for_page(&snapshot.kv, revision, values).with_response_limit(bytes_max);
+        reader.into_selection(&RangeQuery::new(snapshot.remaining_keys.clone()))
     };
-    // An error is not lost here: the values remember it.
+    // Ignoring a read error here is safe, because `values` records it.
     let selection = read(bytes_max).ok()?;
     let selection = if selection.items.is_empty() && selection.rest.is_some() {
         read(usize::MAX).ok()?
     } else {
         selection
     };
-    let items = selection.items.into_iter().map(|now| Changed { now, previous: None });
-    let mut changes = Changes { begins: snapshot.begins, items: items.collect(), until: None };
+    let items = selection.items.into_iter().map(|now| KeyChange { current: now, previous: None });
+    let mut changes =
+        WatchBatch { starts_snapshot: snapshot.is_first_page, items: items.collect(), until: None };
     match selection.rest {
         Some(rest) => {
-            (snapshot.rest, snapshot.begins) = (rest, false);
+            (snapshot.remaining_keys, snapshot.is_first_page) = (rest, false);
             watcher.snapshot = Some(snapshot);
         }
         None => changes.until = Some(revision),

@@ -1,447 +1,483 @@
-//! This broker as one of several: raft, its log, and what it knows of its own disk and of its peers.
+//! The replication layer: Raft, its log, and the health of the local disk and of the peers.
 //!
-//! [`Replica`] brings entries to a majority of disks, and says which of them are committed. It does not know what they
-//! mean.
+//! [`Replica`] replicates entries to a quorum and reports which are committed. It does not interpret them.
 //!
-//! | file | |
+//! | file | contents |
 //! |---|---|
-//! | `node.rs`, `storage.rs` | the `raft` crate, and the log as it sees it |
-//! | `messages.rs`, `behind.rs` | what brokers tell each other |
-//! | `pace.rs` | the election timeout |
-//! | `stall.rs`, `syncing.rs`, `room.rs` | a disk that hangs, and one that is full |
-//! | `wall_clock.rs` | the time of day on which the brokers agree |
+//! | `raft_node/`, `raft_storage.rs` | the `raft` crate, and its view of the log |
+//! | `raft_configuration.rs` | converts the members to Raft's configuration |
+//! | `peer_messaging.rs`, `peer_protocol.rs` | the messages between brokers, and their wire format |
+//! | `snapshot_catch_up.rs` | snapshot catch-up |
+//! | `lost_vote_recovery.rs`, `data_loss_estimate.rs` | recovery of a lost vote; an estimate of the data in lost entries |
+//! | `election_timeout.rs` | the adaptive election timeout |
+//! | `disk_stall.rs`, `pending_fsync.rs`, `disk_full.rs` | handling a stalled or full disk |
+//! | `wall_clock.rs` | the wall-clock time that the brokers agree on |
 
-mod behind;
-mod configuration;
-pub(super) mod loss;
-pub(super) mod lost_vote;
-mod messages;
-mod node;
-mod pace;
-pub(super) mod peer;
-mod room;
-mod stall;
-mod storage;
-mod syncing;
+pub(super) mod data_loss_estimate;
+mod disk_full;
+mod disk_stall;
+mod election_timeout;
+pub(super) mod lost_vote_recovery;
+mod peer_messaging;
+pub(super) mod peer_protocol;
+mod pending_fsync;
+mod raft_configuration;
+mod raft_node;
+mod raft_storage;
+mod snapshot_catch_up;
 mod wall_clock;
 
-use std::collections::{BTreeMap, VecDeque};
-use std::ops::Range;
+use std::{
+    collections::{BTreeMap, VecDeque},
+    ops::Range,
+};
 
 use bytes::Bytes;
+pub use disk_full::to_protocol_resource;
+use election_timeout::ElectionTimeout;
+use pending_fsync::PendingSync;
 use raft::eraftpb::ConfState;
-use sequor_protocol::{BrokerId, Clock, LeaderChanged, Readiness, Role};
-use sequor_state::{cluster::members::Members, machine::Machine};
-use sequor_wal::{Done, Fetch, Index, Log, ReadError, Term, Ticket, Wait};
+use raft_configuration::{conf_change, conf_state, is_same_conf};
+use raft_node::RaftNode;
+pub(super) use raft_node::RaftOutput;
+use raft_storage::LogStorage;
+pub(super) use raft_storage::{EntryFetchRequest, from_raft, required_fetch};
+use sequor_protocol::{BrokerId, BrokerReadiness, ClockStatus, LeaderChanged, RaftRole};
+use sequor_state::{cluster::members::ClusterMembership, state_machine::StateMachine};
+use sequor_wal::{Index, Log, PrefetchTask, ReadBlockingPolicy, ReadError, Term, WriteCompletion, WriteTask};
+use wall_clock::ClusterClock;
 
-use super::time::{LogClock, Time};
-use super::{PeerMessage, Settings, Timing};
-use configuration::{conf_change, conf_state, is_same_conf};
-use node::Node;
-use pace::Pace;
-use storage::LogStorage;
-use syncing::Syncing;
-use wall_clock::WallClock;
+use super::{
+    CoreSettings, PeerMessage, RaftTiming,
+    time::{LogClock, MonotonicTime},
+};
 
-pub(super) use node::Work;
-pub(super) use storage::{Wanted, from_raft, lacks};
-
-pub use room::resource;
-
-/// Idle time after which the last block of the log gets a sync marker. Microseconds.
-const WITNESS_AFTER_US: u64 = 50_000;
-/// A broker that has more committed entries than this to apply is still replaying its log. It votes and replicates,
-/// but does not start an election: as a leader it could decide nothing before the replay is done, and raft looks
-/// through all these entries before it campaigns. Count.
+/// Idle time in microseconds after which the last block of the log gets a sync marker.
+const SYNC_MARKER_DELAY_US: u64 = 50_000;
+/// Number of committed but unapplied entries above which a broker counts as replaying its log. Such a broker votes and
+/// replicates, but does not start an election: as the leader it could evaluate nothing until the replay ends, and Raft
+/// scans all these entries before it campaigns.
 const REPLAY_ENTRIES_MIN: u64 = 4096;
-/// Ticks that the core makes up for, at most, after the driver was held up. Further ticks would count time in which
-/// this broker could not hear its peers. Count.
+/// Maximum number of ticks that the core catches up on after the driver was delayed. Further ticks would count time in
+/// which this broker could not receive messages from its peers.
 const TICKS_AT_ONCE_MAX: u64 = 3;
 
-/// See the file's header.
+/// One broker's Raft node and log, with its clocks and what it knows about its peers.
 #[derive(Debug)]
 pub(super) struct Replica {
     id: BrokerId,
     tick_us: u64,
-    timing: Timing,
-    /// The newest feature level that this broker knows.
-    level: u16,
-    node: Node,
+    timing: RaftTiming,
+    /// The highest feature level that this broker supports.
+    feature_level: u16,
+    node: RaftNode,
     clock: LogClock,
-    wall: WallClock,
-    /// The next tick. A quiet broker sleeps for longer, until `alarm`.
-    next_tick: Time,
-    alarm: Time,
-    /// The driver was late for these ticks. They count together with the next one. Count.
-    later_ticks: u64,
-    pace: Pace,
-    last_block: Option<Time>,
-    syncing: Option<Syncing>,
-    /// Peers whose last answer said that their disk hangs, and when that answer came.
-    said_to_hang: BTreeMap<BrokerId, Time>,
-    /// Peers whose last answer said that their log can grow, and when that answer came.
-    said_to_have_room: BTreeMap<BrokerId, Time>,
-    /// Since when the log of this broker cannot grow.
-    lacking_since: Option<Time>,
-    /// The log is asked for no new segment before this time.
-    next_spare: Time,
-    /// True once the log has had all the spare segments that it wants.
+    cluster_clock: ClusterClock,
+    /// The time of the next tick. An idle broker may skip ticks, and sleep until `wake_at`.
+    next_tick: MonotonicTime,
+    wake_at: MonotonicTime,
+    /// Number of ticks that the driver was late for, which are applied together with the next tick.
+    deferred_ticks: u64,
+    election_timeout: ElectionTimeout,
+    last_write_at: Option<MonotonicTime>,
+    pending_sync: Option<PendingSync>,
+    /// The peers whose last heartbeat response reported a stalled disk, and when it arrived.
+    peers_stalled_at: BTreeMap<BrokerId, MonotonicTime>,
+    /// The peers whose last heartbeat response reported that their log can grow, and when it arrived.
+    peers_with_space_at: BTreeMap<BrokerId, MonotonicTime>,
+    /// When this broker's disk became full, if it is full.
+    disk_full_since: Option<MonotonicTime>,
+    /// No segment is preallocated before this time.
+    next_preallocation_at: MonotonicTime,
+    /// Whether the log has ever had its full reserve of preallocated segments.
     has_had_reserve: bool,
-    /// As leader, this broker ends no expired session before this time: it may have refused keep-alives.
-    no_expiry_before: Time,
-    /// The commit index that a leader first told this broker. Until this broker has applied that entry, it is
-    /// catching up.
-    goal: Option<Index>,
-    /// The commit index that was known at the start. Until this broker has applied that entry, its state is out of
-    /// date.
-    found_committed: Index,
-    /// The feature level of each peer, according to its last message.
-    levels: BTreeMap<BrokerId, u16>,
-    /// When each peer last said something.
-    heard: BTreeMap<BrokerId, Time>,
-    /// When this leader next tells followers that they are behind.
-    next_tell: Time,
+    /// As the leader, this broker expires no session before this time, because it may have rejected keep-alives.
+    expiry_grace_end: MonotonicTime,
+    /// The first commit index that this broker received from a leader. It is catching up until it has applied that
+    /// entry.
+    catch_up_target: Option<Index>,
+    /// The commit index that was known at startup. The state is stale until that entry is applied.
+    commit_at_startup: Index,
+    /// The feature level of each peer, from its last message.
+    peer_feature_levels: BTreeMap<BrokerId, u16>,
+    /// When the last message from each peer was received.
+    last_contact: BTreeMap<BrokerId, MonotonicTime>,
+    /// When this leader next notifies the followers that need a snapshot.
+    next_snapshot_notice_at: MonotonicTime,
     outbox: VecDeque<(BrokerId, PeerMessage)>,
 }
 
 impl Replica {
-    /// A replica over a recovered log, whose `state` holds after the entry `applied`. Everything up to `commit` was
-    /// already known to be committed.
+    /// Creates a replica from a recovered log. `state` includes the entries up to `applied`, and the entries up to
+    /// `commit` are known to be committed.
     pub(super) fn new(
-        settings: &Settings,
+        settings: &CoreSettings,
         log: Log,
-        state: &Machine,
+        state: &StateMachine,
         (applied, commit): (Index, Index),
-        now: Time,
+        now: MonotonicTime,
     ) -> Self {
         let is_new = applied == 0 && state.members().get(settings.broker).is_none();
-        let conf = match is_new && sequor_wal::bugs::is_planted("member-without-members") {
+        let conf = match is_new && sequor_wal::injected_bugs::is_injected("member-without-members") {
             true => ConfState::default(),
             false => conf_state(state.members()),
         };
         let storage = LogStorage::new(log, conf, commit.max(applied));
-        let has_had_reserve = storage.log.has_reserve();
-        let node = Node::new(settings.broker.0, storage, applied, settings.timing, settings.seed);
+        let has_had_reserve = storage.log.has_all_spares();
+        let node = RaftNode::new(settings.broker.0, storage, applied, settings.timing, settings.seed);
         Self {
             id: settings.broker,
             tick_us: settings.tick_us,
             timing: settings.timing,
-            level: settings.level,
-            found_committed: node.commit(),
+            feature_level: settings.feature_level,
+            commit_at_startup: node.commit_index(),
             node,
             clock: LogClock::new(state.log_time_ms(), now),
-            wall: WallClock::default(),
+            cluster_clock: ClusterClock::default(),
             next_tick: now + settings.tick_us,
-            alarm: now,
-            later_ticks: 0,
-            pace: Pace::new(u64::from(settings.timing.election_ticks) * settings.tick_us, now),
-            last_block: None,
-            syncing: None,
-            said_to_hang: BTreeMap::new(),
-            said_to_have_room: BTreeMap::new(),
-            lacking_since: None,
-            next_spare: now,
+            wake_at: now,
+            deferred_ticks: 0,
+            election_timeout: ElectionTimeout::new(
+                u64::from(settings.timing.election_ticks) * settings.tick_us,
+                now,
+            ),
+            last_write_at: None,
+            pending_sync: None,
+            peers_stalled_at: BTreeMap::new(),
+            peers_with_space_at: BTreeMap::new(),
+            disk_full_since: None,
+            next_preallocation_at: now,
             has_had_reserve,
-            no_expiry_before: now,
-            goal: None,
-            levels: BTreeMap::new(),
-            heard: BTreeMap::new(),
-            next_tell: now,
+            expiry_grace_end: now,
+            catch_up_target: None,
+            peer_feature_levels: BTreeMap::new(),
+            last_contact: BTreeMap::new(),
+            next_snapshot_notice_at: now,
             outbox: VecDeque::new(),
         }
     }
 
-    /// Lets time pass. True if a tick was due.
-    pub(super) fn tick(&mut self, now: Time) -> bool {
+    /// Advances the timers to `now`. Returns whether a tick was due.
+    pub(super) fn tick(&mut self, now: MonotonicTime) -> bool {
         let due = now.since(self.next_tick) / self.tick_us + u64::from(now >= self.next_tick);
-        let late_us = now.since(self.alarm.max(self.next_tick));
+        let late_us = now.since(self.wake_at.max(self.next_tick));
         if due > 0 {
-            self.pace.ticked(now, late_us);
+            self.election_timeout.record_tick(now, late_us);
         }
-        if !self.is_replaying() && !self.node.is_choked() {
-            let stretch = self.pace.stretch();
-            (0..self.ticks_now(due, late_us)).for_each(|_| self.node.tick(stretch));
+        if !self.is_replaying() && !self.node.is_backlog_full() {
+            let multiplier = self.election_timeout.multiplier();
+            (0..self.ticks_to_apply(due, late_us)).for_each(|_| self.node.tick(multiplier));
         }
-        if self.node.leader().is_some() && (!self.leads() || self.node.may_decide()) {
-            self.pace.elected();
+        if self.node.leader().is_some() && (!self.is_leader() || self.node.can_evaluate()) {
+            self.election_timeout.record_leader_elected();
         }
         if due > 0 {
-            // After a hold-up, there is a whole tick to hear what has arrived.
+            // After a delay, allow a full tick to process the messages that have arrived.
             self.next_tick = match late_us < self.tick_us {
                 true => self.next_tick + due * self.tick_us,
                 false => now + self.tick_us,
             };
-            self.tell_who_is_behind(now);
+            self.send_snapshot_notices(now);
         }
-        if self.last_block.is_some_and(|at| now.since(at) >= WITNESS_AFTER_US) {
-            self.last_block = None;
+        if self.last_write_at.is_some_and(|at| now.since(at) >= SYNC_MARKER_DELAY_US) {
+            self.last_write_at = None;
             self.log_mut().request_sync_marker();
         }
         due > 0
     }
 
-    /// The next write and sync to run, if none is running.
-    pub(super) fn poll_ticket(&mut self, now: Time) -> Option<Ticket> {
-        let cached = self.cached_bytes();
-        self.log_mut().keep_cached(cached);
-        let ticket = self.log_mut().poll_ticket();
-        if ticket.is_some() {
+    /// Returns the next task that writes and fsyncs the log, unless one is already running.
+    pub(super) fn poll_write_task(&mut self, now: MonotonicTime) -> Option<WriteTask> {
+        let cached = self.page_cache_limit();
+        self.log_mut().set_page_cache_limit(cached);
+        let task = self.log_mut().poll_write();
+        if task.is_some() {
             self.end_stall(now);
-            // The broker is not idle while the ticket runs, however long that takes.
-            self.last_block = None;
+            // The broker is not idle while the task runs, however long that takes.
+            self.last_write_at = None;
         }
-        // A write that cannot begin, because there is no segment for it, counts like a sync that takes long.
+        // A write that cannot start for lack of a segment counts as a slow fsync.
         let is_blocked = || self.log().last_index() > self.log().durable();
-        if self.syncing.is_none() && (ticket.is_some() || is_blocked()) {
-            self.syncing = Some(Syncing::new(now));
+        if self.pending_sync.is_none() && (task.is_some() || is_blocked()) {
+            self.pending_sync = Some(PendingSync::new(now));
         }
-        ticket
+        task
     }
 
-    /// Takes back a ticket that the driver has run.
-    pub(super) fn handle_synced(&mut self, now: Time, done: Done) {
+    /// Handles the completion of a write task.
+    pub(super) fn handle_synced(&mut self, now: MonotonicTime, done: WriteCompletion) {
         self.log_mut().handle_synced(done);
-        if let Some(syncing) = self.syncing {
-            self.pace.synced(now.since(syncing.since));
+        if let Some(syncing) = self.pending_sync {
+            self.election_timeout.record_sync(now.since(syncing.started_at));
         }
         self.end_stall(now);
-        self.last_block = Some(now);
+        self.last_write_at = Some(now);
     }
 
-    /// How many of the ticks that are due count now. If the driver was held up, what peers have said meanwhile waits to
-    /// be read. So a broker that does not lead counts such ticks one tick later: it must not ask for votes before it
-    /// has heard its leader.
-    fn ticks_now(&mut self, due: u64, late_us: u64) -> u64 {
+    /// Returns how many of the due ticks to apply now. If the driver was delayed, messages from peers are still unread.
+    /// A follower therefore defers such ticks by one tick, so that it does not start an election before it has
+    /// processed its leader's heartbeats.
+    fn ticks_to_apply(&mut self, due: u64, late_us: u64) -> u64 {
         if due == 0 {
             return 0;
         }
         let late = late_us / self.tick_us;
         let due = due - late + late.min(TICKS_AT_ONCE_MAX);
-        let later = if late > 0 && !self.leads() { due } else { 0 };
-        std::mem::replace(&mut self.later_ticks, later) + due - later
+        let later = if late > 0 && !self.is_leader() { due } else { 0 };
+        std::mem::replace(&mut self.deferred_ticks, later) + due - later
     }
 
-    /// Notes that all brokers were suspended for so long, as if that time had not passed for their ticks. Microseconds.
+    /// Records that all brokers were suspended for `micros` microseconds. That time does not count towards their ticks.
     pub(super) fn handle_suspension(&mut self, micros: u64) {
         self.next_tick = self.next_tick + micros;
-        self.alarm = self.alarm + micros;
-        self.clock.count_in_full(micros);
+        self.wake_at = self.wake_at + micros;
+        self.clock.advance_without_margin(micros);
     }
 
-    /// When to tick next. A broker that has nothing else to do sleeps until a heartbeat or an election is due.
-    pub(super) fn next_alarm(&mut self, is_idle: bool) -> Time {
-        let ticks =
-            if self.later_ticks == 0 && is_idle { self.node.quiet_ticks(self.pace.stretch()) } else { 1 };
-        self.alarm = self.next_tick + (ticks - 1) * self.tick_us;
-        self.alarm
+    /// Returns when to tick next. An idle broker sleeps until a heartbeat or an election is due.
+    pub(super) fn next_timeout(&mut self, is_idle: bool) -> MonotonicTime {
+        let ticks = if self.deferred_ticks == 0 && is_idle {
+            self.node.ticks_until_due(self.election_timeout.multiplier())
+        } else {
+            1
+        };
+        self.wake_at = self.next_tick + (ticks - 1) * self.tick_us;
+        self.wake_at
     }
 
-    /// The next tick: about now, for whoever has no clock.
-    pub(super) fn next_tick(&self) -> Time {
+    /// Returns the time of the next tick, which approximates the current time for callers that have no clock.
+    pub(super) fn next_tick(&self) -> MonotonicTime {
         self.next_tick
     }
 
-    /// True while this broker still has many committed entries to apply, as after a start.
+    /// Returns whether this broker still has many committed entries to apply, as after a restart.
     pub(super) fn is_replaying(&self) -> bool {
-        !self.leads() && self.node.commit() - self.node.applied_to() > REPLAY_ENTRIES_MIN
+        !self.is_leader() && self.node.commit_index() - self.node.applied_index() > REPLAY_ENTRIES_MIN
     }
 
-    /// Whether everything up to `applied`, the last entry of the log, is durable, marked as such, and told to others.
+    /// Returns whether `applied` is the last entry of the log, is durable and has its sync marker, and no message waits
+    /// to be sent.
     pub(super) fn is_idle(&self, applied: Index) -> bool {
-        let is_written = self.syncing.is_none() && self.last_block.is_none();
-        let is_applied = applied == self.node.log_end() && self.log().durable() == applied;
+        let is_written = self.pending_sync.is_none() && self.last_write_at.is_none();
+        let is_applied = applied == self.node.last_index() && self.log().durable() == applied;
         is_written && is_applied && self.outbox.is_empty()
     }
 
-    /// True while this broker leads.
-    pub(super) fn leads(&self) -> bool {
-        self.node.leads()
+    /// Returns whether this broker is the leader.
+    pub(super) fn is_leader(&self) -> bool {
+        self.node.is_leader()
     }
 
-    /// The current leader, if known.
+    /// Returns the current leader, if known.
     pub(super) fn leader(&self) -> Option<BrokerId> {
         self.node.leader().map(BrokerId)
     }
 
-    /// The current leader and its term, if known.
+    /// Returns the current leader and its term, if known.
     pub(super) fn leadership(&self) -> Option<LeaderChanged> {
         Some(LeaderChanged { term: self.node.term(), leader: self.leader()? })
     }
 
-    /// The role of this broker.
-    pub(super) fn role(&self) -> Role {
+    /// Returns this broker's Raft role.
+    pub(super) fn role(&self) -> RaftRole {
         self.node.role()
     }
 
-    /// The current term.
+    /// Returns the current term.
     pub(super) fn term(&self) -> Term {
         self.node.term()
     }
 
-    /// Notes that this broker leads from now on.
-    pub(super) fn begin_to_lead(&mut self, now: Time) {
-        self.node.bound_messages();
-        self.pace.leader_is_held_up(0);
-        // Without a leader, nobody could keep a session alive. That may have lasted one more election timeout.
-        self.spare_sessions(now + self.election_us());
+    /// Initializes the leader's state after this broker has won an election.
+    pub(super) fn on_elected(&mut self, now: MonotonicTime) {
+        self.node.adjust_in_flight_limits();
+        self.election_timeout.record_leader_delay(0);
+        // Defer session expiry by one election timeout, because clients could not send keep-alives while there was no
+        // leader.
+        self.defer_session_expiry(now + self.election_timeout_us());
     }
 
-    /// Whether this broker does its part in taking writes. If not, what it waits for.
+    /// Returns whether this broker is ready to take part in writes and, if not, why.
     ///
-    /// *Ready* means this everywhere: for `sequor dev`, for clusters in tests, and for a service manager.
-    pub(super) fn readiness(&self) -> Readiness {
-        let has_begun = !self.leads() || self.node.may_decide();
-        let has_caught_up = self.leads() || self.goal.is_some_and(|goal| self.node.applied_to() >= goal);
-        match (self.lacking(), self.leader()) {
-            (Some(lacking), _) => Readiness::Full(lacking),
-            (None, _) if !self.has_had_reserve => Readiness::Preparing,
-            (None, _) if self.is_stalled() => Readiness::Hanging,
-            (None, Some(_)) if !has_caught_up || self.is_replaying() => Readiness::CatchingUp,
-            (None, Some(_)) if has_begun => Readiness::Ready,
-            (None, _) => Readiness::NoLeader,
+    /// This is the single definition of *ready*, used by `sequor dev`, test clusters and service managers.
+    pub(super) fn readiness(&self) -> BrokerReadiness {
+        let has_begun = !self.is_leader() || self.node.can_evaluate();
+        let has_caught_up =
+            self.is_leader() || self.catch_up_target.is_some_and(|goal| self.node.applied_index() >= goal);
+        match (self.exhausted_resource(), self.leader()) {
+            (Some(lacking), _) => BrokerReadiness::Full(lacking),
+            (None, _) if !self.has_had_reserve => BrokerReadiness::Preparing,
+            (None, _) if self.is_stalled() => BrokerReadiness::DiskStalled,
+            (None, Some(_)) if !has_caught_up || self.is_replaying() => BrokerReadiness::CatchingUp,
+            (None, Some(_)) if has_begun => BrokerReadiness::Ready,
+            (None, _) => BrokerReadiness::NoLeader,
         }
     }
 
-    /// The log.
+    /// Returns the log.
     pub(super) fn log(&self) -> &Log {
         self.node.log()
     }
 
-    /// The log, to mend it or to remove its beginning. Only raft adds entries.
+    /// Returns the log mutably, for repair or segment deletion. Only Raft may append entries.
     pub(super) fn log_mut(&mut self) -> &mut Log {
         &mut self.node.storage_mut().log
     }
 
-    /// The commit index that was known at the start.
-    pub(super) fn found_committed(&self) -> Index {
-        self.found_committed
+    /// Returns the commit index that was known at startup.
+    pub(super) fn commit_at_startup(&self) -> Index {
+        self.commit_at_startup
     }
 
-    /// Log time now. Milliseconds.
-    pub(super) fn log_time_ms(&self, now: Time) -> u64 {
+    /// Returns the current log time in milliseconds.
+    pub(super) fn log_time_ms(&self, now: MonotonicTime) -> u64 {
         self.clock.read(now)
     }
 
-    /// Log time, for who changes it: a leader, and whoever applies entries.
+    /// Returns the log clock, which leadership changes and applied entries update.
     pub(super) fn clock_mut(&mut self) -> &mut LogClock {
         &mut self.clock
     }
 
-    /// Takes the time of day of this machine, and agrees with the others on one. Milliseconds since 1970.
-    pub(super) fn agree_on_time(&mut self, now: Time, own_ms: i64, voters: impl Iterator<Item = BrokerId>) {
+    /// Updates the agreed wall-clock time from this machine's clock, `own_ms`, in milliseconds since the Unix epoch.
+    pub(super) fn update_wall_clock(
+        &mut self,
+        now: MonotonicTime,
+        own_ms: i64,
+        voters: impl Iterator<Item = BrokerId>,
+    ) {
         let leader = self.leader();
-        self.wall.agree(now, (self.id, own_ms), leader, voters);
+        self.cluster_clock.update(now, (self.id, own_ms), leader, voters);
     }
 
-    /// The time of day on which the brokers agree. Milliseconds since 1970.
+    /// Returns the wall-clock time that the brokers agree on, in milliseconds since the Unix epoch.
     pub(super) fn agreed_ms(&self) -> i64 {
-        self.wall.agreed_ms()
+        self.cluster_clock.agreed_ms()
     }
 
-    /// How the clock of this machine differs from that.
-    pub(super) fn wall_clock(&self) -> Clock {
-        self.wall.clock()
+    /// Returns the agreed wall-clock time, and the offset of this machine's clock from it.
+    pub(super) fn wall_clock(&self) -> ClockStatus {
+        self.cluster_clock.clock()
     }
 
-    /// The newest feature level that a member knows. 0 for one that has said nothing yet: it may run an older version.
-    pub(super) fn level_of(&self, member: BrokerId) -> u16 {
+    /// Returns the highest feature level that a member supports. Returns 0 if it has sent no message yet, because it
+    /// may run an older version.
+    pub(super) fn feature_level_of(&self, member: BrokerId) -> u16 {
         match member == self.id {
-            true => self.level,
-            false => self.levels.get(&member).copied().unwrap_or_default(),
+            true => self.feature_level,
+            false => self.peer_feature_levels.get(&member).copied().unwrap_or_default(),
         }
     }
 
-    /// The next message to a peer.
+    /// Returns the next message for a peer.
     pub(super) fn next_message(&mut self) -> Option<(BrokerId, PeerMessage)> {
         self.outbox.pop_front()
     }
 }
 
-/// Entries, from the proposal until they are applied.
+/// Methods for proposing, committing and applying entries.
 impl Replica {
-    /// True once this broker leads and knows every committed entry.
-    pub(super) fn may_decide(&self) -> bool {
-        self.node.may_decide()
+    /// Returns whether this broker is the leader and has applied every committed entry of earlier terms.
+    pub(super) fn can_evaluate(&self) -> bool {
+        self.node.can_evaluate()
     }
 
-    /// True if the leader may propose another entry of the largest size.
+    /// Returns whether the leader has capacity to propose another entry of the maximum size.
     pub(super) fn may_propose(&self) -> bool {
-        self.node.has_room()
+        self.node.can_propose()
     }
 
-    /// True while the leader cannot begin another change of the members.
+    /// Returns whether a pending membership change or leadership transfer prevents another membership change.
     pub(super) fn is_changing_members(&self) -> bool {
         self.node.is_changing_members()
     }
 
-    /// The index of the next entry.
+    /// Returns the index of the next entry.
     pub(super) fn next_index(&self) -> Index {
-        self.node.log_end() + 1
+        self.node.last_index() + 1
     }
 
-    /// Proposes an entry that leads from these members to those. Returns its place, if raft takes it now.
-    pub(super) fn propose(&mut self, entry: Bytes, from: &Members, to: &Members) -> Option<(Index, Term)> {
+    /// Proposes an entry that changes the membership from `from` to `to`, which may be equal. Returns its index and
+    /// term, or `None` if Raft does not accept it now.
+    pub(super) fn propose(
+        &mut self,
+        entry: Bytes,
+        from: &ClusterMembership,
+        to: &ClusterMembership,
+    ) -> Option<(Index, Term)> {
         match conf_change(from, to) {
-            Some(_) => self.node.propose_members(entry),
+            Some(_) => self.node.propose_conf_change(entry),
             None => self.node.propose(entry),
         }
     }
 
-    /// Asks for a proof of who leads. `number` comes back in [`Work::reads`]: see [`Node::begin_round`].
-    pub(super) fn ask_for_proof(&mut self, number: u64) {
-        self.node.begin_round(number);
+    /// Starts a ReadIndex round to confirm leadership. `number` is returned in [`RaftOutput::read_states`]: see
+    /// [`RaftNode::start_read_index`].
+    pub(super) fn request_read_index(&mut self, number: u64) {
+        self.node.start_read_index(number);
     }
 
-    /// The last index that is known to be committed.
-    pub(super) fn commit(&self) -> Index {
-        self.node.commit()
+    /// Returns the last index that is known to be committed.
+    pub(super) fn commit_index(&self) -> Index {
+        self.node.commit_index()
     }
 
-    /// The term of an entry. It may also be a proposed one that the log does not have yet.
+    /// Returns the term of an entry, including a proposed entry that is not in the log yet.
     pub(super) fn term_of(&self, index: Index) -> Option<Term> {
         self.node.term_of(index)
     }
 
-    /// A part of the data of such an entry.
-    pub(super) fn part(&self, index: Index, part: Range<usize>, wait: Wait) -> Result<Bytes, ReadError> {
-        self.node.part(index, part, wait)
+    /// Returns a byte range of an entry's data, including that of a proposed entry that is not in the log yet.
+    pub(super) fn read_range(
+        &self,
+        index: Index,
+        part: Range<usize>,
+        wait: ReadBlockingPolicy,
+    ) -> Result<Bytes, ReadError> {
+        self.node.read_range(index, part, wait)
     }
 
-    /// What a follower needs and has to come from the disk first, with what to read for it.
-    pub(super) fn take_wanted(&mut self) -> Option<(Wanted, Vec<Fetch>)> {
-        self.node.storage_mut().take_wanted()
+    /// Returns the next request for entries that must be read from disk for a follower, with its disk reads.
+    pub(super) fn take_fetch_request(&mut self) -> Option<(EntryFetchRequest, Vec<PrefetchTask>)> {
+        self.node.storage_mut().take_fetch_request()
     }
 
-    /// Sends what was read for a follower.
-    pub(super) fn handle_fetched(&mut self, wanted: Wanted) {
+    /// Sends the entries that were read from disk for a follower.
+    pub(super) fn handle_fetched(&mut self, wanted: EntryFetchRequest) {
         self.node.handle_fetched(wanted);
     }
 
-    /// True if there is work for the core.
+    /// Returns whether Raft has pending output (a `Ready`) for the core.
     pub(super) fn has_work(&self) -> bool {
         self.node.has_work()
     }
 
-    /// The next work for the core. After an error the broker must stop.
-    pub(super) fn next_work(&mut self) -> Result<Option<Work>, ReadError> {
-        self.node.work()
+    /// Returns Raft's next output for the core: messages, committed entries and completed ReadIndex rounds. After an
+    /// error, the broker must halt.
+    pub(super) fn next_work(&mut self) -> Result<Option<RaftOutput>, ReadError> {
+        self.node.next_work()
     }
 
-    /// Notes how far this broker has applied.
-    pub(super) fn applied(&mut self, index: Index) {
-        self.node.applied(index);
+    /// Reports the applied index to Raft.
+    pub(super) fn set_applied(&mut self, index: Index) {
+        self.node.set_applied(index);
     }
 
-    /// Gives raft the members after the applied entry `index`.
-    pub(super) fn follow_members(&mut self, index: Index, before: &Members, after: &Members) {
+    /// Passes the membership after the applied entry at `index` to Raft.
+    pub(super) fn apply_membership(
+        &mut self,
+        index: Index,
+        before: &ClusterMembership,
+        after: &ClusterMembership,
+    ) {
         let Some(change) = conf_change(before, after) else { return };
-        if sequor_wal::bugs::is_planted("member-change-twice") && index <= self.found_committed {
-            let _first = self.node.change_members(&change);
+        if sequor_wal::injected_bugs::is_injected("member-change-twice") && index <= self.commit_at_startup {
+            let _first = self.node.apply_conf_change(&change);
         }
-        let conf = self.node.change_members(&change);
+        let conf = self.node.apply_conf_change(&change);
         let is_same = conf.as_ref().is_ok_and(|conf| is_same_conf(conf, &conf_state(after)));
         let bugs = ["member-learner-counted", "member-removed-counted"];
-        let is_wrong_on_purpose = bugs.into_iter().any(sequor_wal::bugs::is_planted);
+        let is_wrong_on_purpose = bugs.into_iter().any(sequor_wal::injected_bugs::is_injected);
         assert!(
             is_same || is_wrong_on_purpose,
             "after entry {index} raft has {conf:?}, and the state has {after:?}"

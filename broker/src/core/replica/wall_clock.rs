@@ -1,82 +1,86 @@
-//! The time of day on which the brokers agree.
+//! The wall-clock time that the brokers agree on.
 //!
-//! The clock of one machine may be days off: its battery is empty, or its time server is wrong. So no decision rests
-//! on one clock. Every message between brokers says what its sender's clock shows. The leader takes the clock in the
-//! middle, and the earlier one of two. Its own messages carry that time, and the other brokers follow it:
+//! The clock of one machine may be off by days, for example because of a dead battery or a bad time server. So no
+//! decision depends on a single clock. Every peer message carries its sender's wall-clock time. The leader takes the
+//! median, or the earlier of the two middle values. Its own messages carry that time, and the followers adopt it:
 //!
 //! ```text
-//!   clocks of the voters     12:00:00   12:00:01   31 December       all know only 12:00:00 and 31 December
-//!   the time agreed on                  12:00:01                     12:00:00
+//!   clocks of the voters     12:00:00   12:00:01   31 December       only 12:00:00 and 31 December are known
+//!   agreed time                         12:00:01                     12:00:00
 //! ```
 //!
-//! The agreed time stands in each entry, and `offset_at` searches for it. Workers ask for it, and decide by it which
-//! schedules are due. Leases and the age of records do not need it: they follow log time (`time.rs`).
+//! The agreed wall-clock time is stored in each entry, and searches by time use it (`offset_for_time.rs`). Job
+//! schedulers query it to decide which schedules are due. Leases and record retention do not use it: they follow log
+//! time (`time.rs`).
 
 use std::collections::BTreeMap;
 
-use sequor_protocol::{BrokerId, Clock};
+use sequor_protocol::{BrokerId, ClockStatus};
 
-use crate::core::time::Time;
+use crate::core::time::MonotonicTime;
 
-/// See the file's header.
+/// Tracks the brokers' wall clocks, and computes the agreed time.
 #[derive(Debug, Default)]
-pub(super) struct WallClock {
-    /// What the clock of this machine shows. Milliseconds since 1970.
+pub(super) struct ClusterClock {
+    /// The local wall-clock time, in milliseconds since the Unix epoch.
     own_ms: i64,
-    /// What the brokers agree on. Milliseconds since 1970.
+    /// The agreed time, in milliseconds since the Unix epoch.
     agreed_ms: i64,
-    /// What the clock of each broker showed when the clock of this core began. Milliseconds since 1970.
-    said_ms: BTreeMap<BrokerId, i64>,
+    /// Each broker's wall-clock time at time 0 of the core's monotonic clock, in milliseconds since the Unix epoch.
+    reported_ms: BTreeMap<BrokerId, i64>,
 }
 
-fn since_start(now: Time) -> i64 {
+fn monotonic_ms(now: MonotonicTime) -> i64 {
     i64::try_from(now.0 / 1000).unwrap_or(i64::MAX)
 }
 
-impl WallClock {
-    /// Notes what the clock of a broker shows now.
-    pub(super) fn hear(&mut self, of: BrokerId, now: Time, ms: i64) {
-        self.said_ms.insert(of, ms.saturating_sub(since_start(now)));
+impl ClusterClock {
+    /// Records the wall-clock time that a broker reports.
+    pub(super) fn record(&mut self, broker: BrokerId, now: MonotonicTime, ms: i64) {
+        self.reported_ms.insert(broker, ms.saturating_sub(monotonic_ms(now)));
     }
 
-    /// Takes the time of this machine, and agrees with the leader, or with the majority of these brokers.
-    pub(super) fn agree(
+    /// Records the local wall-clock time, and updates the agreed time. A follower adopts the leader's time; otherwise
+    /// it is the median of the voters' clocks.
+    pub(super) fn update(
         &mut self,
-        now: Time,
+        now: MonotonicTime,
         own: (BrokerId, i64),
         leader: Option<BrokerId>,
         voters: impl Iterator<Item = BrokerId>,
     ) {
         let (id, own_ms) = own;
-        self.hear(id, now, own_ms);
-        let said = match leader.filter(|leader| *leader != id).and_then(|leader| self.said_ms.get(&leader)) {
-            Some(said) => *said,
-            None => self.middle(voters).unwrap_or(self.said_ms[&id]),
-        };
-        (self.own_ms, self.agreed_ms) = (own_ms, said.saturating_add(since_start(now)));
+        self.record(id, now, own_ms);
+        let reported =
+            match leader.filter(|leader| *leader != id).and_then(|leader| self.reported_ms.get(&leader)) {
+                Some(reported) => *reported,
+                None => self.median(voters).unwrap_or(self.reported_ms[&id]),
+            };
+        (self.own_ms, self.agreed_ms) = (own_ms, reported.saturating_add(monotonic_ms(now)));
     }
 
-    /// The clock in the middle. Of two, the earlier one: what is done too late can still be done.
-    fn middle(&self, voters: impl Iterator<Item = BrokerId>) -> Option<i64> {
-        let mut said: smallvec::SmallVec<[i64; 9]> =
-            voters.filter_map(|voter| self.said_ms.get(&voter).copied()).collect();
-        said.sort_unstable();
-        said.get(said.len().checked_sub(1)? / 2).copied()
+    /// Returns the median clock, or the earlier of the two middle ones: a late action is safer than an early one.
+    fn median(&self, voters: impl Iterator<Item = BrokerId>) -> Option<i64> {
+        let mut reported: smallvec::SmallVec<[i64; 9]> =
+            voters.filter_map(|voter| self.reported_ms.get(&voter).copied()).collect();
+        reported.sort_unstable();
+        reported.get(reported.len().checked_sub(1)? / 2).copied()
     }
 
-    /// What the brokers agreed on in the last pass. Milliseconds since 1970.
+    /// Returns the agreed time as of the last event-loop iteration, in milliseconds since the Unix epoch.
     pub(super) fn agreed_ms(&self) -> i64 {
         self.agreed_ms
     }
 
-    /// What this broker tells the others: as leader the agreed time, and its own otherwise. Milliseconds since 1970.
-    pub(super) fn told_ms(&self, leads: bool) -> i64 {
-        if leads { self.agreed_ms } else { self.own_ms }
+    /// Returns the time to send to peers, in milliseconds since the Unix epoch: the agreed time on the leader, the
+    /// local time otherwise.
+    pub(super) fn outgoing_ms(&self, is_leader: bool) -> i64 {
+        if is_leader { self.agreed_ms } else { self.own_ms }
     }
 
-    /// How the clock of this machine stands.
-    pub(super) fn clock(&self) -> Clock {
-        Clock { now_ms: self.agreed_ms, ahead_ms: self.own_ms.saturating_sub(self.agreed_ms) }
+    /// Returns the agreed time and the local clock's offset from it.
+    pub(super) fn clock(&self) -> ClockStatus {
+        ClockStatus { now_ms: self.agreed_ms, ahead_ms: self.own_ms.saturating_sub(self.agreed_ms) }
     }
 }
 
@@ -86,33 +90,33 @@ mod tests {
 
     const DAY_MS: i64 = 86_400_000;
 
-    /// What broker 1 agrees on at 5 s, if it heard this of the others at 2 s.
+    /// Returns the agreed time of broker 1 at 5 s, if the other brokers reported the given times at 2 s.
     fn agreed(own_ms: i64, others: &[(u64, i64)], leader: u64) -> i64 {
-        let mut clock = WallClock::default();
+        let mut clock = ClusterClock::default();
         for (other, ms) in others {
-            clock.hear(BrokerId(*other), Time::from_ms(2000), *ms);
+            clock.record(BrokerId(*other), MonotonicTime::from_ms(2000), *ms);
         }
         let voters = (1..=others.len() as u64 + 1).map(BrokerId);
-        clock.agree(Time::from_ms(5000), (BrokerId(1), own_ms), Some(BrokerId(leader)), voters);
+        clock.update(MonotonicTime::from_ms(5000), (BrokerId(1), own_ms), Some(BrokerId(leader)), voters);
         clock.agreed_ms()
     }
 
     #[test]
-    fn one_wrong_clock_changes_nothing_wherever_it_is() {
+    fn single_wrong_clock_does_not_affect_the_agreed_time() {
         assert_eq!(agreed(9000, &[(2, 6000), (3, 6000 + 10 * DAY_MS)], 1), 9000, "a peer is ahead");
         assert_eq!(agreed(9000 + 10 * DAY_MS, &[(2, 6000), (3, 6001)], 1), 9001, "the leader is ahead");
-        assert_eq!(agreed(0, &[(2, 6000), (3, 6001)], 1), 9000, "the leader has forgotten the time");
+        assert_eq!(agreed(0, &[(2, 6000), (3, 6001)], 1), 9000, "the leader's clock was reset");
     }
 
     #[test]
-    fn of_two_clocks_the_earlier_one_counts() {
+    fn earlier_of_two_clocks_is_used() {
         assert_eq!(agreed(9000, &[(2, 6000 + DAY_MS)], 1), 9000);
         assert_eq!(agreed(9000 + DAY_MS, &[(2, 6000)], 1), 9000);
         assert_eq!(agreed(9000, &[], 1), 9000);
     }
 
     #[test]
-    fn a_follower_takes_the_time_of_its_leader() {
+    fn follower_adopts_the_time_of_its_leader() {
         assert_eq!(agreed(9000 + DAY_MS, &[(2, 6000), (3, 6000 + DAY_MS)], 2), 9000);
     }
 }

@@ -1,7 +1,7 @@
 //! Client connections, and the request and subscription streams on them.
 
-pub(super) mod client_connection;
-pub(super) mod client_stream;
-pub(super) mod requests;
-pub(super) mod exchange;
+pub(super) mod connection;
+pub(super) mod frame_reader;
+pub(super) mod in_flight_requests;
+pub(super) mod request_stream;
 pub(super) mod subscription;

@@ -1,81 +1,88 @@
-//! One subscription: a reader of the log or of keys, on a stream of its own. It writes what the core sends as
+//! Serves one subscription: a reader of the log or a watch of keys, on its own stream. It writes the core's output as
 //! fast as the client reads.
 //!
-//! The subscription tells the core when QUIC has taken a piece of the log. The core prepares the next piece
-//! only while few are on their way. So a client may read as slowly as it likes while its connection lives.
+//! The subscription notifies the core when QUIC has accepted a chunk. The core prepares the next chunk only while few
+//! are in flight (backpressure). So a client may read arbitrarily slowly as long as its connection is alive.
 
 use std::rc::Rc;
 
 use quinn::{Connection, SendStream};
-use sequor_protocol::{Feature, Refusal, Request, Response, StreamKind, frame};
+use sequor_protocol::{ProtocolFeature, Rejection, Request, Response, StreamKind, frame};
 use tokio::{sync::mpsc, time::timeout};
 
-use crate::io::{broker::{Broker, Mailbox}, limits::{HANDSHAKE_TIMEOUT, LAST_ANSWERS_TIMEOUT}};
-use super::client_stream::{Frames, StreamError, refuse};
-use crate::core::{Caller, ClientId, DELIVERIES_AHEAD_MAX};
+use super::frame_reader::{FrameReader, StreamError, reject};
+use crate::{
+    core::{ClientId, DELIVERIES_AHEAD_MAX, RequestOrigin},
+    io::{
+        limits::{HANDSHAKE_TIMEOUT, LAST_RESPONSES_TIMEOUT},
+        shared_broker_state::{Broker, ResponseSink},
+    },
+};
 
-/// Most messages of the core that wait to be written: the consent, the deliveries, and a refusal. Count.
-const SAID_MAX: usize = 2 + DELIVERIES_AHEAD_MAX;
+/// Maximum number of queued messages from the core: the initial acknowledgement, the deliveries, and a rejection.
+const QUEUE_CAPACITY: usize = 2 + DELIVERIES_AHEAD_MAX;
 
-/// Serves a subscription until the client leaves, or until this broker may no longer deliver.
+/// Serves a subscription until the client disconnects, or until the core ends it with a rejection.
 pub(in crate::io) async fn serve(
     broker: &Rc<Broker>,
     connection: &Connection,
     client: ClientId,
-    mut frames: Frames,
+    mut frames: FrameReader,
     mut send: SendStream,
 ) -> Result<(), StreamError> {
     let frame = match frames.next_within(HANDSHAKE_TIMEOUT).await {
         Ok(frame) => frame,
         Err(error) => {
             // Reset the stream. A normal end would look like a complete subscription.
-            let _over = send.reset(error.close().code());
+            let _over = send.reset(error.close_code().code());
             return Err(error);
         }
     };
     let id = frame.id;
-    let refusal = match frame.request() {
+    let rejection = match frame.request() {
         Ok((_, context, request @ (Request::Subscribe(_) | Request::Watch(_)))) => {
-            let (mailbox, mut said) = mpsc::channel(SAID_MAX);
-            let mailbox = broker.register(Mailbox::Subscription(mailbox));
-            let caller = Caller { stream: mailbox.stream(), id, client };
+            let (sender, mut responses) = mpsc::channel(QUEUE_CAPACITY);
+            let registration = broker.register(ResponseSink::Subscription(sender));
+            let caller = RequestOrigin { stream: registration.stream(), id, client };
             broker.handle_request(caller, &context, request);
-            pass_on(broker, connection, caller, &mut said, &mut send).await?
+            forward(broker, connection, caller, &mut responses, &mut send).await?
         }
-        Ok(_) => Some(Refusal::Unsupported { what: Feature::Stream(StreamKind::Subscription as u8) }),
-        Err((_, refusal)) => Some(refusal),
+        Ok(_) => {
+            Some(Rejection::Unsupported { what: ProtocolFeature::Stream(StreamKind::Subscription as u8) })
+        }
+        Err((_, rejection)) => Some(rejection),
     };
-    if let Some(refusal) = refusal {
-        refuse(&mut send, id, refusal).await;
+    if let Some(rejection) = rejection {
+        reject(&mut send, id, rejection).await;
     }
     Ok(())
 }
 
-/// Writes the messages of the core. Returns a refusal if the client must still be told one, and `None` if the
-/// client has left.
-async fn pass_on(
+/// Writes the core's messages to the stream. Returns the rejection that must still be sent to the client, or `None` if
+/// the client has disconnected.
+async fn forward(
     broker: &Rc<Broker>,
     connection: &Connection,
-    caller: Caller,
-    said: &mut mpsc::Receiver<Response>,
+    caller: RequestOrigin,
+    responses: &mut mpsc::Receiver<Response>,
     send: &mut SendStream,
-) -> Result<Option<Refusal>, StreamError> {
-    let consent = timeout(LAST_ANSWERS_TIMEOUT, said.recv()).await;
-    let mut next = consent.unwrap_or(Some(Response::Refused(Refusal::Unavailable)));
+) -> Result<Option<Rejection>, StreamError> {
+    let first = timeout(LAST_RESPONSES_TIMEOUT, responses.recv()).await;
+    let mut next = first.unwrap_or(Some(Response::Rejected(Rejection::Unavailable)));
     while let Some(response) = next {
         let frame = match response {
-            Response::Refused(refusal) => return Ok(Some(refusal)),
+            Response::Rejected(rejection) => return Ok(Some(rejection)),
             response => frame::encode_response(caller.id, &response),
         };
         match frame {
-            Ok(frame) => send.write_all_chunks(&mut frame::gather(std::iter::once(frame))).await?,
-            Err(refusal) => return Ok(Some(refusal)),
+            Ok(frame) => send.write_all_chunks(&mut frame::coalesce(std::iter::once(frame))).await?,
+            Err(rejection) => return Ok(Some(rejection)),
         }
-        broker.handle_taken(caller);
+        broker.handle_delivery_sent(caller);
         let stopped = send.stopped();
         next = tokio::select! {
             biased;
-            next = said.recv() => next,
+            next = responses.recv() => next,
             _ = stopped => None,
             _ = connection.closed() => None,
         };

@@ -1,7 +1,7 @@
-//! A small HTTP server for monitors: it answers GET and HEAD for a few paths, and closes the connection.
+//! A minimal HTTP server for monitoring: serves GET and HEAD for a few paths, one request per connection.
 //!
-//! It is open to whoever reaches the address. So everything has a limit: the connections, the bytes of a request, and
-//! its time. Further callers wait in the queue of the kernel.
+//! The HTTP server has no authentication, so it limits the number of connections, and the size and duration of a
+//! request. Further connections wait in the kernel's backlog.
 
 use std::{convert::Infallible, future::pending, net::TcpListener as Listener, sync::Arc};
 
@@ -22,35 +22,36 @@ use tokio::{
 };
 
 use super::metrics::CONTENT_TYPE;
-use crate::io::limits::{HTTP_ACCEPT_PAUSE, HTTP_CONNECTIONS_MAX, HTTP_REQUEST_BYTES_MAX, HTTP_TIMEOUT};
+use crate::io::limits::{HTTP_ACCEPT_BACKOFF, HTTP_CONNECTIONS_MAX, HTTP_REQUEST_BYTES_MAX, HTTP_TIMEOUT};
 
 const TEXT: &str = "text/plain; charset=utf-8";
 
-/// An answer to a monitor.
+/// A response of the monitoring HTTP server.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Answer {
+pub struct HttpResponse {
     status: StatusCode,
     content_type: &'static str,
     body: String,
 }
 
-impl Answer {
-    pub(super) fn new(status: StatusCode, said: impl Into<String>) -> Self {
-        Self { status, content_type: TEXT, body: said.into() + "\n" }
+impl HttpResponse {
+    pub(super) fn new(status: StatusCode, text: impl Into<String>) -> Self {
+        Self { status, content_type: TEXT, body: text.into() + "\n" }
     }
 
-    /// Metrics, as [`Families::text`](super::metrics::Families::text) writes them.
+    /// Returns a 200 response with metrics, as rendered by
+    /// [`MetricsBuilder::text`](super::metrics::MetricsBuilder::text).
     #[must_use]
     pub fn metrics(body: String) -> Self {
         Self { status: StatusCode::OK, content_type: CONTENT_TYPE, body }
     }
 
-    /// There is an answer at other times.
-    pub fn unavailable(why: impl Into<String>) -> Self {
-        Self::new(StatusCode::SERVICE_UNAVAILABLE, why)
+    /// Returns a 503 response with the given reason.
+    pub fn unavailable(reason: impl Into<String>) -> Self {
+        Self::new(StatusCode::SERVICE_UNAVAILABLE, reason)
     }
 
-    /// There is nothing at this path.
+    /// Returns a 404 response that lists the available paths.
     #[must_use]
     pub fn not_found(paths: &str) -> Self {
         Self::new(StatusCode::NOT_FOUND, format!("there are {paths}"))
@@ -59,48 +60,53 @@ impl Answer {
     fn into_http(self) -> hyper::Response<String> {
         let mut http = hyper::Response::new(self.body);
         *http.status_mut() = self.status;
-        let headers =
-            [(header::CONTENT_TYPE, self.content_type), (header::CACHE_CONTROL, "no-store"), (header::ALLOW, "GET, HEAD")];
+        let headers = [
+            (header::CONTENT_TYPE, self.content_type),
+            (header::CACHE_CONTROL, "no-store"),
+            (header::ALLOW, "GET, HEAD"),
+        ];
         http.headers_mut().extend(headers.map(|(name, value)| (name, HeaderValue::from_static(value))));
         http
     }
 }
 
-/// Answers for each path, until it is dropped. Without a listener it only waits.
+/// Serves HTTP until the future is dropped, calling `handler` with the path of each request. Without a listener it
+/// never completes.
 pub async fn serve<A>(
     listener: Option<Listener>,
-    answer: impl Fn(String) -> A + Clone + Send + 'static,
+    handler: impl Fn(String) -> A + Clone + Send + 'static,
 ) -> Infallible
 where
-    A: Future<Output = Answer> + Send,
+    A: Future<Output = HttpResponse> + Send,
 {
     let Some(Ok(listener)) = listener.map(TcpListener::from_std) else { return pending().await };
-    let places = Arc::new(Semaphore::new(HTTP_CONNECTIONS_MAX));
-    let mut callers = JoinSet::new();
+    let permits = Arc::new(Semaphore::new(HTTP_CONNECTIONS_MAX));
+    let mut connections = JoinSet::new();
     loop {
-        let place = Arc::clone(&places).acquire_owned().await.expect("nobody closes it");
-        while callers.try_join_next().is_some() {}
+        let permit = Arc::clone(&permits).acquire_owned().await.expect("the semaphore is never closed");
+        while connections.try_join_next().is_some() {}
         match listener.accept().await {
             Ok((stream, _)) => {
-                let answer = answer.clone();
-                callers.spawn(async move {
-                    let _place = place;
-                    // Who is slow or gone gets no answer, and needs none.
-                    let _over = timeout(HTTP_TIMEOUT, serve_connection(stream, answer)).await;
+                let handler = handler.clone();
+                connections.spawn(async move {
+                    let _permit = permit;
+                    // A slow or disconnected client gets no response.
+                    let _over = timeout(HTTP_TIMEOUT, serve_connection(stream, handler)).await;
                 });
                 yield_now().await;
             }
-            // The process has no file left, for example. The caller waits in the queue meanwhile.
+            // Accepting failed, for example because the process is out of file descriptors. The client waits in the
+            // backlog meanwhile.
             Err(error) => {
-                tracing::debug!(%error, "a caller of the monitor was not accepted");
-                sleep(HTTP_ACCEPT_PAUSE).await;
+                tracing::debug!(%error, "cannot accept an HTTP monitoring connection");
+                sleep(HTTP_ACCEPT_BACKOFF).await;
             }
         }
     }
 }
 
 /// Serves one request, and closes the connection.
-async fn serve_connection<A: Future<Output = Answer>>(
+async fn serve_connection<A: Future<Output = HttpResponse>>(
     mut stream: TcpStream,
     handler: impl Fn(String) -> A,
 ) -> io::Result<()> {
@@ -110,7 +116,7 @@ async fn serve_connection<A: Future<Output = Answer>>(
         async {
             let reply = match pending {
                 Some(pending) => pending.await,
-                None => Answer::new(StatusCode::METHOD_NOT_ALLOWED, "only GET and HEAD are allowed"),
+                None => HttpResponse::new(StatusCode::METHOD_NOT_ALLOWED, "only GET and HEAD are allowed"),
             };
             Ok::<_, Infallible>(reply.into_http())
         }

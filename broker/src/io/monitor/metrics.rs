@@ -1,7 +1,7 @@
-//! The metrics of a broker, in the text format of Prometheus.
+//! The metrics of a broker, in the Prometheus text format.
 //!
-//! Their names are a promise: dashboards and alerts use them. `docs/monitoring.md` explains them, and a test compares.
-//! They hold the names of clients and of consumer groups, but no key and no record.
+//! Metric names are a stable interface: dashboards and alerts use them. `docs/monitoring.md` documents them, and a test
+//! checks that list. Labels contain the names of clients and consumer groups, but no keys or records.
 
 use std::{fmt, fs, time::UNIX_EPOCH};
 
@@ -16,46 +16,53 @@ use rustix::{
     process::{Resource, getrlimit},
     time::{ClockId, clock_gettime},
 };
-use sequor_protocol::{Captured, Certified, Keys, Lag, Limited, Obstacle, POSITIONS, Role, Usage};
+use sequor_protocol::{
+    CdcProgress, CertificateKind, ConnectionRejectReason, GROUP_OFFSET_PREFIX, GroupLag, KeyRange,
+    LimitedResourceKind, RaftRole, ResourceUsage,
+};
 
-use super::board::{Board, Seen};
-use crate::{core::Readiness, io::monitor::spread::Spread};
+use super::published_status::{MonitorState, StatusSnapshot};
+use crate::{core::BrokerReadiness, io::monitor::histogram::Histogram};
 
-/// The type of the text, as HTTP names it.
+/// The HTTP content type of the Prometheus text format.
 pub(super) const CONTENT_TYPE: &str = "text/plain; version=0.0.4";
 
-/// Everything that the board says.
-pub(super) fn text(board: &Board) -> String {
-    let mut families = Families::default();
+/// Renders all metrics.
+pub(super) fn render(monitor_state: &MonitorState) -> String {
+    let mut families = MetricsBuilder::default();
     let version = [("version", env!("CARGO_PKG_VERSION").to_owned())];
-    families.gauge(
-        "sequor_build_info",
-        "The version of the broker's program. The value is always 1.",
-        [(version, 1)],
+    families.gauge("sequor_build_info", "The version of the broker. The value is always 1.", [(version, 1)]);
+    let ready = u64::from(monitor_state.readiness().is_ok());
+    families.simple_gauge(
+        "sequor_ready",
+        "Whether this broker can take part in writes; the same as /readyz.",
+        ready,
     );
-    let ready = u64::from(board.readiness().is_ok());
-    families.one("sequor_ready", "Whether this broker takes part in writes: the answer of /readyz.", ready);
-    if let Some(room) = *board.room.borrow() {
-        families.one(
+    if let Some(disk_space) = *monitor_state.disk_space.borrow() {
+        families.simple_gauge(
             "sequor_disk_free_bytes",
-            "Room on the disk of the log that the broker can use.",
-            room.free,
+            "Free space available to the broker on the file system that holds the log.",
+            disk_space.free,
         );
-        families.one("sequor_disk_size_bytes", "Size of the file system that holds the log.", room.size);
+        families.simple_gauge(
+            "sequor_disk_size_bytes",
+            "Size of the file system that holds the log.",
+            disk_space.size,
+        );
     }
-    if let Some(seen) = board.seen() {
-        families.raft(&seen);
-        families.state(&seen);
-        families.groups(&seen);
-        families.captures(&seen);
-        families.work(&seen);
-        families.network(&seen);
+    if let Some(snapshot) = monitor_state.snapshot() {
+        families.raft(&snapshot);
+        families.state(&snapshot);
+        families.groups(&snapshot);
+        families.captures(&snapshot);
+        families.activity(&snapshot);
+        families.network(&snapshot);
     }
-    families.process(board);
+    families.process(monitor_state);
     families.text()
 }
 
-/// Metrics, each with its name, its meaning and its values, as Prometheus reads them:
+/// A builder for metrics in the Prometheus text format. Each metric has a name, a help text, and its samples:
 ///
 /// ```text
 /// # HELP sequor_peer_connected Whether this broker has a connection to the peer.
@@ -64,44 +71,49 @@ pub(super) fn text(board: &Board) -> String {
 /// sequor_peer_connected{peer="3"} 0
 /// ```
 #[derive(Debug, Default)]
-pub struct Families(Vec<Family>);
+pub struct MetricsBuilder(Vec<MetricFamily>);
 
 /// One metric, with a value for each set of labels.
 #[derive(Debug)]
-struct Family {
+struct MetricFamily {
     name: &'static str,
     help: &'static str,
     kind: MetricType,
-    samples: Vec<Sample>,
+    samples: Vec<MetricSample>,
 }
 
-type Sample = (Vec<(&'static str, String)>, Value);
+type MetricSample = (Vec<(&'static str, String)>, MetricValue);
 
 #[derive(Debug)]
-enum Value {
+enum MetricValue {
     Integer(u64),
     Float(f64),
-    Histogram(Spread),
+    Histogram(Histogram),
 }
 
-impl Collector for Families {
+impl Collector for MetricsBuilder {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        for Family { name, help, kind, samples } in &self.0 {
+        for MetricFamily { name, help, kind, samples } in &self.0 {
             // The encoder appends this suffix to the name of each counter.
             let mut family = encoder.encode_descriptor(name.trim_end_matches("_total"), help, None, *kind)?;
             for (labels, value) in samples {
                 let mut sample = family.encode_family(labels)?;
                 match (kind, value) {
-                    (MetricType::Counter, Value::Integer(value)) => {
+                    (MetricType::Counter, MetricValue::Integer(value)) => {
                         sample.encode_counter::<NoLabelSet, _, u64>(value, None)?;
                     }
-                    (MetricType::Counter, Value::Float(value)) => {
+                    (MetricType::Counter, MetricValue::Float(value)) => {
                         sample.encode_counter::<NoLabelSet, _, u64>(value, None)?;
                     }
-                    (_, Value::Integer(value)) => sample.encode_gauge(value)?,
-                    (_, Value::Float(value)) => sample.encode_gauge(value)?,
-                    (_, Value::Histogram(times)) => {
-                        sample.encode_histogram::<NoLabelSet>(times.sum_s, times.count, &times.buckets(), None)?;
+                    (_, MetricValue::Integer(value)) => sample.encode_gauge(value)?,
+                    (_, MetricValue::Float(value)) => sample.encode_gauge(value)?,
+                    (_, MetricValue::Histogram(times)) => {
+                        sample.encode_histogram::<NoLabelSet>(
+                            times.sum_s,
+                            times.count,
+                            &times.buckets(),
+                            None,
+                        )?;
                     }
                 }
             }
@@ -110,7 +122,7 @@ impl Collector for Families {
     }
 }
 
-impl Families {
+impl MetricsBuilder {
     /// Encodes all metrics in the Prometheus text format 0.0.4.
     #[must_use]
     pub fn text(self) -> String {
@@ -120,234 +132,281 @@ impl Families {
         text
     }
 
-    fn raft(&mut self, seen: &Seen) {
-        let status = &seen.status;
-        let labels = [("cluster", seen.cluster.to_string()), ("broker", status.id.to_string())];
+    fn raft(&mut self, snapshot: &StatusSnapshot) {
+        let status = &snapshot.status;
+        let labels = [("cluster", snapshot.cluster.to_string()), ("broker", status.id.to_string())];
         self.gauge(
             "sequor_broker_info",
             "The cluster and the id of this broker. The value is always 1.",
             [(labels, 1)],
         );
-        let leads = u64::from(status.role == Role::Leader);
-        self.one("sequor_has_leader", "Whether this broker knows a leader.", status.leader.is_some().into());
-        self.one("sequor_is_leader", "Whether this broker leads.", leads);
-        self.one("sequor_term", "The Raft term. Each election begins a new one.", status.term);
-        self.one("sequor_log_last_index", "The last entry in the log of this broker.", status.last_index);
-        self.one(
+        let is_leader = u64::from(status.role == RaftRole::Leader);
+        self.simple_gauge(
+            "sequor_has_leader",
+            "Whether this broker knows a leader.",
+            status.leader.is_some().into(),
+        );
+        self.simple_gauge("sequor_is_leader", "Whether this broker is the leader.", is_leader);
+        self.simple_gauge("sequor_term", "The current Raft term.", status.term);
+        self.simple_gauge(
+            "sequor_log_last_index",
+            "The index of the last entry in this broker's log.",
+            status.last_index,
+        );
+        self.simple_gauge(
             "sequor_log_commit_index",
-            "The last entry that this broker knows to be committed.",
+            "The highest index that this broker knows to be committed.",
             status.commit,
         );
-        self.one("sequor_log_applied_index", "The last entry in the state of this broker.", status.applied);
-        self.one("sequor_log_first_offset", "The first offset that clients can read.", seen.first.0);
-        self.one("sequor_log_end_offset", "The offset that the next record gets.", status.end.0);
-        let can_grow = u64::from(!matches!(seen.readiness, Readiness::Full(_)));
-        self.one(
+        self.simple_gauge(
+            "sequor_log_applied_index",
+            "The index of the last entry that this broker has applied.",
+            status.applied,
+        );
+        self.simple_gauge(
+            "sequor_log_first_offset",
+            "The first offset that clients can read.",
+            snapshot.first_offset.0,
+        );
+        self.simple_gauge(
+            "sequor_log_end_offset",
+            "The offset that the next committed record will get.",
+            status.end.0,
+        );
+        let can_grow = u64::from(!matches!(snapshot.readiness, BrokerReadiness::Full(_)));
+        self.simple_gauge(
             "sequor_log_can_grow",
-            "Whether the broker has the disk, files and memory for the next segment of its log.",
+            "Whether the broker has the disk space, file descriptors and memory for the next log segment.",
             can_grow,
         );
     }
 
-    fn state(&mut self, seen: &Seen) {
-        self.one(
-            "sequor_clock_off_seconds",
-            "How far the clock of this machine is from the time on which the brokers agree.",
-            seen.clock.ahead_ms.unsigned_abs() / 1000,
+    fn state(&mut self, snapshot: &StatusSnapshot) {
+        self.simple_gauge(
+            "sequor_clock_offset_seconds",
+            "Absolute offset of the local clock from the time that the brokers agree on.",
+            snapshot.clock.ahead_ms.unsigned_abs() / 1000,
         );
-        let usage = seen.state.0.usage();
-        let all = |value: fn(&Usage) -> u64| {
-            let label = |usage: &Usage| {
+        let usage = snapshot.state.0.usage();
+        let all = |value: fn(&ResourceUsage) -> u64| {
+            let label = |usage: &ResourceUsage| {
                 let of = match usage.of {
-                    Limited::Leases => "leases",
-                    Limited::Locks => "locks",
-                    Limited::Writers => "writers",
-                    Limited::Names => "names",
-                    Limited::Guards => "guards",
-                    Limited::IdempotencyKeys => "once",
-                    Limited::KeyBytes => "keys",
+                    LimitedResourceKind::Leases => "leases",
+                    LimitedResourceKind::Locks => "locks",
+                    LimitedResourceKind::Writers => "anonymous_producers",
+                    LimitedResourceKind::Names => "producer_names",
+                    LimitedResourceKind::Fences => "fences",
+                    LimitedResourceKind::IdempotencyKeys => "idempotency_keys",
+                    LimitedResourceKind::KeyBytes => "key_bytes",
                     _ => "others",
                 };
                 let client = usage.client.clone().unwrap_or_default();
-                ([("of", of.to_owned()), ("client", client)], value(usage))
+                ([("resource", of.to_owned()), ("client", client)], value(usage))
             };
             usage.iter().map(label).collect::<Vec<_>>()
         };
-        let help = "What the state of the cluster holds, for all that has a limit.";
+        let help = "Current usage of each limited resource in the state machine.";
         self.gauge("sequor_state_used", help, all(|usage| usage.count));
-        self.gauge("sequor_state_max", "How much of it the state can hold.", all(|usage| usage.limit));
+        self.gauge(
+            "sequor_state_max",
+            "The limit of each resource in the state machine.",
+            all(|usage| usage.limit),
+        );
     }
 
-    /// Only the leader tells of consumer groups: a broker that is cut off would tell how they were long ago.
-    fn groups(&mut self, seen: &Seen) {
-        if seen.status.role != Role::Leader {
+    /// Adds the consumer group metrics. Only the leader reports them, because a broker that is cut off from the cluster
+    /// would report stale values.
+    fn groups(&mut self, snapshot: &StatusSnapshot) {
+        if snapshot.status.role != RaftRole::Leader {
             return;
         }
-        let (state, log_time_ms) = &seen.state;
-        let lags: Vec<_> = state.lags(&Keys::prefix(POSITIONS), *log_time_ms).collect();
-        let mut of_each = |name, help, value: fn(&Lag) -> u64| {
-            let labelled = |lag: &Lag| {
+        let (state, log_time_ms) = &snapshot.state;
+        let lags: Vec<_> = state.lags(&KeyRange::prefix(GROUP_OFFSET_PREFIX), *log_time_ms).collect();
+        let mut add_gauge = |name, help, value: fn(&GroupLag) -> u64| {
+            let labelled = |lag: &GroupLag| {
                 let partition = lag.group.filter.partition.map(|partition| partition.number.to_string());
                 (
-                    [("group", lag.group.family().to_owned()), ("partition", partition.unwrap_or_default())],
+                    [
+                        ("group", lag.group.base_name().to_owned()),
+                        ("partition", partition.unwrap_or_default()),
+                    ],
                     value(lag),
                 )
             };
             self.gauge(name, help, lags.iter().map(labelled));
         };
-        of_each("sequor_group_lag_records", "Records that the group still has to process.", |lag| {
+        add_gauge("sequor_group_lag_records", "Records that the group still has to process.", |lag| {
             lag.records
         });
-        of_each(
-            "sequor_group_waiting_seconds",
-            "For how long records have waited, and it has processed none.",
+        add_gauge(
+            "sequor_group_lag_seconds",
+            "How long records have been pending without the group processing any.",
             |lag| lag.waiting_ms / 1000,
         );
-        of_each("sequor_group_members", "Members of the group that are active or stand by.", |lag| {
+        add_gauge("sequor_group_members", "Number of active and standby members of the group.", |lag| {
             lag.members
         });
-        of_each(
+        add_gauge(
             "sequor_group_failed",
-            "Whether its command has failed, and it has processed nothing since.",
-            |lag| (lag.group.fault.is_some() || lag.group.failures > 0).into(),
+            "Whether the group's command has failed and no record has been processed since.",
+            |lag| (lag.group.last_error.is_some() || lag.group.failures > 0).into(),
         );
-        of_each("sequor_group_set_aside_records", "Records that the group has set aside.", |lag| {
-            lag.set_aside
+        add_gauge("sequor_group_dead_letter_records", "Number of dead letters of the group.", |lag| {
+            lag.dead_letters
         });
-        of_each(
+        add_gauge(
             "sequor_group_trimmed",
-            "Whether the log is trimmed beyond what the group has processed.",
+            "Whether the log is trimmed past the group's committed offset.",
             |lag| lag.may_have_missed().into(),
         );
     }
 
-    /// The same for captures of databases.
-    fn captures(&mut self, seen: &Seen) {
-        if seen.status.role != Role::Leader {
+    /// Adds the change data capture metrics. Only the leader reports them.
+    fn captures(&mut self, snapshot: &StatusSnapshot) {
+        if snapshot.status.role != RaftRole::Leader {
             return;
         }
-        let all = seen.state.0.captures();
-        let mut of_each = |name, help, value: &dyn Fn(Captured) -> u64| {
+        let all = snapshot.state.0.captures();
+        let mut add_gauge = |name, help, value: &dyn Fn(CdcProgress) -> u64| {
             self.gauge(name, help, all.iter().map(|(name, it)| ([("capture", name.clone())], value(*it))));
         };
-        of_each(
-            "sequor_capture_silent_seconds",
-            "For how long the capture has not read from its database.",
-            &|it| it.age_s(seen.clock.now_ms),
+        add_gauge(
+            "sequor_capture_heartbeat_age_seconds",
+            "Time since the capture last read from its database.",
+            &|it| it.age_s(snapshot.clock.now_ms),
         );
-        of_each("sequor_capture_lag_seconds", "For how long changes had waited then.", &|it| it.lag_s.into());
-        of_each("sequor_capture_lag_bytes", "WAL of the database that it had not read then.", &|it| {
+        add_gauge("sequor_capture_lag_seconds", "Age of the pending changes at the last heartbeat.", &|it| {
+            it.lag_s.into()
+        });
+        add_gauge("sequor_capture_lag_bytes", "Unread WAL of the database at the last heartbeat.", &|it| {
             u64::from(it.lag_kib) << 10
         });
-        of_each("sequor_capture_held_bytes", "WAL that the database kept for it then.", &|it| {
-            u64::from(it.held_kib) << 10
-        });
+        add_gauge(
+            "sequor_capture_retained_wal_bytes",
+            "WAL that the database retained for the capture at the last heartbeat.",
+            &|it| u64::from(it.retained_kib) << 10,
+        );
     }
 
-    fn work(&mut self, seen: &Seen) {
-        let counted = &seen.status.counters;
-        let panics = seen.panics.iter().map(|panics| panics.count).sum();
-        self.count(
+    fn activity(&mut self, snapshot: &StatusSnapshot) {
+        let counters = &snapshot.status.counters;
+        let panics = snapshot.panics.iter().map(|panics| panics.count).sum();
+        self.counter(
             "sequor_operation_panics_total",
-            "Panics in operations that this broker has contained.",
+            "Panics in operations that this broker has caught.",
             panics,
         );
-        let is_failing = seen.is_checkpoint_failing.into();
-        self.one(
+        let is_failing = snapshot.is_checkpoint_failing.into();
+        self.simple_gauge(
             "sequor_checkpoint_failing",
             "Whether the last checkpoint of this broker has failed.",
             is_failing,
         );
-        self.count("sequor_elections_won_total", "Elections that this broker won.", counted.elections_won);
-        self.count(
+        self.counter("sequor_elections_won_total", "Elections that this broker won.", counters.elections_won);
+        self.counter(
             "sequor_log_entries_proposed_total",
-            "Entries that this broker wrote as leader.",
-            counted.proposals,
+            "Entries that this broker proposed as the leader.",
+            counters.proposals,
         );
-        self.count(
+        self.counter(
             "sequor_batches_appended_total",
-            "Batches of records that this broker took as leader.",
-            counted.batches,
+            "Record batches that this broker appended as the leader.",
+            counters.batches,
         );
-        self.count("sequor_records_appended_total", "Records in those batches.", counted.records);
-        self.count(
+        self.counter(
+            "sequor_records_appended_total",
+            "Records that this broker appended as the leader.",
+            counters.records,
+        );
+        self.counter(
             "sequor_batches_duplicate_total",
-            "Batches that were sent again and had been written before.",
-            counted.duplicates,
+            "Retried batches that were recognized as duplicates.",
+            counters.duplicates,
         );
-        self.count("sequor_log_syncs_total", "Times that the log was synced to the disk.", counted.log_syncs);
-        self.count(
-            "sequor_vote_syncs_total",
-            "Times that the vote was synced to the disk.",
-            counted.vote_syncs,
-        );
-        self.count("sequor_log_blocks_written_total", "Blocks written to the log.", counted.blocks);
-        self.count(
+        self.counter("sequor_log_syncs_total", "Number of fsyncs of the log.", counters.log_syncs);
+        self.counter("sequor_vote_syncs_total", "Number of fsyncs of the vote file.", counters.vote_syncs);
+        self.counter("sequor_log_blocks_written_total", "Blocks written to the log.", counters.blocks);
+        self.counter(
             "sequor_log_written_bytes_total",
             "Bytes written to the log, with padding.",
-            counted.block_bytes,
+            counters.block_bytes,
         );
-        self.count(
+        self.counter(
             "sequor_log_removed_bytes_total",
-            "Bytes of the files that were removed from the beginning of the log.",
-            counted.removed_bytes,
+            "Bytes of segment files deleted from the start of the log.",
+            counters.removed_bytes,
         );
-        let help = "Time to write to the log or the vote, and to sync it.";
-        self.spread("sequor_disk_sync_duration_seconds", help, [(None, &seen.syncs)]);
-        let help = "Time of one pass of the broker's thread, which also sends the heartbeats.";
-        self.spread("sequor_pass_duration_seconds", help, [(None, &seen.passes)]);
-        let [control, requests] = &seen.answers;
-        self.spread(
+        let help = "Time to write and fsync the log or the vote.";
+        self.histogram("sequor_disk_sync_duration_seconds", help, [(None, &snapshot.fsync_latency)]);
+        let help =
+            "Duration of one event-loop iteration of the broker's thread, which also sends the heartbeats.";
+        self.histogram("sequor_loop_duration_seconds", help, [(None, &snapshot.iteration_durations)]);
+        let [control, requests] = &snapshot.request_latencies;
+        self.histogram(
             "sequor_request_duration_seconds",
-            "Time from a client's request to the answer. The stream `control` has the small and urgent ones.",
+            "Time from a client's request to its response. The stream `control` carries the small and urgent requests.",
             [(Some(("stream", "control")), control), (Some(("stream", "requests")), requests)],
         );
     }
 
-    fn network(&mut self, seen: &Seen) {
-        self.one("sequor_clients_connected", "Clients that are connected.", seen.callers.clients);
-        self.one("sequor_clients_max", "Clients that may be connected at once.", seen.callers.clients_max);
-        let tries = seen.turned_away.map(|(by, times)| {
+    fn network(&mut self, snapshot: &StatusSnapshot) {
+        self.simple_gauge(
+            "sequor_clients_connected",
+            "Number of connected clients.",
+            snapshot.connections.clients,
+        );
+        self.simple_gauge(
+            "sequor_clients_max",
+            "Maximum number of connected clients.",
+            snapshot.connections.clients_max,
+        );
+        let rejections = snapshot.rejection_totals.map(|(by, times)| {
             let by = match by {
-                Obstacle::NoPlace => "no_place",
-                Obstacle::Limit => "limit",
-                Obstacle::Certificate => "certificate",
+                ConnectionRejectReason::TooManyClients => "connections_max",
+                ConnectionRejectReason::QuotaExceeded => "quota",
+                ConnectionRejectReason::Certificate => "certificate",
             };
-            (vec![("reason", by.to_owned())], Value::Integer(times))
+            (vec![("reason", by.to_owned())], MetricValue::Integer(times))
         });
-        let help = "Tries of clients to connect that this broker has refused.";
-        self.put("sequor_clients_turned_away_total", help, MetricType::Counter, tries);
-        let refused = seen.peers.iter().map(|(peer, _)| {
-            let is_refused = seen.callers.peers_turned_away.iter().any(|refused| refused.peer == *peer);
-            ([("peer", peer.to_string())], u64::from(is_refused))
+        let help = "Client connection attempts that this broker has rejected.";
+        self.add_family("sequor_clients_rejected_total", help, MetricType::Counter, rejections);
+        let rejected = snapshot.peers.iter().map(|(peer, _)| {
+            let is_rejected =
+                snapshot.connections.peers_rejected.iter().any(|rejected| rejected.peer == *peer);
+            ([("peer", peer.to_string())], u64::from(is_rejected))
         });
-        let help = "Whether this broker refuses the certificate or the data of the peer.";
-        self.gauge("sequor_peer_turned_away", help, refused);
-        let peers = seen.peers.iter().map(|(peer, is_up)| ([("peer", peer.to_string())], u64::from(*is_up)));
+        let help = "Whether this broker rejects the peer's certificate or data directory.";
+        self.gauge("sequor_peer_rejected", help, rejected);
+        let peers =
+            snapshot.peers.iter().map(|(peer, is_up)| ([("peer", peer.to_string())], u64::from(*is_up)));
         self.gauge("sequor_peer_connected", "Whether this broker has a connection to the peer.", peers);
-        let counted = &seen.status.counters;
-        self.count(
+        let counters = &snapshot.status.counters;
+        self.counter(
             "sequor_network_sent_bytes_total",
             "Bytes sent to clients and peers by UDP.",
-            counted.bytes_sent,
+            counters.bytes_sent,
         );
-        self.count("sequor_network_received_bytes_total", "Bytes received by UDP.", counted.bytes_received);
-        self.count("sequor_network_sent_datagrams_total", "UDP datagrams sent.", counted.datagrams_sent);
-        self.count(
+        self.counter(
+            "sequor_network_received_bytes_total",
+            "Bytes received by UDP.",
+            counters.bytes_received,
+        );
+        self.counter("sequor_network_sent_datagrams_total", "UDP datagrams sent.", counters.datagrams_sent);
+        self.counter(
             "sequor_network_received_datagrams_total",
             "UDP datagrams received.",
-            counted.datagrams_received,
+            counters.datagrams_received,
         );
-        let certificates = seen.certificates.iter().map(|certificate| {
-            let of = match certificate.of {
-                Certified::Broker => "broker",
-                Certified::PeerAuthority => "ca_peers",
-                Certified::ClientAuthority => "ca_clients",
-                Certified::Files => "files",
+        let certificates = snapshot.certificates.iter().map(|certificate| {
+            let of = match certificate.kind {
+                CertificateKind::Broker => "broker",
+                CertificateKind::PeerCa => "ca_peers",
+                CertificateKind::ClientCa => "ca_clients",
+                CertificateKind::UnusableFiles => "files",
             };
             ([("certificate", of.to_owned())], certificate.expires)
         });
-        let clients = seen.client_certificates.iter();
+        let clients = snapshot.client_certificates.iter();
         let clients = clients.map(|(expires, name)| ([("certificate", format!("client {name}"))], *expires));
         let certificates = certificates.chain(clients);
         let help =
@@ -355,89 +414,93 @@ impl Families {
         self.gauge("sequor_certificate_expiry_timestamp_seconds", help, certificates);
     }
 
-    /// What other programs tell of their process, by the same names.
-    fn process(&mut self, board: &Board) {
-        let began = board.began.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64();
-        self.put(
+    /// Adds the standard Prometheus process metrics.
+    fn process(&mut self, monitor_state: &MonitorState) {
+        let start_time =
+            monitor_state.start_time.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64();
+        self.add_family(
             "process_start_time_seconds",
             "When the broker started, in seconds since 1970.",
             MetricType::Gauge,
-            [(vec![], Value::Float(began))],
+            [(vec![], MetricValue::Float(start_time))],
         );
         let used = clock_gettime(ClockId::ProcessCPUTime);
         let used = used.tv_sec as f64 + used.tv_nsec as f64 / 1e9;
-        self.put(
+        self.add_family(
             "process_cpu_seconds_total",
-            "Processor time that the process has used.",
+            "CPU time that the process has used.",
             MetricType::Counter,
-            [(vec![], Value::Float(used))],
+            [(vec![], MetricValue::Float(used))],
         );
         let pages = fs::read_to_string("/proc/self/statm").ok();
         if let Some(pages) = pages.and_then(|text| text.split(' ').nth(1)?.parse::<u64>().ok()) {
             let bytes = pages * page_size() as u64;
-            self.one(
+            self.simple_gauge(
                 "process_resident_memory_bytes",
-                "Memory of the process, with the parts of the log in it.",
+                "Resident memory of the process, including the mapped parts of the log.",
                 bytes,
             );
         }
         if let Ok(files) = fs::read_dir("/proc/self/fd") {
-            self.one(
+            self.simple_gauge(
                 "process_open_fds",
-                "Files that the process has open. Each segment is one.",
+                "Number of open file descriptors. Each segment uses one.",
                 files.count() as u64,
             );
         }
-        if let Some(most) = getrlimit(Resource::Nofile).current {
-            self.one("process_max_fds", "Files that the process may have open.", most);
+        if let Some(limit) = getrlimit(Resource::Nofile).current {
+            self.simple_gauge("process_max_fds", "Maximum number of open file descriptors.", limit);
         }
     }
 
-    /// A number that may fall.
-    fn one(&mut self, name: &'static str, help: &'static str, value: u64) {
+    /// Adds a gauge without labels.
+    fn simple_gauge(&mut self, name: &'static str, help: &'static str, value: u64) {
         self.gauge(name, help, [([], value)]);
     }
 
-    /// Adds a number that may fall, for each set of labels.
+    /// Adds a gauge with one sample for each set of labels. Adds nothing if there are no samples.
     pub fn gauge<const N: usize>(
         &mut self,
         name: &'static str,
         help: &'static str,
         values: impl IntoIterator<Item = ([(&'static str, String); N], u64)>,
     ) {
-        let sample = |(labels, value): ([_; N], _)| (labels.into(), Value::Integer(value));
-        self.put(name, help, MetricType::Gauge, values.into_iter().map(sample));
+        let sample = |(labels, value): ([_; N], _)| (labels.into(), MetricValue::Integer(value));
+        self.add_family(name, help, MetricType::Gauge, values.into_iter().map(sample));
     }
 
-    /// A number that only grows, and begins anew with the process.
-    fn count(&mut self, name: &'static str, help: &'static str, value: u64) {
-        self.put(name, help, MetricType::Counter, [(vec![], Value::Integer(value))]);
+    /// Adds a counter without labels.
+    fn counter(&mut self, name: &'static str, help: &'static str, value: u64) {
+        self.add_family(name, help, MetricType::Counter, [(vec![], MetricValue::Integer(value))]);
     }
 
-    /// How long something took, for each label.
-    fn spread<const N: usize>(
+    /// Adds a histogram with one series for each label.
+    fn histogram<const N: usize>(
         &mut self,
         name: &'static str,
         help: &'static str,
-        spreads: [(Option<(&'static str, &'static str)>, &Spread); N],
+        histograms: [(Option<(&'static str, &'static str)>, &Histogram); N],
     ) {
-        let samples = spreads.map(|(label, times)| {
-            (label.into_iter().map(|(name, value)| (name, value.to_owned())).collect(), Value::Histogram(*times))
+        let samples = histograms.map(|(label, times)| {
+            (
+                label.into_iter().map(|(name, value)| (name, value.to_owned())).collect(),
+                MetricValue::Histogram(*times),
+            )
         });
-        self.put(name, help, MetricType::Histogram, samples);
+        self.add_family(name, help, MetricType::Histogram, samples);
     }
 
-    fn put(
+    fn add_family(
         &mut self,
         name: &'static str,
         help: &'static str,
         kind: MetricType,
-        samples: impl IntoIterator<Item = Sample>,
+        samples: impl IntoIterator<Item = MetricSample>,
     ) {
         let samples: Vec<_> = samples.into_iter().collect();
-        // A metric without samples is left out: that of the peers in a cluster of one broker, for example.
+        // Omit a metric that has no samples, such as the peer metrics in a single-broker cluster.
         if !samples.is_empty() {
-            self.0.push(Family { name, help, kind, samples });
+            self.0.push(MetricFamily { name, help, kind, samples });
         }
     }
 }
@@ -449,17 +512,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_text_is_what_prometheus_reads() {
-        let mut families = Families::default();
+    fn output_is_in_the_prometheus_text_format() {
+        let mut families = MetricsBuilder::default();
         families.gauge("empty", "Nothing has it.", [([], 0); 0]);
         families.gauge(
             "odd",
             "A name of a user.",
             [([("of", "a\\b\"c\nd".to_owned()), ("n", "1".to_owned())], 7)],
         );
-        let mut spread = Spread::default();
-        spread.add(Duration::from_millis(1500));
-        families.spread("took_seconds", "A time.", [(Some(("of", "x")), &spread)]);
+        let mut histogram = Histogram::default();
+        histogram.record(Duration::from_millis(1500));
+        families.histogram("took_seconds", "A time.", [(Some(("of", "x")), &histogram)]);
         let text = families.text();
         let odd = "# HELP odd A name of a user.\n# TYPE odd gauge\nodd{of=\"a\\\\b\\\"c\\nd\",n=\"1\"} 7\n";
         let (start, took) = text.split_at(odd.len());

@@ -1,22 +1,23 @@
-//! The monitor: a thread that tells others how this broker is, and looks at its disk and its memory.
+//! The monitor: a thread that serves metrics and health checks, and samples disk space and memory usage.
 //!
 //! ```text
-//!   driver ──► Seen, ten times a second ──► board ──► /metrics  /livez  /readyz     (http.rs, metrics.rs)
-//!   driver ◄── room on the disk and memory, every ten seconds ── the system
+//!   driver ──► status, ten times a second ──► shared state ──► /metrics  /livez  /readyz
+//!   driver ◄── disk space and memory usage, every ten seconds ── the OS
 //! ```
 //!
-//! The broker's own thread never waits for anything here. It puts what it says of itself on a board, and comes again
-//! later if somebody is just reading there. So a monitor that asks often, or a caller who is slow, costs the clients of
-//! the broker nothing. It also means that `/livez` answers when the broker's own thread does not.
+//! The broker's thread never blocks on the monitor. It publishes its status to the shared state, and skips an update if
+//! a reader holds the lock. So frequent or slow scrapes do not affect the broker's clients, and `/livez` responds even
+//! when the broker's thread is stuck.
 //!
-//! The thread begins before the log is read, which can take long. It goes on while the broker repairs itself.
+//! The monitor thread starts before the broker reads its log, which can take a long time. It keeps running while the
+//! broker repairs itself.
 
-pub(super) mod spread;
-pub(super) mod passes;
-pub(super) mod commits;
-pub(super) mod board;
+pub(super) mod commit_latency;
+pub(super) mod event_loop_timer;
+pub(super) mod histogram;
 pub(super) mod http;
 pub(super) mod metrics;
+pub(super) mod published_status;
 
 use std::{
     fs,
@@ -29,98 +30,104 @@ use std::{
 };
 
 use rustix::{fs::statvfs, param::page_size};
-use sequor_protocol::Room;
+use sequor_protocol::DiskSpace;
 use tokio::{
     sync::{oneshot, watch},
     time::interval,
 };
 
 use self::{
-    board::{Board, Seen},
-    http::Answer,
+    http::HttpResponse,
+    published_status::{MonitorState, StatusSnapshot},
 };
 use super::{
     ServeError,
-    host::new_runtime,
-    limits::{APPLIED_WITHIN, LAST_ORDER_POLL, LAST_ORDER_TIMEOUT, MONITORED_EVERY, ROOM_LOOKED_EVERY},
+    host_environment::new_runtime,
+    limits::{
+        APPLY_LAG_MAX, DISK_SPACE_POLL_INTERVAL, MONITOR_UPDATE_INTERVAL, THREAD_JOIN_POLL_INTERVAL,
+        THREAD_JOIN_TIMEOUT,
+    },
 };
 
-/// What a broker does before it serves.
-pub(super) const READING: &str = "reads its log";
+/// The activity that a broker reports during startup, before it serves clients.
+pub(super) const READING_LOG: &str = "reading its log";
 
-/// The driver's end of the monitor. When it is dropped, the thread ends.
+/// The driver's handle to the monitor thread. Dropping it stops the thread.
 #[derive(Debug)]
-pub(super) struct Monitor {
-    board: Arc<Board>,
-    told: Option<Instant>,
-    lag: Lag,
-    /// None only while the monitor is being dropped.
-    end: Option<oneshot::Sender<()>>,
+pub(super) struct MonitorHandle {
+    shared_state: Arc<MonitorState>,
+    last_published: Option<Instant>,
+    lag: ApplyLag,
+    /// Stops the monitor thread when it is dropped. `None` only while the monitor is being dropped.
+    stop: Option<oneshot::Sender<()>>,
     thread: Option<thread::JoinHandle<()>>,
 }
 
-impl Monitor {
-    /// Starts the thread. It looks at the disk of the directory `data`, and answers by HTTP at the address `http`.
+impl MonitorHandle {
+    /// Starts the monitor thread. It samples the disk that holds the directory `data`, and serves HTTP at the address
+    /// `http`.
     ///
     /// # Errors
     ///
-    /// The address is in use, or the system gives no thread.
+    /// Fails if the address cannot be bound, or if the thread cannot be started.
     pub(super) fn start(data: &Path, http: Option<SocketAddr>) -> Result<Self, ServeError> {
         let system = |source| ServeError::System { what: "monitor", source };
         let listener = http.map(listen).transpose()?;
-        let (seen, doing) = (Mutex::default(), Mutex::new(READING.to_owned()));
-        let (room, memory) = (watch::Sender::new(None), watch::Sender::new(None));
-        let board = Arc::new(Board { began: SystemTime::now(), seen, doing, room, memory });
+        let (snapshot, activity) = (Mutex::default(), Mutex::new(READING_LOG.to_owned()));
+        let (disk_space, memory) = (watch::Sender::new(None), watch::Sender::new(None));
+        let shared_state =
+            Arc::new(MonitorState { start_time: SystemTime::now(), snapshot, activity, disk_space, memory });
         let (end, ended) = oneshot::channel();
-        let (board_too, data, runtime) = (Arc::clone(&board), data.to_path_buf(), new_runtime()?);
-        let board_to_read = Arc::clone(&board);
-        let answers = move |path: String| ready(answer(&path, &board_to_read));
+        let (thread_shared, data, runtime) = (Arc::clone(&shared_state), data.to_path_buf(), new_runtime()?);
+        let http_shared = Arc::clone(&shared_state);
+        let handler = move |path: String| ready(route(&path, &http_shared));
         let thread = thread::Builder::new().name("sequor-monitor".to_owned()).spawn(move || {
             runtime.block_on(async {
                 tokio::select! {
                     _dropped = ended => {}
-                    () = look_at_the_machine(&board_too, data) => {}
-                    never = http::serve(listener, answers) => match never {},
+                    () = sample_resources(&thread_shared, data) => {}
+                    never = http::serve(listener, handler) => match never {},
                 }
             });
         });
         let thread = Some(thread.map_err(system)?);
-        Ok(Self { board, told: None, lag: Lag::default(), end: Some(end), thread })
+        Ok(Self { shared_state, last_published: None, lag: ApplyLag::default(), stop: Some(end), thread })
     }
 
-    /// Says what the broker does while it does not serve.
-    pub(super) fn say(&self, doing: &str) {
-        doing.clone_into(&mut self.board.doing.lock().unwrap_or_else(PoisonError::into_inner));
-        self.board.seen.lock().unwrap_or_else(PoisonError::into_inner).take();
+    /// Sets the activity to report while the broker is not serving.
+    pub(super) fn set_activity(&self, activity: &str) {
+        activity.clone_into(&mut self.shared_state.activity.lock().unwrap_or_else(PoisonError::into_inner));
+        self.shared_state.snapshot.lock().unwrap_or_else(PoisonError::into_inner).take();
     }
 
-    /// Whether it is time to say something again.
+    /// Returns whether the next status update is due.
     pub(super) fn is_due(&self) -> bool {
-        self.told.is_none_or(|told| told.elapsed() >= MONITORED_EVERY)
+        self.last_published.is_none_or(|published| published.elapsed() >= MONITOR_UPDATE_INTERVAL)
     }
 
-    /// The room on the disk, and the bytes of memory that the process has, at the last look.
-    pub(super) fn machine(&self) -> (Option<Room>, Option<u64>) {
-        (*self.board.room.borrow(), *self.board.memory.borrow())
+    /// Returns the last sampled disk space, and the process's memory usage in bytes.
+    pub(super) fn resource_usage(&self) -> (Option<DiskSpace>, Option<u64>) {
+        (*self.shared_state.disk_space.borrow(), *self.shared_state.memory.borrow())
     }
 
-    /// Puts this on the board, unless somebody is just reading there.
-    pub(super) fn tell(&mut self, mut seen: Seen) {
-        seen.is_behind = self.lag.is_behind(seen.at, seen.status.commit, seen.status.applied);
-        self.told = Some(seen.at);
-        if let Ok(mut place) = self.board.seen.try_lock() {
-            *place = Some(Arc::new(seen));
+    /// Publishes a status snapshot, unless a reader currently holds the lock.
+    pub(super) fn publish(&mut self, mut snapshot: StatusSnapshot) {
+        snapshot.is_behind =
+            self.lag.is_behind(snapshot.taken_at, snapshot.status.commit, snapshot.status.applied);
+        self.last_published = Some(snapshot.taken_at);
+        if let Ok(mut slot) = self.shared_state.snapshot.try_lock() {
+            *slot = Some(Arc::new(snapshot));
         }
     }
 }
 
-impl Drop for Monitor {
+impl Drop for MonitorHandle {
     fn drop(&mut self) {
-        drop(self.end.take());
+        drop(self.stop.take());
         let Some(thread) = self.thread.take() else { return };
-        let until = Instant::now() + LAST_ORDER_TIMEOUT;
+        let until = Instant::now() + THREAD_JOIN_TIMEOUT;
         while !thread.is_finished() && Instant::now() < until {
-            thread::sleep(LAST_ORDER_POLL);
+            thread::sleep(THREAD_JOIN_POLL_INTERVAL);
         }
         if thread.is_finished() && thread.join().is_err() {
             tracing::error!("the monitor panicked");
@@ -128,68 +135,70 @@ impl Drop for Monitor {
     }
 }
 
-/// Whether what was committed a while ago is applied.
+/// Detects whether the applied index lags behind the commit index.
 ///
-/// It notes one committed entry at a time, and the next one when that is applied. So it can be late by the time that it
-/// allows, and never calls a broker behind that is not.
+/// The detector samples one committed entry at a time, and takes the next sample when that entry is applied. So
+/// detection can be late by the allowed lag, but there are no false positives.
 #[derive(Debug, Default)]
-struct Lag {
-    noted: Option<(u64, Instant)>,
+struct ApplyLag {
+    sample: Option<(u64, Instant)>,
 }
 
-impl Lag {
+impl ApplyLag {
     fn is_behind(&mut self, now: Instant, commit: u64, applied: u64) -> bool {
-        let (index, since) = *self.noted.get_or_insert((commit, now));
+        let (index, since) = *self.sample.get_or_insert((commit, now));
         if index <= applied {
-            self.noted = Some((commit, now));
+            self.sample = Some((commit, now));
             return false;
         }
-        now.duration_since(since) >= APPLIED_WITHIN
+        now.duration_since(since) >= APPLY_LAG_MAX
     }
 }
 
 fn listen(address: SocketAddr) -> Result<TcpListener, ServeError> {
     let listener = TcpListener::bind(address).and_then(|listener| {
         listener.set_nonblocking(true)?;
-        tracing::info!(address = %listener.local_addr()?, "answers /metrics, /livez and /readyz by HTTP");
+        tracing::info!(address = %listener.local_addr()?, "serving /metrics, /livez and /readyz over HTTP");
         Ok(listener)
     });
     listener.map_err(|source| ServeError::Http { address, source })
 }
 
-/// What a monitor gets.
+/// Routes an HTTP request.
 ///
-/// | path | answer |
+/// | path | response |
 /// |---|---|
-/// | `/metrics` | 200, and the metrics as text for Prometheus. They hold no key and no record |
-/// | `/livez` | 200, or 503 if the broker's own thread is stuck: it has to be started again |
-/// | `/readyz` | 200 if the broker takes part, or 503 and what it waits for |
-fn answer(path: &str, board: &Board) -> Answer {
-    let or_503 = |said: Result<String, String>| match said {
-        Ok(said) => Answer::new(hyper::StatusCode::OK, said),
-        Err(said) => Answer::unavailable(said),
+/// | `/metrics` | 200, and the metrics in the Prometheus text format. They contain no keys or records |
+/// | `/livez` | 200, or 503 if the broker's thread is stuck and the broker must be restarted |
+/// | `/readyz` | 200 if the broker participates in the cluster, or 503 and what it is waiting for |
+fn route(path: &str, shared_state: &MonitorState) -> HttpResponse {
+    let or_503 = |body: Result<String, String>| match body {
+        Ok(body) => HttpResponse::new(hyper::StatusCode::OK, body),
+        Err(body) => HttpResponse::unavailable(body),
     };
     match path {
-        "/metrics" => Answer::metrics(metrics::text(board)),
-        "/livez" => or_503(board.fault().map_or(Ok("alive".to_owned()), Err)),
-        "/readyz" => or_503(board.readiness()),
-        _ => Answer::not_found("/metrics, /livez and /readyz"),
+        "/metrics" => HttpResponse::metrics(metrics::render(shared_state)),
+        "/livez" => or_503(shared_state.liveness_error().map_or(Ok("alive".to_owned()), Err)),
+        "/readyz" => or_503(shared_state.readiness()),
+        _ => HttpResponse::not_found("/metrics, /livez and /readyz"),
     }
 }
 
-async fn look_at_the_machine(board: &Board, data: PathBuf) {
-    let mut ticks = interval(ROOM_LOOKED_EVERY);
+async fn sample_resources(shared_state: &MonitorState, data: PathBuf) {
+    let mut ticks = interval(DISK_SPACE_POLL_INTERVAL);
     loop {
         ticks.tick().await;
-        let room = statvfs(&data).ok();
-        let room = room
-            .map(|disk| Room { free: disk.f_bavail * disk.f_frsize, size: disk.f_blocks * disk.f_frsize });
-        board.room.send_replace(room);
-        board.memory.send_replace(own_memory());
+        let disk_space = statvfs(&data).ok();
+        let disk_space = disk_space.map(|disk| DiskSpace {
+            free: disk.f_bavail * disk.f_frsize,
+            size: disk.f_blocks * disk.f_frsize,
+        });
+        shared_state.disk_space.send_replace(disk_space);
+        shared_state.memory.send_replace(own_memory());
     }
 }
 
-/// The memory of this process without the pages of files, such as the log. Bytes.
+/// Returns the resident memory of this process in bytes, excluding file-backed pages such as the log.
 fn own_memory() -> Option<u64> {
     let text = fs::read_to_string("/proc/self/statm").ok()?;
     let pages = |field| text.split(' ').nth(field)?.parse::<u64>().ok();
@@ -203,13 +212,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn behind_is_who_has_not_applied_in_a_second_what_was_committed() {
-        let (mut lag, start) = (Lag::default(), Instant::now());
+    fn broker_is_behind_if_a_committed_entry_is_not_applied_within_a_second() {
+        let (mut lag, start) = (ApplyLag::default(), Instant::now());
         let mut at = |ms, commit, applied| lag.is_behind(start + Duration::from_millis(ms), commit, applied);
-        assert!(!at(0, 10, 5) && !at(900, 90, 8), "it has a second");
+        assert!(!at(0, 10, 5) && !at(900, 90, 8), "one second of lag is allowed");
         assert!(at(1_000, 95, 9), "entry 10 is not applied yet");
-        assert!(!at(1_100, 99, 10), "now it is");
-        assert!(!at(2_000, 200, 98) && at(2_100, 200, 98), "the second begins anew with entry 99");
-        assert!(!at(2_200, 200, 200) && !at(60_000, 200, 200), "nothing is left");
+        assert!(!at(1_100, 99, 10), "entry 10 is applied");
+        assert!(!at(2_000, 200, 98) && at(2_100, 200, 98), "the timer restarts with entry 99");
+        assert!(!at(2_200, 200, 200) && !at(60_000, 200, 200), "all entries are applied");
     }
 }

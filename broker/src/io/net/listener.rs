@@ -1,101 +1,121 @@
-//! The listener: decides who may connect, in which role, and how many may connect at once.
+//! Accepts incoming connections: authenticates them, assigns their role, and enforces the connection limits.
 //!
 //! ```text
-//!  first packet ─► too many handshakes?  refused, or asked to prove its address
-//!               ─► TLS                   a certificate of one of the two authorities
-//!               ─► role                  what it asks to be is what its certificate allows (tls.rs)
-//!               ─► client                a session, if there is room for one more
-//!               └► peer                  an inbox; peers are never turned away for lack of room
+//!  first packet ─► too many handshakes?  rejected, or sent a QUIC Retry to validate its address
+//!               ─► TLS                   requires a certificate from the peer CA or the client CA
+//!               ─► role                  the certificate must allow the requested role (tls/mod.rs)
+//!               ─► client                served if below the connection limit
+//!               └► peer                  always served; the connection limit does not apply
 //! ```
 
 use std::{net::SocketAddr, rc::Rc};
 
 use quinn::{Connection, ConnectionError, Incoming};
-use sequor_transport::{close::Close, flaw::Flaw};
-use sequor_protocol::Obstacle;
+use sequor_protocol::ConnectionRejectReason;
+use sequor_transport::{cert_error::CertificateProblem, close_codes::CloseCode};
 use tokio::time::timeout;
 
-use crate::io::{broker::Broker, causes::with_causes, clients::client_connection, tls::{credentials, Role, chain_of, protocol_of}, limits::{HANDSHAKE_TIMEOUT, HANDSHAKES_BEFORE_RETRY, HANDSHAKES_MAX, HANDSHAKES_WITHOUT_LEADER}, peers::{peer_inbox, peer_link, Peers}};
+use crate::io::{
+    clients::connection,
+    error_chain::with_causes,
+    limits::{HANDSHAKE_TIMEOUT, HANDSHAKES_BEFORE_RETRY, HANDSHAKES_MAX, HANDSHAKES_WITHOUT_LEADER},
+    peers::{PeerConnections, inbound_connection, outbound_connection},
+    shared_broker_state::Broker,
+    tls::{ConnectionRole, chain_of, credentials, protocol_of},
+};
 
 /// The `tracing` target of this module's log lines.
 pub(in crate::io) const LOG_TARGET: &str = module_path!();
 
-/// Accepts callers until the socket is closed.
-pub(in crate::io) async fn listen(broker: Rc<Broker>, peers: Rc<Peers>) {
+/// Accepts connections until the socket is closed.
+pub(in crate::io) async fn listen(broker: Rc<Broker>, peers: Rc<PeerConnections>) {
     while let Some(incoming) = broker.network().endpoint.accept().await {
         let handshakes = broker.handshakes.count();
-        // Without a leader, all clients call again and again. They must not hold up the brokers that would elect one.
-        let most = if broker.core().leader().is_some() { HANDSHAKES_MAX } else { HANDSHAKES_WITHOUT_LEADER };
-        let is_refused = handshakes >= most && !peers.are_at(incoming.remote_address());
-        if is_refused || broker.is_stopping() {
+        // Without a leader, all clients keep reconnecting. Their handshakes must not delay the election.
+        let limit = if broker.core().leader().is_some() { HANDSHAKES_MAX } else { HANDSHAKES_WITHOUT_LEADER };
+        let is_rejected = handshakes >= limit && !peers.has_address(incoming.remote_address());
+        if is_rejected || broker.is_stopping() {
             incoming.refuse();
         } else if handshakes >= HANDSHAKES_BEFORE_RETRY && incoming.may_retry() {
-            // `may_retry` has just said that a retry is possible, so this cannot fail.
-            let _asked = incoming.retry();
+            // `may_retry` returned true, so this cannot fail.
+            let _retried = incoming.retry();
         } else {
-            let (broker_too, peers) = (Rc::clone(&broker), Rc::clone(&peers));
-            broker.spawn(async move { receive(&broker_too, &peers, incoming).await });
+            let (task_broker, peers) = (Rc::clone(&broker), Rc::clone(&peers));
+            broker.spawn(async move { handle_incoming(&task_broker, &peers, incoming).await });
         }
     }
 }
 
-async fn receive(broker: &Rc<Broker>, peers: &Peers, incoming: Incoming) {
+async fn handle_incoming(broker: &Rc<Broker>, peers: &PeerConnections, incoming: Incoming) {
     let address = incoming.remote_address();
     let handshake = broker.handshakes.enter();
-    let shaken = async { broker.network().accept(incoming)?.await };
-    let connection = match timeout(HANDSHAKE_TIMEOUT, shaken).await {
+    let connecting = async { broker.network().accept(incoming)?.await };
+    let connection = match timeout(HANDSHAKE_TIMEOUT, connecting).await {
         Ok(Ok(connection)) => connection,
-        Ok(Err(error)) => return tell_of_failure(broker, peers, address, &error),
-        Err(_) => return tracing::info!(%address, "a handshake took too long"),
+        Ok(Err(error)) => return log_handshake_failure(broker, peers, address, &error),
+        Err(_) => return tracing::info!(%address, "a handshake timed out"),
     };
     drop(handshake);
     let credentials = broker.network().credentials();
     let now = credentials.tls.time().now();
     let role = credentials.tls.role(protocol_of(&connection).as_deref(), &chain_of(&connection), now);
     if role.is_ok() {
-        broker.spawn(credentials::guard(broker.network().changes(), connection.clone(), now));
+        broker.spawn(credentials::close_when_untrusted(
+            broker.network().watch_credentials(),
+            connection.clone(),
+            now,
+        ));
     }
     match role {
-        Ok(Role::Client) => receive_client(broker, connection).await,
-        Ok(Role::Peer(peer)) if broker.has_dismissed(peer) => {
-            tracing::warn!(%peer, %address, "a broker was turned away that was removed from the cluster");
-            peer_link::dismiss(&connection);
+        Ok(ConnectionRole::Client) => accept_client(broker, connection).await,
+        Ok(ConnectionRole::Peer(peer)) if broker.is_removed_peer(peer) => {
+            tracing::warn!(%peer, %address, "rejected a broker that was removed from the cluster");
+            outbound_connection::close_as_removed(&connection);
         }
-        Ok(Role::Peer(peer)) => peer_inbox::serve(broker, peers, peer, connection).await,
-        Err(wrong) => {
-            tracing::warn!(%address, error = with_causes(&wrong), "a connection may not be what it asks to be");
-            Close::WrongRole.close(&connection, &with_causes(&wrong));
+        Ok(ConnectionRole::Peer(peer)) => inbound_connection::serve(broker, peers, peer, connection).await,
+        Err(error) => {
+            tracing::warn!(%address, error = with_causes(&error), "rejected a connection whose certificate does not \
+                allow the requested role");
+            CloseCode::WrongRole.close(&connection, &with_causes(&error));
         }
     }
 }
 
-/// Logs why a handshake failed: in plain words, if one side refused the certificate of the other.
-fn tell_of_failure(broker: &Broker, peers: &Peers, address: SocketAddr, error: &ConnectionError) {
-    let (flaw, error_too) = (Flaw::in_text(&error.to_string()), with_causes(error));
+/// Logs why a handshake failed, with an explanation if one side rejected the other's certificate.
+fn log_handshake_failure(
+    broker: &Broker,
+    peers: &PeerConnections,
+    address: SocketAddr,
+    error: &ConnectionError,
+) {
+    let (flaw, error_chain) = (CertificateProblem::from_message(&error.to_string()), with_causes(error));
     match (flaw, error) {
         (Some(flaw), ConnectionError::TransportError(_)) => {
-            tracing::warn!(%address, %flaw, error = error_too, "a caller was refused for its certificate");
-            if !peers.are_at(address) {
-                broker.turn_away(
-                    Obstacle::Certificate,
+            tracing::warn!(%address, %flaw, error = error_chain, "rejected a connection because of its certificate");
+            if !peers.has_address(address) {
+                broker.record_rejection(
+                    ConnectionRejectReason::Certificate,
                     format_args!("{} ({flaw})", address.ip().to_canonical()),
                 );
             }
         }
         (Some(flaw), _) => {
-            tracing::warn!(%address, %flaw, error = error_too, "a caller does not take this broker's certificate");
+            tracing::warn!(%address, %flaw, error = error_chain, "the remote end rejected this broker's certificate");
         }
-        (None, _) => tracing::info!(%address, error = error_too, "a handshake failed"),
+        (None, _) => tracing::info!(%address, error = error_chain, "a handshake failed"),
     }
 }
 
-async fn receive_client(broker: &Rc<Broker>, connection: Connection) {
-    if !broker.has_place(&chain_of(&connection)) {
+async fn accept_client(broker: &Rc<Broker>, connection: Connection) {
+    if !broker.has_connection_slot(&chain_of(&connection)) {
         tracing::warn!(client = %connection.remote_address(), limit = broker.network().clients_max,
-            "a client was turned away: `connections_max` is reached");
-        broker.turn_away(Obstacle::NoPlace, connection.remote_address().ip().to_canonical());
-        return Close::Busy.close(&connection, "too many clients are connected");
+            "rejected a client: `connections_max` is reached");
+        broker.record_rejection(
+            ConnectionRejectReason::TooManyClients,
+            connection.remote_address().ip().to_canonical(),
+        );
+        return CloseCode::Busy.close(&connection, "too many clients are connected");
     }
-    let _place = broker.clients.enter();
-    client_connection::serve(broker, connection).await;
+    let _slot = broker.clients.enter();
+    connection::serve(broker, connection).await;
 }

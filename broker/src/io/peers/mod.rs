@@ -1,98 +1,98 @@
-//! The connections from and to all peers. They follow the members of the cluster:
+//! The connections to and from all peers, which follow the cluster membership:
 //!
-//! | who | link to it | connections from it |
+//! | peer | outgoing link | incoming connections |
 //! |---|---|---|
-//! | a member | to its address in the state | let in |
-//! | was removed | ended, with the word that it was removed | the same |
-//! | not known yet | to where it called from | let in |
+//! | a member | to its address in the membership | accepted |
+//! | a removed member | closed with the code "removed" | closed with the same code |
+//! | not known yet | to the address it connected from | accepted |
 //!
-//! A new broker begins with the first members of the cluster, and may know none of the present ones. So the leader
-//! calls it, and it answers there.
+//! A new broker starts with the initial membership of the cluster, and may know none of the current members. So the
+//! leader connects to it, and it connects back to that address.
 
-pub(super) mod peer_link;
-pub(super) mod peer_inbox;
-pub(super) mod peer_hello;
-pub(super) mod peer_stream;
-pub(super) mod pins;
-pub(super) mod reach;
+pub(super) mod connectivity;
+pub(super) mod handshake;
+pub(super) mod inbound_connection;
+pub(super) mod outbound_connection;
+pub(super) mod peer_incarnations;
+pub(super) mod stream_framing;
 
 use std::{cell::RefCell, collections::BTreeMap, net::SocketAddr, rc::Rc, sync::Arc};
 
+use outbound_connection::{PeerLink, close_as_removed};
 use quinn::Connection;
-use sequor_transport::close::Close;
 use sequor_protocol::BrokerId;
-use sequor_state::cluster::members::Members;
+use sequor_state::cluster::members::ClusterMembership;
+use sequor_transport::close_codes::CloseCode;
 
-use super::broker::Broker;
-use peer_link::{PeerLink, dismiss};
+use super::shared_broker_state::Broker;
 use crate::core::PeerMessage;
 
-/// See the file's header.
+/// The outgoing links and the incoming connections of all peers.
 #[derive(Debug)]
-pub(super) struct Peers {
+pub(super) struct PeerConnections {
     broker: Rc<Broker>,
     links: RefCell<BTreeMap<BrokerId, Rc<PeerLink>>>,
     inbound: RefCell<BTreeMap<BrokerId, Connection>>,
-    /// The members that the links follow.
-    members: RefCell<Option<Arc<Members>>>,
+    /// The membership that the links were last updated to.
+    members: RefCell<Option<Arc<ClusterMembership>>>,
 }
 
-impl Peers {
-    /// Opens a link to each member that the broker knows.
-    pub(super) fn of(broker: &Rc<Broker>) -> Rc<Self> {
+impl PeerConnections {
+    /// Opens a link to each known member.
+    pub(super) fn start(broker: &Rc<Broker>) -> Rc<Self> {
         let (links, inbound, members) = Default::default();
         let peers = Self { broker: Rc::clone(broker), links, inbound, members };
         let members = Arc::clone(broker.core().state().members());
-        peers.follow(members);
+        peers.update_members(members);
         Rc::new(peers)
     }
 
-    /// Whether there is no peer.
+    /// Returns whether there are no peers.
     pub(super) fn is_empty(&self) -> bool {
         self.links.borrow().is_empty()
     }
 
-    /// The peers, each with whether there is a connection to it.
-    pub(super) fn connected_to(&self) -> Vec<(BrokerId, bool)> {
+    /// Returns each peer, and whether its link is connected.
+    pub(super) fn link_states(&self) -> Vec<(BrokerId, bool)> {
         self.links.borrow().iter().map(|(peer, link)| (*peer, link.is_up())).collect()
     }
 
-    /// Whether one of them calls from there.
-    pub(super) fn are_at(&self, place: SocketAddr) -> bool {
-        self.links.borrow().values().any(|link| link.is_at(place))
+    /// Returns whether this is a known address of any peer.
+    pub(super) fn has_address(&self, address: SocketAddr) -> bool {
+        self.links.borrow().values().any(|link| link.has_address(address))
     }
 
-    /// Queues a message for a peer. `false` if it was dropped.
+    /// Queues a message for a peer. Returns `false` if it was dropped.
     pub(super) fn send(&self, peer: BrokerId, message: &PeerMessage) -> bool {
         self.links.borrow().get(&peer).is_some_and(|link| link.send(message))
     }
 
-    /// Changes the links if the members have changed.
-    pub(super) fn follow(&self, members: Arc<Members>) {
+    /// Updates the links if the membership has changed.
+    pub(super) fn update_members(&self, members: Arc<ClusterMembership>) {
         if self.members.borrow().as_ref().is_some_and(|known| Arc::ptr_eq(known, &members)) {
             return;
         }
         let own = self.broker.id();
-        for peer in members.iter().map(|seated| &seated.member).filter(|member| member.id != own) {
+        for peer in members.iter().map(|entry| &entry.member).filter(|member| member.id != own) {
             let known = self.links.borrow().get(&peer.id).cloned();
             match known {
-                Some(link) => link.move_to(&peer.address),
+                Some(link) => link.set_address(&peer.address),
                 None => self.open(peer.id, &peer.address),
             }
         }
         self.links.borrow_mut().retain(|peer, link| {
-            let stays = !members.has_left(*peer);
-            if !stays {
-                link.dismiss();
+            let keep = !members.has_left(*peer);
+            if !keep {
+                link.mark_removed();
             }
-            stays
+            keep
         });
         self.inbound.borrow_mut().retain(|peer, connection| {
-            let stays = !members.has_left(*peer);
-            if !stays {
-                dismiss(connection);
+            let keep = !members.has_left(*peer);
+            if !keep {
+                close_as_removed(connection);
             }
-            stays
+            keep
         });
         self.members.replace(Some(members));
     }
@@ -100,20 +100,21 @@ impl Peers {
     fn open(&self, peer: BrokerId, address: &str) {
         let link = Rc::new(PeerLink::new(peer, address));
         self.links.borrow_mut().insert(peer, Rc::clone(&link));
-        self.broker.spawn(link.keep_up(Rc::clone(&self.broker)));
+        self.broker.spawn(link.maintain(Rc::clone(&self.broker)));
     }
 
-    /// Notes that a peer has connected to this broker, in this life of its process. Ends its earlier connection.
-    pub(super) fn connected(&self, peer: BrokerId, life: u64, connection: &Connection) {
+    /// Records an incoming connection from a peer with the boot ID `boot_id`, and closes the peer's previous
+    /// connection.
+    pub(super) fn record_inbound(&self, peer: BrokerId, boot_id: u64, connection: &Connection) {
         if let Some(older) = self.inbound.borrow_mut().insert(peer, connection.clone()) {
-            Close::Replaced.close(&older, "a newer connection took its place");
+            CloseCode::Replaced.close(&older, "replaced by a newer connection");
         }
         let from = connection.remote_address();
         if !self.links.borrow().contains_key(&peer) {
             self.open(peer, &from.to_string());
         }
         if let Some(link) = self.links.borrow().get(&peer) {
-            link.peer_lives(life, from);
+            link.record_inbound(boot_id, from);
         }
     }
 }

@@ -1,4 +1,4 @@
 //! Integration with the operating system: signals, and notifications to a service manager.
 
 pub mod signals;
-pub(super) mod service;
+pub(super) mod systemd_notify;

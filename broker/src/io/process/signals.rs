@@ -1,19 +1,19 @@
-//! The signals of a process that runs one broker.
+//! Signal handling for a process that runs one broker.
 //!
-//! | signal | what the broker does |
+//! | signal | effect |
 //! |---|---|
-//! | SIGTERM, SIGINT | hands leadership over, answers what it can, syncs, ends. While it reads its log: ends at once |
-//! | the same signal again | ends at once |
-//! | SIGHUP | stops if it was started from a terminal, which is now gone; else reads its certificates again |
-//! | SIGHUP or SIGINT, if ignored at the start (`nohup`, `&` in a script) | goes on |
-//! | SIGUSR1, SIGUSR2 | goes on: these mean something to other programs, and by default they would end this one |
-//! | SIGCHLD | as process 1 of a container: reaps ended processes that nobody else waits for |
+//! | SIGTERM, SIGINT | transfers leadership, sends pending responses, fsyncs, exits. During startup: exits at once |
+//! | the same signal again | exits immediately |
+//! | SIGHUP | shuts down if started from a terminal, which is now gone; otherwise reloads the certificates |
+//! | SIGHUP or SIGINT, if ignored at startup (`nohup`, `&` in a script) | none |
+//! | SIGUSR1, SIGUSR2 | none: other programs use them, and the default action would terminate the broker |
+//! | SIGCHLD | as PID 1 of a container: reaps orphaned processes |
 //!
-//! The broker can end at once at any moment without losing data; only its clients are not told. All other
-//! signals have their default effect.
+//! Exiting at any moment loses no data; the only cost is that clients are not notified. All other signals have their
+//! default effect.
 //!
-//! A thread of its own handles the signals, because the broker's thread may read the log for minutes, or wait
-//! for a disk.
+//! A dedicated thread handles the signals, because the broker's thread may read the log for minutes, or block on a
+//! disk.
 
 use std::{
     fs::{self, File},
@@ -35,44 +35,46 @@ use tokio::{
     time::timeout,
 };
 
-use super::service::{EXTEND_EVERY, Line};
+use super::systemd_notify::{NotifySocket, TIMEOUT_EXTENSION_INTERVAL};
 
-/// A repeated signal within this time counts as the same signal: it was sent both to the process and to its
-/// group.
-const SAME_SIGNAL: Duration = Duration::from_millis(200);
-/// A shell adds this to the number of the signal that ended a program, and uses the sum as the exit code.
-const SIGNALLED: i32 = 128;
+/// A second stop signal within this window is ignored as a duplicate, because one signal can be sent both to the
+/// process and to its process group.
+const DUPLICATE_SIGNAL_WINDOW: Duration = Duration::from_millis(200);
+/// By shell convention, the exit code of a program that a signal ended is this value plus the signal number.
+const SIGNAL_EXIT_BASE: i32 = 128;
 
-/// What the program does before [`exit`] ends it.
-static BEFORE_EXIT: OnceLock<fn()> = OnceLock::new();
+/// The hook that [`exit`] runs first.
+static EXIT_HOOK: OnceLock<fn()> = OnceLock::new();
 
-/// Has [`exit`] call this first. A program whose log passes a queue empties it there. It must return soon.
-pub fn before_exit(last_words: fn()) {
-    BEFORE_EXIT.get_or_init(|| last_words);
+/// Registers a hook that [`exit`] runs first, for example to flush a log queue. The hook must return quickly. Only the
+/// first registration takes effect.
+pub fn set_exit_hook(hook: fn()) {
+    EXIT_HOOK.get_or_init(|| hook);
 }
 
-/// Ends the process with this code, and waits for no other thread.
+/// Runs the exit hook and terminates the process with this code, without waiting for other threads.
 pub fn exit(code: i32) -> ! {
-    if let Some(last_words) = BEFORE_EXIT.get() {
-        last_words();
+    if let Some(hook) = EXIT_HOOK.get() {
+        hook();
     }
     process::exit(code)
 }
 
-/// The link between the signal thread and the broker.
+/// The channels through which the signal thread notifies the broker.
 #[derive(Debug)]
-pub(in crate::io) struct Signals {
-    /// Completes when the broker is to stop.
+pub(in crate::io) struct SignalBridge {
+    /// Completes when the broker must shut down.
     pub(in crate::io) stop: oneshot::Receiver<()>,
-    /// Whether the broker serves. If so, a signal tells it to stop; before that, a signal ends the process.
-    pub(in crate::io) serves: Arc<AtomicBool>,
-    /// Told of each SIGHUP that does not stop the broker.
+    /// Whether the broker is serving. If so, a signal shuts it down gracefully; before that, a signal exits the
+    /// process.
+    pub(in crate::io) is_serving: Arc<AtomicBool>,
+    /// Notified on each SIGHUP that does not stop the broker.
     pub(in crate::io) hangups: Arc<Notify>,
 }
 
 /// The listeners for all handled signals.
 #[derive(Debug)]
-struct Listeners {
+struct SignalStreams {
     terminate: Signal,
     interrupt: Option<Signal>,
     hangup: Option<Signal>,
@@ -81,50 +83,53 @@ struct Listeners {
     child: Signal,
 }
 
-impl Signals {
-    /// Handles the signals of this process from now on.
+impl SignalBridge {
+    /// Installs the signal handlers of this process.
     ///
     /// # Errors
-    /// If the system cannot start a thread, or cannot report signals.
-    pub(in crate::io) fn take() -> io::Result<Self> {
-        let (tell, stop) = oneshot::channel();
-        let serves = Arc::new(AtomicBool::new(false));
+    /// Fails if the thread cannot be started or a handler cannot be registered.
+    pub(in crate::io) fn install() -> io::Result<Self> {
+        let (stop_sender, stop) = oneshot::channel();
+        let is_serving = Arc::new(AtomicBool::new(false));
         let hangups = Arc::new(Notify::new());
         let runtime = runtime::Builder::new_current_thread().enable_all().build()?;
         let listeners = {
             let _context = runtime.enter();
-            Listeners::new()?
+            SignalStreams::new()?
         };
-        let (serves_too, hangups_too) = (Arc::clone(&serves), Arc::clone(&hangups));
+        let (thread_is_serving, thread_hangups) = (Arc::clone(&is_serving), Arc::clone(&hangups));
         let thread = thread::Builder::new().name("sequor-signals".to_owned());
-        thread.spawn(move || runtime.block_on(listeners.obey(tell, &serves_too, &hangups_too)))?;
-        Ok(Self { stop, serves, hangups })
+        thread.spawn(move || {
+            runtime.block_on(listeners.run(stop_sender, &thread_is_serving, &thread_hangups));
+        })?;
+        Ok(Self { stop, is_serving, hangups })
     }
 }
 
-impl Listeners {
+impl SignalStreams {
     fn new() -> io::Result<Self> {
         Ok(Self {
             terminate: signal(SignalKind::terminate())?,
-            interrupt: unless_ignored(SignalKind::interrupt())?,
-            hangup: unless_ignored(SignalKind::hangup())?,
+            interrupt: listen_unless_ignored(SignalKind::interrupt())?,
+            hangup: listen_unless_ignored(SignalKind::hangup())?,
             user_1: signal(SignalKind::user_defined1())?,
             user_2: signal(SignalKind::user_defined2())?,
             child: signal(SignalKind::child())?,
         })
     }
 
-    async fn obey(mut self, tell: oneshot::Sender<()>, serves: &AtomicBool, hangups: &Notify) {
+    async fn run(mut self, stop_sender: oneshot::Sender<()>, is_serving: &AtomicBool, hangups: &Notify) {
         // Check this now, because the terminal may be gone when SIGHUP comes.
         let has_terminal = File::open("/dev/tty").is_ok();
-        let mut tell = Some(tell);
-        let mut told = Instant::now();
-        let service = Line::from_environment();
+        let mut stop_sender = Some(stop_sender);
+        let mut stop_requested_at = Instant::now();
+        let service = NotifySocket::from_environment();
         loop {
-            let kind = match timeout(EXTEND_EVERY, self.next()).await {
+            let kind = match timeout(TIMEOUT_EXTENSION_INTERVAL, self.next()).await {
                 Ok(kind) => kind,
-                Err(_) if serves.load(Ordering::Relaxed) => continue,
-                // Reading a long log has no time limit.
+                Err(_) if is_serving.load(Ordering::Relaxed) => continue,
+                // The broker is still starting. Reading a long log has no time limit, so ask the service manager for
+                // more time.
                 Err(_) => {
                     service.extend();
                     continue;
@@ -139,31 +144,32 @@ impl Listeners {
                 }
                 kind if kind == SignalKind::hangup() && !has_terminal => {
                     tracing::info!(
-                        "SIGHUP: the certificates are read again; the configuration is read only at a start"
+                        "SIGHUP: reloading the certificates; the configuration is read only at startup"
                     );
                     hangups.notify_one();
                     continue;
                 }
                 kind if kind == SignalKind::user_defined1() || kind == SignalKind::user_defined2() => {
-                    tracing::info!(signal = kind.as_raw_value(), "this signal does nothing");
+                    tracing::info!(signal = kind.as_raw_value(), "ignoring this signal");
                     continue;
                 }
                 _ => {}
             }
-            match tell.take() {
-                Some(tell) if serves.load(Ordering::Relaxed) => {
-                    let _ended = tell.send(());
-                    told = Instant::now();
+            match stop_sender.take() {
+                Some(stop_sender) if is_serving.load(Ordering::Relaxed) => {
+                    let _ended = stop_sender.send(());
+                    stop_requested_at = Instant::now();
                 }
                 Some(_) => {
-                    tracing::info!("stopped before it served");
+                    tracing::info!("stopped during startup");
                     exit(0);
                 }
                 // A service manager may send SIGHUP right after SIGTERM, because shells need it.
-                None if told.elapsed() < SAME_SIGNAL || kind == SignalKind::hangup() => {}
+                None if stop_requested_at.elapsed() < DUPLICATE_SIGNAL_WINDOW
+                    || kind == SignalKind::hangup() => {}
                 None => {
-                    tracing::warn!("told to stop again: ending at once");
-                    exit(SIGNALLED + kind.as_raw_value());
+                    tracing::warn!("received a second stop signal: exiting immediately");
+                    exit(SIGNAL_EXIT_BASE + kind.as_raw_value());
                 }
             }
         }
@@ -172,8 +178,8 @@ impl Listeners {
     async fn next(&mut self) -> SignalKind {
         tokio::select! {
             _ = self.terminate.recv() => SignalKind::terminate(),
-            () = received(&mut self.interrupt) => SignalKind::interrupt(),
-            () = received(&mut self.hangup) => SignalKind::hangup(),
+            () = wait_for_signal(&mut self.interrupt) => SignalKind::interrupt(),
+            () = wait_for_signal(&mut self.hangup) => SignalKind::hangup(),
             _ = self.user_1.recv() => SignalKind::user_defined1(),
             _ = self.user_2.recv() => SignalKind::user_defined2(),
             _ = self.child.recv() => SignalKind::child(),
@@ -181,22 +187,21 @@ impl Listeners {
     }
 }
 
-/// Whether the parent process made this program ignore the signal with this number, as `nohup` does.
+/// Returns whether the signal with this number is ignored, for example because the process was started by `nohup`.
 fn is_ignored(number: i32) -> bool {
-    // The status has one bit for each signal, from number 1 on. Without `/proc`, assume that no signal is
-    // ignored.
+    // The mask has one bit per signal, starting at signal 1. Without `/proc`, assume that no signal is ignored.
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
     let ignored = mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).unwrap_or(0);
     ignored & 1 << (number - 1) != 0
 }
 
-fn unless_ignored(kind: SignalKind) -> io::Result<Option<Signal>> {
+fn listen_unless_ignored(kind: SignalKind) -> io::Result<Option<Signal>> {
     (!is_ignored(kind.as_raw_value())).then(|| signal(kind)).transpose()
 }
 
-/// Waits for a signal. Waits for ever if the signal is ignored. Cancel safe.
-async fn received(signal: &mut Option<Signal>) {
+/// Waits for a signal. Never completes if the signal is ignored. Cancel safe.
+async fn wait_for_signal(signal: &mut Option<Signal>) {
     match signal {
         Some(signal) => _ = signal.recv().await,
         None => pending().await,

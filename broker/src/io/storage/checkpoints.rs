@@ -1,237 +1,279 @@
-//! The checkpoints of a running broker, and the newest one that a start can use.
+//! Writes the checkpoints of a running broker, and loads the newest usable one at startup.
 //!
-//! A checkpoint holds the state after one entry. A start reads it and applies only the entries behind it. The log keeps
-//! what the older of two checkpoints needs (`retention.rs` in the core). So one that cannot be written or read costs
-//! time at the next start, and nothing else. If all are lost, the broker fetches one from another (`repair.rs`). A
-//! checkpoint also holds a table of the old segments of the log, so that a start need not read them either.
+//! A checkpoint holds the state machine after one entry. At startup the broker loads it and applies only the later
+//! entries. The log retains what the older of two checkpoints needs (`retention.rs` in the core). So a checkpoint that
+//! cannot be written or read only makes the next start slower. If all checkpoints are lost, the broker fetches one from
+//! a peer (`repair.rs`). A checkpoint also holds a table of the old log segments, so that startup need not read them
+//! either.
 //!
 //! ```text
-//!   driver: the state after entry N, frozen ──► keeper: sections ─► checkpoint-N, synced ─► read back ─► pruned
+//!   driver: frozen state after entry N ──► worker: sections ─► checkpoint-N, fsynced ─► read back ─► pruned
 //! ```
 //!
-//! To freeze the state costs a few pointers. The keeper, a thread of its own, writes it.
+//! The driver takes an immutable copy of the state, which copies only a few pointers. A dedicated thread writes that
+//! copy to disk.
 
 use std::{io, sync::Arc};
 
 use sequor_wal::{
-    Checkpoint, CheckpointError, Disk, Haste, Index, Removal, SyncError, has_log, sections::FileError,
+    Checkpoint, CheckpointError, DeleteSegmentsTask, Disk, Index, IoPriority, SyncError, has_log,
+    sections_file::MultiSectionFileError,
 };
 
-use crate::io::{DataError, causes::with_causes, host::DiskFailure, worker::{Order, Worker}};
-use crate::core::{CHECKPOINTS_KEPT, Core, Needs, SaveError, Start};
+use crate::{
+    core::{BrokerCore, CHECKPOINTS_KEPT, CoreStartupState, LogRetentionBounds, SaveCheckpointError},
+    io::{
+        DataDirError,
+        error_chain::with_causes,
+        host_environment::DiskFailurePolicy,
+        worker_thread::{BlockingTask, WorkerThread},
+    },
+};
 
-/// A checkpoint is due after so much log, however few entries that is: a start reads what lies behind the checkpoint.
-/// Bytes.
-const LOG_BYTES: u64 = 256 << 20;
-/// A large state is written less often: the log has to grow by this many times the size of the last checkpoint. Count.
-const LOG_PER_STATE: u64 = 2;
+/// A checkpoint is due after this many bytes of log, regardless of the number of entries, because startup reads the log
+/// after the checkpoint.
+const CHECKPOINT_INTERVAL_BYTES: u64 = 256 << 20;
+/// Between two checkpoints, the log must grow by this multiple of the last checkpoint's size, so that a large state is
+/// written less often.
+const LOG_TO_CHECKPOINT_SIZE_RATIO: u64 = 2;
 
-/// Writes a checkpoint after so many entries, or after so much log. If one is damaged, it writes a new one at once.
+/// Schedules a checkpoint after a number of entries or bytes of log, and immediately if a checkpoint is corrupt.
 #[derive(Debug)]
-pub(in crate::io) struct Checkpoints {
-    keeper: Worker<Keeping>,
+pub(in crate::io) struct Checkpointer {
+    worker: WorkerThread<CheckpointTask>,
     disk: Arc<dyn Disk>,
-    every: u64,
-    /// The newest one, or the one that is being written.
-    newest: Index,
-    /// How much log this broker had written when that one was frozen, and how much it has to write until the next.
-    /// Bytes.
-    written: u64,
-    until_next: u64,
+    interval_entries: u64,
+    /// The index of the newest checkpoint, or of the one being written.
+    newest_index: Index,
+    /// The total bytes that this broker had written to the log when it started the newest checkpoint.
+    log_bytes_at_checkpoint: u64,
+    interval_bytes: u64,
     is_busy: bool,
-    /// A checkpoint is damaged.
-    has_damaged: bool,
-    /// Why the last checkpoint failed. None if it succeeded.
+    /// Whether a checkpoint on disk is corrupt.
+    has_corrupt: bool,
+    /// The error of the last checkpoint, or `None` if it succeeded.
     pub(in crate::io) error: Option<String>,
 }
 
-/// What a broker needs for that: where, how often, and which one there is.
+/// The initial settings and state of the checkpointer: the disk, the interval in entries, and the newest index.
 #[derive(Debug)]
-pub(in crate::io) struct Schedule {
+pub(in crate::io) struct CheckpointSchedule {
     pub(in crate::io) disk: Arc<dyn Disk>,
-    pub(in crate::io) every: u64,
-    pub(in crate::io) newest: Index,
-    /// Whether there is one that cannot be read.
-    pub(in crate::io) has_damaged: bool,
+    pub(in crate::io) interval_entries: u64,
+    pub(in crate::io) newest_index: Index,
+    /// Whether a checkpoint on disk cannot be read.
+    pub(in crate::io) has_corrupt: bool,
 }
 
-impl Checkpoints {
-    pub(in crate::io) fn start(schedule: Schedule, ends: DiskFailure) -> io::Result<Self> {
-        let Schedule { disk, every, newest, has_damaged } = schedule;
-        let (keeper, until_next) = (Worker::start(ends)?, LOG_BYTES);
+impl Checkpointer {
+    pub(in crate::io) fn start(
+        schedule: CheckpointSchedule,
+        on_failure: DiskFailurePolicy,
+    ) -> io::Result<Self> {
+        let CheckpointSchedule { disk, interval_entries: every, newest_index: newest, has_corrupt } =
+            schedule;
+        let (worker, interval_bytes) = (WorkerThread::start(on_failure)?, CHECKPOINT_INTERVAL_BYTES);
         Ok(Self {
-            keeper,
+            worker,
             disk,
-            every,
-            newest,
-            written: 0,
-            until_next,
+            interval_entries: every,
+            newest_index: newest,
+            log_bytes_at_checkpoint: 0,
+            interval_bytes,
             is_busy: false,
-            has_damaged,
+            has_corrupt,
             error: None,
         })
     }
 
-    /// Notes that a checkpoint on the disk is damaged. From now on, the log has to hold what the others need.
-    pub(in crate::io) fn handle_damage(&mut self, core: &mut Core) {
-        self.has_damaged = true;
-        core.forget_checkpoints();
+    /// Records that a checkpoint on disk is corrupt. From now on, the log must retain what the remaining checkpoints
+    /// need.
+    pub(in crate::io) fn handle_corruption(&mut self, core: &mut BrokerCore) {
+        self.has_corrupt = true;
+        core.invalidate_checkpoints();
     }
 
-    /// Begins the next checkpoint if it is due, and has the part of the log removed that nobody needs any more.
-    pub(in crate::io) fn look(&mut self, core: &mut Core) {
-        while let Some(report) = self.keeper.try_report() {
+    /// Handles the results of the checkpoint thread, deletes log segments that are no longer needed, and starts a
+    /// checkpoint if one is due.
+    pub(in crate::io) fn poll(&mut self, core: &mut BrokerCore) {
+        while let Some(report) = self.worker.try_next_result() {
             self.is_busy = false;
             let (needs, bytes) = match report {
-                Ok(Kept::Saved { needs, bytes }) => (needs, bytes),
-                Ok(Kept::Removed { segments }) => {
-                    core.handle_removed(segments);
+                Ok(CheckpointOutcome::Saved { retention_bounds: needs, bytes }) => (needs, bytes),
+                Ok(CheckpointOutcome::Removed { segments }) => {
+                    core.handle_segments_removed(segments);
                     continue;
                 }
-                Ok(Kept::Failed(error)) => {
+                Ok(CheckpointOutcome::Failed(error)) => {
                     self.error = Some(error);
                     continue;
                 }
                 Err(_) => continue,
             };
             self.error = None;
-            self.until_next = LOG_BYTES.max(bytes * LOG_PER_STATE);
+            self.interval_bytes = CHECKPOINT_INTERVAL_BYTES.max(bytes * LOG_TO_CHECKPOINT_SIZE_RATIO);
             if let Some(removal) = core.handle_checkpoint(needs) {
-                self.give(Keeping::Remove(removal));
+                self.submit(CheckpointTask::Remove(removal));
             }
         }
         let written = core.log().counters().block_bytes;
-        let every = if written >= self.written + self.until_next { 1 } else { self.every };
-        let (newest, every) = if self.has_damaged { (0, 1) } else { (self.newest, every) };
+        let every = if written >= self.log_bytes_at_checkpoint + self.interval_bytes {
+            1
+        } else {
+            self.interval_entries
+        };
+        let (newest, every) = if self.has_corrupt { (0, 1) } else { (self.newest_index, every) };
         if self.is_busy || !core.is_checkpoint_due(newest, every) {
             return;
         }
-        (self.newest, self.written) = (core.applied_index(), written);
-        let first = std::mem::take(&mut self.has_damaged).then(|| core.first_checkpoint().into());
+        (self.newest_index, self.log_bytes_at_checkpoint) = (core.applied_index(), written);
+        let first = std::mem::take(&mut self.has_corrupt).then(|| core.initial_checkpoint().into());
         match core.freeze() {
             Ok(state) => {
-                let haste = if core.is_held_by_checkpoints() { Haste::at_once() } else { Haste::default() };
-                self.give(Keeping::Save { state: state.into(), disk: Arc::clone(&self.disk), haste, first });
+                let priority = if core.needs_checkpoint_to_free_space() {
+                    IoPriority::high()
+                } else {
+                    IoPriority::default()
+                };
+                self.submit(CheckpointTask::Save {
+                    state: state.into(),
+                    disk: Arc::clone(&self.disk),
+                    priority,
+                    initial_checkpoint: first,
+                });
             }
-            Err(error) => tracing::warn!(error = with_causes(&error), "no checkpoint is written"),
+            Err(error) => tracing::warn!(error = with_causes(&error), "cannot write a checkpoint"),
         }
     }
 
-    fn give(&mut self, order: Keeping) {
-        self.keeper.give(order);
+    fn submit(&mut self, task: CheckpointTask) {
+        self.worker.submit(task);
         self.is_busy = true;
     }
 }
 
-/// What the keeper does.
+/// A task for the checkpoint thread.
 #[derive(Debug)]
-enum Keeping {
-    /// Writes a state. With the `first` one, it also replaces what cannot be read. There is haste if somebody waits for
-    /// the room that this makes.
-    Save { state: Box<Start>, disk: Arc<dyn Disk>, haste: Haste, first: Option<Box<Checkpoint>> },
-    /// Removes segments.
-    Remove(Removal),
+enum CheckpointTask {
+    /// Writes a checkpoint. If the initial checkpoint is passed in `initial_checkpoint`, also deletes the unreadable
+    /// checkpoints and, if necessary, rewrites the initial one. `priority` is high (unthrottled) if the broker needs
+    /// this checkpoint to free disk space.
+    Save {
+        state: Box<CoreStartupState>,
+        disk: Arc<dyn Disk>,
+        priority: IoPriority,
+        initial_checkpoint: Option<Box<Checkpoint>>,
+    },
+    /// Deletes segments.
+    Remove(DeleteSegmentsTask),
 }
 
-/// What the keeper has done.
+/// The result of a task of the checkpoint thread.
 #[derive(Debug)]
-enum Kept {
-    /// It has written a state of this size. Bytes.
-    Saved { needs: Needs, bytes: u64 },
-    /// It has removed so many files. Count.
+enum CheckpointOutcome {
+    /// A checkpoint of `bytes` bytes was written.
+    Saved { retention_bounds: LogRetentionBounds, bytes: u64 },
+    /// `segments` segment files were deleted.
     Removed { segments: u64 },
-    /// It could not write a state, for this reason.
+    /// The checkpoint could not be written, for the given reason.
     Failed(String),
 }
 
-impl Order for Keeping {
-    type Report = Kept;
-    const WORKER: &'static str = "sequor-keeper";
-    const IS_AWAITED: bool = false;
+impl BlockingTask for CheckpointTask {
+    type Output = CheckpointOutcome;
+    const THREAD_NAME: &'static str = "sequor-checkpoint";
+    const IS_LATENCY_SENSITIVE: bool = false;
 
-    fn carry_out(&self) -> Result<Kept, SyncError> {
-        let (state, disk, haste, first) = match self {
-            Self::Save { state, disk, haste, first } => (state, &**disk, haste, first),
+    fn execute(&self) -> Result<CheckpointOutcome, SyncError> {
+        let (state, disk, priority, first) = match self {
+            Self::Save { state, disk, priority, initial_checkpoint: first } => {
+                (state, &**disk, priority, first)
+            }
             Self::Remove(removal) => {
                 let segments = removal.run()?;
-                tracing::info!(segments, "the log begins later: nobody needs the files before that");
-                return Ok(Kept::Removed { segments });
+                tracing::info!(segments, "deleted log segments that are no longer needed");
+                return Ok(CheckpointOutcome::Removed { segments });
             }
         };
-        let save = || -> Result<Kept, SaveError> {
-            let (needs, bytes) = state.save(disk, haste)?;
-            first.as_ref().map_or(Ok(()), |first| replace_damaged(disk, state.index(), first))?;
+        let save = || -> Result<CheckpointOutcome, SaveCheckpointError> {
+            let (needs, bytes) = state.save(disk, priority)?;
+            first.as_ref().map_or(Ok(()), |first| replace_corrupt(disk, state.index(), first))?;
             Checkpoint::prune(disk, CHECKPOINTS_KEPT)?;
-            tracing::debug!(index = state.index(), bytes, "a checkpoint is written");
-            Ok(Kept::Saved { needs, bytes })
+            tracing::debug!(index = state.index(), bytes, "wrote a checkpoint");
+            Ok(CheckpointOutcome::Saved { retention_bounds: needs, bytes })
         };
         Ok(save().unwrap_or_else(|error| {
             let error = with_causes(&error);
-            tracing::warn!(error, "no checkpoint is written: the next start reads more of the log");
-            Kept::Failed(error)
+            tracing::warn!(error, "cannot write a checkpoint; the next start will replay more of the log");
+            CheckpointOutcome::Failed(error)
         }))
     }
 }
 
-/// Removes the checkpoints that cannot be read, and writes the first one again if it is one of them. The one at `good`
+/// Deletes unreadable checkpoints, and rewrites the initial checkpoint if it is one of them. The checkpoint at `good`
 /// was just written.
-fn replace_damaged(disk: &dyn Disk, good: Index, first: &Checkpoint) -> Result<(), CheckpointError> {
+fn replace_corrupt(disk: &dyn Disk, good: Index, first: &Checkpoint) -> Result<(), CheckpointError> {
     for index in Checkpoint::list(disk)?.into_iter().filter(|index| *index != good) {
         let Err(error) = Checkpoint::load(disk, index) else { continue };
-        tracing::warn!(index, error = told(&error), "a damaged checkpoint is replaced");
+        tracing::warn!(index, error = describe(&error), "replacing a corrupt checkpoint");
         match index {
-            0 => first.save(disk, &Haste::at_once())?,
+            0 => first.save(disk, &IoPriority::high())?,
             index => Checkpoint::remove(disk, index)?,
         }
     }
     Ok(())
 }
 
-/// What is wrong with a checkpoint. That the broker must not run does not belong here: it does without this one.
-fn told(error: &CheckpointError) -> String {
+/// Formats a checkpoint error without its usual advice not to start the broker, because the broker can run without this
+/// checkpoint.
+fn describe(error: &CheckpointError) -> String {
     match error {
-        CheckpointError::File(FileError::Damaged(damage)) => damage.to_string(),
+        CheckpointError::File(MultiSectionFileError::Corrupt(damage)) => damage.to_string(),
         other => with_causes(other),
     }
 }
 
-/// A state from which a broker can start.
-pub(in crate::io) struct Newest {
-    pub(in crate::io) start: Start,
-    /// Whether a newer one could not be read.
-    pub(in crate::io) has_damaged: bool,
+/// The state that a broker starts from.
+pub(in crate::io) struct LoadedCheckpoint {
+    pub(in crate::io) start: CoreStartupState,
+    /// Whether a newer checkpoint could not be read.
+    pub(in crate::io) has_corrupt: bool,
 }
 
-/// The newest state in a data directory that can be read.
+/// Loads the newest readable checkpoint in a data directory.
 ///
 /// # Errors
 ///
-/// If there is none.
-pub(in crate::io) fn newest(disk: &dyn Disk) -> Result<Newest, DataError> {
-    let mut has_damaged = false;
+/// Fails if no checkpoint can be read.
+pub(in crate::io) fn load_newest(disk: &dyn Disk) -> Result<LoadedCheckpoint, DataDirError> {
+    let mut has_corrupt = false;
     for index in Checkpoint::list(disk)? {
-        let read = || -> Result<Start, DataError> {
-            let checkpoint = Checkpoint::load(disk, index)?.ok_or(DataError::NoGenesis)?;
-            Ok(Start::read(&checkpoint)?)
+        let read = || -> Result<CoreStartupState, DataDirError> {
+            let checkpoint = Checkpoint::load(disk, index)?.ok_or(DataDirError::NoCheckpoint)?;
+            Ok(CoreStartupState::from_checkpoint(&checkpoint)?)
         };
         match read() {
-            Ok(start) => return Ok(Newest { start, has_damaged }),
+            Ok(start) => return Ok(LoadedCheckpoint { start, has_corrupt }),
             Err(error) if index > 0 => {
-                has_damaged = true;
+                has_corrupt = true;
                 let error = match &error {
-                    DataError::Checkpoint(error) => told(error),
+                    DataDirError::Checkpoint(error) => describe(error),
                     other => with_causes(other),
                 };
-                tracing::warn!(index, error, "a checkpoint cannot be used; this start reads more of the log");
+                tracing::warn!(
+                    index,
+                    error,
+                    "skipping an unusable checkpoint; startup will replay more of the log"
+                );
             }
-            Err(DataError::Checkpoint(CheckpointError::File(FileError::Damaged(damage)))) => {
-                return Err(DataError::StateLost(damage.to_string()));
+            Err(DataDirError::Checkpoint(CheckpointError::File(MultiSectionFileError::Corrupt(damage)))) => {
+                return Err(DataDirError::NoUsableCheckpoint(damage.to_string()));
             }
             Err(error) => return Err(error),
         }
     }
-    match has_log(disk).map_err(DataError::List)? {
-        true => Err(DataError::StateLost("it has no checkpoint".into())),
-        false => Err(DataError::NoGenesis),
+    match has_log(disk).map_err(DataDirError::List)? {
+        true => Err(DataDirError::NoUsableCheckpoint("it has no checkpoint".into())),
+        false => Err(DataDirError::NoCheckpoint),
     }
 }

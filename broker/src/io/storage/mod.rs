@@ -1,9 +1,9 @@
 //! Maintenance of the data directory: checkpoints, scrubs, and repair from peers.
 
+pub(super) mod background_scrub;
 pub(super) mod checkpoints;
-pub(super) mod scrubs;
+pub(super) mod data_loss_marker;
+pub(super) mod log_capacity_message;
 pub(super) mod repair;
+pub(super) mod repair_mode;
 pub(super) mod repair_requests;
-pub(super) mod recovering;
-pub(super) mod bar;
-pub(super) mod growth;

@@ -1,22 +1,23 @@
-//! How a broker repairs itself with the help of the others. No operator has to act.
+//! Automatic repair of a broker's data from its peers, in the spirit of protocol-aware recovery (Alagappan et al., FAST
+//! 2018). No operator has to act.
 //!
 //! ```text
-//!  damage ─► the broker leaves its core ─► what is missing? ─► peers ─► the file anew ─► the broker starts again
+//!  corruption ─► stop the core ─► find what is missing ─► fetch it from peers ─► rewrite the file ─► restart
 //! ```
 //!
-//! | what is damaged | what the others give | what proves that it is right |
+//! | corrupt or lost | fetched from peers | verified by |
 //! |---|---|---|
-//! | a segment of the log | the entries | the chain of the first good entry behind the gap |
-//! | all checkpoints | a state, and the log that it needs | the state's own hash, and the chain of the log |
-//! | the vote | their terms, all of them | nothing: `core/replica/lost_vote.rs` says why it is safe |
-//! | the newest part of the log | their terms, all of them, and the best of their logs | the same |
-//! | nothing, but the leader's log begins too late | a state, and the log that it needs | as for a checkpoint |
+//! | a log segment | the entries | the chain checksum of the first intact entry after the gap |
+//! | all checkpoints | a checkpoint, and the log that it needs | the checkpoint's hash, and the log's chain checksum |
+//! | the vote | the terms of all members | nothing: `core/replica/lost_vote_recovery.rs` explains why this is safe |
+//! | the tail of the log | the terms of all members, and the most up-to-date log | as for the vote |
+//! | nothing, but the leader has trimmed past this log | a snapshot | as for a checkpoint |
 //!
-//! One damaged checkpoint of two needs no repair by others: the running broker writes a new one (`checkpoints.rs`), and
-//! it writes a vote again of which one copy is good.
+//! If only one of two checkpoints is corrupt, no peer is needed: the running broker writes a new one
+//! (`checkpoints.rs`). It also rewrites the vote file if one of the two copies in it is intact.
 //!
-//! A broker that repairs itself has no core ([`RecoveringBroker`]). It waits for the others as long as one of them may
-//! have what it needs, and says for whom.
+//! During a repair the broker has no core ([`RecoveringBroker`]). It waits as long as any peer may have the data that
+//! it needs, and reports which peers it is waiting for.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -27,8 +28,9 @@ use std::{
 
 use sequor_protocol::BrokerId;
 use sequor_wal::{
-    Damage, Disk, Entry, Gap, Identity, OpenError, Position, Repair, RepairError, Settings, Source,
-    SyncError, TruncatedLog, Vote, inspect, installation, lose_end,
+    BrokerIdentity, CorruptionDetails, Disk, Entry, EntryId, LogRestorer, LogSettings, MissingEntryRange,
+    OpenError, RepairError, RepairPlan, RepairSource, SyncError, Vote, inspect, mark_end_lost,
+    snapshot_install,
 };
 use thiserror::Error;
 use tokio::{
@@ -36,88 +38,105 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use crate::io::{DataError, ServeError, host::Host, limits::{LEADER_ANSWERS_WITHIN, REOPEN_PAUSE, REOPEN_TIMEOUT}, monitor::Monitor, opening::{self, Ground}};
-use super::{recovering::{RecoveringBroker, Retries}, repair_requests};
+use super::{
+    repair_mode::{RecoveringBroker, RepairRetries},
+    repair_requests,
+};
 use crate::{
     config::Config,
     core::{
-        Loss, LostVote, Start,
-        applied::snapshot::{Next, Snapshot},
+        CoreStartupState, DataLossEstimate, VoteRecovery,
+        applied_state::snapshot::{Snapshot, SnapshotInstallStep},
+    },
+    io::{
+        DataDirError, ServeError,
+        host_environment::HostEnvironment,
+        limits::{LEADER_RESPONSE_TIMEOUT, REOPEN_BACKOFF, REOPEN_TIMEOUT},
+        monitor::MonitorHandle,
+        startup::{self, StartupResources},
     },
 };
 
 /// The `tracing` target of this module's log lines.
 pub(in crate::io) const LOG_TARGET: &str = module_path!();
 
-/// What the broker needs the others for.
+/// A fault that a broker can repair only with data from its peers.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(in crate::io) enum Fault {
-    /// Segments of the log are damaged.
-    Log(Vec<Damage>),
-    /// The newest part of the log is lost.
-    End(Damage),
-    /// No state can be read that goes with the log.
-    State,
+pub(in crate::io) enum RepairableFault {
+    /// Log segments are corrupt.
+    Log(Vec<CorruptionDetails>),
+    /// The tail of the log is lost.
+    LostTail(CorruptionDetails),
+    /// No readable checkpoint matches the log.
+    Checkpoint,
     /// The vote is lost.
-    Vote(Damage, Box<LostVote>),
-    /// Nothing is damaged, but the log ends before that of this leader begins.
+    Vote(CorruptionDetails, Box<VoteRecovery>),
+    /// Nothing is corrupt, but the given leader has trimmed the entries that this broker needs next, so it needs a
+    /// snapshot.
     Behind(BrokerId),
 }
 
-impl Fault {
-    /// Whether a broker can have it again after it was cured.
+impl RepairableFault {
+    /// Returns whether the fault can recur after a successful repair.
     pub(in crate::io) fn may_recur(&self) -> bool {
         matches!(self, Self::Behind(_))
     }
 }
 
-/// Why a broker stays as it is.
+/// The reason why a repair failed.
 #[derive(Debug, Error)]
-pub(in crate::io) enum Failure {
-    /// The broker is alone.
-    #[error("there is no other broker that has the log")]
-    Alone,
-    /// All others have answered, and have lost their checkpoints, too.
-    #[error("no other broker has a readable checkpoint either: docs/operations.md says how to go on")]
-    Stateless,
-    /// All other brokers have answered.
+pub(in crate::io) enum RepairFailure {
+    /// The broker has no peers.
+    #[error("there is no other broker to fetch an intact copy of the log from")]
+    NoPeers,
+    /// All peers responded, and have lost their checkpoints too.
     #[error(
-        "no broker has a good copy of the entries {first} to {last} in {file} any more. They held {loss}. Keep all data \
-         directories as they are: docs/operations.md says how to go on"
+        "neither this broker nor any other has a readable checkpoint: see docs/operations.md for how to \
+         proceed"
     )]
-    Lost {
-        /// The segment here.
+    NoCheckpoint,
+    /// All peers responded, and none has an intact copy of the entries.
+    #[error(
+        "no broker has an intact copy of entries {first} to {last} in {file}. They contained {loss}. Leave all data \
+         directories unchanged, and see docs/operations.md for how to proceed"
+    )]
+    EntriesLost {
+        /// The local segment file.
         file: String,
-        /// The first entry that is missing.
+        /// The index of the first missing entry.
         first: u64,
-        /// The last one.
+        /// The index of the last missing entry.
         last: u64,
-        /// What they were.
-        loss: Box<Loss>,
+        /// A summary of what the entries contained.
+        loss: Box<DataLossEstimate>,
     },
-    /// The segment could not be written, or nobody can tell what it held.
+    /// The segment could not be written, or its range of entries is unknown.
     #[error(transparent)]
     Repair(#[from] RepairError),
     /// The disk failed.
     #[error(transparent)]
     Disk(#[from] SyncError),
-    /// This broker cannot reach the others.
-    #[error("the other brokers cannot be asked")]
+    /// This broker cannot open its data directory or its socket for the repair.
+    #[error("cannot contact the other brokers")]
     Start(#[from] Box<ServeError>),
 }
 
 impl ServeError {
-    /// What ended the broker, if the others can help.
-    pub(in crate::io) fn fault(&self) -> Option<Fault> {
+    /// Returns the fault that stopped the broker, if its peers can help to repair it.
+    pub(in crate::io) fn repairable_fault(&self) -> Option<RepairableFault> {
         match self {
-            Self::Damaged(damages) => Some(Fault::Log(damages.clone())),
-            Self::Behind { leader } => Some(Fault::Behind(*leader)),
+            Self::Corrupt(corruptions) => Some(RepairableFault::Log(corruptions.clone())),
+            Self::NeedsSnapshot { leader } => Some(RepairableFault::Behind(*leader)),
             Self::Data { source, .. } => match source {
-                DataError::Log(OpenError::Damaged(damage)) => Some(Fault::Log(vec![damage.clone()])),
-                DataError::Log(OpenError::EndLost(damage)) => Some(Fault::End(damage.clone())),
-                DataError::StateLost(_) => Some(Fault::State),
-                DataError::VoteDamaged { damage, lost_vote, .. } => {
-                    Some(Fault::Vote(damage.clone(), lost_vote.clone()))
+                DataDirError::Log(OpenError::Corrupt(corruption)) => {
+                    Some(RepairableFault::Log(vec![corruption.clone()]))
+                }
+                DataDirError::Log(OpenError::EndLost(corruption)) => {
+                    Some(RepairableFault::LostTail(corruption.clone()))
+                }
+                DataDirError::NoUsableCheckpoint(_) => Some(RepairableFault::Checkpoint),
+                DataDirError::VoteCorrupt { damage: corruption, lost_vote, .. } => {
+                    Some(RepairableFault::Vote(corruption.clone(), lost_vote.clone()))
                 }
                 _ => None,
             },
@@ -126,439 +145,490 @@ impl ServeError {
     }
 }
 
-/// Repairs what ails this broker. Waits for the other brokers as long as they may help.
+/// Repairs a fault. Waits for the peers as long as any of them may be able to help.
 ///
 /// # Errors
 ///
-/// See [`Failure`]. What is damaged is unchanged.
+/// Returns a [`RepairFailure`] if no peer has the data or the local disk fails. The corrupt data is left unchanged.
 pub(in crate::io) async fn repair(
     config: &Config,
-    host: &dyn Host,
-    monitor: &Monitor,
-    fault: &Fault,
-) -> Result<(), Failure> {
-    let Ground { disk, identity, start, pins, credentials, endpoint_config, socket } =
+    host: &dyn HostEnvironment,
+    monitor: &MonitorHandle,
+    fault: &RepairableFault,
+) -> Result<(), RepairFailure> {
+    let StartupResources { disk, identity, checkpoint: start, pins, credentials, endpoint_config, socket } =
         prepare(config, host).await?;
     let start = start.map(|newest| newest.start).ok();
-    let met = pins.peers().collect();
-    let network = opening::network(config, socket, endpoint_config, credentials).map_err(Box::new)?;
+    let known_peers = pins.peers().collect();
+    let network = startup::network(config, socket, endpoint_config, credentials).map_err(Box::new)?;
     let recovering = RecoveringBroker::new(Arc::clone(&disk), &identity, network, pins).map_err(Box::new)?;
     if let Some(start) = &start {
-        recovering.know(start.state().members().iter().map(|seated| &seated.member));
+        recovering.add_members(start.state().members().iter().map(|entry| &entry.member));
     }
     let is_alone = start.is_some() && recovering.peers().is_empty();
-    let settings = opening::log_settings(config, &*disk);
-    let case = Case { recovering: Rc::clone(&recovering), disk, identity, settings, start, met };
-    let retries = |doing: &str| Retries::new(monitor, host, doing);
-    let mended = match fault {
-        Fault::Vote(_, lost_vote) => {
-            case.vote_again(LostVote::clone(lost_vote), &mut retries("has lost its vote and asks for terms"))
-                .await
-        }
-        _ if is_alone => Err(Failure::Alone),
-        Fault::Log(damages) => case.mend_all(damages, &mut retries("repairs its log")).await,
-        Fault::End(_) => {
-            case.regain_end(&mut retries("has lost the newest part of its log and asks for it")).await
-        }
-        Fault::Behind(leader) => {
-            case.follow(*leader, &mut retries("is far behind, and asks its leader for a state and a log"))
-                .await
-        }
-        Fault::State => case.find_state(&mut retries("has no readable checkpoint and asks for one")).await,
+    let settings = startup::log_settings(config, &*disk);
+    let repairer = Repairer {
+        recovering: Rc::clone(&recovering),
+        disk,
+        identity,
+        settings,
+        checkpoint: start,
+        known_peers,
     };
-    recovering.leave().await;
-    mended
+    let retries = |activity: &str| RepairRetries::new(monitor, host, activity);
+    let result = match fault {
+        RepairableFault::Vote(_, lost_vote) => {
+            repairer
+                .recover_vote(
+                    VoteRecovery::clone(lost_vote),
+                    &mut retries("recovering its lost vote from the other brokers"),
+                )
+                .await
+        }
+        _ if is_alone => Err(RepairFailure::NoPeers),
+        RepairableFault::Log(corruptions) => {
+            repairer.repair_segments(corruptions, &mut retries("repairing its log")).await
+        }
+        RepairableFault::LostTail(_) => {
+            repairer.recover_tail(&mut retries("recovering the lost tail of its log")).await
+        }
+        RepairableFault::Behind(leader) => {
+            repairer.fetch_leader_snapshot(*leader, &mut retries("fetching a snapshot from the leader")).await
+        }
+        RepairableFault::Checkpoint => {
+            repairer.recover_checkpoint(&mut retries("fetching a checkpoint, because none is readable")).await
+        }
+    };
+    recovering.close().await;
+    result
 }
 
-/// Opens everything but the log. What this process had open before may take a moment to be free.
-async fn prepare(config: &Config, host: &dyn Host) -> Result<Ground, Box<ServeError>> {
+/// Acquires all startup resources except the log. Retries while this process is still releasing them from its previous
+/// run of the broker.
+async fn prepare(config: &Config, host: &dyn HostEnvironment) -> Result<StartupResources, Box<ServeError>> {
     let until = Instant::now() + REOPEN_TIMEOUT;
     loop {
-        match opening::prepare(config, host) {
-            Err(error) if error.is_in_use() && Instant::now() < until => sleep(REOPEN_PAUSE).await,
+        match startup::prepare(config, host) {
+            Err(error) if error.is_in_use() && Instant::now() < until => sleep(REOPEN_BACKOFF).await,
             prepared => return prepared.map_err(Box::new),
         }
     }
 }
 
-/// One broker, and what it still has.
-struct Case {
+/// Runs the repairs of one broker, using the data that it still has.
+struct Repairer {
     recovering: Rc<RecoveringBroker>,
     disk: Arc<dyn Disk>,
-    identity: Identity,
-    settings: Settings,
-    /// The newest state that can be read.
-    start: Option<Start>,
-    /// The brokers that this one ever had to do with.
-    met: Vec<BrokerId>,
+    identity: BrokerIdentity,
+    settings: LogSettings,
+    /// The newest readable checkpoint.
+    checkpoint: Option<CoreStartupState>,
+    /// All peers that this broker has ever connected to.
+    known_peers: Vec<BrokerId>,
 }
 
 /// Entries that were fetched and verified, in order.
 #[derive(Default)]
-struct Fetched(std::collections::VecDeque<Entry>);
+struct FetchedEntries(std::collections::VecDeque<Entry>);
 
-impl Source for Fetched {
-    fn entries(&mut self, gap: Gap) -> io::Result<Vec<Entry>> {
-        let entry = self.0.pop_front().filter(|entry| entry.index == gap.after.index + 1);
+impl RepairSource for FetchedEntries {
+    fn entries(&mut self, gap: MissingEntryRange) -> io::Result<Vec<Entry>> {
+        let entry = self.0.pop_front().filter(|entry| entry.index == gap.prev_entry.index + 1);
         entry.map(|entry| vec![entry]).ok_or(io::ErrorKind::NotFound.into())
     }
 }
 
-/// Does something that blocks, on another thread.
-async fn aside<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    spawn_blocking(work).await.expect("it does not panic")
+/// Runs a blocking function on another thread.
+async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+    spawn_blocking(work).await.expect("the blocking task does not panic")
 }
 
-impl Case {
-    /// Repairs these segments, and all others that are damaged: a start would find them one after the other.
-    async fn mend_all(&self, damages: &[Damage], retries: &mut Retries<'_>) -> Result<(), Failure> {
+impl Repairer {
+    /// Repairs the given segments and all other corrupt ones, which restarts would otherwise find one at a time.
+    async fn repair_segments(
+        &self,
+        corruptions: &[CorruptionDetails],
+        retries: &mut RepairRetries<'_>,
+    ) -> Result<(), RepairFailure> {
         let disk = Arc::clone(&self.disk);
-        let found = aside(move || inspect(&*disk)).await;
-        let mut files: BTreeSet<_> = damages.iter().map(|damage| damage.file.clone()).collect();
+        let found = run_blocking(move || inspect(&*disk)).await;
+        let mut files: BTreeSet<_> = corruptions.iter().map(|corruption| corruption.file.clone()).collect();
         if let Ok(inspection) = found {
-            files.extend(inspection.damaged_segments().map(|damage| damage.file.clone()));
+            files.extend(inspection.corrupt_segments().map(|corruption| corruption.file.clone()));
         }
         for file in files {
-            self.mend_or_lose(self.before(&file), &file, retries).await?;
+            self.repair_segment_or_mark_tail_lost(self.entry_id_before(&file), &file, retries).await?;
         }
         Ok(())
     }
 
-    /// Repairs a segment. If nothing tells what it held, it was the newest one. The next start then asks all others for
-    /// their logs.
-    async fn mend_or_lose(
+    /// Repairs a segment. If the segment's index range cannot be determined, it must be the newest segment. The tail of
+    /// the log is then marked as lost, and the next startup recovers it from the peers.
+    async fn repair_segment_or_mark_tail_lost(
         &self,
-        start: Position,
+        start: EntryId,
         file: &str,
-        retries: &mut Retries<'_>,
-    ) -> Result<(), Failure> {
-        match self.mend(start, file, retries).await {
-            Err(Failure::Repair(RepairError::Unknown { .. })) => {
+        retries: &mut RepairRetries<'_>,
+    ) -> Result<(), RepairFailure> {
+        match self.repair_segment(start, file, retries).await {
+            Err(RepairFailure::Repair(RepairError::UnknownRange { .. })) => {
                 tracing::warn!(
                     file,
-                    "nothing tells what this file held; all others are asked for their logs"
+                    "the contents of this file are unknown; recovering the tail of the log from all peers"
                 );
-                self.lose_end().await
+                self.mark_tail_lost().await
             }
-            mended => mended,
+            result => result,
         }
     }
 
-    /// The last entry before a segment. If the file is gone, the newest checkpoint remembers it.
-    fn before(&self, file: &str) -> Position {
-        let known =
-            |start: &Start| start.segments().and_then(|table| table.before(file)).unwrap_or(start.position());
-        self.start.as_ref().map_or_else(|| Position::start(&self.identity.cluster), known)
+    /// Returns the ID of the last entry before the segment `file`. The newest checkpoint records it, even if the file
+    /// is gone.
+    fn entry_id_before(&self, file: &str) -> EntryId {
+        let known = |start: &CoreStartupState| {
+            start.segments().and_then(|table| table.position_before(file)).unwrap_or(start.position())
+        };
+        self.checkpoint.as_ref().map_or_else(|| EntryId::start(&self.identity.cluster), known)
     }
 
-    async fn lose_end(&self) -> Result<(), Failure> {
+    async fn mark_tail_lost(&self) -> Result<(), RepairFailure> {
         let disk = Arc::clone(&self.disk);
-        Ok(aside(move || lose_end(&*disk)).await?)
+        Ok(run_blocking(move || mark_end_lost(&*disk)).await?)
     }
 
-    /// Repairs a segment. If it is missing, `start` is the entry after which the log begins.
-    async fn mend(&self, start: Position, file: &str, retries: &mut Retries<'_>) -> Result<(), Failure> {
+    /// Repairs the segment `file`. If the file is missing, its entries are assumed to follow the entry `start`.
+    async fn repair_segment(
+        &self,
+        start: EntryId,
+        file: &str,
+        retries: &mut RepairRetries<'_>,
+    ) -> Result<(), RepairFailure> {
         let (disk, identity, name) = (Arc::clone(&self.disk), self.identity.clone(), file.to_owned());
-        let plan = aside(move || Repair::plan(&*disk, &identity, start, &name)).await?;
-        if !plan.knows_end() {
-            self.lose_end().await?;
+        let plan = run_blocking(move || RepairPlan::plan(&*disk, &identity, start, &name)).await?;
+        if !plan.is_end_known() {
+            self.mark_tail_lost().await?;
         }
-        let mut fetched = Fetched::default();
+        let mut fetched = FetchedEntries::default();
         for gap in plan.gaps() {
-            let (first, last) = (gap.after.index + 1, gap.until.index);
+            let (first, last) = (gap.prev_entry.index + 1, gap.last_entry.index);
             tracing::warn!(
                 file = plan.file(),
                 first,
                 last,
-                "entries are damaged; they are fetched from the other brokers"
+                "entries are corrupt; fetching them from the other brokers"
             );
             match self.fetch(gap, retries).await {
                 Some(entries) => fetched.0.extend(entries),
                 None => {
-                    let loss = self.start.as_ref().map(|start| Loss::of(start, first, last, plan.held()));
+                    let loss = self
+                        .checkpoint
+                        .as_ref()
+                        .map(|start| DataLossEstimate::estimate(start, first, last, plan.salvaged()));
                     let loss = loss.unwrap_or_default().into();
-                    return Err(Failure::Lost { file: plan.file(), first, last, loss });
+                    return Err(RepairFailure::EntriesLost { file: plan.file(), first, last, loss });
                 }
             }
         }
         let (file, disk) = (plan.file(), Arc::clone(&self.disk));
-        let written = aside(move || plan.write(&*disk, &mut fetched)).await?;
-        tracing::warn!(file, fetched = written, "the log is repaired");
+        let written = run_blocking(move || plan.write(&*disk, &mut fetched)).await?;
+        tracing::warn!(file, fetched = written, "repaired the log");
         Ok(())
     }
 
-    /// Fetches the entries of a gap, from whoever has them. `None` if nobody does.
-    async fn fetch(&self, gap: Gap, retries: &mut Retries<'_>) -> Option<Vec<Entry>> {
-        let (mut entries, mut at, mut wrong) = (Vec::new(), gap.after, 0);
-        while at != gap.until {
+    /// Fetches the entries of a gap from any peer that has them. Returns `None` if no peer does.
+    async fn fetch(&self, gap: MissingEntryRange, retries: &mut RepairRetries<'_>) -> Option<Vec<Entry>> {
+        let (mut entries, mut at, mut mismatches) = (Vec::new(), gap.prev_entry, 0);
+        while at != gap.last_entry {
             let peers = self.recovering.peers();
-            let (mut found, mut silent) = (Vec::new(), BTreeMap::new());
-            for peer in peers.iter().cycle().skip(wrong).take(peers.len()) {
-                let missing = Gap { after: at, ..gap };
+            let (mut found, mut unreachable) = (Vec::new(), BTreeMap::new());
+            for peer in peers.iter().cycle().skip(mismatches).take(peers.len()) {
+                let missing = MissingEntryRange { prev_entry: at, ..gap };
                 match self
                     .recovering
-                    .ask(*peer, async |way| repair_requests::entries(way, missing).await)
+                    .request(*peer, async |connection| {
+                        repair_requests::fetch_entries(connection, missing).await
+                    })
                     .await
                 {
-                    Ok(answer) if answer.is_empty() => {}
-                    Ok(answer) => {
-                        found = answer;
+                    Ok(response) if response.is_empty() => {}
+                    Ok(response) => {
+                        found = response;
                         break;
                     }
-                    Err(why) => _ = silent.insert(*peer, why),
+                    Err(reason) => _ = unreachable.insert(*peer, reason),
                 }
             }
             if found.is_empty() {
-                if silent.is_empty() {
+                if unreachable.is_empty() {
                     return None;
                 }
-                retries.wait(&silent).await;
+                retries.wait(&unreachable).await;
             }
             for entry in found {
-                if entry.index != at.index + 1 || entry.term < at.term || entry.index > gap.until.index {
+                if entry.index != at.index + 1 || entry.term < at.term || entry.index > gap.last_entry.index {
                     break;
                 }
-                at = at.then(&entry);
+                at = at.advance(&entry);
                 entries.push(entry);
             }
-            if at.index == gap.until.index && at != gap.until {
-                // They do not lead to the next good entry. Another broker may have the right ones.
-                wrong += 1;
-                if wrong > peers.len() {
+            if at.index == gap.last_entry.index && at != gap.last_entry {
+                // The entries' chained checksum does not match the next intact entry. Another peer may have the right
+                // ones.
+                mismatches += 1;
+                if mismatches > peers.len() {
                     return None;
                 }
-                (at, entries) = (gap.after, Vec::new());
+                (at, entries) = (gap.prev_entry, Vec::new());
             }
         }
         Some(entries)
     }
 
-    /// Fetches a state, and what it needs of the log. The vote and the identity stay.
-    async fn find_state(&self, retries: &mut Retries<'_>) -> Result<(), Failure> {
+    /// Fetches a checkpoint, and the part of the log that it needs. The vote and the identity are kept.
+    async fn recover_checkpoint(&self, retries: &mut RepairRetries<'_>) -> Result<(), RepairFailure> {
         loop {
             let (peers, mut missing) = (self.recovering.peers(), BTreeMap::new());
             for peer in &peers {
-                match self.recovering.ask(*peer, repair_requests::state).await {
+                match self.recovering.request(*peer, repair_requests::fetch_checkpoint).await {
                     Ok(None) => {}
-                    Ok(Some(image)) => match self.take_state(*peer, &image, retries).await? {
+                    Ok(Some(snapshot)) => match self.install_snapshot(*peer, &snapshot, retries).await? {
                         Ok(()) => return Ok(()),
-                        Err(why) => _ = missing.insert(*peer, why),
+                        Err(reason) => _ = missing.insert(*peer, reason),
                     },
-                    Err(why) => _ = missing.insert(*peer, why),
+                    Err(reason) => _ = missing.insert(*peer, reason),
                 }
             }
             if missing.is_empty() && !peers.is_empty() {
-                return Err(Failure::Stateless);
+                return Err(RepairFailure::NoCheckpoint);
             }
             retries.wait(&missing).await;
         }
     }
 
-    /// Asks a leader for its state, and for the part of the log that this state needs. If the leader cannot help, the
-    /// broker starts again with its old log: the others may need its vote. The next leader tells it whether it is still
-    /// behind.
-    async fn follow(&self, leader: BrokerId, retries: &mut Retries<'_>) -> Result<(), Failure> {
-        let until = Instant::now() + LEADER_ANSWERS_WITHIN;
-        let own = self.start.as_ref().map_or(0, Start::index);
-        let why = loop {
-            match self.recovering.ask(leader, repair_requests::state).await {
-                Ok(Some(image)) if image.index > own => match self.take_state(leader, &image, retries).await?
-                {
-                    Ok(()) => return Ok(()),
-                    Err(why) => break why,
-                },
-                Ok(_) => break "it has no newer state that can be read".to_owned(),
-                Err(why) if Instant::now() >= until => break why,
-                Err(why) => retries.wait(&BTreeMap::from([(leader, why)])).await,
+    /// Fetches a snapshot from the leader. If the leader cannot provide one, the broker restarts with its old log,
+    /// because the peers may need its vote for an election. The next leader then tells it whether it still needs a
+    /// snapshot.
+    async fn fetch_leader_snapshot(
+        &self,
+        leader: BrokerId,
+        retries: &mut RepairRetries<'_>,
+    ) -> Result<(), RepairFailure> {
+        let until = Instant::now() + LEADER_RESPONSE_TIMEOUT;
+        let own = self.checkpoint.as_ref().map_or(0, CoreStartupState::index);
+        let reason = loop {
+            match self.recovering.request(leader, repair_requests::fetch_checkpoint).await {
+                Ok(Some(snapshot)) if snapshot.index > own => {
+                    match self.install_snapshot(leader, &snapshot, retries).await? {
+                        Ok(()) => return Ok(()),
+                        Err(reason) => break reason,
+                    }
+                }
+                Ok(_) => break "it has no newer readable checkpoint".to_owned(),
+                Err(reason) if Instant::now() >= until => break reason,
+                Err(reason) => retries.wait(&BTreeMap::from([(leader, reason)])).await,
             }
         };
-        tracing::warn!(%leader, why, "this broker is still behind, and looks for a leader that can help");
+        tracing::warn!(%leader, reason, "this broker is still behind; looking for a leader that can send a snapshot");
         Ok(())
     }
 
-    /// Uses a state that came from another broker, and fetches what it needs of the log. The inner error says why that
-    /// was of no use.
-    async fn take_state(
+    /// Installs a checkpoint from a peer, and fetches the part of the log that it needs. The inner error describes why
+    /// the checkpoint was unusable.
+    async fn install_snapshot(
         &self,
         peer: BrokerId,
-        image: &Snapshot,
-        retries: &mut Retries<'_>,
-    ) -> Result<Result<(), String>, Failure> {
-        let until = image.index;
-        tracing::warn!(index = until, from = %peer, "a checkpoint was fetched from another broker");
-        let mut next = aside({
+        snapshot: &Snapshot,
+        retries: &mut RepairRetries<'_>,
+    ) -> Result<Result<(), String>, RepairFailure> {
+        let until = snapshot.index;
+        tracing::warn!(index = until, from = %peer, "fetched a checkpoint from another broker");
+        let mut next = run_blocking({
             let (disk, identity) = (Arc::clone(&self.disk), self.identity.clone());
-            let (image, settings) = (image.clone(), self.settings.clone());
-            move || image.take(&disk, &identity, settings)
+            let (snapshot, settings) = (snapshot.clone(), self.settings.clone());
+            move || snapshot.install(&disk, &identity, settings)
         })
         .await?;
-        while let Next::Receive(reception) = next {
-            let gap = Gap { after: reception.reached, until: reception.until };
-            let entries =
-                self.recovering.ask(peer, async |way| repair_requests::entries(way, gap).await).await;
+        while let SnapshotInstallStep::Receive(reception) = next {
+            let gap = MissingEntryRange {
+                prev_entry: reception.last_received,
+                last_entry: reception.last_expected,
+            };
+            let entries = self
+                .recovering
+                .request(peer, async |connection| repair_requests::fetch_entries(connection, gap).await)
+                .await;
             next = match entries {
-                Ok(entries) if !entries.is_empty() => aside(move || reception.take(entries)).await?,
-                Ok(_) => Next::Useless("the other broker does not have the log any more".into()),
-                Err(why) => Next::Useless(why),
+                Ok(entries) if !entries.is_empty() => run_blocking(move || reception.append(entries)).await?,
+                Ok(_) => SnapshotInstallStep::Unusable("the other broker no longer has the log".into()),
+                Err(reason) => SnapshotInstallStep::Unusable(reason),
             };
         }
         Ok(match next {
-            Next::Start => {
-                tracing::warn!(index = until, "this broker has a state again");
+            SnapshotInstallStep::Done => {
+                tracing::warn!(index = until, "installed the checkpoint");
                 Ok(())
             }
-            Next::Lengthen { before } => {
-                let first = Repair::segment_before(&*self.disk);
+            SnapshotInstallStep::Backfill { prev_entry: before } => {
+                let first = RepairPlan::segment_before(&*self.disk);
                 let failed =
                     |source| SyncError { operation: "list", file: "the data directory".into(), source };
                 if let Some(file) = first.map_err(failed)? {
-                    self.mend(before, &file, retries).await?;
+                    self.repair_segment(before, &file, retries).await?;
                 }
                 Err("its checkpoint needs more of the log".into())
             }
-            Next::Useless(why) => Err(why),
-            Next::Receive(_) => unreachable!("the loop has ended"),
+            SnapshotInstallStep::Unusable(reason) => Err(reason),
+            SnapshotInstallStep::Receive(_) => unreachable!("the loop has ended"),
         })
     }
 
-    /// Waits until everybody has answered who may know what this broker has promised.
-    async fn hear_all(&self, lost_vote: &mut LostVote, retries: &mut Retries<'_>) {
+    /// Waits for a response from every member that may know how this broker has voted.
+    async fn collect_terms(&self, lost_vote: &mut VoteRecovery, retries: &mut RepairRetries<'_>) {
         loop {
-            self.recovering.know(lost_vote.members());
-            let mut silent = BTreeMap::new();
-            for peer in lost_vote.missing() {
-                match self.recovering.ask(peer, repair_requests::standing).await {
-                    Ok(Some(standing)) => lost_vote.hear(peer, standing),
-                    Ok(None) => _ = silent.insert(peer, "it starts, or repairs itself".to_owned()),
-                    Err(why) => _ = silent.insert(peer, why),
+            self.recovering.add_members(lost_vote.members());
+            let mut unreachable = BTreeMap::new();
+            for peer in lost_vote.missing_reports() {
+                match self.recovering.request(peer, repair_requests::fetch_term).await {
+                    Ok(Some(report)) => lost_vote.record_report(peer, report),
+                    Ok(None) => _ = unreachable.insert(peer, "it is starting or repairing itself".to_owned()),
+                    Err(reason) => _ = unreachable.insert(peer, reason),
                 }
             }
-            // An answer may have named somebody else.
-            if lost_vote.missing().is_empty() {
+            // Check again, because a response may have named further members.
+            if lost_vote.missing_reports().is_empty() {
                 return;
             }
-            if !silent.is_empty() {
-                retries.wait(&silent).await;
+            if !unreachable.is_empty() {
+                retries.wait(&unreachable).await;
             }
         }
     }
 
-    /// Asks every other member for its term, and then writes a vote that contradicts no earlier one.
-    async fn vote_again(&self, lost_vote: LostVote, retries: &mut Retries<'_>) -> Result<(), Failure> {
-        self.recovering.stand(lost_vote.own());
-        let mut lost_vote = lost_vote.having_met(self.met.clone());
-        self.hear_all(&mut lost_vote, retries).await;
+    /// Requests the term of every other member, and then writes a vote that cannot contradict an earlier one.
+    async fn recover_vote(
+        &self,
+        lost_vote: VoteRecovery,
+        retries: &mut RepairRetries<'_>,
+    ) -> Result<(), RepairFailure> {
+        self.recovering.set_recovery_state(lost_vote.own_report());
+        let mut lost_vote = lost_vote.with_known_peers(self.known_peers.clone());
+        self.collect_terms(&mut lost_vote, retries).await;
         if lost_vote.is_behind() {
-            // Only the vote named the newest segment, so that may be lost, too.
+            // The lost vote file was the only record of which segment is the newest, so the tail of the log may be lost
+            // too. Catch up from the peers before voting again.
             return self.catch_up(retries).await;
         }
-        let vote = lost_vote.vote().expect("everybody has answered");
-        let incarnation = self.identity.incarnation.expect("drawn before the log was first opened");
+        let vote = lost_vote.vote().expect("all members have responded");
+        let incarnation =
+            self.identity.incarnation.expect("the incarnation is generated before the log is first opened");
         let disk = Arc::clone(&self.disk);
-        aside(move || vote.create(&*disk, incarnation)).await?;
+        run_blocking(move || vote.create(&*disk, incarnation)).await?;
         tracing::warn!(
             term = vote.term,
-            "all members have told their terms; this broker votes in later ones"
+            "all members have reported their terms; this broker votes only in later terms"
         );
         Ok(())
     }
 
-    /// Gets back the newest part of the log.
-    async fn regain_end(&self, retries: &mut Retries<'_>) -> Result<(), Failure> {
-        self.lose_end().await?;
+    /// Recovers the lost tail of the log.
+    async fn recover_tail(&self, retries: &mut RepairRetries<'_>) -> Result<(), RepairFailure> {
+        self.mark_tail_lost().await?;
         self.catch_up(retries).await
     }
 
-    /// Makes the log at least as good as that of every other member. Only then this broker votes and acknowledges
-    /// again.
-    async fn catch_up(&self, retries: &mut Retries<'_>) -> Result<(), Failure> {
-        let start = self.start.as_ref().ok_or(Failure::Alone)?;
+    /// Makes the log at least as up-to-date as that of every other member. Only then may this broker vote and
+    /// acknowledge entries again.
+    async fn catch_up(&self, retries: &mut RepairRetries<'_>) -> Result<(), RepairFailure> {
+        let start = self.checkpoint.as_ref().ok_or(RepairFailure::NoPeers)?;
         loop {
-            let mut lost_vote =
-                LostVote::of(BrokerId(self.identity.broker), start).having_met(self.met.clone());
-            self.hear_all(&mut lost_vote, retries).await;
-            let (peer, end) = lost_vote.best_log().ok_or(Failure::Alone)?;
+            let mut lost_vote = VoteRecovery::from_state(BrokerId(self.identity.broker), start)
+                .with_known_peers(self.known_peers.clone());
+            self.collect_terms(&mut lost_vote, retries).await;
+            let (peer, end) = lost_vote.most_up_to_date_log().ok_or(RepairFailure::NoPeers)?;
             let truncated = self.open_truncated(retries).await?;
-            let why = match self.lengthen(truncated, peer, end).await? {
+            let reason = match self.extend_log(truncated, peer, end).await? {
                 Ok(truncated) => {
-                    let vote = lost_vote.vote().expect("everybody has answered");
+                    let vote = lost_vote.vote().expect("all members have responded");
                     let vote = Vote { term: vote.term.max(truncated.latest_term()), ..vote };
                     let identity = self.identity.clone();
                     let last = truncated.last().index;
-                    aside(move || truncated.finish(&identity, vote)).await?;
-                    tracing::warn!(
-                        last,
-                        term = vote.term,
-                        "this broker has the newest part of the log again"
-                    );
+                    run_blocking(move || truncated.finish(&identity, vote)).await?;
+                    tracing::warn!(last, term = vote.term, "recovered the tail of the log");
                     return Ok(());
                 }
-                Err(why) => why,
+                Err(reason) => reason,
             };
-            // Perhaps the others have removed what comes next, and know the state after it.
-            let mut missing = BTreeMap::from([(peer, why)]);
-            if let Ok(Some(image)) = self.recovering.ask(peer, repair_requests::state).await {
-                match self.take_state(peer, &image, retries).await? {
+            // The peer may have trimmed the next entries, and have a checkpoint that covers them.
+            let mut missing = BTreeMap::from([(peer, reason)]);
+            if let Ok(Some(snapshot)) = self.recovering.request(peer, repair_requests::fetch_checkpoint).await
+            {
+                match self.install_snapshot(peer, &snapshot, retries).await? {
                     Ok(()) => {
                         let disk = Arc::clone(&self.disk);
-                        aside(move || installation::finish(&disk)).await?;
+                        run_blocking(move || snapshot_install::finish(&disk)).await?;
                     }
-                    Err(why) => _ = missing.insert(peer, why),
+                    Err(reason) => _ = missing.insert(peer, reason),
                 }
             }
             retries.wait(&missing).await;
         }
     }
 
-    /// Opens what is left of the log. Removes segments at its end of which nothing can be read.
-    async fn open_truncated(&self, retries: &mut Retries<'_>) -> Result<TruncatedLog, Failure> {
-        let mut mended = None;
+    /// Opens what is left of the log. Deletes unreadable segments at its end.
+    async fn open_truncated(&self, retries: &mut RepairRetries<'_>) -> Result<LogRestorer, RepairFailure> {
+        let mut last_repaired = None;
         loop {
             let (disk, identity) = (Arc::clone(&self.disk), self.identity.clone());
             let settings = self.settings.clone();
-            let file = match aside(move || TruncatedLog::open(disk, &identity, settings)).await {
+            let file = match run_blocking(move || LogRestorer::open(disk, &identity, settings)).await {
                 Ok(truncated) => return Ok(truncated),
-                Err(OpenError::Damaged(damage)) if mended.as_ref() != Some(&damage) => {
-                    mended.insert(damage).file.clone()
+                Err(OpenError::Corrupt(corruption)) if last_repaired.as_ref() != Some(&corruption) => {
+                    last_repaired.insert(corruption).file.clone()
                 }
                 Err(error) => return Err(RepairError::from(error).into()),
             };
-            match self.mend(self.before(&file), &file, retries).await {
-                Err(Failure::Repair(RepairError::Unknown { .. })) => {
-                    tracing::warn!(file, "nothing can be read from here on; others have it");
+            match self.repair_segment(self.entry_id_before(&file), &file, retries).await {
+                Err(RepairFailure::Repair(RepairError::UnknownRange { .. })) => {
+                    tracing::warn!(
+                        file,
+                        "the log is unreadable from this file on; fetching the rest from the other brokers"
+                    );
                     let disk = Arc::clone(&self.disk);
-                    aside(move || TruncatedLog::shorten(&*disk, &file)).await?;
+                    run_blocking(move || LogRestorer::delete_segments_from(&*disk, &file)).await?;
                 }
-                mended => mended?,
+                result => result?,
             }
         }
     }
 
-    /// Fetches entries from another broker until this log is as good as that one was. The inner error says what is in
-    /// the way.
-    async fn lengthen(
+    /// Fetches entries from a peer until this log is at least as up-to-date as `end`. The inner error describes why the
+    /// peer could not provide them.
+    async fn extend_log(
         &self,
-        mut truncated: TruncatedLog,
+        mut truncated: LogRestorer,
         peer: BrokerId,
-        end: Position,
-    ) -> Result<Result<TruncatedLog, String>, Failure> {
-        let is_enough = |last: Position| (last.term, last.index) >= (end.term, end.index);
+        end: EntryId,
+    ) -> Result<Result<LogRestorer, String>, RepairFailure> {
+        let is_enough = |last: EntryId| (last.term, last.index) >= (end.term, end.index);
         if is_enough(truncated.last()) {
             return Ok(Ok(truncated));
         }
         let mut last = truncated.committed().map_err(OpenError::from).map_err(RepairError::from)?;
         while !is_enough(last) {
-            let gap = Gap { after: last, until: end };
-            let entries =
-                match self.recovering.ask(peer, async |way| repair_requests::entries(way, gap).await).await {
-                    Ok(entries) if entries.is_empty() => {
-                        return Ok(Err(format!("it does not have entry {}", last.index + 1)));
-                    }
-                    Ok(entries) => entries,
-                    Err(why) => return Ok(Err(why)),
-                };
-            (truncated, last) = aside(move || {
-                let last = truncated.take(last, entries)?;
+            let gap = MissingEntryRange { prev_entry: last, last_entry: end };
+            let entries = match self
+                .recovering
+                .request(peer, async |connection| repair_requests::fetch_entries(connection, gap).await)
+                .await
+            {
+                Ok(entries) if entries.is_empty() => {
+                    return Ok(Err(format!("it does not have entry {}", last.index + 1)));
+                }
+                Ok(entries) => entries,
+                Err(reason) => return Ok(Err(reason)),
+            };
+            (truncated, last) = run_blocking(move || {
+                let last = truncated.append(last, entries)?;
                 Ok::<_, SyncError>((truncated, last))
             })
             .await?;

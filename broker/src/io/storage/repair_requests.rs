@@ -1,104 +1,125 @@
-//! Questions of a broker that repairs itself, and their answers.
+//! The repair protocol: the requests of a broker that is repairing itself, and their responses.
 //!
-//! Whoever asks opens a stream on a connection between brokers (`peer_stream.rs`):
+//! The requester opens a stream on a peer connection (`peers/stream_framing.rs`):
 //!
 //! ```text
-//!  stream    | RepairRequest (postcard) |                      and its end
-//!  answer    frames, as many as there are
+//!  request     | RepairRequest (postcard) |, then the end of the stream
+//!  response    any number of frames; none if the peer does not have the data
 //!
-//!  question     frames of the answer                                          if there is no answer
-//!  Entries      | term u64 | kind u8 | data … |  for each entry, in order      no frame
-//!  State        | StateHead (postcard) |, then the file in pieces              no frame
-//!  Standing     | Standing (postcard) |                                        no frame
+//!  request for   frames of the response
+//!  entries       | term u64 | kind u8 | data … |  for each entry, in order
+//!  checkpoint    | header (postcard) |, then the file in chunks
+//!  term          | term and membership (postcard) |
 //! ```
 //!
-//! A running broker answers the first two out of its files, and so does one that repairs itself: brokers that are
-//! damaged in different places heal each other. A running broker has a standing, and so has one that lost nothing but
-//! its vote.
+//! Entries and checkpoints are served from files, by running and by repairing brokers alike. So brokers whose logs are
+//! corrupt in different places can repair each other. A term request is answered only by a running broker, or by a
+//! broker that has lost only its vote.
 
 use std::{io, rc::Rc, sync::Arc};
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use quinn::{Connection, RecvStream, SendStream};
-use sequor_wal::{Disk, Entry, Gap, Index, Kind, Position, Term, copies};
+use sequor_wal::{Disk, Entry, EntryId, EntryKind, Index, MissingEntryRange, Term, read_gap_entries};
 use serde::{Deserialize, Serialize};
 use tokio::{task::spawn_blocking, time::timeout};
 
-use crate::io::{causes::with_causes, limits::{REPAIR_ANSWER_BYTES, REPAIR_ANSWER_TIMEOUT, REPAIR_STATE_BYTES_MAX}, peers::{peer_hello::Greeter, peer_stream::{Messages, framed}}};
-use crate::core::{PEER_MESSAGE_BYTES_MAX, Standing, applied::snapshot::Snapshot};
+use crate::{
+    core::{PEER_MESSAGE_BYTES_MAX, RaftStateReport, applied_state::snapshot::Snapshot},
+    io::{
+        error_chain::with_causes,
+        limits::{REPAIR_RESPONSE_BYTES, REPAIR_RESPONSE_TIMEOUT, REPAIR_STATE_BYTES_MAX},
+        peers::{
+            handshake::LocalPeer,
+            stream_framing::{MessageReader, framed},
+        },
+    },
+};
 
-/// Longest question. Bytes.
-const QUESTION_BYTES_MAX: usize = 256;
-const ENTRY_HEAD_BYTES: usize = 9;
-/// Size of a piece of a state. Bytes.
-const PIECE_BYTES: usize = 1 << 20;
+/// Maximum size of a request, in bytes.
+const REQUEST_BYTES_MAX: usize = 256;
+const ENTRY_HEADER_BYTES: usize = 9;
+/// Size of one chunk of a checkpoint, in bytes.
+const CHUNK_BYTES: usize = 1 << 20;
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 enum RepairRequest {
     Entries { after: (Index, Term, u32), until: Index },
-    State,
-    Standing,
+    Checkpoint,
+    RecoveryState,
 }
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-struct StateHead {
+struct CheckpointHeader {
     index: Index,
-    /// The entry before the first one that the state needs.
+    /// The position of the entry just before the first log entry that the checkpoint needs.
     before: (Index, Term, u32),
 }
 
-fn numbers(position: Position) -> (Index, Term, u32) {
+fn position_to_tuple(position: EntryId) -> (Index, Term, u32) {
     (position.index, position.term, position.chain)
 }
 
-fn position((index, term, chain): (Index, Term, u32)) -> Position {
-    Position { index, term, chain }
+fn position_from_tuple((index, term, chain): (Index, Term, u32)) -> EntryId {
+    EntryId { index, term, chain }
 }
 
 fn invalid<E>(_: E) -> io::Error {
     io::ErrorKind::InvalidData.into()
 }
 
-/// Entries of this gap, from the first one on. None if the other broker has no good copy of the first one.
-pub(in crate::io) async fn entries(connection: &Connection, gap: Gap) -> io::Result<Vec<Entry>> {
-    let question = RepairRequest::Entries { after: numbers(gap.after), until: gap.until.index };
-    let frames = ask(connection, question, REPAIR_ANSWER_BYTES + PEER_MESSAGE_BYTES_MAX).await?;
+/// Fetches missing log entries from a peer, starting at the beginning of `gap`. Returns none if the peer has no intact
+/// copy of the first one.
+pub(in crate::io) async fn fetch_entries(
+    connection: &Connection,
+    gap: MissingEntryRange,
+) -> io::Result<Vec<Entry>> {
+    let request =
+        RepairRequest::Entries { after: position_to_tuple(gap.prev_entry), until: gap.last_entry.index };
+    let frames = send_request(connection, request, REPAIR_RESPONSE_BYTES + PEER_MESSAGE_BYTES_MAX).await?;
     let entry = |(index, mut frame): (Index, Bytes)| {
-        if frame.len() < ENTRY_HEAD_BYTES {
+        if frame.len() < ENTRY_HEADER_BYTES {
             return Err(io::ErrorKind::InvalidData.into());
         }
         let (term, kind) = (frame.get_u64_le(), frame.get_u8());
-        let kind = if kind == Kind::ConfChange as u8 { Kind::ConfChange } else { Kind::Normal };
+        let kind =
+            if kind == EntryKind::ConfChange as u8 { EntryKind::ConfChange } else { EntryKind::Normal };
         Ok(Entry { index, term, kind, data: frame })
     };
-    (gap.after.index + 1..).zip(frames).map(entry).collect()
+    (gap.prev_entry.index + 1..).zip(frames).map(entry).collect()
 }
 
-/// The newest state of the other broker, if it can read one.
-pub(in crate::io) async fn state(connection: &Connection) -> io::Result<Option<Snapshot>> {
-    let mut frames = ask(connection, RepairRequest::State, REPAIR_STATE_BYTES_MAX).await?.into_iter();
+/// Fetches the peer's newest checkpoint, if it has a readable one.
+pub(in crate::io) async fn fetch_checkpoint(connection: &Connection) -> io::Result<Option<Snapshot>> {
+    let mut frames =
+        send_request(connection, RepairRequest::Checkpoint, REPAIR_STATE_BYTES_MAX).await?.into_iter();
     let Some(head) = frames.next() else { return Ok(None) };
-    let StateHead { index, before } = postcard::from_bytes(&head).map_err(invalid)?;
+    let CheckpointHeader { index, before } = postcard::from_bytes(&head).map_err(invalid)?;
     let content: Vec<Bytes> = frames.collect();
-    Ok(Some(Snapshot { index, before: position(before), content: content.concat().into() }))
+    Ok(Some(Snapshot { index, prev_entry: position_from_tuple(before), content: content.concat().into() }))
 }
 
-/// The term of the other broker, and the members that it knows.
-pub(in crate::io) async fn standing(connection: &Connection) -> io::Result<Option<Standing>> {
-    let frames = ask(connection, RepairRequest::Standing, PEER_MESSAGE_BYTES_MAX).await?;
+/// Fetches the peer's term, and the members that it knows.
+pub(in crate::io) async fn fetch_term(connection: &Connection) -> io::Result<Option<RaftStateReport>> {
+    let frames = send_request(connection, RepairRequest::RecoveryState, PEER_MESSAGE_BYTES_MAX).await?;
     frames.first().map(|frame| postcard::from_bytes(frame).map_err(invalid)).transpose()
 }
 
-async fn ask(connection: &Connection, question: RepairRequest, bytes_max: usize) -> io::Result<Vec<Bytes>> {
-    let late = |_| io::Error::from(io::ErrorKind::TimedOut);
-    let (mut send, recv) = timeout(REPAIR_ANSWER_TIMEOUT, connection.open_bi()).await.map_err(late)??;
-    let question = postcard::to_stdvec(&question).map_err(invalid)?;
-    send.write_all(&question).await?;
+async fn send_request(
+    connection: &Connection,
+    request: RepairRequest,
+    bytes_max: usize,
+) -> io::Result<Vec<Bytes>> {
+    let timed_out = |_| io::Error::from(io::ErrorKind::TimedOut);
+    let (mut send, recv) =
+        timeout(REPAIR_RESPONSE_TIMEOUT, connection.open_bi()).await.map_err(timed_out)??;
+    let request = postcard::to_stdvec(&request).map_err(invalid)?;
+    send.write_all(&request).await?;
     send.finish().map_err(io::Error::other)?;
     let (mut frames, mut bytes) = (Vec::new(), 0);
-    let mut messages = Messages::new(recv, PEER_MESSAGE_BYTES_MAX);
+    let mut messages = MessageReader::new(recv, PEER_MESSAGE_BYTES_MAX);
     loop {
-        let next = timeout(REPAIR_ANSWER_TIMEOUT, messages.next()).await.map_err(late)?;
+        let next = timeout(REPAIR_RESPONSE_TIMEOUT, messages.next()).await.map_err(timed_out)?;
         let Some(frame) = next.map_err(io::Error::other)? else { return Ok(frames) };
         bytes += frame.len();
         if bytes > bytes_max {
@@ -108,50 +129,55 @@ async fn ask(connection: &Connection, question: RepairRequest, bytes_max: usize)
     }
 }
 
-/// Answers the questions on a connection that another broker opened, one after the other.
-pub(in crate::io) async fn answer(broker: Rc<dyn Greeter>, disk: Arc<dyn Disk>, connection: Connection) {
+/// Serves the repair requests on an incoming peer connection, one at a time.
+pub(in crate::io) async fn serve(broker: Rc<dyn LocalPeer>, disk: Arc<dyn Disk>, connection: Connection) {
     while let Ok((send, recv)) = connection.accept_bi().await {
-        if let Err(error) = answer_one(&*broker, Arc::clone(&disk), send, recv).await {
-            tracing::debug!(error = with_causes(&error), "a broker that repairs itself got no answer");
+        if let Err(error) = serve_one(&*broker, Arc::clone(&disk), send, recv).await {
+            tracing::debug!(error = with_causes(&error), "cannot serve a repair request");
         }
     }
 }
 
-async fn answer_one(
-    broker: &dyn Greeter,
+async fn serve_one(
+    broker: &dyn LocalPeer,
     disk: Arc<dyn Disk>,
     mut send: SendStream,
     mut recv: RecvStream,
 ) -> io::Result<()> {
-    let question = recv.read_to_end(QUESTION_BYTES_MAX).await.map_err(io::Error::other)?;
-    match postcard::from_bytes(&question).map_err(invalid)? {
+    let request = recv.read_to_end(REQUEST_BYTES_MAX).await.map_err(io::Error::other)?;
+    match postcard::from_bytes(&request).map_err(invalid)? {
         RepairRequest::Entries { after, until } => {
-            let after = position(after);
-            // Only the index tells where to stop.
-            let gap = Gap { after, until: Position { index: until, ..after } };
-            for entry in spawn_blocking(move || copies(&*disk, gap, REPAIR_ANSWER_BYTES)).await?? {
-                let mut head = BytesMut::with_capacity(ENTRY_HEAD_BYTES);
+            let after = position_from_tuple(after);
+            // Only the index of `last_entry` is used.
+            let gap = MissingEntryRange { prev_entry: after, last_entry: EntryId { index: until, ..after } };
+            for entry in
+                spawn_blocking(move || read_gap_entries(&*disk, gap, REPAIR_RESPONSE_BYTES)).await??
+            {
+                let mut head = BytesMut::with_capacity(ENTRY_HEADER_BYTES);
                 head.put_u64_le(entry.term);
                 head.put_u8(entry.kind as u8);
                 send.write_all_chunks(&mut framed(vec![head.freeze(), entry.data])).await?;
             }
         }
-        RepairRequest::State => {
-            if let Some(image) = spawn_blocking(move || Snapshot::newest(&*disk)).await?? {
-                let head = StateHead { index: image.index, before: numbers(image.before) };
-                let mut rest = image.content;
+        RepairRequest::Checkpoint => {
+            if let Some(snapshot) = spawn_blocking(move || Snapshot::newest(&*disk)).await?? {
+                let head = CheckpointHeader {
+                    index: snapshot.index,
+                    before: position_to_tuple(snapshot.prev_entry),
+                };
+                let mut rest = snapshot.content;
                 let head = postcard::to_stdvec(&head).map_err(invalid)?.into();
                 send.write_all_chunks(&mut framed(vec![head])).await?;
                 while !rest.is_empty() {
-                    let piece = rest.split_to(rest.len().min(PIECE_BYTES));
-                    send.write_all_chunks(&mut framed(vec![piece])).await?;
+                    let chunk = rest.split_to(rest.len().min(CHUNK_BYTES));
+                    send.write_all_chunks(&mut framed(vec![chunk])).await?;
                 }
             }
         }
-        RepairRequest::Standing => {
-            if let Some(standing) = broker.standing() {
-                let standing = postcard::to_stdvec(&standing).map_err(invalid)?.into();
-                send.write_all_chunks(&mut framed(vec![standing])).await?;
+        RepairRequest::RecoveryState => {
+            if let Some(raft_state) = broker.raft_state_report() {
+                let raft_state = postcard::to_stdvec(&raft_state).map_err(invalid)?.into();
+                send.write_all_chunks(&mut framed(vec![raft_state])).await?;
             }
         }
     }

@@ -1,17 +1,17 @@
 //! Reads the expiry and the common name of an X.509 certificate (RFC 5280). rustls verifies both, but exposes neither.
 
 use rustls::pki_types::CertificateDer;
-use sequor_protocol::{Certificate, Certified};
+use sequor_protocol::{CertificateExpiry, CertificateKind};
 use x509_cert::{
     certificate::{CertificateInner, Raw, TbsCertificateInner},
     der::{Decode as _, oid::db::rfc4519::COMMON_NAME},
 };
 
-use super::Material;
+use super::TlsMaterial;
 
-/// Returns the last second in which a certificate is valid, in seconds since 1970, or `None` if it is malformed.
+/// Returns the last second in which a certificate is valid, as Unix time, or `None` if it cannot be parsed.
 #[must_use]
-pub fn expires(certificate: &CertificateDer<'_>) -> Option<u64> {
+pub fn expiry_time(certificate: &CertificateDer<'_>) -> Option<u64> {
     Some(parse(certificate)?.validity.not_after.to_unix_duration().as_secs())
 }
 
@@ -25,21 +25,24 @@ pub fn common_name(certificate: &CertificateDer<'_>) -> Option<String> {
     String::from_utf8(name.value.value().to_vec()).ok()
 }
 
-/// The `Raw` profile accepts serial numbers of any length, as rustls does.
+/// Parses a certificate with the `Raw` profile, which accepts serial numbers of any length, as rustls does.
 fn parse(certificate: &CertificateDer<'_>) -> Option<TbsCertificateInner<Raw>> {
     Some(CertificateInner::<Raw>::from_der(certificate).ok()?.tbs_certificate)
 }
 
-/// The ends of all that a broker has. Of its own certificate and the intermediates, the first end counts. A file of
-/// authorities can hold an old one beside its successor, so the last end counts there.
-pub(in crate::io) fn of(material: &Material) -> Vec<Certificate> {
-    let all = |of: &[CertificateDer<'_>]| of.iter().filter_map(expires).collect::<Vec<_>>();
-    let ends = [
-        (Certified::Broker, all(&material.chain).into_iter().min()),
-        (Certified::PeerAuthority, all(&material.ca_peers).into_iter().max()),
-        (Certified::ClientAuthority, all(&material.ca_clients).into_iter().max()),
+/// Returns the expiry times of a broker's certificates. For its own chain, the earliest expiry counts. A CA file can
+/// hold an old CA next to its successor, so the latest expiry counts there.
+pub(in crate::io) fn expiries(material: &TlsMaterial) -> Vec<CertificateExpiry> {
+    let all = |of: &[CertificateDer<'_>]| of.iter().filter_map(expiry_time).collect::<Vec<_>>();
+    let expiries = [
+        (CertificateKind::Broker, all(&material.chain).into_iter().min()),
+        (CertificateKind::PeerCa, all(&material.ca_peers).into_iter().max()),
+        (CertificateKind::ClientCa, all(&material.ca_clients).into_iter().max()),
     ];
-    ends.into_iter().filter_map(|(of, expires)| Some(Certificate { of, expires: expires? })).collect()
+    expiries
+        .into_iter()
+        .filter_map(|(of, expires)| Some(CertificateExpiry { kind: of, expires: expires? }))
+        .collect()
 }
 
 #[cfg(test)]
@@ -49,29 +52,30 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_end_is_read_in_both_of_its_forms() {
-        // Until 2049 a certificate writes two digits of the year, and four from 2050 on.
+    fn expiry_is_parsed_from_utc_time_and_generalized_time() {
+        // Certificates encode the year with two digits until 2049, and with four from 2050.
         for (year, seconds) in [(2027, 1_798_761_600), (2060, 2_840_140_800)] {
             let mut params = CertificateParams::new(["broker-1.sequor".to_owned()]).unwrap();
             params.not_after = date_time_ymd(year, 1, 1);
-            let made = params.self_signed(&KeyPair::generate().unwrap()).unwrap();
-            assert_eq!(expires(made.der()), Some(seconds), "{year}");
+            let certificate = params.self_signed(&KeyPair::generate().unwrap()).unwrap();
+            assert_eq!(expiry_time(certificate.der()), Some(seconds), "{year}");
         }
     }
 
     #[test]
-    fn a_certificate_names_one_client_or_none() {
+    fn common_name_is_returned_only_if_there_is_exactly_one() {
         for (names, expected) in [(&["billing"][..], Some("billing")), (&[], None), (&["a", "admin"], None)] {
             let mut params = CertificateParams::new(["client.sequor".to_owned()]).unwrap();
             params.distinguished_name = DistinguishedName::new();
             params.distinguished_name.push(DnType::OrganizationName, "somebody");
             // A second name of the same kind would replace the first one.
-            let kinds = [DnType::CommonName, DnType::CustomDnType(COMMON_NAME.arcs().map(u64::from).collect())];
+            let kinds =
+                [DnType::CommonName, DnType::CustomDnType(COMMON_NAME.arcs().map(u64::from).collect())];
             for (kind, name) in kinds.into_iter().zip(names) {
                 params.distinguished_name.push(kind, *name);
             }
-            let made = params.self_signed(&KeyPair::generate().unwrap()).unwrap();
-            assert_eq!(common_name(made.der()).as_deref(), expected, "{names:?}");
+            let certificate = params.self_signed(&KeyPair::generate().unwrap()).unwrap();
+            assert_eq!(common_name(certificate.der()).as_deref(), expected, "{names:?}");
         }
     }
 
@@ -85,9 +89,9 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_certificate_has_no_end() {
+    fn invalid_certificate_has_no_expiry() {
         for bytes in [&b""[..], b"\x30\x03\x02\x01\x01", b"\x30\x84\xff\xff\xff\xff", &[0x30; 64]] {
-            assert_eq!(expires(&CertificateDer::from(bytes)), None);
+            assert_eq!(expiry_time(&CertificateDer::from(bytes)), None);
         }
     }
 }

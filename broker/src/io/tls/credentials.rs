@@ -1,20 +1,20 @@
-//! The credentials of a broker: its certificate with its key, and the authorities that it trusts. They are one set. The
-//! broker takes a new set while it serves.
+//! The TLS credentials of a broker: its certificate, its key, and the CAs that it trusts. The broker reloads them as
+//! one set while it is serving.
 //!
 //! ```text
-//! files ─► changed, and the same at two looks? ─► do they fit together? ─► the new set is in use
-//!                    or SIGHUP                              └► a warning, and the old set stays in use
+//! files ─► changed, and stable for two polls? ─► consistent? ─► the new set is used
+//!                    or SIGHUP                        └► a warning, and the old set stays in use
 //! ```
 //!
-//! | connection | what a new set does to it |
+//! | connection | effect of a reload |
 //! |---|---|
-//! | a new one | it is made with the new set |
-//! | a link to a peer | it ends as soon as another one with the new set stands (`peer_link.rs`) |
-//! | any, if the new authorities have not signed the certificate at its other end | it ends at once |
-//! | all others | nothing |
+//! | a new connection | uses the new set |
+//! | a link to a peer | is closed once a replacement with the new set is up (`peers/outbound_connection.rs`) |
+//! | any connection whose remote certificate the new CAs have not signed | is closed immediately |
+//! | all others | none |
 //!
-//! A certificate is judged as of the time when its connection was made. So a connection does not end because a
-//! certificate expires, and a forgotten date does not stop a whole cluster at once.
+//! A certificate is validated as of the time when its connection was established. So an expiring certificate closes no
+//! connection, and a missed renewal does not stop a whole cluster at once.
 
 use std::{
     cell::Cell,
@@ -27,155 +27,180 @@ use std::{
 
 use quinn::{ClientConfig, Connection};
 use rustls::pki_types::UnixTime;
-use sequor_transport::close::Close;
-use sequor_protocol::{BrokerId, Certificate, Certified, ClusterId};
+use sequor_protocol::{BrokerId, CertificateExpiry, CertificateKind, ClusterId};
+use sequor_transport::close_codes::CloseCode;
 use tokio::{
     sync::{Notify, watch},
     task::spawn_blocking,
     time::timeout,
 };
 
-use super::{agreed_time::AgreedTime, certificate, Fingerprint, Material, Tls, TlsError, chain_of, protocol_of};
-use crate::io::{causes::with_causes, limits::CREDENTIALS_LOOKED_EVERY};
-use crate::config::{Config, TlsFiles};
+use super::{
+    BrokerTlsConfig, CertFingerprint, TlsError, TlsMaterial, cert_validation_time::ClusterTimeProvider,
+    certificate, chain_of, protocol_of,
+};
+use crate::{
+    config::{Config, TlsFiles},
+    io::{error_chain::with_causes, limits::CREDENTIALS_POLL_INTERVAL},
+};
 
-/// What the four files hold; `None` for a file that cannot be read.
-type Contents = [Option<Vec<u8>>; 4];
+/// The contents of the four TLS files; `None` for a file that cannot be read.
+type TlsFileContents = [Option<Vec<u8>>; 4];
 
-/// Tells of each new set.
-pub(in crate::io) type Changes = watch::Receiver<Rc<Credentials>>;
+/// Receives each new set of credentials.
+pub(in crate::io) type CredentialsWatch = watch::Receiver<Rc<Credentials>>;
 
-/// Where the credentials of a broker come from, and whose they must be.
+/// The files that a broker's credentials are loaded from, and the identity that they must match.
 #[derive(Clone, Debug)]
-pub(in crate::io) struct Source {
+pub(in crate::io) struct CredentialSource {
     files: TlsFiles,
     cluster: ClusterId,
-    own: BrokerId,
-    time: AgreedTime,
+    broker_id: BrokerId,
+    time: ClusterTimeProvider,
 }
 
-/// One set. See the file's header.
+/// One loaded set of credentials: the broker's certificate, its key, and the trusted CAs.
 #[derive(Debug)]
 pub(in crate::io) struct Credentials {
-    pub(in crate::io) tls: Tls,
+    pub(in crate::io) tls: BrokerTlsConfig,
     /// The configuration for links to peers.
-    pub(in crate::io) links: ClientConfig,
-    /// When the certificates end.
-    certificates: Vec<Certificate>,
-    /// The files hold others now, which cannot be used.
-    is_spoilt: Cell<bool>,
-    own: Fingerprint,
-    /// How many authorities of brokers and of clients are trusted: two during a change of authority. Counts.
-    authorities: (usize, usize),
-    source: Source,
-    contents: Contents,
+    pub(in crate::io) peer_client_config: ClientConfig,
+    /// The expiry times of the certificates.
+    certificates: Vec<CertificateExpiry>,
+    /// Whether the last reload failed, because the TLS files were replaced with unusable ones.
+    reload_failed: Cell<bool>,
+    fingerprint: CertFingerprint,
+    /// Number of trusted CAs for brokers and for clients. There are two during a CA rotation.
+    ca_counts: (usize, usize),
+    source: CredentialSource,
+    contents: TlsFileContents,
 }
 
-impl Source {
+impl CredentialSource {
     pub(in crate::io) fn new(config: &Config, cluster: ClusterId, own: BrokerId) -> Self {
-        Self { files: config.tls.clone(), cluster, own, time: AgreedTime::default() }
+        Self { files: config.tls.clone(), cluster, broker_id: own, time: ClusterTimeProvider::default() }
     }
 
-    fn contents(&self) -> Contents {
+    fn contents(&self) -> TlsFileContents {
         let TlsFiles { ca_peers, ca_clients, cert, key } = &self.files;
         [ca_peers, ca_clients, cert, key].map(|path| fs::read(path).ok())
     }
 
-    /// Reads the files.
+    /// Loads the credentials from the files.
     ///
     /// # Errors
     ///
-    /// See [`TlsError`]: a file cannot be used, or the files do not fit together.
+    /// Returns a [`TlsError`] if a file is unusable, or if the files do not match each other.
     pub(in crate::io) fn load(&self) -> Result<Credentials, TlsError> {
-        // In this order: what changes between the two is noticed at the next look.
+        // Capture the file contents before loading them. If a file changes in between, the next poll sees the
+        // difference and reloads.
         let contents = self.contents();
-        let material = Material::load(&self.files)?;
-        let certificates = certificate::of(&material);
-        let own = Fingerprint::of(&material.chain[0]);
-        let authorities = (material.ca_peers.len(), material.ca_clients.len());
-        let tls = Tls::new(material, self.cluster, self.own, self.time.clone())?;
+        let material = TlsMaterial::load(&self.files)?;
+        let certificates = certificate::expiries(&material);
+        let own = CertFingerprint::of(&material.chain[0]);
+        let ca_counts = (material.ca_peers.len(), material.ca_clients.len());
+        let tls = BrokerTlsConfig::new(material, self.cluster, self.broker_id, self.time.clone())?;
         let links = ClientConfig::new(tls.outgoing());
-        let (source, is_spoilt) = (self.clone(), Cell::new(false));
-        Ok(Credentials { tls, links, certificates, is_spoilt, own, authorities, source, contents })
+        let (source, reload_failed) = (self.clone(), Cell::new(false));
+        Ok(Credentials {
+            tls,
+            peer_client_config: links,
+            certificates,
+            reload_failed,
+            fingerprint: own,
+            ca_counts,
+            source,
+            contents,
+        })
     }
 }
 
 impl Credentials {
-    /// When the certificates end, and whether the files still hold some that can be used.
-    pub(in crate::io) fn certificates(&self) -> Vec<Certificate> {
-        let spoilt = self.is_spoilt.get().then_some(Certificate { of: Certified::Files, expires: 0 });
-        self.certificates.iter().copied().chain(spoilt).collect()
+    /// Returns the expiry times of the certificates. If the last reload failed, adds an `UnusableFiles` entry with
+    /// expiry time 0.
+    pub(in crate::io) fn certificates(&self) -> Vec<CertificateExpiry> {
+        let failure = self
+            .reload_failed
+            .get()
+            .then_some(CertificateExpiry { kind: CertificateKind::UnusableFiles, expires: 0 });
+        self.certificates.iter().copied().chain(failure).collect()
     }
 }
 
-/// Whether somebody has changed one of the files so lately that he may not be done.
-pub(in crate::io) fn are_changing(TlsFiles { ca_peers, ca_clients, cert, key }: &TlsFiles) -> bool {
+/// Returns whether one of the files changed so recently that an update may still be in progress.
+pub(in crate::io) fn recently_changed(TlsFiles { ca_peers, ca_clients, cert, key }: &TlsFiles) -> bool {
     [ca_peers, ca_clients, cert, key].into_iter().any(|path| {
-        // The time of a file's content can be older than its place here.
+        // Use ctime: a copied or moved file can keep an older mtime.
         let changed = fs::metadata(path).ok().and_then(|found| u64::try_from(found.ctime()).ok());
         let changed = changed.map(|seconds| UNIX_EPOCH + Duration::from_secs(seconds));
-        changed.and_then(|at| at.elapsed().ok()).is_some_and(|ago| ago < CREDENTIALS_LOOKED_EVERY)
+        changed.and_then(|at| at.elapsed().ok()).is_some_and(|ago| ago < CREDENTIALS_POLL_INTERVAL)
     })
 }
 
-/// Takes new credentials when the files change, or when `told` says that they did. Runs as long as the network.
-pub(in crate::io) async fn follow(in_use: watch::Sender<Rc<Credentials>>, told: Arc<Notify>) {
+/// Reloads the credentials when the files change, or when `reload` is notified. Runs until the broker stops.
+pub(in crate::io) async fn reload_on_change(in_use: watch::Sender<Rc<Credentials>>, reload: Arc<Notify>) {
     let (source, mut last) = (in_use.borrow().source.clone(), in_use.borrow().contents.clone());
-    // What was taken, or refused with a warning.
-    let mut judged = last.clone();
+    // The contents that were last loaded, or rejected with a warning.
+    let mut processed = last.clone();
     loop {
-        let is_told = timeout(CREDENTIALS_LOOKED_EVERY, told.notified()).await.is_ok();
+        let is_forced = timeout(CREDENTIALS_POLL_INTERVAL, reload.notified()).await.is_ok();
         let files = source.clone();
-        let found = spawn_blocking(move || files.contents()).await.expect("to read a file does not panic");
-        // Who copies several files is not done at once.
-        let is_settled = is_told || found == last;
+        let found = spawn_blocking(move || files.contents()).await.expect("reading a file does not panic");
+        // Several files are not replaced atomically, so wait until they stop changing.
+        let is_stable = is_forced || found == last;
         last = found;
-        if !is_settled || last == judged && !is_told {
+        if !is_stable || last == processed && !is_forced {
             continue;
         }
-        judged.clone_from(&last);
+        processed.clone_from(&last);
         let files = source.clone();
-        match spawn_blocking(move || files.load()).await.expect("to read certificates does not panic") {
+        match spawn_blocking(move || files.load()).await.expect("reading certificates does not panic") {
             Ok(same) if same.contents == in_use.borrow().contents => {
-                in_use.borrow().is_spoilt.set(false);
-                tracing::info!("the files hold the certificates that are in use");
+                in_use.borrow().reload_failed.set(false);
+                tracing::info!("the certificate files match the certificates in use");
             }
             Ok(new) => {
-                let (brokers, clients) = new.authorities;
-                tracing::info!(certificate = %new.own, authorities_of_brokers = brokers, authorities_of_clients = clients,
-                    "new certificates are in use");
+                let (brokers, clients) = new.ca_counts;
+                tracing::info!(certificate = %new.fingerprint, peer_cas = brokers, client_cas = clients,
+                    "reloaded the certificates");
                 in_use.send_replace(Rc::new(new));
             }
             Err(error) => {
-                in_use.borrow().is_spoilt.set(true);
+                in_use.borrow().reload_failed.set(true);
                 tracing::warn!(
                     error = with_causes(&error),
-                    "the new certificates cannot be used, and the old ones stay in use"
+                    "cannot use the new certificates; keeping the old ones"
                 );
             }
         }
     }
 }
 
-/// Ends a connection from elsewhere as soon as this broker does not trust the certificate at its other end any more.
-/// `since` is when the connection was made.
-pub(in crate::io) async fn guard(mut changes: Changes, connection: Connection, since: UnixTime) {
+/// Closes an incoming connection as soon as this broker no longer trusts its remote certificate. `since` is when the
+/// connection was established.
+pub(in crate::io) async fn close_when_untrusted(
+    mut changes: CredentialsWatch,
+    connection: Connection,
+    since: UnixTime,
+) {
     loop {
         tokio::select! {
             _ = connection.closed() => return,
             Ok(()) = changes.changed() => {}
         }
-        let now = Rc::clone(&changes.borrow_and_update());
-        if let Err(wrong) = now.tls.role(protocol_of(&connection).as_deref(), &chain_of(&connection), since) {
-            tracing::warn!(address = %connection.remote_address(), error = with_causes(&wrong),
-                "a connection ends: its certificate is not trusted any more");
-            return Close::WrongRole.close(&connection, &with_causes(&wrong));
+        let current = Rc::clone(&changes.borrow_and_update());
+        if let Err(error) =
+            current.tls.role(protocol_of(&connection).as_deref(), &chain_of(&connection), since)
+        {
+            tracing::warn!(address = %connection.remote_address(), error = with_causes(&error),
+                "closing a connection whose certificate is no longer trusted");
+            return CloseCode::WrongRole.close(&connection, &with_causes(&error));
         }
     }
 }
 
-/// Waits until other credentials than these are in use. Waits for ever if the broker ends first.
-pub(in crate::io) async fn replaced(changes: &mut Changes, old: &Rc<Credentials>) {
+/// Waits until the credentials in use differ from `old`. Never completes if the broker stops first.
+pub(in crate::io) async fn wait_for_reload(changes: &mut CredentialsWatch, old: &Rc<Credentials>) {
     if changes.wait_for(|now| !Rc::ptr_eq(now, old)).await.is_err() {
         std::future::pending::<()>().await;
     }

@@ -1,26 +1,26 @@
-//! Mutual TLS 1.3: who is at the other end, and which role its certificate allows.
+//! Mutual TLS 1.3: authenticates the remote end, and determines which role its certificate allows.
 //!
-//! A broker has one socket and one certificate, but two kinds of callers: clients and peers. The caller names
-//! the role it wants through ALPN. Its certificate says which role it may have:
+//! A broker has one socket and one certificate, but accepts connections from both clients and peers. The remote end
+//! requests a role through ALPN. Its certificate determines which role it may have:
 //!
 //! ```text
-//! ALPN              leaf chains to     and names                                            may
-//! sequor-client/1   the clients' CA                                                         append, tail, ask
-//! sequor-peer/1     the peers' CA      broker-<id>.sequor, and the cluster                  speak Raft as that broker
+//! ALPN              leaf chains to     and names                              may
+//! sequor-client/1   the client CA                                             append, tail, query
+//! sequor-peer/1     the peer CA        broker-<id>.sequor, and the cluster    send Raft messages as that broker
 //! ```
 //!
-//! So the peers know a broker by its id, not by one certificate. The certificate can be renewed with another
-//! key, by the same authority. The hello checks that a broker comes back with its own *disk* (`pins.rs`). A
-//! broker that was removed from the cluster is turned away after the handshake (`listener.rs`). One that is not
-//! known yet is let in: a new broker does not know the present members before it has read the log.
+//! Peers identify a broker by its ID, not by a particular certificate. The same CA can renew the certificate with
+//! another key. The peer handshake checks that a broker returns with its own *disk* (`peers/peer_incarnations.rs`). A
+//! broker that was removed from the cluster is rejected after the handshake (`net/listener.rs`). An unknown broker is
+//! accepted, because a new broker does not know the current members until it has read the log.
 //!
-//! TLS chooses its verifier before it knows the ALPN. So the handshake accepts a certificate from either
-//! authority. Then [`Tls::role`] checks the certificate against the authority for the wanted role. The broker
-//! reads nothing from the caller before this check succeeds. When this broker opens a link to a peer, it also
-//! checks in two steps: the name `broker-<id>.sequor` in the handshake, and the name of the cluster after it.
+//! TLS chooses its verifier before it knows the ALPN protocol, so the handshake accepts a certificate from either CA.
+//! Then [`BrokerTlsConfig::role`] verifies the certificate against the CA for the requested role. The broker reads
+//! nothing from the connection until this check succeeds. An outgoing peer connection is also checked in two steps: the
+//! name `broker-<id>.sequor` in the handshake, and the cluster name afterwards.
 //!
-//! The broker never resumes a session and never accepts early data. An attacker can replay early data. A
-//! resumed session would rely on an old check of the certificate.
+//! The broker never resumes a TLS session and never accepts early data. An attacker can replay early data, and a
+//! resumed session would rely on an old certificate check.
 
 use std::{
     fmt,
@@ -28,6 +28,7 @@ use std::{
     sync::Arc,
 };
 
+use cert_validation_time::ClusterTimeProvider;
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use rustls::{
     ClientConfig, RootCertStore, ServerConfig,
@@ -36,178 +37,180 @@ use rustls::{
     pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime, pem::PemObject},
     server::{ParsedCertificate, WebPkiClientVerifier, danger::ClientCertVerifier},
 };
-use sequor_transport::{crypto, flaw::Flaw};
 use sequor_protocol::{ALPN_CLIENT, ALPN_PEER, BrokerId, ClusterId};
+use sequor_transport::{cert_error::CertificateProblem, crypto};
 use thiserror::Error;
 use webpki::EndEntityCert;
 
-use agreed_time::AgreedTime;
 use crate::config::TlsFiles;
 
 /// SHA-256 of a certificate in DER form.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Fingerprint(pub [u8; 32]);
+pub struct CertFingerprint(pub [u8; 32]);
 
 /// The role of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Role {
-    /// May append, read the log, and send requests.
+pub enum ConnectionRole {
+    /// A client, which may append, read the log, and send requests.
     Client,
-    /// May speak Raft as this broker.
+    /// A peer, which may send Raft messages as the broker with this ID.
     Peer(BrokerId),
 }
 
-/// The certificate of one broker, and the checks for the certificates of others.
+/// The TLS configuration of one broker: its own certificate, and the verifiers for remote certificates.
 ///
-/// Invariants: this broker would accept its own certificate, if a peer showed it. Both configurations allow
-/// only TLS 1.3, resume no sessions, and accept no early data.
+/// Invariants: this broker would accept its own certificate from a peer. Both the server and the client configuration
+/// allow only TLS 1.3, resume no sessions, and accept no early data.
 #[derive(Debug)]
-pub struct Tls {
+pub struct BrokerTlsConfig {
     server: Arc<ServerConfig>,
     outgoing: Arc<ClientConfig>,
     clients: Arc<dyn ClientCertVerifier>,
     peers: Arc<dyn ClientCertVerifier>,
-    names: Names,
-    time: AgreedTime,
+    names: BrokerNameVerifier,
+    time: ClusterTimeProvider,
 }
 
-/// The names in the certificates of a cluster's brokers: one name that all brokers share, and one for each
-/// broker.
+/// Checks the DNS names in broker certificates: one name that all brokers of a cluster share, and one per broker.
 #[derive(Debug)]
-struct Names {
+struct BrokerNameVerifier {
     cluster: ServerName<'static>,
 }
 
-/// The certificates and the key, as read from their files.
+/// A broker's TLS certificates and private key, as read from their files.
 #[derive(Debug)]
-pub struct Material {
-    /// The authorities that sign the certificates of brokers.
+pub struct TlsMaterial {
+    /// The CAs that sign the certificates of brokers.
     pub ca_peers: Vec<CertificateDer<'static>>,
-    /// The authorities that sign the certificates of clients.
+    /// The CAs that sign the certificates of clients.
     pub ca_clients: Vec<CertificateDer<'static>>,
     /// This broker's certificate, then its intermediates.
     pub chain: Vec<CertificateDer<'static>>,
-    /// The key of that certificate.
+    /// The private key of this broker's certificate.
     pub key: PrivateKeyDer<'static>,
 }
 
-/// Why a broker cannot start TLS.
+/// An error from loading or validating a broker's TLS files.
 #[derive(Debug, Error)]
 pub enum TlsError {
     /// A file does not exist or is not PEM.
     #[error("cannot read {what} from {}", .path.display())]
     Pem {
-        /// What the file should hold.
+        /// The expected contents of the file.
         what: &'static str,
-        /// The file.
+        /// The path of the PEM file.
         path: PathBuf,
         /// Why the file cannot be read.
         source: rustls::pki_types::pem::Error,
     },
-    /// A file for certificates holds none.
-    #[error("{} holds no certificate", .path.display())]
+    /// A certificate file contains no certificate.
+    #[error("{} contains no certificate", .path.display())]
     Empty {
-        /// The file.
+        /// The path of the certificate file.
         path: PathBuf,
     },
-    /// rustls refuses the files: the key does not fit, or a certificate is invalid.
+    /// rustls rejects the files: the key does not match, or a certificate is invalid.
     #[error("the certificates cannot be used: {what}")]
-    Refused {
-        /// Which part rustls refuses.
+    Rejected {
+        /// The part that rustls rejects.
         what: &'static str,
         /// The error of rustls.
         source: rustls::Error,
     },
-    /// rustls cannot make a verifier from an authority.
-    #[error("the authority in `{key}` cannot verify certificates")]
-    Authority {
-        /// The configuration key that names it.
+    /// rustls cannot build a verifier from a CA.
+    #[error("the CA in `{key}` cannot verify certificates")]
+    InvalidCa {
+        /// The configuration key that names the CA file.
         key: &'static str,
         /// The error of rustls.
         source: rustls::server::VerifierBuilderError,
     },
     /// The certificate does not belong to this broker.
     #[error(
-        "`data` and `tls.cert` do not belong together: the data directory is that of broker {broker} of cluster {cluster}, and \
-         the certificate is not"
+        "`data` and `tls.cert` do not match: the data directory belongs to broker {broker} of cluster {cluster}, \
+         but the certificate does not"
     )]
-    NotOurs {
-        /// This broker.
+    IdentityMismatch {
+        /// The ID of the broker that owns the data directory.
         broker: BrokerId,
-        /// Its cluster.
+        /// The ID of the data directory's cluster.
         cluster: ClusterId,
-        /// Why the certificate does not fit.
-        source: Box<WrongRole>,
+        /// The reason for the mismatch.
+        source: Box<ConnectionRoleError>,
     },
-    /// The right authority signed the certificate, but the peers would refuse it all the same.
+    /// The right CA signed the certificate, but peers would still reject it.
     #[error("the certificate in `tls.cert` cannot be used: {flaw}")]
     Unusable {
-        /// What is wrong with it.
-        flaw: Flaw,
+        /// The problem with the certificate.
+        flaw: CertificateProblem,
         /// The error of the verifier.
-        source: Box<WrongRole>,
+        source: Box<ConnectionRoleError>,
     },
 }
 
-/// Why a connection may not have the role that it wants.
+/// The reason why a connection's certificate does not allow the role that it requests.
 #[derive(Debug, Error)]
-pub enum WrongRole {
-    /// The two sides agreed on no protocol that a broker knows.
-    #[error("neither a client's nor a peer's protocol was agreed on")]
+pub enum ConnectionRoleError {
+    /// ALPN negotiated neither the client nor the peer protocol.
+    #[error("the TLS handshake negotiated neither the client nor the peer protocol (ALPN)")]
     NoProtocol,
-    /// The caller showed no certificate.
-    #[error("no certificate was shown")]
+    /// The remote end presented no certificate.
+    #[error("no certificate was presented by the remote end of the TLS connection")]
     NoCertificate,
-    /// The caller wants to be a client, but the clients' authority did not sign its certificate.
-    #[error("not a client's certificate, signed by the authority in `tls.ca_clients`: {fingerprint}")]
+    /// The remote end requests the client role, but the client CA did not sign its certificate.
+    #[error(
+        "the certificate is not a client certificate signed by the CA in `tls.ca_clients`: {fingerprint}"
+    )]
     NotAClient {
-        /// The certificate.
-        fingerprint: Fingerprint,
+        /// The fingerprint of the rejected certificate.
+        fingerprint: CertFingerprint,
         /// The error of the verifier.
         source: rustls::Error,
     },
-    /// The caller wants to be a peer, but the peers' authority did not sign its certificate.
-    #[error("not a broker's certificate, signed by the authority in `tls.ca_peers`: {fingerprint}")]
+    /// The remote end requests the peer role, but the peer CA did not sign its certificate.
+    #[error("the certificate is not a broker certificate signed by the CA in `tls.ca_peers`: {fingerprint}")]
     NotAPeer {
-        /// The certificate.
-        fingerprint: Fingerprint,
+        /// The fingerprint of the rejected certificate.
+        fingerprint: CertFingerprint,
         /// The error of the verifier.
         source: rustls::Error,
     },
     /// The certificate is that of a broker, but not of this cluster.
-    #[error("a broker's certificate that names no broker of this cluster: {fingerprint}")]
+    #[error("the certificate names no broker of this cluster: {fingerprint}")]
     NotOfThisCluster {
-        /// The certificate.
-        fingerprint: Fingerprint,
+        /// The fingerprint of the rejected certificate.
+        fingerprint: CertFingerprint,
     },
     /// The certificate belongs to another member.
-    #[error("the certificate of broker {found} where broker {expected} was expected")]
+    #[error("expected the certificate of broker {expected}, but got that of broker {found}")]
     OtherBroker {
-        /// The member that was called.
+        /// The member that was dialed.
         expected: BrokerId,
-        /// The member that answered.
+        /// The member that responded.
         found: BrokerId,
     },
 }
 
-impl WrongRole {
-    /// What is wrong with the certificate itself, whoever shows it.
-    fn flaw(&self) -> Option<Flaw> {
+impl ConnectionRoleError {
+    /// Returns the problem with the certificate itself, if there is one that does not depend on who presents it.
+    fn certificate_problem(&self) -> Option<CertificateProblem> {
         let Self::NotAPeer { source, .. } = self else { return None };
-        Flaw::in_text(&source.to_string()).filter(|flaw| *flaw != Flaw::OtherAuthority)
+        CertificateProblem::from_message(&source.to_string())
+            .filter(|flaw| *flaw != CertificateProblem::UnknownCa)
     }
 }
 
-impl Material {
-    /// Reads the four files.
+impl TlsMaterial {
+    /// Reads the two CA files, the certificate and the key.
     ///
     /// # Errors
     ///
-    /// [`TlsError::Pem`] or [`TlsError::Empty`], with the file's name.
+    /// Returns [`TlsError::Pem`] if a file is missing or is not valid PEM, and [`TlsError::Empty`] if a certificate
+    /// file contains no certificate.
     pub fn load(files: &TlsFiles) -> Result<Self, TlsError> {
         Ok(Self {
-            ca_peers: certificates("the peers' authority", &files.ca_peers)?,
-            ca_clients: certificates("the clients' authority", &files.ca_clients)?,
+            ca_peers: certificates("the peer CA", &files.ca_peers)?,
+            ca_clients: certificates("the client CA", &files.ca_clients)?,
             chain: certificates("this broker's certificate", &files.cert)?,
             key: PrivateKeyDer::from_pem_file(&files.key).map_err(|source| TlsError::Pem {
                 what: "this broker's private key",
@@ -218,32 +221,35 @@ impl Material {
     }
 }
 
-impl Tls {
-    /// Makes the TLS configurations for the broker `own`, for both directions. Checks that the certificate
-    /// belongs to this broker.
+impl BrokerTlsConfig {
+    /// Builds the server and client TLS configurations for the broker `own`, and checks that the certificate belongs to
+    /// it.
     ///
     /// # Errors
     ///
-    /// See [`TlsError`].
+    /// Returns [`TlsError::IdentityMismatch`] if the certificate is not this broker's, [`TlsError::Unusable`] if peers
+    /// would reject it, [`TlsError::Rejected`] if the key does not match or a certificate is invalid, and
+    /// [`TlsError::InvalidCa`] if a CA cannot be used for verification.
     pub fn new(
-        material: Material,
+        material: TlsMaterial,
         cluster: ClusterId,
         own: BrokerId,
-        time: AgreedTime,
+        time: ClusterTimeProvider,
     ) -> Result<Self, TlsError> {
         let provider = crypto::provider();
-        let names = Names { cluster: name(cluster_name(cluster)) };
+        let names = BrokerNameVerifier { cluster: name(cluster_name(cluster)) };
         let peer_roots = roots(&material.ca_peers)?;
         let client_roots = roots(&material.ca_clients)?;
         let mut all_roots = peer_roots.clone();
         all_roots.extend(client_roots.roots.iter().cloned());
         let either = verifier("tls.ca_peers and tls.ca_clients", all_roots, &provider)?;
         let peers = verifier("tls.ca_peers", peer_roots.clone(), &provider)?;
-        // Check this now. Otherwise every peer would refuse this broker, for as long as it runs.
-        let judged = peer(&*peers, &names, &material.chain, time.now()).and_then(|found| expect(own, found));
-        judged.map_err(|source| match source.flaw() {
+        // Fail early: otherwise every peer would reject this broker for as long as it runs.
+        let verified = verify_peer(&*peers, &names, &material.chain, time.now())
+            .and_then(|found| expect_broker(own, found));
+        verified.map_err(|source| match source.certificate_problem() {
             Some(flaw) => TlsError::Unusable { flaw, source: Box::new(source) },
-            None => TlsError::NotOurs { broker: own, cluster, source: Box::new(source) },
+            None => TlsError::IdentityMismatch { broker: own, cluster, source: Box::new(source) },
         })?;
         Ok(Self {
             server: server_config(&material, either, &provider, &time)?,
@@ -255,94 +261,100 @@ impl Tls {
         })
     }
 
-    /// The time of day by which certificates are judged.
+    /// Returns the clock against which certificates are validated.
     #[must_use]
-    pub fn time(&self) -> &AgreedTime {
+    pub fn time(&self) -> &ClusterTimeProvider {
         &self.time
     }
 
-    /// The configuration for incoming connections.
+    /// Returns the configuration for incoming connections.
     #[must_use]
     pub fn server(&self) -> Arc<QuicServerConfig> {
         let config = QuicServerConfig::try_from(Arc::clone(&self.server));
-        Arc::new(config.expect("the provider has the suite that QUIC begins with"))
+        Arc::new(config.expect("the provider supports QUIC's initial cipher suite"))
     }
 
-    /// The configuration for the links that this broker opens to its peers.
+    /// Returns the configuration for outgoing peer connections.
     #[must_use]
     pub fn outgoing(&self) -> Arc<QuicClientConfig> {
         let config = QuicClientConfig::try_from(Arc::clone(&self.outgoing));
-        Arc::new(config.expect("the provider has the suite that QUIC begins with"))
+        Arc::new(config.expect("the provider supports QUIC's initial cipher suite"))
     }
 
-    /// Checks a caller after the handshake. `alpn` is the agreed protocol, and `chain` holds the certificates
-    /// that the caller showed at the time `at`.
+    /// Determines the role of an incoming connection after the handshake. `alpn` is the negotiated protocol, and
+    /// `chain` holds the presented certificates, which are validated as of the time `at`.
     ///
     /// # Errors
     ///
-    /// See [`WrongRole`]. The caller of this function must close the connection.
+    /// Returns a [`ConnectionRoleError`] if no certificate was presented, the protocol is unknown, or the certificate
+    /// is not valid for the requested role. The caller must then close the connection.
     pub fn role(
         &self,
         alpn: Option<&[u8]>,
         chain: &[CertificateDer<'_>],
         at: UnixTime,
-    ) -> Result<Role, WrongRole> {
-        let (leaf, intermediates) = chain.split_first().ok_or(WrongRole::NoCertificate)?;
-        let fingerprint = Fingerprint::of(leaf);
+    ) -> Result<ConnectionRole, ConnectionRoleError> {
+        let (leaf, intermediates) = chain.split_first().ok_or(ConnectionRoleError::NoCertificate)?;
+        let fingerprint = CertFingerprint::of(leaf);
         match alpn {
             Some(ALPN_CLIENT) => match self.clients.verify_client_cert(leaf, intermediates, at) {
-                Ok(_) => Ok(Role::Client),
-                Err(source) => Err(WrongRole::NotAClient { fingerprint, source }),
+                Ok(_) => Ok(ConnectionRole::Client),
+                Err(source) => Err(ConnectionRoleError::NotAClient { fingerprint, source }),
             },
-            Some(ALPN_PEER) => peer(&*self.peers, &self.names, chain, at).map(Role::Peer),
-            _ => Err(WrongRole::NoProtocol),
+            Some(ALPN_PEER) => verify_peer(&*self.peers, &self.names, chain, at).map(ConnectionRole::Peer),
+            _ => Err(ConnectionRoleError::NoProtocol),
         }
     }
 
-    /// Checks the broker that answered a link to `expected`. The handshake has already verified its authority
-    /// and its name.
+    /// Checks that an outgoing connection reached the broker `expected` of this cluster. The handshake has already
+    /// verified the CA and the broker's name.
     ///
     /// # Errors
     ///
-    /// See [`WrongRole`]. The caller of this function must close the connection.
-    pub fn check_peer(&self, expected: BrokerId, chain: &[CertificateDer<'_>]) -> Result<(), WrongRole> {
-        let leaf = chain.first().ok_or(WrongRole::NoCertificate)?;
-        expect(expected, self.names.whose(leaf)?)
+    /// Returns a [`ConnectionRoleError`] if the certificate is missing, or belongs to another broker or cluster. The
+    /// caller must then close the connection.
+    pub fn check_peer(
+        &self,
+        expected: BrokerId,
+        chain: &[CertificateDer<'_>],
+    ) -> Result<(), ConnectionRoleError> {
+        let leaf = chain.first().ok_or(ConnectionRoleError::NoCertificate)?;
+        expect_broker(expected, self.names.broker_id(leaf)?)
     }
 }
 
-impl Names {
-    /// The broker that a certificate belongs to, if the peers' authority signed it.
-    fn whose(&self, leaf: &CertificateDer<'_>) -> Result<BrokerId, WrongRole> {
-        let stranger = || WrongRole::NotOfThisCluster { fingerprint: Fingerprint::of(leaf) };
-        let certificate = ParsedCertificate::try_from(leaf).map_err(|_| stranger())?;
+impl BrokerNameVerifier {
+    /// Returns the broker that a certificate names. The caller must have verified that the peer CA signed it.
+    fn broker_id(&self, leaf: &CertificateDer<'_>) -> Result<BrokerId, ConnectionRoleError> {
+        let foreign = || ConnectionRoleError::NotOfThisCluster { fingerprint: CertFingerprint::of(leaf) };
+        let certificate = ParsedCertificate::try_from(leaf).map_err(|_| foreign())?;
         let is_named = |name: &ServerName<'_>| verify_server_name(&certificate, name).is_ok();
-        let names = EndEntityCert::try_from(leaf).map_err(|_| stranger())?;
-        let found = names.valid_dns_names().find_map(broker_called);
-        found.filter(|id| is_named(&self.cluster) && is_named(&name(server_name(*id)))).ok_or_else(stranger)
+        let names = EndEntityCert::try_from(leaf).map_err(|_| foreign())?;
+        let found = names.valid_dns_names().find_map(parse_server_name);
+        found.filter(|id| is_named(&self.cluster) && is_named(&name(server_name(*id)))).ok_or_else(foreign)
     }
 }
 
-/// The broker that these certificates belong to.
-fn peer(
-    authority: &dyn ClientCertVerifier,
-    names: &Names,
+/// Verifies a chain against the peer CA, and returns the broker that it belongs to.
+fn verify_peer(
+    ca: &dyn ClientCertVerifier,
+    names: &BrokerNameVerifier,
     chain: &[CertificateDer<'_>],
     at: UnixTime,
-) -> Result<BrokerId, WrongRole> {
-    let (leaf, intermediates) = chain.split_first().ok_or(WrongRole::NoCertificate)?;
-    match authority.verify_client_cert(leaf, intermediates, at) {
-        Ok(_) => names.whose(leaf),
-        Err(source) => Err(WrongRole::NotAPeer { fingerprint: Fingerprint::of(leaf), source }),
+) -> Result<BrokerId, ConnectionRoleError> {
+    let (leaf, intermediates) = chain.split_first().ok_or(ConnectionRoleError::NoCertificate)?;
+    match ca.verify_client_cert(leaf, intermediates, at) {
+        Ok(_) => names.broker_id(leaf),
+        Err(source) => Err(ConnectionRoleError::NotAPeer { fingerprint: CertFingerprint::of(leaf), source }),
     }
 }
 
-fn expect(expected: BrokerId, found: BrokerId) -> Result<(), WrongRole> {
-    if found == expected { Ok(()) } else { Err(WrongRole::OtherBroker { expected, found }) }
+fn expect_broker(expected: BrokerId, found: BrokerId) -> Result<(), ConnectionRoleError> {
+    if found == expected { Ok(()) } else { Err(ConnectionRoleError::OtherBroker { expected, found }) }
 }
 
-impl Fingerprint {
-    /// The fingerprint of a certificate.
+impl CertFingerprint {
+    /// Computes the fingerprint of a certificate.
     #[must_use]
     pub fn of(certificate: &CertificateDer<'_>) -> Self {
         let suite = ring::cipher_suite::TLS13_AES_128_GCM_SHA256.tls13().expect("a suite of TLS 1.3");
@@ -351,42 +363,42 @@ impl Fingerprint {
     }
 }
 
-impl fmt::Display for Fingerprint {
+impl fmt::Display for CertFingerprint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("sha256:")?;
         self.0.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
     }
 }
 
-impl fmt::Debug for Fingerprint {
+impl fmt::Debug for CertFingerprint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(self, f)
     }
 }
 
-/// The name under which others verify a broker's certificate.
+/// Returns the DNS name against which a broker's certificate is verified.
 #[must_use]
 pub fn server_name(broker: BrokerId) -> String {
     format!("broker-{broker}.sequor")
 }
 
-/// The broker whose [`server_name`] this is.
-fn broker_called(name: &str) -> Option<BrokerId> {
+/// Parses a broker ID from a [`server_name`].
+fn parse_server_name(name: &str) -> Option<BrokerId> {
     let id = name.strip_prefix("broker-")?.strip_suffix(".sequor")?.parse().ok().map(BrokerId);
     id.filter(|id| *id != BrokerId(0))
 }
 
-/// The name that the certificates of all brokers of a cluster share.
+/// Returns the DNS name that the certificates of all brokers of a cluster share.
 #[must_use]
 pub(crate) fn cluster_name(cluster: ClusterId) -> String {
     format!("{cluster}.cluster.sequor")
 }
 
 fn name(text: String) -> ServerName<'static> {
-    ServerName::try_from(text).expect("digits, letters, dots and hyphens are a name")
+    ServerName::try_from(text).expect("digits, letters, dots and hyphens form a valid DNS name")
 }
 
-/// The certificates that the other side showed, leaf first. Empty if it showed none.
+/// Returns the certificates that the remote end presented, leaf first. Empty if it presented none.
 #[must_use]
 pub fn chain_of(connection: &quinn::Connection) -> Vec<CertificateDer<'static>> {
     let identity =
@@ -394,7 +406,7 @@ pub fn chain_of(connection: &quinn::Connection) -> Vec<CertificateDer<'static>> 
     identity.map_or_else(Vec::new, |chain| *chain)
 }
 
-/// The protocol that a connection agreed on.
+/// Returns the ALPN protocol that a connection negotiated.
 #[must_use]
 pub fn protocol_of(connection: &quinn::Connection) -> Option<Vec<u8>> {
     let data = connection.handshake_data()?.downcast::<quinn::crypto::rustls::HandshakeData>().ok()?;
@@ -402,18 +414,18 @@ pub fn protocol_of(connection: &quinn::Connection) -> Option<Vec<u8>> {
 }
 
 fn server_config(
-    material: &Material,
+    material: &TlsMaterial,
     verifier: Arc<dyn ClientCertVerifier>,
     provider: &Arc<CryptoProvider>,
-    time: &AgreedTime,
+    time: &ClusterTimeProvider,
 ) -> Result<Arc<ServerConfig>, TlsError> {
-    let refused = |source| TlsError::Refused { what: "`tls.cert` and `tls.key`", source };
+    let rejected = |source| TlsError::Rejected { what: "`tls.cert` and `tls.key`", source };
     let mut config = ServerConfig::builder_with_details(Arc::clone(provider), Arc::new(time.clone()))
         .with_protocol_versions(&[&rustls::version::TLS13])
-        .map_err(refused)?
+        .map_err(rejected)?
         .with_client_cert_verifier(verifier)
         .with_single_cert(material.chain.clone(), material.key.clone_key())
-        .map_err(refused)?;
+        .map_err(rejected)?;
     config.alpn_protocols = vec![ALPN_PEER.to_vec(), ALPN_CLIENT.to_vec()];
     config.send_tls13_tickets = 0;
     config.max_early_data_size = 0;
@@ -421,31 +433,33 @@ fn server_config(
 }
 
 fn outgoing_config(
-    material: Material,
+    material: TlsMaterial,
     roots: RootCertStore,
     provider: &Arc<CryptoProvider>,
-    time: &AgreedTime,
+    time: &ClusterTimeProvider,
 ) -> Result<Arc<ClientConfig>, TlsError> {
-    let refused = |source| TlsError::Refused { what: "`tls.cert` and `tls.key`", source };
+    let rejected = |source| TlsError::Rejected { what: "`tls.cert` and `tls.key`", source };
     let mut config = ClientConfig::builder_with_details(Arc::clone(provider), Arc::new(time.clone()))
         .with_protocol_versions(&[&rustls::version::TLS13])
-        .map_err(refused)?
+        .map_err(rejected)?
         .with_root_certificates(roots)
         .with_client_auth_cert(material.chain, material.key)
-        .map_err(refused)?;
+        .map_err(rejected)?;
     config.alpn_protocols = vec![ALPN_PEER.to_vec()];
     config.resumption = Resumption::disabled();
     config.enable_early_data = false;
     Ok(Arc::new(config))
 }
 
-/// Checks that the authority in this file has signed the certificate.
+/// Checks that the CA in this file signed the certificate.
 #[cfg(feature = "setup")]
-pub(crate) fn check_signature(authority: &Path, certificate: &CertificateDer<'_>) -> Result<(), TlsError> {
-    let roots = roots(&certificates("the authority", authority)?)?;
+pub(crate) fn check_signature(ca: &Path, certificate: &CertificateDer<'_>) -> Result<(), TlsError> {
+    let roots = roots(&certificates("the CA", ca)?)?;
     let verifier = verifier("tls.ca_peers or tls.ca_clients", roots, &crypto::provider())?;
     let verified = verifier.verify_client_cert(certificate, &[], UnixTime::now());
-    verified.map(drop).map_err(|source| TlsError::Refused { what: "the signature of the new one", source })
+    verified
+        .map(drop)
+        .map_err(|source| TlsError::Rejected { what: "the signature of the new certificate", source })
 }
 
 fn verifier(
@@ -455,27 +469,29 @@ fn verifier(
 ) -> Result<Arc<dyn ClientCertVerifier>, TlsError> {
     WebPkiClientVerifier::builder_with_provider(Arc::new(roots), Arc::clone(provider))
         .build()
-        .map_err(|source| TlsError::Authority { key, source })
+        .map_err(|source| TlsError::InvalidCa { key, source })
 }
 
 fn roots(certificates: &[CertificateDer<'static>]) -> Result<RootCertStore, TlsError> {
     let mut store = RootCertStore::empty();
     for certificate in certificates {
-        let refused = |source| TlsError::Refused { what: "a certificate of an authority", source };
-        store.add(certificate.clone()).map_err(refused)?;
+        let rejected = |source| TlsError::Rejected { what: "a CA certificate", source };
+        store.add(certificate.clone()).map_err(rejected)?;
     }
     Ok(store)
 }
 
 fn certificates(what: &'static str, path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    let wrong = |source| TlsError::Pem { what, path: path.to_path_buf(), source };
-    let found =
-        CertificateDer::pem_file_iter(path).map_err(wrong)?.collect::<Result<Vec<_>, _>>().map_err(wrong)?;
+    let pem_error = |source| TlsError::Pem { what, path: path.to_path_buf(), source };
+    let found = CertificateDer::pem_file_iter(path)
+        .map_err(pem_error)?
+        .collect::<Result<Vec<_>, _>>()
+        .map_err(pem_error)?;
     if found.is_empty() { Err(TlsError::Empty { path: path.to_path_buf() }) } else { Ok(found) }
 }
 
-pub(super) mod credentials;
+pub mod cert_validation_time;
 pub mod certificate;
-pub mod agreed_time;
+pub(super) mod credentials;
 #[cfg(test)]
 mod tests;

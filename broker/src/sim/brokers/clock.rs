@@ -1,64 +1,65 @@
-//! The clocks of one machine. They run too fast or too slow, and they jump.
+//! The clocks of one simulated machine, which drift and jump.
 //!
-//! The monotonic clock drifts. It may also jump forwards, as after a machine was suspended. The wall clock
-//! jumps in both directions, and no decision may depend on it.
+//! The monotonic clock drifts. It may also jump forwards, as after a machine was suspended. The wall clock jumps in
+//! both directions, and no decision may depend on it.
 
 use rand_chacha::ChaCha8Rng;
 
-use crate::sim::chance::{chance, pick, within};
-use crate::core::time::Time;
+use crate::{
+    core::time::MonotonicTime,
+    sim::random::{chance, pick, within},
+};
 
-/// Possible errors of a clock: none, two that real hardware has, and one that no machine should have. Parts
-/// per million.
+/// Possible clock drifts in parts per million: none, two realistic ones, and an extreme one.
 const DRIFTS_PPM: [u64; 4] = [0, 50, 500, 50_000];
 const PPM: u64 = 1_000_000;
-/// The wall clock at the start of every world. Milliseconds since 1970.
-const WALL_MS: u64 = 1_700_000_000_000;
-/// Largest jump of a wall clock, in either direction. Milliseconds.
+/// The wall-clock time at the start of every run, in milliseconds since the Unix epoch.
+const START_WALL_MS: u64 = 1_700_000_000_000;
+/// Largest jump of a wall clock in either direction, in milliseconds.
 const WALL_JUMP_MS: u64 = 100_000_000;
 
-/// The clocks of a machine. See the file's header.
+/// The monotonic clock and the wall clock of a simulated machine.
 #[derive(Debug)]
-pub(in crate::sim) struct Clock {
-    /// Microseconds that this clock counts in a million microseconds of the world.
+pub(in crate::sim) struct SimClock {
+    /// Microseconds that this clock counts per second of simulated time.
     rate: u64,
-    ahead_us: u64,
+    offset_us: u64,
     wall_ms: u64,
 }
 
-impl Clock {
-    /// A clock that may be wrong.
+impl SimClock {
+    /// Creates a clock with a random drift.
     pub(in crate::sim) fn draw(random: &mut ChaCha8Rng) -> Self {
         let drift = *pick(random, &DRIFTS_PPM);
         let rate = if chance(random, 500) { PPM + drift } else { PPM - drift };
-        Self { rate, ahead_us: 0, wall_ms: WALL_MS }
+        Self { rate, offset_us: 0, wall_ms: START_WALL_MS }
     }
 
-    /// A clock that is right.
+    /// Returns a clock without drift.
     #[cfg(feature = "virtual")]
-    pub(in crate::sim) fn right() -> Self {
-        Self { rate: PPM, ahead_us: 0, wall_ms: WALL_MS }
+    pub(in crate::sim) fn exact() -> Self {
+        Self { rate: PPM, offset_us: 0, wall_ms: START_WALL_MS }
     }
 
-    /// The time on the monotonic clock at a time of the world.
-    pub(in crate::sim) fn read(&self, now: Time) -> Time {
-        Time(now.0 / PPM * self.rate + now.0 % PPM * self.rate / PPM + self.ahead_us)
+    /// Returns the monotonic clock's reading at the simulated time `now`.
+    pub(in crate::sim) fn read(&self, now: MonotonicTime) -> MonotonicTime {
+        MonotonicTime(now.0 / PPM * self.rate + now.0 % PPM * self.rate / PPM + self.offset_us)
     }
 
-    /// The time of the world at which this clock will show `time`; not before `now`.
-    pub(in crate::sim) fn when(&self, time: Time, now: Time) -> Time {
+    /// Returns the simulated time at which this clock will read `time`, but not before `now`.
+    pub(in crate::sim) fn to_sim_time(&self, time: MonotonicTime, now: MonotonicTime) -> MonotonicTime {
         now + (time.since(self.read(now)) * PPM).div_ceil(self.rate)
     }
 
-    /// The time on the wall clock. Milliseconds since 1970.
-    pub(in crate::sim) fn wall_ms(&self, now: Time) -> u64 {
+    /// Returns the wall-clock time, in milliseconds since the Unix epoch.
+    pub(in crate::sim) fn wall_ms(&self, now: MonotonicTime) -> u64 {
         self.wall_ms + now.0 / 1000
     }
 
-    /// Lets the monotonic clock jump forwards, and the wall clock in any direction.
+    /// Moves the monotonic clock forwards, and the wall clock in a random direction.
     pub(in crate::sim) fn jump(&mut self, random: &mut ChaCha8Rng, by_us: u64) {
-        self.ahead_us += by_us;
-        self.wall_ms = within(random, (WALL_MS - WALL_JUMP_MS, WALL_MS + WALL_JUMP_MS));
+        self.offset_us += by_us;
+        self.wall_ms = within(random, (START_WALL_MS - WALL_JUMP_MS, START_WALL_MS + WALL_JUMP_MS));
     }
 }
 
@@ -69,13 +70,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_clock_shows_what_was_waited_for_when_it_says_so() {
+    fn when_is_the_inverse_of_read() {
         for seed in 0..50 {
             let mut random = ChaCha8Rng::seed_from_u64(seed);
-            let mut clock = Clock::draw(&mut random);
+            let mut clock = SimClock::draw(&mut random);
             clock.jump(&mut random, 1234);
-            let (now, wanted) = (Time(17_000_003), clock.read(Time(17_000_003)) + 10_000);
-            let at = clock.when(wanted, now);
+            let (now, wanted) = (MonotonicTime(17_000_003), clock.read(MonotonicTime(17_000_003)) + 10_000);
+            let at = clock.to_sim_time(wanted, now);
             assert!(clock.read(at) >= wanted && clock.read(at) <= wanted + 2, "seed {seed}: {clock:?}");
         }
     }

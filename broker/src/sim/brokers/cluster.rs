@@ -1,454 +1,484 @@
-//! The brokers in the simulated world: when each broker works, which messages reach it, and which faults hit
-//! it.
+//! The simulated brokers: schedules their event-loop iterations, delivers their messages, and applies their faults.
 
 use std::error::Error;
 
 use bytes::Bytes;
 use sequor_protocol::{BrokerId, Response};
-use sequor_state::work;
+use sequor_state::cpu_cost;
 
-use crate::sim::chance::{chance, within};
-use crate::sim::faults::Fault;
-use crate::sim::checks::judge::{Violation, check_matching, violated};
-use super::machine::{Death, Machine, StartError};
-use crate::sim::network::Node;
-use crate::sim::world::{Event, World};
+use super::machine::{CrashKind, SimMachine, StartError};
+use crate::{
+    core::{BrokerCore, HaltReason, INJECTED_PANIC_MESSAGE, PanicReport, PeerMessage, time::MonotonicTime},
+    sim::{
+        checks::invariants::{InvariantViolation, check_log_matching, violated},
+        faults::Fault,
+        network::Endpoint,
+        random::{chance, within},
+        world::{SimEvent, SimWorld},
+    },
+};
 
-use crate::core::time::Time;
-use crate::core::{Core, Halt, INJECTED, PanicReport, PeerMessage};
-
-/// A pass begins at most this long after the event that requests it. So events gather, as in reality.
-const PASS_WITHIN_US: u64 = 60;
-/// Time that the helper thread needs to make the ordered segments.
-const SPARES_US: (u64, u64) = (200, 5_000);
-/// Time that a stopping broker waits for another broker to lead, and then for its own disk.
-const HAND_OVER_US: (u64, u64) = (0, 500_000);
-const LAST_SYNC_US: u64 = 20_000;
-/// How long a broker works before it has to wait for a shared processor again.
-const TURN_US: (u64, u64) = (500, 10_000);
-/// Time that a step of work takes on a slow processor (`core/effort.rs`). It is five times that of a usual one, so
-/// that a fifth of the work shows what one request can do to a cluster.
-const STEP_US: u64 = 1;
-/// Bytes that a broker sends in that time.
-const BYTES_PER_STEP: usize = 60;
-/// Shorter work is done at once.
+/// Maximum delay from an event to the iteration that handles it, so that events are batched as on a real broker.
+const ITERATION_DELAY_US_MAX: u64 = 60;
+/// Range of the time that the background thread needs to preallocate the requested segments, in microseconds.
+const PREALLOCATE_US: (u64, u64) = (200, 5_000);
+/// Range of the time that a stopping broker waits for a leadership transfer, in microseconds.
+const LEADERSHIP_TRANSFER_US: (u64, u64) = (0, 500_000);
+const SHUTDOWN_SYNC_WAIT_US: u64 = 20_000;
+/// How long a broker runs before it has to wait for a shared CPU again.
+const TIME_SLICE_US: (u64, u64) = (500, 10_000);
+/// Simulated time per work unit on a slow CPU, in microseconds. This is five times slower than a typical CPU, so the
+/// simulator gets the same overload from requests that are a fifth as expensive.
+const WORK_UNIT_US: u64 = 1;
+/// Number of bytes that a broker can send for one unit of CPU cost.
+const BYTES_PER_WORK_UNIT: usize = 60;
+/// Minimum CPU time that the simulation charges, in microseconds. Shorter computations take no simulated time.
 const BUSY_US_MIN: u64 = 1_000;
-/// A broker that is busy for longer holds up its heartbeats.
-const BUSY_FOR_LONG_US: u64 = 30_000;
-/// Extra time until a removed broker hears that it was removed.
-const DISMISSED_US: (u64, u64) = (0, 400_000);
+/// A broker that is busy for longer than this delays its heartbeats.
+const LONG_BUSY_US: u64 = 30_000;
+/// Extra delay until a removed broker learns of its removal.
+const REMOVAL_NOTICE_US: (u64, u64) = (0, 400_000);
 
-impl World {
-    pub(in crate::sim) fn machine(&mut self, broker: u64) -> &mut Machine {
-        &mut self.machines[slot(broker)]
+impl SimWorld {
+    pub(in crate::sim) fn machine(&mut self, broker: u64) -> &mut SimMachine {
+        &mut self.machines[machine_index(broker)]
     }
 
-    /// The machine of a broker, if it is still in the given life.
-    fn alive(&mut self, broker: u64, life: u64) -> Option<&mut Machine> {
-        Some(self.machine(broker)).filter(|machine| machine.life == life && machine.core.is_some())
+    /// Returns the machine of a broker, or `None` if the broker has stopped or restarted since its start number `boot`.
+    fn machine_if_running(&mut self, broker: u64, boot: u64) -> Option<&mut SimMachine> {
+        Some(self.machine(broker)).filter(|machine| machine.boot == boot && machine.core.is_some())
     }
 
-    /// The core of a broker, if the broker runs.
-    pub(in crate::sim) fn core(&mut self, broker: u64) -> Option<&mut Core> {
+    /// Returns the core of a broker, if the broker is running.
+    pub(in crate::sim) fn core(&mut self, broker: u64) -> Option<&mut BrokerCore> {
         self.machine(broker).core.as_mut()
     }
 
-    /// Whether a broker runs and is not frozen.
+    /// Returns whether a broker is running and not paused.
     pub(in crate::sim) fn is_awake(&mut self, broker: u64) -> bool {
         self.machine(broker).is_awake()
     }
 
-    /// The time on a broker's clock.
-    pub(in crate::sim) fn time_at(&self, broker: u64) -> Time {
-        self.machines[slot(broker)].clock.read(self.now)
+    /// Returns the time on a broker's clock.
+    pub(in crate::sim) fn local_time(&self, broker: u64) -> MonotonicTime {
+        self.machines[machine_index(broker)].clock.read(self.now)
     }
 
-    pub(in crate::sim) fn start(&mut self, broker: u64) -> Result<(), Violation> {
-        let machine = &mut self.machines[slot(broker)];
-        if machine.core.is_some() || machine.lost || machine.is_stranger || self.losses.keep_away(broker) {
+    pub(in crate::sim) fn start(&mut self, broker: u64) -> Result<(), InvariantViolation> {
+        let machine = &mut self.machines[machine_index(broker)];
+        if machine.core.is_some()
+            || machine.halted
+            || machine.awaits_join
+            || self.losses.must_stay_down(broker)
+        {
             return Ok(());
         }
         match machine.start(&mut self.random, self.now) {
-            Ok(()) if !machine.is_whole() => {
-                return violated(format!("broker {broker} starts on damage that it has not noticed"));
+            Ok(()) if !machine.is_intact() => {
+                return violated(format!("broker {broker} starts on corrupt data that it has not detected"));
             }
-            Ok(()) if !machine.struck().is_empty() => self.reached.note("found no damage in rot"),
+            Ok(()) if !machine.corruption().is_empty() => self.coverage.record("bit rot was harmless"),
             Ok(()) => {}
             Err(_) if machine.disk_is_down() => {
-                self.reached.note("disk error at a start");
-                return self.end_by_disk(broker);
+                self.coverage.record("disk error at a start");
+                return self.crash_on_disk_error(broker);
             }
-            Err(error) if machine.struck().excuses(error.blames()) => {
-                self.reached.note("found damage and refused to start");
-                machine.lost = true;
+            Err(error) if machine.corruption().explains_failure(error.blamed_file()) => {
+                self.coverage.record("detected corruption and did not start");
+                machine.halted = true;
                 if let StartError::Vote(_, lost_vote) = error {
                     machine.lost_vote = Some(*lost_vote);
-                    self.forget_vote(broker);
+                    self.schedule_vote_recovery(broker);
                 }
                 return Ok(());
             }
             Err(error) => {
-                let struck = machine.struck();
-                return violated(format!("broker {broker} refuses to start, with {struck}: {error}"));
+                let corruption = machine.corruption();
+                return violated(format!("broker {broker} fails to start, with {corruption}: {error}"));
             }
         }
-        let machine = &self.machines[slot(broker)];
+        let machine = &self.machines[machine_index(broker)];
         if let Some(core) = &machine.core {
             if core.applied_index() > 0 {
-                self.reached.note("restarted from a written state");
+                self.coverage.record("restarted from a checkpoint");
             }
-            self.judge.restarted(broker, core, machine.synced(), &mut self.reached)?;
+            self.checker.check_restart(broker, core, machine.synced(), &mut self.coverage)?;
         }
-        self.machine(broker).trust_vote();
-        let life = self.machine(broker).life;
-        self.after(0, Event::Tick { broker, life });
-        self.request_pass(broker);
+        self.machine(broker).mark_vote_synced();
+        let boot = self.machine(broker).boot;
+        self.schedule_after(0, SimEvent::Tick { broker, boot });
+        self.schedule_iteration(broker);
         Ok(())
     }
 
-    pub(in crate::sim) fn tick(&mut self, broker: u64, life: u64) -> Result<(), Violation> {
+    pub(in crate::sim) fn tick(&mut self, broker: u64, boot: u64) -> Result<(), InvariantViolation> {
         let now = self.now;
-        let Some(machine) = self.alive(broker, life) else { return Ok(()) };
+        let Some(machine) = self.machine_if_running(broker, boot) else { return Ok(()) };
         let Some(core) = &mut machine.core else { return Ok(()) };
         core.handle_tick(machine.clock.read(now));
-        let next = machine.clock.when(core.next_alarm(), now);
-        self.at(next, Event::Tick { broker, life });
-        self.request_pass(broker);
+        let next = machine.clock.to_sim_time(core.next_timeout(), now);
+        self.schedule_at(next, SimEvent::Tick { broker, boot });
+        self.schedule_iteration(broker);
         if !self.is_member(broker) {
-            self.dial_as_stranger(broker);
+            self.dial_as_non_member(broker);
         }
         Ok(())
     }
 
-    /// A removed broker may have nothing to say to anybody. But it keeps dialling those that it knows. They tell it
-    /// that it was removed.
-    fn dial_as_stranger(&mut self, broker: u64) {
+    /// Simulates a removed broker's connection attempts. It may have no messages to send, but it keeps connecting to
+    /// the members that it knows, and they notify it of its removal.
+    fn dial_as_non_member(&mut self, broker: u64) {
         let Some(core) = self.core(broker) else { return };
-        let known: Vec<_> = core.state().members().iter().map(|seated| seated.member.id).collect();
-        let tells = |peer: &BrokerId| {
+        let known: Vec<_> = core.state().members().iter().map(|entry| entry.member.id).collect();
+        let knows_removal = |peer: &BrokerId| {
             *peer != BrokerId(broker)
-                && self.is_awake_there(peer.0, |core| core.has_dismissed(BrokerId(broker)))
+                && self.is_awake_and(peer.0, |core| core.is_removed_peer(BrokerId(broker)))
         };
-        let Some(peer) = known.into_iter().find(tells) else { return };
-        let life = self.machine(broker).life;
+        let Some(peer) = known.into_iter().find(knows_removal) else { return };
+        let boot = self.machine(broker).boot;
         if !self.network.arrivals(&mut self.random, self.now, broker, peer.0).is_empty() {
             for at in self.network.arrivals(&mut self.random, self.now, peer.0, broker) {
-                self.at(at, Event::Dismissed { broker, life });
+                self.schedule_at(at, SimEvent::Removed { broker, boot });
             }
         }
     }
 
-    /// Schedules a pass for a broker. Messages that arrive before it are handled in the same pass.
-    pub(in crate::sim) fn request_pass(&mut self, broker: u64) {
+    /// Schedules an event-loop iteration for a broker. Messages that arrive before it are handled in the same
+    /// iteration.
+    pub(in crate::sim) fn schedule_iteration(&mut self, broker: u64) {
         let machine = self.machine(broker);
-        if machine.core.is_none() || machine.pass_due {
+        if machine.core.is_none() || machine.iteration_scheduled {
             return;
         }
-        machine.pass_due = true;
-        let life = machine.life;
-        let wait = within(&mut self.random, (0, PASS_WITHIN_US));
-        self.after(wait, Event::Pass { broker, life });
+        machine.iteration_scheduled = true;
+        let boot = machine.boot;
+        let wait = within(&mut self.random, (0, ITERATION_DELAY_US_MAX));
+        self.schedule_after(wait, SimEvent::LoopIteration { broker, boot });
     }
 
-    pub(in crate::sim) fn pass(&mut self, broker: u64, life: u64) -> Result<(), Violation> {
+    pub(in crate::sim) fn run_iteration(&mut self, broker: u64, boot: u64) -> Result<(), InvariantViolation> {
         let now = self.now;
-        self.meter = work::Meter::start();
-        let Some(machine) = self.alive(broker, life) else { return Ok(()) };
-        machine.pass_due = false;
+        self.meter = cpu_cost::CostMeter::start();
+        let Some(machine) = self.machine_if_running(broker, boot) else { return Ok(()) };
+        machine.iteration_scheduled = false;
         let (local, wall_ms) = (machine.clock.read(now), machine.clock.wall_ms(now));
         let Some(core) = &mut machine.core else { return Ok(()) };
-        core.pass(local, wall_ms);
+        core.run_iteration(local, wall_ms);
         match core.halted() {
-            Some(Halt::LostEntries { .. } | Halt::OtherAcknowledged { .. } | Halt::OtherCommitted { .. })
-                if machine.forgetful =>
-            {
+            Some(
+                HaltReason::LostEntries { .. }
+                | HaltReason::AcknowledgedEntryDiffers { .. }
+                | HaltReason::CommittedEntryDiffers { .. },
+            ) if machine.must_detect_loss => {
                 return self.stop_for_loss(broker);
             }
-            Some(&Halt::Behind { leader }) => {
-                self.bury(broker, Death::Kill, None);
-                self.after(0, Event::Receive { broker, leader: leader.0, life });
+            Some(&HaltReason::NeedsSnapshot { leader }) => {
+                self.take_down(broker, CrashKind::Kill, None);
+                self.schedule_after(0, SimEvent::SnapshotChunk { broker, leader: leader.0, boot });
                 return Ok(());
             }
-            Some(Halt::Removed) => return self.stop_for_removal(broker),
+            Some(HaltReason::Removed) => return self.stop_for_removal(broker),
             Some(halt) => return violated(format!("broker {broker} halted: {}", with_causes(halt))),
             None => {}
         }
-        if core.wants_pass() {
-            self.request_pass(broker);
+        if core.needs_iteration() {
+            self.schedule_iteration(broker);
         }
-        self.collect(broker)
+        self.execute_output(broker)
     }
 
-    /// Ends a broker for ever that says that it was removed.
-    fn stop_for_removal(&mut self, broker: u64) -> Result<(), Violation> {
-        // It may be the first one that has applied its removal.
-        self.watch(broker)?;
+    /// Permanently stops a broker that reports that it was removed.
+    fn stop_for_removal(&mut self, broker: u64) -> Result<(), InvariantViolation> {
+        // Check the invariants first, because this broker may be the first to have applied its removal.
+        self.check_invariants(broker)?;
         if self.is_member(broker) {
-            return violated(format!("broker {broker} stops as if it was removed, and is a member"));
+            return violated(format!("broker {broker} stops as if it was removed, but is still a member"));
         }
-        self.reached.note("stopped because it was removed");
-        self.machine(broker).lost = true;
-        self.die(broker, Death::Kill, None)?;
-        self.follow_members();
+        self.coverage.record("stopped after removal");
+        self.machine(broker).halted = true;
+        self.crash_broker(broker, CrashKind::Kill, None)?;
+        self.handle_membership_change();
         Ok(())
     }
 
-    /// Carries out everything that a core wants after a pass.
-    fn collect(&mut self, broker: u64) -> Result<(), Violation> {
-        if let Some(core) = &self.machines[slot(broker)].core {
-            self.lifetimes.watch(core, self.now);
+    /// Executes the output of a core after an iteration.
+    fn execute_output(&mut self, broker: u64) -> Result<(), InvariantViolation> {
+        if let Some(core) = &self.machines[machine_index(broker)].core {
+            self.session_expiry.observe(core, self.now);
         }
-        let machine = &mut self.machines[slot(broker)];
-        let life = machine.life;
-        let written_after = machine.begin_disk_work(&mut self.random, self.now);
+        let machine = &mut self.machines[machine_index(broker)];
+        let boot = machine.boot;
+        let written_after = machine.start_disk_tasks(&mut self.random, self.now);
         let Some(core) = &mut machine.core else { return Ok(()) };
         let messages: Vec<(BrokerId, PeerMessage)> = std::iter::from_fn(|| core.poll_peer()).collect();
         let replies: Vec<_> = std::iter::from_fn(|| core.poll_reply()).collect();
-        let (leads, members) = (core.poll_leads(), core.poll_members());
+        let (leader, members) = (core.poll_leader_change(), core.poll_members());
         while let Some(PanicReport { operation, panic, .. }) = core.poll_panic() {
-            if !panic.to_string().ends_with(INJECTED) {
+            if !panic.to_string().ends_with(INJECTED_PANIC_MESSAGE) {
                 return violated(format!("{operation} failed in broker {broker}: {panic}"));
             }
-            self.reached.note("panic contained");
+            self.coverage.record("panic caught");
         }
         if let Some(micros) = written_after {
-            self.after(micros, Event::Written { broker, life });
+            self.schedule_after(micros, SimEvent::Written { broker, boot });
         }
-        if self.machine(broker).has_orders() {
-            let spares = within(&mut self.random, SPARES_US);
-            self.after(spares, Event::Spares { broker, life });
+        if self.machine(broker).has_background_tasks() {
+            let spares = within(&mut self.random, PREALLOCATE_US);
+            self.schedule_after(spares, SimEvent::BackgroundTasks { broker, boot });
         }
         for (to, message) in messages {
             self.send_datagram(broker, to.0, &message);
         }
         for reply in replies {
-            if self.answer_operator(&reply) {
+            if self.handle_operator_response(&reply) {
                 continue;
             }
-            self.reached.note_response(&reply.response);
+            self.coverage.record_response(&reply.response);
             self.send_reply(broker, &reply);
         }
-        if let Some(leads) = leads {
-            self.reached.note("told who leads");
-            self.announce(broker, &Response::LeaderChanged(leads));
+        if let Some(leader) = leader {
+            self.coverage.record("announced the leader");
+            self.broadcast(broker, &Response::LeaderChanged(leader));
         }
         if let Some(members) = members {
-            self.reached.note("told of other members");
-            self.announce(broker, &Response::MembersChanged(members));
+            self.coverage.record("announced a membership change");
+            self.broadcast(broker, &Response::MembersChanged(members));
         }
         self.deliver(broker);
-        self.be_busy(broker);
-        self.watch(broker)?;
-        self.follow_members();
+        self.charge_cpu_time(broker);
+        self.check_invariants(broker)?;
+        self.handle_membership_change();
         Ok(())
     }
 
-    /// Lets a broker with a slow processor do nothing else for as long as its last work takes.
-    pub(in crate::sim) fn be_busy(&mut self, broker: u64) {
-        let busy_us = std::mem::replace(&mut self.meter, work::Meter::start()).steps() * STEP_US;
-        if busy_us < BUSY_US_MIN || !self.machine(broker).is_slow_to_compute {
+    /// Blocks a broker with a slow CPU for the simulated CPU time that it has just used.
+    pub(in crate::sim) fn charge_cpu_time(&mut self, broker: u64) {
+        let busy_us = std::mem::replace(&mut self.meter, cpu_cost::CostMeter::start()).units() * WORK_UNIT_US;
+        if busy_us < BUSY_US_MIN || !self.machine(broker).has_slow_cpu {
             return;
         }
-        if busy_us >= BUSY_FOR_LONG_US {
-            self.reached.note("busy for longer than a heartbeat");
+        if busy_us >= LONG_BUSY_US {
+            self.coverage.record("busy for longer than a heartbeat interval");
         }
         self.pause(broker, busy_us);
     }
 
-    /// Lets a broker wait for a shared processor, and then work for a moment, again and again until this time.
-    pub(in crate::sim) fn wait_for_turn(&mut self, broker: u64, wait_us: u64, until: Time) {
+    /// Starves a broker of CPU until `until`: it alternates between waiting and running for a time slice.
+    pub(in crate::sim) fn starve_cpu(&mut self, broker: u64, wait_us: u64, until: MonotonicTime) {
         if self.now < until {
             let wait = within(&mut self.random, (0, wait_us));
-            let turn = within(&mut self.random, TURN_US);
+            let turn = within(&mut self.random, TIME_SLICE_US);
             self.pause(broker, wait);
-            self.after(wait + turn, Event::Wait { broker, wait_us, until });
+            self.schedule_after(wait + turn, SimEvent::WaitForCpu { broker, wait_us, until });
         }
     }
 
-    fn watch(&mut self, broker: u64) -> Result<(), Violation> {
-        let machine = &self.machines[slot(broker)];
+    fn check_invariants(&mut self, broker: u64) -> Result<(), InvariantViolation> {
+        let machine = &self.machines[machine_index(broker)];
         let Some(core) = &machine.core else { return Ok(()) };
-        self.judge.watch(broker, core, &self.machines, &mut self.reached)?;
-        // Any other broker will do for the comparison, as long as the choice changes.
+        self.checker.check_broker(broker, core, &self.machines, &mut self.coverage)?;
+        // Check log matching against one other broker, which rotates from event to event.
         let all = self.machines.len();
-        let other =
-            &self.machines[(slot(broker) + 1 + self.summary.events as usize % (all - 1).max(1)) % all];
-        other.core.as_ref().map_or(Ok(()), |other| check_matching(core.log(), other.log()))
+        let other = &self.machines
+            [(machine_index(broker) + 1 + self.summary.events as usize % (all - 1).max(1)) % all];
+        other.core.as_ref().map_or(Ok(()), |other| check_log_matching(core.log(), other.log()))
     }
 
-    pub(in crate::sim) fn written(&mut self, broker: u64, life: u64) -> Result<(), Violation> {
-        if self.alive(broker, life).is_none() {
+    pub(in crate::sim) fn handle_written(
+        &mut self,
+        broker: u64,
+        boot: u64,
+    ) -> Result<(), InvariantViolation> {
+        if self.machine_if_running(broker, boot).is_none() {
             return Ok(());
         }
-        match self.machines[slot(broker)].write(&mut self.random, self.now) {
-            Ok(synced_after) => self.after(synced_after, Event::Synced { broker, life }),
-            Err(_) => return self.end_by_disk(broker),
+        match self.machines[machine_index(broker)].write(&mut self.random, self.now) {
+            Ok(synced_after) => self.schedule_after(synced_after, SimEvent::Synced { broker, boot }),
+            Err(_) => return self.crash_on_disk_error(broker),
         }
         Ok(())
     }
 
-    pub(in crate::sim) fn synced(&mut self, broker: u64, life: u64) -> Result<(), Violation> {
+    pub(in crate::sim) fn handle_synced(&mut self, broker: u64, boot: u64) -> Result<(), InvariantViolation> {
         let now = self.now;
-        let Some(machine) = self.alive(broker, life) else { return Ok(()) };
+        let Some(machine) = self.machine_if_running(broker, boot) else { return Ok(()) };
         match machine.sync(now) {
-            Ok(()) => self.request_pass(broker),
-            Err(_) => return self.end_by_disk(broker),
+            Ok(()) => self.schedule_iteration(broker),
+            Err(_) => return self.crash_on_disk_error(broker),
         }
         Ok(())
     }
 
-    pub(in crate::sim) fn spares(&mut self, broker: u64, life: u64) -> Result<(), Violation> {
+    pub(in crate::sim) fn handle_background_tasks(
+        &mut self,
+        broker: u64,
+        boot: u64,
+    ) -> Result<(), InvariantViolation> {
         let now = self.now;
-        let Some(machine) = self.alive(broker, life) else { return Ok(()) };
+        let Some(machine) = self.machine_if_running(broker, boot) else { return Ok(()) };
         let is_reading = machine.is_reading();
-        match machine.make_spares(now) {
-            Ok(_) if machine.disk_is_down() => return self.end_by_disk(broker),
-            Ok(true) => self.request_pass(broker),
+        match machine.run_background_tasks(now) {
+            Ok(_) if machine.disk_is_down() => return self.crash_on_disk_error(broker),
+            Ok(true) => self.schedule_iteration(broker),
             Ok(false) => {}
-            Err(_) => return self.end_by_disk(broker),
+            Err(_) => return self.crash_on_disk_error(broker),
         }
         if self.core(broker).is_some_and(|core| core.log().first_index() > 1) {
-            self.reached.note("the log begins later");
+            self.coverage.record("log start trimmed");
         }
         if is_reading {
-            self.reached.note("read what was not in memory");
+            self.coverage.record("cold read from disk");
         }
-        if self.core(broker).is_some_and(|core| core.lacking().is_some()) {
-            self.reached.note("disk full");
+        if self.core(broker).is_some_and(|core| core.exhausted_resource().is_some()) {
+            self.coverage.record("disk full");
         }
         Ok(())
     }
 
-    /// Ends the process of a broker after an error of its disk.
-    pub(in crate::sim) fn end_by_disk(&mut self, broker: u64) -> Result<(), Violation> {
+    /// Terminates the process of a broker after a disk error.
+    pub(in crate::sim) fn crash_on_disk_error(&mut self, broker: u64) -> Result<(), InvariantViolation> {
         if !self.machine(broker).disk_is_down() {
-            return violated(format!("broker {broker} cannot use a disk that works"));
+            return violated(format!("broker {broker} reports an error from a working disk"));
         }
-        self.reached.note("disk error");
-        let death = if chance(&mut self.random, 500) { Death::PowerCut } else { Death::Kill };
+        self.coverage.record("disk error");
+        let crash = if chance(&mut self.random, 500) { CrashKind::PowerCut } else { CrashKind::Kill };
         let down_us = within(&mut self.random, (1_000, 1_000_000));
-        self.bury(broker, death, Some(down_us));
+        self.take_down(broker, crash, Some(down_us));
         Ok(())
     }
 
     fn send_datagram(&mut self, from: u64, to: u64, message: &PeerMessage) {
         let bytes: Bytes = message.encode().concat().into();
-        spend_for(&bytes);
+        charge_send(&bytes);
         if self.network.is_full(self.now, from, to) {
-            return self.reached.note("peer queue full");
+            return self.coverage.record("peer queue full");
         }
         for at in self.network.arrivals(&mut self.random, self.now, from, to) {
-            self.at(at, Event::Datagram { from, to, bytes: bytes.clone() });
+            self.schedule_at(at, SimEvent::Datagram { from, to, bytes: bytes.clone() });
         }
     }
 
-    pub(in crate::sim) fn datagram(&mut self, from: u64, to: u64, bytes: Bytes) -> Result<(), Violation> {
-        let now = self.time_at(to);
-        let Some(core) = &mut self.machines[slot(to)].core else { return Ok(()) };
-        let message = PeerMessage::decode(bytes)
-            .map_err(|error| Violation(format!("broker {to} cannot read what {from} sent: {error}")))?;
-        self.losses.counts(core, from, &message.raft);
+    pub(in crate::sim) fn handle_datagram(
+        &mut self,
+        from: u64,
+        to: u64,
+        bytes: Bytes,
+    ) -> Result<(), InvariantViolation> {
+        let now = self.local_time(to);
+        let Some(core) = &mut self.machines[machine_index(to)].core else { return Ok(()) };
+        let message = PeerMessage::decode(bytes).map_err(|error| {
+            InvariantViolation(format!("broker {to} cannot decode the message from {from}: {error}"))
+        })?;
+        self.losses.record_ack(core, from, &message.raft);
         core.handle_peer(now, BrokerId(from), message);
-        if core.has_dismissed(BrokerId(from)) {
-            let life = self.machine(from).life;
+        if core.is_removed_peer(BrokerId(from)) {
+            let boot = self.machine(from).boot;
             for at in self.network.arrivals(&mut self.random, self.now, to, from) {
-                let noticed = at + within(&mut self.random, DISMISSED_US);
-                self.at(noticed, Event::Dismissed { broker: from, life });
+                let noticed = at + within(&mut self.random, REMOVAL_NOTICE_US);
+                self.schedule_at(noticed, SimEvent::Removed { broker: from, boot });
             }
         }
-        self.request_pass(to);
+        self.schedule_iteration(to);
         Ok(())
     }
 
-    /// A broker learns from a peer that it was removed.
-    pub(in crate::sim) fn dismissed(&mut self, broker: u64, life: u64) -> Result<(), Violation> {
-        if let Some(core) = self.alive(broker, life).and_then(|machine| machine.core.as_mut()) {
-            core.handle_dismissal();
-            self.reached.note("removed while it was away");
-            self.request_pass(broker);
+    /// Notifies a broker that a peer reported its removal.
+    pub(in crate::sim) fn handle_removal_notice(
+        &mut self,
+        broker: u64,
+        boot: u64,
+    ) -> Result<(), InvariantViolation> {
+        if let Some(core) = self.machine_if_running(broker, boot).and_then(|machine| machine.core.as_mut()) {
+            core.handle_removal_notice();
+            self.coverage.record("received a removal notice");
+            self.schedule_iteration(broker);
         }
         Ok(())
     }
 
-    /// Whether a broker runs, is not frozen, and this is true of it.
-    pub(in crate::sim) fn is_awake_there(&self, broker: u64, what: impl Fn(&Core) -> bool) -> bool {
-        let machine = &self.machines[slot(broker)];
-        machine.is_awake() && machine.core.as_ref().is_some_and(what)
+    /// Returns whether a broker is running, is not paused, and its core satisfies the predicate.
+    pub(in crate::sim) fn is_awake_and(&self, broker: u64, predicate: impl Fn(&BrokerCore) -> bool) -> bool {
+        let machine = &self.machines[machine_index(broker)];
+        machine.is_awake() && machine.core.as_ref().is_some_and(predicate)
     }
 
-    /// Tells a broker that its connection to a peer broke.
-    pub(in crate::sim) fn peer_lost(&mut self, broker: u64, peer: u64) -> Result<(), Violation> {
+    /// Notifies a broker that its connection to a peer broke.
+    pub(in crate::sim) fn peer_lost(&mut self, broker: u64, peer: u64) -> Result<(), InvariantViolation> {
         if let Some(core) = self.core(broker) {
             core.handle_peer_lost(BrokerId(peer));
-            self.request_pass(broker);
+            self.schedule_iteration(broker);
         }
         Ok(())
     }
 
-    /// Carries out a fault, or its end.
-    pub(in crate::sim) fn strike(&mut self, fault: Fault) -> Result<(), Violation> {
-        self.losses.note(self.now, fault);
-        if self.has_a_target(fault) {
-            self.reached.note(fault.name());
+    /// Injects a fault, or ends one.
+    pub(in crate::sim) fn inject(&mut self, fault: Fault) -> Result<(), InvariantViolation> {
+        self.losses.record_fault(self.now, fault);
+        if self.has_target(fault) {
+            self.coverage.record(fault.name());
         }
         match fault {
-            Fault::Die { broker, death, down_us } => return self.die(broker, death, Some(down_us)),
-            Fault::DieAll { death, down_us } => {
+            Fault::Crash { broker, crash_kind: crash, down_us } => {
+                return self.crash_broker(broker, crash, Some(down_us));
+            }
+            Fault::CrashAll { crash_kind: crash, down_us } => {
                 for broker in self.brokers() {
-                    self.die(broker, death, Some(down_us * broker))?;
+                    self.crash_broker(broker, crash, Some(down_us * broker))?;
                 }
             }
-            Fault::Stop { broker, down_us } => self.begin_to_stop(broker, Some(down_us)),
+            Fault::Stop { broker, down_us } => self.start_shutdown(broker, Some(down_us)),
             Fault::Pause { broker, for_us } => self.pause(broker, for_us),
             Fault::Starve { broker, wait_us, for_us } => {
-                self.wait_for_turn(broker, wait_us, self.now + for_us);
+                self.starve_cpu(broker, wait_us, self.now + for_us);
             }
-            Fault::Isolate { broker, inward, outward } => {
+            Fault::Isolate { broker, inbound, outbound } => {
                 for other in self.brokers().filter(|other| *other != broker) {
-                    if inward {
-                        self.network.cut(Node::Broker(other), Node::Broker(broker));
+                    if inbound {
+                        self.network.cut(Endpoint::Broker(other), Endpoint::Broker(broker));
                     }
-                    if outward {
-                        self.network.cut(Node::Broker(broker), Node::Broker(other));
+                    if outbound {
+                        self.network.cut(Endpoint::Broker(broker), Endpoint::Broker(other));
                     }
                 }
             }
-            Fault::CutLink { from, to } => self.network.cut(Node::Broker(from), Node::Broker(to)),
+            Fault::CutLink { from, to } => self.network.cut(Endpoint::Broker(from), Endpoint::Broker(to)),
             Fault::BreakLink { from, to } => self.break_link(from, to),
             Fault::Heal => self.network.heal(),
-            Fault::Change(weather) => self.network.weather = weather,
-            Fault::Jump { broker, by_us } => {
-                self.lifetimes.jump(self.now, by_us);
-                self.machines[slot(broker)].clock.jump(&mut self.random, by_us);
+            Fault::ChangeNetwork(conditions) => self.network.conditions = conditions,
+            Fault::JumpClock { broker, by_us } => {
+                self.session_expiry.on_clock_jump(self.now, by_us);
+                self.machines[machine_index(broker)].clock.jump(&mut self.random, by_us);
             }
-            Fault::Fill { broker } => self.machine(broker).fill(true),
-            Fault::Free => self.machines.iter().for_each(|machine| machine.fill(false)),
-            Fault::FailDisk { broker } => self.machines[slot(broker)].fail_disk(&mut self.random),
-            Fault::Hang { broker, for_us } => self.machine(broker).hangs_until = self.now + for_us,
-            Fault::HangAll { for_us } => {
+            Fault::FillDisk { broker } => self.machine(broker).set_disk_full(true),
+            Fault::FreeDisks => self.machines.iter().for_each(|machine| machine.set_disk_full(false)),
+            Fault::FailDisk { broker } => self.machines[machine_index(broker)].fail_disk(&mut self.random),
+            Fault::HangDisk { broker, for_us } => self.machine(broker).hangs_until = self.now + for_us,
+            Fault::HangAllDisks { for_us } => {
                 let until = self.now + for_us;
-                self.machines.iter_mut().for_each(|machine| machine.thaws_at = machine.thaws_at.max(until));
+                self.machines
+                    .iter_mut()
+                    .for_each(|machine| machine.disk_blocked_until = machine.disk_blocked_until.max(until));
             }
-            Fault::Rot { broker, down_us } => return self.rot(broker, down_us),
-            Fault::Remember { broker } => self.remember(broker),
-            Fault::Lose { broker, what, death, down_us } => {
-                return self.lose_files(broker, what, death, down_us);
+            Fault::BitRot { broker, down_us } => return self.inject_bit_rot(broker, down_us),
+            Fault::CopyDisk { broker } => self.copy_disk(broker),
+            Fault::LoseFiles { broker, kind: what, crash_kind: crash, down_us } => {
+                return self.lose_files(broker, what, crash, down_us);
             }
-            Fault::Reset { client } => self.reset_client(client),
-            Fault::Storm { times } => self.storm(times),
-            Fault::CutClient { client, broker, inward } => {
-                let (from, to) = match inward {
-                    true => (Node::Client(client), Node::Broker(broker)),
-                    false => (Node::Broker(broker), Node::Client(client)),
+            Fault::ResetClient { client } => self.reset_client(client),
+            Fault::RetryStorm { times } => self.inject_retry_storm(times),
+            Fault::CutClient { client, broker, inbound } => {
+                let (from, to) = match inbound {
+                    true => (Endpoint::Client(client), Endpoint::Broker(broker)),
+                    false => (Endpoint::Broker(broker), Endpoint::Client(client)),
                 };
                 self.network.cut(from, to);
             }
-            Fault::Garble { client } => self.garble(client),
-            Fault::Replace { client } => return self.replace_client(client),
+            Fault::SendGarbage { client } => self.send_garbage(client),
+            Fault::ReplaceClient { client } => return self.restart_client(client),
             Fault::Zombie { client, for_us } => return self.make_zombie(client, for_us),
             Fault::Retire { client } => self.retire_producer(client),
             Fault::PauseClient { client, for_us } => self.pause_client(client, for_us),
-            Fault::JumpClient { client, by_us } => self.jump_client(client, by_us),
+            Fault::JumpClientClock { client, by_us } => self.jump_client_clock(client, by_us),
             Fault::Panic { operation, count } => {
                 let cores = self.machines.iter_mut().filter_map(|machine| machine.core.as_mut());
                 cores.for_each(|core| core.inject_panics(operation, count));
@@ -457,127 +487,144 @@ impl World {
         Ok(())
     }
 
-    /// Whether the fault would hit anything.
-    fn has_a_target(&mut self, fault: Fault) -> bool {
+    /// Returns whether the fault would affect anything.
+    fn has_target(&mut self, fault: Fault) -> bool {
         match fault {
-            Fault::Die { broker, .. }
+            Fault::Crash { broker, .. }
             | Fault::Stop { broker, .. }
             | Fault::Starve { broker, .. }
-            | Fault::Jump { broker, .. }
+            | Fault::JumpClock { broker, .. }
             | Fault::FailDisk { broker }
-            | Fault::Hang { broker, .. } => self.core(broker).is_some(),
+            | Fault::HangDisk { broker, .. } => self.core(broker).is_some(),
             Fault::Pause { broker, .. } => self.is_awake(broker),
-            Fault::DieAll { .. } | Fault::HangAll { .. } => {
+            Fault::CrashAll { .. } | Fault::HangAllDisks { .. } => {
                 self.machines.iter().any(|machine| machine.core.is_some())
             }
             Fault::Isolate { .. } | Fault::CutLink { .. } | Fault::BreakLink { .. } => {
                 self.machines.len() > 1
             }
-            Fault::Reset { client } | Fault::Garble { client } => self.is_connected(client),
-            Fault::Storm { .. } => (0..self.clients.len()).any(|client| self.is_connected(client)),
-            Fault::Retire { client } => self.clients[client].has_open_name(self.now),
-            Fault::Zombie { client, .. } => self.clients[client].has_no_heir(self.now),
+            Fault::ResetClient { client } | Fault::SendGarbage { client } => self.is_connected(client),
+            Fault::RetryStorm { .. } => (0..self.clients.len()).any(|client| self.is_connected(client)),
+            Fault::Retire { client } => self.clients[client].has_open_producer(self.now),
+            Fault::Zombie { client, .. } => self.clients[client].can_get_successor(self.now),
             Fault::PauseClient { client, .. } => !self.clients[client].is_frozen(self.now),
-            // Only the attempt shows whether these faults hit anything.
-            Fault::Rot { .. } | Fault::Lose { .. } => false,
+            // Whether these faults affect anything is known only once they are injected.
+            Fault::BitRot { .. } | Fault::LoseFiles { .. } => false,
             Fault::Heal
-            | Fault::Change(_)
-            | Fault::Fill { .. }
-            | Fault::Free
-            | Fault::Remember { .. }
+            | Fault::ChangeNetwork(_)
+            | Fault::FillDisk { .. }
+            | Fault::FreeDisks
+            | Fault::CopyDisk { .. }
             | Fault::CutClient { .. }
-            | Fault::JumpClient { .. }
+            | Fault::JumpClientClock { .. }
             | Fault::Panic { .. }
-            | Fault::Replace { .. } => true,
+            | Fault::ReplaceClient { .. } => true,
         }
     }
 
-    /// Kills the broker on a machine. Starts it again after `down_us` microseconds; `None` leaves it down.
-    pub(in crate::sim) fn die(&mut self, broker: u64, death: Death, down_us: Option<u64>) -> Result<(), Violation> {
+    /// Crashes the broker on a machine. Restarts it after `down_us` microseconds; `None` leaves it down.
+    pub(in crate::sim) fn crash_broker(
+        &mut self,
+        broker: u64,
+        crash: CrashKind,
+        down_us: Option<u64>,
+    ) -> Result<(), InvariantViolation> {
         if self.machine(broker).core.is_some() {
-            self.bury(broker, death, down_us);
+            self.take_down(broker, crash, down_us);
         }
         Ok(())
     }
 
-    fn bury(&mut self, broker: u64, death: Death, down_us: Option<u64>) {
-        self.reached.note(match death {
-            Death::PowerCut => "power cut",
-            Death::Kill => "process killed",
+    fn take_down(&mut self, broker: u64, crash: CrashKind, down_us: Option<u64>) {
+        self.coverage.record(match crash {
+            CrashKind::PowerCut => "power cut",
+            CrashKind::Kill => "process killed",
         });
-        self.machines[slot(broker)].die(death, &mut self.random);
-        self.held.remove(&broker);
-        self.summary.deaths += 1;
+        self.machines[machine_index(broker)].crash(crash, &mut self.random);
+        self.deferred.remove(&broker);
+        self.summary.crashes += 1;
         self.break_connections_of_broker(broker);
         for peer in self.brokers().filter(|peer| *peer != broker) {
             let noticed = within(&mut self.random, (0, 1_000_000));
-            self.after(noticed, Event::PeerLost { broker: peer, peer: broker });
+            self.schedule_after(noticed, SimEvent::PeerLost { broker: peer, peer: broker });
         }
         if let Some(down_us) = down_us {
-            self.after(down_us, Event::Start { broker });
+            self.schedule_after(down_us, SimEvent::Start { broker });
         }
     }
 
-    /// Damages the disk of a broker, but only if a majority of disks remains good.
-    fn rot(&mut self, broker: u64, down_us: u64) -> Result<(), Violation> {
-        let rotten = self
+    /// Corrupts the disk of a broker, but only if a quorum of disks remains intact.
+    fn inject_bit_rot(&mut self, broker: u64, down_us: u64) -> Result<(), InvariantViolation> {
+        let corrupt_disks = self
             .machines
             .iter()
-            .filter(|machine| !machine.struck().is_empty() && machine.id != broker)
+            .filter(|machine| !machine.corruption().is_empty() && machine.id != broker)
             .count();
-        if (rotten + 1) * 2 >= self.machines.len() {
+        if (corrupt_disks + 1) * 2 >= self.machines.len() {
             return Ok(());
         }
-        self.die(broker, Death::Kill, Some(down_us))?;
+        self.crash_broker(broker, CrashKind::Kill, Some(down_us))?;
         if self.machine(broker).core.is_none()
-            && let Some(how) = self.machines[slot(broker)].rot(&mut self.random)
+            && let Some(how) = self.machines[machine_index(broker)].inject_bit_rot(&mut self.random)
         {
-            self.reached.note(Fault::Rot { broker, down_us }.name());
-            self.reached.note(how);
+            self.coverage.record(Fault::BitRot { broker, down_us }.name());
+            self.coverage.record(how);
         }
         Ok(())
     }
 
-    /// Breaks the connection between two brokers. All messages on their way are lost, and both brokers learn
-    /// of it after a while.
+    /// Breaks the connection between two brokers. All messages in flight are lost, and both brokers notice after a
+    /// while.
     fn break_link(&mut self, one: u64, other: u64) {
         let between = |from: u64, to: u64| (from, to) == (one, other) || (from, to) == (other, one);
-        self.forget_events(|event| matches!(event, Event::Datagram { from, to, .. } if between(*from, *to)));
-        self.network.forget(one, other);
+        self.cancel_events(
+            |event| matches!(event, SimEvent::Datagram { from, to, .. } if between(*from, *to)),
+        );
+        self.network.drop_in_flight(one, other);
         for (broker, peer) in [(one, other), (other, one)] {
             let noticed = within(&mut self.random, (0, 1_000_000));
-            self.after(noticed, Event::PeerLost { broker, peer });
+            self.schedule_after(noticed, SimEvent::PeerLost { broker, peer });
         }
     }
 
-    /// Tells a broker to stop. Starts it again after `down_us` microseconds; `None` leaves it down.
-    pub(in crate::sim) fn begin_to_stop(&mut self, broker: u64, down_us: Option<u64>) {
-        let local = self.machines[slot(broker)].clock.read(self.now);
+    /// Starts a graceful shutdown of a broker. Restarts it after `down_us` microseconds; `None` leaves it down.
+    pub(in crate::sim) fn start_shutdown(&mut self, broker: u64, down_us: Option<u64>) {
+        let local = self.machines[machine_index(broker)].clock.read(self.now);
         let Some(core) = self.core(broker) else { return };
-        if core.leads() {
-            core.hand_over(local);
-            self.reached.note("handed over");
+        if core.is_leader() {
+            core.transfer_leadership(local);
+            self.coverage.record("leadership transfer on shutdown");
         }
-        self.request_pass(broker);
-        let life = self.machine(broker).life;
-        let patience = within(&mut self.random, HAND_OVER_US);
-        self.after(patience, Event::Drain { broker, life, down_us });
+        self.schedule_iteration(broker);
+        let boot = self.machine(broker).boot;
+        let timeout = within(&mut self.random, LEADERSHIP_TRANSFER_US);
+        self.schedule_after(timeout, SimEvent::Drain { broker, boot, down_us });
     }
 
-    pub(in crate::sim) fn drain(&mut self, broker: u64, life: u64, down_us: Option<u64>) -> Result<(), Violation> {
-        if let Some(core) = self.alive(broker, life).and_then(|machine| machine.core.as_mut()) {
+    pub(in crate::sim) fn drain(
+        &mut self,
+        broker: u64,
+        boot: u64,
+        down_us: Option<u64>,
+    ) -> Result<(), InvariantViolation> {
+        if let Some(core) = self.machine_if_running(broker, boot).and_then(|machine| machine.core.as_mut()) {
             core.prepare_to_stop();
-            self.request_pass(broker);
-            self.after(LAST_SYNC_US, Event::Stop { broker, life, down_us });
+            self.schedule_iteration(broker);
+            self.schedule_after(SHUTDOWN_SYNC_WAIT_US, SimEvent::Stop { broker, boot, down_us });
         }
         Ok(())
     }
 
-    pub(in crate::sim) fn stop(&mut self, broker: u64, life: u64, down_us: Option<u64>) -> Result<(), Violation> {
-        if self.alive(broker, life).is_none() {
+    pub(in crate::sim) fn stop(
+        &mut self,
+        broker: u64,
+        boot: u64,
+        down_us: Option<u64>,
+    ) -> Result<(), InvariantViolation> {
+        if self.machine_if_running(broker, boot).is_none() {
             return Ok(());
         }
-        self.die(broker, Death::Kill, down_us)
+        self.crash_broker(broker, CrashKind::Kill, down_us)
     }
 
     fn pause(&mut self, broker: u64, for_us: u64) {
@@ -586,31 +633,31 @@ impl World {
         }
         let machine = self.machine(broker);
         machine.paused = true;
-        let life = machine.life;
-        self.after(for_us, Event::Resume { broker, life });
+        let boot = machine.boot;
+        self.schedule_after(for_us, SimEvent::Resume { broker, boot });
     }
 
-    pub(in crate::sim) fn resume(&mut self, broker: u64) -> Result<(), Violation> {
+    pub(in crate::sim) fn resume(&mut self, broker: u64) -> Result<(), InvariantViolation> {
         self.machine(broker).paused = false;
-        for event in self.held.remove(&broker).unwrap_or_default() {
+        for event in self.deferred.remove(&broker).unwrap_or_default() {
             self.dispatch(event)?;
         }
         Ok(())
     }
 }
 
-/// Counts the work of sending these bytes.
-pub(in crate::sim) fn spend_for(bytes: &Bytes) {
-    work::spend((bytes.len() / BYTES_PER_STEP) as u64);
+/// Charges the simulated CPU cost of sending these bytes.
+pub(in crate::sim) fn charge_send(bytes: &Bytes) {
+    cpu_cost::spend((bytes.len() / BYTES_PER_WORK_UNIT) as u64);
 }
 
-/// The message of an error, followed by those of its causes.
+/// Returns the message of an error, followed by those of its sources.
 fn with_causes(error: &dyn Error) -> String {
     let causes = std::iter::successors(error.source(), |&cause| cause.source());
     causes.fold(error.to_string(), |text, cause| format!("{text}: {cause}"))
 }
 
-/// The position of a broker's machine in the list. Broker ids count from 1.
-pub(in crate::sim) fn slot(broker: u64) -> usize {
+/// Returns the index of a broker's machine. Broker IDs start at 1.
+pub(in crate::sim) fn machine_index(broker: u64) -> usize {
     usize::try_from(broker - 1).expect("an id fits a usize")
 }

@@ -1,160 +1,165 @@
-//! One machine of the simulated world: a clock, a disk, and the broker that runs on them.
+//! A simulated machine: a clock, a disk, and the broker that runs on them.
 
 use std::sync::Arc;
 
-use rand_chacha::ChaCha8Rng;
-use rand_chacha::rand_core::Rng;
-use sequor_protocol::{BrokerId, ClusterId, Incarnation, Lineage};
-use sequor_state::cluster::genesis::Genesis;
-use sequor_wal::disk::memory::MemoryDisk;
+use rand_chacha::{ChaCha8Rng, rand_core::Rng};
+use sequor_protocol::{BrokerId, ClusterId, Incarnation, Timeline};
+use sequor_state::cluster::initial_state::InitialClusterConfig;
 use sequor_wal::{
-    Checkpoint, CheckpointError, Damage, Disk, Gap, Haste, Identity, IdentityError, Index, Log, OpenError,
-    Opened, Position, SpareOrder, SyncError, Ticket, TruncatedLog, Vote, VoteState, copies, installation,
-    open_after, open_with,
+    BrokerIdentity, Checkpoint, CheckpointError, CorruptionDetails, Disk, EntryId, IdentityFileError, Index,
+    IoPriority, Log, LogRestorer, MissingEntryRange, OpenError, PreallocateTask, RecoveredLog, RecoveredVote,
+    SyncError, Vote, WriteTask, disk::memory::MemoryDisk, open_trimmed, open_with_table, read_gap_entries,
+    snapshot_install,
 };
 use thiserror::Error;
 
-use crate::sim::chance::{chance, within};
-use super::clock::Clock;
-use crate::sim::faults::files::{IDENTITY, VOTE};
-use crate::sim::faults::rot::{self, Struck};
-use crate::core::applied::snapshot::{Next, Snapshot, SnapshotReceiver};
-use crate::core::time::Time;
-use crate::core::{
-    CHECKPOINTS_KEPT, CopyJob, Core, Keep, LostVote, Reading, SaveError, Settings, Start, Timing,
+use super::clock::SimClock;
+use crate::{
+    core::{
+        BackupReadTask, BrokerCore, CHECKPOINTS_KEPT, CoreSettings, CoreStartupState, DiskReadTask,
+        RaftTiming, RetentionPolicy, SaveCheckpointError, VoteRecovery,
+        applied_state::snapshot::{Snapshot, SnapshotInstallStep, SnapshotReceiver},
+        time::MonotonicTime,
+    },
+    sim::{
+        faults::{
+            bit_rot::{self, CorruptedFiles},
+            data_dir_file_names::{IDENTITY_FILE, VOTE_FILE},
+        },
+        random::{chance, within},
+    },
 };
 
-/// Longest time that a follower in a [`Build::SMALL`] waits for a leader before it starts an election.
-/// Microseconds.
+/// Maximum election timeout of a follower with [`MachineConfig::SMALL`], in microseconds.
 pub(in crate::sim) const ELECTION_TIMEOUT_US: u64 =
-    2 * Build::SMALL.timing.election_ticks as u64 * Build::SMALL.tick_us;
+    2 * MachineConfig::SMALL.timing.election_ticks as u64 * MachineConfig::SMALL.tick_us;
 
-/// Time that the disk needs for a write or a sync. Microseconds.
+/// Latency of a disk write or sync, in microseconds.
 const DISK_US: (u64, u64) = (20, 400);
-/// Extra time for a sync on a slow disk. It is longer than an election timeout. Microseconds.
+/// Extra latency of a sync on a slow disk, in microseconds. It exceeds an election timeout.
 const SLOW_SYNC_US: (u64, u64) = (200_000, 500_000);
-/// Time that the disk needs while it hangs. Microseconds.
+/// Latency of a hanging disk, in microseconds.
 const HUNG_DISK_US: (u64, u64) = (50_000, 2_000_000);
 
 /// The settings of a simulated broker: sizes of its log, timers, and retention.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::sim) struct Build {
-    /// Bytes.
+pub(in crate::sim) struct MachineConfig {
     pub(in crate::sim) segment_bytes: u64,
-    /// Bytes.
     pub(in crate::sim) block_bytes_max: usize,
-    /// Microseconds.
     pub(in crate::sim) tick_us: u64,
-    pub(in crate::sim) timing: Timing,
-    pub(in crate::sim) keep: Keep,
+    pub(in crate::sim) timing: RaftTiming,
+    pub(in crate::sim) retention: RetentionPolicy,
 }
 
-impl Build {
-    /// Small segments, so that a run often begins a new one. Small blocks, so that a backlog needs several
-    /// tickets.
+impl MachineConfig {
+    /// Small segments, so that a run often rolls to a new segment. Small blocks, so that a backlog needs several write
+    /// tasks.
     pub(in crate::sim) const SMALL: Self = Self {
         segment_bytes: 48 << 10,
         block_bytes_max: 16 << 10,
         tick_us: 10_000,
-        timing: Timing { heartbeat_ticks: 3, election_ticks: 15 },
-        keep: Keep { bytes: None, age_ms: None },
+        timing: RaftTiming { heartbeat_ticks: 3, election_ticks: 15 },
+        retention: RetentionPolicy { bytes: None, age_ms: None },
     };
 
-    /// The same timers, and segments that can hold the largest entry.
-    pub(in crate::sim) const LARGE: Self = Self { segment_bytes: 2 << 20, block_bytes_max: 1 << 20, ..Self::SMALL };
+    /// The timers of `SMALL`, with segments that can hold the largest entry.
+    pub(in crate::sim) const LARGE: Self =
+        Self { segment_bytes: 2 << 20, block_bytes_max: 1 << 20, ..Self::SMALL };
 
-    pub(in crate::sim) fn wal_settings(&self) -> sequor_wal::Settings {
-        sequor_wal::Settings {
+    pub(in crate::sim) fn wal_settings(&self) -> sequor_wal::LogSettings {
+        sequor_wal::LogSettings {
             segment_bytes: self.segment_bytes,
             block_bytes_max: self.block_bytes_max,
-            ..sequor_wal::Settings::default()
+            ..sequor_wal::LogSettings::default()
         }
     }
 }
 
-/// Size of a piece of a log that comes from another broker. Bytes.
-const PIECE_BYTES: usize = 16 << 10;
-/// Entries between two checkpoints. Few, so that the beginning of the log often goes. Count.
+/// Size of a chunk of the log in a snapshot transfer, in bytes.
+const CHUNK_BYTES: usize = 16 << 10;
+/// Number of entries between two checkpoints. It is small, so that the log is trimmed often.
 const CHECKPOINT_ENTRIES: u64 = 60;
-/// A checkpoint lists all segments. So a long log has to grow by one part in so many before the next one. Count.
-const CHECKPOINT_SHARE: u64 = 256;
+/// A checkpoint lists all segments, so it gets more expensive as the log grows. The interval between checkpoints is
+/// therefore at least the log's length divided by this value.
+const CHECKPOINT_GROWTH_DIVISOR: u64 = 256;
 
-/// How a broker dies.
+/// How a broker crashes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::sim) enum Death {
+pub(in crate::sim) enum CrashKind {
     /// The power fails. Each sector that was not synced is kept or lost.
     PowerCut,
     /// The process dies. Everything written stays, but some of it is still not synced.
     Kill,
 }
 
-/// What the disk of a broker has confirmed. No crash may take it away.
+/// The state that a broker has synced to disk. It must survive every crash.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(in crate::sim) struct Synced {
-    /// The last confirmed entry when the broker died.
-    pub(in crate::sim) last: Option<Position>,
-    /// The last vote that is surely confirmed, or that a recovery reported as confirmed.
+pub(in crate::sim) struct DurableState {
+    /// The last synced entry at the time of the crash.
+    pub(in crate::sim) last: Option<EntryId>,
+    /// The last vote that is known to be synced, or that recovery reported as synced.
     pub(in crate::sim) vote: Vote,
 }
 
-/// A machine. See the file's header.
+/// A simulated machine with a clock, an in-memory disk and at most one running broker.
 #[derive(Debug)]
-pub(in crate::sim) struct Machine {
+pub(in crate::sim) struct SimMachine {
     pub(in crate::sim) id: u64,
-    pub(in crate::sim) clock: Clock,
-    build: Build,
+    pub(in crate::sim) clock: SimClock,
+    config: MachineConfig,
     disk: MemoryDisk,
-    genesis: Start,
+    initial_state: CoreStartupState,
     /// Entries between two checkpoints; `None` if the broker writes none.
-    pub(in crate::sim) checkpoint_every: Option<u64>,
-    /// The newest checkpoint, and the state for the next one.
+    pub(in crate::sim) checkpoint_interval: Option<u64>,
+    /// The index of the newest checkpoint.
     newest_checkpoint: Index,
-    to_save: Option<Start>,
-    /// Number of times that the broker was started. Events for an earlier life do not reach a later one.
-    pub(in crate::sim) life: u64,
-    pub(in crate::sim) core: Option<Core>,
+    pending_checkpoint: Option<CoreStartupState>,
+    /// Number of times that the broker has been started. Events from an earlier start are discarded.
+    pub(in crate::sim) boot: u64,
+    pub(in crate::sim) core: Option<BrokerCore>,
     /// The broker is frozen, as after SIGSTOP.
     pub(in crate::sim) paused: bool,
-    pub(in crate::sim) pass_due: bool,
-    ticket: Option<Ticket>,
-    spares: Vec<SpareOrder>,
-    readings: Vec<Reading>,
-    copy_jobs: Vec<CopyJob>,
-    /// The entries that were confirmed but not applied when the broker was last alive.
-    confirmed: Vec<Position>,
-    /// If those entries could not be read, the last index that was confirmed.
-    vouched_for: Index,
-    synced: Synced,
+    pub(in crate::sim) iteration_scheduled: bool,
+    write_task: Option<WriteTask>,
+    preallocate_tasks: Vec<PreallocateTask>,
+    disk_reads: Vec<DiskReadTask>,
+    backup_reads: Vec<BackupReadTask>,
+    /// The entries that were synced but not applied when the broker last ran.
+    synced_entries: Vec<EntryId>,
+    /// The last synced index at the crash, if `synced_entries` could not be read from the disk; otherwise 0. Every
+    /// entry up to it is assumed to be durable.
+    assumed_synced_index: Index,
+    synced: DurableState,
     /// Every sync of this disk is slow.
-    pub(in crate::sim) is_slow: bool,
-    /// The broker is busy for as long as its work takes on a slow processor. Else it takes no time.
-    pub(in crate::sim) is_slow_to_compute: bool,
-    /// The disk hangs until this time.
-    pub(in crate::sim) hangs_until: Time,
-    /// Any disk operation before this time finishes just after it.
-    pub(in crate::sim) thaws_at: Time,
-    struck: Struck,
+    pub(in crate::sim) has_slow_disk: bool,
+    /// Whether the broker's computations take simulated time, as on a slow CPU. Otherwise they are instantaneous.
+    pub(in crate::sim) has_slow_cpu: bool,
+    /// Until this time, each disk operation has a latency from `HUNG_DISK_US`.
+    pub(in crate::sim) hangs_until: MonotonicTime,
+    /// All disk operations block until this time, and then finish with their usual latency.
+    pub(in crate::sim) disk_blocked_until: MonotonicTime,
+    corruption: CorruptedFiles,
     /// The vote file as it was at the last start.
     older_vote: Vec<u8>,
-    /// The broker does not belong to the cluster yet. Nobody starts it.
-    pub(in crate::sim) is_stranger: bool,
-    /// The broker found out that its disk has lost something, or that it was removed, and will not run again.
-    pub(in crate::sim) lost: bool,
-    /// The vote is lost, and this is what the broker knows without it.
-    pub(in crate::sim) lost_vote: Option<LostVote>,
-    /// The newest segments are lost, too.
-    pub(in crate::sim) has_lost_end: bool,
-    /// What has arrived of another broker's log, if this one left its core to get that.
-    reception: Option<SnapshotReceiver>,
-    /// A leader knows that the broker had entries which its disk has lost. The broker must find that out.
-    pub(in crate::sim) forgetful: bool,
+    /// The broker has not joined the cluster yet, and is not started.
+    pub(in crate::sim) awaits_join: bool,
+    /// The broker has detected data loss or its removal from the cluster, and will not run again.
+    pub(in crate::sim) halted: bool,
+    /// The state of vote recovery, if the broker has lost its vote.
+    pub(in crate::sim) lost_vote: Option<VoteRecovery>,
+    /// The broker has lost its newest log segments.
+    pub(in crate::sim) has_lost_log_tail: bool,
+    /// The snapshot transfer in progress, if the broker has shut down its core to receive one.
+    snapshot_receiver: Option<SnapshotReceiver>,
+    /// The disk has lost entries that the broker had acknowledged to a leader. The broker must detect that.
+    pub(in crate::sim) must_detect_loss: bool,
 }
 
-/// Why a broker does not start.
+/// The reason why a broker fails to start.
 #[derive(Debug, Error)]
 pub(in crate::sim) enum StartError {
     #[error(transparent)]
-    Identity(#[from] IdentityError),
+    Identity(#[from] IdentityFileError),
     #[error(transparent)]
     Log(#[from] OpenError),
     #[error(transparent)]
@@ -163,15 +168,15 @@ pub(in crate::sim) enum StartError {
     Checkpoint(#[from] CheckpointError),
     /// The vote is lost.
     #[error("{0}")]
-    Vote(Damage, Box<LostVote>),
+    Vote(CorruptionDetails, Box<VoteRecovery>),
 }
 
 impl StartError {
-    /// The file that the error blames, if it names one.
-    pub(in crate::sim) fn blames(&self) -> Option<&str> {
+    /// Returns the file that the error names as its cause, if any.
+    pub(in crate::sim) fn blamed_file(&self) -> Option<&str> {
         match self {
-            Self::Identity(_) => Some(IDENTITY),
-            Self::Log(OpenError::Damaged(damage) | OpenError::EndLost(damage)) | Self::Vote(damage, _) => {
+            Self::Identity(_) => Some(IDENTITY_FILE),
+            Self::Log(OpenError::Corrupt(damage) | OpenError::EndLost(damage)) | Self::Vote(damage, _) => {
                 Some(&damage.file)
             }
             Self::Log(_) | Self::Disk(_) | Self::Checkpoint(_) => None,
@@ -179,292 +184,314 @@ impl StartError {
     }
 }
 
-impl Machine {
-    /// A machine with a new data directory. Its broker is not started yet.
-    pub(in crate::sim) fn new(id: u64, genesis: &Genesis, build: Build, clock: Clock) -> Self {
+impl SimMachine {
+    /// Creates a machine with a new data directory. Its broker is not started yet.
+    pub(in crate::sim) fn new(
+        id: u64,
+        initial_config: &InitialClusterConfig,
+        config: MachineConfig,
+        clock: SimClock,
+    ) -> Self {
         let disk = MemoryDisk::new();
-        Identity::create(&disk, &identity(id, None)).expect("the directory is empty");
+        BrokerIdentity::create(&disk, &identity(id, None)).expect("the directory is empty");
         Self {
             id,
             clock,
-            build,
+            config,
             disk,
-            genesis: Start::genesis(CLUSTER, genesis),
-            checkpoint_every: Some(CHECKPOINT_ENTRIES),
+            initial_state: CoreStartupState::initial(CLUSTER, initial_config),
+            checkpoint_interval: Some(CHECKPOINT_ENTRIES),
             newest_checkpoint: 0,
-            to_save: None,
-            life: 0,
+            pending_checkpoint: None,
+            boot: 0,
             core: None,
             paused: false,
-            pass_due: false,
-            ticket: None,
-            spares: Vec::new(),
-            readings: Vec::new(),
-            copy_jobs: Vec::new(),
-            confirmed: Vec::new(),
-            vouched_for: 0,
-            synced: Synced::default(),
-            is_slow: false,
-            is_slow_to_compute: false,
-            hangs_until: Time(0),
-            thaws_at: Time(0),
-            struck: Struck::default(),
+            iteration_scheduled: false,
+            write_task: None,
+            preallocate_tasks: Vec::new(),
+            disk_reads: Vec::new(),
+            backup_reads: Vec::new(),
+            synced_entries: Vec::new(),
+            assumed_synced_index: 0,
+            synced: DurableState::default(),
+            has_slow_disk: false,
+            has_slow_cpu: false,
+            hangs_until: MonotonicTime(0),
+            disk_blocked_until: MonotonicTime(0),
+            corruption: CorruptedFiles::default(),
             older_vote: Vec::new(),
-            is_stranger: false,
-            lost: false,
+            awaits_join: false,
+            halted: false,
             lost_vote: None,
-            has_lost_end: false,
-            reception: None,
-            forgetful: false,
+            has_lost_log_tail: false,
+            snapshot_receiver: None,
+            must_detect_loss: false,
         }
     }
 
     /// Recovers the log and starts the broker.
-    pub(in crate::sim) fn start(&mut self, random: &mut ChaCha8Rng, now: Time) -> Result<(), StartError> {
+    pub(in crate::sim) fn start(
+        &mut self,
+        random: &mut ChaCha8Rng,
+        now: MonotonicTime,
+    ) -> Result<(), StartError> {
         debug_assert!(self.core.is_none(), "a machine runs one broker at a time");
         let seed = random.next_u64();
-        let mut identity = Identity::load(&self.disk)?;
+        let mut identity = BrokerIdentity::load(&self.disk)?;
         if identity.incarnation.is_none() {
             identity.set_incarnation(&self.disk, incarnation(self.id))?;
         }
         let incarnation = Incarnation(identity.incarnation.unwrap_or_default());
         let disk: Arc<dyn Disk> = Arc::new(self.disk.clone());
-        self.reception = None;
-        match installation::finish(&disk)? {
-            // It need not hold what the old one had confirmed.
+        self.snapshot_receiver = None;
+        match snapshot_install::finish(&disk)? {
+            // A newly installed snapshot replaces the log, so it need not contain what the old log had synced.
             true => self.synced.last = None,
-            false => installation::discard(&disk)?,
+            false => snapshot_install::discard(&disk)?,
         }
         let start = self.newest_state(&self.disk)?;
-        // A real broker leaves rot in the segments of its table to the scrub. Here the start has to find it.
-        let table = start.segments().filter(|_| self.struck.is_empty());
-        let Opened { log, commit, vote } =
-            open_with(table, start.position(), disk, &identity, self.build.wal_settings(), |_, _| {})?;
+        // A real broker does not read the segments in its segment table at startup, and leaves them to the scrub. In
+        // the simulation, startup must detect bit rot in them, so the table is ignored if there is corruption.
+        let table = start.segments().filter(|_| self.corruption.is_empty());
+        let RecoveredLog { log, commit, vote } =
+            open_with_table(table, start.position(), disk, &identity, self.config.wal_settings(), |_, _| {})?;
         let settings = self.settings(incarnation, seed);
-        if let VoteState::Damaged(damage) = vote {
-            let core = Core::new(settings, start, log, commit, Time(0));
-            return Err(StartError::Vote(damage, core.recollect().into()));
+        if let RecoveredVote::Corrupt(damage) = vote {
+            let core = BrokerCore::new(settings, start, log, commit, MonotonicTime(0));
+            return Err(StartError::Vote(damage, core.into_vote_recovery().into()));
         }
-        self.struck.heal();
-        self.older_vote = self.disk.image(VOTE).unwrap_or_default();
-        self.life += 1;
-        // In every second life, the page cache of the machine is cold. It stays cold, unlike a real one, so a trim by
-        // age would never find the time of an entry there.
-        self.disk.cool(self.life.is_multiple_of(2) && self.build.keep.age_ms.is_none());
+        self.corruption.clear_vote();
+        self.older_vote = self.disk.image(VOTE_FILE).unwrap_or_default();
+        self.boot += 1;
+        // On every second start, reads miss the page cache for as long as the broker runs. This is disabled with
+        // time-based retention, which could then never read an entry's timestamp.
+        self.disk.set_cold(self.boot.is_multiple_of(2) && self.config.retention.age_ms.is_none());
         self.newest_checkpoint = start.index();
         assert!(
-            log.first_index() <= start.log_begins_by(),
-            "files are lost, or the checkpoint says so by mistake"
+            log.first_index() <= start.log_start_upper_bound(),
+            "files are missing, or the checkpoint is wrong about the start of the log"
         );
-        self.core = Some(Core::new(settings, start, log, commit, self.clock.read(now)));
+        self.core = Some(BrokerCore::new(settings, start, log, commit, self.clock.read(now)));
         Ok(())
     }
 
-    /// What a broker knows of the others without its log.
-    pub(in crate::sim) fn knows_nothing(&self) -> LostVote {
-        LostVote::of(BrokerId(self.id), &self.genesis)
+    /// Returns the initial vote recovery state of a broker that cannot use its log.
+    pub(in crate::sim) fn initial_vote_recovery(&self) -> VoteRecovery {
+        VoteRecovery::from_state(BrokerId(self.id), &self.initial_state)
     }
 
-    /// What is left of a log without its newest segments.
-    pub(in crate::sim) fn truncated(&self) -> TruncatedLog {
+    /// Opens what remains of a log that has lost its newest segments.
+    pub(in crate::sim) fn open_truncated_log(&self) -> LogRestorer {
         let identity = identity(self.id, Some(incarnation(self.id)));
-        let truncated = TruncatedLog::open(Arc::new(self.disk.clone()), &identity, self.build.wal_settings());
+        let truncated = LogRestorer::open(Arc::new(self.disk.clone()), &identity, self.config.wal_settings());
         truncated.expect("no disk fails in this profile")
     }
 
-    /// Writes a new vote file, in the place of the damaged one.
+    /// Replaces the corrupt vote file with a new one.
     pub(in crate::sim) fn restore_vote(&mut self, vote: Vote) {
-        // If the disk fails here, the start fails too, and the next one finds the same damage.
+        // If the disk fails here, the start fails too, and the next start finds the same corruption.
         if vote.create(&self.disk, incarnation(self.id)).is_ok() {
-            self.struck.heal();
+            self.corruption.clear_vote();
         }
     }
 
-    /// The newest state from which the broker can continue.
-    fn newest_state(&self, disk: &MemoryDisk) -> Result<Start, CheckpointError> {
+    /// Loads the newest checkpoint, or returns the cluster's initial state if there is none.
+    fn newest_state(&self, disk: &MemoryDisk) -> Result<CoreStartupState, CheckpointError> {
         let newest = Checkpoint::load_latest(disk)?;
-        let start = newest.map(|newest| Start::read(&newest).expect("it was written down whole"));
-        Ok(start.unwrap_or_else(|| self.genesis.clone()))
+        let start = newest.map(|newest| {
+            CoreStartupState::from_checkpoint(&newest).expect("the checkpoint was written completely")
+        });
+        Ok(start.unwrap_or_else(|| self.initial_state.clone()))
     }
 
-    fn settings(&self, incarnation: Incarnation, seed: u64) -> Settings {
-        Settings {
+    fn settings(&self, incarnation: Incarnation, seed: u64) -> CoreSettings {
+        CoreSettings {
             cluster: CLUSTER,
-            lineage: LINEAGE,
+            timeline: TIMELINE,
             broker: BrokerId(self.id),
             incarnation,
-            tick_us: self.build.tick_us,
-            timing: self.build.timing,
-            level: sequor_state::effect::LEVEL,
-            keep: self.build.keep,
+            tick_us: self.config.tick_us,
+            timing: self.config.timing,
+            feature_level: sequor_state::entry_effects::FEATURE_LEVEL,
+            retention: self.config.retention,
             seed,
         }
     }
 
-    /// Ends the broker.
-    pub(in crate::sim) fn die(&mut self, death: Death, random: &mut ChaCha8Rng) {
-        let Some(core) = self.core.take() else { return self.lose_power_or_not(death, random) };
-        let (durable, behind) = (core.log().durable(), core.applied_index());
+    /// Crashes the broker.
+    pub(in crate::sim) fn crash(&mut self, crash_kind: CrashKind, random: &mut ChaCha8Rng) {
+        let Some(core) = self.core.take() else { return self.crash_disk(crash_kind, random) };
+        let (durable, applied) = (core.log().durable(), core.applied_index());
         self.synced.last = core.log().position(durable).ok().flatten();
-        // A failed disk answers no more requests. But what it keeps can still be read from its image, unless
-        // it has rotted.
-        let kept = self.disk.is_down().then(|| self.kept());
+        // Record the synced entries that the broker has not applied. A failed disk serves no more reads, so in that
+        // case read them from a copy of its durable contents, unless that is corrupt.
+        let kept = self.disk.is_down().then(|| self.log_after_power_cut());
         let position = |index| match &kept {
             Some(log) => log.as_ref()?.position(index).ok().flatten(),
             None => core.log().position(index).ok().flatten(),
         };
-        let confirmed: Option<Vec<_>> = (behind + 1..=durable).map(position).collect();
-        self.vouched_for = if confirmed.is_none() { durable } else { 0 };
-        self.confirmed = confirmed.unwrap_or_default();
-        self.ticket = None;
-        self.spares.clear();
-        self.readings.clear();
-        self.copy_jobs.clear();
-        self.to_save = None;
+        let confirmed: Option<Vec<_>> = (applied + 1..=durable).map(position).collect();
+        self.assumed_synced_index = if confirmed.is_none() { durable } else { 0 };
+        self.synced_entries = confirmed.unwrap_or_default();
+        self.write_task = None;
+        self.preallocate_tasks.clear();
+        self.disk_reads.clear();
+        self.backup_reads.clear();
+        self.pending_checkpoint = None;
         self.paused = false;
-        self.pass_due = false;
-        self.lose_power_or_not(death, random);
+        self.iteration_scheduled = false;
+        self.crash_disk(crash_kind, random);
     }
 
-    fn lose_power_or_not(&self, death: Death, random: &mut ChaCha8Rng) {
+    fn crash_disk(&self, crash_kind: CrashKind, random: &mut ChaCha8Rng) {
         let seed = random.next_u64();
-        match death {
-            Death::PowerCut => self.disk.crash(seed),
-            Death::Kill => self.disk.kill(),
+        match crash_kind {
+            CrashKind::PowerCut => self.disk.crash(seed),
+            CrashKind::Kill => self.disk.kill(),
         }
     }
 
-    /// Whether a fault of the disk has struck. The disk then fails until the next crash or kill.
+    /// Returns whether the disk has failed. It keeps failing until the next crash.
     pub(in crate::sim) fn disk_is_down(&self) -> bool {
         self.disk.is_down()
     }
 
-    /// Whether the disk is busy.
+    /// Returns whether a write task is in progress.
     #[cfg(feature = "virtual")]
     pub(in crate::sim) fn is_writing(&self) -> bool {
-        self.ticket.is_some()
+        self.write_task.is_some()
     }
 
-    /// Whether the broker runs and is not frozen.
+    /// Returns whether the broker is running and not paused.
     pub(in crate::sim) fn is_awake(&self) -> bool {
         self.core.is_some() && !self.paused
     }
 
-    /// Whether exactly this entry is confirmed on the disk, according to the broker, or to its last word when
-    /// it was alive. Works only for an entry that the broker has not applied.
-    pub(in crate::sim) fn holds(&self, entry: Position) -> bool {
+    /// Returns whether the broker reports exactly this entry as synced, or did so before it crashed. Valid only for an
+    /// entry that the broker has not applied.
+    pub(in crate::sim) fn reports_durable(&self, entry: EntryId) -> bool {
         let Some(core) = &self.core else {
-            return self.confirmed.contains(&entry) || entry.index <= self.vouched_for;
+            return self.synced_entries.contains(&entry) || entry.index <= self.assumed_synced_index;
         };
         let found = core.log().position(entry.index).ok().flatten();
         core.log().durable() >= entry.index && found == Some(entry)
     }
 
-    /// Whether that is true: whether a recovery finds the entry after a power failure that loses everything
-    /// unsynced.
-    pub(in crate::sim) fn would_keep(&self, entry: Position) -> bool {
-        self.kept().is_some_and(|log| log.position(entry.index).ok().flatten() == Some(entry))
+    /// Returns whether recovery would find the entry after a power failure that loses all unsynced data.
+    pub(in crate::sim) fn survives_power_cut(&self, entry: EntryId) -> bool {
+        self.log_after_power_cut().is_some_and(|log| log.position(entry.index).ok().flatten() == Some(entry))
     }
 
-    /// The log that a recovery finds after a power failure that loses everything unsynced.
-    fn kept(&self) -> Option<Log> {
-        let disk = self.disk.surely_kept();
-        let identity = Identity::load(&disk).ok()?;
+    /// Returns the log that recovery would find after a power failure that loses all unsynced data.
+    fn log_after_power_cut(&self) -> Option<Log> {
+        let disk = self.disk.durable_copy();
+        let identity = BrokerIdentity::load(&disk).ok()?;
         let state = self.newest_state(&disk).ok()?.position();
-        let settings = self.build.wal_settings();
-        Some(open_after(state, Arc::new(disk), &identity, settings, |_, _| {}).ok()?.log)
+        let settings = self.config.wal_settings();
+        Some(open_trimmed(state, Arc::new(disk), &identity, settings, |_, _| {}).ok()?.log)
     }
 
-    /// What the disk had confirmed when the broker was last alive.
-    pub(in crate::sim) fn synced(&self) -> Synced {
+    /// Returns the state that was synced when the broker last ran.
+    pub(in crate::sim) fn synced(&self) -> DurableState {
         self.synced
     }
 
-    /// The disk of this machine.
     pub(in crate::sim) fn disk(&self) -> &MemoryDisk {
         &self.disk
     }
 
-    /// Lowers the expectations for this disk: it has lost confirmed data, and nobody could notice. From now
-    /// on, it must show only `shown`.
-    pub(in crate::sim) fn settle_for(&mut self, shown: Synced) {
-        self.synced = shown;
+    /// Sets the state that the next start must recover, after the disk has undetectably lost synced data.
+    pub(in crate::sim) fn set_expected_durable_state(&mut self, expected: DurableState) {
+        self.synced = expected;
     }
 
-    /// Takes the next piece of what another broker has on this disk: first a state, then the log that it needs.
-    /// Returns whether there is more.
-    pub(in crate::sim) fn receive(&mut self, other: &MemoryDisk) -> Result<bool, SyncError> {
-        let next = match self.reception.take() {
+    /// Receives the next chunk of a snapshot from the disk of another broker: first the checkpoint, then the log
+    /// entries. Returns whether more chunks follow.
+    pub(in crate::sim) fn receive_snapshot_chunk(&mut self, other: &MemoryDisk) -> Result<bool, SyncError> {
+        let next = match self.snapshot_receiver.take() {
             None => match Snapshot::newest(other) {
-                Ok(Some(image)) if image.index > self.newest_checkpoint => {
-                    let (disk, settings) = (Arc::new(self.disk.clone()), self.build.wal_settings());
+                Ok(Some(snapshot)) if snapshot.index > self.newest_checkpoint => {
+                    let (disk, settings) = (Arc::new(self.disk.clone()), self.config.wal_settings());
                     let disk: Arc<dyn Disk> = disk;
-                    image.take(&disk, &identity(self.id, Some(incarnation(self.id))), settings)?
+                    snapshot.install(&disk, &identity(self.id, Some(incarnation(self.id))), settings)?
                 }
                 _ => return Ok(false),
             },
-            Some(reception) => {
-                let gap = Gap { after: reception.reached, until: reception.until };
-                match copies(other, gap, PIECE_BYTES) {
-                    Ok(entries) if !entries.is_empty() => reception.take(entries)?,
+            Some(snapshot_receiver) => {
+                let gap = MissingEntryRange {
+                    prev_entry: snapshot_receiver.last_received,
+                    last_entry: snapshot_receiver.last_expected,
+                };
+                match read_gap_entries(other, gap, CHUNK_BYTES) {
+                    Ok(entries) if !entries.is_empty() => snapshot_receiver.append(entries)?,
                     _ => return Ok(false),
                 }
             }
         };
-        if let Next::Receive(reception) = next {
-            self.reception = Some(reception);
+        if let SnapshotInstallStep::Receive(snapshot_receiver) = next {
+            self.snapshot_receiver = Some(snapshot_receiver);
         }
-        Ok(self.reception.is_some())
+        Ok(self.snapshot_receiver.is_some())
     }
 
-    /// Whether the next start uses the log of another broker.
-    pub(in crate::sim) fn has_new_log(&self) -> bool {
-        installation::is_pending(&self.disk).is_ok_and(|is_pending| is_pending)
+    /// Returns whether the next start will install a received snapshot.
+    pub(in crate::sim) fn has_pending_snapshot(&self) -> bool {
+        snapshot_install::is_pending(&self.disk).is_ok_and(|is_pending| is_pending)
     }
 
-    /// Treats the vote from the start of the broker as confirmed. The core does the same, and acts on it.
-    pub(in crate::sim) fn trust_vote(&mut self) {
+    /// Treats the vote that the broker recovered at its start as synced, as the core does.
+    pub(in crate::sim) fn mark_vote_synced(&mut self) {
         self.synced.vote = self.core.as_ref().map_or(self.synced.vote, |core| core.log().vote());
     }
 
-    /// Takes the next ticket from the core. Returns how long the disk needs to write it.
-    pub(in crate::sim) fn begin_disk_work(&mut self, random: &mut ChaCha8Rng, now: Time) -> Option<u64> {
+    /// Collects the pending disk tasks from the core. If a write task starts, returns how long the write takes, in
+    /// microseconds.
+    pub(in crate::sim) fn start_disk_tasks(
+        &mut self,
+        random: &mut ChaCha8Rng,
+        now: MonotonicTime,
+    ) -> Option<u64> {
         let local = self.clock.read(now);
         let core = self.core.as_mut()?;
-        while let Some(order) = core.poll_spare(local) {
-            self.spares.push(order);
+        while let Some(task) = core.poll_preallocate(local) {
+            self.preallocate_tasks.push(task);
         }
-        self.readings.extend(std::iter::from_fn(|| core.poll_reading()));
-        self.copy_jobs.extend(std::iter::from_fn(|| core.poll_copy_job()));
-        let share = core.log().last_index().saturating_sub(core.log().first_index()) / CHECKPOINT_SHARE;
-        if let Some(every) = self.checkpoint_every
-            && self.to_save.is_none()
+        self.disk_reads.extend(std::iter::from_fn(|| core.poll_disk_read()));
+        self.backup_reads.extend(std::iter::from_fn(|| core.poll_backup_read()));
+        let share =
+            core.log().last_index().saturating_sub(core.log().first_index()) / CHECKPOINT_GROWTH_DIVISOR;
+        if let Some(every) = self.checkpoint_interval
+            && self.pending_checkpoint.is_none()
             && core.is_checkpoint_due(self.newest_checkpoint, every.max(share))
         {
-            self.to_save = core.freeze().ok();
+            self.pending_checkpoint = core.freeze().ok();
         }
-        if self.ticket.is_some() {
+        if self.write_task.is_some() {
             return None;
         }
-        self.ticket = core.poll_ticket(local);
-        let ticket = self.ticket.as_ref()?;
+        self.write_task = core.poll_write_task(local);
+        let write_task = self.write_task.as_ref()?;
         // If a vote comes with a block, the vote is synced before the block is written.
-        let syncs_vote = ticket.has_vote() && ticket.bytes() > 0;
+        let syncs_vote = write_task.has_vote() && write_task.bytes() > 0;
         Some(self.disk_us(random, now) + if syncs_vote { self.slow_sync_us(random) } else { 0 })
     }
 
-    /// Writes the ticket in progress. Returns how long the disk needs to sync it.
-    pub(in crate::sim) fn write(&mut self, random: &mut ChaCha8Rng, now: Time) -> Result<u64, SyncError> {
-        if let Some(ticket) = &self.ticket {
-            ticket.write()?;
+    /// Performs the write of the current write task. Returns how long its sync takes, in microseconds.
+    pub(in crate::sim) fn write(
+        &mut self,
+        random: &mut ChaCha8Rng,
+        now: MonotonicTime,
+    ) -> Result<u64, SyncError> {
+        if let Some(write_task) = &self.write_task {
+            write_task.write()?;
         }
         Ok(self.disk_us(random, now) + self.slow_sync_us(random))
     }
 
-    /// Syncs the ticket in progress.
-    pub(in crate::sim) fn sync(&mut self, now: Time) -> Result<(), SyncError> {
-        if let (Some(ticket), Some(core)) = (self.ticket.take(), self.core.as_mut()) {
-            core.handle_synced(self.clock.read(now), ticket.sync()?);
+    /// Syncs the current write task, and reports its completion to the core.
+    pub(in crate::sim) fn sync(&mut self, now: MonotonicTime) -> Result<(), SyncError> {
+        if let (Some(write_task), Some(core)) = (self.write_task.take(), self.core.as_mut()) {
+            core.handle_synced(self.clock.read(now), write_task.sync()?);
             let log = core.log();
             if log.durable_generation() == log.generation() {
                 self.synced.vote = log.vote();
@@ -473,18 +500,18 @@ impl Machine {
         Ok(())
     }
 
-    /// Ends all faults of the disk. Damage that it has already done stays.
-    pub(in crate::sim) fn calm_down(&mut self) {
-        self.disk.fill(false);
-        self.disk.forget_faults();
+    /// Ends all disk faults and injected panics. Existing corruption remains.
+    pub(in crate::sim) fn clear_faults(&mut self) {
+        self.disk.set_full(false);
+        self.disk.clear_faults();
         self.core.iter_mut().for_each(|core| core.inject_panics("", 0));
-        self.hangs_until = Time(0);
-        self.thaws_at = Time(0);
+        self.hangs_until = MonotonicTime(0);
+        self.disk_blocked_until = MonotonicTime(0);
     }
 
     /// Sets whether the disk is full.
-    pub(in crate::sim) fn fill(&self, is_full: bool) {
-        self.disk.fill(is_full);
+    pub(in crate::sim) fn set_disk_full(&self, is_full: bool) {
+        self.disk.set_full(is_full);
     }
 
     /// Makes one of the next few writes or syncs fail.
@@ -497,87 +524,93 @@ impl Machine {
         }
     }
 
-    /// Damages confirmed data on the disk. Returns the kind of damage; `None` if there is nothing yet that
-    /// may be damaged.
-    pub(in crate::sim) fn rot(&mut self, random: &mut ChaCha8Rng) -> Option<&'static str> {
-        debug_assert!(self.core.is_none(), "it is done to a disk at rest");
-        let hit = rot::strike(&self.disk, &self.struck, &self.older_vote, random)?;
-        let how = hit.how;
-        self.struck.add(hit);
-        Some(how)
+    /// Corrupts synced data on the disk. Returns the coverage label of the corruption, or `None` if nothing can be
+    /// corrupted yet.
+    pub(in crate::sim) fn inject_bit_rot(&mut self, random: &mut ChaCha8Rng) -> Option<&'static str> {
+        debug_assert!(self.core.is_none(), "the broker must be stopped");
+        let corrupted = bit_rot::inject(&self.disk, &self.corruption, &self.older_vote, random)?;
+        let label = corrupted.label;
+        self.corruption.add(corrupted);
+        Some(label)
     }
 
-    /// The damage that the disk has done to confirmed data.
-    pub(in crate::sim) fn struck(&self) -> &Struck {
-        &self.struck
+    /// Returns the corruption that has been injected into synced data.
+    pub(in crate::sim) fn corruption(&self) -> &CorruptedFiles {
+        &self.corruption
     }
 
-    /// Whether the broker can read everything that it started with, and still has its identity.
-    pub(in crate::sim) fn is_whole(&self) -> bool {
-        let is_itself =
-            Identity::load(&self.disk).is_ok_and(|it| it == identity(self.id, Some(incarnation(self.id))));
-        let log = self.core.as_ref().map(Core::log);
+    /// Returns whether the broker can read its whole log, and still has its identity.
+    pub(in crate::sim) fn is_intact(&self) -> bool {
+        let is_itself = BrokerIdentity::load(&self.disk)
+            .is_ok_and(|it| it == identity(self.id, Some(incarnation(self.id))));
+        let log = self.core.as_ref().map(BrokerCore::log);
         is_itself
             && log.is_some_and(|log| {
                 (log.first_index()..=log.last_index()).all(|index| log.entry(index).is_ok())
             })
     }
 
-    /// Whether the broker has orders for its threads.
-    pub(in crate::sim) fn has_orders(&self) -> bool {
-        !self.spares.is_empty() || self.is_reading() || !self.copy_jobs.is_empty() || self.to_save.is_some()
+    /// Returns whether the broker has tasks for its background threads.
+    pub(in crate::sim) fn has_background_tasks(&self) -> bool {
+        !self.preallocate_tasks.is_empty()
+            || self.is_reading()
+            || !self.backup_reads.is_empty()
+            || self.pending_checkpoint.is_some()
     }
 
-    /// Whether data must be loaded into memory.
+    /// Returns whether disk reads are pending.
     pub(in crate::sim) fn is_reading(&self) -> bool {
-        !self.readings.is_empty()
+        !self.disk_reads.is_empty()
     }
 
-    /// Makes the ordered segments, loads the requested data, writes a checkpoint, and removes what nobody needs.
-    pub(in crate::sim) fn make_spares(&mut self, now: Time) -> Result<bool, SyncError> {
+    /// Runs the background tasks: preallocates segments, reads from disk, writes a checkpoint, and deletes obsolete
+    /// files. Returns whether a preallocation or a read completed, so that the core needs another iteration.
+    pub(in crate::sim) fn run_background_tasks(&mut self, now: MonotonicTime) -> Result<bool, SyncError> {
         let local = self.clock.read(now);
         let Some(core) = self.core.as_mut() else { return Ok(false) };
-        let made = !self.spares.is_empty() || !self.readings.is_empty() || !self.copy_jobs.is_empty();
-        for reading in self.readings.drain(..) {
-            core.handle_read(&reading.run());
+        let did_work = !self.preallocate_tasks.is_empty()
+            || !self.disk_reads.is_empty()
+            || !self.backup_reads.is_empty();
+        for disk_read in self.disk_reads.drain(..) {
+            core.handle_disk_read(&disk_read.run());
         }
-        for copy_job in self.copy_jobs.drain(..) {
-            core.handle_copy_job(local, copy_job.run());
+        for backup_read in self.backup_reads.drain(..) {
+            core.handle_backup_read(local, backup_read.run());
         }
-        if let Some(state) = self.to_save.take() {
-            let saved = state.save(&self.disk, &Haste::at_once());
+        if let Some(state) = self.pending_checkpoint.take() {
+            let saved = state.save(&self.disk, &IoPriority::high());
             assert!(
-                !matches!(saved, Err(SaveError::State(_))),
+                !matches!(saved, Err(SaveCheckpointError::State(_))),
                 "a checkpoint cannot be read back: {saved:?}"
             );
-            if let Ok((needs, _)) = saved
+            if let Ok((retention_bounds, _)) = saved
                 && Checkpoint::prune(&self.disk, CHECKPOINTS_KEPT).is_ok()
             {
                 self.newest_checkpoint = state.index();
-                let removal = core.handle_checkpoint(needs);
+                let removal = core.handle_checkpoint(retention_bounds);
                 if let Some(removal) = removal {
-                    core.handle_removed(removal.run()?);
+                    core.handle_segments_removed(removal.run()?);
                 }
             }
         }
-        for order in self.spares.drain(..) {
-            core.handle_spare(local, order.run()?);
+        for task in self.preallocate_tasks.drain(..) {
+            core.handle_preallocated(local, task.run()?);
         }
-        Ok(made)
+        Ok(did_work)
     }
 
-    /// The extra time for a sync, if the disk is slow.
+    /// Returns the extra latency of a sync in microseconds, or 0 if the disk is not slow.
     fn slow_sync_us(&self, random: &mut ChaCha8Rng) -> u64 {
-        if self.is_slow { within(random, SLOW_SYNC_US) } else { 0 }
+        if self.has_slow_disk { within(random, SLOW_SYNC_US) } else { 0 }
     }
 
-    /// The time for a disk operation: usually short, sometimes long.
-    fn disk_us(&self, random: &mut ChaCha8Rng, now: Time) -> u64 {
+    /// Returns a random latency for a disk operation, in microseconds: usually short, sometimes long.
+    fn disk_us(&self, random: &mut ChaCha8Rng, now: MonotonicTime) -> u64 {
         let usual = within(random, DISK_US);
         let slow = chance(random, 5);
         let hung = within(random, HUNG_DISK_US);
         match now < self.hangs_until {
-            _ if now < self.thaws_at => self.thaws_at.since(now) + usual,
+            _ if now < self.disk_blocked_until => self.disk_blocked_until.since(now) + usual,
             true => hung,
             false if slow => usual * 50,
             false => usual,
@@ -585,80 +618,95 @@ impl Machine {
     }
 }
 
-/// The identity of a broker, before or after its first start.
-pub(in crate::sim) fn identity(id: u64, incarnation: Option<[u8; 16]>) -> Identity {
-    Identity { cluster: CLUSTER.0, lineage: LINEAGE.0, broker: id, incarnation }
+/// Returns the identity of a broker. `incarnation` is `None` before its first start.
+pub(in crate::sim) fn identity(id: u64, incarnation: Option<[u8; 16]>) -> BrokerIdentity {
+    BrokerIdentity { cluster: CLUSTER.0, timeline: TIMELINE.0, broker: id, incarnation }
 }
 
-/// The incarnation that the broker draws at its first start.
+/// Returns the incarnation that a broker gets at its first start.
 pub(in crate::sim) fn incarnation(id: u64) -> [u8; 16] {
     u128::from(id).to_le_bytes()
 }
 
-/// The id of the simulated cluster.
+/// The ID of the simulated cluster.
 pub(in crate::sim) const CLUSTER: ClusterId = ClusterId(*b"simulated world.");
-/// The id of the cluster's history.
-pub(in crate::sim) const LINEAGE: Lineage = Lineage(*b"the first lineag");
+/// The timeline of the simulated cluster.
+pub(in crate::sim) const TIMELINE: Timeline = Timeline(*b"the first lineag");
 
 #[cfg(test)]
 mod tests {
     use rand_chacha::rand_core::SeedableRng;
-    use sequor_wal::{Disk, Haste};
+    use sequor_wal::{Disk, IoPriority};
 
-    use crate::sim::world::genesis;
     use super::*;
+    use crate::sim::world::initial_config;
 
     #[test]
-    fn a_lost_vote_that_could_not_be_written_again_is_still_lost() {
-        let (mut random, now) = (ChaCha8Rng::seed_from_u64(1), Time(0));
-        let mut machine = Machine::new(1, &genesis(1), Build::SMALL, Clock::right());
+    fn vote_stays_lost_if_rewriting_it_fails() {
+        let (mut random, now) = (ChaCha8Rng::seed_from_u64(1), MonotonicTime(0));
+        let mut machine = SimMachine::new(1, &initial_config(1), MachineConfig::SMALL, SimClock::exact());
         machine.start(&mut random, now).unwrap();
-        machine.die(Death::Kill, &mut random);
-        machine.disk.overwrite(VOTE, 0, &[0; 16 << 10]);
-        (0..2).for_each(|_| machine.struck.add(rot::Hit { file: VOTE.into(), how: "rot: zeros" }));
+        machine.crash(CrashKind::Kill, &mut random);
+        machine.disk.overwrite(VOTE_FILE, 0, &[0; 16 << 10]);
+        (0..2).for_each(|_| {
+            machine
+                .corruption
+                .add(bit_rot::Corruption { file: VOTE_FILE.into(), label: "bit rot: zeroed sector" });
+        });
         machine.disk.fail_write(1);
         machine.restore_vote(Vote { term: 1, voted_for: 1 });
-        machine.die(Death::PowerCut, &mut random);
-        let refused = machine.start(&mut random, now).unwrap_err();
-        assert!(machine.struck.excuses(refused.blames()), "{refused}, with {}", machine.struck);
+        machine.crash(CrashKind::PowerCut, &mut random);
+        let error = machine.start(&mut random, now).unwrap_err();
+        assert!(
+            machine.corruption.explains_failure(error.blamed_file()),
+            "{error}, with {}",
+            machine.corruption
+        );
         machine.restore_vote(Vote { term: 1, voted_for: 1 });
         machine.start(&mut random, now).unwrap();
     }
 
     #[test]
-    fn a_disk_is_believed_to_keep_what_it_has_synced() {
-        let (mut random, mut now) = (ChaCha8Rng::seed_from_u64(1), Time(0));
-        let mut machine = Machine::new(1, &genesis(1), Build::SMALL, Clock::right());
+    fn entry_counts_as_durable_only_after_sync() {
+        let (mut random, mut now) = (ChaCha8Rng::seed_from_u64(1), MonotonicTime(0));
+        let mut machine = SimMachine::new(1, &initial_config(1), MachineConfig::SMALL, SimClock::exact());
         machine.start(&mut random, now).unwrap();
         // A single broker elects itself, and writes the first entry of its term.
         let entry = loop {
-            now = now + Build::SMALL.tick_us;
-            assert!(now < Time::from_ms(5_000), "it does not lead");
+            now = now + MachineConfig::SMALL.tick_us;
+            assert!(now < MonotonicTime::from_ms(5_000), "the broker did not become leader");
             let core = machine.core.as_mut().unwrap();
             core.handle_tick(now);
-            core.pass(now, 0);
-            let has_work = machine.begin_disk_work(&mut random, now).is_some();
-            machine.make_spares(now).unwrap();
+            core.run_iteration(now, 0);
+            let has_work = machine.start_disk_tasks(&mut random, now).is_some();
+            machine.run_background_tasks(now).unwrap();
             if !has_work {
                 continue;
             }
             machine.write(&mut random, now).unwrap();
-            match machine.ticket.as_ref().and_then(Ticket::range) {
+            match machine.write_task.as_ref().and_then(WriteTask::range) {
                 Some((_, last)) => {
                     break machine.core.as_ref().unwrap().log().position(last).unwrap().unwrap();
                 }
                 None => machine.sync(now).unwrap(),
             }
         };
-        assert!(!machine.holds(entry) && !machine.would_keep(entry), "it is written, and not synced");
+        assert!(
+            !machine.reports_durable(entry) && !machine.survives_power_cut(entry),
+            "the entry is written, but not synced"
+        );
         machine.sync(now).unwrap();
-        assert!(machine.holds(entry) && machine.would_keep(entry));
-        let other = Position { chain: entry.chain ^ 1, ..entry };
-        assert!(!machine.holds(other) && !machine.would_keep(other));
+        assert!(machine.reports_durable(entry) && machine.survives_power_cut(entry));
+        let other = EntryId { chain: entry.chain ^ 1, ..entry };
+        assert!(!machine.reports_durable(other) && !machine.survives_power_cut(other));
         // The broker has not applied the entry when its disk fails, which also ends the broker.
         machine.disk.fail_sync(1);
-        assert!(machine.disk.create("a", 512, &Haste::at_once()).is_err() && machine.disk_is_down());
-        machine.die(Death::PowerCut, &mut random);
-        assert!(machine.holds(entry) && machine.would_keep(entry) && !machine.holds(other));
+        assert!(machine.disk.create("a", 512, &IoPriority::high()).is_err() && machine.disk_is_down());
+        machine.crash(CrashKind::PowerCut, &mut random);
+        assert!(
+            machine.reports_durable(entry)
+                && machine.survives_power_cut(entry)
+                && !machine.reports_durable(other)
+        );
     }
 }

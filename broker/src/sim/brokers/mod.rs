@@ -1,7 +1,7 @@
 //! Simulated brokers: the real core on a simulated clock and disk.
 
-pub(super) mod cluster;
-pub(super) mod machine;
 pub(super) mod clock;
-pub(super) mod behind;
-pub(super) mod recall;
+pub(super) mod cluster;
+pub(super) mod lost_vote_recovery;
+pub(super) mod machine;
+pub(super) mod snapshot_transfer;

@@ -1,6 +1,6 @@
 //! Checkers that verify the invariants of the brokers after each event.
 
-pub(super) mod judge;
-pub(super) mod answers;
-pub(super) mod lifetimes;
-pub(super) mod roll;
+pub(super) mod invariants;
+pub(super) mod membership_history;
+pub(super) mod response_checker;
+pub(super) mod session_expiry;

@@ -1,8 +1,8 @@
-//! The state remembers the numbers that each producer has written. It counts the records that each group has left.
+//! State derived from appends: the sequence numbers that each producer has written, and the lag of each consumer group.
 //!
-//! `judge_append` in `producer.rs` recognises a record that is sent again.
+//! `evaluate_append` in `producer_state.rs` detects duplicates.
 
-pub(crate) mod groups;
-pub(crate) mod producer;
-pub mod producers;
-mod window;
+pub(crate) mod consumer_group_lag;
+mod dedup_window;
+pub(crate) mod producer_state;
+pub mod producer_table;

@@ -1,40 +1,43 @@
-//! The members of the cluster, as a part of the state.
+//! The cluster membership, as part of the state machine.
 //!
-//! A member has a *seat*. The seats give raft its configuration, and every broker derives the same one from them:
+//! Each member has a *role*. Every broker derives the same Raft configuration from the roles:
 //!
 //! ```text
-//!              Add            Promote             Settle
-//!   (nobody) ───────► Learner ───────► Joining ───────────► Voter
-//!                        │                                    │ Remove, or Promote of the one that replaces it
-//!                        │ Remove    Settle         Settle    ▼
-//!   (for ever gone) ◄────┴────────── Left ◄────────────── Leaving
+//!              Add            Promote          LeaveJoint
+//!   (absent) ───────► Learner ───────► Joining ───────────► Voter
+//!                        │                                    │ Remove, or Promote of its replacement
+//!                        │ Remove                             ▼
+//!   (removed) ◄──────────┴────────── Left ◄────────────── Leaving
+//!                         LeaveJoint         LeaveJoint
 //! ```
 //!
-//! While somebody is joining or leaving, the configuration is *joint*: a majority of the old voters and a majority of
-//! the new ones have to agree. The leader ends that by an entry of its own (`membership.rs`). Learners count for no
-//! majority, so they come and go without a joint configuration.
+//! While a member is joining or leaving, the configuration is *joint* (Ongaro and Ousterhout 2014, section 6):
+//! majorities of both the old and the new voters must agree. The leader ends the joint configuration with a separate
+//! entry (`membership.rs`). Learners count towards no quorum, so they are added and removed without one.
 //!
-//! A broker that restarts may have forgotten that the joint configuration has ended. Then it needs the votes of the old
-//! voters. So a voter that has left still answers, as a learner. It goes when a majority has the leader's next entry on
-//! disk, which proves that the joint configuration has ended (`surely_committed` in `replica/storage.rs`).
+//! A broker that restarts may not know that the joint configuration has ended, and then needs the votes of the old
+//! voters. A voter that has left therefore stays reachable as a learner. It is removed once a majority has the leader's
+//! next entry on disk, which proves that the joint configuration has ended (`inferred_commit` in
+//! `replica/raft_storage.rs`).
 //!
-//! The ids of members rise, and none is used twice. So `newest` is enough to tell a broker that was removed from one
-//! that this broker has not heard of yet.
+//! Member ids increase and are never reused, so `highest_id` is enough to distinguish a removed broker from one that
+//! this broker does not know yet.
 
-use sequor_protocol::limits::MEMBERS_MAX;
-use sequor_protocol::{BrokerId, ChangeMember, MemberChange, Objection, Refusal, Seat};
+use sequor_protocol::{
+    BrokerId, ChangeMemberRequest, MemberChange, MemberRole, MembershipError, Rejection, limits::MEMBERS_MAX,
+};
 use serde::{Deserialize, Serialize};
 
-use super::genesis::{Genesis, Member};
-use crate::tally::Tally;
+use super::initial_state::{InitialClusterConfig, Member};
+use crate::state_hash::StateHash;
 
-/// A member, and its part in the cluster.
+/// A member and its role in the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Seated {
-    /// The broker.
+pub struct MemberEntry {
+    /// The broker's id, address and certificate.
     pub member: Member,
-    /// Its part.
-    pub seat: Seat,
+    /// The member's role, such as voter or learner.
+    pub role: MemberRole,
     /// The member that leaves when this one becomes a voter.
     pub replaces: Option<BrokerId>,
 }
@@ -42,150 +45,164 @@ pub struct Seated {
 /// The members of the cluster.
 ///
 /// Invariants:
-/// 1. Members ascend by id. No id is 0, and none is above `newest`.
-/// 2. At least one member is a voter or about to be one.
-/// 3. No two members share an address or a certificate. A member may have the address of the one that it replaces.
+/// 1. Members are sorted by id. No id is 0, and none is above `highest_id`.
+/// 2. At least one member is a voter or is becoming one.
+/// 3. No two members share an address or a certificate, except that a member may have the address of the member that it
+///    replaces.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Members {
-    list: Vec<Seated>,
-    newest: BrokerId,
+pub struct ClusterMembership {
+    list: Vec<MemberEntry>,
+    highest_id: BrokerId,
 }
 
-impl Members {
-    /// The members before the first entry. All of them vote.
+impl ClusterMembership {
+    /// Returns the initial members of a cluster, all of which are voters.
     #[must_use]
-    pub fn first(genesis: &Genesis) -> Self {
-        let seated = |member: &Member| Seated { member: member.clone(), seat: Seat::Voter, replaces: None };
-        let list: Vec<_> = genesis.members().iter().map(seated).collect();
-        let newest = list.last().map_or(BrokerId(0), |last| last.member.id);
-        Self { list, newest }
+    pub fn initial(initial_config: &InitialClusterConfig) -> Self {
+        let to_entry =
+            |member: &Member| MemberEntry { member: member.clone(), role: MemberRole::Voter, replaces: None };
+        let list: Vec<_> = initial_config.members().iter().map(to_entry).collect();
+        let highest_id = list.last().map_or(BrokerId(0), |last| last.member.id);
+        Self { list, highest_id }
     }
 
-    /// All members, ascending by id.
-    pub fn iter(&self) -> impl Iterator<Item = &Seated> {
+    /// Iterates over all members, in ascending order of id.
+    pub fn iter(&self) -> impl Iterator<Item = &MemberEntry> {
         self.list.iter()
     }
 
-    /// The member with this id, if there is one.
+    /// Returns the member with this id, if there is one.
     #[must_use]
-    pub fn get(&self, id: BrokerId) -> Option<&Seated> {
-        self.list.iter().find(|seated| seated.member.id == id)
+    pub fn get(&self, id: BrokerId) -> Option<&MemberEntry> {
+        self.list.iter().find(|entry| entry.member.id == id)
     }
 
-    /// The highest id that any broker of this cluster ever had.
+    /// Returns the highest id that any broker of this cluster ever had.
     #[must_use]
-    pub fn newest(&self) -> BrokerId {
-        self.newest
+    pub fn highest_id(&self) -> BrokerId {
+        self.highest_id
     }
 
-    /// Whether a broker was a member once, and is none any more. It never will be again.
+    /// Returns whether the broker was once a member and has been removed. It can never rejoin with this id.
     #[must_use]
     pub fn has_left(&self, id: BrokerId) -> bool {
-        id <= self.newest && self.get(id).is_none()
+        id <= self.highest_id && self.get(id).is_none()
     }
 
-    /// Those who vote, or will when the joint configuration ends.
+    /// Returns the members that are voters once any joint configuration ends.
     pub fn voters(&self) -> impl Iterator<Item = BrokerId> {
-        self.seated(&[Seat::Voter, Seat::Joining])
+        self.with_roles(&[MemberRole::Voter, MemberRole::Joining])
     }
 
-    /// Whether the configuration is joint.
+    /// Returns whether the configuration is joint.
     #[must_use]
     pub fn is_joint(&self) -> bool {
-        self.seated(&[Seat::Joining, Seat::Leaving]).next().is_some()
+        self.with_roles(&[MemberRole::Joining, MemberRole::Leaving]).next().is_some()
     }
 
-    /// Whether the leader still has to end a change.
+    /// Returns whether a membership change is in progress, which the leader still has to finalize.
     #[must_use]
     pub fn is_changing(&self) -> bool {
-        self.seated(&[Seat::Joining, Seat::Leaving, Seat::Left]).next().is_some()
+        self.with_roles(&[MemberRole::Joining, MemberRole::Leaving, MemberRole::Left]).next().is_some()
     }
 
-    /// The members that have one of these seats.
-    pub fn seated(&self, seats: &[Seat]) -> impl Iterator<Item = BrokerId> {
-        self.iter().filter(|seated| seats.contains(&seated.seat)).map(|seated| seated.member.id)
+    /// Returns the ids of the members that have one of these roles.
+    pub fn with_roles(&self, roles: &[MemberRole]) -> impl Iterator<Item = BrokerId> {
+        self.iter().filter(|entry| roles.contains(&entry.role)).map(|entry| entry.member.id)
     }
 
-    /// The hash of the members.
-    pub(crate) fn tally(&self) -> Tally {
-        Tally::of_bytes(&super::genesis::section(self))
+    /// Returns the hash of the members.
+    pub(crate) fn state_hash(&self) -> StateHash {
+        StateHash::of_bytes(&super::initial_state::encode_section(self))
     }
 
-    /// The members after a change. `None` if they are so already.
+    /// Returns the membership after a change, or `None` if the change is already in effect.
     ///
     /// # Errors
-    /// What speaks against the change.
-    pub fn after(&self, asked: &ChangeMember) -> Result<Option<Self>, Refusal> {
-        let id = asked.member;
-        let refuse = |why| Err(Refusal::Member { member: id, why });
-        if self.has_done(asked) {
+    /// Returns [`Rejection::MembershipChange`] if another change is in progress, if the member is unknown, if its id,
+    /// address or certificate is taken, if the cluster is full, if the last voter would be removed, or if leadership
+    /// would go to a non-voter.
+    pub fn with_change(&self, request: &ChangeMemberRequest) -> Result<Option<Self>, Rejection> {
+        let id = request.member;
+        let reject = |reason| Err(Rejection::MembershipChange { member: id, reason });
+        if self.is_already_applied(request) {
             return Ok(None);
         }
         if self.is_changing() {
-            return refuse(Objection::Changing);
+            return reject(MembershipError::ChangeInProgress);
         }
         let mut after = self.clone();
-        match (&asked.change, self.get(id)) {
-            (MemberChange::Add { .. }, Some(_)) => return refuse(Objection::Taken { by: id }),
+        match (&request.change, self.get(id)) {
+            (MemberChange::Add { .. }, Some(_)) => return reject(MembershipError::Conflict { by: id }),
             (MemberChange::Add { address, certificate, replaces }, None) => {
-                if id <= self.newest {
-                    return refuse(Objection::Used { newest: self.newest });
+                if id <= self.highest_id {
+                    return reject(MembershipError::IdAlreadyUsed { newest: self.highest_id });
                 }
                 if self.list.len() >= MEMBERS_MAX {
-                    return refuse(Objection::Full { limit: MEMBERS_MAX as u64 });
+                    return reject(MembershipError::TooManyMembers { limit: MEMBERS_MAX as u64 });
                 }
                 if let Some(replaces) = replaces.filter(|replaces| self.get(*replaces).is_none()) {
-                    return Err(Refusal::Member { member: replaces, why: Objection::Unknown });
+                    return Err(Rejection::MembershipChange {
+                        member: replaces,
+                        reason: MembershipError::UnknownMember,
+                    });
                 }
                 let member = Member { id, address: address.clone(), certificate: *certificate };
-                if let Some(by) = self.shares_with(&member, *replaces) {
-                    return refuse(Objection::Taken { by });
+                if let Some(by) = self.find_conflict(&member, *replaces) {
+                    return reject(MembershipError::Conflict { by });
                 }
-                after.list.push(Seated { member, seat: Seat::Learner, replaces: *replaces });
-                after.newest = id;
+                after.list.push(MemberEntry { member, role: MemberRole::Learner, replaces: *replaces });
+                after.highest_id = id;
             }
-            (_, None) => return refuse(Objection::Unknown),
+            (_, None) => return reject(MembershipError::UnknownMember),
             (MemberChange::Promote, Some(learner)) => {
                 let replaces = learner.replaces;
-                after.seat_mut(id, |learner| (learner.seat, learner.replaces) = (Seat::Joining, None));
+                after.update_member(id, |learner| {
+                    (learner.role, learner.replaces) = (MemberRole::Joining, None);
+                });
                 if let Some(replaced) = replaces {
-                    after.dismiss(replaced);
+                    after.start_removal(replaced);
                 }
             }
-            (MemberChange::Remove, Some(_)) => after.dismiss(id),
-            (MemberChange::Lead, Some(_)) => return refuse(Objection::NoVoter),
-            (MemberChange::Move { address }, Some(known)) => {
-                let moved = Member { address: address.clone(), ..known.member.clone() };
-                if let Some(by) = self.shares_with(&moved, known.replaces) {
-                    return refuse(Objection::Taken { by });
+            (MemberChange::Remove, Some(_)) => after.start_removal(id),
+            (MemberChange::TransferLeadership, Some(_)) => return reject(MembershipError::NotVoter),
+            (MemberChange::SetAddress { address }, Some(existing)) => {
+                let moved = Member { address: address.clone(), ..existing.member.clone() };
+                if let Some(by) = self.find_conflict(&moved, existing.replaces) {
+                    return reject(MembershipError::Conflict { by });
                 }
-                after.seat_mut(id, |known| known.member = moved);
+                after.update_member(id, |existing| existing.member = moved);
             }
         }
         if after.voters().next().is_none() {
-            return refuse(Objection::LastVoter);
+            return reject(MembershipError::LastVoter);
         }
         Ok(Some(after))
     }
 
-    /// Whether the members are already as a change would make them.
-    fn has_done(&self, asked: &ChangeMember) -> bool {
-        match (&asked.change, self.get(asked.member)) {
-            (MemberChange::Add { certificate, .. }, Some(known)) => known.member.certificate == *certificate,
-            // Who leads is no part of the state: see `membership.rs`.
-            (MemberChange::Promote | MemberChange::Lead, Some(known)) => {
-                matches!(known.seat, Seat::Voter | Seat::Joining)
+    /// Returns whether the requested change is already in effect.
+    fn is_already_applied(&self, request: &ChangeMemberRequest) -> bool {
+        match (&request.change, self.get(request.member)) {
+            (MemberChange::Add { certificate, .. }, Some(existing)) => {
+                existing.member.certificate == *certificate
             }
-            (MemberChange::Remove, Some(known)) => matches!(known.seat, Seat::Leaving | Seat::Left),
-            (MemberChange::Remove, None) => self.has_left(asked.member),
-            (MemberChange::Move { address }, Some(known)) => known.member.address == *address,
+            // The state machine does not know the leader, so a leadership transfer to any voter counts as applied here.
+            // See `membership.rs`.
+            (MemberChange::Promote | MemberChange::TransferLeadership, Some(existing)) => {
+                matches!(existing.role, MemberRole::Voter | MemberRole::Joining)
+            }
+            (MemberChange::Remove, Some(existing)) => {
+                matches!(existing.role, MemberRole::Leaving | MemberRole::Left)
+            }
+            (MemberChange::Remove, None) => self.has_left(request.member),
+            (MemberChange::SetAddress { address }, Some(existing)) => existing.member.address == *address,
             (_, None) => false,
         }
     }
 
-    /// Another member with the address or the certificate of this one.
-    fn shares_with(&self, member: &Member, replaces: Option<BrokerId>) -> Option<BrokerId> {
-        let shares = |other: &&Seated| {
+    /// Returns another member that has the same address or certificate as `member`.
+    fn find_conflict(&self, member: &Member, replaces: Option<BrokerId>) -> Option<BrokerId> {
+        let shares = |other: &&MemberEntry| {
             let other = &other.member;
             let has_address = other.address == member.address && replaces != Some(other.id);
             other.id != member.id && (has_address || other.certificate == member.certificate)
@@ -193,26 +210,27 @@ impl Members {
         self.iter().find(shares).map(|other| other.member.id)
     }
 
-    /// Lets a learner go at once, and a voter at the end of a joint configuration.
-    fn dismiss(&mut self, id: BrokerId) {
-        self.list.retain(|seated| seated.member.id != id || !matches!(seated.seat, Seat::Learner));
-        self.seat_mut(id, |voter| voter.seat = Seat::Leaving);
+    /// Removes a learner immediately, or marks a voter as leaving at the end of the joint configuration.
+    fn start_removal(&mut self, id: BrokerId) {
+        self.list.retain(|entry| entry.member.id != id || !matches!(entry.role, MemberRole::Learner));
+        self.update_member(id, |voter| voter.role = MemberRole::Leaving);
     }
 
-    fn seat_mut(&mut self, id: BrokerId, change: impl FnOnce(&mut Seated)) {
-        if let Some(seated) = self.list.iter_mut().find(|seated| seated.member.id == id) {
-            change(seated);
+    fn update_member(&mut self, id: BrokerId, change: impl FnOnce(&mut MemberEntry)) {
+        if let Some(entry) = self.list.iter_mut().find(|entry| entry.member.id == id) {
+            change(entry);
         }
     }
 
-    /// The members after the next `SettleMembers`.
-    pub fn settled(&self) -> Self {
+    /// Returns the membership after the next `LeaveJoint`: joining members become voters, leaving members have left,
+    /// and members that had left are removed.
+    pub fn finalized(&self) -> Self {
         let mut after = self.clone();
-        after.list.retain(|seated| seated.seat != Seat::Left);
-        for seated in &mut after.list {
-            seated.seat = match seated.seat {
-                Seat::Joining => Seat::Voter,
-                Seat::Leaving => Seat::Left,
+        after.list.retain(|entry| entry.role != MemberRole::Left);
+        for entry in &mut after.list {
+            entry.role = match entry.role {
+                MemberRole::Joining => MemberRole::Voter,
+                MemberRole::Leaving => MemberRole::Left,
                 stays => stays,
             };
         }
@@ -223,89 +241,120 @@ impl Members {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::genesis::Settings;
+    use crate::cluster::initial_state::ClusterWideSettings;
 
     fn member(id: u64) -> Member {
         let certificate = [u8::try_from(id).unwrap(); 32];
         Member { id: BrokerId(id), address: format!("broker-{id}:7400"), certificate }
     }
 
-    fn three() -> Members {
-        Members::first(&Genesis::new((1..=3).map(member).collect(), Settings::default()).unwrap())
+    fn three() -> ClusterMembership {
+        ClusterMembership::initial(
+            &InitialClusterConfig::new((1..=3).map(member).collect(), ClusterWideSettings::default())
+                .unwrap(),
+        )
     }
 
-    fn add(id: u64, replaces: Option<u64>) -> ChangeMember {
+    fn add(id: u64, replaces: Option<u64>) -> ChangeMemberRequest {
         let Member { id, address, certificate } = member(id);
         let change = MemberChange::Add { address, certificate, replaces: replaces.map(BrokerId) };
-        ChangeMember { member: id, change }
+        ChangeMemberRequest { member: id, change }
     }
 
-    fn change(id: u64, change: MemberChange) -> ChangeMember {
-        ChangeMember { member: BrokerId(id), change }
+    fn change(id: u64, change: MemberChange) -> ChangeMemberRequest {
+        ChangeMemberRequest { member: BrokerId(id), change }
     }
 
-    fn why(refused: Result<Option<Members>, Refusal>) -> Objection {
-        match refused {
-            Err(Refusal::Member { why, .. }) => why,
+    fn rejection_reason(rejected: Result<Option<ClusterMembership>, Rejection>) -> MembershipError {
+        match rejected {
+            Err(Rejection::MembershipChange { reason, .. }) => reason,
             other => panic!("{other:?}"),
         }
     }
 
-    fn seats(members: &Members) -> Vec<(u64, Seat)> {
-        members.iter().map(|seated| (seated.member.id.0, seated.seat)).collect()
+    fn roles(members: &ClusterMembership) -> Vec<(u64, MemberRole)> {
+        members.iter().map(|entry| (entry.member.id.0, entry.role)).collect()
     }
 
     #[test]
-    fn a_newcomer_learns_joins_and_votes_in_the_place_of_another() {
-        use Seat::{Joining, Learner, Leaving, Left, Voter};
-        let learning = three().after(&add(4, Some(2))).unwrap().unwrap();
-        assert_eq!(seats(&learning), [(1, Voter), (2, Voter), (3, Voter), (4, Learner)]);
+    fn new_member_replaces_a_voter_through_joint_consensus() {
+        use MemberRole::{Joining, Learner, Leaving, Left, Voter};
+        let learning = three().with_change(&add(4, Some(2))).unwrap().unwrap();
+        assert_eq!(roles(&learning), [(1, Voter), (2, Voter), (3, Voter), (4, Learner)]);
         assert!(!learning.is_joint());
-        let joint = learning.after(&change(4, MemberChange::Promote)).unwrap().unwrap();
-        assert_eq!(seats(&joint), [(1, Voter), (2, Leaving), (3, Voter), (4, Joining)]);
-        assert_eq!(why(joint.after(&change(3, MemberChange::Remove))), Objection::Changing);
-        let left = joint.settled();
-        assert_eq!(seats(&left), [(1, Voter), (2, Left), (3, Voter), (4, Voter)]);
+        let joint = learning.with_change(&change(4, MemberChange::Promote)).unwrap().unwrap();
+        assert_eq!(roles(&joint), [(1, Voter), (2, Leaving), (3, Voter), (4, Joining)]);
+        assert_eq!(
+            rejection_reason(joint.with_change(&change(3, MemberChange::Remove))),
+            MembershipError::ChangeInProgress
+        );
+        let left = joint.finalized();
+        assert_eq!(roles(&left), [(1, Voter), (2, Left), (3, Voter), (4, Voter)]);
         assert!(!left.is_joint() && !left.has_left(BrokerId(2)));
-        assert_eq!(why(left.after(&change(3, MemberChange::Remove))), Objection::Changing);
-        let settled = left.settled();
-        assert_eq!(seats(&settled), [(1, Voter), (3, Voter), (4, Voter)]);
+        assert_eq!(
+            rejection_reason(left.with_change(&change(3, MemberChange::Remove))),
+            MembershipError::ChangeInProgress
+        );
+        let settled = left.finalized();
+        assert_eq!(roles(&settled), [(1, Voter), (3, Voter), (4, Voter)]);
         assert!(settled.has_left(BrokerId(2)) && !settled.has_left(BrokerId(5)));
     }
 
     #[test]
-    fn what_is_asked_again_changes_nothing() {
+    fn repeating_a_membership_change_is_a_no_op() {
         let mut members = three();
         let steps = [
             add(4, None),
             change(4, MemberChange::Promote),
             change(1, MemberChange::Remove),
-            change(2, MemberChange::Move { address: "elsewhere:7400".into() }),
+            change(2, MemberChange::SetAddress { address: "elsewhere:7400".into() }),
         ];
         for step in steps {
-            let after = members.after(&step).unwrap().expect("it changes something");
-            assert_eq!(after.after(&step), Ok(None), "{step:?}, before it is settled");
-            assert_eq!(after.settled().after(&step), Ok(None), "{step:?}, before who leaves is gone");
-            members = after.settled().settled();
-            assert_eq!(members.after(&step), Ok(None), "{step:?}");
+            let after = members.with_change(&step).unwrap().expect("it changes something");
+            assert_eq!(after.with_change(&step), Ok(None), "{step:?}, before it is finalized");
+            assert_eq!(
+                after.finalized().with_change(&step),
+                Ok(None),
+                "{step:?}, before the leaving member is removed"
+            );
+            members = after.finalized().finalized();
+            assert_eq!(members.with_change(&step), Ok(None), "{step:?}");
         }
     }
 
     #[test]
-    fn what_cannot_be_is_refused() {
+    fn invalid_membership_changes_are_rejected() {
         let members = three();
-        assert_eq!(why(members.after(&change(9, MemberChange::Promote))), Objection::Unknown);
-        assert_eq!(why(members.after(&change(9, MemberChange::Remove))), Objection::Unknown);
-        let stranger = ChangeMember { member: BrokerId(3), ..add(4, None) };
-        assert_eq!(why(members.after(&stranger)), Objection::Taken { by: BrokerId(3) });
-        let moved = change(3, MemberChange::Move { address: member(1).address });
-        assert_eq!(why(members.after(&moved)), Objection::Taken { by: BrokerId(1) });
-        let without = |members: &Members, id| {
-            members.after(&change(id, MemberChange::Remove)).unwrap().unwrap().settled().settled()
+        assert_eq!(
+            rejection_reason(members.with_change(&change(9, MemberChange::Promote))),
+            MembershipError::UnknownMember
+        );
+        assert_eq!(
+            rejection_reason(members.with_change(&change(9, MemberChange::Remove))),
+            MembershipError::UnknownMember
+        );
+        let stranger = ChangeMemberRequest { member: BrokerId(3), ..add(4, None) };
+        assert_eq!(
+            rejection_reason(members.with_change(&stranger)),
+            MembershipError::Conflict { by: BrokerId(3) }
+        );
+        let moved = change(3, MemberChange::SetAddress { address: member(1).address });
+        assert_eq!(
+            rejection_reason(members.with_change(&moved)),
+            MembershipError::Conflict { by: BrokerId(1) }
+        );
+        let without = |members: &ClusterMembership, id| {
+            members.with_change(&change(id, MemberChange::Remove)).unwrap().unwrap().finalized().finalized()
         };
         let two = without(&members, 3);
-        assert_eq!(why(two.after(&add(3, None))), Objection::Used { newest: BrokerId(3) });
+        assert_eq!(
+            rejection_reason(two.with_change(&add(3, None))),
+            MembershipError::IdAlreadyUsed { newest: BrokerId(3) }
+        );
         let one = without(&two, 2);
-        assert_eq!(why(one.after(&change(1, MemberChange::Remove))), Objection::LastVoter);
+        assert_eq!(
+            rejection_reason(one.with_change(&change(1, MemberChange::Remove))),
+            MembershipError::LastVoter
+        );
     }
 }

@@ -1,9 +1,9 @@
-//! The state keeps the genesis, the members, the rules of clients, and an audit of their changes.
+//! Cluster-wide state: the initial configuration, the members, ACLs and quotas, and the audit log of their changes.
 
-pub mod access;
-pub mod audit;
-pub mod genesis;
+pub(crate) mod acl;
+pub mod audit_log;
+pub mod authorization;
+pub mod initial_state;
 pub mod members;
 pub mod quotas;
-mod renewal;
-pub(crate) mod rules;
+mod restore;

@@ -1,57 +1,65 @@
-//! The state limits the leases of a client, and the size of its keys. So these limits are the same on all brokers.
-//! Each broker counts requests and connections by itself.
+//! Quotas on a principal's number of leases and total key size. The state machine enforces them, so they are
+//! cluster-wide. Each broker enforces request and connection quotas on its own.
 
-use sequor_protocol::{Quota, Refusal, Rule};
+use sequor_protocol::{AclRule, QuotaKind, Rejection};
 
-use super::access::{Asker, digest_of};
-use crate::machine::Machine;
-use crate::ops::{Commit, Done, Effect};
+use super::authorization::{Principal, certificate_digest};
+use crate::{
+    ops::{Commit, EntryEffect, LoggedOp},
+    state_machine::StateMachine,
+};
 
-/// When a client may try again that waits for another one to leave, or for a lease to end. Milliseconds.
-pub const AGAIN_MS: u64 = 1000;
+/// Retry delay in milliseconds for a client that must wait for another connection to close or a lease to end.
+pub const RETRY_AFTER_MS: u64 = 1000;
 
-/// The refusal of a client that is at its limit.
+/// Returns the rejection for a principal that has exceeded a quota. The client may retry after `after_ms` milliseconds.
 #[must_use]
-pub fn at_limit(client: &str, quota: Quota, most: u64, after_ms: u64) -> Refusal {
-    let limit = Rule::Limit(quota, most).to_string();
-    Refusal::AtLimit { client: client.to_owned(), limit, after_ms }
+pub fn quota_exceeded(client: &str, quota: QuotaKind, max: u64, after_ms: u64) -> Rejection {
+    let limit = AclRule::Limit(quota, max).to_string();
+    Rejection::QuotaExceeded { client: client.to_owned(), limit, retry_after_ms: after_ms }
 }
 
-impl Machine {
-    /// Whether a client may open one more session. Those that a gateway opens for others are its own.
-    pub fn check_leases_of(&self, asker: &Asker) -> Result<(), Refusal> {
-        let limits = self.kv().access().limits(asker.certificate());
-        match limits.and_then(|limits| limits.get(&Quota::Leases)) {
-            Some(most)
-                if self.sessions().begun_by(digest_of(asker)).take(*most as usize).count() as u64
-                    == *most =>
+impl StateMachine {
+    /// Checks that the principal's quota allows one more session. Sessions that a gateway opens for its clients count
+    /// against the gateway.
+    pub fn check_lease_quota(&self, principal: &Principal) -> Result<(), Rejection> {
+        let limits = self.kv().acl().limits(principal.certificate());
+        match limits.and_then(|limits| limits.get(&QuotaKind::Leases)) {
+            Some(max)
+                if self
+                    .sessions()
+                    .with_instance_prefix(certificate_digest(principal))
+                    .take(*max as usize)
+                    .count() as u64
+                    == *max =>
             {
-                Err(at_limit(asker.certificate(), Quota::Leases, *most, AGAIN_MS))
+                Err(quota_exceeded(principal.certificate(), QuotaKind::Leases, *max, RETRY_AFTER_MS))
             }
             _ => Ok(()),
         }
     }
 
-    /// Whether the keys that a client may write have room for a transaction of that client. One that makes them no
-    /// larger is always welcome.
-    pub fn check_keys_of(&self, asker: &Asker, effects: &[Effect]) -> Result<(), Refusal> {
-        let access = self.kv().access();
-        let (Some(keys), Some(limits)) = (access.limited_keys_of(&asker.name), access.limits(&asker.name))
+    /// Checks that a transaction keeps the keys that the principal may write within its size quota. A transaction that
+    /// does not increase their size is always allowed.
+    pub fn check_key_quota(&self, principal: &Principal, effects: &[EntryEffect]) -> Result<(), Rejection> {
+        let access = self.kv().acl();
+        let (Some(keys), Some(limits)) =
+            (access.quota_keys_of(&principal.name), access.limits(&principal.name))
         else {
             return Ok(());
         };
-        let most = limits[&Quota::Keys];
+        let max = limits[&QuotaKind::Keys];
         let mut after = self.kv().clone();
         for effect in effects {
-            if let Effect::Commit(Done { op: Commit { written, values, .. }, .. }) = effect {
-                after.absorb(written, values, 0, 0);
+            if let EntryEffect::Commit(LoggedOp { op: Commit { written, values, .. }, .. }) = effect {
+                after.apply(written, values, 0, 0);
             }
         }
-        let bytes = after.size(keys);
-        if bytes <= most || bytes <= self.kv().size(keys) {
+        let bytes = after.quota_bytes_used(keys);
+        if bytes <= max || bytes <= self.kv().quota_bytes_used(keys) {
             return Ok(());
         }
-        let limit = Rule::Limit(Quota::Keys, most).to_string();
-        Err(Refusal::NoRoom { client: asker.name.clone(), limit, bytes })
+        let limit = AclRule::Limit(QuotaKind::Keys, max).to_string();
+        Err(Rejection::StorageQuotaExceeded { client: principal.name.clone(), limit, bytes })
     }
 }

@@ -1,23 +1,23 @@
-//! Ranges of keys. Those that overlap or touch are joined, so that a key is found in one step.
+//! A set of key ranges. Overlapping and adjacent ranges are merged, so that finding a key takes one lookup.
 
-use std::collections::BTreeMap;
-use std::ops::Bound;
+use std::{collections::BTreeMap, ops::Bound};
 
 use bytes::Bytes;
-use sequor_protocol::Keys;
+use sequor_protocol::KeyRange;
 
-/// See the file's header. Each begins with its first key, and ends before another one; `None` is the end of all keys.
+/// A set of disjoint, half-open key ranges, as a map from each start key to its exclusive end (`None` is unbounded).
+/// Overlapping and adjacent ranges are merged.
 #[derive(Debug, Default)]
 pub struct KeyRanges(BTreeMap<Bytes, Option<Bytes>>);
 
 impl KeyRanges {
     pub(crate) const EMPTY: Self = Self(BTreeMap::new());
 
-    /// Adds these keys.
-    pub fn add_keys(&mut self, keys: &Keys) {
+    /// Adds a single key or a range of keys.
+    pub fn add_keys(&mut self, keys: &KeyRange) {
         match keys {
-            Keys::One(key) => self.add(key, Some(&[&key[..], &[0]].concat().into())),
-            Keys::Between { from, until } => self.add(from, until.as_ref()),
+            KeyRange::One(key) => self.add(key, Some(&[&key[..], &[0]].concat().into())),
+            KeyRange::Between { from, until } => self.add(from, until.as_ref()),
         }
     }
 
@@ -37,44 +37,45 @@ impl KeyRanges {
         self.0.insert(from, until);
     }
 
-    /// Each with its first key, and the one before which it ends. They ascend.
+    /// Iterates over the ranges in ascending order, as the start key and the exclusive end.
     pub fn iter(&self) -> impl Iterator<Item = (&Bytes, Option<&Bytes>)> {
         self.0.iter().map(|(from, until)| (from, until.as_ref()))
     }
 
-    /// True if there are none.
+    /// Returns whether the set is empty.
     pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Whether a key lies in one of them.
+    /// Returns whether the set contains `key`.
     pub fn contains(&self, key: &[u8]) -> bool {
         let last = self.0.range::<[u8], _>((Bound::Unbounded, Bound::Included(key))).next_back();
         last.is_some_and(|(_, until)| until.as_ref().is_none_or(|until| key < until))
     }
 
-    /// Whether any of these keys lies in one of them.
-    pub fn overlaps(&self, keys: &Keys) -> bool {
+    /// Returns whether the set contains any of `keys`.
+    pub fn overlaps(&self, keys: &KeyRange) -> bool {
         match keys {
-            Keys::One(key) => self.contains(key),
-            Keys::Between { from, until } => {
-                self.within(from, until.as_ref()).any(|(begin, end)| end.is_none_or(|end| begin < end))
+            KeyRange::One(key) => self.contains(key),
+            KeyRange::Between { from, until } => {
+                self.intersect(from, until.as_ref()).any(|(begin, end)| end.is_none_or(|end| begin < end))
             }
         }
     }
 
-    /// Whether all of these keys lie in one of them.
-    pub(crate) fn contains_all(&self, keys: &Keys) -> bool {
+    /// Returns whether the set contains all of `keys`.
+    pub(crate) fn contains_all(&self, keys: &KeyRange) -> bool {
         match keys {
-            Keys::One(key) => self.contains(key),
-            Keys::Between { from, until } => self.last_up_to(Some(from)).is_some_and(|(_, end)| {
+            KeyRange::One(key) => self.contains(key),
+            KeyRange::Between { from, until } => self.last_up_to(Some(from)).is_some_and(|(_, end)| {
                 end.is_none_or(|end| from < end && until.as_ref().is_some_and(|until| until <= end))
             }),
         }
     }
 
-    /// What they have in common with the keys from `from` up to, but not including, `until`.
-    pub(crate) fn within<'a>(
+    /// Returns the intersection of the set with the keys from `from` up to, but not including, `until`, in descending
+    /// order.
+    pub(crate) fn intersect<'a>(
         &'a self,
         from: &'a Bytes,
         until: Option<&'a Bytes>,
@@ -91,7 +92,7 @@ impl KeyRanges {
         })
     }
 
-    /// The last interval that begins at or before a key; the last of all, if that is `None`.
+    /// Returns the last range that starts at or before `key`, or the last range of all if `key` is `None`.
     fn last_up_to(&self, key: Option<&Bytes>) -> Option<(&Bytes, Option<&Bytes>)> {
         let until = key.map_or(Bound::Unbounded, |key| Bound::Included(&key[..]));
         self.0
@@ -101,7 +102,7 @@ impl KeyRanges {
     }
 }
 
-/// Whether an interval that ends before `end` reaches `from`, or touches it.
+/// Returns whether a range with the exclusive end `end` extends to or past `from`.
 fn reaches(end: Option<&Bytes>, from: &Bytes) -> bool {
     end.is_none_or(|end| end >= from)
 }
@@ -111,7 +112,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn those_that_touch_are_one() {
+    fn adjacent_and_overlapping_ranges_are_merged() {
         let mut intervals = KeyRanges::default();
         let key = |key: &'static str| Bytes::from(key);
         for (from, until) in [("b", Some("d")), ("f", Some("h")), ("m", None), ("x", Some("a"))] {
@@ -126,7 +127,7 @@ mod tests {
         assert_eq!(held(&intervals), "bcfgmnop");
         let (from, until) = (key("c"), key("n"));
         let within: Vec<_> = intervals
-            .within(&from, Some(&until))
+            .intersect(&from, Some(&until))
             .map(|(from, until)| (from.clone(), until.cloned()))
             .collect();
         assert_eq!(

@@ -1,10 +1,10 @@
-//! Keys: their versions, the transactions that change them, and the guards that fence them.
+//! The key-value state: versioned keys, the transactions that change them, and the fences that protect them.
 
-mod budget;
-pub(crate) mod commit;
-pub(crate) mod guards;
+pub(crate) mod evaluated_txn;
+pub(crate) mod fences;
+mod fencing_tokens;
 pub mod key_ranges;
 pub mod kv;
-pub mod reader;
-mod tokens;
+pub mod mvcc_reader;
+mod request_cost_budget;
 pub mod transaction;

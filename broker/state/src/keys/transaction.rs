@@ -1,128 +1,143 @@
-//! A decoded transaction. `ops/transact.rs` decides it, `reader.rs` carries out its steps, and `tokens.rs` checks that
-//! its client may write.
+//! A decoded transaction. `ops/txn.rs` evaluates it, `mvcc_reader.rs` executes its ops, and `fencing_tokens.rs` checks
+//! its fencing tokens.
 
 use bytes::Bytes;
-use sequor_protocol::batch::Batch;
-use sequor_protocol::limits::KV_BYTES_MAX;
-use sequor_protocol::{Branch, Epoch, Field, IdempotencyKey, Offset, ProducerId, Refusal, Response, Sequence, Step, StepResult, Transact, Transacted, Unmet};
+use sequor_protocol::{
+    Epoch, FailedCompare, IdempotencyKey, InvalidRequestPart, Offset, Op, OpResult, ProducerId, Rejection,
+    Response, Sequence, TxnBranch, TxnRequest, TxnResponse, batch::Batch, limits::KV_BYTES_MAX,
+};
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::commit::{Commit, Outcome};
-use super::guards::token_after;
-use super::reader::{COUNTER_BYTES_MAX, Reader};
-use crate::effect::{readable, u64_at};
+use super::{
+    evaluated_txn::{Commit, TxnOutcome},
+    fences::next_fencing_token,
+    mvcc_reader::{COUNTER_BYTES_MAX, KvReader},
+};
+use crate::entry_effects::{u64_at, validate_batch};
 
-/// Maximum size of a written key in the log, beyond what the client sent. Bytes.
-const WRITTEN_BYTES: usize = 24;
-/// Longest number of a lease in the log. Bytes.
+/// Maximum overhead in bytes of one key write in the log, beyond what the client sent.
+const WRITE_OVERHEAD_BYTES: usize = 24;
+/// Maximum encoded size of a lease id in bytes.
 const LEASE_BYTES_MAX: usize = 10;
 
-/// A decoded transaction.
+/// A decoded and validated transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Transaction {
-    /// The request.
-    pub asked: Transact,
-    /// The records that the branches append.
+    /// The transaction request as the client sent it.
+    pub request: TxnRequest,
+    /// The records that the `then` branch appends.
     then: Option<Batch>,
     otherwise: Option<Batch>,
-    /// Digest of everything that decides what the transaction does.
+    /// Digest of the compares and both branches, which identifies a retry.
     pub(crate) digest: [u8; 16],
-    /// Maximum size of the transaction in an entry. Bytes.
+    /// Maximum size in bytes of the transaction in an entry.
     pub(crate) bytes_max: usize,
 }
 
 impl Transaction {
-    /// Decodes a transaction.
+    /// Decodes and validates a transaction, independently of any state.
     ///
     /// # Errors
-    /// What is wrong with the transaction in any state.
-    pub(crate) fn read(asked: Transact) -> Result<Self, Refusal> {
-        let batch = |branch: &Branch| branch.batch.clone().map(|batch| read_batch(batch, &asked)).transpose();
-        let (then, otherwise) = (batch(&asked.then)?, batch(&asked.otherwise)?);
+    /// Returns [`Rejection::Malformed`] if its producer fields or sequence numbers are inconsistent,
+    /// [`Rejection::TooLarge`] if it exceeds the size limit, or the rejection for an invalid batch.
+    pub(crate) fn from_request(request: TxnRequest) -> Result<Self, Rejection> {
+        let batch =
+            |branch: &TxnBranch| branch.batch.clone().map(|batch| read_batch(batch, &request)).transpose();
+        let (then, otherwise) = (batch(&request.then)?, batch(&request.otherwise)?);
         let records = then.iter().chain(&otherwise).map(Batch::count).max().unwrap_or_default();
-        let is_of_nobody =
-            (asked.producer, asked.epoch, asked.first) == (ProducerId(0), Epoch(0), Sequence(0));
-        if asked.count != records.saturating_add(1) || asked.once.is_some() && (records > 0 || !is_of_nobody)
+        let has_no_producer =
+            (request.producer, request.epoch, request.first) == (ProducerId(0), Epoch(0), Sequence(0));
+        if request.count != records.saturating_add(1)
+            || request.idempotency_key.is_some() && (records > 0 || !has_no_producer)
         {
-            return Err(Refusal::Malformed { what: Field::Transaction });
+            return Err(Rejection::Malformed { what: InvalidRequestPart::Transaction });
         }
-        let steps = asked.then.steps.len().max(asked.otherwise.steps.len());
-        let content = (&asked.when, &asked.then, &asked.otherwise);
+        let ops = request.then.ops.len().max(request.otherwise.ops.len());
+        let content = (&request.when, &request.then, &request.otherwise);
         let bytes = sequor_protocol::encoding::size_of(&content);
-        crate::work::spend((asked.when.len() + steps + bytes / crate::work::BYTES_PER_STEP) as u64);
-        let taken_over = asked.then.steps.iter().chain(&asked.otherwise.steps).map(|step| match step {
-            Step::Add { .. } => COUNTER_BYTES_MAX + LEASE_BYTES_MAX,
-            Step::Put { keeps_lease: true, .. } => LEASE_BYTES_MAX,
+        crate::cpu_cost::spend((request.when.len() + ops + bytes / crate::cpu_cost::BYTES_PER_UNIT) as u64);
+        let implicit_bytes = request.then.ops.iter().chain(&request.otherwise.ops).map(|op| match op {
+            Op::Add { .. } => COUNTER_BYTES_MAX + LEASE_BYTES_MAX,
+            Op::Put { keeps_lease: true, .. } => LEASE_BYTES_MAX,
             _ => 0,
         });
-        let bytes_max = bytes + taken_over.sum::<usize>() + WRITTEN_BYTES * (steps + 4) + 80;
+        let bytes_max = bytes + implicit_bytes.sum::<usize>() + WRITE_OVERHEAD_BYTES * (ops + 4) + 80;
         if bytes_max > KV_BYTES_MAX {
             let (found, limit) = (bytes_max as u64, KV_BYTES_MAX as u64);
-            return Err(Refusal::TooLarge { what: Field::Transaction, found, limit });
+            return Err(Rejection::TooLarge { what: InvalidRequestPart::Transaction, found, limit });
         }
-        let content = postcard::to_extend(&content, Vec::with_capacity(bytes)).expect("it came as such");
-        Ok(Self { digest: xxh3_128(&content).to_le_bytes(), asked, then, otherwise, bytes_max })
+        let content = postcard::to_extend(&content, Vec::with_capacity(bytes))
+            .expect("a decoded request is serializable");
+        Ok(Self { digest: xxh3_128(&content).to_le_bytes(), request, then, otherwise, bytes_max })
     }
 
-    /// The producer whose requests are decided in order with this one. One without a producer has a number of its own,
-    /// which no producer can have.
-    pub fn line(&self) -> ProducerId {
-        match self.asked.once {
+    /// Returns the id that orders this transaction with other requests: its producer's id. Without a producer, the id
+    /// is derived from the idempotency key, in a range that no producer uses.
+    pub fn ordering_id(&self) -> ProducerId {
+        match self.request.idempotency_key {
             Some(IdempotencyKey { id, .. }) => ProducerId(u64_at(&id, 0) | 1 << 63),
-            None => self.asked.producer,
+            None => self.request.producer,
         }
     }
 
     pub(crate) fn end(&self) -> Sequence {
-        self.asked.first.plus(self.asked.count.into())
+        self.request.first.plus(self.request.count.into())
     }
 
-    /// The branch that is taken if all conditions hold, or the other one; and its records.
-    pub(crate) fn branch(&self, holds: bool) -> (&Branch, Option<&Batch>) {
+    /// Returns the `then` branch if all compares hold, and otherwise the `otherwise` branch, with its records.
+    pub(crate) fn branch(&self, holds: bool) -> (&TxnBranch, Option<&Batch>) {
         match holds {
-            true => (&self.asked.then, self.then.as_ref()),
-            false => (&self.asked.otherwise, self.otherwise.as_ref()),
+            true => (&self.request.then, self.then.as_ref()),
+            false => (&self.request.otherwise, self.otherwise.as_ref()),
         }
     }
 
-    /// What the log holds of this transaction, after the reader has carried it out with this answer.
-    pub(crate) fn commit(&self, reader: Reader<'_>, answer: &Transacted) -> Commit {
-        let (asked, (_, batch)) = (&self.asked, self.branch(answer.unmet.is_none()));
-        let number = answer.results.iter().find_map(|result| match result {
-            StepResult::Deleted { count: number, .. } | StepResult::Added { sum: number } => Some(*number),
+    /// Builds the commit to log, after `reader` has executed the transaction with the response `response`.
+    pub(crate) fn commit(&self, reader: KvReader<'_>, response: &TxnResponse) -> Commit {
+        let (request, (_, batch)) = (&self.request, self.branch(response.failed_compare.is_none()));
+        let numeric_result = response.results.iter().find_map(|result| match result {
+            OpResult::Deleted { count: numeric_result, .. } | OpResult::Added { sum: numeric_result } => {
+                Some(*numeric_result)
+            }
             _ => None,
         });
         Commit {
-            producer: asked.producer,
-            epoch: asked.epoch,
-            first: asked.first,
-            count: asked.count - batch.map_or(0, Batch::count),
-            settled: asked.settled,
-            once: asked.once,
+            producer: request.producer,
+            epoch: request.epoch,
+            first: request.first,
+            count: request.count - batch.map_or(0, Batch::count),
+            settled: request.first_unacked,
+            idempotency_key: request.idempotency_key,
             digest: self.digest,
-            unmet: answer.unmet.as_ref().map(|unmet| unmet.compare),
-            number: number.unwrap_or_default(),
+            failed_compare: response.failed_compare.as_ref().map(|failed_compare| failed_compare.compare),
+            numeric_result: numeric_result.unwrap_or_default(),
             ..reader.into_commit()
         }
     }
 
-    /// The answer to a repetition, without a look at any key. `end` is where the log ended before the transaction.
-    pub(crate) fn recall(&self, Outcome { at, unmet, writes, number }: Outcome, end: Offset) -> Response {
-        let ((branch, batch), mut number) = (self.branch(unmet.is_none()), Some(number));
-        let mut result = |step: &Step| match step {
-            Step::Put { previous: false, .. } => Some(StepResult::Put { previous: None }),
-            Step::Delete { previous, .. } => {
-                let count = number.take().filter(|_| !previous)?;
-                Some(StepResult::Deleted { count, previous: Vec::new() })
+    /// Rebuilds the response to a duplicate from the stored outcome, without reading any key. `end` is the end offset
+    /// before the original transaction.
+    pub(crate) fn duplicate_response(
+        &self,
+        TxnOutcome { at, failed_compare, writes, numeric_result }: TxnOutcome,
+        end: Offset,
+    ) -> Response {
+        let ((branch, batch), mut numeric_result) =
+            (self.branch(failed_compare.is_none()), Some(numeric_result));
+        let mut result = |op: &Op| match op {
+            Op::Put { previous: false, .. } => Some(OpResult::Put { previous: None }),
+            Op::Delete { previous, .. } => {
+                let count = numeric_result.take().filter(|_| !previous)?;
+                Some(OpResult::Deleted { count, previous: Vec::new() })
             }
-            Step::Add { .. } => Some(StepResult::Added { sum: number.take()? }),
-            Step::Guard { .. } => Some(StepResult::Guarded { token: token_after(at) }),
-            Step::Unguard(_) => Some(StepResult::Unguarded),
-            Step::Put { .. } | Step::Get(_) => None,
+            Op::Add { .. } => Some(OpResult::Added { sum: numeric_result.take()? }),
+            Op::Fence { .. } => Some(OpResult::Fenced { token: next_fencing_token(at) }),
+            Op::Unfence(_) => Some(OpResult::Unfenced),
+            Op::Put { .. } | Op::Get(_) => None,
         };
-        Response::Transacted(Transacted {
-            unmet: unmet.map(|compare| Unmet { compare, found: None }),
-            results: branch.steps.iter().map(|step| result(step).unwrap_or(StepResult::Forgotten)).collect(),
+        Response::Txn(TxnResponse {
+            failed_compare: failed_compare.map(|compare| FailedCompare { compare, found: None }),
+            results: branch.ops.iter().map(|op| result(op).unwrap_or(OpResult::Unavailable)).collect(),
             revision: at.plus(writes.into()),
             offset: batch.map(|_| end),
             end: end.plus(batch.map_or(0, Batch::count).into()),
@@ -131,14 +146,14 @@ impl Transaction {
     }
 }
 
-/// Reads a batch of a transaction. The batch must have the last of the transaction's sequence numbers.
-fn read_batch(batch: Bytes, asked: &Transact) -> Result<Batch, Refusal> {
-    let batch = readable(batch)?;
-    let end = asked.first.plus(asked.count.into());
-    let is_its =
-        (batch.producer(), batch.epoch(), batch.end_sequence()) == (asked.producer, asked.epoch, end);
-    if is_its && batch.first_sequence() > asked.first {
+/// Validates a batch of a transaction. The batch must use the last of the transaction's sequence numbers.
+fn read_batch(batch: Bytes, request: &TxnRequest) -> Result<Batch, Rejection> {
+    let batch = validate_batch(batch)?;
+    let end = request.first.plus(request.count.into());
+    let is_same_producer =
+        (batch.producer(), batch.epoch(), batch.end_sequence()) == (request.producer, request.epoch, end);
+    if is_same_producer && batch.first_sequence() > request.first {
         return Ok(batch);
     }
-    Err(Refusal::Malformed { what: Field::Transaction })
+    Err(Rejection::Malformed { what: InvalidRequestPart::Transaction })
 }

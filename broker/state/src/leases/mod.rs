@@ -1,4 +1,4 @@
-//! What ends with log time: sessions and leases, and the idempotency keys of writers without a session.
+//! State that expires by log time: sessions, leases, and the idempotency keys of writers without a session.
 
-pub mod idempotency;
 pub mod sessions;
+pub mod txn_deduplication;

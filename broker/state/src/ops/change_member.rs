@@ -1,23 +1,25 @@
-//! `ChangeMember` changes the part of one broker in the cluster. `members.rs` says which changes there are, and
-//! `membership.rs` when the leader allows one.
+//! `ChangeMemberRequest` changes the membership of one broker. `members.rs` defines the changes, and `membership.rs`
+//! defines when the leader allows them.
 
-use sequor_protocol::{ChangeMember, Refusal, Response};
+use sequor_protocol::{ChangeMemberRequest, Rejection, Response};
 
-use super::{Change, Decision};
-use crate::machine::Machine;
+use super::{WriteEvaluation, WriteOp};
+use crate::state_machine::StateMachine;
 
-impl Change for ChangeMember {
-    type Stamp = ();
+impl WriteOp for ChangeMemberRequest {
+    type Assignment = ();
 
-    fn decide(&self, state: &Machine) -> Result<Decision<()>, Refusal> {
-        let after = state.members.after(self)?;
-        Ok(after.map_or(Decision::Known(Response::MemberChanged(())), |_| Decision::Write(())))
+    fn evaluate(&self, state: &StateMachine) -> Result<WriteEvaluation<()>, Rejection> {
+        let after = state.members.with_change(self)?;
+        Ok(after.map_or(WriteEvaluation::AlreadyApplied(Response::ChangeMember(())), |_| {
+            WriteEvaluation::Write(())
+        }))
     }
 
-    fn apply(&self, (): (), state: &mut Machine) -> Response {
-        if let Ok(Some(after)) = state.members.after(self) {
+    fn apply(&self, (): (), state: &mut StateMachine) -> Response {
+        if let Ok(Some(after)) = state.members.with_change(self) {
             state.set_members(after);
         }
-        Response::MemberChanged(())
+        Response::ChangeMember(())
     }
 }

@@ -1,76 +1,81 @@
-//! `EndSession` is the end of a session: nobody kept it alive, or somebody revoked it. No client sends it. The leader
-//! makes it from a `Revoke`, or when a session is due.
+//! `EndSession` ends a session that expired or was revoked. No client sends it. The leader creates it from a
+//! `RevokeRequest`, or when a session's deadline passes.
 //!
-//! The same entry deletes the keys that clients put with the session. It lists them, so that the broker can tell
-//! watchers of the deletions from the log alone.
+//! The same entry deletes the keys that are attached to the session. It lists them, so that a broker can report the
+//! deletions to watchers from the log alone.
 
-use sequor_protocol::{Keys, ProducerId, Refusal, Response, Revision, Revoke};
+use sequor_protocol::{KeyRange, ProducerId, Rejection, Response, Revision, RevokeRequest};
 use serde::{Deserialize, Serialize};
 
-use super::{Change, Decision, Operation, Verdict};
-use crate::keys::kv::Written;
-use crate::machine::Machine;
+use super::{EvaluationResult, Operation, WriteEvaluation, WriteOp};
+use crate::{keys::kv::KeyWrite, state_machine::StateMachine};
 
-/// See the file's header.
+/// Ends an expired or revoked session, and deletes its keys.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EndSession {
     /// The id of the session.
     pub session: ProducerId,
-    /// True if somebody has revoked the session. Then it may end before it is due.
+    /// Whether a client revoked the session. A revoked session may end before its deadline.
     pub revoked: bool,
-    /// The revision at which the leader looked for the session's keys.
+    /// The revision at which the leader collected the session's keys.
     pub at: Revision,
     /// The session's keys, which this entry deletes.
-    pub deleted: Vec<Written>,
+    pub deleted: Vec<KeyWrite>,
 }
 
 impl EndSession {
-    /// Its number in the log. The numbers of operations that no client sends start at 0x4000.
-    pub(super) const NUMBER: u16 = 0x4000;
+    /// The opcode in the log. Opcodes of internal operations start at 0x4000.
+    pub(super) const OPCODE: u16 = 0x4000;
 
-    /// The end of a session that is due and has no keys.
+    /// Creates the operation that ends an expired session without keys.
     #[must_use]
-    pub fn of(session: ProducerId) -> Self {
+    pub fn expired(session: ProducerId) -> Self {
         Self { session, revoked: false, at: Revision(0), deleted: Vec::new() }
     }
 }
 
-impl Machine {
-    /// The operation that ends a session in this state.
-    pub fn end_of(&self, session: ProducerId, revoked: bool) -> EndSession {
-        let keys = self.kv.attached_to(session, &[]);
-        let deleted = keys.map(|key| Written::Delete { keys: Keys::One(key), count: 1 }).collect();
+impl StateMachine {
+    /// Builds the operation that ends a session and deletes its current keys.
+    pub fn end_session_op(&self, session: ProducerId, revoked: bool) -> EndSession {
+        let keys = self.kv.lease_keys(session, &[]);
+        let deleted = keys.map(|key| KeyWrite::Delete { keys: KeyRange::One(key), count: 1 }).collect();
         EndSession { session, revoked, at: self.kv.revision(), deleted }
     }
 
-    /// Decides a client's wish to end a session. The client may safely repeat it.
-    pub(super) fn revoke(&self, Revoke { session }: Revoke) -> Verdict {
-        match self.decide(&Operation::EndSession(self.end_of(session, true))) {
-            Verdict::Refuse(_) if self.was_granted(session) => Verdict::Known(Response::Revoked(())),
-            Verdict::Refuse(_) => Verdict::Refuse(Refusal::NoSuchLease { lease: session }),
-            verdict => verdict,
+    /// Evaluates a request to revoke a session. The request is idempotent.
+    pub(super) fn evaluate_revoke(&self, RevokeRequest { session }: RevokeRequest) -> EvaluationResult {
+        match self.evaluate(&Operation::EndSession(self.end_session_op(session, true))) {
+            EvaluationResult::Reject(_) if self.was_granted(session) => {
+                EvaluationResult::AlreadyApplied(Response::Revoke(()))
+            }
+            EvaluationResult::Reject(_) => {
+                EvaluationResult::Reject(Rejection::NoSuchLease { lease: session })
+            }
+            evaluation => evaluation,
         }
     }
 }
 
-impl Change for EndSession {
-    type Stamp = ();
+impl WriteOp for EndSession {
+    type Assignment = ();
 
-    fn decide(&self, state: &Machine) -> Result<Decision<()>, Refusal> {
+    fn evaluate(&self, state: &StateMachine) -> Result<WriteEvaluation<()>, Rejection> {
         let ends = match self.revoked {
-            true => state.sessions.lives(self.session),
-            false if sequor_wal::bugs::is_planted("stale-expiry") => state.sessions.lives(self.session),
-            false => state.sessions.is_due(self.session, state.log_time_ms),
+            true => state.sessions.is_alive(self.session),
+            false if sequor_wal::injected_bugs::is_injected("stale-expiry") => {
+                state.sessions.is_alive(self.session)
+            }
+            false => state.sessions.is_expired(self.session, state.log_time_ms),
         };
         match ends && (self.deleted.is_empty() || self.at == state.kv.revision()) {
-            true => Ok(Decision::Write(())),
-            false => Err(Refusal::UnknownProducer),
+            true => Ok(WriteEvaluation::Write(())),
+            false => Err(Rejection::UnknownProducer),
         }
     }
 
-    fn apply(&self, (): (), state: &mut Machine) -> Response {
+    fn apply(&self, (): (), state: &mut StateMachine) -> Response {
         state.end_session(self.session);
-        state.kv.absorb(&self.deleted, &[], state.index, 0);
-        Response::Revoked(())
+        state.kv.apply(&self.deleted, &[], state.index, 0);
+        Response::Revoke(())
     }
 }

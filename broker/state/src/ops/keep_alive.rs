@@ -1,28 +1,28 @@
-//! `KeepAlive` keeps sessions alive: their time to live starts again at the entry's log time.
+//! `KeepAliveRequest` renews sessions: their TTLs restart at the entry's log time.
 
-use sequor_protocol::{Alive, KeepAlive, ProducerId, Refusal, Response};
+use sequor_protocol::{KeepAliveRequest, KeepAliveResponse, ProducerId, Rejection, Response};
 
-use super::{Change, Decision};
-use crate::machine::Machine;
+use super::{WriteEvaluation, WriteOp};
+use crate::state_machine::StateMachine;
 
-/// How long each session lives from now on. 0 if it is over.
-fn ttls_ms(asked: &KeepAlive, state: &Machine) -> Response {
+/// Builds the response with the TTL of each session, or 0 if the session has ended.
+fn ttls_ms(request: &KeepAliveRequest, state: &StateMachine) -> Response {
     let ttl_ms = |session: &ProducerId| state.sessions.ttl_ms(*session).unwrap_or_default();
-    Response::Alive(Alive { ttls_ms: asked.sessions.iter().map(ttl_ms).collect() })
+    Response::KeepAlive(KeepAliveResponse { ttls_ms: request.sessions.iter().map(ttl_ms).collect() })
 }
 
-impl Change for KeepAlive {
-    type Stamp = ();
+impl WriteOp for KeepAliveRequest {
+    type Assignment = ();
 
-    fn decide(&self, state: &Machine) -> Result<Decision<()>, Refusal> {
-        Ok(match self.sessions.iter().any(|session| state.sessions.lives(*session)) {
-            true => Decision::Write(()),
-            false => Decision::Known(ttls_ms(self, state)),
+    fn evaluate(&self, state: &StateMachine) -> Result<WriteEvaluation<()>, Rejection> {
+        Ok(match self.sessions.iter().any(|session| state.sessions.is_alive(*session)) {
+            true => WriteEvaluation::Write(()),
+            false => WriteEvaluation::AlreadyApplied(ttls_ms(self, state)),
         })
     }
 
-    fn apply(&self, (): (), state: &mut Machine) -> Response {
-        self.sessions.iter().for_each(|session| state.sessions.absorb_renewal(*session, state.log_time_ms));
+    fn apply(&self, (): (), state: &mut StateMachine) -> Response {
+        self.sessions.iter().for_each(|session| state.sessions.apply_keep_alive(*session, state.log_time_ms));
         ttls_ms(self, state)
     }
 }

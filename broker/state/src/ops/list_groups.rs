@@ -1,14 +1,13 @@
-//! `ListGroups` asks how far consumer groups are behind.
+//! `ListGroupsRequest` returns the lag of consumer groups.
 
-use sequor_protocol::encoding::size_of;
-use sequor_protocol::{Groups, ListGroups, Refusal};
+use sequor_protocol::{ListGroupsRequest, ListGroupsResponse, Rejection, encoding::size_of};
 
-use super::{Ask, View};
-use crate::page::page;
+use super::{ReadContext, ReadOp};
+use crate::pagination::take_page;
 
-impl Ask for ListGroups {
-    fn answer(&self, view: View<'_>) -> Result<Groups, Refusal> {
-        let (lags, next) = page(view.state.lags(&self.keys, view.log_time_ms), u32::MAX, size_of);
-        Ok(Groups { lags, next: next.map(|next| next.group.key()) })
+impl ReadOp for ListGroupsRequest {
+    fn execute(&self, view: ReadContext<'_>) -> Result<ListGroupsResponse, Rejection> {
+        let (lags, next) = take_page(view.state.lags(&self.keys, view.log_time_ms), u32::MAX, size_of);
+        Ok(ListGroupsResponse { lags, next: next.map(|next| next.group.key()) })
     }
 }

@@ -1,20 +1,28 @@
-//! `ListMembers` asks who belongs to the cluster. The leader adds what it knows of each member's log (`membership.rs`).
+//! `ListMembersRequest` returns the members of the cluster. The leader adds the replication lag of each member
+//! (`membership.rs`).
 
-use sequor_protocol::{Genesis, ListMembers, Members, Refusal, Seated};
+use sequor_protocol::{EncodedInitialConfig, ListMembersRequest, ListMembersResponse, MemberInfo, Rejection};
 
-use super::{Ask, View};
+use super::{ReadContext, ReadOp};
 
-impl Ask for ListMembers {
-    fn answer(&self, view: View<'_>) -> Result<Members, Refusal> {
-        let members = view.state.members.iter().map(|seated| Seated {
-            id: seated.member.id,
-            address: seated.member.address.clone(),
-            seat: seated.seat,
-            replaces: seated.replaces,
-            lacks: None,
+impl ReadOp for ListMembersRequest {
+    fn execute(&self, view: ReadContext<'_>) -> Result<ListMembersResponse, Rejection> {
+        let members = view.state.members.iter().map(|member| MemberInfo {
+            id: member.member.id,
+            address: member.member.address.clone(),
+            role: member.role,
+            replaces: member.replaces,
+            lag: None,
         });
-        // If a new broker began with no members, it could elect itself and found a cluster of its own.
-        let genesis = Genesis { lineage: view.lineage, sections: view.state.genesis.encode() };
-        Ok(Members { members: members.collect(), newest: view.state.members.newest(), leader: None, genesis })
+        // Include the initial configuration, which a joining broker needs. If that broker started without the initial
+        // members, it could elect itself and bootstrap a separate cluster.
+        let genesis =
+            EncodedInitialConfig { timeline: view.timeline, sections: view.state.initial_config.encode() };
+        Ok(ListMembersResponse {
+            members: members.collect(),
+            newest: view.state.members.highest_id(),
+            leader: None,
+            genesis,
+        })
     }
 }

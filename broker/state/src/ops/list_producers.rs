@@ -1,11 +1,11 @@
-//! `ListProducers` asks for a page of the table of producers.
+//! `ListProducersRequest` returns a page of the producer table.
 
-use sequor_protocol::{ListProducers, Producers, Refusal};
+use sequor_protocol::{ListProducersRequest, ListProducersResponse, Rejection};
 
-use super::{Ask, View};
+use super::{ReadContext, ReadOp};
 
-impl Ask for ListProducers {
-    fn answer(&self, view: View<'_>) -> Result<Producers, Refusal> {
+impl ReadOp for ListProducersRequest {
+    fn execute(&self, view: ReadContext<'_>) -> Result<ListProducersResponse, Rejection> {
         Ok(view.state.producers.list(&self.from, self.limit))
     }
 }

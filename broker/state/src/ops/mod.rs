@@ -1,415 +1,426 @@
-//! What each operation does. Each has a file here, named as in the protocol. `client/src/protocol/ops` defines the
-//! requests and the answers.
+//! The semantics of each operation, one file per operation. `client/protocol/src/ops` defines the requests and
+//! responses under the same names.
 //!
 //! ```text
-//!   request ──► decide(state) ──► refused | done before | write(stamp)        the leader, when it admits a request
-//!                                                            │
-//!   entry   ──► decide(state) ──► the same stamp, or the broker stops         every broker, when it applies an entry
-//!                                                            │
-//!                                          apply(stamp, state) ──► answer
+//!   request ──► evaluate(state) ──► rejected | already applied | write(assignment)    the leader, on admission
+//!                                                                  │
+//!   entry   ──► evaluate(state) ──► the same assignment, or the broker stops          every broker, on apply
+//!                                                                  │
+//!                                     apply(assignment, state) ──► response
 //! ```
 //!
-//! A *stamp* is what the leader chose: an id, an epoch, or an offset. The log holds the operation as the client sent
-//! it, and its stamp. The leader logs nothing for a request that it refuses, or that was done before.
+//! An *assignment* is what the leader chose for an operation: an id, an epoch or an offset. The log stores the
+//! operation as the client sent it, with its assignment. The leader logs nothing for a rejected or already applied
+//! request.
 
-mod annotate;
+mod annotate_producer;
 mod append;
-mod carry;
+mod apply_txn;
 mod change_member;
-mod commit;
 mod end_session;
-mod get_end;
+mod get_end_offset;
 mod keep_alive;
+mod key_version_retention;
+mod leave_joint_consensus;
+mod list_fences;
 mod list_groups;
-mod list_guards;
 mod list_leases;
 mod list_members;
 mod list_producers;
-mod open;
+mod open_producer;
 mod open_session;
-mod raise_level;
+mod query_or_abort_sequence;
+mod raise_feature_level;
 mod range;
-mod resolve;
-mod retain;
-mod retire;
-mod settle_members;
+mod retire_producer;
+mod rewrite_live_values;
 mod subscribe;
-mod transact;
 mod trim;
+mod txn;
 mod watch;
 
 use std::fmt::Debug;
 
+pub use append::{AppendOp, AssignedOffset};
 use bytes::{Bytes, BytesMut};
-use sequor_protocol::batch::Batch;
-use sequor_protocol::encoding::size_of;
-use sequor_protocol::limits::LEASE_KEYS_BYTES_MAX;
-use sequor_protocol::ops::Known;
-use sequor_protocol::{Annotate, ChangeMember, Epoch, Feature, GetEnd, KeepAlive, Lineage, ListGroups, ListGuards, ListLeases, ListMembers, ListProducers, Op, Open, OpenSession, Range, Refusal, Request, Resolve, Resolved, Response, Retain, Retire, Revision, Revoke, Subscribe, Trim, Watch, placed};
-
-use serde::de::DeserializeOwned;
-use serde::{Serialize, Serializer};
-
-use super::effect::{EFFECT_HEADER_BYTES, EntryError, put_effect, take_effect};
-use super::machine::Machine;
-use crate::keys::kv::Written;
-use crate::keys::kv::version::Values;
-use crate::keys::transaction::Transaction;
-
-pub use crate::append::producers::Granted;
-pub use crate::keys::commit::{Commit, Outcome};
-pub use append::{Place, Write};
-pub use carry::{Carried, Carry};
 pub use end_session::EndSession;
-pub use open_session::Begun;
-pub use raise_level::RaiseLevel;
-pub use resolve::From;
-pub use settle_members::SettleMembers;
+pub use leave_joint_consensus::LeaveJoint;
+pub use open_session::AssignedSessionId;
+pub use query_or_abort_sequence::FirstAbortedSequence;
+pub use raise_feature_level::RaiseFeatureLevel;
+pub use rewrite_live_values::{RelocateValues, RelocatedKey};
+use sequor_protocol::{
+    AnnotateRequest, ChangeMemberRequest, Epoch, GetEndRequest, KeepAliveRequest, ListFencesRequest,
+    ListGroupsRequest, ListLeasesRequest, ListMembersRequest, ListProducersRequest, OpenProducerRequest,
+    OpenSessionRequest, ProtocolFeature, RangeRequest, Rejection, Request, ResolveRequest, ResolveResponse,
+    Response, RetainRequest, RetireRequest, Revision, RevokeRequest, Rpc, SubscribeRequest, Timeline,
+    TrimRequest, WatchRequest, batch::Batch, encoding::size_of, limits::LEASE_KEYS_BYTES_MAX,
+    ops::RpcDescriptor, stored_batch,
+};
+use serde::{Serialize, Serializer, de::DeserializeOwned};
 
-/// An operation that may change the state.
-pub trait Change: Clone + Debug + PartialEq {
-    /// What the leader chooses: see the module's header.
-    type Stamp: Copy + Debug + PartialEq;
+use super::{
+    entry_effects::{EFFECT_HEADER_BYTES, EntryDecodeError, put_effect, take_effect},
+    state_machine::StateMachine,
+};
+use crate::keys::{
+    kv::{KeyWrite, version_encoding::ValueReader},
+    transaction::Transaction,
+};
+pub use crate::{
+    append::producer_table::AssignedProducerEpoch,
+    keys::evaluated_txn::{Commit, TxnOutcome},
+};
 
-    /// The first feature level at which brokers know this operation. The leader writes nothing above the cluster's
+/// An operation that may change the state machine.
+pub trait WriteOp: Clone + Debug + PartialEq {
+    /// The values that the leader assigns to the operation: an id, an epoch, an offset, or nothing.
+    type Assignment: Copy + Debug + PartialEq;
+
+    /// The feature level that introduced this operation. The leader never logs an operation above the cluster's feature
     /// level.
-    const LEVEL: u16 = 1;
+    const FEATURE_LEVEL: u16 = 1;
 
-    /// The epoch that the client believes to be current, if the operation has one.
+    /// Returns the producer epoch that the client sent, if the operation has one.
     fn epoch(&self) -> Option<Epoch> {
         None
     }
 
-    /// Decides what the operation does to this state. The state stays as it is.
+    /// Evaluates the operation against the state without changing it.
     ///
     /// # Errors
-    /// Why the operation is refused.
-    fn decide(&self, state: &Machine) -> Result<Decision<Self::Stamp>, Refusal>;
+    /// Returns the reason if the operation is rejected.
+    fn evaluate(&self, state: &StateMachine) -> Result<WriteEvaluation<Self::Assignment>, Rejection>;
 
-    /// Changes the state, which has just decided so. Returns the answer for the client.
-    fn apply(&self, stamp: Self::Stamp, state: &mut Machine) -> Response;
+    /// Applies the operation to the state against which it was just evaluated. Returns the response for the client.
+    fn apply(&self, assignment: Self::Assignment, state: &mut StateMachine) -> Response;
 
-    /// Plain bytes that follow the operation in the log. Most operations have none.
-    fn tail(&self) -> &[u8] {
+    /// Returns the raw bytes that follow the operation in the log. Most operations have none.
+    fn payload(&self) -> &[u8] {
         &[]
     }
 
-    /// Takes back those plain bytes. They begin at byte `at` in the entry's data. False if they do not belong to this
-    /// operation.
-    fn put_tail(&mut self, tail: Bytes, _at: usize) -> bool {
-        tail.is_empty()
+    /// Restores the payload after decoding. It starts at byte `prev_revision` in the entry's data. Returns false if the
+    /// payload does not match the operation.
+    fn set_payload(&mut self, payload: Bytes, _at: usize) -> bool {
+        payload.is_empty()
     }
 }
 
-/// What an accepted operation does to a state.
+/// The result of evaluating an operation that is not rejected.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Decision<S> {
-    /// It changes the state, with this stamp.
+pub enum WriteEvaluation<S> {
+    /// The operation changes the state, with this assignment.
     Write(S),
-    /// It was done before. This is the answer.
-    Known(Response),
-    /// The numbers of this batch are written, but in batches with other borders. Only the log can tell whether the
-    /// records are the same.
-    Regrouped(Batch),
+    /// The operation is already applied, and gets this response.
+    AlreadyApplied(Response),
+    /// The sequence numbers of this batch are committed, but with different batch boundaries. The records must be
+    /// compared with the log.
+    Rebatched(Batch),
 }
 
-/// An operation that only reads.
-trait Ask: Op {
-    /// The answer, from an applied state.
+/// A read-only operation.
+trait ReadOp: Rpc {
+    /// Computes the response from the applied state.
     ///
     /// # Errors
-    /// Why there is no answer.
-    fn answer(&self, view: View<'_>) -> Result<Self::Answer, Refusal>;
+    /// Returns the reason if the read is rejected.
+    fn execute(&self, view: ReadContext<'_>) -> Result<Self::Response, Rejection>;
 }
 
-/// What a read is answered from.
+/// The state and context from which a read is served.
 #[derive(Clone, Copy, Debug)]
-pub struct View<'a> {
-    /// The state.
-    pub state: &'a Machine,
-    /// The lineage to which the state belongs.
-    pub lineage: Lineage,
-    /// The current log time. Milliseconds.
+pub struct ReadContext<'a> {
+    /// The applied state machine.
+    pub state: &'a StateMachine,
+    /// The timeline of the state machine.
+    pub timeline: Timeline,
+    /// The current log time in milliseconds.
     pub log_time_ms: u64,
-    /// The values that lie in the log.
-    pub values: &'a dyn Values,
+    /// Reads values from the log.
+    pub values: &'a dyn ValueReader,
 }
 
-/// Whether a verdict states a fact that no later entry can change. Then it needs no proof of leadership.
+/// Returns whether no later entry can change this evaluation. The leader can then respond without a ReadIndex.
 ///
-/// A client may send a *newer* epoch than the one known here. To call that epoch wrong is no lasting fact: a deposed
-/// leader would say the same.
-pub fn is_lasting(operation: &Operation, verdict: &Verdict) -> bool {
-    match verdict {
-        Verdict::Known(Response::Appended(appended)) => appended.duplicate,
-        Verdict::Known(Response::Resolved(resolved)) => *resolved != Resolved::Open,
-        Verdict::Known(Response::Retired(_)) => true,
-        Verdict::Refuse(Refusal::Fenced { by, .. }) => operation.epoch().is_some_and(|epoch| epoch < *by),
-        Verdict::Refuse(
-            Refusal::SessionExpired
-            | Refusal::Retired
-            | Refusal::Sealed { .. }
-            | Refusal::AlreadyCommitted { .. }
-            | Refusal::SequenceReused { .. },
+/// A client may send a *newer* epoch than this broker knows. Rejecting that epoch is not final, because a deposed
+/// leader would reject it too.
+pub fn is_final(operation: &Operation, evaluation: &EvaluationResult) -> bool {
+    match evaluation {
+        EvaluationResult::AlreadyApplied(Response::Append(appended)) => appended.duplicate,
+        EvaluationResult::AlreadyApplied(Response::Resolve(resolved)) => {
+            *resolved != ResolveResponse::Unwritten
+        }
+        EvaluationResult::AlreadyApplied(Response::Retire(_)) => true,
+        EvaluationResult::Reject(Rejection::Fenced { by, .. }) => {
+            operation.epoch().is_some_and(|epoch| epoch < *by)
+        }
+        EvaluationResult::Reject(
+            Rejection::SessionExpired
+            | Rejection::Retired
+            | Rejection::Aborted { .. }
+            | Rejection::AlreadyCommitted { .. }
+            | Rejection::SequenceReused { .. },
         ) => true,
-        Verdict::Known(_) | Verdict::Refuse(_) => false,
-        Verdict::Regrouped(_) | Verdict::Write(_) | Verdict::Commit(..) => false,
+        EvaluationResult::AlreadyApplied(_) | EvaluationResult::Reject(_) => false,
+        EvaluationResult::Rebatched(_) | EvaluationResult::Write(_) | EvaluationResult::Commit(..) => false,
     }
 }
 
-/// An operation as it stands in the log.
+/// An operation and its assignment, as stored in the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Done<C: Change> {
+pub struct LoggedOp<C: WriteOp> {
     /// The operation, as the client sent it.
     pub op: C,
-    /// What the leader chose.
-    pub stamp: C::Stamp,
+    /// The values that the leader assigned: an id, an epoch or an offset.
+    pub assignment: C::Assignment,
 }
 
-impl<C: Change + Serialize + DeserializeOwned> Done<C>
+impl<C: WriteOp + Serialize + DeserializeOwned> LoggedOp<C>
 where
-    C::Stamp: Serialize + DeserializeOwned,
+    C::Assignment: Serialize + DeserializeOwned,
 {
-    /// Size of the operation in an entry. Bytes.
+    /// Returns the encoded size of the operation in an entry, in bytes.
     fn bytes(&self) -> usize {
-        EFFECT_HEADER_BYTES + size_of(&(&self.op, &self.stamp)) + self.op.tail().len()
+        EFFECT_HEADER_BYTES + size_of(&(&self.op, &self.assignment)) + self.op.payload().len()
     }
 
-    fn read(body: &Bytes, end: usize) -> Result<Self, EntryError> {
-        let ((op, stamp), tail) = take_effect::<(C, C::Stamp)>(body)?;
-        let (mut done, at) = (Self { op, stamp }, end - tail.len());
-        if done.op.put_tail(tail, at) { Ok(done) } else { Err(EntryError::Malformed) }
-    }
-}
-
-impl<C: Change> Done<C> {
-    fn is_decided_by(&self, state: &Machine) -> bool {
-        matches!(self.op.decide(state), Ok(Decision::Write(stamp)) if stamp == self.stamp)
+    fn read(body: &Bytes, end: usize) -> Result<Self, EntryDecodeError> {
+        let ((op, assignment), tail) = take_effect::<(C, C::Assignment)>(body)?;
+        let (mut done, at) = (Self { op, assignment }, end - tail.len());
+        if done.op.set_payload(tail, at) { Ok(done) } else { Err(EntryDecodeError::Malformed) }
     }
 }
 
-/// The result of deciding an [`Operation`].
+impl<C: WriteOp> LoggedOp<C> {
+    fn matches_evaluation(&self, state: &StateMachine) -> bool {
+        matches!(self.op.evaluate(state), Ok(WriteEvaluation::Write(assignment)) if assignment == self.assignment)
+    }
+}
+
+/// The result of evaluating an [`Operation`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Verdict {
-    /// It changes the state by this effect, which also gives the answer.
-    Write(Effect),
-    /// It is a transaction. It changes the state by all these effects, and has this answer.
-    Commit(Vec<Effect>, Response),
-    /// It changes nothing, because it was done before. This is the answer.
-    Known(Response),
-    /// It changes nothing. The numbers of this batch are written, but in batches with other borders. Only the log can
-    /// tell whether the records are the same.
-    Regrouped(Batch),
-    /// It is refused.
-    Refuse(Refusal),
+pub enum EvaluationResult {
+    /// The operation has this effect. Applying the effect produces the response.
+    Write(EntryEffect),
+    /// The operation is a transaction with these effects and this response.
+    Commit(Vec<EntryEffect>, Response),
+    /// The operation is already applied. It changes nothing, and gets this response.
+    AlreadyApplied(Response),
+    /// The operation changes nothing. The sequence numbers of the batch are committed, but with different batch
+    /// boundaries. The records must be compared with the log.
+    Rebatched(Batch),
+    /// The operation is rejected.
+    Reject(Rejection),
 }
 
-/// Maximum size of a stamp in the log. Bytes.
-const STAMP_BYTES_MAX: usize = 32;
+/// Maximum encoded size of an assignment in bytes.
+const ASSIGNMENT_BYTES_MAX: usize = 32;
 
-/// Of each request it has to be said here what it is. A forgotten one does not compile.
+/// Generates the dispatch for all operations. Every request must be listed in a category, or the code does not compile.
 macro_rules! operations {
     (
-        changes: $($op:ident)+;
-        own: $($own:ident)+;
-        questions: $($question:ident)+;
+        writes: $($op:ident($request:ident))+;
+        internal: $($internal:ident)+;
+        reads: $($read:ident($read_request:ident))+;
         broker: $($broker:ident)+;
     ) => {
         impl Operation {
-            /// Decodes a request. One that only reads comes back.
+            /// Converts a request into an operation. A read-only request is returned as `Ok(Err(request))`.
             ///
             /// # Errors
-            /// What is wrong with the request in any state.
-            #[allow(unreachable_patterns, reason = "some may change something, and may also only ask")]
-            pub fn read(request: Request) -> Result<Result<Self, Request>, Refusal> {
+            /// Returns a rejection if the request is invalid regardless of the state.
+            #[allow(unreachable_patterns, reason = "some requests are writes or reads, depending on their fields")]
+            pub fn from_request(request: Request) -> Result<Result<Self, Request>, Rejection> {
                 Ok(Ok(match request {
-                    Request::Append(append) => Operation::Append(Write::read(append)?),
-                    Request::Transact(asked) => Operation::Transact(Transaction::read(asked)?.into()),
-                    Request::Revoke(asked) => Operation::Revoke(asked),
-                    $(Request::$op(op) if op.changes() => Operation::$op(op),)+
-                    question @ ($(Request::$op(_))|+ | $(Request::$question(_))|+ | $(Request::$broker(_))|+) => {
-                        return Ok(Err(question));
+                    Request::Append(append) => Operation::Append(AppendOp::from_request(append)?),
+                    Request::Txn(request) => Operation::Txn(Transaction::from_request(request)?.into()),
+                    Request::Revoke(request) => Operation::Revoke(request),
+                    $(Request::$op(op) if op.is_write() => Operation::$op(op),)+
+                    read @ ($(Request::$op(_))|+ | $(Request::$read(_))|+ | $(Request::$broker(_))|+) => {
+                        return Ok(Err(read));
                     }
                 }))
             }
         }
 
-        /// Answers an operation that only reads, if the state is enough for that.
+        /// Serves a read-only request that needs only the state machine.
         #[allow(unreachable_patterns, reason = "as above")]
-        pub fn answer(request: &Request, view: View<'_>) -> Result<Response, Refusal> {
+        pub fn execute_read(request: &Request, view: ReadContext<'_>) -> Result<Response, Rejection> {
             match request {
-                $(Request::$question(op) => op.answer(view).map($question::respond),)+
-                Request::Append(_) | Request::Transact(_) | Request::Revoke(_) | $(Request::$op(_))|+
+                $(Request::$read(op) => op.execute(view).map($read_request::into_response),)+
+                Request::Append(_) | Request::Txn(_) | Request::Revoke(_) | $(Request::$op(_))|+
                     | $(Request::$broker(_))|+ => {
-                    Err(Refusal::Unsupported { what: Feature::Kind(request.number()) })
+                    Err(Rejection::Unsupported { what: ProtocolFeature::Kind(request.opcode()) })
                 }
             }
         }
 
-        /// An operation that may change the state, and is not decided yet.
+        /// An operation that may change the state and has not been evaluated yet.
         #[derive(Clone, Debug, PartialEq, Eq)]
         pub enum Operation {
-            /// See [`Write`].
-            Append(Write),
-            /// A transaction. The log holds a [`Commit`], which says what it did.
-            Transact(Box<Transaction>),
-            /// The end of a session. The log holds an [`EndSession`], which lists the session's keys.
-            Revoke(Revoke),
-            $(#[doc = concat!("See [`", stringify!($op), "`].")] $op($op),)+
-            $(#[doc = concat!("See [`", stringify!($own), "`].")] $own($own),)+
+            /// Appends a batch of records. See [`AppendOp`].
+            Append(AppendOp),
+            /// A transaction. The log stores its result as a [`Commit`].
+            Txn(Box<Transaction>),
+            /// Revokes a session. The log stores an [`EndSession`], which lists the session's keys.
+            Revoke(RevokeRequest),
+            $(#[doc = concat!("See [`", stringify!($request), "`].")] $op($request),)+
+            $(#[doc = concat!("See [`", stringify!($internal), "`].")] $internal($internal),)+
         }
 
-        /// An operation that was decided.
+        /// An evaluated operation, as stored in a log entry.
         #[derive(Clone, Debug, PartialEq, Eq)]
-        pub enum Effect {
-            /// See [`Write`].
-            Append(Done<Write>),
-            $(#[doc = concat!("See [`", stringify!($op), "`].")] $op(Done<$op>),)+
-            $(#[doc = concat!("See [`", stringify!($own), "`].")] $own(Done<$own>),)+
+        pub enum EntryEffect {
+            /// An appended batch with its assigned offset. See [`AppendOp`].
+            Append(LoggedOp<AppendOp>),
+            $(#[doc = concat!("See [`", stringify!($request), "`].")] $op(LoggedOp<$request>),)+
+            $(#[doc = concat!("See [`", stringify!($internal), "`].")] $internal(LoggedOp<$internal>),)+
         }
 
         impl Operation {
-            /// See [`Change::LEVEL`].
-            pub fn level(&self) -> u16 {
+            /// Returns the feature level that the operation requires. See [`WriteOp::FEATURE_LEVEL`].
+            pub fn feature_level(&self) -> u16 {
                 match self {
-                    Self::Append(_) => Write::LEVEL,
-                    Self::Transact(_) => Commit::LEVEL,
-                    Self::Revoke(_) => EndSession::LEVEL,
-                    $(Self::$op(_) => <$op as Change>::LEVEL,)+
-                    $(Self::$own(_) => <$own as Change>::LEVEL,)+
+                    Self::Append(_) => AppendOp::FEATURE_LEVEL,
+                    Self::Txn(_) => Commit::FEATURE_LEVEL,
+                    Self::Revoke(_) => EndSession::FEATURE_LEVEL,
+                    $(Self::$op(_) => <$request as WriteOp>::FEATURE_LEVEL,)+
+                    $(Self::$internal(_) => <$internal as WriteOp>::FEATURE_LEVEL,)+
                 }
             }
 
-            /// See [`Change::epoch`].
+            /// Returns the producer epoch that the client sent, if any. See [`WriteOp::epoch`].
             pub(crate) fn epoch(&self) -> Option<Epoch> {
                 match self {
                     Self::Append(op) => op.epoch(),
-                    Self::Transact(transaction) => Some(transaction.asked.epoch),
+                    Self::Txn(transaction) => Some(transaction.request.epoch),
                     Self::Revoke(_) => None,
                     $(Self::$op(op) => op.epoch(),)+
-                    $(Self::$own(op) => op.epoch(),)+
+                    $(Self::$internal(op) => op.epoch(),)+
                 }
             }
 
-            /// Maximum size of the operation in an entry. Bytes.
+            /// Returns the maximum encoded size of the operation in an entry, in bytes.
             pub fn bytes_max(&self) -> usize {
                 match self {
-                    Self::Append(op) => placed::PLACE_BYTES + op.batch.bytes().len(),
-                    Self::Transact(transaction) => transaction.bytes_max,
-                    Self::Revoke(_) => LEASE_KEYS_BYTES_MAX + 2 * STAMP_BYTES_MAX,
-                    $(Self::$op(op) => EFFECT_HEADER_BYTES + size_of(op) + STAMP_BYTES_MAX,)+
-                    $(Self::$own(op) => EFFECT_HEADER_BYTES + size_of(op) + op.tail().len() + STAMP_BYTES_MAX,)+
+                    Self::Append(op) => stored_batch::PREFIX_BYTES + op.batch.bytes().len(),
+                    Self::Txn(transaction) => transaction.bytes_max,
+                    Self::Revoke(_) => LEASE_KEYS_BYTES_MAX + 2 * ASSIGNMENT_BYTES_MAX,
+                    $(Self::$op(op) => EFFECT_HEADER_BYTES + size_of(op) + ASSIGNMENT_BYTES_MAX,)+
+                    $(Self::$internal(op) => EFFECT_HEADER_BYTES + size_of(op) + op.payload().len() + ASSIGNMENT_BYTES_MAX,)+
                 }
             }
 
-            /// Decides what the operation does to this state. Only a transaction needs the values.
-            pub fn decide(&self, state: &Machine, values: &dyn Values) -> Verdict {
+            /// Evaluates the operation against the state. Only transactions read `values`.
+            pub fn evaluate(&self, state: &StateMachine, values: &dyn ValueReader) -> EvaluationResult {
                 match self {
-                    Self::Append(op) => decided(op, state, Effect::Append),
-                    Self::Transact(transaction) => {
-                        state.transact(transaction, values).unwrap_or_else(Verdict::Refuse)
+                    Self::Append(op) => evaluate_with(op, state, EntryEffect::Append),
+                    Self::Txn(transaction) => {
+                        state.evaluate_txn(transaction, values).unwrap_or_else(EvaluationResult::Reject)
                     }
-                    Self::Revoke(op) => state.revoke(*op),
-                    $(Self::$op(op) => decided(op, state, Effect::$op),)+
-                    $(Self::$own(op) => decided(op, state, Effect::$own),)+
+                    Self::Revoke(op) => state.evaluate_revoke(*op),
+                    $(Self::$op(op) => evaluate_with(op, state, EntryEffect::$op),)+
+                    $(Self::$internal(op) => evaluate_with(op, state, EntryEffect::$internal),)+
                 }
             }
         }
 
-        impl Effect {
-            /// The operation without its stamp.
+        impl EntryEffect {
+            /// Returns the operation without its assignment.
             pub fn operation(&self) -> Operation {
                 match self {
-                    Self::Append(done) => Operation::Append(done.op.clone()),
-                    $(Self::$op(done) => Operation::$op(done.op.clone()),)+
-                    $(Self::$own(done) => Operation::$own(done.op.clone()),)+
+                    Self::Append(logged) => Operation::Append(logged.op.clone()),
+                    $(Self::$op(logged) => Operation::$op(logged.op.clone()),)+
+                    $(Self::$internal(logged) => Operation::$internal(logged.op.clone()),)+
                 }
             }
 
-            /// Whether this state decides the same.
-            pub(crate) fn is_decided_by(&self, state: &Machine) -> bool {
+            /// Returns whether evaluating the operation against this state yields the same assignment.
+            pub(crate) fn matches_evaluation(&self, state: &StateMachine) -> bool {
                 match self {
-                    Self::Append(done) => done.is_decided_by(state),
-                    $(Self::$op(done) => done.is_decided_by(state),)+
-                    $(Self::$own(done) => done.is_decided_by(state),)+
+                    Self::Append(logged) => logged.matches_evaluation(state),
+                    $(Self::$op(logged) => logged.matches_evaluation(state),)+
+                    $(Self::$internal(logged) => logged.matches_evaluation(state),)+
                 }
             }
 
-            /// Changes the state, which has just decided so. Returns the answer for the client.
-            pub(crate) fn apply(&self, state: &mut Machine) -> Response {
+            /// Applies the effect to the state against which it was just evaluated. Returns the response for the
+            /// client.
+            pub(crate) fn apply(&self, state: &mut StateMachine) -> Response {
                 match self {
-                    Self::Append(done) => done.op.apply(done.stamp, state),
-                    $(Self::$op(done) => done.op.apply(done.stamp, state),)+
-                    $(Self::$own(done) => done.op.apply(done.stamp, state),)+
+                    Self::Append(logged) => logged.op.apply(logged.assignment, state),
+                    $(Self::$op(logged) => logged.op.apply(logged.assignment, state),)+
+                    $(Self::$internal(logged) => logged.op.apply(logged.assignment, state),)+
                 }
             }
 
-            /// Says that the effect was written, for tools that count what a log holds.
+            /// Returns a label such as "wrote Append", for tools that count the effects in a log.
             #[must_use]
-            pub fn written(&self) -> &'static str {
+            pub fn coverage_label(&self) -> &'static str {
                 match self {
                     Self::Append(_) => "wrote Append",
                     $(Self::$op(_) => concat!("wrote ", stringify!($op)),)+
-                    $(Self::$own(_) => concat!("wrote ", stringify!($own)),)+
+                    $(Self::$internal(_) => concat!("wrote ", stringify!($internal)),)+
                 }
             }
 
-            /// Name of the operation.
+            /// Returns the name of the operation.
             #[must_use]
             pub fn name(&self) -> &'static str {
                 match self {
                     Self::Append(_) => "Append",
                     $(Self::$op(_) => stringify!($op),)+
-                    $(Self::$own(_) => stringify!($own),)+
+                    $(Self::$internal(_) => stringify!($internal),)+
                 }
             }
 
-            /// Size of the effect in an entry. Bytes.
+            /// Returns the encoded size of the effect in an entry, in bytes.
             #[must_use]
             pub fn bytes(&self) -> usize {
                 match self {
-                    Self::Append(done) => placed::PLACE_BYTES + done.op.batch.bytes().len(),
-                    $(Self::$op(done) => done.bytes(),)+
-                    $(Self::$own(done) => done.bytes(),)+
+                    Self::Append(logged) => stored_batch::PREFIX_BYTES + logged.op.batch.bytes().len(),
+                    $(Self::$op(logged) => logged.bytes(),)+
+                    $(Self::$internal(logged) => logged.bytes(),)+
                 }
             }
 
-            /// Tells the effect where it ends in the data of its entry.
-            pub fn ends_at(&mut self, end: usize) {
+            /// Records the byte offset at which the effect ends in its entry's data, which locates the effect's values.
+            pub fn set_end_position(&mut self, end: usize) {
                 match self {
-                    Self::Commit(done) => done.op.values_at = end - done.op.values.len(),
-                    Self::Carry(done) => done.op.values_at = end - done.op.values.len(),
+                    Self::Commit(logged) => logged.op.values_at = end - logged.op.values.len(),
+                    Self::RelocateValues(logged) => logged.op.values_at = end - logged.op.values.len(),
                     _ => {}
                 }
             }
 
             pub(crate) fn encode(&self, out: &mut BytesMut) {
                 match self {
-                    Self::Append(done) => done.put(out),
-                    $(Self::$op(done) => put_effect($op::NUMBER, &(&done.op, &done.stamp), done.op.tail(), out),)+
-                    $(Self::$own(done) => put_effect($own::NUMBER, &(&done.op, &done.stamp), done.op.tail(), out),)+
+                    Self::Append(logged) => logged.encode(out),
+                    $(Self::$op(logged) => put_effect($request::OPCODE, &(&logged.op, &logged.assignment), logged.op.payload(), out),)+
+                    $(Self::$internal(logged) => put_effect($internal::OPCODE, &(&logged.op, &logged.assignment), logged.op.payload(), out),)+
                 }
             }
 
-            /// Reads an effect that ends at byte `end` of the entry's data.
-            pub(crate) fn decode(number: u32, body: Bytes, end: usize) -> Result<Self, EntryError> {
-                // No operation has the number 0.
-                match u16::try_from(number).unwrap_or_default() {
-                    placed::KIND => Done::take(body).map(Self::Append),
-                    $($op::NUMBER => Done::read(&body, end).map(Self::$op),)+
-                    $($own::NUMBER => Done::read(&body, end).map(Self::$own),)+
-                    _ => Err(EntryError::UnknownEffect(number)),
+            /// Decodes an effect that ends at byte `end` of the entry's data.
+            pub(crate) fn decode(opcode: u32, body: Bytes, end: usize) -> Result<Self, EntryDecodeError> {
+                // No operation has opcode 0.
+                match u16::try_from(opcode).unwrap_or_default() {
+                    stored_batch::KIND => LoggedOp::decode(body).map(Self::Append),
+                    $($request::OPCODE => LoggedOp::read(&body, end).map(Self::$op),)+
+                    $($internal::OPCODE => LoggedOp::read(&body, end).map(Self::$internal),)+
+                    _ => Err(EntryDecodeError::UnknownEffect(opcode)),
                 }
             }
         }
 
-        /// The operation and its stamp, for people. The log holds other bytes.
-        impl Serialize for Effect {
+        /// A human-readable form of the operation and its assignment. The log uses a different encoding.
+        impl Serialize for EntryEffect {
             fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
                 match self {
-                    Self::Append(done) => (&done.op, &done.stamp).serialize(serializer),
-                    $(Self::$op(done) => (&done.op, &done.stamp).serialize(serializer),)+
-                    $(Self::$own(done) => (&done.op, &done.stamp).serialize(serializer),)+
+                    Self::Append(logged) => (&logged.op, &logged.assignment).serialize(serializer),
+                    $(Self::$op(logged) => (&logged.op, &logged.assignment).serialize(serializer),)+
+                    $(Self::$internal(logged) => (&logged.op, &logged.assignment).serialize(serializer),)+
                 }
             }
         }
@@ -418,30 +429,32 @@ macro_rules! operations {
 
 /// The change that an effect makes to keys.
 #[derive(Clone, Copy, Debug)]
-pub struct KeysChange<'a> {
+pub struct KeyChanges<'a> {
     /// The revision before the change.
-    pub at: Revision,
-    /// What is written to the keys, in its order. At least one write.
-    pub written: &'a [Written],
-    /// The values, one after the other.
+    pub prev_revision: Revision,
+    /// The writes to keys, in order. Never empty.
+    pub written: &'a [KeyWrite],
+    /// The concatenated values.
     pub values: &'a Bytes,
 }
 
-impl Effect {
-    /// Number of its writes to keys: see [`Written::writes`].
-    pub fn writes(&self) -> usize {
-        self.change_of_keys().map_or(0, |change| change.written.iter().map(Written::writes).sum())
+impl EntryEffect {
+    /// Returns the number of key writes in this effect. See `KeyWrite::change_count`.
+    pub fn key_write_count(&self) -> usize {
+        self.key_changes().map_or(0, |change| change.written.iter().map(KeyWrite::change_count).sum())
     }
 
-    /// The change that this effect makes to keys, if it makes one.
+    /// Returns the changes that this effect makes to keys, if any.
     #[must_use]
-    pub fn change_of_keys(&self) -> Option<KeysChange<'_>> {
+    pub fn key_changes(&self) -> Option<KeyChanges<'_>> {
         static NONE: Bytes = Bytes::new();
         let change = match self {
             Self::Commit(done) => {
-                KeysChange { at: done.op.at, written: &done.op.written, values: &done.op.values }
+                KeyChanges { prev_revision: done.op.at, written: &done.op.written, values: &done.op.values }
             }
-            Self::EndSession(done) => KeysChange { at: done.op.at, written: &done.op.deleted, values: &NONE },
+            Self::EndSession(done) => {
+                KeyChanges { prev_revision: done.op.at, written: &done.op.deleted, values: &NONE }
+            }
             _ => return None,
         };
         (!change.written.is_empty()).then_some(change)
@@ -449,17 +462,28 @@ impl Effect {
 }
 
 operations! {
-    changes: Open Resolve Annotate Retire OpenSession KeepAlive Retain Trim ChangeMember;
-    own: EndSession RaiseLevel Commit Carry SettleMembers;
-    questions: GetEnd Resolve ListProducers Subscribe Range Watch Retain ListLeases ListGuards ListMembers ListGroups;
-    broker: GetStatus CopyPiece;
+    writes: OpenProducer(OpenProducerRequest) Resolve(ResolveRequest) Annotate(AnnotateRequest) Retire(RetireRequest)
+        OpenSession(OpenSessionRequest) KeepAlive(KeepAliveRequest) Retain(RetainRequest)
+        Trim(TrimRequest) ChangeMember(ChangeMemberRequest);
+    internal: EndSession RaiseFeatureLevel Commit RelocateValues LeaveJoint;
+    reads: GetEnd(GetEndRequest) Resolve(ResolveRequest) ListProducers(ListProducersRequest)
+        Subscribe(SubscribeRequest) Range(RangeRequest) Watch(WatchRequest)
+        Retain(RetainRequest) ListLeases(ListLeasesRequest) ListFences(ListFencesRequest)
+        ListMembers(ListMembersRequest) ListGroups(ListGroupsRequest);
+    broker: GetStatus BackupChunk;
 }
 
-fn decided<C: Change>(op: &C, state: &Machine, effect: impl FnOnce(Done<C>) -> Effect) -> Verdict {
-    match op.decide(state) {
-        Ok(Decision::Write(stamp)) => Verdict::Write(effect(Done { op: op.clone(), stamp })),
-        Ok(Decision::Known(response)) => Verdict::Known(response),
-        Ok(Decision::Regrouped(batch)) => Verdict::Regrouped(batch),
-        Err(refusal) => Verdict::Refuse(refusal),
+fn evaluate_with<C: WriteOp>(
+    op: &C,
+    state: &StateMachine,
+    effect: impl FnOnce(LoggedOp<C>) -> EntryEffect,
+) -> EvaluationResult {
+    match op.evaluate(state) {
+        Ok(WriteEvaluation::Write(assignment)) => {
+            EvaluationResult::Write(effect(LoggedOp { op: op.clone(), assignment }))
+        }
+        Ok(WriteEvaluation::AlreadyApplied(response)) => EvaluationResult::AlreadyApplied(response),
+        Ok(WriteEvaluation::Rebatched(batch)) => EvaluationResult::Rebatched(batch),
+        Err(rejection) => EvaluationResult::Reject(rejection),
     }
 }

@@ -1,41 +1,41 @@
-//! `OpenSession` begins a session.
+//! `OpenSessionRequest` starts a session.
 
-use sequor_protocol::{OpenSession, ProducerId, Refusal, Response, Token};
+use sequor_protocol::{OpenSessionRequest, ProducerId, Rejection, Response, Token};
 use serde::{Deserialize, Serialize};
 
-use super::{Change, Decision};
-use crate::machine::Machine;
+use super::{WriteEvaluation, WriteOp};
+use crate::state_machine::StateMachine;
 
-/// A new session.
+/// The id that the leader assigned to a new session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Begun {
+pub struct AssignedSessionId {
     /// The id of the session.
     pub id: ProducerId,
 }
 
-impl Change for OpenSession {
-    type Stamp = Begun;
+impl WriteOp for OpenSessionRequest {
+    type Assignment = AssignedSessionId;
 
-    fn decide(&self, state: &Machine) -> Result<Decision<Begun>, Refusal> {
-        let Some(id) = state.sessions.judge_open(self.instance, self.purpose)? else {
-            return match self.chosen {
-                Some(lease) if state.sessions.lives(lease) => Err(Refusal::LeaseExists { lease }),
-                chosen => {
-                    Ok(Decision::Write(Begun { id: chosen.unwrap_or(ProducerId(state.tokens.plus(1).0)) }))
-                }
+    fn evaluate(&self, state: &StateMachine) -> Result<WriteEvaluation<AssignedSessionId>, Rejection> {
+        let Some(id) = state.sessions.validate_open(self.instance, self.purpose)? else {
+            return match self.requested_id {
+                Some(lease) if state.sessions.is_alive(lease) => Err(Rejection::LeaseExists { lease }),
+                chosen => Ok(WriteEvaluation::Write(AssignedSessionId {
+                    id: chosen.unwrap_or(ProducerId(state.id_counter.plus(1).0)),
+                })),
             };
         };
-        let shown = state.producers.show_id(id);
-        Ok(Decision::Known(Response::SessionOpened(shown.expect("a session has its producer"))))
+        let info = state.producers.describe_by_id(id);
+        Ok(WriteEvaluation::AlreadyApplied(Response::OpenSession(info.expect("a session has its producer"))))
     }
 
-    fn apply(&self, Begun { id }: Begun, state: &mut Machine) -> Response {
-        if self.chosen.is_none() {
-            state.tokens = state.tokens.max(Token(id.0));
+    fn apply(&self, AssignedSessionId { id }: AssignedSessionId, state: &mut StateMachine) -> Response {
+        if self.requested_id.is_none() {
+            state.id_counter = state.id_counter.max(Token(id.0));
         }
-        state.producers.absorb_session(id, self.instance, state.end);
-        state.sessions.absorb_open(id, self, state.log_time_ms);
-        let shown = state.producers.show_id(id);
-        Response::SessionOpened(shown.expect("it was absorbed two lines above"))
+        state.producers.apply_open_session(id, self.instance, state.end);
+        state.sessions.apply_open(id, self, state.log_time_ms);
+        let info = state.producers.describe_by_id(id);
+        Response::OpenSession(info.expect("the session was just inserted"))
     }
 }

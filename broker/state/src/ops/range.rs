@@ -1,43 +1,43 @@
-//! `Range` asks for the versions of some keys, or for all versions of one.
+//! `RangeRequest` reads a range of keys, or the version history of one key.
 
 use bytes::Bytes;
-use sequor_protocol::{Keys, Query, Range, Ranged, Refusal, Revision, Selection};
+use sequor_protocol::{KeyPage, KeyRange, RangeQuery, RangeRequest, RangeResponse, Rejection, Revision};
 
-use super::{Ask, View};
-use crate::keys::reader::Reader;
+use super::{ReadContext, ReadOp};
+use crate::keys::mvcc_reader::KvReader;
 
-/// Versions of one key in an answer. Count.
+/// Maximum number of versions of one key in a response.
 const VERSIONS_MAX: usize = 16 << 10;
 
-impl Ask for Range {
-    fn answer(&self, view: View<'_>) -> Result<Ranged, Refusal> {
+impl ReadOp for RangeRequest {
+    fn execute(&self, view: ReadContext<'_>) -> Result<RangeResponse, Rejection> {
         let (kv, query) = (&view.state.kv, &self.query);
-        let selection = match &query.keys {
-            Keys::One(key) if self.history => history(key, query, view)?,
-            _ => Reader::of_page(kv, kv.readable(query.at)?, view.values).into_selection(query)?,
+        let page = match &query.keys {
+            KeyRange::One(key) if self.history => history(key, query, view)?,
+            _ => KvReader::for_page(kv, kv.resolve_revision(query.at)?, view.values).into_selection(query)?,
         };
-        Ok(Ranged { selection, revision: kv.revision(), end: view.state.end })
+        Ok(RangeResponse { page, revision: kv.revision(), end: view.state.end })
     }
 }
 
-fn history(key: &Bytes, query: &Query, view: View<'_>) -> Result<Selection, Refusal> {
+fn history(key: &Bytes, query: &RangeQuery, view: ReadContext<'_>) -> Result<KeyPage, Rejection> {
     let kv = &view.state.kv;
-    let mut reader = Reader::of_page(kv, kv.revision(), view.values);
-    let mut selection = Selection::default();
+    let mut reader = KvReader::for_page(kv, kv.revision(), view.values);
+    let mut page = KeyPage::default();
     let limit = if query.limit == 0 { VERSIONS_MAX } else { VERSIONS_MAX.min(query.limit as usize) };
     let before = query.at.map(|at| Revision(at.0.saturating_add(1)));
     for (revision, version) in kv.history(key, before, limit + 1) {
-        let is_full = selection.items.len() == limit;
+        let is_full = page.items.len() == limit;
         let item = match version {
             _ if is_full => None,
-            Some(version) => reader.show(key, &version.into(), query.values)?,
-            None => reader.show_deletion(key, revision),
+            Some(version) => reader.response_item(key, &version.into(), query.values)?,
+            None => reader.deletion_item(key, revision),
         };
         let Some(item) = item else {
-            selection.rest = Some(Keys::One(key.clone()));
+            page.rest = Some(KeyRange::One(key.clone()));
             break;
         };
-        selection.items.push(item);
+        page.items.push(item);
     }
-    Ok(selection)
+    Ok(page)
 }

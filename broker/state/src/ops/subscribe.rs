@@ -1,15 +1,15 @@
-//! `Subscribe` asks whether a subscription may begin at an offset.
+//! `SubscribeRequest` checks that the start offset of a subscription is in the log.
 
-use sequor_protocol::{End, Refusal, Subscribe};
+use sequor_protocol::{LogBounds, Rejection, SubscribeRequest};
 
-use super::{Ask, View};
+use super::{ReadContext, ReadOp};
 
-impl Ask for Subscribe {
-    fn answer(&self, view: View<'_>) -> Result<End, Refusal> {
-        let answer @ End { first, end, .. } = view.state.end_in(view.lineage);
+impl ReadOp for SubscribeRequest {
+    fn execute(&self, view: ReadContext<'_>) -> Result<LogBounds, Rejection> {
+        let response @ LogBounds { first, end, .. } = view.state.log_end(view.timeline);
         if !(first..=end).contains(&self.from) {
-            return Err(Refusal::OffsetOutOfRange { asked: self.from, first, end });
+            return Err(Rejection::OffsetOutOfRange { requested: self.from, first, end });
         }
-        Ok(answer)
+        Ok(response)
     }
 }

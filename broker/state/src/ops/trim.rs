@@ -1,34 +1,36 @@
-//! `Trim` forgets the records before an offset. Clients send it, and so does the leader, if it is told to keep only
-//! the newest records (`retention.rs`).
+//! `TrimRequest` deletes the records before an offset. Clients send it, and so does the leader if a retention limit is
+//! configured (`retention.rs`).
 //!
-//! Only the first offset changes here. The state still knows which numbers the producers of the records have used, so a
-//! repetition is still noticed. `retention.rs` gives back the disk space.
+//! A trim only advances the first offset. The state machine keeps the sequence numbers of the producers, so retries are
+//! still deduplicated. `retention.rs` reclaims the disk space.
 
-use sequor_protocol::{Refusal, Response, Trim, Trimmed};
+use sequor_protocol::{Rejection, Response, TrimRequest, TrimResponse};
 
-use super::{Change, Decision};
-use crate::machine::Machine;
+use super::{WriteEvaluation, WriteOp};
+use crate::state_machine::StateMachine;
 
-impl Change for Trim {
-    type Stamp = ();
+impl WriteOp for TrimRequest {
+    type Assignment = ();
 
-    fn decide(&self, state: &Machine) -> Result<Decision<()>, Refusal> {
-        let (asked, first, end) = (self.before, state.first, state.end);
-        if asked > end {
-            return Err(Refusal::OffsetOutOfRange { asked, first, end });
+    fn evaluate(&self, state: &StateMachine) -> Result<WriteEvaluation<()>, Rejection> {
+        let (requested, first, end) = (self.before, state.first, state.end);
+        if requested > end {
+            return Err(Rejection::OffsetOutOfRange { requested, first, end });
         }
-        // An entry more lets each broker write one checkpoint more. So a client can ask again until all have both.
-        Ok(match asked > first || self.at_once {
-            true => Decision::Write(()),
-            false => Decision::Known(Response::Trimmed(Trimmed { first })),
+        // With `reclaim_now`, log an entry even if nothing is trimmed. A broker deletes segments only once two
+        // checkpoints cover them, and it needs a new entry for each checkpoint. A client can repeat the request until
+        // all brokers have both.
+        Ok(match requested > first || self.reclaim_now {
+            true => WriteEvaluation::Write(()),
+            false => WriteEvaluation::AlreadyApplied(Response::Trim(TrimResponse { first })),
         })
     }
 
-    fn apply(&self, (): (), state: &mut Machine) -> Response {
+    fn apply(&self, (): (), state: &mut StateMachine) -> Response {
         if self.before > state.first {
-            (state.first, state.freed_at) = (self.before, state.index);
+            (state.first, state.last_reclaim_index) = (self.before, state.index);
         }
-        state.is_space_wanted = self.at_once;
-        Response::Trimmed(Trimmed { first: state.first })
+        state.is_reclaim_urgent = self.reclaim_now;
+        Response::Trim(TrimResponse { first: state.first })
     }
 }

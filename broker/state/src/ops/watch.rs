@@ -1,12 +1,12 @@
-//! `Watch` asks to follow keys. It is always allowed.
+//! `WatchRequest` starts a watch on keys. The state machine never rejects it.
 
-use sequor_protocol::{Refusal, Watch, Watching};
+use sequor_protocol::{Rejection, WatchRequest, WatchResponse};
 
-use super::{Ask, View};
+use super::{ReadContext, ReadOp};
 
-impl Ask for Watch {
-    fn answer(&self, view: View<'_>) -> Result<Watching, Refusal> {
+impl ReadOp for WatchRequest {
+    fn execute(&self, view: ReadContext<'_>) -> Result<WatchResponse, Rejection> {
         let kv = &view.state.kv;
-        Ok(Watching { revision: kv.revision(), oldest: kv.oldest() })
+        Ok(WatchResponse { revision: kv.revision(), oldest: kv.oldest() })
     }
 }

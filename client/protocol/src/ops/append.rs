@@ -1,79 +1,82 @@
-//! Writing a batch.
+//! Appending a batch.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::Op;
-use crate::{Epoch, Field, Offset, Refusal, Sequence, StreamKind, limits::{BATCH_BYTES_MAX, within}};
+use super::Rpc;
+use crate::{
+    Epoch, InvalidRequestPart, Offset, Rejection, Sequence, StreamKind,
+    limits::{BATCH_BYTES_MAX, check_limit},
+};
 
-/// Write a batch. The batch itself names producer, epoch and sequence.
+/// Appends a batch. The batch header contains the producer id, epoch and first sequence number.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Append {
-    /// When to answer.
+pub struct AppendRequest {
+    /// When the broker acknowledges the batch.
     pub acks: Acks,
-    /// The lowest sequence that this client may still resend: older ones need not be remembered one by one.
-    pub settled: Sequence,
-    /// The batch, as `batch.rs` draws it. It travels as the payload of the frame.
+    /// The lowest sequence number that this client may still retry. The broker can drop the deduplication state of
+    /// older batches.
+    pub first_unacked: Sequence,
+    /// The encoded batch (see `record_batch.rs`). It is sent as the payload of the frame.
     #[serde(skip)]
     pub batch: Bytes,
 }
 
-impl Op for Append {
+impl Rpc for AppendRequest {
     const STREAM: StreamKind = StreamKind::Requests;
 
-    fn changes(&self) -> bool {
+    fn is_write(&self) -> bool {
         true
     }
 
-    fn check(&self) -> Result<(), Refusal> {
-        within(Field::Batch, self.batch.len(), BATCH_BYTES_MAX)
+    fn check(&self) -> Result<(), Rejection> {
+        check_limit(InvalidRequestPart::Batch, self.batch.len(), BATCH_BYTES_MAX)
     }
 }
 
-/// When the caller of an append is answered. Whatever this says, a client keeps what it sent, and sends it again,
-/// until a majority has it.
+/// When an append is acknowledged. In both modes, the client keeps and retries a batch until a quorum has stored it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Acks {
-    /// When a majority has it on stable storage.
+    /// When a quorum has the batch on stable storage.
     #[default]
     Quorum,
-    /// When the leader has it on stable storage ([`Response::Accepted`](crate::Response::Accepted)), and once
-    /// more when a majority has it.
+    /// When the leader has the batch on stable storage ([`Response::Accepted`](crate::Response::Accepted)),
+    /// and again when a quorum has it.
     Leader,
 }
 
-/// An append that is written, now or before.
+/// The response to an append that was written by this or an earlier attempt.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Appended {
+pub struct AppendResponse {
     /// Offset of the first record.
     pub first: Offset,
-    /// Number of records. They lie side by side, but for those in `rest`.
+    /// Number of records. Their offsets are contiguous, except for those in `rest`.
     pub count: u32,
-    /// The epoch that wrote the records from `first` on: the sender's, or, of numbers from before it was opened, an
-    /// older one.
+    /// The epoch that wrote the records from `first` on. It is the sender's epoch, or an older one for sequence numbers
+    /// written before the sender opened the producer.
     pub epoch: Epoch,
-    /// True if an earlier attempt had written it: `first` is where that one put it.
+    /// Whether an earlier attempt wrote the batch. `first` is then the original offset.
     pub duplicate: bool,
-    /// End offset of the log, once this was applied: the session's new high-water mark.
+    /// The end offset of the log after the append was applied. The client records it for monotonic reads.
     pub end: Offset,
-    /// Where the last records lie, if an earlier attempt was cut otherwise, and others wrote in between or another
-    /// epoch wrote them. Else empty.
-    pub rest: Vec<Span>,
+    /// The offsets of the remaining records, if an earlier attempt wrote them in other batches, at non-contiguous
+    /// offsets or in another epoch. Otherwise empty.
+    pub rest: Vec<OffsetSpan>,
 }
 
-/// Records that lie side by side, and were written by one epoch.
+/// A range of records with contiguous offsets that one epoch wrote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Span {
-    /// Offset of the first one.
+pub struct OffsetSpan {
+    /// Offset of the first record.
     pub offset: Offset,
-    /// How many there are.
+    /// Number of records.
     pub count: u32,
-    /// The epoch that wrote them.
+    /// The epoch that wrote the records.
     pub epoch: Epoch,
 }
 
-impl Span {
-    /// Whether `next` goes on where this one ends: the two are one.
+impl OffsetSpan {
+    /// Returns whether `next` starts where this span ends and has the same epoch, so that the two can be merged.
     #[must_use]
     pub fn is_followed_by(&self, next: &Self) -> bool {
         self.offset.plus(self.count.into()) == next.offset && self.epoch == next.epoch

@@ -1,60 +1,62 @@
-//! Members that come and go.
+//! Changing the membership of the cluster.
 
 use serde::{Deserialize, Serialize};
 
-use super::Op;
-use crate::{BrokerId, Field, Refusal, StreamKind, array, limits::ADDRESS_BYTES_MAX};
+use super::Rpc;
+use crate::{
+    BrokerId, InvalidRequestPart, Rejection, StreamKind, byte_array_serde, limits::ADDRESS_BYTES_MAX,
+};
 
-/// Change the part of one broker in the cluster. Repeating it is harmless: it says what is to be.
+/// Changes the membership of one broker. The request is idempotent, because it specifies the target state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ChangeMember {
-    /// The broker.
+pub struct ChangeMemberRequest {
+    /// The broker whose membership changes.
     pub member: BrokerId,
-    /// What is to become of it.
+    /// The change to make.
     pub change: MemberChange,
 }
 
-/// What is to become of a broker.
+/// A change to the membership of one broker.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MemberChange {
-    /// It belongs to the cluster as a learner. Its id has to be higher than that of any broker before it.
+    /// Adds the broker as a learner. Its id must be higher than every id that the cluster has used.
     Add {
-        /// Where it is reached: `host:port`.
+        /// The broker's address: `host:port`.
         address: String,
-        /// SHA-256 of its certificate in DER form: tells a repetition from another broker.
-        #[serde(with = "array")]
+        /// SHA-256 of the broker's DER certificate. It distinguishes a retry from a different broker with the same id.
+        #[serde(with = "byte_array_serde")]
         certificate: [u8; 32],
-        /// The member whose place it takes when it becomes a voter. It may have the same address.
+        /// The member that this broker replaces when it becomes a voter. The two may have the same address.
         replaces: Option<BrokerId>,
     },
-    /// A learner votes. The leader allows it once the learner has nearly the whole log.
+    /// Promotes a learner to a voter. The leader allows this once the learner has nearly caught up.
     Promote,
-    /// It leaves the cluster for ever.
+    /// Removes the broker from the cluster permanently.
     Remove,
-    /// It leads. The answer comes from the broker itself, when it does.
-    Lead,
-    /// It is reached elsewhere.
-    Move {
-        /// Where: `host:port`.
+    /// Transfers leadership to the broker. The broker itself responds once it is the leader.
+    TransferLeadership,
+    /// Changes the broker's address.
+    SetAddress {
+        /// The new address: `host:port`.
         address: String,
     },
 }
 
-impl Op for ChangeMember {
+impl Rpc for ChangeMemberRequest {
     const STREAM: StreamKind = StreamKind::Control;
 
-    fn changes(&self) -> bool {
+    fn is_write(&self) -> bool {
         true
     }
 
-    fn check(&self) -> Result<(), Refusal> {
+    fn check(&self) -> Result<(), Rejection> {
         let address = match &self.change {
-            MemberChange::Add { address, .. } | MemberChange::Move { address } => Some(address),
-            MemberChange::Promote | MemberChange::Remove | MemberChange::Lead => None,
+            MemberChange::Add { address, .. } | MemberChange::SetAddress { address } => Some(address),
+            MemberChange::Promote | MemberChange::Remove | MemberChange::TransferLeadership => None,
         };
         match address.is_none_or(|address| (1..=ADDRESS_BYTES_MAX).contains(&address.len())) {
             true if self.member != BrokerId(0) => Ok(()),
-            _ => Err(Refusal::Malformed { what: Field::Member }),
+            _ => Err(Rejection::Malformed { what: InvalidRequestPart::Member }),
         }
     }
 }

@@ -1,48 +1,49 @@
-//! What a broker says of itself.
+//! Reading the status of a single broker.
 
 use serde::{Deserialize, Serialize};
 
-use super::{Activity, BrokerHealth, Op, Rates, Resource};
-use crate::{BrokerId, Offset, Refusal, StreamKind};
+use super::{BrokerActivityStats, BrokerHealth, BrokerRates, Rpc, SegmentResourceKind};
+use crate::{BrokerId, Offset, Rejection, StreamKind};
 
-/// This broker's own view of itself. Answered by every broker, never by a quorum.
+/// Requests a broker's own status. Any broker responds locally, without a quorum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct GetStatus;
+pub struct GetStatusRequest;
 
-impl Op for GetStatus {
+impl Rpc for GetStatusRequest {
     const STREAM: StreamKind = StreamKind::Control;
 
-    fn changes(&self) -> bool {
+    fn is_write(&self) -> bool {
         false
     }
 
-    fn check(&self) -> Result<(), Refusal> {
+    fn check(&self) -> Result<(), Rejection> {
         Ok(())
     }
 }
 
-/// What a broker tells of itself.
+/// The status report of one broker.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Report {
-    /// Its place in the cluster, and what it did.
-    pub status: Status,
-    /// Hashes of its state, oldest first: two brokers that have applied the same entries have the same.
+pub struct GetStatusResponse {
+    /// The broker's Raft state and counters.
+    pub status: BrokerStatus,
+    /// Recent hashes of the state machine, oldest first. Brokers that have applied the same entries have the same
+    /// hashes.
     pub hashes: Vec<StateHash>,
-    /// What could soon hold it up.
+    /// The broker's readiness, disk space, certificates and other health indicators.
     pub health: BrokerHealth,
-    /// What it runs, and how much it is asked.
-    pub activity: Activity,
+    /// The broker's version, uptime and request statistics.
+    pub activity: BrokerActivityStats,
 }
 
-impl Report {
-    /// What the broker did since an earlier report of its own. None if its uptime or one of its counts has not grown
-    /// as it must: it was started again then.
+impl GetStatusResponse {
+    /// Returns the rates between an earlier report of the same broker and this one. Returns `None` if the uptime did
+    /// not increase or a counter decreased, which indicates a restart.
     #[must_use]
-    pub fn rates_since(&self, earlier: &Self) -> Option<Rates> {
+    pub fn rates_since(&self, earlier: &Self) -> Option<BrokerRates> {
         let (now, then) = (&self.activity, &earlier.activity);
         let ms = now.uptime_ms.checked_sub(then.uptime_ms).filter(|ms| *ms > 0)?;
         let rate = |now: u64, then: u64| Some(now.checked_sub(then)? as f64 * 1000.0 / ms as f64);
-        Some(Rates {
+        Some(BrokerRates {
             writes: rate(now.writes, then.writes)?,
             reads: rate(now.reads, then.reads)?,
             records: rate(self.status.counters.records, earlier.status.counters.records)?,
@@ -52,87 +53,88 @@ impl Report {
     }
 }
 
-/// A broker's place in the cluster, and what it did.
+/// The Raft state and counters of a broker.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Status {
-    /// The broker.
+pub struct BrokerStatus {
+    /// The id of the reporting broker.
     pub id: BrokerId,
-    /// The part it plays.
-    pub role: Role,
+    /// The broker's Raft role.
+    pub role: RaftRole,
     /// Raft term.
     pub term: u64,
-    /// Who leads, if known.
+    /// The current leader, if known.
     pub leader: Option<BrokerId>,
-    /// Last Raft index in its log.
+    /// The last index in the broker's log.
     pub last_index: u64,
-    /// Last Raft index it knows to be committed.
+    /// The commit index, as known to this broker.
     pub commit: u64,
-    /// Last Raft index it applied.
+    /// The last applied index.
     pub applied: u64,
-    /// End offset of what it applied.
+    /// The end offset of the applied state.
     pub end: Offset,
-    /// What it has too little of for another segment of its log: as leader it takes no writes until it has enough.
-    pub lacking: Option<Resource>,
-    /// What it did since it started.
-    pub counters: Counters,
+    /// The resource that the broker lacks to allocate another log segment, if any. As the leader, it rejects writes
+    /// until the resource is available.
+    pub exhausted: Option<SegmentResourceKind>,
+    /// Counters since the broker started.
+    pub counters: BrokerCounters,
 }
 
-/// The hash of the state after an entry.
+/// The hash of the state machine after an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StateHash {
     /// Raft index of the entry.
     pub index: u64,
-    /// The hash.
+    /// The hash of the state machine after that entry.
     pub hash: u64,
 }
 
-/// Part a broker plays in Raft.
+/// The Raft role of a broker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Role {
-    /// Replicates what the leader sends.
+pub enum RaftRole {
+    /// Replicates the leader's log.
     Follower,
-    /// Asks for votes.
+    /// Requests votes in an election.
     Candidate,
-    /// Decides and replicates.
+    /// Evaluates requests and replicates the log.
     Leader,
-    /// Replicates, but has no vote.
+    /// Replicates the leader's log, but does not vote.
     Learner,
 }
 
-/// What a broker did since it started. Counts.
+/// The counters of a broker since it started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Counters {
+pub struct BrokerCounters {
     /// Calls of fdatasync on the log.
     pub log_syncs: u64,
     /// Calls of fdatasync on the vote file.
     pub vote_syncs: u64,
-    /// Blocks written to the log, and their bytes.
+    /// Blocks written to the log.
     pub blocks: u64,
     /// Bytes of those blocks, padding included.
     pub block_bytes: u64,
-    /// Bytes of the files that it removed from the beginning of its log.
+    /// Bytes of the segments deleted from the start of the log.
     pub removed_bytes: u64,
-    /// Entries it proposed as leader.
+    /// Entries proposed as the leader.
     pub proposals: u64,
-    /// Batches it wrote as leader.
+    /// Batches written as the leader.
     pub batches: u64,
     /// Records in those batches.
     pub records: u64,
-    /// Appends it answered as duplicates.
+    /// Appends recognized as duplicates.
     pub duplicates: u64,
-    /// Elections it won.
+    /// Elections won.
     pub elections_won: u64,
-    /// System calls with which it sent to peers and clients.
+    /// Send system calls to peers and clients.
     pub sends: u64,
-    /// Datagrams that it sent.
+    /// Datagrams sent.
     pub datagrams_sent: u64,
-    /// Bytes of those datagrams: what UDP carried, without the headers of UDP and IP.
+    /// Payload bytes of the datagrams sent, without UDP and IP headers.
     pub bytes_sent: u64,
-    /// System calls with which it received something.
+    /// Receive system calls that returned data.
     pub receives: u64,
-    /// Datagrams that it received.
+    /// Datagrams received.
     pub datagrams_received: u64,
-    /// Bytes of those datagrams.
+    /// Payload bytes of the datagrams received.
     pub bytes_received: u64,
 }

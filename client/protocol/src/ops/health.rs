@@ -1,174 +1,176 @@
-//! What could soon hold a broker up: whether it takes part, its disk, and its certificates. Part of its
-//! [`Report`](super::Report).
+//! The health of a broker: readiness, disk space, certificates, clock and connections. Part of its
+//! [`GetStatusResponse`](super::GetStatusResponse).
 
 use serde::{Deserialize, Serialize};
 
-use crate::{BrokerId, Usage};
+use crate::{BrokerId, ResourceUsage};
 
-/// How a broker is.
+/// The health indicators of one broker.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BrokerHealth {
-    /// Whether it does its part in taking writes.
-    pub readiness: Readiness,
-    /// The room on the disk of its log. None if the system does not tell.
-    pub room: Option<Room>,
-    /// The certificates that it uses.
-    pub certificates: Vec<Certificate>,
-    /// How much of each limit of the cluster's state is used up, as far as this broker knows. Of the clients with a
-    /// quota for keys, it has the [fullest ones](crate::limits::STATUS_QUOTAS_MAX). The metrics have all.
-    pub usage: Vec<Usage>,
-    /// What needs the oldest file of the broker's log.
-    pub log_kept_by: LogKeeper,
-    /// The clock of its machine.
-    pub clock: Clock,
-    /// Who is connected, and who is turned away.
-    pub callers: Callers,
-    /// The panics that the broker has contained since its start. Each one is a bug in sequor.
-    pub panics: Vec<OperationPanics>,
-    /// Why the last checkpoint failed. None if it succeeded. Without checkpoints, the broker cannot free its log.
+    /// Whether the broker is ready to take part in writes.
+    pub readiness: BrokerReadiness,
+    /// The space on the disk that holds the log. `None` if the system does not report it.
+    pub disk_space: Option<DiskSpace>,
+    /// The certificates that the broker uses.
+    pub certificates: Vec<CertificateExpiry>,
+    /// The usage of each cluster limit, as known to this broker. Of the storage quotas, it includes only the [fullest
+    /// ones](crate::limits::STATUS_QUOTAS_MAX). The metrics have all of them.
+    pub usage: Vec<ResourceUsage>,
+    /// The reason why the oldest log segment cannot be deleted.
+    pub retention_reason: SegmentRetentionReason,
+    /// The cluster time, and the offset of the broker's clock.
+    pub clock: ClockStatus,
+    /// The connected clients, and the rejected clients and peers.
+    pub connections: ConnectionStats,
+    /// The panics that the broker has caught and survived since it started. Each one is a bug in sequor.
+    pub panics: Vec<OperationPanicCount>,
+    /// The error of the last checkpoint, or `None` if it succeeded. Without checkpoints, the broker cannot delete log
+    /// segments.
     pub checkpoint_error: Option<String>,
 }
 
 /// How often one kind of operation has panicked. Each such operation has failed without any effect.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct OperationPanics {
-    /// The name of a request, such as `Transact`, or of the leader's own operation, such as `LeaseExpiry`.
+pub struct OperationPanicCount {
+    /// The name of a request, such as `Txn`, or of the leader's internal operation, such as `LeaseExpiry`.
     pub operation: String,
     /// Number of panics.
     pub count: u64,
 }
 
-/// What a broker needs for each segment of its log, and may run out of.
+/// A system resource that a broker needs for each log segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
-pub enum Resource {
-    /// Room on its disk.
+pub enum SegmentResourceKind {
+    /// Disk space.
     Disk,
-    /// Files that it may have open.
+    /// File descriptors.
     Files,
-    /// Memory that it may map.
+    /// Address space for memory maps.
     Memory,
 }
 
-/// Who is connected to a broker, and whom it turns away.
+/// The connected clients of a broker, and its rejected connections.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Callers {
-    /// Clients that are connected.
+pub struct ConnectionStats {
+    /// Number of connected clients.
     pub clients: u64,
-    /// How many may be. A few administrators get in beyond that.
+    /// Maximum number of clients. A few administrators can connect beyond this limit.
     pub clients_max: u64,
-    /// For each obstacle that a client has met in the last minute.
-    pub clients_turned_away: Vec<ClientsTurnedAway>,
-    /// The brokers with which this one does not speak.
-    pub peers_turned_away: Vec<PeerTurnedAway>,
+    /// One item for each reason for which a client was rejected in the last minute.
+    pub clients_rejected: Vec<RejectedClientStats>,
+    /// The peers whose connections this broker rejects.
+    pub peers_rejected: Vec<RejectedPeer>,
 }
 
-/// Clients that a broker has turned away for one reason.
+/// The client connections that a broker has rejected for one reason.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ClientsTurnedAway {
-    /// The reason.
-    pub by: Obstacle,
-    /// How many tries have failed since the last minute without one.
-    pub times: u64,
-    /// What is known of the last client, for people.
+pub struct RejectedClientStats {
+    /// Why the connections were rejected.
+    pub reason: ConnectionRejectReason,
+    /// Number of rejected connection attempts. The count restarts after a minute without rejections.
+    pub count: u64,
+    /// A human-readable description of the last rejected client.
     pub last: String,
 }
 
-/// Why a client does not get in.
+/// The reason why a broker rejects a client connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Obstacle {
-    /// The broker has as many clients as it takes.
-    NoPlace,
-    /// The client has as many connections as its rules allow.
-    Limit,
-    /// The broker does not take its certificate.
+pub enum ConnectionRejectReason {
+    /// The broker has reached its maximum number of clients.
+    TooManyClients,
+    /// The client has reached its connection quota.
+    QuotaExceeded,
+    /// The broker does not accept the client's certificate.
     Certificate,
 }
 
-/// A broker whose certificate or data another one does not take.
+/// A peer whose certificate or data directory this broker rejects.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PeerTurnedAway {
-    /// Which one.
+pub struct RejectedPeer {
+    /// The id of the peer.
     pub peer: BrokerId,
-    /// Why, and what to do, for people.
-    pub why: String,
+    /// A human-readable reason, with advice.
+    pub reason: String,
 }
 
-/// The time of day on which the brokers agree, and how the clock of one machine differs from it. The clocks of a
-/// majority decide.
+/// The cluster time, and the offset of one broker's clock from it. The cluster time is determined by the clocks of a
+/// majority of the brokers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Clock {
-    /// What the brokers agree on. Milliseconds since 1970.
+pub struct ClockStatus {
+    /// The cluster time in milliseconds since the Unix epoch.
     pub now_ms: i64,
-    /// How far the broker's own clock is ahead of that; below 0 if it is behind. Milliseconds.
+    /// How far the broker's clock is ahead of the cluster time, in milliseconds. Negative if it is behind.
     pub ahead_ms: i64,
 }
 
-impl Clock {
-    /// From here on a clock counts as wrong. Two right ones seem to differ by as much as messages take. Milliseconds.
-    pub const WRONG_MS: u64 = 5000;
+impl ClockStatus {
+    /// The clock skew in milliseconds from which a clock is considered wrong. Even synchronized clocks appear skewed by
+    /// the message latency.
+    pub const SKEW_THRESHOLD_MS: u64 = 5000;
 }
 
-/// What needs the oldest file of a broker's log.
+/// The reason why a broker retains its oldest log segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum LogKeeper {
-    /// Clients can read records in it, or the log goes on in it.
+pub enum SegmentRetentionReason {
+    /// The segment has readable records, or is the active segment.
     Readers,
-    /// Watchers of keys can still ask for changes in it: see [`Retain`](super::Retain).
+    /// The segment has key changes that watchers can still request. See [`RetainRequest`](super::RetainRequest).
     Changes,
-    /// Keys have values in it, and there are too many to write them again.
+    /// The segment holds current values of keys, and too many to copy to the end of the log.
     Values,
-    /// The broker still has to write checkpoints. Then it removes the file.
+    /// The broker must write more checkpoints before it can delete the segment.
     Checkpoints,
 }
 
-/// Whether a broker does its part in taking writes. If not, what it waits for.
+/// Whether a broker is ready to take part in writes, or what it is waiting for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Readiness {
-    /// The broker leads and takes writes, or it follows the leader.
+pub enum BrokerReadiness {
+    /// The broker is the leader and accepts writes, or it follows the leader.
     Ready,
-    /// The broker knows of no leader. Or it leads, but has not committed the entry that begins its term. It needs
-    /// other brokers for both.
+    /// The broker knows no leader, or it is the leader but has not committed the first entry of its term. In both cases
+    /// it is waiting for a quorum.
     NoLeader,
-    /// The broker applies what was committed before it started, or while it was away.
+    /// The broker is applying entries that were committed before it started or while it was disconnected.
     CatchingUp,
-    /// The broker's disk does not answer.
-    Hanging,
-    /// The broker makes the first files of its log. Only then is it certain that there is room for them.
+    /// The broker's disk is unresponsive.
+    DiskStalled,
+    /// The broker is preallocating its first log segments, to make sure that there is disk space for them.
     Preparing,
     /// The broker's log cannot grow, because it lacks this resource.
-    Full(Resource),
+    Full(SegmentResourceKind),
 }
 
-/// Room on a disk. Bytes.
+/// The free and total space of a disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Room {
-    /// What the broker can still use.
+pub struct DiskSpace {
+    /// The bytes that are available to the broker.
     pub free: u64,
-    /// The size of the file system.
+    /// The size of the file system in bytes.
     pub size: u64,
 }
 
-/// A certificate, and its end.
+/// The kind and expiry time of a certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Certificate {
-    /// Whose it is.
-    pub of: Certified,
-    /// The last second in which it is valid. Seconds since 1970.
+pub struct CertificateExpiry {
+    /// The kind of certificate.
+    pub kind: CertificateKind,
+    /// The last second in which the certificate is valid, in seconds since the Unix epoch.
     pub expires: u64,
 }
 
-/// Whose certificate it is.
+/// The kinds of certificates that a broker uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Certified {
-    /// The broker's own.
+pub enum CertificateKind {
+    /// The broker's own certificate.
     Broker,
-    /// That of the authority that signs brokers.
-    PeerAuthority,
-    /// That of the authority that signs clients.
-    ClientAuthority,
-    /// What is in the broker's files now, if it cannot use that: it goes on with what it had, and would not start
-    /// again. Never valid.
-    Files,
+    /// The certificate of the CA that signs brokers.
+    PeerCa,
+    /// The certificate of the CA that signs clients.
+    ClientCa,
+    /// The broker's certificate files were replaced by unusable ones. The broker keeps using the old certificates, but
+    /// would fail to restart. This kind is always reported as expired.
+    UnusableFiles,
 }

@@ -2,32 +2,34 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::Op;
-use crate::{Field, ProducerId, Refusal, StreamKind, limits::{RENEWALS_MAX, within}};
+use super::Rpc;
+use crate::{
+    InvalidRequestPart, ProducerId, Rejection, StreamKind,
+    limits::{RENEWALS_MAX, check_limit},
+};
 
-/// Keep these sessions alive. One request of a client does for all of its leases.
+/// Renews these sessions. A client can renew all of its leases with one request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct KeepAlive {
-    /// The producers of the sessions. At most [`RENEWALS_MAX`].
+pub struct KeepAliveRequest {
+    /// The ids of the sessions. At most [`RENEWALS_MAX`].
     pub sessions: Vec<ProducerId>,
 }
 
-impl Op for KeepAlive {
+impl Rpc for KeepAliveRequest {
     const STREAM: StreamKind = StreamKind::Control;
 
-    fn changes(&self) -> bool {
+    fn is_write(&self) -> bool {
         true
     }
 
-    fn check(&self) -> Result<(), Refusal> {
-        within(Field::Sessions, self.sessions.len(), RENEWALS_MAX)
+    fn check(&self) -> Result<(), Rejection> {
+        check_limit(InvalidRequestPart::Sessions, self.sessions.len(), RENEWALS_MAX)
     }
 }
 
-/// How long the sessions live from now on.
+/// The TTLs of the renewed sessions.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Alive {
-    /// How long each session lives without being kept alive again, in the order of the request. 0 if it is over, or
-    /// never was. Milliseconds.
+pub struct KeepAliveResponse {
+    /// The TTL of each session in milliseconds, in request order. 0 if the session has ended or never existed.
     pub ttls_ms: Vec<u64>,
 }

@@ -1,70 +1,71 @@
-//! Which consumer groups there are, and how far each is behind.
+//! Listing consumer groups and their lag.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::Op;
-use crate::{Group, Keys, Offset, Refusal, Revision, StreamKind};
+use super::Rpc;
+use crate::{ConsumerGroupState, KeyRange, Offset, Rejection, Revision, StreamKind};
 
-/// How far are these consumer groups behind? The answer is a page of them. The brokers read no record for it.
+/// Requests a page of consumer groups with their lag. The brokers read no records to compute it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ListGroups {
-    /// The [keys](Group::key) of the groups. A divided group is left out: its partitions stand for it.
-    pub keys: Keys,
+pub struct ListGroupsRequest {
+    /// The [keys](ConsumerGroupState::key) of the groups. A partitioned group is represented by its partitions.
+    pub keys: KeyRange,
 }
 
-impl Op for ListGroups {
+impl Rpc for ListGroupsRequest {
     const STREAM: StreamKind = StreamKind::Requests;
 
-    fn changes(&self) -> bool {
+    fn is_write(&self) -> bool {
         false
     }
 
-    fn check(&self) -> Result<(), Refusal> {
+    fn check(&self) -> Result<(), Rejection> {
         Ok(())
     }
 }
 
 /// A page of the consumer groups, in the order of their keys.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Groups {
-    /// The groups.
-    pub lags: Vec<Lag>,
-    /// The key with which the next page begins. None if this is the last page.
+pub struct ListGroupsResponse {
+    /// The groups and their lag.
+    pub lags: Vec<GroupLag>,
+    /// The first key of the next page, or `None` if this is the last page.
     pub next: Option<Bytes>,
 }
 
-/// A group, and the records that it still has to process.
+/// The lag of a consumer group.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Lag {
-    /// The group.
-    pub group: Group,
-    /// How many records it still has to process, with the trimmed ones. Count.
+pub struct GroupLag {
+    /// The stored state of the consumer group.
+    pub group: ConsumerGroupState,
+    /// Number of unprocessed records, including trimmed ones.
     pub records: u64,
-    /// If not, `records` is an upper bound: it holds all records from the position up to `since`, also those of others.
-    pub is_counted: bool,
-    /// None of these records lies before this offset. The end of the log if there is none.
-    pub open: Offset,
-    /// None of these records lies at or behind this offset.
+    /// Whether `records` is exact. Otherwise it is an upper bound that includes all records from the committed offset
+    /// to `since`, even those that do not match the filter.
+    pub is_exact: bool,
+    /// A lower bound for the offset of the first unprocessed record. The end offset if there is none.
+    pub first_unprocessed: Offset,
+    /// An exclusive upper bound for the offsets of the unprocessed records.
     pub until: Offset,
     /// The first offset of the log that can be read.
     pub first: Offset,
-    /// For how long records have waited, and the group has processed none. Milliseconds of log time.
+    /// How long the group has had unprocessed records without making progress, in milliseconds of log time.
     pub waiting_ms: u64,
-    /// How many members are active or stand by. For a partition, those of its group. Count.
+    /// Number of active and standby members. For a partition, this counts the members of its group.
     pub members: u64,
-    /// How many records it has set aside. Count.
-    pub set_aside: u64,
-    /// The revision at which the group began, or was moved.
-    pub placed: Revision,
-    /// Where the log ended then. The brokers have counted the records from there on.
+    /// Number of dead letters.
+    pub dead_letters: u64,
+    /// The revision at which the group was created or its offset was last reset.
+    pub reset_revision: Revision,
+    /// The end offset at `reset_revision`. The brokers count matching records exactly only from this offset on.
     pub since: Offset,
 }
 
-impl Lag {
-    /// Whether records may be trimmed that the group has not processed. If not, that is certain.
+impl GroupLag {
+    /// Returns whether unprocessed records may have been trimmed. If it returns false, none were.
     #[must_use]
     pub fn may_have_missed(&self) -> bool {
-        self.records > 0 && self.open < self.first
+        self.records > 0 && self.first_unprocessed < self.first
     }
 }

@@ -1,78 +1,81 @@
-//! Which sessions live, how long, and what ends with them.
+//! Listing live sessions with their TTLs and attached keys.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::Op;
-use crate::{Field, ProducerId, Purpose, Refusal, StreamKind, limits::{KV_KEY_BYTES_MAX, within}};
+use super::Rpc;
+use crate::{
+    InvalidRequestPart, ProducerId, Rejection, SessionPurpose, StreamKind,
+    limits::{KV_KEY_BYTES_MAX, check_limit},
+};
 
-/// Which sessions live: a page of them, in the order of their numbers. One session is a page of one.
+/// Requests a page of the live sessions, ordered by id. To look up one session, request a page of one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ListLeases {
-    /// Only this one and those behind it; 0 for all.
+pub struct ListLeasesRequest {
+    /// The first session id to list, or 0 to start at the beginning.
     pub from: ProducerId,
-    /// Most sessions wanted. The answer may hold fewer, and says where it ends.
+    /// Maximum number of sessions. The response may have fewer, and has a cursor for the next page.
     pub limit: u32,
-    /// Of the keys of each session, only this one and those behind it; empty for all.
+    /// The first key to list for each session, or empty to start at the beginning.
     pub keys_from: Bytes,
-    /// Most keys wanted of each session.
+    /// Maximum number of keys per session.
     pub keys: u32,
 }
 
-impl ListLeases {
-    /// One session, with its keys from this one on.
+impl ListLeasesRequest {
+    /// Requests one session, with its keys starting at `keys_from`.
     #[must_use]
     pub fn one(session: ProducerId, keys_from: Bytes) -> Self {
         Self { from: session, limit: 1, keys_from, keys: u32::MAX }
     }
 }
 
-/// A page of the sessions that live.
+/// A page of the live sessions.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Leases {
+pub struct ListLeasesResponse {
     /// The sessions.
-    pub leases: Vec<Lease>,
-    /// The session with which the next page begins. None if this is the last page.
+    pub leases: Vec<LeaseInfo>,
+    /// The first session of the next page, or `None` if this is the last page.
     pub next: Option<ProducerId>,
 }
 
-impl Leases {
-    /// The first one, if it is this session.
+impl ListLeasesResponse {
+    /// Returns the first item, which must be the given session.
     ///
     /// # Errors
     ///
-    /// [`Refusal::NoSuchLease`]
-    pub fn only(self, session: ProducerId) -> Result<Lease, Refusal> {
+    /// Returns [`Rejection::NoSuchLease`] if the page does not start with `session`.
+    pub fn only(self, session: ProducerId) -> Result<LeaseInfo, Rejection> {
         let first = self.leases.into_iter().next().filter(|first| first.session == session);
-        first.ok_or(Refusal::NoSuchLease { lease: session })
+        first.ok_or(Rejection::NoSuchLease { lease: session })
     }
 }
 
-/// A session as a lease.
+/// The TTL and attached keys of a live session.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Lease {
-    /// Its producer.
+pub struct LeaseInfo {
+    /// The id of the session.
     pub session: ProducerId,
-    /// How long it lives without being kept alive. Milliseconds.
+    /// The TTL in milliseconds.
     pub ttl_ms: u64,
-    /// How long it lives if nobody keeps it alive from now on. Milliseconds.
-    pub left_ms: u64,
-    /// What it is for.
-    pub purpose: Purpose,
-    /// The keys that end with it, in their order.
+    /// The time until the session expires without another keep-alive, in milliseconds.
+    pub remaining_ms: u64,
+    /// The purpose of the session.
+    pub purpose: SessionPurpose,
+    /// The attached keys, in ascending order.
     pub keys: Vec<Bytes>,
-    /// The first key that is not told. None if there is none.
+    /// The first attached key that is not listed, or `None` if the list is complete.
     pub next: Option<Bytes>,
 }
 
-impl Op for ListLeases {
+impl Rpc for ListLeasesRequest {
     const STREAM: StreamKind = StreamKind::Requests;
 
-    fn changes(&self) -> bool {
+    fn is_write(&self) -> bool {
         false
     }
 
-    fn check(&self) -> Result<(), Refusal> {
-        within(Field::Key, self.keys_from.len(), KV_KEY_BYTES_MAX)
+    fn check(&self) -> Result<(), Rejection> {
+        check_limit(InvalidRequestPart::Key, self.keys_from.len(), KV_KEY_BYTES_MAX)
     }
 }

@@ -1,78 +1,77 @@
-//! Who belongs to the cluster.
+//! Listing the members of the cluster.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::Op;
-use crate::{BrokerId, Lineage, Refusal, StreamKind};
+use super::Rpc;
+use crate::{BrokerId, Rejection, StreamKind, Timeline};
 
-/// Which brokers belong to the cluster, and which part does each of them have? There are few: one answer holds them
-/// all.
+/// Requests the members of the cluster and their roles. One response holds all of them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ListMembers;
+pub struct ListMembersRequest;
 
 /// All members, in the order of their ids.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Members {
+pub struct ListMembersResponse {
     /// The members.
-    pub members: Vec<Seated>,
-    /// The highest id that a broker of this cluster ever had. No id is used twice.
+    pub members: Vec<MemberInfo>,
+    /// The highest broker id that the cluster has ever used. Ids are never reused.
     pub newest: BrokerId,
-    /// Who leads, if the broker that answers knows.
+    /// The current leader, if the responding broker knows it.
     pub leader: Option<BrokerId>,
-    /// How the cluster began. A new broker begins with it, too.
-    pub genesis: Genesis,
+    /// The initial state of the cluster. A new broker starts from it too.
+    pub genesis: EncodedInitialConfig,
 }
 
-/// The state before the first entry.
+/// The initial state of a cluster, before its first log entry.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Genesis {
-    /// The history that began with it.
-    pub lineage: Lineage,
-    /// Its sections, each with its number. Only brokers know what they mean.
+pub struct EncodedInitialConfig {
+    /// The timeline that starts with this state.
+    pub timeline: Timeline,
+    /// The numbered sections of the state. Their content is opaque to clients.
     pub sections: Vec<(u32, Bytes)>,
 }
 
-/// A broker and its part in the cluster.
+/// A member of the cluster with its role and replication lag.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Seated {
-    /// Its id.
+pub struct MemberInfo {
+    /// The id of the broker.
     pub id: BrokerId,
-    /// Where it is reached: `host:port`.
+    /// The address of the broker: `host:port`.
     pub address: String,
-    /// Its part.
-    pub seat: Seat,
-    /// Who leaves the cluster when this broker becomes a voter.
+    /// The role of the broker in the membership.
+    pub role: MemberRole,
+    /// The member that leaves the cluster when this broker becomes a voter.
     pub replaces: Option<BrokerId>,
-    /// How many entries of the log it lacks, as far as the leader knows. None if the leader has not heard of it lately,
-    /// or if another broker answers.
-    pub lacks: Option<u64>,
+    /// Number of log entries by which the broker is behind the leader. `None` if the leader has had no recent contact
+    /// with it, or if a follower responded.
+    pub lag: Option<u64>,
 }
 
-/// The part of a broker in the cluster.
+/// The role of a broker in the membership of the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub enum Seat {
-    /// It receives the log, and counts for no majority.
+pub enum MemberRole {
+    /// Receives the log, but does not count towards a quorum.
     Learner,
-    /// It votes, and its copy of an entry counts.
+    /// Votes, and counts towards a quorum.
     Voter,
-    /// It is about to be a voter. As long as that lasts, a majority of the old voters and one of the new voters is
-    /// needed.
+    /// Is becoming a voter. During this joint configuration, both the old and the new voters must form a quorum.
     Joining,
-    /// It is about to leave, and counts only among the old voters.
+    /// Is being removed, and counts only among the old voters.
     Leaving,
-    /// It counts for no majority any more. It stops as soon as the others are sure to know that.
+    /// A removed voter that no longer counts towards any quorum. The broker shuts down once it is certain that the
+    /// other members know of its removal.
     Left,
 }
 
-impl Op for ListMembers {
+impl Rpc for ListMembersRequest {
     const STREAM: StreamKind = StreamKind::Control;
 
-    fn changes(&self) -> bool {
+    fn is_write(&self) -> bool {
         false
     }
 
-    fn check(&self) -> Result<(), Refusal> {
+    fn check(&self) -> Result<(), Rejection> {
         Ok(())
     }
 }

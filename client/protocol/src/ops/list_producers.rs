@@ -1,44 +1,44 @@
-//! Which producers there are, and what is known of them.
+//! Listing and looking up producers.
 
 use serde::{Deserialize, Serialize};
 
-use super::{Op, Producer};
-use crate::{Refusal, StreamKind, limits::check_name};
+use super::{ProducerInfo, Rpc};
+use crate::{Rejection, StreamKind, limits::check_name};
 
-/// Which producers there are: a page of their table. One name is a page of one.
+/// Requests a page of the producer table. To look up one name, request a page of one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ListProducers {
-    /// Only this name and those behind it, in the order of their bytes; empty for all.
+pub struct ListProducersRequest {
+    /// The first name to list, in byte order, or empty to start at the beginning.
     pub from: String,
-    /// Most producers wanted. The answer may hold fewer, and says where it ends.
+    /// Maximum number of producers. The response may have fewer, and has a cursor for the next page.
     pub limit: u32,
 }
 
-impl Op for ListProducers {
+impl Rpc for ListProducersRequest {
     const STREAM: StreamKind = StreamKind::Requests;
 
-    fn changes(&self) -> bool {
+    fn is_write(&self) -> bool {
         false
     }
 
-    fn check(&self) -> Result<(), Refusal> {
+    fn check(&self) -> Result<(), Rejection> {
         if self.from.is_empty() { Ok(()) } else { check_name(&self.from) }
     }
 }
 
-/// A page of the table of producers, in the order of their names.
+/// A page of the producer table, ordered by name.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Producers {
+pub struct ListProducersResponse {
     /// The producers.
-    pub producers: Vec<Producer>,
-    /// The name with which the next page begins. None if this is the last page.
+    pub producers: Vec<ProducerInfo>,
+    /// The first name of the next page, or `None` if this is the last page.
     pub next: Option<String>,
 }
 
-impl Producers {
-    /// The first one, if it has this name.
+impl ListProducersResponse {
+    /// Returns the first producer of the page if it has this name.
     #[must_use]
-    pub fn named(self, name: &str) -> Option<Producer> {
+    pub fn named(self, name: &str) -> Option<ProducerInfo> {
         self.producers.into_iter().next().filter(|first| first.name == name)
     }
 }

@@ -1,178 +1,183 @@
-//! Everything that a client can ask for: one operation, one type, one file.
+//! The operations that a client can request. Each has a request type and a file.
 //!
-//! A file says what is asked, what is answered, and what is wrong with a request on its face. What a broker does
-//! about it is said in the file of the same name in `broker/state/src/ops`. If there is none, the operation needs more
-//! than the state, such as the log: search `broker/src` for `Request::` and its name.
+//! Each operation's file defines its request, its response and its stateless validation. The file with the same name in
+//! `broker/state/src/ops` implements the operation. If there is no such file, the operation needs more than the state
+//! machine, such as the log: search `broker/src` for `Request::` and its name.
 //!
-//! The list below gives each operation its number on the wire and in the log. From it come [`Request`] and
-//! [`Response`], their bytes, and `Client::call`.
+//! The table at the end of this module assigns each operation its opcode on the wire and in the log. It generates
+//! [`Request`], [`Response`], their encoding, and the response types of `Client::call`.
 
-mod activity;
-mod annotate;
+mod annotate_producer;
 mod append;
+mod backup_chunk;
+mod broker_stats;
 mod change_member;
-mod copy_piece;
-mod get_end;
+mod get_end_offset;
 mod get_status;
 mod health;
 mod keep_alive;
+mod key_version_retention;
+mod list_fences;
 mod list_groups;
-mod list_guards;
 mod list_leases;
 mod list_members;
 mod list_producers;
-mod open;
+mod open_producer;
 mod open_session;
+mod query_or_abort_sequence;
 mod range;
-mod resolve;
-mod retain;
-mod retire;
-mod revoke;
+mod retire_producer;
+mod revoke_session;
 mod subscribe;
-mod transact;
 mod trim;
+mod txn;
 mod watch;
 
 use std::fmt::Debug;
 
+pub use annotate_producer::{AnnotateRequest, NOTE_BYTES_MAX};
+pub use append::{Acks, AppendRequest, AppendResponse, OffsetSpan};
+pub use backup_chunk::{BackupChunkRequest, BackupChunkResponse, CheckpointChunk, LogChunk};
+pub use broker_stats::{BrokerActivityStats, BrokerRates, LatencySummary};
 use bytes::BytesMut;
+pub use change_member::{ChangeMemberRequest, MemberChange};
+pub use get_end_offset::{GetEndRequest, LogBounds, OffsetSpec};
+pub use get_status::{
+    BrokerCounters, BrokerStatus, GetStatusRequest, GetStatusResponse, RaftRole, StateHash,
+};
+pub use health::{
+    BrokerHealth, BrokerReadiness, CertificateExpiry, CertificateKind, ClockStatus, ConnectionRejectReason,
+    ConnectionStats, DiskSpace, OperationPanicCount, RejectedClientStats, RejectedPeer, SegmentResourceKind,
+    SegmentRetentionReason,
+};
+pub use keep_alive::{KeepAliveRequest, KeepAliveResponse};
+pub use key_version_retention::{RetainRequest, RetainResponse};
+pub use list_fences::{FenceStatus, ListFencesRequest, ListFencesResponse};
+pub use list_groups::{GroupLag, ListGroupsRequest, ListGroupsResponse};
+pub use list_leases::{LeaseInfo, ListLeasesRequest, ListLeasesResponse};
+pub use list_members::{
+    EncodedInitialConfig, ListMembersRequest, ListMembersResponse, MemberInfo, MemberRole,
+};
+pub use list_producers::{ListProducersRequest, ListProducersResponse};
+pub use open_producer::{BatchMetadata, OpenProducerRequest, ProducerInfo};
+pub use open_session::{OpenSessionRequest, SessionPurpose};
+pub use query_or_abort_sequence::{ResolveRequest, ResolveResponse};
+pub use range::{RangeRequest, RangeResponse};
+pub use retire_producer::{RetireRequest, RetireResponse};
+pub use revoke_session::RevokeRequest;
 use serde::{Serialize, de::DeserializeOwned};
+pub use subscribe::{HashPartition, RecordFilter, SubscribeRequest, SubscriptionBatches};
+pub use trim::{TrimRequest, TrimResponse};
+pub use txn::{
+    Compare, CompareOp, FailedCompare, IdempotencyKey, Op, OpResult, TxnBranch, TxnRequest, TxnResponse,
+};
+pub use watch::{KeyChange, WatchBatch, WatchRequest, WatchResponse};
 
 use super::{
-    LeaderChanged, Member, Refusal, StreamKind,
-    encoding::{at_least, exactly, put},
+    LeaderChanged, Member, Rejection, StreamKind,
+    encoding::{decode_exact, decode_prefix, put},
 };
 
-pub use activity::{Activity, Rates, Timed};
-pub use annotate::{Annotate, NOTE_BYTES_MAX};
-pub use append::{Acks, Append, Appended, Span};
-pub use change_member::{ChangeMember, MemberChange};
-pub use copy_piece::{CopyPiece, LogPiece, Piece, StatePiece};
-pub use get_end::{End, GetEnd, Moment};
-pub use get_status::{Counters, GetStatus, Report, Role, StateHash, Status};
-pub use health::{
-    BrokerHealth, Callers, Certificate, Certified, ClientsTurnedAway, Clock, LogKeeper, Obstacle,
-    OperationPanics, PeerTurnedAway, Readiness, Resource, Room,
-};
-pub use keep_alive::{Alive, KeepAlive};
-pub use list_groups::{Groups, Lag, ListGroups};
-pub use list_guards::{Guard, Guards, ListGuards};
-pub use list_leases::{Lease, Leases, ListLeases};
-pub use list_members::{Genesis, ListMembers, Members, Seat, Seated};
-pub use list_producers::{ListProducers, Producers};
-pub use open::{Open, Producer, Remembered};
-pub use open_session::{OpenSession, Purpose};
-pub use range::{Range, Ranged};
-pub use resolve::{Resolve, Resolved};
-pub use retain::{Retain, Retained};
-pub use retire::{Retire, Retired};
-pub use revoke::Revoke;
-pub use subscribe::{Delivery, Filter, Partition, Subscribe};
-pub use transact::{
-    Branch, Compare, IdempotencyKey, Relation, Step, StepResult, Transact, Transacted, Unmet,
-};
-pub use trim::{Trim, Trimmed};
-pub use watch::{Changed, Changes, Watch, Watching};
-
-/// Something that a client can ask for. Each has to say all of this.
-pub trait Op: Known {
-    /// The stream that it travels on. What is small and urgent has one of its own, so that no megabyte stands before
-    /// it.
+/// A request that a client can send to a broker.
+pub trait Rpc: RpcDescriptor {
+    /// The stream on which the request is sent. Small, urgent requests use the control stream, so that large batches
+    /// cannot delay them.
     const STREAM: StreamKind;
 
-    /// Whether it may change something. If its answer is lost, its outcome is unknown then.
-    fn changes(&self) -> bool;
+    /// Returns whether the request may change the state. If the response to a write is lost, its outcome is unknown.
+    fn is_write(&self) -> bool;
 
-    /// What is wrong with it, whatever the state of the cluster is.
+    /// Validates the request, independently of the cluster state.
     ///
     /// # Errors
     ///
-    /// The refusal that a broker answers.
-    fn check(&self) -> Result<(), Refusal>;
+    /// Returns the rejection that a broker would send for an invalid request.
+    fn check(&self) -> Result<(), Rejection>;
 }
 
-/// What the list of operations says of each.
-pub trait Known: Clone + Debug + Serialize + DeserializeOwned + Into<Request> {
-    /// Its number. That of its answer has the highest bit set besides.
-    const NUMBER: u16;
-    /// What a broker answers that does not refuse it.
-    type Answer;
+/// The opcode and response type of a request. The table of operations implements this trait.
+pub trait RpcDescriptor: Clone + Debug + Serialize + DeserializeOwned + Into<Request> {
+    /// The opcode. The response has the same opcode with the highest bit set.
+    const OPCODE: u16;
+    /// The type of a successful response.
+    type Response;
 
-    /// That answer; none if this is another one.
-    fn answer(response: Response) -> Option<Self::Answer>;
+    /// Extracts this operation's response, or returns `None` if `response` is another variant.
+    fn from_response(response: Response) -> Option<Self::Response>;
 
-    /// The same, as it is sent.
-    fn respond(answer: Self::Answer) -> Response;
+    /// Wraps this operation's response in a [`Response`].
+    fn into_response(response: Self::Response) -> Response;
 }
 
-/// The highest bit of a frame's number: a broker says it.
-pub const ANSWER: u16 = 0x8000;
-/// The number of [`Response::Refused`].
-pub const REFUSED: u16 = ANSWER;
-/// The number of [`Response::Delivery`].
-pub const DELIVERY: u16 = ANSWER | 2;
-/// The number of [`Response::Accepted`].
-pub const ACCEPTED: u16 = ANSWER | 3;
-/// The number of [`Response::LeaderChanged`].
-pub const LEADS: u16 = ANSWER | 4;
-/// The number of [`Response::MembersChanged`].
-pub const MEMBERS: u16 = ANSWER | 6;
-/// The number of [`Response::Changes`].
-pub const CHANGES: u16 = ANSWER | 5;
+/// The bit that marks a frame kind as sent by a broker.
+pub const RESPONSE_BIT: u16 = 0x8000;
+/// The frame kind of [`Response::Rejected`].
+pub const REJECTED: u16 = RESPONSE_BIT;
+/// The frame kind of [`Response::Delivery`].
+pub const DELIVERY: u16 = RESPONSE_BIT | 2;
+/// The frame kind of [`Response::Accepted`].
+pub const ACCEPTED: u16 = RESPONSE_BIT | 3;
+/// The frame kind of [`Response::LeaderChanged`].
+pub const LEADER_CHANGED: u16 = RESPONSE_BIT | 4;
+/// The frame kind of [`Response::MembersChanged`].
+pub const MEMBERS_CHANGED: u16 = RESPONSE_BIT | 6;
+/// The frame kind of [`Response::Changes`].
+pub const CHANGES: u16 = RESPONSE_BIT | 5;
 
 macro_rules! ops {
-    ($($number:literal $op:ident => $answer:ident($body:ty),)+) => {
-        /// What a client asks for: one of all operations.
+    ($($opcode:literal $op:ident($request:ident) => $response:ty,)+) => {
+        /// A request from a client. There is one variant per operation.
         #[derive(Clone, Debug, PartialEq, Eq)]
         pub enum Request {
-            $(#[doc = concat!("See [`", stringify!($op), "`].")] $op($op),)+
+            $(#[doc = concat!("See [`", stringify!($request), "`].")] $op($request),)+
         }
 
-        /// What a broker says.
+        /// A response or an unsolicited message from a broker.
         #[derive(Clone, Debug, PartialEq, Eq)]
         pub enum Response {
-            $(#[doc = concat!("To [`Request::", stringify!($op), "`].")] $answer($body),)+
-            /// To [`Request::Append`] with [`Acks::Leader`], before the answer itself: the leader has it on stable
-            /// storage. The offsets are provisional: another leader may put it elsewhere, or never hear of it.
-            Accepted(Appended),
-            /// On a subscription: the next records.
-            Delivery(Delivery),
-            /// On a watch: the next changes.
-            Changes(Changes),
-            /// To nothing, on the control stream, under request id 0: somebody leads who did not before.
+            $(#[doc = concat!("The response to [`Request::", stringify!($op), "`].")] $op($response),)+
+            /// A preliminary response to [`Request::Append`] with [`Acks::Leader`]: the leader has the batch on stable
+            /// storage. The offsets are provisional, because a new leader may assign other offsets or may not have the
+            /// batch.
+            Accepted(AppendResponse),
+            /// The next records of a subscription.
+            Delivery(SubscriptionBatches),
+            /// The next changes of a watch.
+            Changes(WatchBatch),
+            /// A new leader was elected. Sent unsolicited on the control stream, with request id 0.
             LeaderChanged(LeaderChanged),
-            /// To nothing, on the control stream, under request id 0: these are the brokers of the cluster now.
+            /// The current members of the cluster. Sent unsolicited on the control stream, with request id 0.
             MembersChanged(Vec<Member>),
-            /// To anything: no, and why.
-            Refused(Refusal),
+            /// The error response to any request.
+            Rejected(Rejection),
         }
 
         $(
-            impl From<$op> for Request {
-                fn from(op: $op) -> Self {
+            impl From<$request> for Request {
+                fn from(op: $request) -> Self {
                     Self::$op(op)
                 }
             }
 
-            impl Known for $op {
-                const NUMBER: u16 = $number;
-                type Answer = $body;
+            impl RpcDescriptor for $request {
+                const OPCODE: u16 = $opcode;
+                type Response = $response;
 
-                fn answer(response: Response) -> Option<$body> {
-                    if let Response::$answer(answer) = response { Some(answer) } else { None }
+                fn from_response(response: Response) -> Option<$response> {
+                    if let Response::$op(response) = response { Some(response) } else { None }
                 }
 
-                fn respond(answer: $body) -> Response {
-                    Response::$answer(answer)
+                fn into_response(response: $response) -> Response {
+                    Response::$op(response)
                 }
             }
         )+
 
-        /// Name and number of each operation.
-        pub const OPERATIONS: &[(&str, u16)] = &[$((stringify!($op), $number),)+];
+        /// The name and opcode of each operation.
+        pub const OPERATIONS: &[(&str, u16)] = &[$((stringify!($op), $opcode),)+];
 
         impl Request {
-            /// The name of its operation.
+            /// Returns the name of the operation.
             #[must_use]
             pub fn name(&self) -> &'static str {
                 match self {
@@ -180,91 +185,91 @@ macro_rules! ops {
                 }
             }
 
-            /// The number of its operation.
+            /// Returns the opcode of the operation.
             #[must_use]
-            pub fn number(&self) -> u16 {
+            pub fn opcode(&self) -> u16 {
                 match self {
-                    $(Self::$op(_) => $number,)+
+                    $(Self::$op(_) => $opcode,)+
                 }
             }
 
-            /// The stream that it travels on.
+            /// Returns the stream on which the request is sent.
             #[must_use]
             pub fn stream(&self) -> StreamKind {
                 match self {
-                    $(Self::$op(_) => $op::STREAM,)+
+                    $(Self::$op(_) => $request::STREAM,)+
                 }
             }
 
-            /// Whether it may change something.
+            /// Returns whether the request may change the state.
             #[must_use]
-            pub fn changes(&self) -> bool {
+            pub fn is_write(&self) -> bool {
                 match self {
-                    $(Self::$op(op) => op.changes(),)+
+                    $(Self::$op(op) => op.is_write(),)+
                 }
             }
 
-            /// What is wrong with it, whatever the state of the cluster is.
+            /// Validates the request, independently of the cluster state.
             ///
             /// # Errors
             ///
-            /// The refusal that a broker answers.
-            pub fn check(&self) -> Result<(), Refusal> {
+            /// Returns the rejection that a broker would send for an invalid request.
+            pub fn check(&self) -> Result<(), Rejection> {
                 match self {
                     $(Self::$op(op) => op.check(),)+
                 }
             }
 
-            pub(super) fn put(&self, body: &mut BytesMut) {
+            pub(super) fn encode(&self, body: &mut BytesMut) {
                 match self {
                     $(Self::$op(op) => put(op, body),)+
                 }
             }
 
-            /// Reads the body of a request with this number. None if there is no such operation.
-            pub(super) fn read(number: u16, body: &[u8]) -> Option<Result<Self, Refusal>> {
-                match number {
-                    $($number => Some(exactly(body).map(Self::$op)),)+
+            /// Decodes the body of a request. Returns `None` if the opcode is unknown.
+            pub(super) fn decode(kind: u16, body: &[u8]) -> Option<Result<Self, Rejection>> {
+                match kind {
+                    $($opcode => Some(decode_exact(body).map(Self::$op)),)+
                     _ => None,
                 }
             }
         }
 
         impl Response {
-            pub(super) fn number(&self) -> u16 {
+            pub(super) fn frame_kind(&self) -> u16 {
                 match self {
-                    $(Self::$answer(_) => ANSWER | $number,)+
+                    $(Self::$op(_) => RESPONSE_BIT | $opcode,)+
                     Self::Accepted(_) => ACCEPTED,
                     Self::Delivery(_) => DELIVERY,
                     Self::Changes(_) => CHANGES,
-                    Self::LeaderChanged(_) => LEADS,
-                    Self::MembersChanged(_) => MEMBERS,
-                    Self::Refused(_) => REFUSED,
+                    Self::LeaderChanged(_) => LEADER_CHANGED,
+                    Self::MembersChanged(_) => MEMBERS_CHANGED,
+                    Self::Rejected(_) => REJECTED,
                 }
             }
 
-            pub(super) fn put(&self, body: &mut BytesMut) {
+            pub(super) fn encode(&self, body: &mut BytesMut) {
                 match self {
-                    $(Self::$answer(answer) => put(answer, body),)+
+                    $(Self::$op(response) => put(response, body),)+
                     Self::Accepted(appended) => put(appended, body),
                     Self::Delivery(delivery) => put(delivery, body),
                     Self::Changes(changes) => put(changes, body),
-                    Self::LeaderChanged(leads) => put(leads, body),
+                    Self::LeaderChanged(leader) => put(leader, body),
                     Self::MembersChanged(members) => put(members, body),
-                    Self::Refused(refusal) => refusal.put(body),
+                    Self::Rejected(rejection) => rejection.encode(body),
                 }
             }
 
-            /// Reads the body of an answer with this number. None if it is none that this version knows.
-            pub(super) fn read(number: u16, body: &[u8]) -> Option<Self> {
-                match number {
-                    ACCEPTED => at_least(body).map(Self::Accepted),
-                    DELIVERY => at_least(body).map(Self::Delivery),
-                    CHANGES => at_least(body).map(Self::Changes),
-                    LEADS => at_least(body).map(Self::LeaderChanged),
-                    MEMBERS => at_least(body).map(Self::MembersChanged),
-                    REFUSED => Refusal::read(body).map(Self::Refused),
-                    $(_ if number == ANSWER | $number => at_least(body).map(Self::$answer),)+
+            /// Decodes the body of a response. Returns `None` if the frame kind is unknown or the body is invalid.
+            pub(super) fn decode(kind: u16, body: &[u8]) -> Option<Self> {
+                match kind {
+                    ACCEPTED => decode_prefix(body).map(Self::Accepted),
+                    DELIVERY => decode_prefix(body).map(Self::Delivery),
+                    CHANGES => decode_prefix(body).map(Self::Changes),
+                    LEADER_CHANGED => decode_prefix(body).map(Self::LeaderChanged),
+                    MEMBERS_CHANGED => decode_prefix(body).map(Self::MembersChanged),
+                    REJECTED => Rejection::decode(body).map(Self::Rejected),
+                    $(_ if kind == RESPONSE_BIT | $opcode => decode_prefix(body).map(Self::$op),)+
                     _ => None,
                 }
             }
@@ -272,41 +277,41 @@ macro_rules! ops {
     };
 }
 
-// A number is never used for anything else again: it stands in logs.
+// Opcodes are stored in logs, and must never be reused.
 ops! {
-    0x0010 Open => Opened(Producer),
-    0x0011 Append => Appended(Appended),
-    0x0012 Resolve => Resolved(Resolved),
-    0x0013 Annotate => Annotated(()),
-    0x0014 Retire => Retired(Retired),
-    0x0015 ListProducers => Producers(Producers),
-    0x0016 OpenSession => SessionOpened(Producer),
-    0x0017 KeepAlive => Alive(Alive),
-    0x0018 Revoke => Revoked(()),
-    0x0019 ListLeases => Leases(Leases),
-    0x001a Transact => Transacted(Transacted),
-    0x001b Range => Ranged(Ranged),
-    0x001c Watch => Watching(Watching),
-    0x001d Retain => Retained(Retained),
-    0x001e ListGuards => Guards(Guards),
-    0x001f Subscribe => Subscribed(End),
-    0x0020 GetEnd => End(End),
-    0x0021 Trim => Trimmed(Trimmed),
-    0x0022 GetStatus => Status(Box<Report>),
-    0x0023 ListMembers => Members(Members),
-    0x0024 ChangeMember => MemberChanged(()),
-    0x0025 CopyPiece => Piece(Piece),
-    0x0026 ListGroups => Groups(Groups),
+    0x0010 OpenProducer(OpenProducerRequest) => ProducerInfo,
+    0x0011 Append(AppendRequest) => AppendResponse,
+    0x0012 Resolve(ResolveRequest) => ResolveResponse,
+    0x0013 Annotate(AnnotateRequest) => (),
+    0x0014 Retire(RetireRequest) => RetireResponse,
+    0x0015 ListProducers(ListProducersRequest) => ListProducersResponse,
+    0x0016 OpenSession(OpenSessionRequest) => ProducerInfo,
+    0x0017 KeepAlive(KeepAliveRequest) => KeepAliveResponse,
+    0x0018 Revoke(RevokeRequest) => (),
+    0x0019 ListLeases(ListLeasesRequest) => ListLeasesResponse,
+    0x001a Txn(TxnRequest) => TxnResponse,
+    0x001b Range(RangeRequest) => RangeResponse,
+    0x001c Watch(WatchRequest) => WatchResponse,
+    0x001d Retain(RetainRequest) => RetainResponse,
+    0x001e ListFences(ListFencesRequest) => ListFencesResponse,
+    0x001f Subscribe(SubscribeRequest) => LogBounds,
+    0x0020 GetEnd(GetEndRequest) => LogBounds,
+    0x0021 Trim(TrimRequest) => TrimResponse,
+    0x0022 GetStatus(GetStatusRequest) => Box<GetStatusResponse>,
+    0x0023 ListMembers(ListMembersRequest) => ListMembersResponse,
+    0x0024 ChangeMember(ChangeMemberRequest) => (),
+    0x0025 BackupChunk(BackupChunkRequest) => BackupChunkResponse,
+    0x0026 ListGroups(ListGroupsRequest) => ListGroupsResponse,
 }
 
 impl Response {
-    /// Whether it is what a broker says to such a request, if it does not refuse it.
+    /// Returns whether this is the kind of successful response that belongs to `request`.
     #[must_use]
-    pub fn answers(&self, request: &Request) -> bool {
-        self.number() == ANSWER | request.number()
+    pub fn is_response_to(&self, request: &Request) -> bool {
+        self.frame_kind() == RESPONSE_BIT | request.opcode()
     }
 
-    /// Whether no other answer to the same request follows.
+    /// Returns whether this is the last response to its request.
     #[must_use]
     pub fn is_final(&self) -> bool {
         !matches!(self, Self::Accepted(_) | Self::Delivery(_) | Self::Changes(_))

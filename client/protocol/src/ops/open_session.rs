@@ -1,59 +1,64 @@
-//! Beginning a session, to write without a name.
+//! Opening a session for an anonymous producer, a lock or a lease.
 
 use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
-use super::Op;
-use crate::{Field, Instance, Limited, ProducerId, Refusal, StreamKind, limits::{LEASE_TTL_MS_MAX, LEASES_MAX, LOCKS_MAX, SESSION_TTL_MS_MAX, SESSION_TTL_MS_MIN, WRITERS_MAX}};
+use super::Rpc;
+use crate::{
+    Instance, InvalidRequestPart, LimitedResourceKind, ProducerId, Rejection, StreamKind,
+    limits::{LEASE_TTL_MS_MAX, LEASES_MAX, LOCKS_MAX, SESSION_TTL_MS_MAX, SESSION_TTL_MS_MIN, WRITERS_MAX},
+};
 
-/// Begin a session, to write without a name. The answer is that of an `open`: a producer of epoch 1, without a name.
+/// Opens a session. The response describes an anonymous producer with epoch 1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct OpenSession {
-    /// Who opens. Repeating an `open` with the same instance is harmless.
+pub struct OpenSessionRequest {
+    /// Identifies the opening client. A retry with the same instance is idempotent.
     pub instance: Instance,
-    /// How long the session lives without being kept alive. Milliseconds,
-    /// [`SESSION_TTL_MS_MIN`](crate::limits::SESSION_TTL_MS_MIN) to [`Purpose::ttl_ms_max`].
+    /// The TTL in milliseconds, from [`SESSION_TTL_MS_MIN`](crate::limits::SESSION_TTL_MS_MIN) to
+    /// [`SessionPurpose::ttl_ms_max`].
     pub ttl_ms: u64,
-    /// What it is for.
-    pub purpose: Purpose,
-    /// For a lease: the number that it is to have, one of [`OpenSession::CHOSEN`]. None: the brokers draw one.
-    pub chosen: Option<ProducerId>,
+    /// The purpose of the session.
+    pub purpose: SessionPurpose,
+    /// The id that a lease should have, from [`OpenSessionRequest::CLIENT_CHOSEN_IDS`]. If `None`, the brokers allocate
+    /// an id.
+    pub requested_id: Option<ProducerId>,
 }
 
-impl OpenSession {
-    /// The numbers that a client can choose. The brokers never draw them. Unlike other numbers, one of them can be used
-    /// again when its lease has ended: so such a lease holds keys, and nobody writes or guards under it.
-    pub const CHOSEN: Range<ProducerId> = ProducerId(1 << 63)..ProducerId(u64::MAX);
+impl OpenSessionRequest {
+    /// The lease ids that a client can choose. The brokers never allocate them. Unlike other ids, they can be reused
+    /// after the lease has ended. Keys can therefore be attached to such a lease, but it cannot act as a producer or
+    /// hold a fence.
+    pub const CLIENT_CHOSEN_IDS: Range<ProducerId> = ProducerId(1 << 63)..ProducerId(u64::MAX);
 }
 
-/// What a session is for. Each purpose has a limit of its own: leases that somebody forgets keep nobody from writing.
+/// The purpose of a session. Each purpose has its own limit, so leaked leases cannot block writers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Purpose {
-    /// A client writes under it, without a name.
+pub enum SessionPurpose {
+    /// An anonymous producer writes under the session.
     Writer,
-    /// A client holds a lock with it, or waits for one.
+    /// A client holds or waits for a lock with the session.
     Lock,
-    /// A user has granted it as a lease.
+    /// A user granted the session as a lease.
     Lease,
 }
 
-impl Purpose {
+impl SessionPurpose {
     /// All purposes.
     pub const ALL: [Self; 3] = [Self::Writer, Self::Lock, Self::Lease];
 
-    /// What the sessions of this purpose are to a user.
+    /// Returns the resource kind that sessions of this purpose count against.
     #[must_use]
-    pub fn limited(self) -> Limited {
+    pub fn resource_kind(self) -> LimitedResourceKind {
         match self {
-            Self::Writer => Limited::Writers,
-            Self::Lock => Limited::Locks,
-            Self::Lease => Limited::Leases,
+            Self::Writer => LimitedResourceKind::Writers,
+            Self::Lock => LimitedResourceKind::Locks,
+            Self::Lease => LimitedResourceKind::Leases,
         }
     }
 
-    /// How many sessions of this purpose there can be at one time. Count.
+    /// Returns the maximum number of live sessions of this purpose.
     #[must_use]
     pub fn limit(self) -> usize {
         match self {
@@ -63,7 +68,7 @@ impl Purpose {
         }
     }
 
-    /// How long a session of this purpose may live without being kept alive. Milliseconds.
+    /// Returns the maximum TTL for this purpose in milliseconds.
     #[must_use]
     pub fn ttl_ms_max(self) -> u64 {
         match self {
@@ -73,21 +78,24 @@ impl Purpose {
     }
 }
 
-impl Op for OpenSession {
+impl Rpc for OpenSessionRequest {
     const STREAM: StreamKind = StreamKind::Requests;
 
-    fn changes(&self) -> bool {
+    fn is_write(&self) -> bool {
         true
     }
 
-    fn check(&self) -> Result<(), Refusal> {
-        if self.chosen.is_some_and(|id| self.purpose != Purpose::Lease || !Self::CHOSEN.contains(&id)) {
-            return Err(Refusal::Malformed { what: Field::Sessions });
+    fn check(&self) -> Result<(), Rejection> {
+        if self
+            .requested_id
+            .is_some_and(|id| self.purpose != SessionPurpose::Lease || !Self::CLIENT_CHOSEN_IDS.contains(&id))
+        {
+            return Err(Rejection::Malformed { what: InvalidRequestPart::Sessions });
         }
-        let (least, most) = (SESSION_TTL_MS_MIN, self.purpose.ttl_ms_max());
-        if (least..=most).contains(&self.ttl_ms) {
+        let (min, max) = (SESSION_TTL_MS_MIN, self.purpose.ttl_ms_max());
+        if (min..=max).contains(&self.ttl_ms) {
             return Ok(());
         }
-        Err(Refusal::TtlOutOfRange { found: self.ttl_ms, least, most })
+        Err(Rejection::TtlOutOfRange { found: self.ttl_ms, min, max })
     }
 }

@@ -2,40 +2,42 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::Op;
-use crate::{Field, Keys, Offset, Query, Refusal, Revision, Selection, StreamKind};
+use super::Rpc;
+use crate::{InvalidRequestPart, KeyPage, KeyRange, Offset, RangeQuery, Rejection, Revision, StreamKind};
 
-/// What have these keys? Or: what has this key had?
+/// Reads a range of keys, or the version history of one key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Range {
-    /// Which, and what of them.
-    pub query: Query,
-    /// Whether the answer has all that a single key has had up to the revision, the newest first. A deletion is an item
-    /// with version 0. What was compacted is not told.
+pub struct RangeRequest {
+    /// The keys to read, and the options of the read.
+    pub query: RangeQuery,
+    /// Whether to return all versions of a single key up to the revision, newest first. A deletion is an item with
+    /// version 0. Compacted versions are omitted.
     pub history: bool,
 }
 
-/// What was read, and when it was true.
+/// The result of a range read.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Ranged {
-    /// The keys.
-    pub selection: Selection,
-    /// The newest revision, whichever was read.
+pub struct RangeResponse {
+    /// The keys and values that were read.
+    pub page: KeyPage,
+    /// The current revision, even if an older revision was read.
     pub revision: Revision,
-    /// End offset of the log then.
+    /// The end offset of the log at that revision.
     pub end: Offset,
 }
 
-impl Op for Range {
+impl Rpc for RangeRequest {
     const STREAM: StreamKind = StreamKind::Requests;
 
-    fn changes(&self) -> bool {
+    fn is_write(&self) -> bool {
         false
     }
 
-    fn check(&self) -> Result<(), Refusal> {
+    fn check(&self) -> Result<(), Rejection> {
         match self.query.keys {
-            Keys::Between { .. } if self.history => Err(Refusal::Malformed { what: Field::Key }),
+            KeyRange::Between { .. } if self.history => {
+                Err(Rejection::Malformed { what: InvalidRequestPart::Key })
+            }
             _ => self.query.keys.check(),
         }
     }

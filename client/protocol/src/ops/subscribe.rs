@@ -1,51 +1,56 @@
-//! Following the log from an offset on.
+//! Subscribing to the log from an offset.
 
 use std::{iter, num::NonZeroU32};
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::Op;
-use crate::{Field, Offset, Placed, ProducerId, Refusal, StreamKind, batch::Batch, limits::{KEY_BYTES_MAX, check_name, within}};
+use super::Rpc;
+use crate::{
+    InvalidRequestPart, Offset, ProducerId, Rejection, StoredBatch, StreamKind,
+    batch::Batch,
+    limits::{KEY_BYTES_MAX, check_limit, check_name},
+};
 
-/// Send me the log from an offset on. Only as the first frame of a stream of its own.
+/// Subscribes to the log from an offset. It must be the first frame of its own stream.
 ///
-/// The broker leaves out batches without a record that the filter takes. A delivery may then have gaps, or no batch at
-/// all: its `next` says how far the broker has looked. A batch that it has is whole, so the client filters once more.
+/// The broker skips batches in which no record matches the filter. A delivery may therefore have gaps or no batches,
+/// and its `next` says how far the broker has scanned. Batches are delivered whole, so the client applies the filter
+/// again.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Subscribe {
-    /// First offset wanted.
+pub struct SubscribeRequest {
+    /// The first offset to deliver.
     pub from: Offset,
-    /// What is wanted from there on.
-    pub filter: Filter,
+    /// Selects the records to deliver.
+    pub filter: RecordFilter,
 }
 
-impl Subscribe {
-    /// All records from an offset on.
+impl SubscribeRequest {
+    /// Subscribes to all records from the given offset.
     #[must_use]
     pub fn all(from: Offset) -> Self {
-        Self { from, filter: Filter::default() }
+        Self { from, filter: RecordFilter::default() }
     }
 }
 
-/// One of several parts of the log. All records with the same key are in the same partition.
+/// One hash partition of the log. All records with the same key are in the same partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Partition {
-    /// Its number: 0 to `of` - 1.
+pub struct HashPartition {
+    /// The partition number, from 0 to `of` - 1.
     pub number: u32,
-    /// How many partitions there are.
+    /// The total number of partitions.
     pub of: NonZeroU32,
 }
 
-impl Partition {
-    /// Whether a record is in this partition: if `number` is left when the CRC-32 of the key is divided by `of`. For a
-    /// record without a key, its offset takes the place of the CRC-32.
+impl HashPartition {
+    /// Returns whether a record is in this partition: whether the CRC-32 of its key modulo `of` equals `number`. A
+    /// record without a key uses its offset instead of the CRC-32.
     #[must_use]
-    pub fn takes(&self, key: Option<&[u8]>, offset: Offset) -> bool {
+    pub fn contains(&self, key: Option<&[u8]>, offset: Offset) -> bool {
         Self::number_of(key, offset, self.of) == self.number
     }
 
-    /// The number of the partition that has a record, if there are so many.
+    /// Returns the partition number of a record, given `of` partitions.
     pub(crate) fn number_of(key: Option<&[u8]>, offset: Offset, of: NonZeroU32) -> u32 {
         if of == NonZeroU32::MIN {
             return 0;
@@ -55,112 +60,114 @@ impl Partition {
     }
 }
 
-/// Takes records that meet every condition that is set.
+/// Selects the records that match all of the conditions that are set.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Filter {
-    /// Only records of this producer, or of all whose names have this beginning if it ends with `*`. A session is `#`
-    /// and its number.
+pub struct RecordFilter {
+    /// Matches the records of this producer. A trailing `*` matches a name prefix. A session is written as `#` and its
+    /// id.
     pub producer: Option<String>,
-    /// Only records whose key begins with this.
+    /// Matches the records whose key has this prefix.
     pub keys: Option<Bytes>,
-    /// Only records of this partition.
-    pub partition: Option<Partition>,
+    /// Matches the records of this partition.
+    pub partition: Option<HashPartition>,
 }
 
-impl Filter {
-    /// Whether it takes every record.
+impl RecordFilter {
+    /// Returns whether the filter matches every record.
     #[must_use]
-    pub fn takes_all(&self) -> bool {
+    pub fn matches_all(&self) -> bool {
         *self == Self::default()
     }
 
-    /// Whether it takes a record with this producer and key, at this offset.
+    /// Returns whether the filter matches a record with this producer, key and offset.
     #[must_use]
-    pub fn takes(&self, producer: &str, key: Option<&[u8]>, offset: Offset) -> bool {
-        self.takes_producer(producer) && self.takes_key(key, offset)
+    pub fn matches(&self, producer: &str, key: Option<&[u8]>, offset: Offset) -> bool {
+        self.matches_producer(producer) && self.matches_key(key, offset)
     }
 
-    fn takes_key(&self, key: Option<&[u8]>, offset: Offset) -> bool {
+    fn matches_key(&self, key: Option<&[u8]>, offset: Offset) -> bool {
         self.keys.as_ref().is_none_or(|prefix| key.is_some_and(|key| key.starts_with(prefix)))
-            && self.partition.is_none_or(|partition| partition.takes(key, offset))
+            && self.partition.is_none_or(|partition| partition.contains(key, offset))
     }
 
-    /// The producer whose records it takes, if that is one with a name.
+    /// Returns the producer name if the filter selects exactly one named producer.
     #[must_use]
     pub fn one_producer(&self) -> Option<&str> {
         self.producer.as_deref().filter(|name| !name.starts_with('#') && !name.ends_with('*'))
     }
 
-    /// Whether it takes records of this producer.
+    /// Returns whether the filter matches records of this producer.
     #[must_use]
-    pub fn takes_producer(&self, producer: &str) -> bool {
+    pub fn matches_producer(&self, producer: &str) -> bool {
         self.producer.as_ref().is_none_or(|wanted| match wanted.strip_suffix('*') {
-            Some(beginning) => producer.starts_with(beginning),
+            Some(prefix) => producer.starts_with(prefix),
             None => wanted == producer,
         })
     }
 
-    /// Whether a batch that begins at this offset may hold a record that it takes. A batch that cannot be read may.
+    /// Returns whether a batch that starts at offset `first` may contain a matching record. Returns true for an
+    /// unreadable batch.
     #[must_use]
-    pub fn may_take(&self, producer: &str, batch: &Batch, first: Offset) -> bool {
-        if !self.takes_producer(producer) {
+    pub fn may_match(&self, producer: &str, batch: &Batch, first: Offset) -> bool {
+        if !self.matches_producer(producer) {
             return false;
         }
         if self.keys.is_none() && self.partition.is_none() {
             return true;
         }
-        let is_taken = |place: u32, key: Option<&[u8]>| self.takes_key(key, first.plus(place.into()));
-        batch.unpacked().and_then(|batch| batch.has_key(is_taken)).unwrap_or(true)
+        let is_match = |index: u32, key: Option<&[u8]>| self.matches_key(key, first.plus(index.into()));
+        batch.decompressed().and_then(|batch| batch.has_key(is_match)).unwrap_or(true)
     }
 }
 
-impl Op for Subscribe {
+impl Rpc for SubscribeRequest {
     const STREAM: StreamKind = StreamKind::Subscription;
 
-    fn changes(&self) -> bool {
+    fn is_write(&self) -> bool {
         false
     }
 
-    fn check(&self) -> Result<(), Refusal> {
-        let Filter { producer, keys, partition: _ } = &self.filter;
+    fn check(&self) -> Result<(), Rejection> {
+        let RecordFilter { producer, keys, partition: _ } = &self.filter;
         producer.as_deref().map_or(Ok(()), check_name)?;
-        within(Field::Key, keys.as_ref().map_or(0, Bytes::len), KEY_BYTES_MAX)
+        check_limit(InvalidRequestPart::Key, keys.as_ref().map_or(0, Bytes::len), KEY_BYTES_MAX)
     }
 }
 
-/// The next records of a subscription.
+/// The next batches of a subscription.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Delivery {
-    /// Offset after the last record in `chunks`.
+pub struct SubscriptionBatches {
+    /// The offset up to which the broker has scanned: the end of the last batch in `chunks`, or later if the filter
+    /// skipped batches.
     pub next: Offset,
     /// End offset of the log as the broker knows it.
     pub end: Offset,
-    /// Names of producers that this subscription has not been told yet.
+    /// The id and name of each producer that this subscription has not reported before.
     pub names: Vec<(ProducerId, String)>,
-    /// Whole batches in order, each in its place, in chunks of the log; where one stretch ends and the next begins
-    /// says nothing. The first batch may begin before the offset that was asked for: it is delivered as its producer
-    /// made it. They travel as the payload of the frame.
+    /// Whole stored batches in offset order, as chunks of the log. The chunk boundaries have no meaning. Batches are
+    /// not split, so the first one may start before the requested offset. The chunks are sent as the payload of the
+    /// frame.
     #[serde(skip)]
     pub chunks: Vec<Bytes>,
 }
 
-impl Delivery {
-    /// Its batches, one after the other. It ends with the first that is none.
+impl SubscriptionBatches {
+    /// Iterates over the batches. The iterator ends after the first error.
     ///
     /// # Errors
-    /// As [`Placed::take`].
-    pub fn placed(&self) -> impl Iterator<Item = Result<Placed, Refusal>> {
+    /// Yields an error if a batch has a malformed prefix or an unknown kind: see [`StoredBatch::take`].
+    pub fn batches(&self) -> impl Iterator<Item = Result<StoredBatch, Rejection>> {
         let mut chunks = self.chunks.iter().cloned();
-        let mut stretch = Bytes::new();
+        let mut chunk = Bytes::new();
         iter::from_fn(move || {
-            while stretch.is_empty() {
-                stretch = chunks.next()?;
+            while chunk.is_empty() {
+                chunk = chunks.next()?;
             }
-            let placed = Placed::take(&mut stretch);
-            if placed.is_err() {
+            let stored = StoredBatch::take(&mut chunk);
+            if stored.is_err() {
                 chunks = [].iter().cloned();
             }
-            Some(placed)
+            Some(stored)
         })
     }
 }
@@ -168,52 +175,56 @@ impl Delivery {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Codec, Epoch, ProducerId, Sequence, batch::{BatchBuilder, Record}};
+    use crate::{
+        CompressionCodec, Epoch, ProducerId, Sequence,
+        batch::{BatchBuilder, Record},
+    };
 
     #[test]
-    fn a_batch_is_left_out_if_none_of_its_records_is_wanted() {
+    fn batch_without_a_matching_record_is_skipped() {
         let batch = |keys: &[&str], codec| {
-            let mut builder = BatchBuilder::new().packed(codec);
+            let mut builder = BatchBuilder::new().with_codec(codec);
             keys.iter()
                 .for_each(|key| builder.push(&Record::new("value").with_key((*key).to_owned())).unwrap());
             Batch::parse(builder.seal(ProducerId(1), Epoch(1), Sequence(0))).unwrap()
         };
-        let filter = |producer: Option<&str>, keys: Option<&'static str>| Filter {
+        let filter = |producer: Option<&str>, keys: Option<&'static str>| RecordFilter {
             producer: producer.map(str::to_owned),
             keys: keys.map(Bytes::from),
             partition: None,
         };
-        for codec in [Codec::None, Codec::Lz4] {
+        for codec in [CompressionCodec::None, CompressionCodec::Lz4] {
             let batch = batch(&["a/1", "b/1"], codec);
-            let takes = |filter: Filter| filter.may_take("p", &batch, Offset(0));
+            let matches = |filter: RecordFilter| filter.may_match("p", &batch, Offset(0));
             assert!(
-                takes(filter(None, None))
-                    && takes(filter(Some("p"), None))
-                    && takes(filter(None, Some("b/")))
+                matches(filter(None, None))
+                    && matches(filter(Some("p"), None))
+                    && matches(filter(None, Some("b/")))
             );
-            assert!(!takes(filter(Some("q"), None)) && !takes(filter(None, Some("c"))));
-            assert!(!takes(filter(Some("q"), Some("a/"))));
+            assert!(!matches(filter(Some("q"), None)) && !matches(filter(None, Some("c"))));
+            assert!(!matches(filter(Some("q"), Some("a/"))));
         }
-        let keyless = Filter { keys: Some(Bytes::new()), ..Filter::default() };
-        let takes = |key| keyless.takes("p", key, Offset(0));
-        assert!(!takes(None) && takes(Some(b"")), "no key has no beginning");
+        let keyless = RecordFilter { keys: Some(Bytes::new()), ..RecordFilter::default() };
+        let matches = |key| keyless.matches("p", key, Offset(0));
+        assert!(!matches(None) && matches(Some(b"")), "a record without a key matches no prefix");
     }
 
     #[test]
-    fn a_name_with_a_star_stands_for_all_that_begin_like_it() {
-        let takes = |wanted: &str, producer| {
-            let filter = Filter { producer: Some(wanted.to_owned()), ..Filter::default() };
-            filter.takes(producer, None, Offset(0))
+    fn trailing_star_matches_a_producer_name_prefix() {
+        let matches = |wanted: &str, producer| {
+            let filter = RecordFilter { producer: Some(wanted.to_owned()), ..RecordFilter::default() };
+            filter.matches(producer, None, Offset(0))
         };
-        assert!(takes("import/*", "import/1") && takes("*", "import/1") && takes("import", "import"));
-        assert!(!takes("import/*", "import") && !takes("import", "import/1"));
+        assert!(matches("import/*", "import/1") && matches("*", "import/1") && matches("import", "import"));
+        assert!(!matches("import/*", "import") && !matches("import", "import/1"));
     }
 
     #[test]
-    fn each_record_is_in_one_partition_and_a_key_keeps_its_own() {
+    fn each_record_is_in_one_partition_determined_by_its_key() {
         let of = NonZeroU32::new(4).unwrap();
         let partitions = |key: Option<&[u8]>, offset| {
-            let all = (0..4).filter(|number| Partition { number: *number, of }.takes(key, Offset(offset)));
+            let all =
+                (0..4).filter(|number| HashPartition { number: *number, of }.contains(key, Offset(offset)));
             all.collect::<Vec<_>>()
         };
         let mut sizes = [0; 4];

@@ -1,36 +1,36 @@
-//! Forgetting the oldest records.
+//! Trimming the oldest records.
 
 use serde::{Deserialize, Serialize};
 
-use super::Op;
-use crate::{Offset, Refusal, StreamKind};
+use super::Rpc;
+use crate::{Offset, Rejection, StreamKind};
 
-/// Forget the records before an offset. Nobody can read them any more, and the brokers give their disk space back.
-/// Offsets never change. Repeating it is harmless.
+/// Deletes the records before an offset, and lets the brokers reclaim their disk space. The offsets of the other
+/// records do not change. The request is idempotent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Trim {
-    /// The first record that stays, unless it is already gone.
+pub struct TrimRequest {
+    /// The first offset to keep, unless it is already trimmed.
     pub before: Offset,
-    /// Whether the brokers write the checkpoints at once that they need to remove the files. Otherwise they remove them
-    /// after their next two checkpoints.
-    pub at_once: bool,
+    /// Whether the brokers immediately write the checkpoints that they need to delete the segments. Otherwise they
+    /// delete the segments after their next two checkpoints.
+    pub reclaim_now: bool,
 }
 
-/// The log begins later.
+/// The start of the log after a trim.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Trimmed {
+pub struct TrimResponse {
     /// The first offset that can be read.
     pub first: Offset,
 }
 
-impl Op for Trim {
+impl Rpc for TrimRequest {
     const STREAM: StreamKind = StreamKind::Requests;
 
-    fn changes(&self) -> bool {
+    fn is_write(&self) -> bool {
         true
     }
 
-    fn check(&self) -> Result<(), Refusal> {
+    fn check(&self) -> Result<(), Rejection> {
         Ok(())
     }
 }

@@ -1,48 +1,48 @@
-//! Following keys.
+//! Watching keys.
 
 use serde::{Deserialize, Serialize};
 
-use super::Op;
-use crate::{KeyValue, Keys, Refusal, Revision, StreamKind};
+use super::Rpc;
+use crate::{KeyRange, KeyValue, Rejection, Revision, StreamKind};
 
-/// Send me the changes of keys. Only as the first frame of a stream of its own.
+/// Watches keys for changes. It must be the first frame of its own stream.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Watch {
-    /// The keys.
-    pub keys: Keys,
-    /// The first revision whose changes are wanted; none for the next one. One that there is not yet is waited for.
+pub struct WatchRequest {
+    /// The keys to watch.
+    pub keys: KeyRange,
+    /// The first revision to report, or `None` for the next revision. The watch waits for a future revision.
     pub from: Option<Revision>,
-    /// Whether to begin with what the keys have. Then `from` has no meaning.
+    /// Whether to start with a snapshot of the current values. `from` is then ignored.
     pub snapshot: bool,
-    /// Whether to tell what the keys had before, as long as that is remembered.
+    /// Whether to include the previous value of each key, unless it is compacted.
     pub previous: bool,
-    /// Whether to tell compacted changes from the log, as long as it has them, instead of beginning with a snapshot.
-    /// The log does not say which keys the deletion of an interval has met: there a snapshot begins all the same.
-    pub replays: bool,
+    /// Whether to replay compacted changes from the log, while it has them, instead of starting with a snapshot. The
+    /// log does not list the keys of a range deletion, so the watch falls back to a snapshot there.
+    pub replay_from_log: bool,
 }
 
-impl Watch {
-    /// The changes of keys from now on.
+impl WatchRequest {
+    /// Creates a watch for the future changes of these keys.
     #[must_use]
-    pub fn new(keys: Keys) -> Self {
-        Self { keys, from: None, snapshot: false, previous: false, replays: false }
+    pub fn new(keys: KeyRange) -> Self {
+        Self { keys, from: None, snapshot: false, previous: false, replay_from_log: false }
     }
 
-    /// From this revision on.
+    /// Starts the watch at this revision (inclusive).
     #[must_use]
     pub fn since(mut self, revision: Revision) -> Self {
         self.from = Some(revision);
         self
     }
 
-    /// Beginning with what the keys have.
+    /// Starts the watch with a snapshot of the current values.
     #[must_use]
     pub fn with_snapshot(mut self) -> Self {
         self.snapshot = true;
         self
     }
 
-    /// With what they had before.
+    /// Includes the previous value in each change.
     #[must_use]
     pub fn with_previous(mut self) -> Self {
         self.previous = true;
@@ -50,45 +50,45 @@ impl Watch {
     }
 }
 
-/// The consent to a [`Watch`].
+/// Confirms that a [`WatchRequest`] has started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Watching {
-    /// The newest revision: without another wish, changes after it are told.
+pub struct WatchResponse {
+    /// The current revision. By default, the watch reports the changes after it.
     pub revision: Revision,
     /// The oldest revision that can be read.
     pub oldest: Revision,
 }
 
-/// The next changes of a watch, in the order of their revisions; those of one revision in the order of its steps.
+/// The next changes of a watch, ordered by revision. The changes of one revision are in the order of its ops.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Changes {
-    /// Forget what was told before: what the keys have now follows, each as a change. That is how a snapshot begins. It
-    /// also comes when changes that are due were compacted.
-    pub begins: bool,
-    /// The changes.
-    pub items: Vec<Changed>,
-    /// All changes up to this revision have been told, and none of a later one; none while a snapshot goes on, and
-    /// where this ends within a revision.
+pub struct WatchBatch {
+    /// Whether a snapshot starts here. The client must discard its earlier state, and the current values follow as
+    /// changes. A snapshot also starts when undelivered changes were compacted.
+    pub starts_snapshot: bool,
+    /// The key changes in this batch.
+    pub items: Vec<KeyChange>,
+    /// The watch's progress: all changes up to this revision have been delivered, and no later ones. `None` during a
+    /// snapshot, and if the batch ends within a revision.
     pub until: Option<Revision>,
 }
 
-/// A change of a key.
+/// A change to one key, as reported by a watch.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Changed {
-    /// What it has since. If it was deleted: no value, and version 0.
-    pub now: KeyValue,
-    /// What it had before, if that was asked for, is remembered, and has room in the answer.
+pub struct KeyChange {
+    /// The key-value pair after the change. A deletion has no value and version 0.
+    pub current: KeyValue,
+    /// The previous key-value pair, if it was requested, is not compacted, and fits in the response.
     pub previous: Option<KeyValue>,
 }
 
-impl Op for Watch {
+impl Rpc for WatchRequest {
     const STREAM: StreamKind = StreamKind::Subscription;
 
-    fn changes(&self) -> bool {
+    fn is_write(&self) -> bool {
         false
     }
 
-    fn check(&self) -> Result<(), Refusal> {
+    fn check(&self) -> Result<(), Rejection> {
         self.keys.check()
     }
 }

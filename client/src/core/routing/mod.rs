@@ -1,35 +1,35 @@
-//! Which broker to talk to, and when to try another.
+//! Leader discovery, failover and reconnection.
 //!
-//! All requests go to the leader. The client asks other brokers only who the leader is. The routing has one *target* at
-//! a time. It turns to another broker in three cases: the target says that it is not the leader, the connection breaks,
-//! or an answer takes too long. If the target names the leader, the routing turns to that broker. Each turn has a
-//! number. The client sends the requests of an older turn again on the new one.
+//! Requests go to the leader. The router has one *target* broker at a time: the presumed leader. It switches to another
+//! broker if the target responds that it is not the leader, if the connection breaks, or if a response times out. If
+//! the target names the leader, the router switches to that broker. Each switch starts a new *generation*, and the
+//! client resends the requests of older generations.
 //!
-//! The first two turns have no pause, so a client finds a new leader at once. From the third turn without success on,
-//! each costs a pause that doubles up to a limit. The pause has jitter from the seed.
+//! The first two switches are immediate, so that a client finds a new leader quickly. Further switches without a
+//! success have an exponential backoff, with jitter from the seed.
 //!
-//! Where a leader had a thousand clients, its successor must not meet all of them in the same millisecond: their
-//! handshakes and subscriptions would hold up its first heartbeats. So what a client had there comes back at a random
-//! moment within [`RETURN_WITHIN`]. Requests on a connection that stands do not wait.
+//! After a leader change, the handshakes and subscriptions of a thousand clients could hit the new leader at once (a
+//! thundering herd) and delay its first heartbeats. So lost connections and subscriptions are restored at a random time
+//! within [`RECONNECT_JITTER`]. Requests on an established connection are not delayed.
 //!
-//! Hundreds of new clients at once can take all processors of a broker's machine. If each gave up its handshake and began
-//! another one, none would ever end. So a *newcomer*, a client that has had no success yet, is patient. It waits longer
-//! for a connection, and pauses for longer the longer it has tried in vain. It expects answers to be as slow as its first
-//! handshake was. A client that is at work has leases to keep, and stays quick.
+//! Hundreds of new clients can saturate a broker's CPUs. If each cancelled its handshake and started another, none
+//! would complete. So a client in *cold start*, before its first success, waits longer for a connection, backs off for
+//! longer after each failure, and expects responses to be as slow as its first handshake. An established client has
+//! leases to renew, and keeps the short timeouts.
 //!
-//! A turn is *confirmed* when the target has done something that only a leader does, or has said in its hello that it
-//! leads. Until then a producer sends one batch as a scout, and not its whole window.
+//! A generation is *confirmed* when the target has done something that only a leader does, or has declared itself the
+//! leader in its hello. Until then, a producer sends a single batch as a probe instead of its whole window.
 //!
-//! A broker that kept an answer waiting too long is *suspect* for a while. The client then ignores it if other brokers
-//! still name it as leader, because their knowledge is older. The broker's first sign of life ends the suspicion.
+//! A broker whose response timed out is *suspect* for a while. The client ignores other brokers that still name it as
+//! the leader, because their information is older. Any message from the broker clears the suspicion.
 //!
-//! Brokers tell their clients when a leader is elected. So an active client keeps connections to all brokers, and turns
-//! to the new leader as soon as the first of them knows it. Each message carries its term, and only a higher term is
-//! news.
+//! Brokers notify their clients of a new leader. So an active client keeps standby connections to all brokers, and
+//! switches as soon as the first of them reports the new leader. Each notification has a term, and only a higher term
+//! counts.
 //!
-//! When a leader is killed, the client may keep a silent connection to the dead process. If the broker is elected again
-//! after a restart, that connection is useless. QUIC probes a silent connection more and more rarely, in the end once
-//! in seconds. So the client gives the connection up and makes a new one.
+//! When a leader is killed, the client may keep a half-open connection to the dead process. If that broker restarts and
+//! is elected again, QUIC would take seconds to notice that the connection is dead, because its probes back off. So the
+//! client closes the connection and reconnects when it is notified of that election.
 
 #[cfg(test)]
 mod tests;
@@ -39,217 +39,239 @@ use std::{collections::BTreeMap, time::Duration};
 use rand::RngExt;
 use rand_chacha::ChaCha8Rng;
 
-use super::{Time, Transmit};
+use super::{IoAction, MonotonicInstant};
 use crate::protocol::{BrokerId, LeaderChanged, Member};
 
-/// Turns without success that cost nothing.
-const FREE_TURNS: u32 = 2;
-/// How many times as long as usual an answer may take before the broker counts as silent.
-const PATIENCE: u32 = 4;
-/// Within this time, a lost connection and the subscriptions on it come back.
-const RETURN_WITHIN: Duration = Duration::from_millis(100);
-/// How long a connection may take before another broker is tried besides.
-const HEDGE: Duration = Duration::from_millis(250);
-/// A newcomer waits so many times as long for a connection.
-const NEWCOMER_PATIENCE: u32 = 2;
-/// Longest pause of a newcomer between two tries at one broker.
-const NEWCOMER_PAUSE_MAX: Duration = Duration::from_secs(5);
-/// How long a silent broker is not asked again while there are others: a few elections.
-const SUSPICION: Duration = Duration::from_secs(1);
-/// How long after its first success a client connects to the other brokers too: one that asks one thing and leaves has
-/// no use for them. It is longer where answers take longer.
-const STAND_BY_AFTER: Duration = Duration::from_millis(100);
+/// Number of unsuccessful switches that have no backoff.
+const SWITCHES_WITHOUT_BACKOFF: u32 = 2;
+/// The attempt timeout as a multiple of the average latency.
+const TIMEOUT_LATENCY_FACTOR: u32 = 4;
+/// The jitter window in which a lost connection and its subscriptions are restored.
+const RECONNECT_JITTER: Duration = Duration::from_millis(100);
+/// How long a connection attempt may take before another broker is tried in parallel.
+const HEDGE_DELAY: Duration = Duration::from_millis(250);
+/// The factor by which the connect timeout is longer during cold start.
+const COLD_START_TIMEOUT_FACTOR: u32 = 2;
+/// Maximum backoff between connection attempts to one broker during cold start.
+const COLD_START_BACKOFF_MAX: Duration = Duration::from_secs(5);
+/// How long an unresponsive broker is avoided while there are others. It covers a few elections.
+const SUSPECT_DURATION: Duration = Duration::from_secs(1);
+/// Minimum delay between a client's first success and opening its standby connections, which a short-lived client does
+/// not need. The delay is longer if the latency is high.
+const STANDBY_DELAY: Duration = Duration::from_millis(100);
 
-/// How often in a row a broker that is not needed now may fail to come up before it is tried only once in
-/// [`STAND_BY_PAUSE`]. That takes over ten seconds: one that is restarted must be found again before the next one
+/// Number of consecutive failures after which a standby connection is only retried every [`STANDBY_SLOW_INTERVAL`]. The
+/// fast retries span over ten seconds, so that the client reconnects to a restarted broker before the next broker
 /// fails.
-const STAND_BY_TRIES: u32 = 40;
-/// How often a broker is tried that has been down for long, and is not needed now.
-const STAND_BY_PAUSE: Duration = Duration::from_secs(5);
+const STANDBY_FAST_RETRIES: u32 = 40;
+/// The retry interval for a standby connection to a broker that has been down for long.
+const STANDBY_SLOW_INTERVAL: Duration = Duration::from_secs(5);
 
-/// A connected broker, and the number of the turn to it.
+/// A connected broker, and the routing generation in which it is the target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Route {
     pub(super) broker: BrokerId,
-    pub(super) turn: u64,
+    pub(super) generation: u64,
 }
 
-/// Pauses that double up to a limit, with jitter.
+/// Exponential backoff with a maximum and jitter.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Backoff {
+pub(super) struct ExponentialBackoff {
     pub(super) min: Duration,
     pub(super) max: Duration,
 }
 
-impl Backoff {
-    /// The pause before repetition number `repetition`, counted from 0: between half of the nominal one and all of it.
-    pub(super) fn pause(&self, repetition: u32, rng: &mut ChaCha8Rng) -> Duration {
-        let nominal = self.min.saturating_mul(1 << repetition.min(16)).min(self.max);
+impl ExponentialBackoff {
+    /// Returns the delay before retry number `retry`, counted from 0. It is between 50 and 100 % of the nominal delay.
+    pub(super) fn delay(&self, retry: u32, rng: &mut ChaCha8Rng) -> Duration {
+        let nominal = self.min.saturating_mul(1 << retry.min(16)).min(self.max);
         let nominal = u64::try_from(nominal.as_micros()).unwrap_or(u64::MAX);
         Duration::from_micros(rng.random_range(nominal / 2..=nominal))
     }
 
-    /// The same for what many clients have lost in the same moment.
-    fn pause_of_many(&self, repetition: u32, rng: &mut ChaCha8Rng) -> Duration {
-        self.pause(repetition, rng).max(RETURN_WITHIN.mul_f64(rng.random()))
+    /// Returns a retry delay with extra jitter, for a failure that many clients see at the same time.
+    fn reconnect_delay(&self, retry: u32, rng: &mut ChaCha8Rng) -> Duration {
+        self.delay(retry, rng).max(RECONNECT_JITTER.mul_f64(rng.random()))
     }
 }
 
 #[derive(Debug)]
-struct Broker {
+struct BrokerState {
     address: String,
-    /// Where the cluster says that it is, if the user says something else.
-    known_at: Option<String>,
-    /// Somebody has answered at `address`.
-    answers: bool,
-    /// The user named it, with this address.
+    /// The address that the cluster advertises, if it differs from the configured one.
+    advertised_address: Option<String>,
+    /// Whether a handshake at `address` has ever succeeded.
+    address_works: bool,
+    /// Whether the broker and its address come from the client's configuration.
     configured: bool,
-    /// It belongs to the cluster, as far as the others have said.
+    /// Whether the broker is in the latest known membership.
     is_member: bool,
-    /// Connections that were not made or broke since it last did what it was asked.
+    /// Number of failed or broken connections since the broker's last successful response.
     failures: u32,
-    /// Connections that were not made since the last one that was.
-    unreached: u32,
-    link: Link,
-    /// It was left without a word, and has not said one since.
-    silent: bool,
+    /// Number of failed connection attempts since the last successful one.
+    failed_connects: u32,
+    link: LinkState,
+    /// Whether the client switched away from the broker without a response, and has received nothing from it since.
+    unresponsive: bool,
 }
 
-impl Broker {
-    /// One that was never dialled.
+impl BrokerState {
+    /// Creates the state of a broker that has not been dialled yet.
     fn new(address: &str, configured: bool) -> Self {
-        let link = Link::Down { not_before: Time(0) };
-        let (address, known_at) = (address.to_owned(), None);
-        let (answers, is_member, silent) = (false, true, false);
-        Self { address, known_at, answers, configured, is_member, failures: 0, unreached: 0, link, silent }
+        let link = LinkState::Down { retry_at: MonotonicInstant(0) };
+        let (address, advertised_address) = (address.to_owned(), None);
+        let (address_works, is_member, unresponsive) = (false, true, false);
+        Self {
+            address,
+            advertised_address,
+            address_works,
+            configured,
+            is_member,
+            failures: 0,
+            failed_connects: 0,
+            link,
+            unresponsive,
+        }
     }
 
-    /// Where to try: if the user's address has never led anywhere, at the cluster's own every other time.
+    /// Returns the address to dial. If the configured address has never worked, it alternates with the advertised one.
     fn next_address(&self) -> &str {
-        let other = self.known_at.as_ref().filter(|_| !self.answers && self.unreached % 2 == 1);
+        let other =
+            self.advertised_address.as_ref().filter(|_| !self.address_works && self.failed_connects % 2 == 1);
         other.unwrap_or(&self.address)
     }
 
-    /// When it is to be tried again, if it is down and nobody needs it.
-    fn stands_by_from(&self) -> Option<Time> {
+    /// Returns when to retry a standby connection, or `None` if the broker is connected or being dialled.
+    fn standby_retry_at(&self) -> Option<MonotonicInstant> {
         match self.link {
-            Link::Down { .. } if !self.is_member => Some(Time::NEVER),
-            Link::Down { not_before } if self.unreached >= STAND_BY_TRIES => {
-                Some(not_before.after(STAND_BY_PAUSE))
+            LinkState::Down { .. } if !self.is_member => Some(MonotonicInstant::NEVER),
+            LinkState::Down { retry_at: not_before } if self.failed_connects >= STANDBY_FAST_RETRIES => {
+                Some(not_before.after(STANDBY_SLOW_INTERVAL))
             }
-            Link::Down { not_before } => Some(not_before),
-            Link::Connecting { .. } | Link::Up => None,
+            LinkState::Down { retry_at: not_before } => Some(not_before),
+            LinkState::Connecting { .. } | LinkState::Up => None,
         }
     }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Link {
+enum LinkState {
     Down {
-        not_before: Time,
+        retry_at: MonotonicInstant,
     },
-    /// Counts as failed at `until`; another broker is tried from [`HEDGE`] after `since` on.
+    /// The attempt times out at `deadline`. Another broker is tried in parallel [`HEDGE_DELAY`] after `started_at`.
     Connecting {
-        since: Time,
-        until: Time,
+        started_at: MonotonicInstant,
+        deadline: MonotonicInstant,
     },
     Up,
 }
 
-/// Invariants: the target is one of the brokers; there is at least one broker.
+/// The connection state of all brokers, and the current target.
+///
+/// Invariants: the target is one of the brokers, and there is at least one broker.
 #[derive(Debug)]
-pub(super) struct Routing {
-    brokers: BTreeMap<BrokerId, Broker>,
+pub(super) struct BrokerRouter {
+    brokers: BTreeMap<BrokerId, BrokerState>,
     target: BrokerId,
-    turn: u64,
+    generation: u64,
     confirmed: bool,
-    suspect: Option<(BrokerId, Time)>,
-    /// Turns since a target last did what it was asked, or somebody said whom to ask.
-    unlucky: u32,
-    /// How many of them were made because an answer took too long.
-    slow: u32,
-    /// The highest term of which somebody said who leads it.
+    suspect: Option<(BrokerId, MonotonicInstant)>,
+    /// Number of switches since the last success or leader notification.
+    failed_switches: u32,
+    /// Number of those switches that a timeout caused.
+    timeouts: u32,
+    /// The highest term of a leader notification.
     term: u64,
-    /// From when on connections to all brokers are kept. None before the first success.
-    stand_by_from: Option<Time>,
-    /// How long answers take of late: a moving average.
-    usual: Duration,
-    not_before: Time,
-    backoff: Backoff,
+    /// The time from which standby connections are kept. `None` before the first success.
+    standby_from: Option<MonotonicInstant>,
+    /// The moving average of the response latency.
+    average_latency: Duration,
+    backoff_until: MonotonicInstant,
+    backoff: ExponentialBackoff,
     connect_timeout: Duration,
-    /// Spreads clients over the brokers that answer questions.
-    lot: usize,
+    /// A random number that spreads the reads of different clients over the brokers.
+    spread_seed: usize,
     rng: ChaCha8Rng,
 }
 
-impl Routing {
-    /// Routing among `members`, of which there is at least one; begins with one of them by lot.
+impl BrokerRouter {
+    /// Creates the router for at least one member, and picks a random first target.
     pub(super) fn new(
         members: &[Member],
-        backoff: Backoff,
+        backoff: ExponentialBackoff,
         connect_timeout: Duration,
         mut rng: ChaCha8Rng,
     ) -> Self {
         assert!(!members.is_empty(), "a client needs at least one broker to begin with");
         let target = members[rng.random_range(0..members.len())].id;
-        let brokers = members.iter().map(|member| (member.id, Broker::new(&member.address, true))).collect();
+        let brokers =
+            members.iter().map(|member| (member.id, BrokerState::new(&member.address, true))).collect();
         Self {
             brokers,
             target,
-            turn: 1,
+            generation: 1,
             confirmed: false,
             suspect: None,
-            unlucky: 0,
-            slow: 0,
+            failed_switches: 0,
+            timeouts: 0,
             term: 0,
-            stand_by_from: None,
-            usual: Duration::ZERO,
-            not_before: Time(0),
+            standby_from: None,
+            average_latency: Duration::ZERO,
+            backoff_until: MonotonicInstant(0),
             backoff,
             connect_timeout,
-            lot: rng.random::<u16>().into(),
+            spread_seed: rng.random::<u16>().into(),
             rng,
         }
     }
 
-    /// Where to send now, if anywhere. Asks for the connection if it is missing.
-    pub(super) fn route(&mut self, now: Time, out: &mut impl Extend<Transmit>) -> Option<Route> {
-        if now < self.not_before {
+    /// Returns the route to the target if it is usable now. Requests a connection if there is none.
+    pub(super) fn route(&mut self, now: MonotonicInstant, out: &mut impl Extend<IoAction>) -> Option<Route> {
+        if now < self.backoff_until {
             return None;
         }
-        self.link(now, self.target, out).then_some(Route { broker: self.target, turn: self.turn })
+        self.ensure_connected(now, self.target, out)
+            .then_some(Route { broker: self.target, generation: self.generation })
     }
 
-    /// Whether there is a connection to this broker. Asks for one if it is missing.
-    pub(super) fn link(&mut self, now: Time, id: BrokerId, out: &mut impl Extend<Transmit>) -> bool {
+    /// Returns whether the broker is connected. Requests a connection if there is none.
+    pub(super) fn ensure_connected(
+        &mut self,
+        now: MonotonicInstant,
+        id: BrokerId,
+        out: &mut impl Extend<IoAction>,
+    ) -> bool {
         let Some(broker) = self.brokers.get_mut(&id) else { return false };
-        if let Link::Down { not_before } = broker.link
+        if let LinkState::Down { retry_at: not_before } = broker.link
             && not_before <= now
         {
-            let times = if self.stand_by_from.is_none() { NEWCOMER_PATIENCE } else { 1 };
-            broker.link = Link::Connecting { since: now, until: now.after(self.connect_timeout * times) };
-            out.extend([Transmit::Connect { broker: id, address: broker.next_address().to_owned() }]);
+            let times = if self.standby_from.is_none() { COLD_START_TIMEOUT_FACTOR } else { 1 };
+            broker.link =
+                LinkState::Connecting { started_at: now, deadline: now.after(self.connect_timeout * times) };
+            out.extend([IoAction::Connect { broker: id, address: broker.next_address().to_owned() }]);
         }
-        broker.link == Link::Up
+        broker.link == LinkState::Up
     }
 
-    /// Asks for connections to the other brokers too, if this client is at work.
-    pub(super) fn stand_by(&mut self, now: Time, out: &mut impl Extend<Transmit>) {
-        if self.confirmed && self.stand_by_from.is_none() {
-            self.stand_by_from = Some(now.after(STAND_BY_AFTER.max(self.usual * PATIENCE)));
+    /// Requests standby connections to the other brokers, once the client has been active for a while.
+    pub(super) fn connect_standbys(&mut self, now: MonotonicInstant, out: &mut impl Extend<IoAction>) {
+        if self.confirmed && self.standby_from.is_none() {
+            self.standby_from =
+                Some(now.after(STANDBY_DELAY.max(self.average_latency * TIMEOUT_LATENCY_FACTOR)));
         }
-        if self.stands_by(now) {
-            let due = |broker: &Broker| broker.stands_by_from().is_none_or(|from| from <= now);
+        if self.keeps_standbys(now) {
+            let due = |broker: &BrokerState| broker.standby_retry_at().is_none_or(|from| from <= now);
             let due: Vec<_> =
                 self.brokers.iter().filter(|(_, broker)| due(broker)).map(|(id, _)| *id).collect();
             for id in due {
-                self.link(now, id, out);
+                self.ensure_connected(now, id, out);
             }
         }
     }
 
-    fn stands_by(&self, now: Time) -> bool {
-        self.stand_by_from.is_some_and(|from| from <= now)
+    fn keeps_standbys(&self, now: MonotonicInstant) -> bool {
+        self.standby_from.is_some_and(|from| from <= now)
     }
 
     /// Whether this broker is known.
@@ -257,160 +279,164 @@ impl Routing {
         self.brokers.contains_key(&id)
     }
 
-    /// Everybody, in the order of their ids.
+    /// Returns all known brokers, ordered by id.
     pub(super) fn members(&self) -> impl Iterator<Item = Member> {
         self.brokers.iter().map(|(id, broker)| Member { id: *id, address: broker.address.clone() })
     }
 
-    /// A connected broker for a question that any of them can answer: rather one that does not lead, which has less to
-    /// do, and always the same one as long as `others`, the number of those that were asked in vain, is.
-    pub(super) fn anybody(&self, others: usize) -> Option<BrokerId> {
-        let connected = self.brokers.iter().filter(|(_, broker)| broker.link == Link::Up);
-        let (mut free, leading): (Vec<_>, Vec<_>) =
+    /// Picks a connected broker for a read that any broker can serve. Prefers a follower, which has less load. The
+    /// client sticks to one broker, and moves to the next with each of the read's `failed_attempts`.
+    pub(super) fn pick_read_broker(&self, failed_attempts: usize) -> Option<BrokerId> {
+        let connected = self.brokers.iter().filter(|(_, broker)| broker.link == LinkState::Up);
+        let (mut followers, leading): (Vec<_>, Vec<_>) =
             connected.map(|(id, _)| *id).partition(|id| !self.confirmed || *id != self.target);
-        if let Some(first) = self.lot.checked_rem(free.len()) {
-            free.rotate_left(first);
+        if let Some(first) = self.spread_seed.checked_rem(followers.len()) {
+            followers.rotate_left(first);
         }
-        free.extend(leading);
-        free.get(others.checked_rem(free.len())?).copied()
+        followers.extend(leading);
+        followers.get(failed_attempts.checked_rem(followers.len())?).copied()
     }
 
-    /// The number of the present turn.
+    /// Returns the current routing generation.
     #[cfg(test)]
-    pub(super) fn turn(&self) -> u64 {
-        self.turn
+    pub(super) fn generation(&self) -> u64 {
+        self.generation
     }
 
-    /// A broker answered a hello. True if that was waited for.
-    pub(super) fn connected(
+    /// Handles a completed handshake. Returns false if no connection to the broker was pending.
+    pub(super) fn on_connected(
         &mut self,
-        now: Time,
+        now: MonotonicInstant,
         id: BrokerId,
         members: &[Member],
         leader: Option<BrokerId>,
     ) -> bool {
         let Some(broker) = self.brokers.get_mut(&id) else { return false };
-        let Link::Connecting { since, .. } = broker.link else { return false };
-        broker.answers |= broker.next_address() == broker.address;
-        (broker.link, broker.unreached) = (Link::Up, 0);
-        if self.stand_by_from.is_none() && since.until(now) > HEDGE {
-            self.usual = since.until(now) / PATIENCE;
+        let LinkState::Connecting { started_at: since, .. } = broker.link else { return false };
+        broker.address_works |= broker.next_address() == broker.address;
+        (broker.link, broker.failed_connects) = (LinkState::Up, 0);
+        if self.standby_from.is_none() && since.until(now) > HEDGE_DELAY {
+            self.average_latency = since.until(now) / TIMEOUT_LATENCY_FACTOR;
         }
-        self.learn(members);
-        self.heard(id);
+        self.update_members(members);
+        self.mark_alive(id);
         if id == self.target {
-            match leader.filter(|leader| self.is_good_hint(now, *leader)) {
-                Some(leader) => self.turn_to(now, leader),
+            match leader.filter(|leader| self.is_usable_leader_hint(now, *leader)) {
+                Some(leader) => self.switch_to(now, leader),
                 None => {
-                    self.turn += 1;
+                    self.generation += 1;
                     self.confirmed = leader == Some(id);
                 }
             }
         } else if leader == Some(id) && !self.is_up(self.target) {
-            self.be_lucky();
-            self.turn_to(now, id);
+            self.reset_backoff();
+            self.switch_to(now, id);
             self.confirmed = true;
         }
         true
     }
 
     fn is_up(&self, id: BrokerId) -> bool {
-        self.brokers.get(&id).is_some_and(|broker| broker.link == Link::Up)
+        self.brokers.get(&id).is_some_and(|broker| broker.link == LinkState::Up)
     }
 
-    fn is_good_hint(&self, now: Time, leader: BrokerId) -> bool {
+    fn is_usable_leader_hint(&self, now: MonotonicInstant, leader: BrokerId) -> bool {
         leader != self.target && self.knows(leader) && !self.is_suspect(now, leader)
     }
 
-    fn is_suspect(&self, now: Time, id: BrokerId) -> bool {
+    fn is_suspect(&self, now: MonotonicInstant, id: BrokerId) -> bool {
         self.suspect.is_some_and(|(suspect, until)| suspect == id && now < until)
     }
 
-    /// A sign of life.
-    pub(super) fn heard(&mut self, id: BrokerId) {
+    /// Records that a message arrived from the broker.
+    pub(super) fn mark_alive(&mut self, id: BrokerId) {
         self.suspect.take_if(|(suspect, _)| *suspect == id);
         if let Some(broker) = self.brokers.get_mut(&id) {
-            broker.silent = false;
+            broker.unresponsive = false;
         }
     }
 
-    /// The broker that is known to lead, and is connected.
+    /// Returns the confirmed leader, if it is connected.
     pub(super) fn leader(&self) -> Option<BrokerId> {
         (self.confirmed && self.is_up(self.target)).then_some(self.target)
     }
 
-    /// Whether the target is known to lead.
+    /// Returns whether the target is confirmed as the leader.
     pub(super) fn is_confirmed(&self) -> bool {
         self.confirmed
     }
 
-    /// What was sent on turn `turn` was answered as only a leader does.
-    pub(super) fn confirm(&mut self, turn: u64) {
-        self.confirmed |= turn == self.turn;
+    /// Confirms the target, because a request of generation `generation` got a response that only a leader sends.
+    pub(super) fn confirm(&mut self, generation: u64) {
+        self.confirmed |= generation == self.generation;
     }
 
-    /// Takes the members as a broker knows them. The address that the user gave for one comes first: the cluster's
-    /// own may lead nowhere from here, as behind a port mapping or a tunnel.
-    pub(super) fn learn(&mut self, members: &[Member]) {
+    /// Updates the membership from a broker's list. A configured address takes precedence, because the advertised one
+    /// may be unreachable behind a port mapping or a tunnel.
+    pub(super) fn update_members(&mut self, members: &[Member]) {
         if members.is_empty() {
             return;
         }
         for Member { id, address } in members {
-            let broker = self.brokers.entry(*id).or_insert_with(|| Broker::new(address, false));
+            let broker = self.brokers.entry(*id).or_insert_with(|| BrokerState::new(address, false));
             match broker.configured {
-                true => broker.known_at = (*address != broker.address).then(|| address.clone()),
+                true => broker.advertised_address = (*address != broker.address).then(|| address.clone()),
                 false => broker.address.clone_from(address),
             }
         }
         let target = self.target;
         self.brokers.retain(|id, broker| {
             broker.is_member = members.iter().any(|member| member.id == *id);
-            let gone = matches!(broker.link, Link::Down { .. }) && *id != target;
+            let gone = matches!(broker.link, LinkState::Down { .. }) && *id != target;
             broker.configured || !gone || broker.is_member
         });
     }
 
-    /// A connection broke, or was not made.
-    pub(super) fn disconnected(&mut self, now: Time, id: BrokerId) {
+    /// Handles a broken connection or a failed connection attempt.
+    pub(super) fn on_disconnected(&mut self, now: MonotonicInstant, id: BrokerId) {
         let Some(broker) = self.brokers.get_mut(&id) else { return };
         let pause = match broker.link {
-            Link::Down { .. } => return,
-            // Where nobody listens, a try fails at once, and costs nothing.
-            Link::Connecting { since, .. } if self.stand_by_from.is_none() && since.until(now) > HEDGE => {
-                Backoff { min: self.backoff.max, max: NEWCOMER_PAUSE_MAX }
-                    .pause(broker.unreached, &mut self.rng)
+            LinkState::Down { .. } => return,
+            // During cold start, a slow failure suggests an overloaded broker, so back off for longer. If nothing
+            // listens, the attempt fails immediately and the normal backoff applies.
+            LinkState::Connecting { started_at: since, .. }
+                if self.standby_from.is_none() && since.until(now) > HEDGE_DELAY =>
+            {
+                ExponentialBackoff { min: self.backoff.max, max: COLD_START_BACKOFF_MAX }
+                    .delay(broker.failed_connects, &mut self.rng)
             }
-            Link::Up => self.backoff.pause_of_many(broker.failures, &mut self.rng),
-            Link::Connecting { .. } => self.backoff.pause(broker.failures, &mut self.rng),
+            LinkState::Up => self.backoff.reconnect_delay(broker.failures, &mut self.rng),
+            LinkState::Connecting { .. } => self.backoff.delay(broker.failures, &mut self.rng),
         };
         broker.failures = broker.failures.saturating_add(1);
-        broker.unreached = broker.unreached.saturating_add(u32::from(broker.link != Link::Up));
-        broker.link = Link::Down { not_before: now.after(pause) };
+        broker.failed_connects =
+            broker.failed_connects.saturating_add(u32::from(broker.link != LinkState::Up));
+        broker.link = LinkState::Down { retry_at: now.after(pause) };
         if id == self.target {
             let next = self.next_candidate(now);
-            self.turn_to(now, next);
+            self.switch_to(now, next);
         }
     }
 
-    /// Who did not come up in time; they count as disconnected from now on. A target that is merely slow to come up is
-    /// left for another one.
-    pub(super) fn overdue(&mut self, now: Time) -> Vec<BrokerId> {
-        let slow = |broker: &Broker| matches!(broker.link, Link::Connecting { since, .. } if since.after(HEDGE) <= now);
+    /// Returns the brokers whose connection attempts have timed out, and marks them as disconnected. Also switches away
+    /// from a target that is slow to connect.
+    pub(super) fn expire_connects(&mut self, now: MonotonicInstant) -> Vec<BrokerId> {
+        let slow = |broker: &BrokerState| matches!(broker.link, LinkState::Connecting { started_at: since, .. } if since.after(HEDGE_DELAY) <= now);
         if self.brokers.get(&self.target).is_some_and(slow) {
             let next = self.next_candidate(now);
-            self.turn_to(now, next);
+            self.switch_to(now, next);
         }
-        let overdue = |broker: &Broker| matches!(broker.link, Link::Connecting { until, .. } if until <= now);
+        let overdue = |broker: &BrokerState| matches!(broker.link, LinkState::Connecting { deadline: until, .. } if until <= now);
         let late: Vec<_> =
             self.brokers.iter().filter(|(_, broker)| overdue(broker)).map(|(id, _)| *id).collect();
-        late.iter().for_each(|id| self.disconnected(now, *id));
+        late.iter().for_each(|id| self.on_disconnected(now, *id));
         late
     }
 
-    /// A broker did what it was asked.
-    pub(super) fn succeeded(&mut self, id: BrokerId) {
+    /// Records a successful response from a broker.
+    pub(super) fn record_success(&mut self, id: BrokerId) {
         if id == self.target {
-            self.be_lucky();
+            self.reset_backoff();
             self.confirmed = true;
         }
         if let Some(broker) = self.brokers.get_mut(&id) {
@@ -418,127 +444,134 @@ impl Routing {
         }
     }
 
-    /// What was sent on turn `turn` was not done there; perhaps the broker said who would. Only the first such news
-    /// of a turn counts: the others say the same.
-    pub(super) fn turn_away(&mut self, now: Time, turn: u64, leader: Option<BrokerId>) {
-        if turn != self.turn {
+    /// Switches to another broker after a request of generation `generation` was not served. Follows the `leader` hint
+    /// if it is usable. Only the first such report of a generation counts.
+    pub(super) fn redirect(&mut self, now: MonotonicInstant, generation: u64, leader: Option<BrokerId>) {
+        if generation != self.generation {
             return;
         }
-        let named = leader.filter(|leader| self.is_good_hint(now, *leader));
+        let named = leader.filter(|leader| self.is_usable_leader_hint(now, *leader));
         let next = named.unwrap_or_else(|| self.next_candidate(now));
-        self.turn_to(now, next);
+        self.switch_to(now, next);
     }
 
-    fn be_lucky(&mut self) {
-        (self.unlucky, self.slow) = (0, 0);
+    fn reset_backoff(&mut self) {
+        (self.failed_switches, self.timeouts) = (0, 0);
     }
 
-    /// A broker says unasked who leads. Who was elected is alive, so it is dialled at once, also in place of a try that
-    /// was begun while it was not: QUIC's pauses between two packets double. True if there is a connection to it that
-    /// may belong to a process that is gone: the caller gives it up.
+    /// Handles a notification from broker `reporter` that there is a new leader. The leader is dialled immediately,
+    /// replacing any pending connection attempt, which may be deep in QUIC's backoff. Returns true if the existing
+    /// connection to the leader may be half-open. The caller must then close it.
     #[must_use]
-    pub(super) fn told(
+    pub(super) fn on_leader_changed(
         &mut self,
-        now: Time,
-        by: BrokerId,
+        now: MonotonicInstant,
+        reporter: BrokerId,
         LeaderChanged { term, leader }: LeaderChanged,
     ) -> bool {
         let Some(broker) = self.brokers.get_mut(&leader).filter(|_| term > self.term) else { return false };
-        let is_stale = broker.link == Link::Up && broker.silent;
-        if broker.link != Link::Up || is_stale {
-            broker.link = Link::Down { not_before: now };
+        let is_stale = broker.link == LinkState::Up && broker.unresponsive;
+        if broker.link != LinkState::Up || is_stale {
+            broker.link = LinkState::Down { retry_at: now };
         }
         self.term = term;
-        self.heard(leader);
-        self.be_lucky();
-        if leader != self.target && by != self.target {
-            self.leave_silent();
+        self.mark_alive(leader);
+        self.reset_backoff();
+        if leader != self.target && reporter != self.target {
+            self.mark_target_unresponsive();
         }
         if leader != self.target || !self.confirmed || is_stale {
-            self.turn_to(now, leader);
+            self.switch_to(now, leader);
             self.confirmed = true;
         }
         is_stale
     }
 
-    /// What was sent on turn `turn` has no answer yet, and it should.
-    pub(super) fn too_slow(&mut self, now: Time, turn: u64) {
-        if turn == self.turn {
-            self.slow = self.slow.saturating_add(1);
-            self.suspect = Some((self.target, now.after(SUSPICION)));
-            self.leave_silent();
-            self.turn_away(now, turn, None);
+    /// Handles the timeout of a request that was sent in generation `generation`.
+    pub(super) fn on_timeout(&mut self, now: MonotonicInstant, generation: u64) {
+        if generation == self.generation {
+            self.timeouts = self.timeouts.saturating_add(1);
+            self.suspect = Some((self.target, now.after(SUSPECT_DURATION)));
+            self.mark_target_unresponsive();
+            self.redirect(now, generation, None);
         }
     }
 
-    /// The target is left, and not because of a word of its own.
-    fn leave_silent(&mut self) {
+    /// Marks the target as unresponsive, because the client is switching away without having had a response from it.
+    fn mark_target_unresponsive(&mut self) {
         if let Some(left) = self.brokers.get_mut(&self.target) {
-            left.silent = true;
+            left.unresponsive = true;
         }
     }
 
-    /// An answer took this long.
-    pub(super) fn took(&mut self, sample: Duration) {
-        self.usual = (self.usual * 7 + sample) / 8;
+    /// Adds a sample to the average latency.
+    pub(super) fn record_latency(&mut self, sample: Duration) {
+        self.average_latency = (self.average_latency * 7 + sample) / 8;
     }
 
-    /// How long an answer may take: at least `least`, more where answers usually take long, and more with each one that
-    /// took too long.
-    pub(super) fn patience(&self, least: Duration) -> Duration {
-        least.max(self.usual * PATIENCE).saturating_mul(1 << self.slow.min(3))
+    /// Returns the timeout of an attempt. It is at least `min`, and grows with the average latency and with each
+    /// consecutive timeout.
+    pub(super) fn attempt_timeout(&self, min: Duration) -> Duration {
+        min.max(self.average_latency * TIMEOUT_LATENCY_FACTOR).saturating_mul(1 << self.timeouts.min(3))
     }
 
-    /// The next broker in a circle, rather one that is connected or may be tried now.
-    fn next_candidate(&self, now: Time) -> BrokerId {
+    /// Returns the next broker in round-robin order, preferring one that is connected or may be dialled now.
+    fn next_candidate(&self, now: MonotonicInstant) -> BrokerId {
         let after = self.brokers.range((std::ops::Bound::Excluded(self.target), std::ops::Bound::Unbounded));
-        let circle: Vec<_> = after.chain(self.brokers.range(..=self.target)).collect();
-        let usable = |(id, broker): &&(&BrokerId, &Broker)| match broker.link {
+        let ring: Vec<_> = after.chain(self.brokers.range(..=self.target)).collect();
+        let usable = |(id, broker): &&(&BrokerId, &BrokerState)| match broker.link {
             _ if self.is_suspect(now, **id) => false,
-            Link::Up => true,
-            Link::Connecting { .. } => false,
-            Link::Down { not_before } => not_before <= now,
+            LinkState::Up => true,
+            LinkState::Connecting { .. } => false,
+            LinkState::Down { retry_at: not_before } => not_before <= now,
         };
-        let best = circle.iter().find(usable).or(circle.first());
+        let best = ring.iter().find(usable).or(ring.first());
         best.map_or(self.target, |(id, _)| **id)
     }
 
-    fn turn_to(&mut self, now: Time, target: BrokerId) {
+    fn switch_to(&mut self, now: MonotonicInstant, target: BrokerId) {
         self.target = target;
-        self.turn += 1;
+        self.generation += 1;
         self.confirmed = false;
-        self.not_before = match self.unlucky.checked_sub(FREE_TURNS) {
-            Some(repetition) => now.after(self.backoff.pause(repetition, &mut self.rng)),
+        self.backoff_until = match self.failed_switches.checked_sub(SWITCHES_WITHOUT_BACKOFF) {
+            Some(retry) => now.after(self.backoff.delay(retry, &mut self.rng)),
             None => now,
         };
-        self.unlucky = self.unlucky.saturating_add(1);
+        self.failed_switches = self.failed_switches.saturating_add(1);
     }
 
-    /// A pause for a request that is refused for now.
-    pub(super) fn pause(&mut self, repetition: u32) -> Duration {
-        self.backoff.pause(repetition, &mut self.rng)
+    /// Returns the backoff for a request that was rejected temporarily.
+    pub(super) fn retry_delay(&mut self, retry: u32) -> Duration {
+        self.backoff.delay(retry, &mut self.rng)
     }
 
-    /// A pause for a subscription whose stream is over.
-    pub(super) fn pause_of_many(&mut self, repetition: u32) -> Duration {
-        self.backoff.pause_of_many(repetition, &mut self.rng)
+    /// Returns the backoff for a subscription whose stream has ended.
+    pub(super) fn reconnect_delay(&mut self, retry: u32) -> Duration {
+        self.backoff.reconnect_delay(retry, &mut self.rng)
     }
 
-    /// When to look at it again. `wanted` are the brokers besides the target that are waited for.
-    pub(super) fn wake(&self, now: Time, wanted: &[BrokerId]) -> Time {
-        let stands_by = self.stands_by(now);
-        let later = |at: Time| if at > now { at } else { Time::NEVER };
-        let link = |(id, broker): (&BrokerId, &Broker)| match broker.link {
-            Link::Connecting { since, until } if *id == self.target && since.after(HEDGE) > now => {
-                since.after(HEDGE).min(until)
+    /// Returns the time of the router's next timer. `wanted` are the brokers, besides the target, that calls are
+    /// waiting for.
+    pub(super) fn next_wake(&self, now: MonotonicInstant, wanted: &[BrokerId]) -> MonotonicInstant {
+        let keeps_standbys = self.keeps_standbys(now);
+        let later = |at: MonotonicInstant| if at > now { at } else { MonotonicInstant::NEVER };
+        let link = |(id, broker): (&BrokerId, &BrokerState)| match broker.link {
+            LinkState::Connecting { started_at: since, deadline: until }
+                if *id == self.target && since.after(HEDGE_DELAY) > now =>
+            {
+                since.after(HEDGE_DELAY).min(until)
             }
-            Link::Connecting { until, .. } => until,
-            Link::Down { not_before } if *id == self.target || wanted.contains(id) => later(not_before),
-            Link::Down { .. } if stands_by => broker.stands_by_from().map_or(Time::NEVER, later),
-            Link::Down { .. } | Link::Up => Time::NEVER,
+            LinkState::Connecting { deadline: until, .. } => until,
+            LinkState::Down { retry_at: not_before } if *id == self.target || wanted.contains(id) => {
+                later(not_before)
+            }
+            LinkState::Down { .. } if keeps_standbys => {
+                broker.standby_retry_at().map_or(MonotonicInstant::NEVER, later)
+            }
+            LinkState::Down { .. } | LinkState::Up => MonotonicInstant::NEVER,
         };
         let links = self.brokers.iter().map(link);
-        let own = [self.not_before, self.stand_by_from.unwrap_or(Time::NEVER)].map(later);
-        links.chain(own).min().unwrap_or(Time::NEVER)
+        let own = [self.backoff_until, self.standby_from.unwrap_or(MonotonicInstant::NEVER)].map(later);
+        links.chain(own).min().unwrap_or(MonotonicInstant::NEVER)
     }
 }

@@ -1,4 +1,4 @@
 //! The state of cron schedules, as `sequor cron`, `check`, `top` and the web UI show it.
 
-pub mod outcome;
-pub mod pending;
+pub mod pending_runs;
+pub mod run_outcome;

@@ -1,11 +1,11 @@
-//! What is printed: stdout, stderr and the log, and words and tables for people.
+//! Terminal output: stdout, stderr, logging, tables and human-readable formatting.
 
+pub mod buffered_stdout;
+pub mod cluster_wait_notice;
+pub mod humanize;
 pub mod logging;
-pub mod outlet;
-pub mod output;
-pub mod shell;
+pub mod output_queue;
+pub mod sanitize;
+pub mod shell_quoting;
 pub mod stderr;
 pub mod table;
-pub mod visible;
-pub mod waiting;
-pub mod words;

@@ -1,5 +1,5 @@
-//! Standard error: lines for people, the log, progress bars and panics. All of it passes the queue of `outlet.rs`, so
-//! nothing here waits for a reader.
+//! Stderr: messages, logs, progress bars and panics. Everything goes through the queue in `output_queue.rs`, so nothing
+//! here blocks on a reader.
 
 use std::{
     backtrace::{Backtrace, BacktraceStatus},
@@ -15,54 +15,54 @@ use indicatif::{ProgressBar, ProgressDrawTarget, TermLike};
 use rustix::termios::tcgetwinsize;
 
 use crate::{
-    exit::{Exit, Failure},
+    exit_codes::{CliError, CliExitCode},
     terminal::{
-        outlet::{self, Stream},
-        visible::visible_lines,
+        output_queue::{self, StdStream},
+        sanitize::sanitize_lines,
     },
 };
 
-/// How often a bar is drawn at most. Times a second.
-const DRAWN_HZ: u8 = 20;
-/// Width of a terminal that does not tell it. Columns.
-const COLUMNS: u16 = 80;
+/// Maximum number of times per second that a progress bar is redrawn.
+const REDRAW_HZ: u8 = 20;
+/// Width in columns of a terminal that does not report its size.
+const DEFAULT_COLUMNS: u16 = 80;
 
-/// Writes a line.
+/// Writes a line to stderr.
 pub fn line(text: &str) {
     write(format!("{text}\n"));
 }
 
-/// Writes bytes as they are.
+/// Writes bytes to stderr unchanged.
 pub fn write(bytes: impl AsRef<[u8]>) {
-    Stream::Err.push(bytes.as_ref());
+    StdStream::Err.push(bytes.as_ref());
 }
 
-impl Failure {
-    /// Tells the user on stderr, in which nothing of others commands the terminal: one line for the error and one for
-    /// each cause, and gives the code to end with.
+impl CliError {
+    /// Prints the failure on stderr with control characters escaped: one line for the error, and one for each cause.
+    /// Returns the exit code.
     pub fn report(self, program: &str) -> ExitCode {
         let (exit, text, causes) = match self {
-            Self::ReaderGone => return Exit::Ok.into(),
+            Self::BrokenPipe => return CliExitCode::Ok.into(),
             Self::Code(code) => return code.into(),
-            Self::Told { exit, text, causes } => (exit, text, causes),
+            Self::Message { exit, text, causes } => (exit, text, causes),
         };
-        let mut said = format!("{program}: {text}\n");
-        causes.iter().for_each(|cause| said += &format!("  because: {cause}\n"));
-        Stream::Err.push_last(visible_lines(&said).as_bytes());
+        let mut message = format!("{program}: {text}\n");
+        causes.iter().for_each(|cause| message += &format!("  because: {cause}\n"));
+        StdStream::Err.push_last(sanitize_lines(&message).as_bytes());
         exit.into()
     }
 }
 
-/// Whether it is a terminal that knows colours and can move its cursor.
-pub(crate) fn is_screen() -> bool {
+/// Returns whether stderr is a terminal that supports colors and cursor movement.
+pub(crate) fn is_ansi_terminal() -> bool {
     io::stderr().is_terminal() && env::var_os("TERM").is_none_or(|term| term != "dumb")
 }
 
-/// Stderr for the log, which hands over each line in one piece.
+/// The writer for log lines, each of which arrives in a single write.
 #[derive(Debug)]
-pub struct Log;
+pub struct LogWriter;
 
-impl io::Write for Log {
+impl io::Write for LogWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         write(bytes);
         Ok(bytes.len())
@@ -73,46 +73,46 @@ impl io::Write for Log {
     }
 }
 
-/// A progress bar of this length on a terminal; elsewhere nothing.
+/// Returns a progress bar of this length, which is hidden unless stderr is a terminal.
 pub fn bar(length: Option<u64>) -> ProgressBar {
-    let target = match is_screen() {
-        true => ProgressDrawTarget::term_like_with_hz(Box::<Screen>::default(), DRAWN_HZ),
+    let target = match is_ansi_terminal() {
+        true => ProgressDrawTarget::term_like_with_hz(Box::<FrameBuffer>::default(), REDRAW_HZ),
         false => ProgressDrawTarget::hidden(),
     };
     ProgressBar::with_draw_target(length, target)
 }
 
-/// Collects one picture of a bar, so that the queue takes it or drops it as a whole.
+/// Buffers one frame of a progress bar, so that the queue accepts or drops it as a whole.
 #[derive(Debug, Default)]
-struct Screen(Mutex<String>);
+struct FrameBuffer(Mutex<String>);
 
-impl Screen {
-    /// Moves the cursor in the direction that terminals know by this letter.
-    fn step(&self, count: usize, direction: char) -> io::Result<()> {
+impl FrameBuffer {
+    /// Moves the cursor. `direction` is the final letter of the ANSI escape sequence.
+    fn move_cursor(&self, count: usize, direction: char) -> io::Result<()> {
         if count == 0 { Ok(()) } else { self.write_str(&format!("\u{1b}[{count}{direction}")) }
     }
 }
 
-impl TermLike for Screen {
+impl TermLike for FrameBuffer {
     fn width(&self) -> u16 {
         let size = tcgetwinsize(io::stderr()).ok();
-        size.map(|size| size.ws_col).filter(|columns| *columns > 0).unwrap_or(COLUMNS)
+        size.map(|size| size.ws_col).filter(|columns| *columns > 0).unwrap_or(DEFAULT_COLUMNS)
     }
 
     fn move_cursor_up(&self, count: usize) -> io::Result<()> {
-        self.step(count, 'A')
+        self.move_cursor(count, 'A')
     }
 
     fn move_cursor_down(&self, count: usize) -> io::Result<()> {
-        self.step(count, 'B')
+        self.move_cursor(count, 'B')
     }
 
     fn move_cursor_right(&self, count: usize) -> io::Result<()> {
-        self.step(count, 'C')
+        self.move_cursor(count, 'C')
     }
 
     fn move_cursor_left(&self, count: usize) -> io::Result<()> {
-        self.step(count, 'D')
+        self.move_cursor(count, 'D')
     }
 
     fn write_line(&self, text: &str) -> io::Result<()> {
@@ -134,16 +134,16 @@ impl TermLike for Screen {
     }
 }
 
-/// Sends the message of each panic through the queue, too.
-pub(crate) fn take_panics() {
+/// Installs a panic hook that sends panic messages through the output queue.
+pub(crate) fn install_panic_hook() {
     panic::set_hook(Box::new(|panic| {
-        let mut text = format!("thread '{}' {panic}\n", thread::current().name().unwrap_or("without a name"));
+        let mut text = format!("thread '{}' {panic}\n", thread::current().name().unwrap_or("<unnamed>"));
         let backtrace = Backtrace::capture();
         if backtrace.status() == BacktraceStatus::Captured {
             text += &backtrace.to_string();
         }
-        Stream::Err.push_last(text.as_bytes());
-        // A second panic would end the process without a further step.
-        outlet::settle_stderr();
+        StdStream::Err.push_last(text.as_bytes());
+        // Flush now: a second panic would abort the process immediately.
+        output_queue::flush_stderr_briefly();
     }));
 }

@@ -1,6 +1,6 @@
-//! A table for people: columns side by side, numbers to the right, and on a terminal its head and some lines in colour.
+//! Text tables with aligned columns and right-aligned numbers. On a terminal, the header and some rows are colored.
 //!
-//! Whatever is not a terminal gets the bare text, and so does whoever sets `NO_COLOR` (<https://no-color.org>).
+//! Color is disabled if stdout is not a terminal, or if `NO_COLOR` is set (<https://no-color.org>).
 
 use std::{
     env,
@@ -10,22 +10,22 @@ use std::{
 
 use comfy_table::{CellAlignment, presets};
 
-/// What a line is to who reads it.
+/// The style of a table row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Tone {
-    /// One of many.
+pub enum RowStyle {
+    /// An ordinary row.
     Plain,
-    /// What one looks for first.
+    /// A healthy or highlighted row (green).
     Good,
-    /// What needs attention.
+    /// A row that needs attention (red).
     Bad,
-    /// What is over.
+    /// An inactive or finished row (dim).
     Faint,
 }
 
-impl Tone {
-    /// The parameters of the terminal's command for it; none for the usual.
-    fn command(self) -> Option<&'static str> {
+impl RowStyle {
+    /// Returns the ANSI SGR parameters for the style, or `None` for the default.
+    fn sgr(self) -> Option<&'static str> {
         match self {
             Self::Plain => None,
             Self::Good => Some("32"),
@@ -35,72 +35,72 @@ impl Tone {
     }
 }
 
-/// Parameters of the terminal's command for the head of a table.
-const HEAD: &str = "1";
+/// The ANSI SGR parameters for the header row.
+const HEADER_SGR: &str = "1";
 
-/// Whether stdout goes to somebody who wants colours.
+/// Returns whether stdout is a terminal and `NO_COLOR` is not set.
 pub fn wants_colour() -> bool {
     io::stdout().is_terminal() && env::var_os("NO_COLOR").is_none_or(|value| value.is_empty())
 }
 
-/// See the file's header. Every row takes one line.
+/// A text table with aligned columns and a style for each row. Every row is one line.
 #[derive(Debug)]
 pub struct Table {
-    /// All columns but the last.
+    /// All columns of the table except the last one.
     table: comfy_table::Table,
-    /// The last column, with its head. It can hold long values, and nothing behind them has to be lined up.
-    last: Vec<String>,
-    tones: Vec<Tone>,
+    /// The last column, including its header. It is not padded, because it can hold long values and nothing follows it.
+    last_column: Vec<String>,
+    styles: Vec<RowStyle>,
 }
 
 impl Table {
-    /// A table without rows.
-    pub fn new<const COLUMNS: usize>(head: [&str; COLUMNS]) -> Self {
+    /// Creates a table with this header and no rows.
+    pub fn new<const COLUMNS: usize>(header: [&str; COLUMNS]) -> Self {
         const { assert!(COLUMNS > 1, "a single column is a list") };
         let mut table = comfy_table::Table::new();
         table.load_style(presets::NOTHING);
-        table.set_header(&head[..COLUMNS - 1]);
-        Self { table, last: vec![head[COLUMNS - 1].to_owned()], tones: Vec::new() }
+        table.set_header(&header[..COLUMNS - 1]);
+        Self { table, last_column: vec![header[COLUMNS - 1].to_owned()], styles: Vec::new() }
     }
 
-    /// Adds a row. What comes from others has to be visible text (`visible.rs`).
-    pub fn row<const COLUMNS: usize>(&mut self, tone: Tone, cells: [String; COLUMNS]) {
+    /// Adds a row. Untrusted text must already be escaped (`sanitize.rs`).
+    pub fn row<const COLUMNS: usize>(&mut self, style: RowStyle, cells: [String; COLUMNS]) {
         let mut cells = Vec::from(cells);
-        self.last.extend(cells.pop());
+        self.last_column.extend(cells.pop());
         self.table.add_row(cells);
-        self.tones.push(tone);
+        self.styles.push(style);
     }
 
-    /// The text of it; the columns `numbers` hold numbers. In colour if stdout shows it to people.
-    pub fn text(self, numbers: impl RangeBounds<usize>) -> String {
-        self.render(numbers, wants_colour())
+    /// Renders the table, right-aligning the columns `numeric_columns`. Uses color if stdout is a terminal.
+    pub fn text(self, numeric_columns: impl RangeBounds<usize>) -> String {
+        self.render(numeric_columns, wants_colour())
     }
 
-    /// The same, and never in colour.
-    pub fn bare(self, numbers: impl RangeBounds<usize>) -> String {
-        self.render(numbers, false)
+    /// Renders the table without color.
+    pub fn plain_text(self, numeric_columns: impl RangeBounds<usize>) -> String {
+        self.render(numeric_columns, false)
     }
 
-    fn render(mut self, numbers: impl RangeBounds<usize>, in_colour: bool) -> String {
+    fn render(mut self, numeric_columns: impl RangeBounds<usize>, in_colour: bool) -> String {
         for (at, column) in self.table.column_iter_mut().enumerate() {
             if at == 0 {
                 column.set_padding((0, 1));
             }
-            if numbers.contains(&at) {
+            if numeric_columns.contains(&at) {
                 column.set_cell_alignment(CellAlignment::Right);
             }
         }
-        if numbers.contains(&self.table.column_count()) {
-            let width = self.last.iter().map(String::len).max().unwrap_or(0);
-            self.last.iter_mut().for_each(|number| *number = format!("{number:>width$}"));
+        if numeric_columns.contains(&self.table.column_count()) {
+            let width = self.last_column.iter().map(String::len).max().unwrap_or(0);
+            self.last_column.iter_mut().for_each(|number| *number = format!("{number:>width$}"));
         }
-        let commands = std::iter::once(Some(HEAD)).chain(self.tones.iter().map(|tone| tone.command()));
+        let sgr_codes = std::iter::once(Some(HEADER_SGR)).chain(self.styles.iter().map(|style| style.sgr()));
         let line = |(line, command): (String, Option<&str>)| match command.filter(|_| in_colour) {
             Some(command) => format!("\u{1b}[{command}m{}\u{1b}[0m\n", line.trim_end()),
             None => format!("{}\n", line.trim_end()),
         };
-        let whole = self.table.lines().zip(self.last).map(|(line, last)| format!("{line} {last}"));
-        whole.zip(commands).map(line).collect()
+        let whole = self.table.lines().zip(self.last_column).map(|(line, last)| format!("{line} {last}"));
+        whole.zip(sgr_codes).map(line).collect()
     }
 }
 
@@ -111,13 +111,13 @@ mod tests {
     fn table() -> Table {
         let mut table = Table::new(["name", "next", "state"]);
         let row = |name: &str, next: &str, state: &str| [name.to_owned(), next.to_owned(), state.to_owned()];
-        table.row(Tone::Plain, row("a", "7", ""));
-        table.row(Tone::Faint, row("longer", "1000", "retired"));
+        table.row(RowStyle::Plain, row("a", "7", ""));
+        table.row(RowStyle::Faint, row("longer", "1000", "retired"));
         table
     }
 
     #[test]
-    fn columns_stand_side_by_side_from_the_edge_and_no_line_ends_with_spaces() {
+    fn columns_are_aligned_without_trailing_spaces() {
         let expected = "\
 name    next  state
 a          7
@@ -127,15 +127,15 @@ longer  1000  retired
     }
 
     #[test]
-    fn numbers_in_the_last_column_are_lined_up_too() {
+    fn numbers_in_the_last_column_are_right_aligned() {
         let mut table = Table::new(["name", "lag"]);
-        table.row(Tone::Plain, ["a".to_owned(), "7".to_owned()]);
-        table.row(Tone::Plain, ["b".to_owned(), "1000".to_owned()]);
+        table.row(RowStyle::Plain, ["a".to_owned(), "7".to_owned()]);
+        table.row(RowStyle::Plain, ["b".to_owned(), "1000".to_owned()]);
         assert_eq!(table.render(1..2, false), "name   lag\na        7\nb     1000\n");
     }
 
     #[test]
-    fn colours_change_nothing_but_the_colours() {
+    fn colors_do_not_change_the_layout() {
         let coloured = table().render(1..2, true);
         let lines: Vec<_> = coloured.lines().collect();
         assert_eq!(

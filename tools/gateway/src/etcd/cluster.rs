@@ -1,7 +1,7 @@
-//! The cluster, as a client of etcd sees it: each gateway is a member.
+//! The cluster as an etcd client sees it: each gateway is a member.
 //!
-//! A gateway holds a slot of one lock, with its URL as the value. The one that has held it longest is called the leader,
-//! as long as the brokers have one.
+//! Each gateway holds one slot of a shared lock, with its URL as the value. The gateway that has held its slot longest
+//! is reported as the etcd leader, as long as the brokers have a leader.
 
 use std::{
     collections::BTreeSet,
@@ -19,73 +19,74 @@ use axum::{
 };
 use sequor_client::{
     Client,
-    protocol::{GetEnd, GetStatus, Reads, Report, Revision},
+    protocol::{GetEndRequest, GetStatusRequest, GetStatusResponse, ReadConsistency, Revision},
 };
 use serde_json::json;
 use tokio::time::{sleep, timeout};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{
-    Asker, VERSION,
-    errors::{Result, Told as _, instead, no_leader},
+    CallContext, VERSION,
+    codec::json_response,
+    errors::{Result, StatusResultExt as _, no_leader, unsupported},
     messages::{
         self, AlarmMember, AlarmRequest, AlarmResponse, Empty, HealthCheckResponse, MemberListRequest,
         MemberListResponse, StatusResponse,
     },
-    wire::of_json,
 };
-use crate::server::refusal::causes;
+use crate::server::error_response::error_chain;
 
-/// The lock.
-const GATEWAYS: &str = "streams/gateways";
-/// Its slots. Count.
+/// Name of the lock with which gateways register.
+const REGISTRATION_LOCK: &str = "streams/gateways";
+/// Number of slots of the [`REGISTRATION_LOCK`] lock, and thus the maximum number of gateways.
 const GATEWAYS_MAX: usize = 1000;
-/// How long a dead gateway stays in the list. Each renewal is a write, also in a cluster that has nothing to do.
-const TTL: Duration = Duration::from_secs(60);
-/// Longest wait for the brokers where a client gets an answer without them, too.
-const PATIENCE: Duration = Duration::from_secs(2);
-/// Pause after a gateway could not take its slot.
-const PAUSE: Duration = Duration::from_secs(10);
-/// The alarm of a full disk.
+/// TTL of a gateway's registration: how long a dead gateway stays in the member list. Each renewal is a write, even in
+/// an otherwise idle cluster.
+const REGISTRATION_TTL: Duration = Duration::from_secs(60);
+/// Timeout for broker requests in calls that can also be served without the brokers.
+const BROKER_TIMEOUT: Duration = Duration::from_secs(2);
+/// Backoff after the gateway failed to acquire its slot.
+const REGISTER_BACKOFF: Duration = Duration::from_secs(10);
+/// etcd's alarm type for a full disk.
 const NOSPACE: i32 = 1;
 
-/// This gateway.
+/// This gateway as an etcd member.
 #[derive(Debug)]
-pub(crate) struct Member {
+pub(crate) struct GatewayMember {
     /// The gateway's own client.
     client: Client,
     url: String,
-    pub(super) cluster: u64,
+    pub(super) cluster_id: u64,
     pub(super) id: u64,
-    /// The term of the brokers' leader, as far as this gateway knows it.
+    /// The latest Raft term that this gateway has seen.
     pub(super) term: AtomicU64,
 }
 
-/// Some clients read ids as signed numbers.
+/// Derives a 63-bit ID from a name, because some clients parse IDs as signed integers.
 fn id_of(name: &[u8]) -> u64 {
     xxh3_64(name) >> 1
 }
 
-impl Member {
-    /// A gateway that clients reach at this URL. Waits a moment for the others to know it.
-    pub(crate) async fn join(client: Client, history: u64, url: String) -> Arc<Self> {
-        let (cluster, id) = (id_of(&history.to_le_bytes()), id_of(url.as_bytes()));
-        let member = Arc::new(Self { client, url, cluster, id, term: AtomicU64::new(1) });
+impl GatewayMember {
+    /// Registers a gateway that clients reach at `url`. Waits briefly for the registration to complete.
+    pub(crate) async fn join(client: Client, timeline: u64, url: String) -> Arc<Self> {
+        let (cluster, id) = (id_of(&timeline.to_le_bytes()), id_of(url.as_bytes()));
+        let member = Arc::new(Self { client, url, cluster_id: cluster, id, term: AtomicU64::new(1) });
         let (joined, has_joined) = tokio::sync::oneshot::channel();
-        tokio::spawn(Arc::clone(&member).stay(joined));
+        tokio::spawn(Arc::clone(&member).stay_registered(joined));
         tokio::spawn(Arc::clone(&member).follow_term());
-        let _later = timeout(PATIENCE, has_joined).await;
+        let _later = timeout(BROKER_TIMEOUT, has_joined).await;
         member
     }
 
-    async fn stay(self: Arc<Self>, joined: tokio::sync::oneshot::Sender<()>) {
+    async fn stay_registered(self: Arc<Self>, joined: tokio::sync::oneshot::Sender<()>) {
         let mut joined = Some(joined);
         loop {
             let slot = self
                 .client
-                .lock(GATEWAYS)
+                .lock(REGISTRATION_LOCK)
                 .slots(GATEWAYS_MAX)
-                .ttl(TTL)
+                .ttl(REGISTRATION_TTL)
                 .value(self.url.clone())
                 .acquire()
                 .await;
@@ -94,11 +95,11 @@ impl Member {
                 Ok(slot) => slot.lost().await,
                 Err(error) if is_first => {
                     tracing::warn!(
-                        "other gateways cannot tell clients of etcd of this one: {}",
-                        causes(&error)
+                        "cannot register this gateway, so other gateways will not list it as an etcd member: {}",
+                        error_chain(&error)
                     );
                 }
-                Err(_) => sleep(PAUSE).await,
+                Err(_) => sleep(REGISTER_BACKOFF).await,
             }
         }
     }
@@ -106,7 +107,7 @@ impl Member {
     async fn follow_term(self: Arc<Self>) {
         let mut health = self.client.health();
         loop {
-            if let Ok(report) = self.client.call(GetStatus).await {
+            if let Ok(report) = self.client.call(GetStatusRequest).await {
                 self.term.fetch_max(report.status.term, Ordering::Relaxed);
             }
             if health.changed().await.is_err() {
@@ -115,37 +116,40 @@ impl Member {
         }
     }
 
-    /// The URLs of all gateways, the oldest first. Without a leader, only that of this one.
-    async fn all(&self) -> Vec<String> {
-        let holders =
-            timeout(PATIENCE, self.client.holders(GATEWAYS)).await.ok().and_then(std::result::Result::ok);
+    /// Returns the URLs of all gateways, oldest first. Without a leader, returns only this gateway's URL.
+    async fn gateway_urls(&self) -> Vec<String> {
+        let holders = timeout(BROKER_TIMEOUT, self.client.holders(REGISTRATION_LOCK))
+            .await
+            .ok()
+            .and_then(std::result::Result::ok);
         let urls =
             holders.into_iter().flatten().map(|holder| String::from_utf8_lossy(&holder.value).into_owned());
-        // One that was killed and started again has two slots for a while.
+        // A gateway that was killed and restarted holds two slots until the old one expires.
         let mut seen = BTreeSet::new();
         urls.chain([self.url.clone()]).filter(|url| seen.insert(url.clone())).collect()
     }
 
-    /// What the leader says of itself, or else any broker.
-    async fn report(&self) -> Result<Box<Report>> {
-        match timeout(PATIENCE, self.client.call(GetStatus)).await {
-            Ok(report) => report.told(),
-            Err(_) => self.client.read(GetStatus, Reads::Stale).await.told(),
+    /// Returns the leader's status report, or that of any broker if the leader does not respond.
+    async fn report(&self) -> Result<Box<GetStatusResponse>> {
+        match timeout(BROKER_TIMEOUT, self.client.call(GetStatusRequest)).await {
+            Ok(report) => report.or_status(),
+            Err(_) => self.client.read(GetStatusRequest, ReadConsistency::Stale).await.or_status(),
         }
     }
 
-    /// Why this gateway cannot serve. A full disk still allows reads.
-    async fn trouble(&self, counts_full_disk: bool) -> Option<&'static str> {
-        match timeout(PATIENCE, self.client.call(GetStatus)).await {
+    /// Returns the reason why this gateway is unhealthy, if any. A full disk still allows reads, so it is reported only
+    /// if `counts_full_disk` is true.
+    async fn unhealthy_reason(&self, counts_full_disk: bool) -> Option<&'static str> {
+        match timeout(BROKER_TIMEOUT, self.client.call(GetStatusRequest)).await {
             Ok(Ok(report)) if report.status.leader.is_some() => {
-                (counts_full_disk && report.status.lacking.is_some()).then_some("ALARM NOSPACE")
+                (counts_full_disk && report.status.exhausted.is_some()).then_some("ALARM NOSPACE")
             }
             _ => Some("RAFT NO LEADER"),
         }
     }
 }
 
-pub(super) async fn members(asker: Asker, _: MemberListRequest) -> Result<MemberListResponse> {
+pub(super) async fn members(ctx: CallContext, _: MemberListRequest) -> Result<MemberListResponse> {
     let member = |url: String| {
         let name = url.split_once("://").map_or(&*url, |(_, host)| host).to_owned();
         messages::Member {
@@ -155,23 +159,26 @@ pub(super) async fn members(asker: Asker, _: MemberListRequest) -> Result<Member
             client_urls: vec![url],
         }
     };
-    let mut members: Vec<_> = asker.member.all().await.into_iter().map(member).collect();
+    let mut members: Vec<_> = ctx.member.gateway_urls().await.into_iter().map(member).collect();
     members.sort_by_key(|member| member.id);
-    Ok(MemberListResponse { header: asker.header(Revision(0)), members })
+    Ok(MemberListResponse { header: ctx.header(Revision(0)), members })
 }
 
-pub(super) async fn status(asker: Asker, Empty {}: Empty) -> Result<StatusResponse> {
-    let (report, all) = tokio::join!(asker.member.report(), asker.member.all());
-    let Report { status, health, .. } = *report?;
+pub(super) async fn status(ctx: CallContext, Empty {}: Empty) -> Result<StatusResponse> {
+    let (report, all) = tokio::join!(ctx.member.report(), ctx.member.gateway_urls());
+    let GetStatusResponse { status, health, .. } = *report?;
     let header = match status.leader {
-        Some(_) => asker.header_now().await?,
-        None => asker.header(asker.client().read(GetEnd::now(), Reads::Stale).await.told()?.revision),
+        Some(_) => ctx.current_header().await?,
+        None => ctx.header(
+            ctx.client().read(GetEndRequest::now(), ReadConsistency::Stale).await.or_status()?.revision,
+        ),
     };
     let leaderless = status.leader.is_none().then(|| no_leader().message().to_owned());
-    let errors = leaderless.into_iter().chain(status.lacking.map(|_| "alarm:NOSPACE".to_owned())).collect();
-    // Keys and values lie in the log. What a broker knows is the size of its disk, and what is free of it.
+    let errors = leaderless.into_iter().chain(status.exhausted.map(|_| "alarm:NOSPACE".to_owned())).collect();
+    // Keys and values are stored in the log, so there is no separate database size. Report the broker's used disk
+    // space.
     let (db_size, quota) =
-        health.room.map_or((0, 0), |room| (room.size.saturating_sub(room.free), room.size));
+        health.disk_space.map_or((0, 0), |space| (space.size.saturating_sub(space.free), space.size));
     let db_size = db_size.cast_signed();
     Ok(StatusResponse {
         header,
@@ -189,47 +196,49 @@ pub(super) async fn status(asker: Asker, Empty {}: Empty) -> Result<StatusRespon
     })
 }
 
-/// A full disk is the only alarm. It ends by itself.
-pub(super) async fn alarms(asker: Asker, request: AlarmRequest) -> Result<AlarmResponse> {
+/// Implements `Maintenance/Alarm`. A full disk is the only alarm, and it clears automatically.
+pub(super) async fn alarms(ctx: CallContext, request: AlarmRequest) -> Result<AlarmResponse> {
     const GET: i32 = 0;
     const ACTIVATE: i32 = 1;
     if request.action == ACTIVATE {
-        return Err(instead("its brokers raise their alarms by themselves"));
+        return Err(unsupported("the brokers raise alarms automatically"));
     }
-    let is_full = request.action == GET && asker.member.report().await?.status.lacking.is_some();
+    let is_full = request.action == GET && ctx.member.report().await?.status.exhausted.is_some();
     let alarms =
-        is_full.then_some(AlarmMember { member_id: asker.member.id, alarm: NOSPACE }).into_iter().collect();
-    Ok(AlarmResponse { header: asker.header_now().await?, alarms })
+        is_full.then_some(AlarmMember { member_id: ctx.member.id, alarm: NOSPACE }).into_iter().collect();
+    Ok(AlarmResponse { header: ctx.current_header().await?, alarms })
 }
 
-pub(super) async fn check(asker: Asker) -> Result<HealthCheckResponse> {
+pub(super) async fn check(ctx: CallContext) -> Result<HealthCheckResponse> {
     const SERVING: i32 = 1;
     const NOT_SERVING: i32 = 2;
-    Ok(HealthCheckResponse { status: asker.member.trouble(false).await.map_or(SERVING, |_| NOT_SERVING) })
+    Ok(HealthCheckResponse {
+        status: ctx.member.unhealthy_reason(false).await.map_or(SERVING, |_| NOT_SERVING),
+    })
 }
 
-/// Whether it is one of the plain pages. They need no token.
-pub(super) fn is_page(path: &str) -> bool {
+/// Returns whether the path is one of etcd's plain HTTP endpoints, which need no token.
+pub(super) fn is_http_endpoint(path: &str) -> bool {
     matches!(path, "/version" | "/health" | "/livez" | "/readyz" | "/metrics")
 }
 
-pub(super) async fn page(asker: Asker, uri: &Uri) -> Response {
-    let (member, query) = (&asker.member, uri.query().unwrap_or_default());
-    let code = |trouble: Option<_>| trouble.map_or(StatusCode::OK, |_| StatusCode::SERVICE_UNAVAILABLE);
+pub(super) async fn serve_http_endpoint(ctx: CallContext, uri: &Uri) -> Response {
+    let (member, query) = (&ctx.member, uri.query().unwrap_or_default());
+    let code = |reason: Option<_>| reason.map_or(StatusCode::OK, |_| StatusCode::SERVICE_UNAVAILABLE);
     match uri.path() {
         "/version" => {
             let versions = json!({ "etcdserver": VERSION, "etcdcluster": VERSION, "storage": VERSION });
-            of_json(versions.to_string().into())
+            json_response(versions.to_string().into())
         }
         "/health" => {
-            let trouble = member.trouble(!query.contains("exclude=NOSPACE")).await;
+            let reason = member.unhealthy_reason(!query.contains("exclude=NOSPACE")).await;
             let health =
-                json!({ "health": trouble.is_none().to_string(), "reason": trouble.unwrap_or_default() });
-            (code(trouble), health.to_string()).into_response()
+                json!({ "health": reason.is_none().to_string(), "reason": reason.unwrap_or_default() });
+            (code(reason), health.to_string()).into_response()
         }
         "/readyz" => {
-            let trouble = member.trouble(false).await;
-            (code(trouble), format!("{}\n", trouble.unwrap_or("ok"))).into_response()
+            let reason = member.unhealthy_reason(false).await;
+            (code(reason), format!("{}\n", reason.unwrap_or("ok"))).into_response()
         }
         "/livez" => "ok\n".into_response(),
         _ => ([(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], metrics(member))
@@ -237,33 +246,38 @@ pub(super) async fn page(asker: Asker, uri: &Uri) -> Response {
     }
 }
 
-/// The brokers have all other metrics.
-fn metrics(member: &Member) -> String {
+/// Renders the gateway's metrics. The brokers export all other metrics.
+fn metrics(member: &GatewayMember) -> String {
     let (stats, has_leader) = (member.client.stats(), member.client.health().borrow().leader.is_some());
     let all = [
         (
             "etcd_server_has_leader",
             "gauge",
-            "Whether this gateway knows a broker that leads.",
+            "Whether this gateway knows the current leader.",
             has_leader.into(),
         ),
         (
             "sequor_gateway_outages_total",
             "counter",
-            "Times that it has known none for a second.",
+            "Number of times this gateway had no leader for one second.",
             stats.outages,
         ),
         (
             "sequor_gateway_requests_total",
             "counter",
-            "Requests to the brokers in its own name.",
+            "Number of requests sent to the brokers under the gateway's own identity.",
             stats.requests,
         ),
-        ("sequor_gateway_refusals_total", "counter", "Refusals of these requests.", stats.refusals),
+        (
+            "sequor_gateway_rejections_total",
+            "counter",
+            "Number of the gateway's own requests that the brokers rejected.",
+            stats.rejections,
+        ),
     ];
     all.iter().fold(String::new(), |mut text, (name, kind, help, value)| {
         writeln!(text, "# HELP {name} {help}\n# TYPE {name} {kind}\n{name} {value}")
-            .expect("a string takes it");
+            .expect("writing to a String cannot fail");
         text
     })
 }

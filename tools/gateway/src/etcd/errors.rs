@@ -1,12 +1,12 @@
-//! etcd's errors. Its clients know them by code and text, so both have to be exact.
+//! etcd's errors. etcd clients match on the code and the text, so both must be exact.
 
 use sequor_client::{
     CallError, KvError, TailError,
-    protocol::{Field, Refusal},
+    protocol::{InvalidRequestPart, Rejection},
 };
 use tonic::{Code, Status};
 
-use crate::server::{refusal::causes, watch_limit::TooManyWatches};
+use crate::server::{error_response::error_chain, watch_limit::TooManyWatches};
 
 pub(super) type Result<T> = std::result::Result<T, Status>;
 
@@ -30,7 +30,7 @@ pub(super) fn no_leader() -> Status {
     error(Code::Unavailable, "no leader")
 }
 
-/// A write may have been done all the same.
+/// The request timed out. A write may still have been applied.
 pub(super) fn timed_out() -> Status {
     error(Code::Unavailable, "request timed out")
 }
@@ -40,47 +40,48 @@ pub(super) fn leader_lost() -> Status {
     error(Code::Unavailable, "request timed out, possibly due to previous leader failure")
 }
 
-/// What sequor does in another way.
-pub(super) fn instead(advice: &str) -> Status {
-    Status::unimplemented(format!("this is a gateway of sequor: {advice}"))
+/// Returns the error for an etcd feature that sequor provides differently, with a hint at the alternative.
+pub(super) fn unsupported(advice: &str) -> Status {
+    Status::unimplemented(format!("not supported by the sequor gateway: {advice}"))
 }
 
-/// What a client of etcd is told of an error of the cluster.
-pub(super) fn told(failure: impl Into<KvError>) -> Status {
+/// Converts a cluster error into the status that an etcd client expects.
+pub(super) fn to_status(failure: impl Into<KvError>) -> Status {
     let failure = failure.into();
-    let Some(refusal) = failure.refusal() else {
-        tracing::warn!("a client of etcd gets no answer: {}", causes(&failure));
+    let Some(rejection) = failure.rejection() else {
+        tracing::warn!("etcd request failed: {}", error_chain(&failure));
         return timed_out();
     };
-    let status = match refusal {
-        Refusal::Compacted { .. } => return compacted(),
-        Refusal::FutureRevision { .. } => {
+    let status = match rejection {
+        Rejection::Compacted { .. } => return compacted(),
+        Rejection::FutureRevision { .. } => {
             return error(Code::OutOfRange, "mvcc: required revision is a future revision");
         }
-        Refusal::NoSuchLease { .. } => return no_lease(),
-        Refusal::LeaseExists { .. } => return error(Code::FailedPrecondition, "lease already exists"),
-        Refusal::KeyTwice { .. } => return invalid("duplicate key given in txn request"),
-        Refusal::TooLarge { what: Field::Transaction | Field::Batch | Field::Body, .. } => {
-            invalid("request is too large")
-        }
+        Rejection::NoSuchLease { .. } => return no_lease(),
+        Rejection::LeaseExists { .. } => return error(Code::FailedPrecondition, "lease already exists"),
+        Rejection::DuplicateKey { .. } => return invalid("duplicate key given in txn request"),
+        Rejection::TooLarge {
+            what: InvalidRequestPart::Transaction | InvalidRequestPart::Batch | InvalidRequestPart::Body,
+            ..
+        } => invalid("request is too large"),
         // etcd does not have these limits, so no client depends on their text.
-        Refusal::TooLarge { .. } | Refusal::AnswerTooLarge { .. } => {
-            Status::invalid_argument(format!("sequor: {refusal}"))
+        Rejection::TooLarge { .. } | Rejection::ResponseTooLarge { .. } => {
+            Status::invalid_argument(format!("sequor: {rejection}"))
         }
-        Refusal::TooMany { .. } => Status::resource_exhausted(format!("sequor: {refusal}")),
-        Refusal::NotAllowed { .. } | Refusal::Administrator { .. } => {
+        Rejection::TooMany { .. } => Status::resource_exhausted(format!("sequor: {rejection}")),
+        Rejection::PermissionDenied { .. } | Rejection::CannotImpersonateAdmin { .. } => {
             error(Code::PermissionDenied, "permission denied")
         }
-        Refusal::NoRoom { .. } | Refusal::Full { .. } => {
+        Rejection::StorageQuotaExceeded { .. } | Rejection::ResourceExhausted { .. } => {
             error(Code::ResourceExhausted, "mvcc: database space exceeded")
         }
-        Refusal::AtLimit { .. } => error(Code::ResourceExhausted, "too many requests"),
-        Refusal::Internal { .. } => Status::internal(format!("sequor: {refusal}")),
-        // etcd has nothing like it.
-        _ => return Status::failed_precondition(format!("sequor: {refusal}")),
+        Rejection::QuotaExceeded { .. } => error(Code::ResourceExhausted, "too many requests"),
+        Rejection::Internal { .. } => Status::internal(format!("sequor: {rejection}")),
+        // etcd has no equivalent error.
+        _ => return Status::failed_precondition(format!("sequor: {rejection}")),
     };
-    // etcd's text has no room for the limit, or for the rule that is missing.
-    tracing::warn!("a client of etcd is refused: {refusal}");
+    // etcd's fixed error texts cannot name the limit or the missing ACL rule, so log the details.
+    tracing::warn!("etcd request rejected: {rejection}");
     status
 }
 
@@ -90,19 +91,19 @@ impl From<TooManyWatches> for Status {
     }
 }
 
-/// For `?`.
-pub(super) trait Told<T> {
-    fn told(self) -> Result<T>;
+/// Converts the error of a client library result into a gRPC status, for use with `?`.
+pub(super) trait StatusResultExt<T> {
+    fn or_status(self) -> Result<T>;
 }
 
-macro_rules! told {
+macro_rules! impl_status_result_ext {
     ($($error:ty),*) => {$(
-        impl<T> Told<T> for std::result::Result<T, $error> {
-            fn told(self) -> Result<T> {
-                self.map_err(told)
+        impl<T> StatusResultExt<T> for std::result::Result<T, $error> {
+            fn or_status(self) -> Result<T> {
+                self.map_err(to_status)
             }
         }
     )*};
 }
 
-told!(KvError, CallError, TailError);
+impl_status_result_ext!(KvError, CallError, TailError);

@@ -1,12 +1,12 @@
-//! The JSON form of etcd's messages.
+//! The JSON encoding of etcd's messages.
 //!
-//! | | an answer has | a request may also have |
+//! | | in a response | also accepted in a request |
 //! |---|---|---|
-//! | numbers of 64 bits | a string | a number |
-//! | bytes | base64 | base64 for URLs, and no padding |
-//! | an enumeration | its name | its number |
-//! | what is zero, false or empty | nothing | that value, or `null` |
-//! | the name of a field | that of the protocol | camel case; unknown ones are left out |
+//! | 64-bit integers | a string | a number |
+//! | bytes | base64 | URL-safe base64, and no padding |
+//! | an enum value | its name | its number |
+//! | zero, false or empty | omitted | that value, or `null` |
+//! | a field name | as in the `.proto` file | camel case; unknown fields are ignored |
 
 use std::io::Write as _;
 
@@ -17,19 +17,19 @@ use base64::{
 use bytes::Bytes;
 use serde_json::Value;
 
-/// The names of an enumeration's values, from 0 on. Empty for other fields.
-pub(super) type Names = &'static [&'static str];
+/// The names of an enum's values, indexed by number. Empty for fields of other types.
+pub(super) type EnumNames = &'static [&'static str];
 
-/// A message, or a field of one.
-pub(super) trait Json: Default + PartialEq {
-    /// None if it has another type.
-    fn read(value: Value, names: Names) -> Option<Self>;
+/// A message or field that has a JSON encoding.
+pub(super) trait JsonCodec: Default + PartialEq {
+    /// Decodes a JSON value. Returns `None` if the value has the wrong type.
+    fn read(value: Value, names: EnumNames) -> Option<Self>;
 
-    fn write(&self, names: Names, out: &mut Vec<u8>);
+    fn write(&self, names: EnumNames, out: &mut Vec<u8>);
 }
 
-/// Whether a request means a field of this name: it has the name, or that in camel case.
-pub(super) fn means(given: &str, name: &str) -> bool {
+/// Returns whether the JSON key `given` refers to the field `name`, either verbatim or in camel case.
+pub(super) fn matches_field(given: &str, name: &str) -> bool {
     let camel = name.bytes().scan(false, |is_next_upper, letter| {
         let is_upper = std::mem::replace(is_next_upper, letter == b'_');
         Some(if is_upper { letter.to_ascii_uppercase() } else { letter })
@@ -37,29 +37,29 @@ pub(super) fn means(given: &str, name: &str) -> bool {
     given == name || given.bytes().eq(camel.filter(|letter| *letter != b'_'))
 }
 
-/// Adds a field to an object that is begun.
-pub(super) fn write_field<T: Json>(name: &str, value: &T, names: Names, out: &mut Vec<u8>) {
+/// Appends a field to an open JSON object, unless the field has its default value.
+pub(super) fn write_field<T: JsonCodec>(name: &str, value: &T, names: EnumNames, out: &mut Vec<u8>) {
     if *value != T::default() {
         let comma = if out.ends_with(b"{") { "" } else { "," };
-        write!(out, "{comma}\"{name}\":").expect("a vector takes it");
+        write!(out, "{comma}\"{name}\":").expect("writing to a Vec cannot fail");
         value.write(names, out);
     }
 }
 
 macro_rules! numbers {
     ($($number:ty: $form:literal),*) => {$(
-        impl Json for $number {
-            fn read(value: Value, _: Names) -> Option<Self> {
+        impl JsonCodec for $number {
+            fn read(value: Value, _: EnumNames) -> Option<Self> {
                 match value {
                     Value::String(digits) => digits.parse().ok(),
-                    // Lua and JavaScript write some whole numbers with a fraction or an exponent.
+                    // Lua and JavaScript write some integers with a fraction or an exponent.
                     Value::Number(number) if number.is_f64() => number.as_f64()?.to_string().parse().ok(),
                     other => serde_json::from_value(other).ok(),
                 }
             }
 
-            fn write(&self, _: Names, out: &mut Vec<u8>) {
-                write!(out, $form, self).expect("a vector takes it");
+            fn write(&self, _: EnumNames, out: &mut Vec<u8>) {
+                write!(out, $form, self).expect("writing to a Vec cannot fail");
             }
         }
     )*};
@@ -67,8 +67,8 @@ macro_rules! numbers {
 
 numbers!(i64: "\"{}\"", u64: "\"{}\"", u32: "{}", bool: "{}");
 
-impl Json for i32 {
-    fn read(value: Value, names: Names) -> Option<Self> {
+impl JsonCodec for i32 {
+    fn read(value: Value, names: EnumNames) -> Option<Self> {
         match value {
             Value::String(name) => {
                 names.iter().position(|known| known.eq_ignore_ascii_case(&name))?.try_into().ok()
@@ -77,51 +77,52 @@ impl Json for i32 {
         }
     }
 
-    fn write(&self, names: Names, out: &mut Vec<u8>) {
+    fn write(&self, names: EnumNames, out: &mut Vec<u8>) {
         let name = usize::try_from(*self).ok().and_then(|at| names.get(at));
-        write!(out, "\"{}\"", name.expect("answers have only values with names")).expect("a vector takes it");
+        write!(out, "\"{}\"", name.expect("responses contain only named enum values"))
+            .expect("writing to a Vec cannot fail");
     }
 }
 
-impl Json for String {
-    fn read(value: Value, _: Names) -> Option<Self> {
+impl JsonCodec for String {
+    fn read(value: Value, _: EnumNames) -> Option<Self> {
         serde_json::from_value(value).ok()
     }
 
-    fn write(&self, _: Names, out: &mut Vec<u8>) {
-        serde_json::to_writer(out, self).expect("a vector takes it");
+    fn write(&self, _: EnumNames, out: &mut Vec<u8>) {
+        serde_json::to_writer(out, self).expect("writing to a Vec cannot fail");
     }
 }
 
-impl Json for Bytes {
-    fn read(value: Value, _: Names) -> Option<Self> {
-        // Some encoders break their lines.
+impl JsonCodec for Bytes {
+    fn read(value: Value, _: EnumNames) -> Option<Self> {
+        // Some base64 encoders insert line breaks.
         let text = value.as_str()?.replace('-', "+").replace('_', "/").replace(['\r', '\n'], "");
         STANDARD_NO_PAD.decode(text.trim_end_matches('=')).ok().map(Self::from)
     }
 
-    fn write(&self, _: Names, out: &mut Vec<u8>) {
-        write!(out, "\"{}\"", STANDARD.encode(self)).expect("a vector takes it");
+    fn write(&self, _: EnumNames, out: &mut Vec<u8>) {
+        write!(out, "\"{}\"", STANDARD.encode(self)).expect("writing to a Vec cannot fail");
     }
 }
 
-impl<T: Json> Json for Option<T> {
-    fn read(value: Value, names: Names) -> Option<Self> {
+impl<T: JsonCodec> JsonCodec for Option<T> {
+    fn read(value: Value, names: EnumNames) -> Option<Self> {
         T::read(value, names).map(Some)
     }
 
-    fn write(&self, names: Names, out: &mut Vec<u8>) {
+    fn write(&self, names: EnumNames, out: &mut Vec<u8>) {
         self.iter().for_each(|value| value.write(names, out));
     }
 }
 
-impl<T: Json> Json for Vec<T> {
-    fn read(value: Value, names: Names) -> Option<Self> {
+impl<T: JsonCodec> JsonCodec for Vec<T> {
+    fn read(value: Value, names: EnumNames) -> Option<Self> {
         let Value::Array(values) = value else { return None };
         values.into_iter().map(|value| T::read(value, names)).collect()
     }
 
-    fn write(&self, names: Names, out: &mut Vec<u8>) {
+    fn write(&self, names: EnumNames, out: &mut Vec<u8>) {
         out.push(b'[');
         for (at, value) in self.iter().enumerate() {
             out.extend((at > 0).then_some(b','));

@@ -1,65 +1,71 @@
-//! Leases. They are those of the cluster, under other numbers:
+//! etcd's Lease service. etcd leases are the cluster's leases, with their IDs mapped as follows:
 //!
-//! | the id is chosen by | in etcd's API | in the cluster |
+//! | ID chosen by | in the etcd API | in the cluster |
 //! |---|---|---|
-//! | the brokers | [`DRAWN`] + n | n |
+//! | the brokers | [`ASSIGNED_BASE`] + n | n |
 //! | the client | n | 2^63 + n |
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use sequor_client::protocol::{
-    Instance, KeepAlive, Lease, ListLeases, OpenSession, ProducerId, Purpose, limits::LEASE_TTL_MS_MAX,
+    Instance, KeepAliveRequest, LeaseInfo, ListLeasesRequest, OpenSessionRequest, ProducerId, SessionPurpose,
+    limits::LEASE_TTL_MS_MAX,
 };
 use tonic::{Code, Status};
 
 use super::{
-    Asker,
-    errors::{Result, Told as _, error, no_lease},
-    messages::{Done, Empty, LeaseGrantRequest, LeaseLeasesResponse, LeaseRequest, LeaseResponse},
-    wire::Messages,
+    CallContext,
+    codec::EtcdMessageStream,
+    errors::{Result, StatusResultExt as _, error, no_lease},
+    messages::{Empty, HeaderResponse, LeaseGrantRequest, LeaseLeasesResponse, LeaseRequest, LeaseResponse},
 };
 
-/// Ids that the brokers choose start here. Their counter stays below 2^56, also after a restore.
-const DRAWN: i64 = 0x7f << 56;
-/// etcd's shortest and longest times to live. Seconds.
+/// Start of the IDs that the brokers assign. The brokers' counter stays below 2^56, even after a restore.
+const ASSIGNED_BASE: i64 = 0x7f << 56;
+/// etcd's minimum lease TTL, in seconds.
 const TTL_MIN: i64 = 2;
 const TTL_MAX: i64 = 9_000_000_000;
-/// Renewals of one stream that are on their way. Count.
+/// Maximum number of in-flight renewals per keep-alive stream.
 const RENEWALS_MAX: usize = 256;
 
-/// The id of a lease in etcd's API.
-pub(super) fn id(ProducerId(session): ProducerId) -> i64 {
-    match session.checked_sub(OpenSession::CHOSEN.start.0) {
+/// Converts a session ID to an etcd lease ID.
+pub(super) fn to_lease_id(ProducerId(session): ProducerId) -> i64 {
+    match session.checked_sub(OpenSessionRequest::CLIENT_CHOSEN_IDS.start.0) {
         Some(chosen) => chosen.cast_signed(),
-        None => DRAWN | session.cast_signed(),
+        None => ASSIGNED_BASE | session.cast_signed(),
     }
 }
 
-/// The number of a lease in the cluster. For an id that none can have, one that none has.
-pub(super) fn session(id: i64) -> ProducerId {
+/// Converts an etcd lease ID to a session ID. An invalid lease ID maps to a session that never exists.
+pub(super) fn to_session_id(id: i64) -> ProducerId {
     match id {
-        DRAWN.. => ProducerId((id - DRAWN).cast_unsigned()),
-        ..=0 => OpenSession::CHOSEN.start,
-        chosen => OpenSession::CHOSEN.start.plus(chosen.cast_unsigned()),
+        ASSIGNED_BASE.. => ProducerId((id - ASSIGNED_BASE).cast_unsigned()),
+        ..=0 => OpenSessionRequest::CLIENT_CHOSEN_IDS.start,
+        chosen => OpenSessionRequest::CLIENT_CHOSEN_IDS.start.plus(chosen.cast_unsigned()),
     }
 }
 
-pub(super) async fn grant(asker: Asker, request: LeaseGrantRequest) -> Result<LeaseResponse> {
+pub(super) async fn grant(ctx: CallContext, request: LeaseGrantRequest) -> Result<LeaseResponse> {
     if request.ttl > TTL_MAX {
         return Err(error(Code::OutOfRange, "too large lease TTL"));
     }
-    if !(0..DRAWN).contains(&request.id) {
+    if !(0..ASSIGNED_BASE).contains(&request.id) {
         return Err(Status::invalid_argument(format!(
-            "sequor: a client can choose the ids from 1 to {}",
-            DRAWN - 1
+            "sequor: a client-chosen lease ID must be between 1 and {}",
+            ASSIGNED_BASE - 1
         )));
     }
     let ttl_ms = (request.ttl.max(TTL_MIN).cast_unsigned() * 1000).min(LEASE_TTL_MS_MAX);
-    let (instance, chosen) = (Instance(rand::random()), (request.id != 0).then(|| session(request.id)));
-    let open = asker.client().call(OpenSession { instance, ttl_ms, purpose: Purpose::Lease, chosen });
-    let (opened, header) = tokio::join!(open, asker.header_now());
+    let (instance, chosen) = (Instance(rand::random()), (request.id != 0).then(|| to_session_id(request.id)));
+    let open = ctx.client().call(OpenSessionRequest {
+        instance,
+        ttl_ms,
+        purpose: SessionPurpose::Lease,
+        requested_id: chosen,
+    });
+    let (opened, header) = tokio::join!(open, ctx.current_header());
     Ok(LeaseResponse {
-        id: id(opened.told()?.id),
+        id: to_lease_id(opened.or_status()?.id),
         ttl: seconds(ttl_ms),
         header: header?,
         ..LeaseResponse::default()
@@ -70,33 +76,44 @@ fn seconds(ms: u64) -> i64 {
     (ms / 1000).cast_signed()
 }
 
-/// A lease that lives, with a page of its keys from one on. Sessions of writers and of `sequor lock` are none.
-async fn find(asker: &Asker, id: i64, keys_from: Option<Bytes>) -> Result<Option<Lease>> {
+/// Looks up an unexpired lease, with one page of its keys starting at `keys_from`. Sessions of producers and of
+/// `sequor lock` do not count as leases.
+async fn find(ctx: &CallContext, id: i64, keys_from: Option<Bytes>) -> Result<Option<LeaseInfo>> {
     let keys = if keys_from.is_some() { u32::MAX } else { 0 };
-    let page = asker
-        .client()
-        .call(ListLeases { keys, ..ListLeases::one(session(id), keys_from.unwrap_or_default()) });
-    Ok(page.await.told()?.only(session(id)).ok().filter(|lease| lease.purpose == Purpose::Lease))
+    let page = ctx.client().call(ListLeasesRequest {
+        keys,
+        ..ListLeasesRequest::one(to_session_id(id), keys_from.unwrap_or_default())
+    });
+    Ok(page
+        .await
+        .or_status()?
+        .only(to_session_id(id))
+        .ok()
+        .filter(|lease| lease.purpose == SessionPurpose::Lease))
 }
 
-pub(super) async fn living(asker: &Asker, id: i64) -> Result<Lease> {
-    find(asker, id, None).await?.ok_or_else(no_lease)
+pub(super) async fn find_existing(ctx: &CallContext, id: i64) -> Result<LeaseInfo> {
+    find(ctx, id, None).await?.ok_or_else(no_lease)
 }
 
-pub(super) async fn revoke(asker: Asker, request: LeaseRequest) -> Result<Done> {
-    let lease = living(&asker, request.id).await?;
-    asker.client().revoke(lease.session).await.told()?;
-    Ok(Done { header: asker.header_now().await? })
+pub(super) async fn revoke(ctx: CallContext, request: LeaseRequest) -> Result<HeaderResponse> {
+    let lease = find_existing(&ctx, request.id).await?;
+    ctx.client().revoke(lease.session).await.or_status()?;
+    Ok(HeaderResponse { header: ctx.current_header().await? })
 }
 
-pub(super) fn keep_alive(asker: Asker, requests: Messages<LeaseRequest>) -> Messages<LeaseResponse> {
+pub(super) fn keep_alive(
+    ctx: CallContext,
+    requests: EtcdMessageStream<LeaseRequest>,
+) -> EtcdMessageStream<LeaseResponse> {
     let renew = move |LeaseRequest { id, .. }| {
-        let asker = asker.clone();
+        let ctx = ctx.clone();
         async move {
-            let renewal = asker.client().call(KeepAlive { sessions: vec![session(id)] });
-            let (alive, header) = tokio::join!(renewal, asker.header_now());
-            // 0 says that it has ended. Clients count with the seconds that they are told.
-            let ttl = alive.told()?.ttls_ms.first().map_or(0, |ms| seconds(*ms).max((*ms > 0).into()));
+            let renewal = ctx.client().call(KeepAliveRequest { sessions: vec![to_session_id(id)] });
+            let (alive, header) = tokio::join!(renewal, ctx.current_header());
+            // A TTL of 0 means that the lease has expired. Clients rely on the reported seconds, so round down, but not
+            // to 0.
+            let ttl = alive.or_status()?.ttls_ms.first().map_or(0, |ms| seconds(*ms).max((*ms > 0).into()));
             Ok(LeaseResponse { header: header?, id, ttl, ..LeaseResponse::default() })
         }
     };
@@ -104,32 +121,32 @@ pub(super) fn keep_alive(asker: Asker, requests: Messages<LeaseRequest>) -> Mess
 }
 
 pub(super) async fn time_to_live(
-    asker: Asker,
+    ctx: CallContext,
     LeaseRequest { id, keys }: LeaseRequest,
 ) -> Result<LeaseResponse> {
-    let (mut found, header) = tokio::try_join!(find(&asker, id, keys.then(Bytes::new)), asker.header_now())?;
+    let (mut found, header) = tokio::try_join!(find(&ctx, id, keys.then(Bytes::new)), ctx.current_header())?;
     let mut all = Vec::new();
     while let Some(lease) = found {
         all.extend(lease.keys);
         if lease.next.is_none() {
-            let (ttl, granted_ttl) = (seconds(lease.left_ms), seconds(lease.ttl_ms));
+            let (ttl, granted_ttl) = (seconds(lease.remaining_ms), seconds(lease.ttl_ms));
             return Ok(LeaseResponse { header, id, ttl, granted_ttl, keys: all });
         }
-        found = find(&asker, id, lease.next).await?;
+        found = find(&ctx, id, lease.next).await?;
     }
     Ok(LeaseResponse { header, id, ttl: -1, ..LeaseResponse::default() })
 }
 
-pub(super) async fn list(asker: Asker, Empty {}: Empty) -> Result<LeaseLeasesResponse> {
+pub(super) async fn list(ctx: CallContext, Empty {}: Empty) -> Result<LeaseLeasesResponse> {
     let (mut leases, mut next) = (Vec::new(), Some(ProducerId(0)));
     while let Some(from) = next {
-        let page = ListLeases { from, limit: u32::MAX, keys_from: Bytes::new(), keys: 0 };
-        let page = asker.client().call(page).await.told()?;
-        let of_users = page.leases.iter().filter(|lease| lease.purpose == Purpose::Lease);
-        leases.extend(of_users.map(|lease| LeaseRequest { id: id(lease.session), keys: false }));
+        let page = ListLeasesRequest { from, limit: u32::MAX, keys_from: Bytes::new(), keys: 0 };
+        let page = ctx.client().call(page).await.or_status()?;
+        let user_leases = page.leases.iter().filter(|lease| lease.purpose == SessionPurpose::Lease);
+        leases.extend(user_leases.map(|lease| LeaseRequest { id: to_lease_id(lease.session), keys: false }));
         next = page.next;
     }
-    Ok(LeaseLeasesResponse { header: asker.header_now().await?, leases })
+    Ok(LeaseLeasesResponse { header: ctx.current_header().await?, leases })
 }
 
 #[cfg(test)]
@@ -137,12 +154,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_id_is_one_lease_whoever_has_chosen_it() {
-        for chosen in [1, 77, DRAWN - 1] {
-            assert!(OpenSession::CHOSEN.contains(&session(chosen)) && id(session(chosen)) == chosen);
+    fn lease_ids_round_trip_for_client_chosen_and_broker_assigned_ids() {
+        for chosen in [1, 77, ASSIGNED_BASE - 1] {
+            assert!(
+                OpenSessionRequest::CLIENT_CHOSEN_IDS.contains(&to_session_id(chosen))
+                    && to_lease_id(to_session_id(chosen)) == chosen
+            );
         }
-        for drawn in [1, 77, 1 << 55].map(ProducerId) {
-            assert!(id(drawn) > DRAWN && session(id(drawn)) == drawn);
+        for assigned in [1, 77, 1 << 55].map(ProducerId) {
+            assert!(
+                to_lease_id(assigned) > ASSIGNED_BASE && to_session_id(to_lease_id(assigned)) == assigned
+            );
         }
     }
 }

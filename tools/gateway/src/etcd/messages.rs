@@ -1,15 +1,15 @@
-//! The messages of etcd's API, version 3.7: number, name and type of each field.
+//! The messages of the etcd v3.7 API: the tag, name and type of each field.
 //!
-//! Source: `rpc.proto`, `kv.proto`, `v3lock.proto` and `v3election.proto` of etcd 3.7.4. Fields that the gateway neither
-//! reads nor writes are left out. A `oneof` stands here as optional fields, which have the same bytes.
+//! Source: `rpc.proto`, `kv.proto`, `v3lock.proto` and `v3election.proto` of etcd 3.7.4. Fields that the gateway
+//! neither reads nor writes are omitted. A `oneof` is declared as optional fields, which have the same wire encoding.
 
 use bytes::Bytes;
 use serde_json::Value;
 
-use super::json::{Json, Names, means, write_field};
+use super::json::{EnumNames, JsonCodec, matches_field, write_field};
 
-/// Makes a struct with both forms. Each step turns one field into: number, name, name in JSON, type, what prost has to
-/// know, and the names of its values.
+/// Defines a struct with a protobuf and a JSON encoding. Each recursion step expands one field into its tag, name, JSON
+/// name, type, prost attributes and enum value names.
 macro_rules! message {
     ($name:ident [$(($tag:tt $field:ident [$($json:literal)?] $type:ty, [$($prost:tt)*] [$($value:ident)*]))*]) => {
         #[derive(Clone, PartialEq, prost::Message)]
@@ -18,20 +18,20 @@ macro_rules! message {
             pub(super) $field: $type,
         )*}
 
-        impl Json for $name {
+        impl JsonCodec for $name {
             #[allow(unused_mut, unused_variables, reason = "some messages have no field")]
-            fn read(value: Value, _: Names) -> Option<Self> {
+            fn read(value: Value, _: EnumNames) -> Option<Self> {
                 let (Value::Object(fields), mut message) = (value, Self::default()) else { return None };
                 for (name, value) in fields.into_iter().filter(|(_, value)| !value.is_null()) {
-                    $(if means(&name, [$($json,)? stringify!($field)][0]) {
-                        message.$field = Json::read(value, &[$(stringify!($value)),*])?;
+                    $(if matches_field(&name, [$($json,)? stringify!($field)][0]) {
+                        message.$field = JsonCodec::read(value, &[$(stringify!($value)),*])?;
                         continue;
                     })*
                 }
                 Some(message)
             }
 
-            fn write(&self, _: Names, out: &mut Vec<u8>) {
+            fn write(&self, _: EnumNames, out: &mut Vec<u8>) {
                 out.push(b'{');
                 $(write_field([$($json,)? stringify!($field)][0], &self.$field, &[$(stringify!($value)),*], out);)*
                 out.push(b'}');
@@ -61,7 +61,7 @@ macro_rules! field {
     ($message:ident $then:tt) => { field!(@ $then Option<$message>, [message, optional] []); };
 }
 
-/// `[…]` is a list, `(…)` an enumeration. A string behind a field's name is its name in JSON.
+/// Defines messages. `[…]` is a repeated field and `(…)` an enum. A string after a field's name is its JSON name.
 macro_rules! messages {
     ($($name:ident { $($fields:tt)* })*) => { $(message!($name [] $($fields)*);)* };
 }
@@ -69,8 +69,8 @@ macro_rules! messages {
 messages! {
     Empty {}
     Header { 1 cluster_id: uint64, 2 member_id: uint64, 3 revision: int64, 4 raft_term: uint64 }
-    // The answer of all calls that have nothing else to say.
-    Done { 1 header: Header }
+    // The response of all calls that return only a header.
+    HeaderResponse { 1 header: Header }
 
     KeyValue {
         1 key: bytes, 2 create_revision: int64, 3 mod_revision: int64, 4 version: int64, 5 value: bytes, 6 lease: int64
@@ -127,13 +127,13 @@ messages! {
     }
     LeaseLeasesResponse { 1 header: Header, 2 leases: [LeaseRequest] }
 
-    // For a lock, and for a campaign.
+    // Used by both `Lock` and `Campaign`.
     QueueRequest { 1 name: bytes, 2 lease: int64, 3 value: bytes }
     LockResponse { 1 header: Header, 2 key: bytes }
     UnlockRequest { 1 key: bytes }
     LeaderKey { 1 name: bytes, 2 key: bytes, 3 rev: int64, 4 lease: int64 }
     CampaignResponse { 1 header: Header, 2 leader: LeaderKey }
-    // To resign, too.
+    // Also used by `Resign`.
     ProclaimRequest { 1 leader: LeaderKey, 2 value: bytes }
     LeaderResponse { 1 header: Header, 2 kv: KeyValue }
 
@@ -156,6 +156,6 @@ messages! {
     AuthenticateResponse { 1 header: Header, 2 token: string }
     AuthStatusResponse { 1 header: Header, 2 enabled: bool, 3 auth_revision "authRevision": uint64 }
 
-    // Of gRPC itself: `grpc.health.v1`.
+    // From gRPC's own `grpc.health.v1`.
     HealthCheckResponse { 1 status: (UNKNOWN SERVING NOT_SERVING) }
 }

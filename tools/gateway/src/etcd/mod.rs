@@ -1,25 +1,25 @@
-//! etcd's API, version 3.7, on the keys and leases of the cluster. `docs/etcd.md` has the differences.
+//! The etcd v3.7 API, implemented on the cluster's keys and leases. `docs/etcd.md` lists the differences from etcd.
 //!
-//! | file | noun |
+//! | file | contents |
 //! |---|---|
-//! | `messages.rs`, `json.rs`, `wire.rs`, `errors.rs` | what is said, as gRPC and as JSON |
-//! | `range.rs`, `txn.rs` | reads, and writes |
+//! | `messages.rs`, `json.rs`, `codec.rs`, `errors.rs` | messages and errors, in gRPC and JSON encoding |
+//! | `range.rs`, `txn.rs` | reads and writes |
 //! | `watch.rs`, `lease.rs` | watches and leases |
-//! | `queue.rs` | locks and elections |
+//! | `lock_and_election.rs` | locks and elections |
 //! | `cluster.rs` | members, status, health and metrics |
 //!
-//! Revisions are those of the cluster. The members that a client sees are the gateways.
+//! Revisions are the cluster's own revisions. The etcd members that a client sees are the gateways.
 
 mod cluster;
+mod codec;
 mod errors;
 mod json;
 mod lease;
+mod lock_and_election;
 mod messages;
-mod queue;
 mod range;
 mod txn;
 mod watch;
-mod wire;
 
 use std::{
     future::pending,
@@ -37,20 +37,26 @@ use sequor_client::{Client, Kv, protocol::Revision};
 use tokio::time::timeout;
 use tonic::{Code, Status};
 
-pub(crate) use self::cluster::Member;
+pub(crate) use self::cluster::GatewayMember;
 use self::{
-    errors::{Result, Told as _, error, instead, invalid, leader_lost, no_leader},
+    codec::{EtcdMessage, EtcdMessageStream, WireEncoding},
+    errors::{Result, StatusResultExt as _, error, invalid, leader_lost, no_leader, unsupported},
     messages::{AuthStatusResponse, AuthenticateRequest, AuthenticateResponse, Empty, Header},
-    wire::{Form, Message, Messages},
 };
-use crate::{server::{door::{Door, Guest}, watch_limit::WatchLimit}, streams::routes::Gateway};
+use crate::{
+    server::{
+        auth::{Authenticator, ConnectionAuth},
+        watch_limit::WatchLimit,
+    },
+    streams::routes::GatewayState,
+};
 
-/// The version of etcd whose API this is. Clients parse it as three numbers.
+/// The etcd version that the gateway reports. Clients parse it as three numbers.
 const VERSION: &str = "3.7.0";
-/// After so long without a leader, calls end that have asked for that.
-const LEADERLESS_MAX: Duration = Duration::from_secs(3);
+/// How long the cluster may be without a leader before calls with etcd's `hasleader` metadata fail.
+const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Each call: its paths in JSON, below `/v3/`, and its name in gRPC.
+/// Maps the JSON path of each call, relative to `/v3/`, to its gRPC method name.
 const PATHS: &[(&str, &str)] = &[
     ("kv/range", "KV/Range"),
     ("kv/put", "KV/Put"),
@@ -88,116 +94,126 @@ const PATHS: &[(&str, &str)] = &[
     ("auth/", "Auth/"),
 ];
 
-/// What a request for this API asks for.
+/// The etcd API endpoint that a request is addressed to.
 #[derive(Clone, Debug)]
-pub(crate) struct Call(Asked);
+pub(crate) struct EtcdCall(Endpoint);
 
 #[derive(Clone, Debug)]
-enum Asked {
-    /// A service and its method, such as `KV/Range`. Empty if there is no such path.
-    Method(Form, String),
-    /// `/version` and the like.
-    Page,
+enum Endpoint {
+    /// A service and method, such as `KV/Range`. The name is empty if the path is unknown.
+    Method(WireEncoding, String),
+    /// A plain HTTP endpoint, such as `/version`.
+    Http,
 }
 
-impl Call {
-    /// None if the request is for something else.
-    pub(crate) fn of(request: &Request) -> Option<Self> {
+impl EtcdCall {
+    /// Returns `None` if the request is not for the etcd API.
+    pub(crate) fn from_request(request: &Request) -> Option<Self> {
         let path = request.uri().path();
         let kind = request.headers().get(header::CONTENT_TYPE).map_or(&[][..], |kind| kind.as_bytes());
-        // A stream can have any type.
+        // A request to a Durable Streams stream (`/v1/…`) can have any content type, including gRPC's, so check the
+        // path too.
         if kind.starts_with(b"application/grpc") && !path.starts_with("/v1/") {
             let name = path.rsplit('.').next().unwrap_or_default();
-            return Some(Self(Asked::Method(Form::Grpc, name.to_owned())));
+            return Some(Self(Endpoint::Method(WireEncoding::Grpc, name.to_owned())));
         }
         if let Some(path) = path.strip_prefix("/v3/").or_else(|| path.strip_prefix("/v3beta/")) {
-            let is_it = |known: &str| known == path || known.ends_with('/') && path.starts_with(known);
-            let name = PATHS.iter().find(|(known, _)| is_it(known)).map_or("", |(_, name)| name);
-            return Some(Self(Asked::Method(Form::Json, name.to_owned())));
+            let matches_path = |known: &str| known == path || known.ends_with('/') && path.starts_with(known);
+            let name = PATHS.iter().find(|(known, _)| matches_path(known)).map_or("", |(_, name)| name);
+            return Some(Self(Endpoint::Method(WireEncoding::Json, name.to_owned())));
         }
-        cluster::is_page(path).then_some(Self(Asked::Page))
+        cluster::is_http_endpoint(path).then_some(Self(Endpoint::Http))
     }
 
-    pub(crate) async fn answer(
+    pub(crate) async fn handle(
         self,
-        door: &Door,
-        gateway: &Gateway,
-        member: &Arc<Member>,
-        guest: &Guest,
+        auth: &Authenticator,
+        gateway: &GatewayState,
+        member: &Arc<GatewayMember>,
+        peer: &ConnectionAuth,
         mut request: Request,
     ) -> Response {
-        // No browser speaks gRPC. Its clients name hosts in ways of their own.
-        let is_grpc = matches!(self.0, Asked::Method(Form::Grpc, _));
-        if !is_grpc && let Err(refusal) = door.is_open_to(&mut request) {
-            return refusal.into_response();
+        // Skip the browser checks for gRPC: browsers cannot send it, and gRPC clients use arbitrary host names.
+        let is_grpc = matches!(self.0, Endpoint::Method(WireEncoding::Grpc, _));
+        if !is_grpc && let Err(rejection) = auth.check_origin(&mut request) {
+            return rejection.into_response();
         }
         let needs_leader =
             ["hasleader", "grpc-metadata-hasleader"].iter().any(|name| request.headers().contains_key(*name));
         let (kv, watches) = (gateway.streams.kv().clone(), gateway.streams.shared.watches.clone());
-        let own = Asker { kv, watches, member: Arc::clone(member), needs_leader };
-        let Asked::Method(form, name) = self.0 else {
-            return Box::pin(cluster::page(own, request.uri())).await;
+        let own = CallContext { kv, watches, member: Arc::clone(member), needs_leader };
+        let Endpoint::Method(encoding, name) = self.0 else {
+            return Box::pin(cluster::serve_http_endpoint(own, request.uri())).await;
         };
         match &*name {
-            "" => form.refuse(Status::not_found("Not Found")),
-            _ if request.method() != Method::POST => form.refuse(Status::unimplemented("Method Not Allowed")),
-            "Health/Check" => Box::pin(form.unary(request, |Empty {}| cluster::check(own))).await,
-            "Auth/Authenticate" => {
-                let (door, guest) = (door.clone(), guest.clone());
-                Box::pin(form.unary(request, |asked| authenticate(own, door, guest, asked))).await
+            "" => encoding.error_response(Status::not_found("Not Found")),
+            _ if request.method() != Method::POST => {
+                encoding.error_response(Status::unimplemented("Method Not Allowed"))
             }
-            name => match asker(own, door, gateway, request.headers()).await {
-                Ok(asker) => {
-                    guest.welcome();
-                    Exchange { asker, form, request }.method(name, door.has_tokens()).await
+            "Health/Check" => Box::pin(encoding.unary(request, |Empty {}| cluster::check(own))).await,
+            "Auth/Authenticate" => {
+                let (auth, peer) = (auth.clone(), peer.clone());
+                Box::pin(encoding.unary(request, |message| authenticate(own, auth, peer, message))).await
+            }
+            name => match caller_context(own, auth, gateway, request.headers()).await {
+                Ok(ctx) => {
+                    peer.mark_authenticated();
+                    AuthenticatedCall { ctx, encoding, request }.dispatch(name, auth.has_tokens()).await
                 }
-                Err(status) => form.refuse(status),
+                Err(status) => encoding.error_response(status),
             },
         }
     }
 }
 
-/// Who has sent a request, if it may come in. `own` has the rights of the gateway.
-async fn asker(own: Asker, door: &Door, gateway: &Gateway, headers: &HeaderMap) -> Result<Asker> {
-    if !door.has_tokens() {
+/// Authenticates a request by its token and returns the caller's context. `own` is the context with the gateway's own
+/// permissions.
+async fn caller_context(
+    own: CallContext,
+    auth: &Authenticator,
+    gateway: &GatewayState,
+    headers: &HeaderMap,
+) -> Result<CallContext> {
+    if !auth.has_tokens() {
         return Ok(own);
     }
     let token = headers.get("token").or_else(|| headers.get(header::AUTHORIZATION));
     let token = token.and_then(|token| token.to_str().ok()).ok_or_else(|| invalid("user name is empty"))?;
-    let caller = door.owner(token.strip_prefix("Bearer ").unwrap_or(token));
+    let caller = auth.find_principal(token.strip_prefix("Bearer ").unwrap_or(token));
     let caller = caller.ok_or_else(|| error(Code::Unauthenticated, "invalid auth token"))?;
-    let streams = Box::pin(gateway.callers.streams(&caller)).await.map_err(|_| no_leader())?;
-    Ok(Asker { kv: streams.kv().clone(), watches: streams.shared.watches.clone(), ..own })
+    let streams = Box::pin(gateway.user_handles.streams(&caller)).await.map_err(|_| no_leader())?;
+    Ok(CallContext { kv: streams.kv().clone(), watches: streams.shared.watches.clone(), ..own })
 }
 
-/// A user is a name of the gateway's file, and its password is that name's token. So each gateway knows each token.
+/// Implements `Auth/Authenticate`. A user is an entry in the gateway's bearer token file, and its password is its
+/// bearer token. The returned auth token is that same token, so it is valid on every gateway.
 async fn authenticate(
-    own: Asker,
-    door: Door,
-    guest: Guest,
-    asked: AuthenticateRequest,
+    own: CallContext,
+    auth: Authenticator,
+    peer: ConnectionAuth,
+    message: AuthenticateRequest,
 ) -> Result<AuthenticateResponse> {
-    if !door.has_tokens() {
+    if !auth.has_tokens() {
         return Err(error(Code::FailedPrecondition, "authentication is not enabled"));
     }
-    if door.owner(&asked.password).is_none_or(|owner| *owner.0 != asked.name) {
+    if auth.find_principal(&message.password).is_none_or(|owner| *owner.0 != message.name) {
         return Err(invalid("authentication failed, invalid user ID or password"));
     }
-    guest.welcome();
-    Ok(AuthenticateResponse { header: own.header_now().await?, token: asked.password })
+    peer.mark_authenticated();
+    Ok(AuthenticateResponse { header: own.current_header().await?, token: message.password })
 }
 
-/// The cluster, as the sender of a request may use it.
+/// The context of one call: access to the cluster with the caller's permissions.
 #[derive(Clone, Debug)]
-struct Asker {
+struct CallContext {
     kv: Kv,
     watches: WatchLimit,
-    member: Arc<Member>,
-    /// Whether it wants to hear at once that there is no leader.
+    member: Arc<GatewayMember>,
+    /// Whether the call should fail fast when the cluster has no leader (etcd's `hasleader` metadata).
     needs_leader: bool,
 }
 
-impl Asker {
+impl CallContext {
     fn client(&self) -> &Client {
         self.kv.client()
     }
@@ -205,22 +221,23 @@ impl Asker {
     fn header(&self, revision: Revision) -> Option<Header> {
         let (member, revision) = (&self.member, revision.0.cast_signed());
         let raft_term = member.term.load(Ordering::Relaxed);
-        Some(Header { cluster_id: member.cluster, member_id: member.id, revision, raft_term })
+        Some(Header { cluster_id: member.cluster_id, member_id: member.id, revision, raft_term })
     }
 
-    /// For an answer of the brokers that names no revision.
-    async fn header_now(&self) -> Result<Option<Header>> {
-        Ok(self.header(self.kv.revision().await.told()?.0))
+    /// Returns a header with the current revision, for broker responses that carry no revision.
+    async fn current_header(&self) -> Result<Option<Header>> {
+        Ok(self.header(self.kv.revision().await.or_status()?.0))
     }
 
-    /// Waits until there has been no leader for a while, if the asker wants to hear that.
-    fn leaderless(&self) -> impl Future<Output = Status> + use<> {
+    /// Completes once the cluster has had no leader for `LEADERLESS_TIMEOUT`. Never completes unless the call requires
+    /// a leader.
+    fn wait_until_leaderless(&self) -> impl Future<Output = Status> + use<> {
         let health = self.needs_leader.then(|| self.client().health());
         async move {
             let Some(mut health) = health else { return pending().await };
             while health.wait_for(|health| health.leader.is_none()).await.is_ok() {
                 let is_back = async { health.wait_for(|health| health.leader.is_some()).await.is_ok() };
-                if timeout(LEADERLESS_MAX, is_back).await != Ok(true) {
+                if timeout(LEADERLESS_TIMEOUT, is_back).await != Ok(true) {
                     break;
                 }
             }
@@ -229,18 +246,18 @@ impl Asker {
     }
 }
 
-/// A request that may come in.
-struct Exchange {
-    asker: Asker,
-    form: Form,
+/// An authenticated request that is ready to be dispatched.
+struct AuthenticatedCall {
+    ctx: CallContext,
+    encoding: WireEncoding,
     request: Request,
 }
 
-impl Exchange {
-    async fn method(self, name: &str, has_tokens: bool) -> Response {
-        let advice = match name {
+impl AuthenticatedCall {
+    async fn dispatch(self, name: &str, has_tokens: bool) -> Response {
+        let hint = match name {
             "KV/Range" => return self.unary(range::range).await,
-            "KV/RangeStream" => return self.answers(range::stream).await,
+            "KV/RangeStream" => return self.server_stream(range::stream).await,
             "KV/Put" => return self.write(txn::put).await,
             "KV/DeleteRange" => return self.write(txn::delete).await,
             "KV/Txn" => return self.write(txn::txn).await,
@@ -251,103 +268,106 @@ impl Exchange {
             "Lease/LeaseKeepAlive" => return self.stream(lease::keep_alive).await,
             "Lease/LeaseTimeToLive" => return self.unary(lease::time_to_live).await,
             "Lease/LeaseLeases" => return self.unary(lease::list).await,
-            "Lock/Lock" => return self.unary(queue::lock).await,
-            "Lock/Unlock" => return self.write(queue::unlock).await,
-            "Election/Campaign" => return self.unary(queue::campaign).await,
-            "Election/Proclaim" => return self.write(queue::proclaim).await,
-            "Election/Resign" => return self.write(queue::resign).await,
-            "Election/Leader" => return self.unary(queue::leader).await,
-            "Election/Observe" => return self.answers(queue::observe).await,
+            "Lock/Lock" => return self.unary(lock_and_election::lock).await,
+            "Lock/Unlock" => return self.write(lock_and_election::unlock).await,
+            "Election/Campaign" => return self.unary(lock_and_election::campaign).await,
+            "Election/Proclaim" => return self.write(lock_and_election::proclaim).await,
+            "Election/Resign" => return self.write(lock_and_election::resign).await,
+            "Election/Leader" => return self.unary(lock_and_election::leader).await,
+            "Election/Observe" => return self.server_stream(lock_and_election::observe).await,
             "Cluster/MemberList" => return self.unary(cluster::members).await,
             "Maintenance/Status" => return self.unary(cluster::status).await,
             "Maintenance/Alarm" => return self.unary(cluster::alarms).await,
             "Maintenance/Hash" | "Maintenance/HashKV" => return self.unary(range::hash).await,
-            // The brokers give memory and disk back by themselves.
+            // Defragment is a no-op, because the brokers reclaim memory and disk space automatically.
             "Maintenance/Defragment" => return self.unary(async |_, Empty {}| Ok(Empty {})).await,
             "Auth/AuthStatus" => {
-                let status = move |asker: Asker, Empty {}| async move {
+                let status = move |ctx: CallContext, Empty {}| async move {
                     Ok(AuthStatusResponse {
-                        header: asker.header_now().await?,
+                        header: ctx.current_header().await?,
                         enabled: has_tokens,
                         auth_revision: 1,
                     })
                 };
                 return self.unary(status).await;
             }
-            "Maintenance/Snapshot" => "`sequor backup` saves its cluster",
-            "Maintenance/MoveLeader" => "`sequor member transfer` lets another broker lead",
-            "Maintenance/Downgrade" => "docs/install.md says how to go back to an older version",
+            "Maintenance/Snapshot" => "use `sequor backup` to back up the cluster",
+            "Maintenance/MoveLeader" => "use `sequor member transfer` to transfer leadership",
+            "Maintenance/Downgrade" => "see docs/install.md for how to downgrade",
             _ if name.starts_with("Cluster/") => {
-                "`sequor member` changes the brokers, and gateways come and go"
+                "use `sequor member` to add or remove brokers; gateways join and leave automatically"
             }
             _ if name.starts_with("Auth/") => {
-                "`--bearer-tokens` names its users, and `sequor access` their rules"
+                "use `--bearer-tokens` to define users, and `sequor access` to manage their ACLs"
             }
-            _ => "it does not know this call",
+            _ => "unknown method",
         };
-        self.form.refuse(instead(advice))
+        self.encoding.error_response(unsupported(hint))
     }
 
-    /// The box keeps the futures of all calls from being as large as the largest one.
-    fn unary<Q: Message, A: Message, F: Future<Output = Result<A>> + Send + 'static>(
+    /// Serves a unary call. The future is boxed so that the futures of all calls are not as large as the largest one.
+    fn unary<Q: EtcdMessage, A: EtcdMessage, F: Future<Output = Result<A>> + Send + 'static>(
         self,
-        handle: impl FnOnce(Asker, Q) -> F + Send + 'static,
+        handle: impl FnOnce(CallContext, Q) -> F + Send + 'static,
     ) -> impl Future<Output = Response> {
-        let Self { asker, form, request } = self;
-        Box::pin(form.unary(request, |asked| async {
-            let leaderless = asker.leaderless();
+        let Self { ctx, encoding, request } = self;
+        Box::pin(encoding.unary(request, |message| async {
+            let leaderless = ctx.wait_until_leaderless();
             tokio::select! {
                 biased;
-                answer = handle(asker, asked) => answer,
+                response = handle(ctx, message) => response,
                 status = leaderless => Err(status),
             }
         }))
     }
 
-    /// As [`Exchange::unary`], for a write. "No leader" means that nothing was written, but a write that the client
-    /// library has accepted cannot be withdrawn. So the write starts only once there is a leader.
-    fn write<Q: Message, A: Message, F: Future<Output = Result<A>> + Send + 'static>(
+    /// Like [`AuthenticatedCall::unary`], for a write. Starts the write only once the cluster has a leader: a "no
+    /// leader" error tells the etcd client that nothing was written, but a write cannot be withdrawn once the client
+    /// library has accepted it.
+    fn write<Q: EtcdMessage, A: EtcdMessage, F: Future<Output = Result<A>> + Send + 'static>(
         self,
-        handle: impl FnOnce(Asker, Q) -> F + Send + 'static,
+        handle: impl FnOnce(CallContext, Q) -> F + Send + 'static,
     ) -> impl Future<Output = Response> {
-        let Self { asker, form, request } = self;
-        Box::pin(form.unary(request, |asked| async {
-            if asker.needs_leader && asker.client().health().borrow().leader.is_none() {
+        let Self { ctx, encoding, request } = self;
+        Box::pin(encoding.unary(request, |message| async {
+            if ctx.needs_leader && ctx.client().health().borrow().leader.is_none() {
                 tokio::select! {
-                    header = asker.header_now() => header?,
-                    status = asker.leaderless() => return Err(status),
+                    header = ctx.current_header() => header?,
+                    status = ctx.wait_until_leaderless() => return Err(status),
                 };
             }
-            let leaderless = asker.leaderless();
+            let leaderless = ctx.wait_until_leaderless();
             tokio::select! {
                 biased;
-                answer = handle(asker, asked) => answer,
+                response = handle(ctx, message) => response,
                 _ = leaderless => Err(leader_lost()),
             }
         }))
     }
 
-    fn stream<Q: Message, A: Message>(
+    fn stream<Q: EtcdMessage, A: EtcdMessage>(
         self,
-        handle: impl FnOnce(Asker, Messages<Q>) -> Messages<A> + Send + 'static,
+        handle: impl FnOnce(CallContext, EtcdMessageStream<Q>) -> EtcdMessageStream<A> + Send + 'static,
     ) -> impl Future<Output = Response> {
-        let Self { asker, form, request } = self;
-        Box::pin(form.stream(request, |requests| {
-            // None is the end.
-            let leaderless =
-                stream::once(asker.leaderless()).flat_map(|status| stream::iter([Some(Err(status)), None]));
-            let answers = handle(asker, requests).map(Some).chain(stream::iter([None]));
-            stream::select(answers, leaderless).scan((), |(), answer| std::future::ready(answer)).boxed()
+        let Self { ctx, encoding, request } = self;
+        Box::pin(encoding.stream(request, |requests| {
+            // `None` marks the end of the stream.
+            let leaderless = stream::once(ctx.wait_until_leaderless())
+                .flat_map(|status| stream::iter([Some(Err(status)), None]));
+            let responses = handle(ctx, requests).map(Some).chain(stream::iter([None]));
+            stream::select(responses, leaderless)
+                .scan((), |(), response| std::future::ready(response))
+                .boxed()
         }))
     }
 
-    /// A call with one request and many answers.
-    fn answers<Q: Message, A: Message>(
+    /// Serves a server-streaming call: one request, many responses.
+    fn server_stream<Q: EtcdMessage, A: EtcdMessage>(
         self,
-        handle: fn(Asker, Q) -> Messages<A>,
+        handle: fn(CallContext, Q) -> EtcdMessageStream<A>,
     ) -> impl Future<Output = Response> {
-        self.stream(move |asker, requests| {
-            requests.take(1).map_ok(move |asked| handle(asker.clone(), asked)).try_flatten().boxed()
+        self.stream(move |ctx, requests| {
+            requests.take(1).map_ok(move |message| handle(ctx.clone(), message)).try_flatten().boxed()
         })
     }
 }

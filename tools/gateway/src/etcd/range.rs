@@ -1,54 +1,57 @@
-//! Reads of keys, and their history.
+//! Range reads, compaction and hashing.
 //!
-//! The brokers list keys in their order, a page at a time. For another order, or a filter, the gateway reads all keys of
-//! the interval at one revision, as etcd does.
+//! The brokers return keys in key order, one page at a time. For any other sort order, or for a revision filter, the
+//! gateway reads the whole key range at one revision, as etcd does.
 
 use std::cmp::Ordering;
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
 use sequor_client::{
-    Contention, Keys, Kv, Query,
-    protocol::{self, Ranged, Reads, Refusal, Retain, Revision},
+    CasBackoff, KeyRange, Kv, RangeQuery,
+    protocol::{self, ReadConsistency, Rejection, RetainRequest, Revision},
 };
 use tonic::Status;
 use xxhash_rust::xxh3::Xxh3;
 
 use super::{
-    Asker,
-    errors::{Result, Told as _, compacted, invalid},
+    CallContext,
+    codec::EtcdMessageStream,
+    errors::{Result, StatusResultExt as _, compacted, invalid},
     lease,
-    messages::{AtRevision, Done, HashResponse, KeyValue, RangeRequest, RangeResponse, RangeStreamResponse},
-    wire::Messages,
+    messages::{
+        AtRevision, HashResponse, HeaderResponse, KeyValue, RangeRequest, RangeResponse, RangeStreamResponse,
+    },
 };
 
-/// Values of `sort_order`.
+/// etcd's `sort_order` value `NONE`. The next two constants are its other values.
 const UNSORTED: i32 = 0;
 pub(super) const ASCEND: i32 = 1;
 pub(super) const DESCEND: i32 = 2;
-/// Values of `sort_target`.
+/// etcd's `sort_target` value `KEY`. The next four constants are its other values.
 const KEY: i32 = 0;
 const VERSION: i32 = 1;
 pub(super) const CREATE: i32 = 2;
 const MOD: i32 = 3;
 const VALUE: i32 = 4;
 
-/// The keys from `key` up to `end`. Those that begin with the byte 0 are sequor's own, and never among them.
-pub(super) fn keys(key: &Bytes, end: &Bytes) -> Keys {
+/// Converts etcd's `key` and `range_end` to a key range. Keys that start with byte 0 are internal to sequor and always
+/// excluded.
+pub(super) fn keys(key: &Bytes, end: &Bytes) -> KeyRange {
     let from = key.max(&Bytes::from_static(&[1])).clone();
     match &end[..] {
-        [] if from == key => Keys::One(from),
-        [0] => Keys::Between { from, until: None },
-        _ => Keys::between(from.clone(), from.max(end.clone())),
+        [] if from == key => KeyRange::One(from),
+        [0] => KeyRange::Between { from, until: None },
+        _ => KeyRange::between(from.clone(), from.max(end.clone())),
     }
 }
 
-/// The same for a request that must name a key.
-pub(super) fn named_keys(key: &Bytes, end: &Bytes) -> Result<Keys> {
+/// Like `keys`, but rejects an empty `key`.
+pub(super) fn required_keys(key: &Bytes, end: &Bytes) -> Result<KeyRange> {
     if key.is_empty() { Err(invalid("key is not provided")) } else { Ok(keys(key, end)) }
 }
 
-/// A revision that a client has named. None stands for the newest one.
+/// Converts a revision from a request. `None` means the latest revision.
 pub(super) fn revision(named: i64) -> Option<Revision> {
     (named > 0).then(|| Revision(named.cast_unsigned()))
 }
@@ -57,12 +60,12 @@ impl From<protocol::KeyValue> for KeyValue {
     fn from(item: protocol::KeyValue) -> Self {
         Self {
             key: item.key,
-            // A deletion has only key and revision.
+            // A tombstone has only a key and a mod revision.
             create_revision: if item.version == 0 { 0 } else { item.created.0.cast_signed() },
             mod_revision: item.modified.0.cast_signed(),
             version: item.version.cast_signed(),
             value: item.value.unwrap_or_default(),
-            lease: item.lease.map_or(0, lease::id),
+            lease: item.lease.map_or(0, lease::to_lease_id),
         }
     }
 }
@@ -73,8 +76,8 @@ impl RangeRequest {
             != [0; 4]
     }
 
-    /// Whether the brokers can choose the keys, and put them in order.
-    fn is_plain(&self) -> bool {
+    /// Returns whether the brokers can select and sort the keys, so that the gateway does not have to.
+    fn can_push_down(&self) -> bool {
         self.count_only || self.sort_target == KEY && !self.has_filter()
     }
 
@@ -82,32 +85,33 @@ impl RangeRequest {
         usize::try_from(self.limit).ok().filter(|limit| *limit > 0)
     }
 
-    /// What to ask the brokers for.
-    pub(super) fn query(&self) -> Result<Query> {
+    /// Returns the query to send to the brokers.
+    pub(super) fn query(&self) -> Result<RangeQuery> {
         if !(UNSORTED..=DESCEND).contains(&self.sort_order) || !(KEY..=VALUE).contains(&self.sort_target) {
             return Err(invalid("invalid sort option"));
         }
-        let limit = if self.count_only { Some(1) } else { self.limit().filter(|_| self.is_plain()) };
-        Ok(Query {
-            keys: named_keys(&self.key, &self.range_end)?,
+        let limit = if self.count_only { Some(1) } else { self.limit().filter(|_| self.can_push_down()) };
+        Ok(RangeQuery {
+            keys: required_keys(&self.key, &self.range_end)?,
             at: revision(self.revision),
             limit: limit.and_then(|limit| u32::try_from(limit).ok()).unwrap_or(0),
-            descending: self.is_plain() && self.sort_order == DESCEND,
+            descending: self.can_push_down() && self.sort_order == DESCEND,
             values: !self.count_only && (!self.keys_only || self.sort_target == VALUE),
             count: limit.is_some(),
         })
     }
 
-    /// The answer without its header, from what the query has found. There are `count` keys in the interval.
-    pub(super) fn answer(&self, found: Vec<protocol::KeyValue>, count: u64) -> RangeResponse {
+    /// Builds the response, without its header, from the query's results. `count` is the number of keys in the range.
+    pub(super) fn build_response(&self, found: Vec<protocol::KeyValue>, count: u64) -> RangeResponse {
         let count = count.cast_signed();
         if self.count_only {
             return RangeResponse { count, ..RangeResponse::default() };
         }
-        let mut kvs: Vec<_> = found.into_iter().map(KeyValue::from).filter(|kv| self.takes(kv)).collect();
+        let mut kvs: Vec<_> =
+            found.into_iter().map(KeyValue::from).filter(|kv| self.matches_filters(kv)).collect();
         let limit = self.limit().unwrap_or(usize::MAX);
         if self.sort_order == UNSORTED && !self.has_filter() {
-            // etcd cuts first then, and sorts what is left.
+            // Match etcd, which in this case applies the limit before it sorts the keys.
             kvs.truncate(limit.saturating_add(1));
         }
         kvs.sort_by(
@@ -115,7 +119,8 @@ impl RangeRequest {
                 if self.sort_order == DESCEND { self.order(other, one) } else { self.order(one, other) }
             },
         );
-        let more = if self.is_plain() { count.cast_unsigned() > limit as u64 } else { kvs.len() > limit };
+        let more =
+            if self.can_push_down() { count.cast_unsigned() > limit as u64 } else { kvs.len() > limit };
         kvs.truncate(limit);
         for kv in kvs.iter_mut().filter(|_| self.keys_only) {
             (kv.value, kv.lease) = (Bytes::new(), if self.sort_target == VALUE { kv.lease } else { 0 });
@@ -123,8 +128,8 @@ impl RangeRequest {
         RangeResponse { header: None, kvs, more, count }
     }
 
-    fn takes(&self, kv: &KeyValue) -> bool {
-        let within = |least, it, most| least <= it && (most == 0 || it <= most);
+    fn matches_filters(&self, kv: &KeyValue) -> bool {
+        let within = |min, value, max| min <= value && (max == 0 || value <= max);
         within(self.min_mod_revision, kv.mod_revision, self.max_mod_revision)
             && within(self.min_create_revision, kv.create_revision, self.max_create_revision)
     }
@@ -139,46 +144,49 @@ impl RangeRequest {
         }
     }
 
-    fn reader(&self, asker: &Asker) -> Kv {
-        asker.kv.reading(if self.serializable { Reads::Stale } else { Reads::Leader })
+    fn reader(&self, ctx: &CallContext) -> Kv {
+        ctx.kv.with_reads(if self.serializable { ReadConsistency::Stale } else { ReadConsistency::Leader })
     }
 }
 
-pub(super) async fn range(asker: Asker, request: RangeRequest) -> Result<RangeResponse> {
-    let (kv, query) = (request.reader(&asker), request.query()?);
-    let mut contention = Contention::new(asker.client());
+pub(super) async fn range(ctx: CallContext, request: RangeRequest) -> Result<RangeResponse> {
+    let (kv, query) = (request.reader(&ctx), request.query()?);
+    let mut backoff = CasBackoff::new(ctx.client());
     let read = loop {
         match kv.all(query.clone()).await {
-            // The brokers have compacted its revision between two pages.
+            // The revision being read was compacted between two pages.
             Err(error)
-                if query.at.is_none() && matches!(error.refusal(), Some(Refusal::Compacted { .. })) =>
+                if query.at.is_none() && matches!(error.rejection(), Some(Rejection::Compacted { .. })) =>
             {
-                contention.pause().await.told()?;
+                backoff.pause().await.or_status()?;
             }
-            read => break read.told()?,
+            read => break read.or_status()?,
         }
     };
-    let count = count(&kv, &query, &read, read.selection.items.len()).await?;
-    Ok(RangeResponse { header: asker.header(read.revision), ..request.answer(read.selection.items, count) })
+    let count = count(&kv, &query, &read, read.page.items.len()).await?;
+    Ok(RangeResponse { header: ctx.header(read.revision), ..request.build_response(read.page.items, count) })
 }
 
-/// How many keys a query has, of which so many were read. The brokers count only some thousand at an old revision.
-async fn count(kv: &Kv, query: &Query, read: &Ranged, items: usize) -> Result<u64> {
-    if let Some(count) = read.selection.count {
+/// Returns the number of keys that match a query, of which `items` have already been read. Pages through the rest if
+/// the brokers returned no count: at an old revision, they count only up to a few thousand keys.
+async fn count(kv: &Kv, query: &RangeQuery, read: &protocol::RangeResponse, items: usize) -> Result<u64> {
+    if let Some(count) = read.page.count {
         return Ok(count);
     }
     let (at, mut count) = (query.at.or(Some(read.revision)), items as u64);
-    let mut rest = read.selection.rest.clone();
+    let mut rest = read.page.rest.clone();
     while let Some(keys) = rest {
-        let page =
-            kv.range(Query { keys, at, limit: 0, values: false, count: false, ..*query }).await.told()?;
-        (count, rest) = (count + page.selection.items.len() as u64, page.selection.rest);
+        let page = kv
+            .range(RangeQuery { keys, at, limit: 0, values: false, count: false, ..*query })
+            .await
+            .or_status()?;
+        (count, rest) = (count + page.page.items.len() as u64, page.page.rest);
     }
     Ok(count)
 }
 
-/// A range in pieces. The last one has header, count and `more`.
-pub(super) fn stream(asker: Asker, request: RangeRequest) -> Messages<RangeStreamResponse> {
+/// Implements `KV/RangeStream`: returns a range in chunks. The last chunk carries the header, the count and `more`.
+pub(super) fn stream(ctx: CallContext, request: RangeRequest) -> EtcdMessageStream<RangeStreamResponse> {
     let request = RangeRequest {
         sort_target: if request.sort_order == UNSORTED { KEY } else { request.sort_target },
         ..request
@@ -195,63 +203,68 @@ pub(super) fn stream(asker: Asker, request: RangeRequest) -> Messages<RangeStrea
         }
         first => first,
     };
-    /// The next query, how many keys were sent, and the revision and the count of the first answer.
-    type State = (Result<Query>, usize, Option<(Revision, Option<u64>)>);
+    /// The next query, the number of keys sent so far, and the revision and count from the first page.
+    type State = (Result<RangeQuery>, usize, Option<(Revision, Option<u64>)>);
     let next = move |state: Option<State>| {
-        let (asker, request) = (asker.clone(), request.clone());
+        let (ctx, request) = (ctx.clone(), request.clone());
         async move {
             let Some((query, sent, first)) = state else { return Ok(None) };
-            let (kv, query) = (request.reader(&asker), query?);
-            let mut page = kv.range(query.clone()).await.told()?;
-            let (revision, counted) = first.unwrap_or((page.revision, page.selection.count));
-            let (following, sent) = (query.following(&page), sent + page.selection.items.len());
-            let piece = if following.is_some() {
-                RangeResponse { kvs: request.answer(page.selection.items, 0).kvs, ..RangeResponse::default() }
+            let (kv, query) = (request.reader(&ctx), query?);
+            let mut page = kv.range(query.clone()).await.or_status()?;
+            let (revision, counted) = first.unwrap_or((page.revision, page.page.count));
+            let (following, sent) = (query.next_page(&page), sent + page.page.items.len());
+            let chunk = if following.is_some() {
+                RangeResponse {
+                    kvs: request.build_response(page.page.items, 0).kvs,
+                    ..RangeResponse::default()
+                }
             } else {
-                page.selection.count = counted;
+                page.page.count = counted;
                 let count = count(&kv, &query, &page, sent).await?;
                 RangeResponse {
-                    header: asker.header(revision),
-                    ..request.answer(page.selection.items, count)
+                    header: ctx.header(revision),
+                    ..request.build_response(page.page.items, count)
                 }
             };
             let state = following.map(|query| (Ok(query), sent, Some((revision, counted))));
-            Ok(Some((RangeStreamResponse { range_response: Some(piece) }, state)))
+            Ok(Some((RangeStreamResponse { range_response: Some(chunk) }, state)))
         }
     };
     stream::try_unfold(Some((first, 0, None)), next).boxed()
 }
 
-/// The oldest revision that can be read.
-pub(super) async fn oldest(asker: &Asker) -> Result<Revision> {
-    Ok(asker.client().call(Retain { oldest: None, history_ms: None }).await.told()?.oldest)
+/// Returns the oldest revision that can still be read.
+pub(super) async fn oldest_revision(ctx: &CallContext) -> Result<Revision> {
+    Ok(ctx.client().call(RetainRequest { oldest: None, history_ms: None }).await.or_status()?.oldest)
 }
 
-pub(super) async fn compact(asker: Asker, request: AtRevision) -> Result<Done> {
-    let (asked, oldest) = (revision(request.revision).unwrap_or_default(), oldest(&asker).await?);
-    // Revision 1 is the empty state, and the oldest one before any compaction.
-    if asked <= oldest && oldest > Revision(1) {
+pub(super) async fn compact(ctx: CallContext, request: AtRevision) -> Result<HeaderResponse> {
+    let (requested, oldest) = (revision(request.revision).unwrap_or_default(), oldest_revision(&ctx).await?);
+    // Before the first compaction, the oldest revision is 1 (the empty state), so that value does not mean "compacted".
+    if requested <= oldest && oldest > Revision(1) {
         return Err(compacted());
     }
-    asker.kv.compact(asked).await.told()?;
-    Ok(Done { header: asker.header_now().await? })
+    ctx.kv.compact(requested).await.or_status()?;
+    Ok(HeaderResponse { header: ctx.current_header().await? })
 }
 
-/// A hash of all keys at a revision. All gateways of a cluster give the same; etcd would give another one.
-pub(super) async fn hash(asker: Asker, request: AtRevision) -> Result<HashResponse> {
-    let newest = asker.kv.revision().await.told()?.0;
+/// Returns a hash of all keys at a revision. All gateways of a cluster return the same hash, but it differs from the
+/// one etcd would compute.
+pub(super) async fn hash(ctx: CallContext, request: AtRevision) -> Result<HashResponse> {
+    let newest = ctx.kv.revision().await.or_status()?.0;
     let (at, mut hash) = (revision(request.revision).unwrap_or(newest), Xxh3::new());
-    let mut next = Some(Query::new(Keys::all()).at(at));
+    let mut next = Some(RangeQuery::new(KeyRange::all()).at(at));
     while let Some(query) = next {
-        let page = asker.kv.range(query.clone()).await.told()?;
-        next = query.following(&page);
-        for item in page.selection.items {
+        let page = ctx.kv.range(query.clone()).await.or_status()?;
+        next = query.next_page(&page);
+        for item in page.page.items {
             hash.update(&prost::Message::encode_length_delimited_to_vec(&KeyValue::from(item)));
         }
     }
-    let (compact_revision, hash_revision) = (oldest(&asker).await?.0.cast_signed(), at.0.cast_signed());
+    let (compact_revision, hash_revision) =
+        (oldest_revision(&ctx).await?.0.cast_signed(), at.0.cast_signed());
     Ok(HashResponse {
-        header: asker.header(newest),
+        header: ctx.header(newest),
         hash: hash.digest() as u32,
         compact_revision,
         hash_revision,

@@ -1,31 +1,32 @@
-//! Writes. Each is one transaction of the cluster, and is done once through all retries of the gateway.
+//! Writes. Each etcd write is one sequor transaction, which is applied exactly once despite the gateway's retries.
 //!
-//! Two things of etcd are no steps of such a transaction: a put that needs the key's present state, and a read at an old
-//! revision. For them the gateway first finds out which branch would be taken, and reads what that needs. Then it writes
-//! on the condition that nothing of this has changed.
+//! Two etcd operations have no equivalent op in a sequor transaction: a put that depends on the key's current state,
+//! and a read at an old revision. For these, the gateway first probes which branch of the transaction would be taken,
+//! and reads the keys that this branch needs. It then writes on the condition that neither the branch nor those keys
+//! have changed.
 
 use prost::Message as _;
 use sequor_client::{
-    CallError, Contention, Keys, Query, Relation, Step, Transaction,
-    protocol::{self, IdempotencyKey, ProducerId, Revision, StepResult, Transacted, Unmet},
+    CallError, CasBackoff, CompareOp, KeyRange, Op, RangeQuery, Transaction,
+    protocol::{self, FailedCompare, IdempotencyKey, OpResult, ProducerId, Revision},
 };
 use sequor_state::keys::key_ranges::KeyRanges;
 use tonic::{Code, Status};
 
 use super::{
-    Asker,
-    errors::{Result, Told as _, error, invalid, timed_out},
+    CallContext,
+    errors::{Result, StatusResultExt as _, error, invalid, timed_out},
     lease,
     messages::{
         Compare, DeleteRangeRequest, DeleteRangeResponse, Header, KeyValue, PutRequest, PutResponse,
         RangeRequest, RangeResponse, RequestOp, ResponseOp, TxnRequest, TxnResponse,
     },
-    range::{self, named_keys},
+    range::{self, required_keys},
 };
-use crate::server::refusal::causes;
+use crate::server::error_response::error_chain;
 
-/// Size of a transaction's response at which the gateway reads nothing more for it. Without a limit, one small request
-/// could read a large value thousands of times. Bytes.
+/// Response size in bytes at which the gateway stops reading results for a transaction. Without a limit, one small
+/// request could read a large value thousands of times.
 const RESPONSE_BYTES_MAX: usize = 256 << 20;
 
 /// Fails if the response so far has more than [`RESPONSE_BYTES_MAX`] bytes. `written` is the revision of the
@@ -37,30 +38,30 @@ fn check_response(bytes: usize, written: Option<Revision>) -> Result<()> {
     let text =
         format!("its response exceeds the limit of {RESPONSE_BYTES_MAX} bytes. Read less per transaction");
     Err(match written {
-        Some(at) => committed_but(at, &text),
+        Some(at) => incomplete_response_error(at, &text),
         None => {
             Status::resource_exhausted(format!("sequor: the transaction has written nothing, and {text}"))
         }
     })
 }
 
-/// The error for a committed transaction whose response is incomplete. Clients take most other codes for a request that
-/// had no effect.
-fn committed_but(at: Revision, problem: &str) -> Status {
+/// Returns the error for a committed transaction whose response is incomplete. The code is `Unknown`, because clients
+/// take most other codes to mean that the request had no effect.
+fn incomplete_response_error(at: Revision, problem: &str) -> Status {
     Status::unknown(format!("sequor: the transaction was committed at revision {at}, but {problem}"))
 }
 
-/// An operation of a transaction, and its step.
+/// A validated operation of an etcd transaction.
 #[derive(Clone, Debug)]
-pub(super) enum Op {
-    Range(RangeRequest, Query),
-    /// A read at an old revision, which is done.
+pub(super) enum EtcdOp {
+    Range(RangeRequest, RangeQuery),
+    /// A read at an old revision that has already been executed.
     Read(RangeResponse),
     Put(PutRequest),
-    Delete(Keys, bool),
+    Delete(KeyRange, bool),
 }
 
-impl Op {
+impl EtcdOp {
     pub(super) fn range(request: RangeRequest) -> Result<Self> {
         request.query().map(|query| Self::Range(request, query))
     }
@@ -76,296 +77,314 @@ impl Op {
     }
 
     fn delete(delete: &DeleteRangeRequest) -> Result<Self> {
-        Ok(Self::Delete(named_keys(&delete.key, &delete.range_end)?, delete.prev_kv))
+        Ok(Self::Delete(required_keys(&delete.key, &delete.range_end)?, delete.prev_kv))
     }
 
-    fn of(op: RequestOp) -> Result<Self> {
+    fn from_request(op: RequestOp) -> Result<Self> {
         match op {
             RequestOp { request_range: Some(range), .. } => Self::range(range),
             RequestOp { request_put: Some(put), .. } => Self::put(put),
             RequestOp { request_delete_range: Some(delete), .. } => Self::delete(&delete),
             RequestOp { request_txn: Some(_), .. } => {
-                tracing::warn!("a client of etcd is refused: sequor has no transactions within transactions");
+                tracing::warn!("etcd request rejected: sequor does not support nested transactions");
                 Err(error(Code::FailedPrecondition, "not capable"))
             }
             _ => Err(invalid("key not found")),
         }
     }
 
-    /// What keys had before may not fit into the answer of the brokers. They tell it only of a single key, in a step that
-    /// is alone. The rest is read afterwards.
-    fn step(&self, is_alone: bool) -> Option<Step> {
+    /// Converts the etcd operation to a sequor op. Previous values may not fit into the brokers' response, so the op
+    /// requests them only for a single key in a single-op transaction. In all other cases, the gateway reads the
+    /// previous values afterwards.
+    fn to_native(&self, is_only_op: bool) -> Option<Op> {
         Some(match self {
-            Self::Range(_, query) => Step::Get(Query { at: None, ..query.clone() }),
+            Self::Range(_, query) => Op::Get(RangeQuery { at: None, ..query.clone() }),
             Self::Read(_) => return None,
-            Self::Put(put) => Step::Put {
+            Self::Put(put) => Op::Put {
                 key: put.key.clone(),
                 value: put.value.clone(),
-                previous: put.prev_kv && is_alone,
-                lease: (put.lease != 0).then(|| lease::session(put.lease)),
+                previous: put.prev_kv && is_only_op,
+                lease: (put.lease != 0).then(|| lease::to_session_id(put.lease)),
                 keeps_lease: put.ignore_lease,
             },
-            Self::Delete(keys, previous) => Step::Delete {
+            Self::Delete(keys, previous) => Op::Delete {
                 keys: keys.clone(),
-                previous: *previous && is_alone && matches!(keys, Keys::One(_)),
+                previous: *previous && is_only_op && matches!(keys, KeyRange::One(_)),
             },
         })
     }
 
-    /// The key whose present state it needs.
-    fn needs(&self) -> Option<Query> {
+    /// Returns the query for the key whose current state this operation depends on, if any.
+    fn prerequisite_read(&self) -> Option<RangeQuery> {
         let Self::Put(put) = self else { return None };
-        (put.ignore_value || put.ignore_lease).then(|| Query::new(Keys::One(put.key.clone())).keys_only())
+        (put.ignore_value || put.ignore_lease)
+            .then(|| RangeQuery::new(KeyRange::One(put.key.clone())).keys_only())
     }
 
-    fn is_a_step(&self) -> bool {
-        self.needs().is_none() && !matches!(self, Self::Range(_, Query { at: Some(_), .. }))
+    fn is_native(&self) -> bool {
+        self.prerequisite_read().is_none() && !matches!(self, Self::Range(_, RangeQuery { at: Some(_), .. }))
     }
 }
 
 /// The keys that the earlier operations of a transaction have written.
 #[derive(Debug, Default)]
-struct Written {
+struct WriteSet {
     put: KeyRanges,
     put_or_deleted: KeyRanges,
 }
 
-impl Written {
-    fn add(&mut self, op: &Op) {
+impl WriteSet {
+    fn add(&mut self, op: &EtcdOp) {
         match op {
-            Op::Put(put) => {
-                let key = Keys::One(put.key.clone());
+            EtcdOp::Put(put) => {
+                let key = KeyRange::One(put.key.clone());
                 self.put.add_keys(&key);
                 self.put_or_deleted.add_keys(&key);
             }
-            Op::Delete(keys, _) => self.put_or_deleted.add_keys(keys),
-            Op::Range(..) | Op::Read(_) => {}
+            EtcdOp::Delete(keys, _) => self.put_or_deleted.add_keys(keys),
+            EtcdOp::Range(..) | EtcdOp::Read(_) => {}
         }
     }
 }
 
-fn condition(compare: Compare) -> Result<protocol::Compare> {
-    let keys = named_keys(&compare.key, &compare.range_end)?;
-    let relations = [Relation::Equal, Relation::Greater, Relation::Less, Relation::NotEqual];
+fn convert_compare(compare: Compare) -> Result<protocol::Compare> {
+    let keys = required_keys(&compare.key, &compare.range_end)?;
+    let compare_ops = [CompareOp::Equal, CompareOp::Greater, CompareOp::Less, CompareOp::NotEqual];
     let unknown = || Status::invalid_argument("sequor: a compare has an unknown result or target");
-    let relation =
-        *usize::try_from(compare.result).ok().and_then(|at| relations.get(at)).ok_or_else(unknown)?;
-    let (number, make): (i64, fn(Keys, Relation, u64) -> protocol::Compare) = match compare.target {
+    let compare_op =
+        *usize::try_from(compare.result).ok().and_then(|at| compare_ops.get(at)).ok_or_else(unknown)?;
+    let (number, make): (i64, fn(KeyRange, CompareOp, u64) -> protocol::Compare) = match compare.target {
         0 => (compare.version, protocol::Compare::Version),
         1 => (compare.create_revision, |keys, is, at| protocol::Compare::Created(keys, is, Revision(at))),
         2 => (compare.mod_revision, |keys, is, at| protocol::Compare::Modified(keys, is, Revision(at))),
-        3 => return Ok(protocol::Compare::Value(keys, relation, compare.value)),
+        3 => return Ok(protocol::Compare::Value(keys, compare_op, compare.value)),
         4 if compare.lease > 0 => {
-            return Ok(protocol::Compare::Lease(keys, relation, lease::session(compare.lease)));
+            return Ok(protocol::Compare::Lease(keys, compare_op, lease::to_session_id(compare.lease)));
         }
         4 => (compare.lease, |keys, is, none| protocol::Compare::Lease(keys, is, ProducerId(none))),
         _ => return Err(unknown()),
     };
     Ok(match u64::try_from(number) {
-        Ok(number) => make(keys, relation, number),
-        // All that is there is greater: it holds always, or never.
+        Ok(number) => make(keys, compare_op, number),
+        // Every stored value is greater than a negative operand, so the compare is always true or always false.
         Err(_) => protocol::Compare::Version(
             keys,
-            Relation::Less,
-            if relation.holds(&0, &number) { u64::MAX } else { 0 },
+            CompareOp::Less,
+            if compare_op.holds(&0, &number) { u64::MAX } else { 0 },
         ),
     })
 }
 
-pub(super) async fn txn(asker: Asker, request: TxnRequest) -> Result<TxnResponse> {
-    let ops = |ops: Vec<RequestOp>| ops.into_iter().map(Op::of).collect::<Result<Vec<_>>>();
-    let when = request.compare.into_iter().map(condition).collect::<Result<_>>()?;
-    transact(&asker, when, ops(request.success)?, ops(request.failure)?).await
+pub(super) async fn txn(ctx: CallContext, request: TxnRequest) -> Result<TxnResponse> {
+    let ops = |ops: Vec<RequestOp>| ops.into_iter().map(EtcdOp::from_request).collect::<Result<Vec<_>>>();
+    let when = request.compare.into_iter().map(convert_compare).collect::<Result<_>>()?;
+    transact(&ctx, when, ops(request.success)?, ops(request.failure)?).await
 }
 
-pub(super) async fn put(asker: Asker, request: PutRequest) -> Result<PutResponse> {
-    let (header, answer) = alone(&asker, Op::put(request)?).await?;
-    Ok(PutResponse { header, ..answer.response_put.unwrap_or_default() })
+pub(super) async fn put(ctx: CallContext, request: PutRequest) -> Result<PutResponse> {
+    let (header, response) = transact_single(&ctx, EtcdOp::put(request)?).await?;
+    Ok(PutResponse { header, ..response.response_put.unwrap_or_default() })
 }
 
-pub(super) async fn delete(asker: Asker, request: DeleteRangeRequest) -> Result<DeleteRangeResponse> {
-    let (header, answer) = alone(&asker, Op::delete(&request)?).await?;
-    Ok(DeleteRangeResponse { header, ..answer.response_delete_range.unwrap_or_default() })
+pub(super) async fn delete(ctx: CallContext, request: DeleteRangeRequest) -> Result<DeleteRangeResponse> {
+    let (header, response) = transact_single(&ctx, EtcdOp::delete(&request)?).await?;
+    Ok(DeleteRangeResponse { header, ..response.response_delete_range.unwrap_or_default() })
 }
 
-async fn alone(asker: &Asker, op: Op) -> Result<(Option<Header>, ResponseOp)> {
-    let mut done = transact(asker, Vec::new(), vec![op], Vec::new()).await?;
-    Ok((done.header, done.responses.pop().unwrap_or_default()))
+async fn transact_single(ctx: &CallContext, op: EtcdOp) -> Result<(Option<Header>, ResponseOp)> {
+    let mut committed = transact(ctx, Vec::new(), vec![op], Vec::new()).await?;
+    Ok((committed.header, committed.responses.pop().unwrap_or_default()))
 }
 
 pub(super) async fn transact(
-    asker: &Asker,
+    ctx: &CallContext,
     when: Vec<protocol::Compare>,
-    then: Vec<Op>,
-    otherwise: Vec<Op>,
+    then: Vec<EtcdOp>,
+    otherwise: Vec<EtcdOp>,
 ) -> Result<TxnResponse> {
-    let is_alone = when.is_empty() && then.len() == 1;
-    let all = transaction(when.iter().cloned(), steps(&then, is_alone), steps(&otherwise, false));
-    if !then.iter().chain(&otherwise).all(Op::is_a_step) {
-        // The brokers will not see the branch that is not taken.
-        let asked = all.once(IdempotencyKey { id: [0; 16], until_ms: 0 });
-        protocol::Op::check(&asked).map_err(CallError::Refused).told()?;
-        return Box::pin(prepared(asker, &when, &then, &otherwise)).await;
+    let is_only_op = when.is_empty() && then.len() == 1;
+    let all = transaction(when.iter().cloned(), native_ops(&then, is_only_op), native_ops(&otherwise, false));
+    if !then.iter().chain(&otherwise).all(EtcdOp::is_native) {
+        // Validate both branches here, because the brokers will not see the branch that is not taken.
+        let request = all.into_idempotent_request(IdempotencyKey { id: [0; 16], until_ms: 0 });
+        protocol::Rpc::check(&request).map_err(CallError::Rejected).or_status()?;
+        return Box::pin(transact_optimistically(ctx, &when, &then, &otherwise)).await;
     }
-    let done = asker.kv.transact(all).await.told()?;
-    let succeeded = done.unmet.is_none();
-    answer(asker, succeeded, if succeeded { then } else { otherwise }, done, is_alone).await
+    let committed = ctx.kv.transact(all).await.or_status()?;
+    let succeeded = committed.failed_compare.is_none();
+    build_response(ctx, succeeded, if succeeded { then } else { otherwise }, committed, is_only_op).await
 }
 
-fn steps(ops: &[Op], is_alone: bool) -> impl Iterator<Item = Step> {
-    ops.iter().filter_map(move |op| op.step(is_alone))
+fn native_ops(ops: &[EtcdOp], is_only_op: bool) -> impl Iterator<Item = Op> {
+    ops.iter().filter_map(move |op| op.to_native(is_only_op))
 }
 
 fn transaction(
     when: impl IntoIterator<Item = protocol::Compare>,
-    then: impl Iterator<Item = Step>,
-    otherwise: impl Iterator<Item = Step>,
+    then: impl Iterator<Item = Op>,
+    otherwise: impl Iterator<Item = Op>,
 ) -> Transaction {
     let when = when.into_iter().fold(Transaction::new(), Transaction::when);
     otherwise.fold(then.fold(when, Transaction::then), Transaction::otherwise)
 }
 
-/// See the file's header.
-async fn prepared(
-    asker: &Asker,
+/// Executes a transaction that has operations without a native equivalent: probes which branch is taken, performs its
+/// reads, and then writes if nothing has changed. Retries on conflict.
+async fn transact_optimistically(
+    ctx: &CallContext,
     when: &[protocol::Compare],
-    then: &[Op],
-    otherwise: &[Op],
+    then: &[EtcdOp],
+    otherwise: &[EtcdOp],
 ) -> Result<TxnResponse> {
-    let reads = |ops: &[Op]| ops.iter().filter_map(Op::needs).map(Step::Get).collect::<Vec<_>>();
-    let mut contention = Contention::new(asker.client());
+    let reads =
+        |ops: &[EtcdOp]| ops.iter().filter_map(EtcdOp::prerequisite_read).map(Op::Get).collect::<Vec<_>>();
+    let mut backoff = CasBackoff::new(ctx.client());
     loop {
         let probe = transaction(when.to_vec(), reads(then).into_iter(), reads(otherwise).into_iter());
-        let found = asker.kv.transact(probe).await.told()?;
+        let probed = ctx.kv.transact(probe).await.or_status()?;
         let unchanged = |item: &protocol::KeyValue| {
-            protocol::Compare::Modified(Keys::One(item.key.clone()), Relation::Equal, item.modified)
+            protocol::Compare::Modified(KeyRange::One(item.key.clone()), CompareOp::Equal, item.modified)
         };
-        let (mut ops, mut same) = match &found.unmet {
+        let (mut ops, mut same) = match &probed.failed_compare {
             None => (then.to_vec(), when.to_vec()),
-            Some(Unmet { found: Some(item), .. }) => (otherwise.to_vec(), vec![unchanged(item)]),
-            Some(Unmet { compare, found: None }) => {
+            Some(FailedCompare { found: Some(item), .. }) => (otherwise.to_vec(), vec![unchanged(item)]),
+            Some(FailedCompare { compare, found: None }) => {
                 let keys = when[*compare as usize].keys().expect("each of etcd's compares has keys");
-                (otherwise.to_vec(), vec![protocol::Compare::Version(keys.clone(), Relation::Equal, 0)])
+                (otherwise.to_vec(), vec![protocol::Compare::Version(keys.clone(), CompareOp::Equal, 0)])
             }
         };
-        let (mut states, mut bytes) = (found.results.into_iter(), 0);
+        let (mut states, mut bytes) = (probed.results.into_iter(), 0);
         for op in &mut ops {
-            // etcd tells the error of the first operation that has one.
-            if let Op::Put(PutRequest { lease: id, .. }) = op
+            // etcd returns the error of the first operation that fails.
+            if let EtcdOp::Put(PutRequest { lease: id, .. }) = op
                 && *id != 0
             {
-                lease::living(asker, *id).await?;
+                lease::find_existing(ctx, *id).await?;
             }
             match op {
-                Op::Range(request, Query { at: Some(_), .. }) => {
+                EtcdOp::Range(request, RangeQuery { at: Some(_), .. }) => {
                     check_response(bytes, None)?;
-                    let read = range::range(asker.clone(), request.clone()).await?;
+                    let read = range::range(ctx.clone(), request.clone()).await?;
                     bytes += read.encoded_len();
-                    *op = Op::Read(read);
+                    *op = EtcdOp::Read(read);
                 }
-                Op::Put(put) if put.ignore_value || put.ignore_lease => {
-                    let Some(StepResult::Got(mut state)) = states.next() else { return Err(timed_out()) };
+                EtcdOp::Put(put) if put.ignore_value || put.ignore_lease => {
+                    let Some(OpResult::Get(mut state)) = states.next() else { return Err(timed_out()) };
                     let item = state.items.pop().ok_or_else(|| invalid("key not found"))?;
                     same.push(unchanged(&item));
                     if put.ignore_value {
-                        // If it is newer, the condition fails.
-                        let now = asker.kv.get(item.key).await.told()?;
+                        // If the key has changed since the probe, the compare of the final write fails.
+                        let now = ctx.kv.get(item.key).await.or_status()?;
                         put.value = now.and_then(|now| now.value).unwrap_or_default();
                     }
                 }
                 _ => {}
             }
         }
-        let write = transaction(same, steps(&ops, false), std::iter::empty());
-        let done = asker.kv.transact(write).await.told()?;
-        if done.unmet.is_none() {
-            return answer(asker, found.unmet.is_none(), ops, done, false).await;
+        let write = transaction(same, native_ops(&ops, false), std::iter::empty());
+        let committed = ctx.kv.transact(write).await.or_status()?;
+        if committed.failed_compare.is_none() {
+            return build_response(ctx, probed.failed_compare.is_none(), ops, committed, false).await;
         }
-        contention.pause().await.told()?;
+        backoff.pause().await.or_status()?;
     }
 }
 
-/// The answer to a transaction that has carried these operations out.
-async fn answer(
-    asker: &Asker,
+/// Builds the etcd response for a transaction that has executed `ops`.
+async fn build_response(
+    ctx: &CallContext,
     succeeded: bool,
-    ops: Vec<Op>,
-    done: Transacted,
-    is_alone: bool,
+    ops: Vec<EtcdOp>,
+    committed: protocol::TxnResponse,
+    is_only_op: bool,
 ) -> Result<TxnResponse> {
-    let is_write = |result: &StepResult| {
-        matches!(result, StepResult::Put { .. } | StepResult::Deleted { count: 1.., .. })
-    };
-    let (after, before) =
-        (done.revision, Revision(done.revision.0 - u64::from(done.results.iter().any(is_write))));
-    let (mut results, mut responses, mut revision) = (done.results.into_iter(), Vec::new(), before);
-    let (mut bytes, mut written) = (0, Written::default());
+    let is_write =
+        |result: &OpResult| matches!(result, OpResult::Put { .. } | OpResult::Deleted { count: 1.., .. });
+    let (after, before) = (
+        committed.revision,
+        Revision(committed.revision.0 - u64::from(committed.results.iter().any(is_write))),
+    );
+    let (mut results, mut responses, mut revision) = (committed.results.into_iter(), Vec::new(), before);
+    let (mut bytes, mut written) = (0, WriteSet::default());
     for (at, op) in ops.iter().enumerate() {
         if at > 0 {
             written.add(&ops[at - 1]);
         }
         check_response(bytes, (after > before).then_some(after))?;
-        let result = if matches!(op, Op::Read(_)) { None } else { results.next() };
+        let result = if matches!(op, EtcdOp::Read(_)) { None } else { results.next() };
         revision = if result.as_ref().is_some_and(is_write) { after } else { revision };
         let header = Some(Header { revision: revision.0.cast_signed(), ..Header::default() });
-        let seen = |query| Box::pin(seen_after(asker, &written, query, (before, after)));
+        let seen = |query| Box::pin(read_mid_transaction(ctx, &written, query, (before, after)));
         let mut response = ResponseOp::default();
         match (op, result) {
-            (Op::Read(read), _) => response.response_range = Some(RangeResponse { header, ..read.clone() }),
-            (Op::Range(request, query), Some(StepResult::Got(got))) => {
-                let is_whole =
+            (EtcdOp::Read(read), _) => {
+                response.response_range = Some(RangeResponse { header, ..read.clone() });
+            }
+            (EtcdOp::Range(request, query), Some(OpResult::Get(got))) => {
+                let is_complete =
                     got.rest.is_none() || query.limit > 0 && got.items.len() == query.limit as usize;
                 let (items, count) =
-                    if is_whole { (got.items, got.count) } else { (seen(query.clone()).await?, None) };
+                    if is_complete { (got.items, got.count) } else { (seen(query.clone()).await?, None) };
                 let count = count.unwrap_or(items.len() as u64);
-                response.response_range = Some(RangeResponse { header, ..request.answer(items, count) });
+                response.response_range =
+                    Some(RangeResponse { header, ..request.build_response(items, count) });
             }
-            // An earlier attempt has committed it, and the brokers have not repeated its reads.
-            (Op::Range(request, query), Some(StepResult::Forgotten)) => {
+            // An earlier attempt committed the transaction, and the brokers did not repeat its reads.
+            (EtcdOp::Range(request, query), Some(OpResult::Unavailable)) => {
                 let items = seen(query.clone()).await?;
                 let count = items.len() as u64;
-                response.response_range = Some(RangeResponse { header, ..request.answer(items, count) });
+                response.response_range =
+                    Some(RangeResponse { header, ..request.build_response(items, count) });
             }
-            (Op::Put(put), Some(StepResult::Put { mut previous })) => {
-                if put.prev_kv && !is_alone {
-                    previous = seen(Query::new(Keys::One(put.key.clone()))).await?.pop();
+            (EtcdOp::Put(put), Some(OpResult::Put { mut previous })) => {
+                if put.prev_kv && !is_only_op {
+                    previous = seen(RangeQuery::new(KeyRange::One(put.key.clone()))).await?.pop();
                 }
                 response.response_put = Some(PutResponse { header, prev_kv: previous.map(KeyValue::from) });
             }
-            (Op::Delete(keys, wants_previous), Some(StepResult::Deleted { count, mut previous })) => {
+            (EtcdOp::Delete(keys, wants_previous), Some(OpResult::Deleted { count, mut previous })) => {
                 if *wants_previous && previous.len() as u64 != count {
-                    previous = seen(Query::new(keys.clone())).await?;
+                    previous = seen(RangeQuery::new(keys.clone())).await?;
                 }
                 let (deleted, prev_kvs) =
                     (count.cast_signed(), previous.into_iter().map(KeyValue::from).collect());
                 response.response_delete_range = Some(DeleteRangeResponse { header, deleted, prev_kvs });
             }
-            _ => return Err(committed_but(after, "the brokers no longer have the results of its writes")),
+            _ => {
+                return Err(incomplete_response_error(
+                    after,
+                    "the brokers no longer have the results of its writes",
+                ));
+            }
         }
         bytes += response.encoded_len();
         responses.push(response);
     }
-    Ok(TxnResponse { header: asker.header(after), succeeded, responses })
+    Ok(TxnResponse { header: ctx.header(after), succeeded, responses })
 }
 
-/// All keys of a query, as an operation has seen them behind these others of its transaction. A transaction writes a key
-/// once at most: so each key was as before the transaction, or as after it.
-async fn seen_after(
-    asker: &Asker,
-    earlier: &Written,
-    query: Query,
+/// Returns the result that a query had in the middle of its transaction, after the `earlier` writes. A transaction
+/// writes each key at most once, so each key had either its value from before the transaction or its value from after
+/// it.
+async fn read_mid_transaction(
+    ctx: &CallContext,
+    earlier: &WriteSet,
+    query: RangeQuery,
     (before, after): (Revision, Revision),
 ) -> Result<Vec<protocol::KeyValue>> {
     let mut seen = Vec::new();
     let has_put = earlier.put.overlaps(&query.keys);
     for (at, wants_written) in [(before, false), (after, true)].into_iter().take(1 + usize::from(has_put)) {
-        let all = asker.kv.all(Query { at: Some(at), limit: 0, count: false, ..query.clone() }).await;
-        // The transaction is done: no error may say that it is not.
+        let all = ctx.kv.all(RangeQuery { at: Some(at), limit: 0, count: false, ..query.clone() }).await;
+        // The transaction has committed, so the error must not suggest otherwise.
         let all = all.map_err(|error| match after > before {
-            true => committed_but(after, &format!("its results cannot be read: {}", causes(&error))),
+            true => incomplete_response_error(
+                after,
+                &format!("its results cannot be read: {}", error_chain(&error)),
+            ),
             false => timed_out(),
         })?;
-        let all = all.selection.items.into_iter();
+        let all = all.page.items.into_iter();
         seen.extend(all.filter(|item| earlier.put_or_deleted.contains(&item.key) == wants_written));
     }
     seen.sort_by(

@@ -1,160 +1,197 @@
-//! The log itself, as a stream at `/v1/log`: its records are the messages. What `sequor append` writes is read there,
-//! and what is appended there is printed by `sequor tail`.
+//! Exposes the cluster's log as a stream at `/v1/log`, with records as messages. Reading the stream returns the records
+//! of `sequor append`, and records appended to the stream appear in `sequor tail`.
 //!
-//! A record whose value is JSON is that message. Any other is a text. With `show=records`, a message is the whole
-//! record, as `sequor tail -o json` prints it. The offsets are those of the log, and their
-//! second part is the history of the cluster: a restored one has another.
+//! A record whose value is JSON becomes that message; any other value becomes a JSON string. With `show=records`, a
+//! message is the whole record, as `sequor tail -o json` prints it. An offset consists of the log offset and the
+//! cluster's timeline, which a restore changes.
 //!
-//! The numbers of a producer are kept as those of any stream: the transaction that appends the records writes a chunk
-//! with the numbers, and without data, into a stream that nobody else sees. Each producer has one.
+//! A producer's sequence numbers are stored as for any stream: the transaction that appends the records also writes a
+//! chunk without data to a hidden stream. Each producer has its own hidden stream.
 
-pub(crate) mod author;
+pub(crate) mod log_producer;
+
+use std::{collections::HashMap, sync::Arc};
 
 use axum::http::HeaderMap;
 use bytes::Bytes;
-use sequor_cli_common::content::Printed;
+use sequor_cli_common::record_json::RecordJson;
 use sequor_client::{
     Record, TailBatch, TailError, TailRecord,
     core::SubscriptionFailure,
     protocol::{
-        End, Offset as LogOffset, Revision,
+        LogBounds, Offset as LogOffset, Revision,
         limits::{KEY_BYTES_MAX, NAME_BYTES_MAX},
     },
 };
 use serde_json::value::RawValue;
-use std::{collections::HashMap, sync::Arc};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use crate::{streams::{storage::{about::About, chunk::{Chunk, PART_BYTES_MAX}, keys::Place}, write::{append::{Answer, Append, Appended}, writer::Writers}, name::Name, offset::{self, Offset}, read::reading::{PAGE_BYTES, Page}, Found, Streams}, server::refusal::{Refusal, causes}};
+use crate::{
+    server::error_response::{HttpError, error_chain},
+    streams::{
+        StreamHandle, StreamStore,
+        offset::{self, StreamOffset},
+        read::catch_up_read::{PAGE_BYTES, StreamPage},
+        storage::{
+            key_layout::StreamKeys,
+            message_chunk::{Chunk, PART_BYTES_MAX},
+            metadata::StreamMetadata,
+        },
+        stream_name::StreamName,
+        write::{
+            append::{AppendRequest, AppendResult, StreamAppendAck},
+            writer::StreamWriters,
+        },
+    },
+};
 
-/// The type of its messages.
+/// The content type of the log's messages.
 const JSON: &str = "application/json";
 
-/// The id of the log as a stream of whole records. Its readers have a feed of their own.
-pub(crate) const WHOLE: u64 = 1;
+/// The stream ID for reading the log as whole records (`show=records`). These readers have their own feed.
+pub(crate) const WHOLE_RECORDS_ID: u64 = 1;
 
-impl Streams {
-    /// The log, as a reader finds it.
+impl StreamStore {
+    /// Returns the log as a stream, with its current bounds.
     ///
     /// # Errors
-    /// If the cluster does not answer.
-    pub(crate) async fn log(&self) -> Result<(Found, End), Refusal> {
-        let end = self.shared.client.end().await.map_err(Refusal::unread)?;
-        let about =
-            About { line: self.shared.history, ..About::new(0, self.shared.history, JSON.to_owned()) };
-        let found = Found {
-            place: Place { name: Name::log(), id: 0 },
-            about: Arc::new(about),
-            modified: Revision(0),
+    /// Fails if the cluster does not respond.
+    pub(crate) async fn log(&self) -> Result<(StreamHandle, LogBounds), HttpError> {
+        let end = self.shared.client.end().await.map_err(HttpError::from_read_error)?;
+        let metadata = StreamMetadata {
+            line: self.shared.timeline,
+            ..StreamMetadata::new(0, self.shared.timeline, JSON.to_owned())
         };
-        Ok((found, end))
+        let stream = StreamHandle {
+            keys: StreamKeys { name: StreamName::log(), id: 0 },
+            metadata: Arc::new(metadata),
+            mod_revision: Revision(0),
+        };
+        Ok((stream, end))
     }
 
-    /// Reads records from an offset on.
+    /// Reads a page of records, starting at offset `from`.
     ///
     /// # Errors
-    /// 410 if they were trimmed, or if the cluster does not answer.
-    pub(crate) async fn read_log(&self, place: &Place, from: u64) -> Result<Page, Refusal> {
-        let (_, End { first, end, revision, .. }) = self.log().await?;
+    /// 410 if the records were trimmed, and 503 if the cluster does not respond.
+    pub(crate) async fn read_log(
+        &self,
+        stream_keys: &StreamKeys,
+        from: u64,
+    ) -> Result<StreamPage, HttpError> {
+        let (_, LogBounds { first, end, revision, .. }) = self.log().await?;
         let next = if from == 0 { first.0 } else { from };
         if next < first.0 {
             let text = format!("the records before offset {first} were trimmed: read from `offset=-1`");
-            return Err(Refusal::new(410, text));
+            return Err(HttpError::new(410, text));
         }
-        let mut page =
-            Page { parts: Vec::new(), next, is_up_to_date: next >= end.0, is_closed: false, revision };
+        let mut page = StreamPage {
+            parts: Vec::new(),
+            next_position: next,
+            is_up_to_date: next >= end.0,
+            is_closed: false,
+            revision,
+        };
         if page.is_up_to_date {
-            // Who lacks the rule to read the log hears of it also when there is nothing to read.
-            let looked = self.shared.client.offset_at(i64::MAX).await;
-            return looked.map(|_| page).map_err(Refusal::unread);
+            // Check the read permission even if there is nothing to read.
+            let checked = self.shared.client.offset_at(i64::MAX).await;
+            return checked.map(|_| page).map_err(HttpError::from_read_error);
         }
         let failed = |error: TailError| {
-            let refused = match &error {
-                TailError::Failed(SubscriptionFailure::Refused(refused)) => Refusal::not_allowed(refused),
+            let rejected = match &error {
+                TailError::Failed(SubscriptionFailure::Rejected(rejected)) => {
+                    HttpError::from_permission_denied(rejected)
+                }
                 _ => None,
             };
-            refused
-                .unwrap_or_else(|| Refusal::new(503, format!("the log cannot be read: {}", causes(&error))))
+            rejected.unwrap_or_else(|| {
+                HttpError::new(503, format!("the log cannot be read: {}", error_chain(&error)))
+            })
         };
         let _permit = self.shared.log_reads.acquire().await;
         let (mut tail, mut bytes) = (self.shared.client.tail(LogOffset(next)).await.map_err(failed)?, 0);
         while bytes < PAGE_BYTES
             && let Some(batch) = tail.next_batch_before(end).await.map_err(failed)?
         {
-            let chunk = chunk(place, &batch);
+            let chunk = chunk(stream_keys, &batch);
             bytes += chunk.data.len();
-            page.next = batch.end_offset().0;
+            page.next_position = batch.end_offset().0;
             page.parts.push(chunk.data);
         }
-        page.is_up_to_date = page.next >= end.0;
+        page.is_up_to_date = page.next_position >= end.0;
         Ok(page)
     }
 
-    /// The stream with the numbers of a producer, as the first request creates it.
-    pub(crate) fn new_numbers(&self, name: &Name) -> Found {
-        let place = Place { name: name.clone(), id: rand::random_range(1..offset::END) };
-        let about = Arc::new(About::new(place.id, self.shared.history, JSON.to_owned()));
-        Found { place, about, modified: Revision(0) }
+    /// Returns the hidden stream for a producer's sequence numbers, which its first request will create.
+    pub(crate) fn new_sequence_stream(&self, name: &StreamName) -> StreamHandle {
+        let stream_keys =
+            StreamKeys { name: name.clone(), id: rand::random_range(1..offset::OFFSET_PART_LIMIT) };
+        let metadata = Arc::new(StreamMetadata::new(stream_keys.id, self.shared.timeline, JSON.to_owned()));
+        StreamHandle { keys: stream_keys, metadata, mod_revision: Revision(0) }
     }
 
-    /// Appends records. Those of one request are all there, or none of them.
+    /// Appends the records of one request to the log atomically.
     ///
     /// # Errors
-    /// Why they were not appended, or why that is not known.
-    pub(crate) async fn append_to_log(&self, writers: &Writers, append: Append) -> Answer {
+    /// Fails if the records were rejected, or if the outcome is unknown.
+    pub(crate) async fn append_to_log(&self, writers: &StreamWriters, append: AppendRequest) -> AppendResult {
         if append.closes {
-            return Err(Refusal::new(405, "the log cannot be closed"));
+            return Err(HttpError::new(405, "the log cannot be closed"));
         }
         if append.bytes() > PART_BYTES_MAX {
             let text = format!(
-                "a request to the log has at most {PART_BYTES_MAX} bytes, with its keys: send the records in several"
+                "a request to the log is limited to {PART_BYTES_MAX} bytes, including its keys: split the records \
+                 into several requests"
             );
-            return Err(Refusal::new(413, text));
+            return Err(HttpError::new(413, text));
         }
-        let name = match append.numbered.as_ref().map(|one| &*one.producer) {
+        let name = match append.producer_seq.as_ref().map(|sequenced| &*sequenced.producer) {
             Some(producer) if producer.len() > NAME_BYTES_MAX => {
-                let text = format!("the name of a producer of the log has at most {NAME_BYTES_MAX} bytes");
-                return Err(Refusal::malformed(text));
+                let text = format!("a Producer-Id for the log is limited to {NAME_BYTES_MAX} bytes");
+                return Err(HttpError::malformed(text));
             }
-            Some(producer) => Name::log_of(producer),
-            None => Name::log(),
+            Some(producer) => StreamName::for_log_producer(producer),
+            None => StreamName::log(),
         };
-        let appended = writers.append(self, &name, append).await?;
-        let (found, end) = self.log().await?;
-        let line = found.about.line;
-        // Where a repetition has its first records is not kept.
-        let position = if appended.is_repeated { end.end.0 } else { appended.next.position };
-        Ok(Appended { next: Offset { position, line }, ..appended })
+        let ack = writers.append(self, &name, append).await?;
+        let (stream, end) = self.log().await?;
+        let generation = stream.metadata.line;
+        // The original offset of a duplicate is not stored, so return the end of the log.
+        let position = if ack.is_duplicate { end.end.0 } else { ack.next_offset.position };
+        Ok(StreamAppendAck { next_offset: StreamOffset { position, generation }, ..ack })
     }
 }
 
-/// Where the records of a request get their keys.
+/// How the records of a request get their keys.
 #[derive(Debug)]
-pub(crate) enum Keying {
-    /// `Record-Key`: all have this one.
+pub(crate) enum RecordKeySource {
+    /// `Record-Key`: all records have this key.
     Same(Bytes),
-    /// `Record-Key-Field`: each is an object, and has its key in this field.
+    /// `Record-Key-Field`: each message is an object whose key is in this field.
     Field(String),
 }
 
-impl Keying {
-    /// What the headers say. None: the records have no keys.
+impl RecordKeySource {
+    /// Parses the key headers. Returns `None` if the records have no keys.
     ///
     /// # Errors
-    /// If they say it twice.
-    pub(crate) fn of(headers: &HeaderMap) -> Result<Option<Self>, Refusal> {
+    /// 400 if there is more than one key header.
+    pub(crate) fn from_headers(headers: &HeaderMap) -> Result<Option<Self>, HttpError> {
         let all = |name| headers.get_all(name).into_iter().map(axum::http::HeaderValue::as_bytes);
         let same = all("record-key").map(|key| Self::Same(Bytes::copy_from_slice(key)));
         let fields =
             all("record-key-field").map(|name| Self::Field(String::from_utf8_lossy(name).into_owned()));
-        let mut said = same.chain(fields);
-        match (said.next(), said.next()) {
+        let mut given = same.chain(fields);
+        match (given.next(), given.next()) {
             (first, None) => Ok(first),
-            _ => Err(Refusal::malformed("a request has one Record-Key or one Record-Key-Field")),
+            _ => {
+                Err(HttpError::malformed("a request may have only one Record-Key or Record-Key-Field header"))
+            }
         }
     }
 
-    /// Part of the digest of a request: with other keys, it is another one.
+    /// Returns the hash of this key source for the request digest, so that requests with different keys count as
+    /// different requests.
     pub(crate) fn digest(&self) -> u64 {
         match self {
             Self::Same(key) => xxh3_64_with_seed(key, 1),
@@ -162,31 +199,31 @@ impl Keying {
         }
     }
 
-    /// The key of each of these messages, which are joined by commas.
+    /// Returns the key of each of the comma-separated `messages`.
     ///
     /// # Errors
-    /// If one has no key, or one that is too long.
-    pub(crate) fn keys(&self, messages: &[u8]) -> Result<Vec<Bytes>, Refusal> {
+    /// 400 if a message has no key, or if its key is too long.
+    pub(crate) fn keys(&self, messages: &[u8]) -> Result<Vec<Bytes>, HttpError> {
         if messages.len() > PART_BYTES_MAX {
-            // The request is refused for its size.
+            // The request will be rejected for its size anyway.
             return Ok(Vec::new());
         }
         let array = [b"[", messages, b"]"].concat();
         let parsed: Vec<&RawValue> =
-            serde_json::from_slice(&array).map_err(|_| Refusal::malformed("the log takes JSON"))?;
-        let key = |(place, message): (usize, &RawValue)| {
+            serde_json::from_slice(&array).map_err(|_| HttpError::malformed("the log accepts only JSON"))?;
+        let key = |(number, message): (usize, &RawValue)| {
             let key = match self {
                 Self::Same(key) => key.clone(),
                 Self::Field(name) => field(message, name).ok_or_else(|| {
-                    Refusal::malformed(format!(
-                        "message {place} has no text and no number in the field {name:?}"
+                    HttpError::malformed(format!(
+                        "message {number} has no string or number in the field {name:?}"
                     ))
                 })?,
             };
             match key.len() {
                 ..=KEY_BYTES_MAX => Ok(key),
-                _ => Err(Refusal::malformed(format!(
-                    "the key of message {place} has more than {KEY_BYTES_MAX} bytes"
+                _ => Err(HttpError::malformed(format!(
+                    "the key of message {number} has more than {KEY_BYTES_MAX} bytes"
                 ))),
             }
         };
@@ -194,7 +231,7 @@ impl Keying {
     }
 }
 
-/// A field of an object: a text without its quotes, or a number with all its digits.
+/// Returns a field of a JSON object: a string without its quotes, or a number with all its digits.
 fn field(message: &RawValue, name: &str) -> Option<Bytes> {
     let fields: HashMap<String, &RawValue> = serde_json::from_str(message.get()).ok()?;
     let value = fields.get(name)?.get();
@@ -204,16 +241,18 @@ fn field(message: &RawValue, name: &str) -> Option<Bytes> {
     }
 }
 
-/// The records of a batch, as messages.
-pub(crate) fn chunk(place: &Place, batch: &TailBatch) -> Chunk {
-    let shown = |record: TailRecord| match place.id {
-        WHOLE => serde_json::to_string(&Printed::new(&record)).expect("it has a JSON form"),
+/// Converts a batch of records to a chunk of messages.
+pub(crate) fn chunk(stream_keys: &StreamKeys, batch: &TailBatch) -> Chunk {
+    let to_message = |record: TailRecord| match stream_keys.id {
+        WHOLE_RECORDS_ID => {
+            serde_json::to_string(&RecordJson::new(&record)).expect("a record is serializable")
+        }
         _ => message(record.record),
     };
-    Chunk::of_messages(batch.first_offset.0, batch.records().map(shown))
+    Chunk::from_messages(batch.first_offset.0, batch.records().map(to_message))
 }
 
-/// A record as JSON: its value, if that is JSON, or else a text. A tombstone is null.
+/// Converts a record to JSON: its value if that is JSON, and otherwise a string. A tombstone becomes null.
 fn message(record: Record) -> String {
     let Some(value) = record.value else { return "null".to_owned() };
     match serde_json::from_slice::<&RawValue>(&value) {
@@ -227,11 +266,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_record_is_json_or_a_text() {
-        let shown = |value: &'static [u8]| message(Record::new(value));
-        assert_eq!(shown(br#" {"id": 1} "#), r#"{"id": 1}"#);
-        assert_eq!(shown(b"42"), "42");
-        assert_eq!(shown(b"a \"line\""), r#""a \"line\"""#);
-        assert_eq!(shown(b"\xff"), "\"\u{fffd}\"");
+    fn record_value_becomes_json_or_a_string() {
+        let to_message = |value: &'static [u8]| message(Record::new(value));
+        assert_eq!(to_message(br#" {"id": 1} "#), r#"{"id": 1}"#);
+        assert_eq!(to_message(b"42"), "42");
+        assert_eq!(to_message(b"a \"line\""), r#""a \"line\"""#);
+        assert_eq!(to_message(b"\xff"), "\"\u{fffd}\"");
     }
 }

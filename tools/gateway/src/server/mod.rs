@@ -1,18 +1,20 @@
-//! The sockets: connections, TLS, and their limits.
+//! The HTTP server: listeners, TLS and connection limits.
 
-pub(crate) mod door;
-pub(crate) mod callers;
-pub(crate) mod site;
+pub(crate) mod auth;
+pub(crate) mod dispatch;
+pub(crate) mod error_response;
+pub(crate) mod per_principal_clients;
+pub(crate) mod response;
 pub(crate) mod watch_limit;
-pub(crate) mod answer;
-pub(crate) mod refusal;
 
 use std::{
     convert::Infallible, future::pending, io, net::SocketAddr, path::Path, pin::pin, sync::Arc,
     time::Duration,
 };
 
+use auth::ConnectionAuth;
 use axum::{body::Body, http::Request};
+use dispatch::Dispatcher;
 use futures_util::future::select_all;
 use hyper::{body::Incoming, service::service_fn};
 use hyper_util::{
@@ -31,51 +33,52 @@ use tokio::{
     time::{sleep, timeout},
 };
 use tokio_rustls::TlsAcceptor;
-
-use door::Guest;
-use site::Site;
 use watch_limit::WATCHES_MAX;
 
-/// Connections at one time, if the system allows so many open files. Count.
+/// Maximum number of concurrent connections, if the open-file limit allows that many.
 const CONNECTIONS_MAX: usize = 20_000;
-/// Those whose connections stay for a moment after they were told that there is no room. Others may miss it. Count.
-const TURNED_AWAY_MAX: usize = 128;
-/// Open files that are no connections of HTTP: those to the brokers, and who is turned away. Count.
-const OTHER_FILES: usize = 2 * TURNED_AWAY_MAX;
-/// How long who is turned away may take to read why.
-const TURNED_AWAY_TIME: Duration = Duration::from_secs(2);
-/// Longest time for a handshake, and for the answer to a ping.
-const HANDSHAKE_TIME: Duration = Duration::from_secs(15);
+/// Maximum number of rejected connections that are kept open briefly so that their clients can read the 503 response.
+/// Clients beyond this limit may not receive the response.
+const REJECTED_MAX: usize = 128;
+/// Number of file descriptors reserved for connections to the brokers and for rejected connections.
+const RESERVED_FILES: usize = 2 * REJECTED_MAX;
+/// How long a rejected client has to read the 503 response.
+const REJECTED_LINGER: Duration = Duration::from_secs(2);
+/// Timeout of the TLS handshake. Also the interval of HTTP/2 keep-alive pings.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Time that a client has to authenticate, if the gateway requires tokens. Then its connection is shut down gracefully.
-const STRANGER_TIME: Duration = Duration::from_secs(10);
-/// Time that the requests of such a client have to complete. It is longer than the default timeout for the brokers.
-const DRAIN_TIME: Duration = Duration::from_secs(30);
-/// How long a connection may be without a request. It is longer than official clients keep one that they do not use:
-/// else one of them would now and then send a message into a connection that ends, and hear of an error.
-const IDLE_TIME: Duration = Duration::from_secs(300);
-/// What is read of a request before its headers are whole. Bytes.
+const AUTH_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time that the in-flight requests of an unauthenticated client have to complete. It is longer than the default
+/// timeout of a request to the brokers.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
+/// Idle timeout of a connection. It exceeds the time for which the official clients pool an idle connection; otherwise
+/// a client would occasionally send a request on a closing connection and get an error.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
+/// Maximum size of a request's headers in bytes.
 const HEADER_BYTES_MAX: usize = 64 << 10;
-/// Maximum number of concurrent requests on one HTTP/2 connection. Clients queue further ones. Each lock waiter is a
-/// request, and with some etcd clients each watch. So it is above their limit, or they could block the unlock request.
+/// Maximum number of concurrent requests on one HTTP/2 connection. Clients queue further requests. Each lock waiter
+/// occupies one request, and with some etcd clients so does each watch. The value must exceed the watch limit, or
+/// waiters and watches could block an unlock request.
 const STREAMS_MAX: u32 = 20_000;
 const _: () = assert!(STREAMS_MAX > WATCHES_MAX as u32);
-/// How long requests may go on when the gateway stops.
-const FAREWELL: Duration = Duration::from_secs(5);
-/// Pause after the system has refused a connection, as when too many files are open.
-const PAUSE: Duration = Duration::from_millis(100);
+/// How long in-flight requests may continue during a graceful shutdown.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
+/// Backoff after `accept` fails, for example because too many files are open.
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
-/// Serves until `stop` is ready. Requests that are under way get some seconds.
+/// Serves connections until `stop` completes, then gives in-flight requests a few seconds to finish.
 pub(crate) async fn serve(
     listeners: Vec<TcpListener>,
-    site: Site,
+    dispatcher: Dispatcher,
     tls: Option<TlsAcceptor>,
     stop: impl Future,
 ) {
-    let files = getrlimit(Resource::Nofile).current.and_then(|most| usize::try_from(most).ok());
-    let most = files.map_or(CONNECTIONS_MAX, |files| files.saturating_sub(OTHER_FILES).min(CONNECTIONS_MAX));
-    let (places, turned_away) = (Arc::new(Semaphore::new(most)), Arc::new(Semaphore::new(TURNED_AWAY_MAX)));
+    let files = getrlimit(Resource::Nofile).current.and_then(|max| usize::try_from(max).ok());
+    let max =
+        files.map_or(CONNECTIONS_MAX, |files| files.saturating_sub(RESERVED_FILES).min(CONNECTIONS_MAX));
+    let (permits, rejected) = (Arc::new(Semaphore::new(max)), Arc::new(Semaphore::new(REJECTED_MAX)));
     let shutdown = watch::Sender::new(());
-    let (server, site) = (server(), Arc::new(site));
+    let (server, dispatcher) = (server(), Arc::new(dispatcher));
     let mut stop = pin!(stop);
     loop {
         let accepted = tokio::select! {
@@ -85,49 +88,49 @@ pub(crate) async fn serve(
         let socket = match accepted {
             Ok((socket, _)) => socket,
             Err(error) => {
-                tracing::warn!("cannot take a connection: {error}");
-                sleep(PAUSE).await;
+                tracing::warn!("cannot accept a connection: {error}");
+                sleep(ACCEPT_BACKOFF).await;
                 continue;
             }
         };
-        let Ok(place) = Arc::clone(&places).try_acquire_owned() else {
-            turn_away(socket, most, &turned_away);
+        let Ok(permit) = Arc::clone(&permits).try_acquire_owned() else {
+            reject_connection(socket, max, &rejected);
             continue;
         };
-        // Answers are small, and somebody waits for each of them.
-        let _slower = socket.set_nodelay(true);
+        // Responses are small and latency-sensitive.
+        let _ignored = socket.set_nodelay(true);
         let (server, tls, stopping) = (server.clone(), tls.clone(), shutdown.subscribe());
-        let site = Arc::clone(&site);
+        let dispatcher = Arc::clone(&dispatcher);
         tokio::spawn(async move {
-            let socket: Box<dyn Socket> = match tls {
+            let socket: Box<dyn ClientSocket> = match tls {
                 None => Box::new(socket),
-                Some(tls) => match timeout(HANDSHAKE_TIME, tls.accept(socket)).await {
+                Some(tls) => match timeout(HANDSHAKE_TIMEOUT, tls.accept(socket)).await {
                     Ok(Ok(socket)) => Box::new(socket),
                     _ => return,
                 },
             };
-            serve_connection(server, socket, site, stopping).await;
-            drop(place);
+            serve_connection(server, socket, dispatcher, stopping).await;
+            drop(permit);
         });
     }
     drop(listeners);
     shutdown.send_replace(());
-    let _cut = timeout(FAREWELL, shutdown.closed()).await;
+    let _timed_out = timeout(SHUTDOWN_TIMEOUT, shutdown.closed()).await;
 }
 
 /// Serves a connection until it ends. Shuts it down gracefully when the gateway stops, or when its client has not
 /// authenticated in time: HTTP/2 clients receive GOAWAY, and requests in flight complete.
 async fn serve_connection(
     server: auto::Builder<TokioExecutor>,
-    socket: Box<dyn Socket>,
-    site: Arc<Site>,
+    socket: Box<dyn ClientSocket>,
+    dispatcher: Arc<Dispatcher>,
     mut stopping: watch::Receiver<()>,
 ) {
-    let guest = site.guest();
-    let asker = guest.clone();
+    let peer = dispatcher.new_connection();
+    let service_peer = peer.clone();
     let service = service_fn(move |request: Request<Incoming>| {
-        let (site, guest) = (Arc::clone(&site), asker.clone());
-        async move { Ok::<_, Infallible>(site.answer(&guest, request.map(Body::new)).await) }
+        let (dispatcher, peer) = (Arc::clone(&dispatcher), service_peer.clone());
+        async move { Ok::<_, Infallible>(dispatcher.handle(&peer, request.map(Body::new)).await) }
     });
     let mut connection = pin!(server.serve_connection(TokioIo::new(socket), service));
     // The errors of a connection are not logged: its client sees them.
@@ -135,35 +138,35 @@ async fn serve_connection(
         biased;
         _ = &mut connection => return,
         _ = stopping.changed() => {}
-        () = unauthenticated_after(&guest, STRANGER_TIME) => {}
+        () = unauthenticated_after(&peer, AUTH_TIMEOUT) => {}
     }
     connection.as_mut().graceful_shutdown();
     tokio::select! {
         _ = connection => {}
-        () = unauthenticated_after(&guest, DRAIN_TIME) => {}
+        () = unauthenticated_after(&peer, DRAIN_TIMEOUT) => {}
     }
 }
 
 /// Completes after `time`, unless the client has authenticated by then.
-async fn unauthenticated_after(guest: &Guest, time: Duration) {
+async fn unauthenticated_after(peer: &ConnectionAuth, time: Duration) {
     sleep(time).await;
-    if guest.is_welcome() {
+    if peer.is_authenticated() {
         pending::<()>().await;
     }
 }
 
 /// A connection, with or without TLS.
-trait Socket: AsyncRead + AsyncWrite + Send + Unpin {}
-impl<S: AsyncRead + AsyncWrite + Send + Unpin> Socket for S {}
+trait ClientSocket: AsyncRead + AsyncWrite + Send + Unpin {}
+impl<S: AsyncRead + AsyncWrite + Send + Unpin> ClientSocket for S {}
 
 fn server() -> auto::Builder<TokioExecutor> {
     let mut server = auto::Builder::new(TokioExecutor::new());
-    server.http1().timer(TokioTimer::new()).header_read_timeout(IDLE_TIME).max_buf_size(HEADER_BYTES_MAX);
+    server.http1().timer(TokioTimer::new()).header_read_timeout(IDLE_TIMEOUT).max_buf_size(HEADER_BYTES_MAX);
     let max_header = u32::try_from(HEADER_BYTES_MAX).expect("it is small");
     server
         .http2()
         .timer(TokioTimer::new())
-        .keep_alive_interval(HANDSHAKE_TIME)
+        .keep_alive_interval(HANDSHAKE_TIMEOUT)
         .max_header_list_size(max_header)
         .max_concurrent_streams(STREAMS_MAX)
         // By default, h2 closes the connection if the client cancels more than 20 requests that are not accepted yet.
@@ -171,9 +174,9 @@ fn server() -> auto::Builder<TokioExecutor> {
     server
 }
 
-/// Says that there is no room, and closes the connection when the other side has. A request that arrives at a closed
-/// socket would take the answer away from its sender.
-fn turn_away(mut socket: TcpStream, limit: usize, places: &Arc<Semaphore>) {
+/// Sends a 503 response and closes the connection after the client has closed its side. A request that arrived at a
+/// closed socket would trigger a reset, which would discard the response.
+fn reject_connection(mut socket: TcpStream, limit: usize, permits: &Arc<Semaphore>) {
     let text = format!(
         "this gateway has too many connections: its limit is {limit}. Retry, or use another gateway\n"
     );
@@ -181,29 +184,29 @@ fn turn_away(mut socket: TcpStream, limit: usize, places: &Arc<Semaphore>) {
         "HTTP/1.1 503 Service Unavailable\r\nretry-after: 1\r\nconnection: close\r\ncontent-length: {}\r\n\r\n{text}",
         text.len()
     );
-    // There is always room for it in a new socket.
-    let _gone = socket.try_write(response.as_bytes());
-    let Ok(place) = Arc::clone(places).try_acquire_owned() else { return };
-    let leave = async move {
-        let _place = place;
+    // The send buffer of a new socket always has space for the response.
+    let _ignored = socket.try_write(response.as_bytes());
+    let Ok(permit) = Arc::clone(permits).try_acquire_owned() else { return };
+    let linger = async move {
+        let _permit = permit;
         socket.shutdown().await?;
         tokio::io::copy(&mut socket, &mut tokio::io::sink()).await
     };
-    tokio::spawn(timeout(TURNED_AWAY_TIME, leave));
+    tokio::spawn(timeout(REJECTED_LINGER, linger));
 }
 
-/// TLS with a certificate and its key, both in PEM files.
+/// Builds a TLS acceptor from PEM files with a certificate and its private key.
 ///
 /// # Errors
-/// If they cannot be read or used.
+/// Fails if a file cannot be read, or if the certificate or key is invalid.
 pub(crate) fn tls(cert: &Path, key: &Path) -> io::Result<TlsAcceptor> {
-    let wrong = |path: &Path, error: &dyn std::fmt::Display| {
+    let invalid = |path: &Path, error: &dyn std::fmt::Display| {
         io::Error::new(io::ErrorKind::InvalidData, format!("{}: {error}", path.display()))
     };
     let certs = CertificateDer::pem_file_iter(cert)
         .and_then(Iterator::collect)
-        .map_err(|error| wrong(cert, &error))?;
-    let secret = PrivateKeyDer::from_pem_file(key).map_err(|error| wrong(key, &error))?;
+        .map_err(|error| invalid(cert, &error))?;
+    let secret = PrivateKeyDer::from_pem_file(key).map_err(|error| invalid(key, &error))?;
     #[expect(
         deprecated,
         reason = "rustls calls its provider on ring deprecated, because it has no post-quantum exchange"
@@ -212,12 +215,12 @@ pub(crate) fn tls(cert: &Path, key: &Path) -> io::Result<TlsAcceptor> {
     let config = ServerConfig::builder_with_provider(Arc::new(provider))
         .with_safe_default_protocol_versions()
         .and_then(|config| config.with_no_client_auth().with_single_cert(certs, secret));
-    let mut config = config.map_err(|error| wrong(cert, &error))?;
+    let mut config = config.map_err(|error| invalid(cert, &error))?;
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     Ok(TlsAcceptor::from(Arc::new(config)))
 }
 
-/// The address that a socket has got.
+/// Binds a listener, and returns it with the address that it was assigned.
 pub(crate) async fn listen(address: SocketAddr) -> io::Result<(TcpListener, SocketAddr)> {
     let listener = TcpListener::bind(address).await?;
     let address = listener.local_addr()?;

@@ -1,10 +1,11 @@
 //! The limit on the watches that a gateway opens for its clients.
 //!
-//! Each of these is one subscription on a connection to the brokers: an etcd watch, a lock or election waiter, an
-//! election observer, and a stream with live readers. A connection has at most [`SUBSCRIPTIONS_MAX`] subscriptions. The
-//! gateway takes a permit before it confirms any of these requests, and keeps a reserve for its other work.
+//! Each of the following uses one subscription on a connection to the brokers: an etcd watch, a lock or election
+//! waiter, an election observer, and a stream with live readers. A connection has at most [`SUBSCRIPTIONS_MAX`]
+//! subscriptions. The gateway acquires a permit before it confirms any of these requests, and reserves some
+//! subscriptions for its own use.
 //!
-//! Each user has a connection of its own (`callers.rs`), and so a limit of its own.
+//! Each user has its own connection (`per_principal_clients.rs`), and therefore its own limit.
 
 use std::sync::Arc;
 
@@ -17,9 +18,9 @@ pub(crate) const WATCHES_MAX: u16 = 15_000;
 /// Maximum number of concurrent reads of `/v1/log` per connection. Each uses a subscription briefly. Others wait.
 pub(crate) const LOG_READS_MAX: usize = 512;
 /// Subscriptions that remain for the web UI (two for each of its 256 filters), and for the gateway's background tasks.
-const RESERVE: usize = 768;
+const RESERVED_SUBSCRIPTIONS: usize = 768;
 
-const _: () = assert!(WATCHES_MAX as usize + LOG_READS_MAX + RESERVE <= SUBSCRIPTIONS_MAX);
+const _: () = assert!(WATCHES_MAX as usize + LOG_READS_MAX + RESERVED_SUBSCRIPTIONS <= SUBSCRIPTIONS_MAX);
 
 /// Counts the watches of one user. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -41,13 +42,15 @@ impl WatchLimit {
         Self { permits: Arc::new(Semaphore::new(max.into())), max }
     }
 
-    /// A permit for a client's request. Logs a warning if the limit is reached.
+    /// Acquires a permit for a client's request. Logs a warning if the limit is reached.
     pub(crate) fn acquire(&self) -> Result<OwnedSemaphorePermit, TooManyWatches> {
-        self.spare(1).ok_or(TooManyWatches(self.max)).inspect_err(|error| tracing::warn!("{error}"))
+        self.try_acquire_many(1)
+            .ok_or(TooManyWatches(self.max))
+            .inspect_err(|error| tracing::warn!("{error}"))
     }
 
-    /// Permits for optional work, if that many are free.
-    pub(crate) fn spare(&self, count: usize) -> Option<OwnedSemaphorePermit> {
+    /// Acquires `count` permits if that many are free. For watches that the gateway can do without.
+    pub(crate) fn try_acquire_many(&self, count: usize) -> Option<OwnedSemaphorePermit> {
         Arc::clone(&self.permits).try_acquire_many_owned(count.try_into().ok()?).ok()
     }
 }

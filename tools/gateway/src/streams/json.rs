@@ -1,22 +1,23 @@
-//! Bodies of streams whose messages are JSON.
+//! Parses request bodies for JSON streams.
 
 use bytes::Bytes;
 use serde_json::value::RawValue;
 
-use crate::server::refusal::Refusal;
+use crate::server::error_response::HttpError;
 
-/// The messages of a body, joined by commas, and how many they are. An array is several messages: one level of it is
-/// taken away.
+/// Returns the messages of a body, joined by commas, and their number. A top-level array is flattened by one level into
+/// several messages.
 ///
 /// # Errors
-/// 400 if the body is no JSON.
-pub(crate) fn messages(body: &Bytes) -> Result<(Bytes, u64), Refusal> {
-    let wrong = |error: serde_json::Error| Refusal::malformed(format!("the body is no JSON: {error}"));
+/// 400 if the body is not valid JSON.
+pub(crate) fn messages(body: &Bytes) -> Result<(Bytes, u64), HttpError> {
+    let invalid =
+        |error: serde_json::Error| HttpError::malformed(format!("the body is not valid JSON: {error}"));
     if !body.trim_ascii_start().starts_with(b"[") {
-        let message: &RawValue = serde_json::from_slice(body).map_err(wrong)?;
+        let message: &RawValue = serde_json::from_slice(body).map_err(invalid)?;
         return Ok((body.slice_ref(message.get().as_bytes()), 1));
     }
-    let messages: Vec<&RawValue> = serde_json::from_slice(body).map_err(wrong)?;
+    let messages: Vec<&RawValue> = serde_json::from_slice(body).map_err(invalid)?;
     if let [only] = messages[..] {
         return Ok((body.slice_ref(only.get().as_bytes()), 1));
     }
@@ -29,7 +30,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_level_of_an_array_is_taken_away() {
+    fn top_level_array_is_flattened_by_one_level() {
         let of =
             |body: &'static str| messages(&Bytes::from(body)).map(|(data, count)| (data.to_vec(), count));
         assert_eq!(of(r#" {"a": 1} "#).unwrap(), (br#"{"a": 1}"#.to_vec(), 1));

@@ -1,76 +1,80 @@
-//! A place in a stream, as clients see it.
+//! A stream offset, as clients see it.
 //!
 //! ```text
 //!   0000000000000042_3141592653589793
-//!   position         line
+//!   position         generation
 //! ```
 //!
-//! The position counts bytes, or messages in a stream of JSON. The line is drawn when a stream is created, and forks
-//! have that of their source. So a reader of a stream that was deleted and created again is told so, and does not go on
-//! in the middle of the new one. A restored cluster gives its streams other lines (`restored.rs`).
+//! The position counts bytes, or messages in a JSON stream. The generation is chosen at random when a stream is
+//! created, and forks inherit it from their source. So a reader of a stream that was deleted and recreated gets an
+//! error, instead of continuing in the middle of the new stream. A restored cluster gives its streams new generations
+//! (`restore_from_backup.rs`).
 
 use std::fmt;
 
-use crate::server::refusal::Refusal;
+use crate::server::error_response::HttpError;
 
-/// Digits of each part.
+/// Number of digits in each part of an offset.
 const DIGITS: usize = 16;
-/// The first number that does not fit.
-pub(crate) const END: u64 = 10_u64.pow(DIGITS as u32);
+/// The exclusive upper bound of each part of an offset.
+pub(crate) const OFFSET_PART_LIMIT: u64 = 10_u64.pow(DIGITS as u32);
 
-/// A position in a line of streams.
+/// A position in one generation of a stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Offset {
+pub(crate) struct StreamOffset {
     pub(crate) position: u64,
-    pub(crate) line: u64,
+    pub(crate) generation: u64,
 }
 
-/// Where a reader wants to begin.
+/// The position in a stream at which a read starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Start {
+pub(crate) enum ReadStartPosition {
     /// At the first message.
     Beginning,
-    /// Behind the last one.
+    /// After the last message.
     Now,
-    /// At this place.
-    At(Offset),
+    /// At this offset.
+    At(StreamOffset),
 }
 
-impl fmt::Display for Offset {
+impl fmt::Display for StreamOffset {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:016}_{:016}", self.position, self.line)
+        write!(f, "{:016}_{:016}", self.position, self.generation)
     }
 }
 
-impl Offset {
-    /// Reads what [`Offset`] shows.
+impl StreamOffset {
+    /// Parses the display format of a [`StreamOffset`].
     ///
     /// # Errors
-    /// 400 if it is anything else.
-    pub(crate) fn parse(text: &str) -> Result<Self, Refusal> {
+    /// 400 if `text` has any other format.
+    pub(crate) fn parse(text: &str) -> Result<Self, HttpError> {
         let number = |text: &str| {
-            let is_one = text.len() == DIGITS && text.bytes().all(|byte| byte.is_ascii_digit());
-            text.parse().ok().filter(|_| is_one)
+            let is_valid = text.len() == DIGITS && text.bytes().all(|byte| byte.is_ascii_digit());
+            text.parse().ok().filter(|_| is_valid)
         };
-        let parts =
-            text.split_once('_').and_then(|(position, line)| Some((number(position)?, number(line)?)));
-        let (position, line) = parts.ok_or_else(|| {
-            Refusal::malformed("an offset is `-1`, `now`, or what a `Stream-Next-Offset` header has said")
+        let parts = text
+            .split_once('_')
+            .and_then(|(position, generation)| Some((number(position)?, number(generation)?)));
+        let (position, generation) = parts.ok_or_else(|| {
+            HttpError::malformed(
+                "an offset must be `-1`, `now`, or the value of a `Stream-Next-Offset` header",
+            )
         })?;
-        Ok(Self { position, line })
+        Ok(Self { position, generation })
     }
 }
 
-impl Start {
-    /// Reads the value of the parameter `offset`.
+impl ReadStartPosition {
+    /// Parses the value of the `offset` query parameter.
     ///
     /// # Errors
-    /// 400 if it is none.
-    pub(crate) fn parse(text: &str) -> Result<Self, Refusal> {
+    /// 400 if the value is invalid.
+    pub(crate) fn parse(text: &str) -> Result<Self, HttpError> {
         match text {
             "-1" => Ok(Self::Beginning),
             "now" => Ok(Self::Now),
-            other => Offset::parse(other).map(Self::At),
+            other => StreamOffset::parse(other).map(Self::At),
         }
     }
 }
@@ -80,15 +84,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn offsets_are_read_as_they_are_written_and_sort_as_text() {
-        let offset = Offset { position: 42, line: 7 };
+    fn offsets_round_trip_and_sort_as_text() {
+        let offset = StreamOffset { position: 42, generation: 7 };
         assert_eq!(offset.to_string(), "0000000000000042_0000000000000007");
-        assert_eq!(Offset::parse(&offset.to_string()).unwrap(), offset);
-        assert!(offset.to_string() < Offset { position: 100, line: 1 }.to_string());
+        assert_eq!(StreamOffset::parse(&offset.to_string()).unwrap(), offset);
+        assert!(offset.to_string() < StreamOffset { position: 100, generation: 1 }.to_string());
         for bad in
             ["", "42", "42_7", "+000000000000042_0000000000000007", "0000000000000042_0000000000000007 "]
         {
-            assert!(Start::parse(bad).is_err(), "{bad}");
+            assert!(ReadStartPosition::parse(bad).is_err(), "{bad}");
         }
     }
 }

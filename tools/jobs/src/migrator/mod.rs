@@ -1,112 +1,120 @@
-//! Migrations: scripts that have one order everywhere, run by one runner at a time.
+//! Schema migrations: scripts that are applied in the same order to all databases, by one runner at a time.
 //!
 //! ```text
-//!   \0migration\0NAME\0cluster          -> the clusters that had them, one `restore` after the other
-//!   \0migration\0NAME\0next             -> how many scripts were ever published: the next RANK
-//!   \0migration\0NAME\0script\0RANK     -> Script        in the order in which they were published (see `value.rs`)
-//!   \0migration\0NAME\0database\0ID     -> its last address, and the token of the last runner there
-//!   \0migration\0NAME\0place\0ID\0RANK  ->               this database may have something of this script
-//!   \0migration\0NAME\0begun\0RANK\0ID  ->               because of this database, the script does not change
-//!   \0migration\0NAME\0event\0…         -> MigrationEvent                                        (see `ledger.rs`)
-//!   \0version\0NAME\0least\0ID\0RANK    -> the oldest version of the program that can work with this database
-//!   \0version\0NAME\0live\0VERSION\0ID  ->               somebody runs it; the key ends with his lease
+//!   \0migration\0NAME\0cluster          -> the IDs of this cluster and of those that it was restored from
+//!   \0migration\0NAME\0next             -> number of scripts ever published: the next RANK
+//!   \0migration\0NAME\0script\0RANK     -> MigrationScript, in publication order (see `chunked_value.rs`)
+//!   \0migration\0NAME\0database\0ID     -> its last address, and the fencing token of its last runner
+//!   \0migration\0NAME\0place\0ID\0RANK  ->               the script may be partly or fully applied to the database
+//!   \0migration\0NAME\0begun\0RANK\0ID  ->               the script is immutable because of this database
+//!   \0migration\0NAME\0event\0…         -> MigrationEvent (see `job_event_log.rs`)
+//!   \0version\0NAME\0least\0ID\0RANK    -> the minimum application version that works with this database
+//!   \0version\0NAME\0live\0VERSION\0ID  ->               an instance runs this version; attached to its lease
 //!   lock migration/NAME                 held by the runner
 //! ```
 //!
-//! The log has the scripts and their order. What was done to a database is true in that database alone: a runner writes
-//! it there, in the transaction of the script, together with its token. So a runner that was replaced cannot commit.
+//! The cluster stores the scripts and their order. Each database is the source of truth for what was applied to it: the
+//! runner records that in the script's own transaction, together with its fencing token, so a superseded runner cannot
+//! commit (Kleppmann, "Designing Data-Intensive Applications", chapter 8).
 //!
-//! | file | noun |
+//! | file | contents |
 //! |---|---|
-//! | `script.rs` | a script, and what became of it in a database |
-//! | `databases.rs` | the databases that the log knows, and what each of them has |
-//! | `run.rs` | the one that runs them |
-//! | `versions.rs` | the versions of the program that run, and those that may start |
+//! | `script.rs` | scripts and migration events |
+//! | `database_registry.rs` | the registered databases, and the scripts applied to each |
+//! | `runner.rs` | the runner, which holds the migration lock |
+//! | `app_versions.rs` | the application versions that are running, and the minimum version that may start |
 
-mod databases;
-mod run;
+mod app_versions;
+mod database_registry;
+mod runner;
 mod script;
-mod versions;
 
 use std::time::Duration;
 
 use bytes::Bytes;
+use sequor_client::{
+    CallError, Client, Compare, CompareOp, KeyRange, KeyValue, KvError, LockError, Op, RangeQuery,
+    Transaction,
+    durable_jobs::{
+        chunked_value::{self, CHUNKED_VALUE_BYTES_MAX},
+        job_event_log::{self, JobLedger, JobLedgerEntry},
+    },
+    protocol::{ClusterId, limits::NAME_BYTES_MAX},
+    reserved_keys::{is_valid_name, reserved_prefix},
+};
 use thiserror::Error;
 
 pub use self::{
-    databases::Identity,
-    run::Run,
-    script::{Migration, MigrationEvent, Script},
-};
-use sequor_client::{
-    CallError, Client, Compare, KeyValue, Keys, KvError, LockError, Query, Relation, Step, Transaction,
-    protocol::{ClusterId, limits::NAME_BYTES_MAX},
-    recipe::{is_name, reserved},
+    database_registry::RegisteredDatabase,
+    runner::MigrationRunner,
+    script::{Migration, MigrationEvent, MigrationScript},
 };
 
-use sequor_client::steps::{
-    ledger::{self, Ledger, Noted},
-    value::{self, LONG_BYTES_MAX},
-};
-
-/// Why migrations were not published, begun or noted.
+/// An error from publishing, starting or recording migrations.
 #[derive(Clone, Debug, Error)]
 pub enum MigratorError {
-    /// They cannot be called that.
+    /// The name of the migration set or of a script is empty, too long, or contains control characters.
     #[error(
-        "the name of migrations, and of a script, has 1 to {NAME_BYTES_MAX} bytes, no control characters"
+        "the name of a migration set or script must have 1 to {NAME_BYTES_MAX} bytes and no control characters"
     )]
-    Name,
-    /// A script was changed after somebody had begun it.
+    InvalidName,
+    /// A script was modified after a runner had started to apply it.
     #[error(
-        "{} was changed after it had been run in {}",
+        "the migration script {} was changed after it had been run in {}",
         .published.name,
-        .databases.iter().map(Identity::to_string).collect::<Vec<_>>().join(", ")
+        .databases.iter().map(RegisteredDatabase::to_string).collect::<Vec<_>>().join(", ")
     )]
     Changed {
-        /// What was published.
-        published: Box<Script>,
-        /// What it is now.
-        changed: Box<Script>,
-        /// Where it was run.
-        databases: Vec<Identity>,
+        /// The published version of the script.
+        published: Box<MigrationScript>,
+        /// The modified version of the script.
+        changed: Box<MigrationScript>,
+        /// The databases in which the script was run.
+        databases: Vec<RegisteredDatabase>,
     },
-    /// A script is too long.
+    /// A script exceeds the size limit.
     #[error(
-        "the script {script} has {bytes} bytes, and {LONG_BYTES_MAX} are possible: divide it, or load the rows in \
-         another way"
+        "the script {script} has {bytes} bytes; the limit is {CHUNKED_VALUE_BYTES_MAX}: split it, or load the \
+         rows in another way"
     )]
     TooLong {
-        /// Its name.
+        /// The name of the script.
         script: String,
-        /// How long it is, with the one that takes it back.
+        /// The size of the script in bytes, including its down script.
         bytes: usize,
     },
-    /// Somebody still runs a version of the program that needs what the script takes away.
-    #[error("version {version} still runs, and the script needs version {least} or newer everywhere")]
-    OldVersion {
-        /// The oldest that runs.
-        version: u64,
-        /// The oldest that may.
-        least: u64,
-    },
-    /// This version of the program may not start any more.
+    /// A running instance of the application is older than the script allows.
     #[error(
-        "version {version} is too old: migrations have taken away what it needs. Version {least} or newer may start"
+        "application version {version} is still running, but the script requires all instances to be version \
+         {min_version} or newer"
+    )]
+    OldVersionRunning {
+        /// The oldest running version.
+        version: u64,
+        /// The minimum version that the script allows.
+        min_version: u64,
+    },
+    /// This version of the application is too old to start against the migrated schema.
+    #[error(
+        "application version {version} is too old for the migrated schema; the minimum version is \
+         {min_version}"
     )]
     TooOld {
-        /// This version.
+        /// The version that tried to start.
         version: u64,
-        /// The oldest that may start.
-        least: u64,
+        /// The minimum version that may start.
+        min_version: u64,
     },
-    /// Somebody has published a script in another form since it was read.
-    #[error("the script was published in another form meanwhile: read it again")]
+    /// Another client published a different version of the script after the caller read it.
+    #[error(
+        "another client published a different version of the migration script after it was read: read the \
+         script again"
+    )]
     Republished,
-    /// Somebody else runs the migrations now.
+    /// The migration lock was lost, or could not be acquired.
     #[error(transparent)]
     Lock(#[from] LockError),
-    /// The cluster has not answered.
+    /// A request to the cluster failed.
     #[error(transparent)]
     Call(#[from] CallError),
     /// Keys could not be read or written.
@@ -114,26 +122,26 @@ pub enum MigratorError {
     Kv(#[from] KvError),
 }
 
-/// The migrations of one program.
+/// A handle to a named set of migrations, usually those of one application.
 ///
 /// ```no_run
-/// use sequor_jobs::{Identity, MigrationEvent, Migrator, Script};
+/// use sequor_jobs::{RegisteredDatabase, MigrationEvent, Migrator, MigrationScript};
 ///
 /// # fn run(sql: &str, token: u64) -> Result<(), std::io::Error> { Ok(()) }
 /// # async fn example(client: sequor_client::Client) -> Result<(), Box<dyn std::error::Error>> {
 /// let migrator = Migrator::new(&client, "shop");
 /// let up = "ALTER TABLE orders ADD COLUMN paid_at timestamptz".to_owned();
-/// migrator.publish(&[Script { name: "0007_paid_at".into(), up, down: None }]).await?;
+/// migrator.publish(&[MigrationScript { name: "0007_paid_at".into(), up, down: None }]).await?;
 ///
-/// let database = Identity { id: 0x5f3a, address: "db/orders".into() }; // keep a random number in the database
-/// let mut runner = migrator.run("host-7", std::time::Duration::from_secs(10)).await?;
+/// let database = RegisteredDatabase { id: 0x5f3a, address: "db/orders".into() }; // store a random ID in the database
+/// let mut runner = migrator.acquire("host-7", std::time::Duration::from_secs(10)).await?;
 /// for migration in migrator.migrations().await? {
 ///     let script = migration.script.name.clone();
-///     runner.begin(&migration, &database, None).await?;
-///     run(&migration.script.up, runner.token().0)?; // in a transaction that compares and writes the token
-///     runner.note(MigrationEvent::Done { script, database: database.to_string(), took_ms: 0 }).await?;
+///     runner.record_start(&migration, &database, None).await?;
+///     run(&migration.script.up, runner.token().0)?; // in a transaction that checks and stores the fencing token
+///     runner.record(MigrationEvent::Done { script, database: database.to_string(), took_ms: 0 }).await?;
 /// }
-/// runner.end().await?;
+/// runner.release().await?;
 /// # Ok(())
 /// # }
 /// ```
@@ -144,69 +152,76 @@ pub struct Migrator {
 }
 
 impl Migrator {
-    /// The migrations of this name.
+    /// Creates a handle to the migration set `name`.
     #[must_use]
     pub fn new(client: &Client, name: impl Into<String>) -> Self {
         Self { client: client.clone(), name: name.into() }
     }
 
-    /// What they are called.
+    /// Returns the name of the migration set.
     #[must_use]
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// Adds scripts behind those that are published, in the order in which they are given. Those that are there in the
-    /// same form stay where they are; one that was changed and that nobody has begun is replaced. How many were added.
+    /// Publishes `scripts` in the given order, after the existing ones, and returns the number added. Identical scripts
+    /// keep their position. A modified script replaces its published version if no runner has started it.
     ///
     /// # Errors
     ///
-    /// [`MigratorError::Changed`] or [`MigratorError::TooLong`]; those before it are published then.
-    pub async fn publish(&self, scripts: &[Script]) -> Result<usize, MigratorError> {
-        if !is_name(&self.name) || scripts.iter().any(|script| !is_name(&script.name)) {
-            return Err(MigratorError::Name);
+    /// Returns [`MigratorError::Changed`] if a modified script was already started, and [`MigratorError::TooLong`] if a
+    /// script exceeds the size limit; in both cases the scripts before it are published. Returns
+    /// [`MigratorError::InvalidName`] if a name is invalid.
+    pub async fn publish(&self, scripts: &[MigrationScript]) -> Result<usize, MigratorError> {
+        if !is_valid_name(&self.name) || scripts.iter().any(|script| !is_valid_name(&script.name)) {
+            return Err(MigratorError::InvalidName);
         }
         let (kv, mut added) = (self.client.kv(), 0);
-        // The number comes first: if it has not moved, no script has come that is not in the list.
-        let mut next = self.number(&kv, self.key("next")).await?;
+        // Read the script counter before the list of scripts. If the counter is unchanged at commit, the list was
+        // complete.
+        let mut next = self.read_counter(&kv, self.key("next")).await?;
         let mut published = self.migrations().await?;
         for script in scripts {
-            let value = postcard::to_stdvec(script).expect("a script has a postcard form");
-            if value.len() > LONG_BYTES_MAX {
+            let value = postcard::to_stdvec(script).expect("a script is serializable");
+            if value.len() > CHUNKED_VALUE_BYTES_MAX {
                 return Err(MigratorError::TooLong { script: script.name.clone(), bytes: value.len() });
             }
-            while let Some(Publication { rank, conditions, raise }) =
-                self.difference(&published, &next, script)
+            while let Some(ScriptPublishPlan { rank, conditions, increment }) =
+                self.plan_publication(&published, &next, script)
             {
-                let put = value::put(&kv, &conditions, &self.script(rank), &value).await?;
+                let put = chunked_value::put(&kv, &conditions, &self.script_key(rank), &value).await?;
                 let done = match put {
                     Some(put) => Some(
-                        kv.transact(put.into_iter().chain(raise).fold(conditions, Transaction::then)).await?,
+                        kv.transact(put.into_iter().chain(increment).fold(conditions, Transaction::then))
+                            .await?,
                     ),
                     None => None,
                 };
-                if let Some(done) = done.filter(|done| done.unmet.is_none()) {
+                if let Some(done) = done.filter(|done| done.failed_compare.is_none()) {
                     let (script, revision) = (script.clone(), done.revision);
                     let now = Migration { rank, script, revision };
-                    match published.iter_mut().find(|known| known.rank == rank) {
-                        Some(known) => *known = now,
+                    match published.iter_mut().find(|existing| existing.rank == rank) {
+                        Some(existing) => *existing = now,
                         None => {
-                            let key = Keys::One(self.key("next"));
-                            next = (rank + 1, Compare::Modified(key, Relation::Equal, revision));
+                            let key = KeyRange::One(self.key("next"));
+                            next = (rank + 1, Compare::Modified(key, CompareOp::Equal, revision));
                             published.push(now);
                             added += 1;
                         }
                     }
                     break;
                 }
-                // Somebody has published meanwhile, or begun this script.
-                next = self.number(&kv, self.key("next")).await?;
+                // Another client has published a script, or started this one, concurrently.
+                next = self.read_counter(&kv, self.key("next")).await?;
                 published = self.migrations().await?;
-                let known = published.iter().find(|known| known.script.name == script.name);
-                if let Some(known) = known.filter(|known| known.script.digest() != script.digest()) {
-                    let databases = self.begun_in(known).await?;
+                let existing = published.iter().find(|existing| existing.script.name == script.name);
+                if let Some(existing) =
+                    existing.filter(|existing| existing.script.digest() != script.digest())
+                {
+                    let databases = self.started_in(existing).await?;
                     if !databases.is_empty() {
-                        let (published, changed) = (Box::new(known.script.clone()), Box::new(script.clone()));
+                        let (published, changed) =
+                            (Box::new(existing.script.clone()), Box::new(script.clone()));
                         return Err(MigratorError::Changed { published, changed, databases });
                     }
                 }
@@ -215,161 +230,181 @@ impl Migrator {
         Ok(added)
     }
 
-    /// How to make the log say what this script says; none if it does already.
-    fn difference(
+    /// Plans the write that publishes `script`. Returns `None` if it is already published unchanged.
+    fn plan_publication(
         &self,
         published: &[Migration],
         next: &(u64, Compare),
-        script: &Script,
-    ) -> Option<Publication> {
-        let Some(known) = published.iter().find(|known| known.script.name == script.name) else {
-            let (rank, unmoved) = next.clone();
-            let raise = Some(Step::put(self.key("next"), (rank + 1).to_string()));
-            return Some(Publication { rank, conditions: Transaction::new().when(unmoved), raise });
+        script: &MigrationScript,
+    ) -> Option<ScriptPublishPlan> {
+        let Some(existing) = published.iter().find(|existing| existing.script.name == script.name) else {
+            let (rank, unchanged) = next.clone();
+            let increment = Some(Op::put(self.key("next"), (rank + 1).to_string()));
+            return Some(ScriptPublishPlan {
+                rank,
+                conditions: Transaction::new().when(unchanged),
+                increment,
+            });
         };
-        if known.script == *script {
+        if existing.script == *script {
             return None;
         }
-        let same = Compare::Modified(Keys::One(self.script(known.rank)), Relation::Equal, known.revision);
+        let same = Compare::Modified(
+            KeyRange::One(self.script_key(existing.rank)),
+            CompareOp::Equal,
+            existing.revision,
+        );
         let mut conditions = Transaction::new().when(same);
-        // How a script is taken back may change as long as it does the same.
-        if known.script.digest() != script.digest() {
-            conditions =
-                conditions.when(Compare::Version(Keys::prefix(self.begun(known.rank)), Relation::Equal, 0));
+        // The down script may change at any time. The up script may change only if no runner has started it.
+        if existing.script.digest() != script.digest() {
+            conditions = conditions.when(Compare::Version(
+                KeyRange::prefix(self.started_prefix(existing.rank)),
+                CompareOp::Equal,
+                0,
+            ));
         }
-        Some(Publication { rank: known.rank, conditions, raise: None })
+        Some(ScriptPublishPlan { rank: existing.rank, conditions, increment: None })
     }
 
-    /// The scripts that are published, in their order.
+    /// Returns the published scripts in order.
     ///
     /// # Errors
     ///
-    /// [`KvError`].
+    /// Returns [`KvError::Read`] if the cluster does not respond, and [`KvError::Unreadable`] if a script cannot be
+    /// decoded.
     pub async fn migrations(&self) -> Result<Vec<Migration>, KvError> {
         let kv = self.client.kv();
-        let all = kv.all(Query::new(Keys::prefix(self.key("script\0")))).await?;
+        let all = kv.all(RangeQuery::new(KeyRange::prefix(self.key("script\0")))).await?;
         let first = self.key("script\0").len();
         let migration = |(item, value): (KeyValue, Bytes)| {
-            let rank = item.key.get(first..).and_then(text_number);
+            let rank = item.key.get(first..).and_then(parse_decimal);
             match (rank, postcard::from_bytes(&value)) {
                 (Some(rank), Ok(script)) => Ok(Migration { rank, script, revision: item.modified }),
-                // Without it, the others would be run in another order.
+                // Skipping an unreadable script would apply the others out of order.
                 _ => Err(KvError::Unreadable { key: item.key }),
             }
         };
-        value::whole(all.selection.items)?.into_iter().map(migration).collect()
+        chunked_value::reassemble(all.page.items)?.into_iter().map(migration).collect()
     }
 
-    /// All that happened, the oldest first.
+    /// Returns all migration events, oldest first.
     ///
     /// # Errors
     ///
-    /// [`KvError`].
-    pub async fn events(&self) -> Result<Vec<Noted<MigrationEvent>>, KvError> {
-        News { migrator: self.clone(), from: self.key("event\0") }.read().await
+    /// Returns [`KvError`] if the events cannot be read.
+    pub async fn events(&self) -> Result<Vec<JobLedgerEntry<MigrationEvent>>, KvError> {
+        MigrationEventReader { migrator: self.clone(), next_key: self.key("event\0") }.read().await
     }
 
-    /// What happens from now on.
+    /// Returns a reader for the events that are recorded from now on.
     ///
     /// # Errors
     ///
-    /// [`KvError`].
-    pub async fn news(&self) -> Result<News, KvError> {
+    /// Returns [`KvError::Read`] if the cluster does not respond or rejects the read.
+    pub async fn event_reader(&self) -> Result<MigrationEventReader, KvError> {
         let first = self.key("event\0");
-        let newest = Query::new(ledger::keys(&first)).descending().keys_only().limit(1);
-        let newest = self.client.kv().all(newest).await?.selection.items.pop();
-        Ok(News { migrator: self.clone(), from: newest.map_or(first, |item| behind(&item.key)) })
+        let newest = RangeQuery::new(job_event_log::keys(&first)).descending().keys_only().limit(1);
+        let newest = self.client.kv().all(newest).await?.page.items.pop();
+        Ok(MigrationEventReader {
+            migrator: self.clone(),
+            next_key: newest.map_or(first, |item| key_after(&item.key)),
+        })
     }
 
-    /// Who runs them now; none if nobody does.
+    /// Returns the name of the runner that holds the migration lock, if any.
     ///
     /// # Errors
     ///
-    /// [`KvError`].
+    /// Returns [`KvError::Read`] if the cluster does not respond or rejects the read.
     pub async fn runner(&self) -> Result<Option<String>, KvError> {
-        let holders = self.client.holders(&self.lock()).await?;
+        let holders = self.client.holders(&self.lock_name()).await?;
         Ok(holders.first().map(|holder| String::from_utf8_lossy(&holder.value).into_owned()))
     }
 
-    /// How many wait for their turn to run them.
+    /// Returns the number of runners that are waiting for the migration lock.
     ///
     /// # Errors
     ///
-    /// [`KvError`].
-    pub async fn waiting(&self) -> Result<usize, KvError> {
-        let all = self.client.claimants(&self.lock()).await?;
+    /// Returns [`KvError::Read`] if the cluster does not respond or rejects the read.
+    pub async fn waiter_count(&self) -> Result<usize, KvError> {
+        let all = self.client.lock_entries(&self.lock_name()).await?;
         Ok(all.iter().filter(|claimant| claimant.token.is_none()).count())
     }
 
-    /// Waits until this is the one that runs them. Others are told its name. If it is not heard of for `ttl` (500 ms to
-    /// an hour), the next one takes over.
+    /// Waits for the migration lock and returns the runner. Other clients see `runner` as the holder's name. If the
+    /// runner sends no keep-alive for `ttl` (500 ms to one hour), the next waiter takes over.
     ///
     /// # Errors
     ///
-    /// [`MigratorError::Lock`].
-    pub async fn run(&self, runner: impl Into<String>, ttl: Duration) -> Result<Run, MigratorError> {
+    /// Returns [`MigratorError::Lock`] if the lock cannot be acquired, and [`MigratorError::Kv`] if the list of cluster
+    /// IDs cannot be read or updated.
+    pub async fn acquire(
+        &self,
+        runner: impl Into<String>,
+        ttl: Duration,
+    ) -> Result<MigrationRunner, MigratorError> {
         let runner = runner.into();
-        let lock = self.client.lock(self.lock()).ttl(ttl).value(runner.clone()).acquire().await?;
+        let lock = self.client.lock(self.lock_name()).ttl(ttl).value(runner.clone()).acquire().await?;
         let (own, key) = (self.client.config().cluster, self.key("cluster"));
-        let known = lock.kv().get(key.clone()).await?.and_then(|found| found.value).unwrap_or_default();
-        let mut earlier_clusters: Vec<_> = known.as_chunks().0.iter().copied().map(ClusterId).collect();
+        let existing = lock.kv().get(key.clone()).await?.and_then(|found| found.value).unwrap_or_default();
+        let mut earlier_clusters: Vec<_> = existing.as_chunks().0.iter().copied().map(ClusterId).collect();
         if earlier_clusters.pop_if(|newest| *newest == own).is_none() {
-            lock.kv().put(key, [&known[..], &own.0].concat()).await?;
+            lock.kv().put(key, [&existing[..], &own.0].concat()).await?;
         }
-        let ledger = Ledger::new(self.key("event\0"));
-        Ok(Run { migrator: self.clone(), earlier_clusters, lock, ledger, runner })
+        let ledger = JobLedger::new(self.key("event\0"));
+        Ok(MigrationRunner { migrator: self.clone(), earlier_clusters, lock, ledger, runner })
     }
 
-    fn lock(&self) -> String {
+    fn lock_name(&self) -> String {
         format!("migration/{}", self.name)
     }
 
     fn key(&self, rest: &str) -> Bytes {
-        [&reserved("migration", &self.name)[..], rest.as_bytes()].concat().into()
+        [&reserved_prefix("migration", &self.name)[..], rest.as_bytes()].concat().into()
     }
 
-    fn script(&self, rank: u64) -> Bytes {
+    fn script_key(&self, rank: u64) -> Bytes {
         self.key(&format!("script\0{rank:020}"))
     }
 }
 
-fn text_number(text: &[u8]) -> Option<u64> {
+fn parse_decimal(text: &[u8]) -> Option<u64> {
     std::str::from_utf8(text).ok()?.parse().ok()
 }
 
-/// The first key behind a value, which may have pieces.
-fn behind(key: &[u8]) -> Bytes {
+/// Returns the first key after `key` and all chunks of its value.
+fn key_after(key: &[u8]) -> Bytes {
     [key, b"\x01"].concat().into()
 }
 
-/// The events of migrations that somebody has not read yet: [`Migrator::news`].
+/// Reads migration events incrementally: see [`Migrator::event_reader`].
 #[derive(Debug)]
-pub struct News {
+pub struct MigrationEventReader {
     migrator: Migrator,
-    from: Bytes,
+    next_key: Bytes,
 }
 
-impl News {
-    /// What has happened since the last call, the oldest first.
+impl MigrationEventReader {
+    /// Returns the events since the previous call, oldest first.
     ///
     /// # Errors
     ///
-    /// [`KvError`]; the next call misses nothing.
-    pub async fn read(&mut self) -> Result<Vec<Noted<MigrationEvent>>, KvError> {
-        let unread = ledger::keys(&self.migrator.key("event\0")).from(&self.from, false);
-        let events = ledger::events(&self.migrator.client.kv(), unread).await?;
+    /// Returns [`KvError`] if the events cannot be read. The next call continues at the same position.
+    pub async fn read(&mut self) -> Result<Vec<JobLedgerEntry<MigrationEvent>>, KvError> {
+        let unread = job_event_log::keys(&self.migrator.key("event\0")).remaining_from(&self.next_key, false);
+        let events = job_event_log::events(&self.migrator.client.kv(), unread).await?;
         if let Some((key, _)) = events.last() {
-            self.from = behind(key);
+            self.next_key = key_after(key);
         }
         Ok(events.into_iter().map(|(_, noted)| noted).collect())
     }
 }
 
-/// How one script is published.
-struct Publication {
+/// The planned write that publishes one script.
+struct ScriptPublishPlan {
     rank: u64,
-    /// They hold as long as nobody else has changed the order, or this script.
+    /// Compares that succeed unless another client has changed the order or this script.
     conditions: Transaction,
-    /// Counts a new script.
-    raise: Option<Step>,
+    /// The op that increments the script counter, if the script is new.
+    increment: Option<Op>,
 }

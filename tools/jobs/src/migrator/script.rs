@@ -1,23 +1,22 @@
-//! A script, and what became of it in a database.
+//! Migration scripts and migration events.
 
+use sequor_client::protocol::Revision;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_128;
 
-use sequor_client::protocol::Revision;
-
-/// A script that changes a database, and one that takes the change back.
+/// A migration script: the SQL that changes a database, and optionally the SQL that reverts the change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Script {
-    /// Its name, such as `0007_add_index`. No other script of these migrations has it.
+pub struct MigrationScript {
+    /// The name, such as `0007_add_index`. Unique within the migration set.
     pub name: String,
-    /// What changes the database.
+    /// The SQL that applies the change.
     pub up: String,
-    /// What takes the change back, if that is possible.
+    /// The SQL that reverts the change, if it is reversible.
     pub down: Option<String>,
 }
 
-impl Script {
-    /// A checksum of the script that changes the database. Ends of lines and blanks at them do not count.
+impl MigrationScript {
+    /// Returns a checksum of the up script that ignores line endings and trailing whitespace.
     #[must_use]
     pub fn digest(&self) -> String {
         let lines: Vec<_> = self.up.trim_end().lines().map(str::trim_end).collect();
@@ -25,88 +24,88 @@ impl Script {
     }
 }
 
-/// A script that was published.
+/// A published script.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Migration {
-    /// Its place in the order. One that was withdrawn leaves a gap.
+    /// The script's position in the publication order. A withdrawn script leaves a gap.
     pub rank: u64,
-    /// What is to be done.
-    pub script: Script,
-    /// The revision that published it in this form.
+    /// The script's name and SQL.
+    pub script: MigrationScript,
+    /// The revision that published this version of the script.
     pub(super) revision: Revision,
 }
 
-/// What happened to a script in a database.
+/// An event in the history of one script in one database.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MigrationEvent {
-    /// A runner has begun it.
-    Begun {
-        /// The script.
+    /// A runner started the script.
+    Started {
+        /// The script's name.
         script: String,
-        /// The database, for people: its [`Identity`](super::Identity) as text.
+        /// The database's [`RegisteredDatabase`](super::RegisteredDatabase), formatted for display.
         database: String,
-        /// Who runs it.
+        /// The runner's name.
         runner: String,
     },
-    /// It is done.
+    /// The script was applied successfully.
     Done {
-        /// The script.
+        /// The script's name.
         script: String,
-        /// The database.
+        /// The database that the script was applied to, formatted for display.
         database: String,
-        /// How long it took. Milliseconds.
+        /// The run time in milliseconds.
         took_ms: u64,
     },
-    /// It was refused by the database, or could not be finished. Nothing of it is left, if its statements can be taken
-    /// back.
+    /// The database rejected the script, or the script could not finish. If its statements are transactional, they were
+    /// rolled back.
     Failed {
-        /// The script.
+        /// The script's name.
         script: String,
-        /// The database.
+        /// The database in which the script failed, formatted for display.
         database: String,
-        /// The reason.
+        /// Why the script failed.
         reason: String,
     },
-    /// It is not done any more.
+    /// The script is no longer applied.
     Undone {
-        /// The script.
+        /// The script's name.
         script: String,
-        /// The database.
+        /// The database to which the script is no longer applied, formatted for display.
         database: String,
-        /// How that came: somebody has taken it back, or the database is gone.
-        how: String,
+        /// The reason: a user reverted the script, or the database no longer exists.
+        reason: String,
     },
-    /// It was done before, by another tool or by hand, and is only noted.
+    /// The script was already applied by another tool or by hand, and was only recorded.
     Adopted {
-        /// The script.
+        /// The script's name.
         script: String,
-        /// The database.
+        /// The database that already had the script applied, formatted for display.
         database: String,
-        /// Who says so.
+        /// How the script is known to be applied, for example from another tool's history table.
         source: String,
     },
-    /// The runner before had been killed, and the database has told what became of the script.
-    Settled {
-        /// The script.
+    /// The previous runner was killed, and the script's outcome was determined from the database.
+    Resolved {
+        /// The script's name.
         script: String,
-        /// The database.
+        /// The database from which the outcome was determined, formatted for display.
         database: String,
-        /// What was found.
-        found: String,
+        /// The outcome that was determined.
+        finding: String,
     },
 }
 
 impl MigrationEvent {
-    /// The script and the database that it speaks of.
+    /// Returns the script name and the database that the event refers to.
     #[must_use]
-    pub fn place(&self) -> (&str, &str) {
+    pub fn script_and_database(&self) -> (&str, &str) {
         match self {
-            Self::Begun { script, database, .. }
+            Self::Started { script, database, .. }
             | Self::Done { script, database, .. }
             | Self::Failed { script, database, .. }
             | Self::Undone { script, database, .. }
             | Self::Adopted { script, database, .. }
-            | Self::Settled { script, database, .. } => (script, database),
+            | Self::Resolved { script, database, .. } => (script, database),
         }
     }
 }
@@ -116,8 +115,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_digest_does_not_see_how_lines_end() {
-        let digest = |up: &str| Script { name: "a".into(), up: up.into(), down: None }.digest();
+    fn digest_ignores_line_endings_and_trailing_whitespace() {
+        let digest = |up: &str| MigrationScript { name: "a".into(), up: up.into(), down: None }.digest();
         assert_eq!(digest("SELECT 1;\nSELECT 2;"), digest("SELECT 1; \r\nSELECT 2;\r\n\r\n"));
         assert_ne!(digest("SELECT 1;"), digest("SELECT  1;"));
     }

@@ -1,63 +1,63 @@
-//! MariaDB and MySQL. Most statements that change a table commit by themselves there, so no transaction can keep a
-//! runner out that was replaced. A lock of the server does: `GET_LOCK`. It belongs to the session that sends the
-//! script, and is free only when that session is gone and its last statement has ended. Who has the lock knows that
-//! nobody else still works.
+//! The MariaDB and MySQL driver. These databases commit most DDL statements implicitly, so a transaction cannot fence a
+//! superseded runner. An advisory lock (`GET_LOCK`) fences it instead. The lock belongs to the session that sends the
+//! script, and is released only when that session is gone and its last statement has finished. So the lock holder knows
+//! that no other runner is still executing.
 
 use std::{env, time::Duration};
 
 use mysql_async::{Conn, Error, Opts, OptsBuilder, Row, UrlError, Value, prelude::Queryable as _};
+use sequor_postgres::url::{self, is_ignorable};
 use tokio::time::timeout;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::statement::{Answer, DatabaseError, Mark};
-use sequor_postgres::url::{self, is_for_others};
+use super::shared_driver_types::{DatabaseError, QueryResult, RunnerTag};
 
-/// Longest wait for a connection.
+/// The timeout for establishing a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// After so long without an answer the server's machine is asked whether it is there.
-const SILENCE: Duration = Duration::from_secs(30);
-/// Stands before a statement that must not be interrupted.
-const ALONE: &str = "/* sequor alone */ ";
+/// The idle time before the first TCP keepalive probe.
+const TCP_KEEPALIVE: Duration = Duration::from_secs(30);
+/// The SQL comment that marks a standalone (non-transactional) statement, which must not be killed.
+const STANDALONE_MARKER: &str = "/* sequor alone */ ";
 
-/// A connection.
-pub(crate) struct Mariadb {
+/// A connection to MariaDB or MySQL.
+pub(crate) struct MariadbConnection {
     connection: Conn,
-    /// The name of its lock.
-    lock: String,
+    /// The name of the advisory lock.
+    lock_name: String,
     database: String,
 }
 
-impl std::fmt::Debug for Mariadb {
+impl std::fmt::Debug for MariadbConnection {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Mariadb")
     }
 }
 
-/// The session that has the lock.
+/// The session that holds the advisory lock.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Holder {
+pub(crate) struct LockHolder {
     pub(crate) id: String,
-    pub(crate) doing: Doing,
+    pub(crate) activity: SessionActivity,
 }
 
-/// What a session does.
+/// What a MariaDB session is currently executing.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Doing {
-    /// It carries out this statement, which has to end by itself.
-    Alone(String),
-    /// Nothing that must not be interrupted.
+pub(crate) enum SessionActivity {
+    /// The session is executing this standalone statement, which must be allowed to finish.
+    Standalone(String),
+    /// The session is not executing a standalone statement, so it can safely be killed.
     Other,
-    /// The server does not say: the session is that of another user, or it is just ending.
+    /// The activity is not visible: the session belongs to another user, or is closing.
     Hidden,
 }
 
-/// An address without the options that are for others, and these.
-pub(super) fn own(url: &str) -> (String, Vec<String>) {
-    let (mut url, mut left_out) = (url.to_owned(), Vec::new());
+/// Removes the options that are meant for other clients from a URL. Returns the new URL and the removed option names.
+pub(super) fn strip_foreign_options(url: &str) -> (String, Vec<String>) {
+    let (mut url, mut ignored) = (url.to_owned(), Vec::new());
     while let Err(UrlError::UnknownParameter { param }) = self::options(&url)
-        && is_for_others(&param)
+        && is_ignorable(&param)
     {
-        let (base, all) = url::options(&url);
+        let (base, all) = url::split_options(&url);
         let kept = all.into_iter().filter(|(name, _)| *name != param);
         let kept: Vec<_> = kept.map(|(name, value)| format!("{name}={value}")).collect();
         let without = format!("{base}?{}", kept.join("&"));
@@ -65,13 +65,13 @@ pub(super) fn own(url: &str) -> (String, Vec<String>) {
             break;
         }
         url = without;
-        left_out.push(param);
+        ignored.push(param);
     }
-    (url, left_out)
+    (url, ignored)
 }
 
-/// Host and name, for people. Or why the address is none.
-pub(super) fn shown(url: &str) -> Result<String, String> {
+/// Returns the host and database name for display. The error describes why the URL is invalid.
+pub(super) fn display_name(url: &str) -> Result<String, String> {
     let options = options(url).map_err(|error| error.to_string())?;
     let port = if options.tcp_port() == 3306 { String::new() } else { format!(":{}", options.tcp_port()) };
     let name = options.db_name().ok_or("it names no database")?;
@@ -85,99 +85,104 @@ fn options(url: &str) -> Result<Opts, UrlError> {
     let url = url.replacen("mariadb://", "mysql://", 1);
     let options = OptsBuilder::from_opts(Opts::from_url(&url)?)
         .prefer_socket(false)
-        .tcp_keepalive(Some(SILENCE))
-        // Else a row that is found and has the value already does not count.
+        .tcp_keepalive(Some(TCP_KEEPALIVE))
+        // Count matched rows, not only the rows whose value changed.
         .client_found_rows(true);
-    // Its own programs take the password from there, too.
+    // The `mysql` client also reads the password from this variable.
     let password =
         env::var("MYSQL_PWD").ok().filter(|_| Opts::from_url(&url).is_ok_and(|url| url.pass().is_none()));
     Ok(if password.is_some() { options.pass(password) } else { options }.into())
 }
 
-impl Mariadb {
-    pub(super) async fn connect(url: &str, shown: &str, mark: &Mark) -> Result<Self, DatabaseError> {
-        let options = options(url).map_err(|error| DatabaseError::connect(shown, error))?;
+impl MariadbConnection {
+    pub(super) async fn connect(
+        url: &str,
+        display_name: &str,
+        mark: &RunnerTag,
+    ) -> Result<Self, DatabaseError> {
+        let options = options(url).map_err(|error| DatabaseError::connect(display_name, error))?;
         let database = options.db_name().unwrap_or_default().to_owned();
         let connected = timeout(CONNECT_TIMEOUT, Conn::new(options))
             .await
-            .map_err(|late| DatabaseError::connect(shown, late))?;
-        let connection = connected.map_err(|error| DatabaseError::connect(shown, error))?;
-        // The server has one set of names for all its databases, and does not tell capitals from others.
+            .map_err(|elapsed| DatabaseError::connect(display_name, elapsed))?;
+        let connection = connected.map_err(|error| DatabaseError::connect(display_name, error))?;
+        // Lock names are global to the server and case-insensitive, so hash the database name into them.
         let lock = format!("sequor-{:016x}", xxh3_64(format!("{}\0{database}", mark.name).as_bytes()));
-        let mut mariadb = Self { connection, lock, database };
-        mariadb.settle_in().await?;
+        let mut mariadb = Self { connection, lock_name: lock, database };
+        mariadb.init_session().await?;
         Ok(mariadb)
     }
 
-    async fn settle_in(&mut self) -> Result<(), DatabaseError> {
-        self.run(&format!("USE {}; SET NAMES utf8mb4, SESSION autocommit = 1", self.name())).await?;
+    async fn init_session(&mut self) -> Result<(), DatabaseError> {
+        self.run(&format!("USE {}; SET NAMES utf8mb4, SESSION autocommit = 1", self.quoted_name())).await?;
         Ok(())
     }
 
-    /// The database that its address names.
+    /// Returns the database name from the URL.
     pub(crate) fn database(&self) -> &str {
         &self.database
     }
 
-    /// The same, as it is written in a statement.
-    pub(crate) fn name(&self) -> String {
+    /// Returns the database name, quoted for SQL.
+    pub(crate) fn quoted_name(&self) -> String {
         format!("`{}`", self.database.replace('`', "``"))
     }
 
-    pub(super) async fn run(&mut self, sql: &str) -> Result<Answer, DatabaseError> {
-        let mut result = self.connection.query_iter(sql.to_owned()).await.map_err(refused)?;
-        let mut answer = Answer::default();
+    pub(super) async fn run(&mut self, sql: &str) -> Result<QueryResult, DatabaseError> {
+        let mut result = self.connection.query_iter(sql.to_owned()).await.map_err(convert_error)?;
+        let mut response = QueryResult::default();
         while !result.is_empty() {
-            let rows: Vec<Row> = result.collect().await.map_err(refused)?;
-            answer.rows.extend(rows.into_iter().map(|row| row.unwrap().into_iter().map(text).collect()));
+            let rows: Vec<Row> = result.collect().await.map_err(convert_error)?;
+            response.rows.extend(rows.into_iter().map(|row| row.unwrap().into_iter().map(text).collect()));
         }
-        answer.changed = result.affected_rows();
-        result.drop_result().await.map_err(refused)?;
-        Ok(answer)
+        response.rows_affected = result.affected_rows();
+        result.drop_result().await.map_err(convert_error)?;
+        Ok(response)
     }
 
-    pub(super) async fn run_alone(&mut self, sql: &str) -> Result<(), DatabaseError> {
-        self.run(&format!("{ALONE}{sql}")).await.map(drop)
+    pub(super) async fn run_standalone(&mut self, sql: &str) -> Result<(), DatabaseError> {
+        self.run(&format!("{STANDALONE_MARKER}{sql}")).await.map(drop)
     }
 
-    /// Takes the lock, unless another session has it. That one comes back then; none if it is just ending.
-    pub(crate) async fn lock(&mut self) -> Result<Result<(), Option<Holder>>, DatabaseError> {
-        let lock = self.lock.clone();
+    /// Tries to take the advisory lock. If another session holds it, the inner error contains that session, or `None`
+    /// if that session has just released it.
+    pub(crate) async fn try_lock(&mut self) -> Result<Result<(), Option<LockHolder>>, DatabaseError> {
+        let lock = self.lock_name.clone();
         if self.value(&format!("SELECT GET_LOCK('{lock}', 0)")).await?.as_deref() == Some("1") {
             return Ok(Ok(()));
         }
         let Some(id) = self.value(&format!("SELECT IS_USED_LOCK('{lock}')")).await? else {
             return Ok(Err(None));
         };
-        let runs = format!("SELECT info FROM information_schema.processlist WHERE id = {id}");
-        let doing = match self.run(&runs).await?.rows.into_iter().flatten().next() {
-            None => Doing::Hidden,
+        let query = format!("SELECT info FROM information_schema.processlist WHERE id = {id}");
+        let activity = match self.run(&query).await?.rows.into_iter().flatten().next() {
+            None => SessionActivity::Hidden,
             Some(sql) => {
-                let alone = sql.as_deref().and_then(|sql| sql.strip_prefix(ALONE));
-                alone.map_or(Doing::Other, |sql| Doing::Alone(sql.to_owned()))
+                let standalone = sql.as_deref().and_then(|sql| sql.strip_prefix(STANDALONE_MARKER));
+                standalone.map_or(SessionActivity::Other, |sql| SessionActivity::Standalone(sql.to_owned()))
             }
         };
-        Ok(Err(Some(Holder { id, doing })))
+        Ok(Err(Some(LockHolder { id, activity })))
     }
 
-    /// Ends another session. What it has not committed is undone. False if this user may not.
-    pub(crate) async fn end(&mut self, holder: &Holder) -> Result<bool, DatabaseError> {
+    /// Kills another session, which rolls back its open transaction. Returns `false` if this user lacks the privilege.
+    pub(crate) async fn kill_session(&mut self, holder: &LockHolder) -> Result<bool, DatabaseError> {
         match self.run(&format!("KILL CONNECTION {}", holder.id)).await {
-            // It has ended by itself.
-            Err(DatabaseError::Refused(text)) if text.ends_with("(1094)") => Ok(true),
-            Err(DatabaseError::Refused(text)) if text.ends_with("(1095)") => Ok(false),
+            // The session has already ended.
+            Err(DatabaseError::Rejected(text)) if text.ends_with("(1094)") => Ok(true),
+            Err(DatabaseError::Rejected(text)) if text.ends_with("(1095)") => Ok(false),
             ended => ended.map(|_| true),
         }
     }
 
-    /// Forgets what scripts have set in this session, and its lock.
-    pub(crate) async fn renew(&mut self) -> Result<(), DatabaseError> {
-        if !self.connection.reset().await.map_err(refused)? {
-            return Err(DatabaseError::Refused(
+    /// Resets the session. This clears what scripts have set, and releases the advisory lock.
+    pub(crate) async fn reset_session(&mut self) -> Result<(), DatabaseError> {
+        if !self.connection.reset().await.map_err(convert_error)? {
+            return Err(DatabaseError::Rejected(
                 "this version of the server is too old: it cannot reset a connection".into(),
             ));
         }
-        self.settle_in().await
+        self.init_session().await
     }
 
     async fn value(&mut self, sql: &str) -> Result<Option<String>, DatabaseError> {
@@ -185,13 +190,13 @@ impl Mariadb {
     }
 }
 
-/// Text as a value in a statement. Whether a backslash means itself is a setting, which scripts may change.
+/// Encodes `text` as a hex literal, because backslash escaping depends on a setting that scripts may change.
 pub(super) fn literal(text: &str) -> String {
     let bytes: String = text.bytes().map(|byte| format!("{byte:02x}")).collect();
     format!("_utf8mb4 X'{bytes}'")
 }
 
-/// A value as text. Without prepared statements the server sends nothing else.
+/// Converts a value to text. Without prepared statements, the server sends only text.
 fn text(value: Value) -> Option<String> {
     match value {
         Value::NULL => None,
@@ -200,21 +205,21 @@ fn text(value: Value) -> Option<String> {
     }
 }
 
-fn refused(error: Error) -> DatabaseError {
+fn convert_error(error: Error) -> DatabaseError {
     match error {
-        Error::Server(said) => {
-            let text = format!("{} ({})", said.message, said.code);
-            match said.code {
-                // Somebody else has the table, or the row; or each waits for the other.
+        Error::Server(server_error) => {
+            let text = format!("{} ({})", server_error.message, server_error.code);
+            match server_error.code {
+                // A lock wait timeout, or a deadlock.
                 1205 | 1213 => DatabaseError::Locked(text),
-                // The next runner ends the connection, or somebody the server.
-                1053 | 1927 => DatabaseError::Broken(Error::Server(said).into()),
+                // The server is shutting down, or the next runner killed the connection.
+                1053 | 1927 => DatabaseError::ConnectionLost(Error::Server(server_error).into()),
                 1969 => {
-                    DatabaseError::Refused(text + ". Begin the script with `SET max_statement_time = 0;`")
+                    DatabaseError::Rejected(text + ". Start the script with `SET max_statement_time = 0;`")
                 }
-                _ => DatabaseError::Refused(text),
+                _ => DatabaseError::Rejected(text),
             }
         }
-        error => DatabaseError::Broken(error.into()),
+        error => DatabaseError::ConnectionLost(error.into()),
     }
 }

@@ -1,102 +1,109 @@
-//! A database that is migrated. It takes SQL as text and gives rows as text, so that all else is the same for each.
+//! Connections to the database being migrated. Each driver takes SQL and returns rows as text, so that the rest of the
+//! crate is independent of the database.
 //!
-//! | file | database |
+//! | file | contents |
 //! |---|---|
-//! | `postgres.rs`, `libpq.rs` | PostgreSQL, also behind a pooler; and what its addresses say |
-//! | `sqlite.rs` | SQLite, a file |
+//! | `postgres.rs` | PostgreSQL, also behind a pooler |
+//! | `sqlite.rs` | SQLite |
 //! | `mariadb.rs` | MariaDB and MySQL |
-//! | `statement.rs`, `url.rs` | any of them: a statement and its answer; the options of an address |
+//! | `shared_driver_types.rs` | shared by all drivers: query results and errors |
+//!
+//! `sequor-postgres` parses URL options and PostgreSQL's connection options.
 
 mod mariadb;
 mod postgres;
+mod shared_driver_types;
 mod sqlite;
-mod statement;
 
 use std::path::PathBuf;
 
-use sequor_postgres::quoted;
-use sequor_postgres::url::{check_password, hidden, tell_left_out};
+use sequor_postgres::{
+    quote_literal,
+    url::{check_password, redact, report_ignored_options},
+};
 
 pub(crate) use self::{
-    mariadb::{Doing, Mariadb},
-    statement::{Answer, DatabaseError, Mark},
+    mariadb::{MariadbConnection, SessionActivity},
+    shared_driver_types::{DatabaseError, QueryResult, RunnerTag},
 };
-use self::{postgres::Postgres, sqlite::Sqlite};
+use self::{postgres::PostgresConnection, sqlite::SqliteConnection};
 
-/// Where a database is.
+/// The address of a database.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Address {
-    Postgres { url: String, shown: String },
-    Mariadb { url: String, shown: String },
+pub(crate) enum DatabaseAddress {
+    Postgres { url: String, display_name: String },
+    Mariadb { url: String, display_name: String },
     Sqlite(PathBuf),
 }
 
-impl std::str::FromStr for Address {
+impl std::str::FromStr for DatabaseAddress {
     type Err = DatabaseError;
 
     fn from_str(text: &str) -> Result<Self, DatabaseError> {
-        let wrong = |why: String| DatabaseError::Address { address: hidden(text), why };
-        check_password(text).map_err(wrong)?;
+        let invalid = |reason: String| DatabaseError::InvalidAddress { address: redact(text), reason };
+        check_password(text).map_err(invalid)?;
         if text.starts_with("postgres://") || text.starts_with("postgresql://") {
-            let shown = sequor_postgres::libpq::check_url(text).map_err(wrong)?;
-            return Ok(Self::Postgres { url: text.to_owned(), shown });
+            let display_name = sequor_postgres::libpq_options::check_url(text).map_err(invalid)?;
+            return Ok(Self::Postgres { url: text.to_owned(), display_name });
         }
         if text.starts_with("mysql://") || text.starts_with("mariadb://") {
-            let (url, left_out) = mariadb::own(text);
-            tell_left_out(&left_out);
-            let shown = mariadb::shown(&url).map_err(wrong)?;
-            return Ok(Self::Mariadb { url, shown });
+            let (url, ignored) = mariadb::strip_foreign_options(text);
+            report_ignored_options(&ignored);
+            let display_name = mariadb::display_name(&url).map_err(invalid)?;
+            return Ok(Self::Mariadb { url, display_name });
         }
         let file = text.strip_prefix("sqlite:").map(|file| file.strip_prefix("//").unwrap_or(file));
-        // Other tools add parameters there, such as `?mode=rwc`.
+        // Strip the query parameters that other tools add to an SQLite URL, such as `?mode=rwc`.
         let file = file.map(|file| file.split('?').next().unwrap_or_default());
         match file.filter(|file| !file.is_empty() && *file != ":memory:") {
             Some(file) => Ok(Self::Sqlite(file.into())),
-            None => Err(wrong("there is no such kind".to_owned())),
+            None => Err(invalid("the scheme is not supported".to_owned())),
         }
     }
 }
 
-impl Address {
-    /// What the log and people are told: never a user or password.
-    pub(crate) fn shown(&self) -> String {
+impl DatabaseAddress {
+    /// Returns the address for display and for storage in the cluster. It never contains a user or a password.
+    pub(crate) fn display_name(&self) -> String {
         match self {
-            Self::Postgres { shown, .. } | Self::Mariadb { shown, .. } => shown.clone(),
+            Self::Postgres { display_name, .. } | Self::Mariadb { display_name, .. } => display_name.clone(),
             Self::Sqlite(file) => {
                 std::path::absolute(file).unwrap_or_else(|_| file.clone()).display().to_string()
             }
         }
     }
 
-    /// Connects. Each statement has this mark, by which the next runner finds it.
+    /// Connects to the database. Every statement is tagged with `mark`, so that the next runner can find it.
     ///
     /// # Errors
-    /// [`DatabaseError::Connect`].
-    pub(crate) async fn connect(&self, mark: &Mark) -> Result<Database, DatabaseError> {
+    /// Returns [`DatabaseError::Connect`] if the connection fails.
+    pub(crate) async fn connect(&self, mark: &RunnerTag) -> Result<DatabaseConnection, DatabaseError> {
         Ok(match self {
-            Self::Postgres { url, shown } => Database::Postgres(Postgres::connect(url, shown, mark).await?),
-            Self::Mariadb { url, shown } => {
-                Database::Mariadb(Box::new(Mariadb::connect(url, shown, mark).await?))
+            Self::Postgres { url, display_name } => {
+                DatabaseConnection::Postgres(PostgresConnection::connect(url, display_name, mark).await?)
             }
-            Self::Sqlite(file) => Database::Sqlite(Sqlite::open(file, mark.token == 0)?),
+            Self::Mariadb { url, display_name } => DatabaseConnection::Mariadb(Box::new(
+                MariadbConnection::connect(url, display_name, mark).await?,
+            )),
+            Self::Sqlite(file) => DatabaseConnection::Sqlite(SqliteConnection::open(file, mark.token == 0)?),
         })
     }
 }
 
-/// A connection.
+/// A connection to a database of any supported kind.
 #[derive(Debug)]
-pub(crate) enum Database {
-    Postgres(Postgres),
-    Mariadb(Box<Mariadb>),
-    Sqlite(Sqlite),
+pub(crate) enum DatabaseConnection {
+    Postgres(PostgresConnection),
+    Mariadb(Box<MariadbConnection>),
+    Sqlite(SqliteConnection),
 }
 
-impl Database {
-    /// Has it carry out some SQL, in one transaction if there is none yet and the database knows that.
+impl DatabaseConnection {
+    /// Executes SQL. If no transaction is open, runs it in an implicit one where the database supports that.
     ///
     /// # Errors
-    /// [`DatabaseError`].
-    pub(crate) async fn run(&mut self, sql: &str) -> Result<Answer, DatabaseError> {
+    /// Returns [`DatabaseError`] if the database rejects the SQL, or if the connection fails.
+    pub(crate) async fn run(&mut self, sql: &str) -> Result<QueryResult, DatabaseError> {
         match self {
             Self::Postgres(postgres) => postgres.run(sql).await,
             Self::Mariadb(mariadb) => mariadb.run(sql).await,
@@ -104,16 +111,16 @@ impl Database {
         }
     }
 
-    /// The only value of the only row; none for NULL and for no row.
+    /// Returns the single value of a single-row query, or `None` for NULL or no row.
     pub(crate) async fn value(&mut self, sql: &str) -> Result<Option<String>, DatabaseError> {
         Ok(self.run(sql).await?.rows.into_iter().next().and_then(|row| row.into_iter().next().flatten()))
     }
 
-    /// Has the next statements wait so long for a lock; then they are [`DatabaseError::Locked`].
+    /// Sets the lock timeout. A later statement that exceeds it fails with [`DatabaseError::Locked`].
     ///
     /// # Errors
-    /// [`DatabaseError`].
-    pub(crate) async fn wait_for_locks(&mut self, seconds: u64) -> Result<(), DatabaseError> {
+    /// Returns [`DatabaseError`] if the setting cannot be changed.
+    pub(crate) async fn set_lock_timeout(&mut self, seconds: u64) -> Result<(), DatabaseError> {
         match self {
             Self::Postgres(postgres) => postgres.run(&format!("SET lock_timeout = '{seconds}s'")).await?,
             Self::Mariadb(mariadb) => mariadb.run(&format!("SET lock_wait_timeout = {seconds}")).await?,
@@ -122,27 +129,27 @@ impl Database {
         Ok(())
     }
 
-    /// The type of text in a primary key, and what stands behind the columns of a new table.
-    pub(crate) fn text_of_a_key(&self) -> (&'static str, &'static str) {
+    /// Returns the column type for text in a primary key, and the table options that end a `CREATE TABLE`.
+    pub(crate) fn key_type_and_table_options(&self) -> (&'static str, &'static str) {
         match self {
             Self::Mariadb(_) => ("varchar(255) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin", " ENGINE=InnoDB"),
             Self::Postgres(_) | Self::Sqlite(_) => ("text", ""),
         }
     }
 
-    /// The names of a table's columns; none if it is not there.
+    /// Returns the column names of a table, or an empty list if the table does not exist.
     pub(crate) async fn columns(&mut self, table: &str) -> Result<Vec<String>, DatabaseError> {
         let sql = match self {
             Self::Postgres(_) => format!(
                 "SELECT attname FROM pg_attribute WHERE attrelid = to_regclass({}) AND attnum > 0 AND NOT attisdropped",
-                quoted(table)
+                quote_literal(table)
             ),
             Self::Mariadb(mariadb) => format!(
                 "SELECT column_name FROM information_schema.columns WHERE table_schema = {} AND table_name = {}",
                 mariadb::literal(mariadb.database()),
-                quoted(table)
+                quote_literal(table)
             ),
-            Self::Sqlite(_) => format!("SELECT name FROM pragma_table_info({})", quoted(table)),
+            Self::Sqlite(_) => format!("SELECT name FROM pragma_table_info({})", quote_literal(table)),
         };
         Ok(self
             .run(&sql)
@@ -153,49 +160,56 @@ impl Database {
             .collect())
     }
 
-    /// Has it carry out a statement that stands alone. A runner that comes later waits for its end.
+    /// Executes a standalone statement, outside a transaction. A later runner waits for it to finish.
     ///
     /// # Errors
-    /// [`DatabaseError`].
-    pub(crate) async fn run_alone(&mut self, sql: &str) -> Result<(), DatabaseError> {
+    /// Returns [`DatabaseError`] if the database rejects the statement, or if the connection fails.
+    pub(crate) async fn run_standalone(&mut self, sql: &str) -> Result<(), DatabaseError> {
         match self {
-            Self::Postgres(postgres) => postgres.run_alone(sql).await,
-            Self::Mariadb(mariadb) => mariadb.run_alone(sql).await,
+            Self::Postgres(postgres) => postgres.run_standalone(sql).await,
+            Self::Mariadb(mariadb) => mariadb.run_standalone(sql).await,
             Self::Sqlite(sqlite) => sqlite.run(sql).await.map(drop),
         }
     }
 
-    /// Ends what runners before have left running, unless it is a statement that stands alone: that one is waited for.
-    /// For an heir, runners of other clusters are among them.
+    /// Terminates the sessions that previous runners left behind, but first waits for their standalone
+    /// (non-transactional) statements to finish. With `includes_other_clusters`, also terminates the sessions of other
+    /// clusters' runners.
     ///
     /// # Errors
-    /// [`DatabaseError`]; [`DatabaseError::Refused`] if this user may not end it.
-    pub(crate) async fn end_older(&mut self, is_heir: bool) -> Result<(), DatabaseError> {
+    /// Returns [`DatabaseError::Rejected`] if this user may not terminate a session, or another [`DatabaseError`] if
+    /// the connection fails.
+    pub(crate) async fn terminate_stale_sessions(
+        &mut self,
+        includes_other_clusters: bool,
+    ) -> Result<(), DatabaseError> {
         match self {
-            Self::Postgres(postgres) => postgres.end_older(is_heir).await,
-            // A file has no connections that outlive their process. For MariaDB, see `target_database/lock.rs`.
+            Self::Postgres(postgres) => postgres.terminate_stale_sessions(includes_other_clusters).await,
+            // SQLite has no connections that outlive their process. For MariaDB, see
+            // `target_database/advisory_lock.rs`.
             Self::Sqlite(_) | Self::Mariadb(_) => Ok(()),
         }
     }
 
-    /// Who may keep others from writing to a table, as a sentence for people.
+    /// Describes the sessions that may block writes to `table`, for an error message.
     ///
     /// # Errors
-    /// [`DatabaseError`].
-    pub(crate) async fn writers(&mut self, table: &str) -> Result<String, DatabaseError> {
+    /// Returns [`DatabaseError`] if the query fails.
+    pub(crate) async fn describe_writers(&mut self, table: &str) -> Result<String, DatabaseError> {
         match self {
-            Self::Postgres(postgres) => postgres.writers(table).await,
-            Self::Mariadb(_) => Ok(format!("A transaction that is open has written to {table}")),
+            Self::Postgres(postgres) => postgres.describe_writers(table).await,
+            Self::Mariadb(_) => Ok(format!("An open transaction has written to {table}")),
             Self::Sqlite(_) => {
-                Ok("Another process writes to the file, perhaps a runner that is frozen".to_owned())
+                Ok("Another process is writing to the file, perhaps a frozen runner".to_owned())
             }
         }
     }
 
-    /// The name of a table's index with its schema, if there is one, and whether it is valid.
+    /// Looks up an index of `table`. Returns its qualified name and whether it is valid, or `None` if it does not
+    /// exist.
     ///
     /// # Errors
-    /// [`DatabaseError`].
+    /// Returns [`DatabaseError`] if the query fails.
     pub(crate) async fn index(
         &mut self,
         name: &str,
@@ -204,8 +218,8 @@ impl Database {
         let sql = format!(
             "SELECT i.indexrelid::regclass, i.indisvalid FROM pg_index i JOIN pg_class c ON c.oid = i.indexrelid \
              WHERE i.indrelid = to_regclass({}) AND quote_ident(c.relname) = quote_ident({})",
-            quoted(table),
-            quoted(&name.trim_matches('"').replace("\"\"", "\""))
+            quote_literal(table),
+            quote_literal(&name.trim_matches('"').replace("\"\"", "\""))
         );
         let row = self.run(&sql).await?.rows.into_iter().next();
         Ok(row.and_then(|row| match &row[..] {
@@ -214,21 +228,21 @@ impl Database {
         }))
     }
 
-    /// What a transaction that changes tables begins with.
+    /// Returns the statement that starts a write transaction.
     pub(crate) fn begin(&self) -> &'static str {
         match self {
             Self::Postgres(_) => "BEGIN",
             Self::Mariadb(_) => "START TRANSACTION",
-            // Without it, a transaction that reads first is refused when somebody else writes.
+            // Without IMMEDIATE, a transaction that reads first fails if another connection writes.
             Self::Sqlite(_) => "BEGIN IMMEDIATE",
         }
     }
 
-    /// Text as a value in a statement, whatever is in it.
-    pub(crate) fn text(&self, text: &str) -> String {
+    /// Quotes `text` as an SQL string literal.
+    pub(crate) fn literal(&self, text: &str) -> String {
         match self {
             Self::Mariadb(_) => mariadb::literal(text),
-            Self::Postgres(_) | Self::Sqlite(_) => quoted(text),
+            Self::Postgres(_) | Self::Sqlite(_) => quote_literal(text),
         }
     }
 }
@@ -238,22 +252,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_address_is_shown_without_its_password() {
-        let of = |text: &str| text.parse::<Address>();
+    fn address_is_displayed_without_its_password() {
+        let of = |text: &str| text.parse::<DatabaseAddress>();
         assert_eq!(
-            of("postgres://me:secret@db.example/shop?sslmode=require").unwrap().shown(),
+            of("postgres://me:secret@db.example/shop?sslmode=require").unwrap().display_name(),
             "db.example/shop"
         );
-        assert_eq!(of("postgresql://me@db.example:6432/shop").unwrap().shown(), "db.example:6432/shop");
-        assert_eq!(of("sqlite:///data/a.db").unwrap().shown(), "/data/a.db");
-        assert_eq!(of("sqlite://a.db?mode=rwc").unwrap(), Address::Sqlite("a.db".into()));
-        assert_eq!(of("mysql://me:secret@db.example/shop").unwrap().shown(), "db.example/shop");
-        assert_eq!(of("mariadb://me@db.example:3307/shop").unwrap().shown(), "db.example:3307/shop");
+        assert_eq!(
+            of("postgresql://me@db.example:6432/shop").unwrap().display_name(),
+            "db.example:6432/shop"
+        );
+        assert_eq!(of("sqlite:///data/a.db").unwrap().display_name(), "/data/a.db");
+        assert_eq!(of("sqlite://a.db?mode=rwc").unwrap(), DatabaseAddress::Sqlite("a.db".into()));
+        assert_eq!(of("mysql://me:secret@db.example/shop").unwrap().display_name(), "db.example/shop");
+        assert_eq!(of("mariadb://me@db.example:3307/shop").unwrap().display_name(), "db.example:3307/shop");
         assert!(of("mysql://me@host").unwrap_err().to_string().contains("it names no database"));
-        let refused = of("oracle://me:secret@host/a").unwrap_err().to_string();
-        assert!(refused.contains("\"oracle://…@host/a\" is no address of a database"), "{refused}");
-        let refused = of("postgres:/me:secret@host/a").unwrap_err().to_string();
-        assert!(refused.contains("\"…@host/a\" is no address of a database"), "{refused}");
+        let rejected = of("oracle://me:secret@host/a").unwrap_err().to_string();
+        assert!(rejected.contains("\"oracle://…@host/a\" is not a database URL"), "{rejected}");
+        let rejected = of("postgres:/me:secret@host/a").unwrap_err().to_string();
+        assert!(rejected.contains("\"…@host/a\" is not a database URL"), "{rejected}");
         for cut in [
             "postgres://shop:correct",
             "postgres://shop:corr/ect",
@@ -261,8 +278,8 @@ mod tests {
             "postgres://shop:top?corr=ect@db/shop",
             "mysql://shop:top?corr@db/shop",
         ] {
-            let refused = of(cut).unwrap_err().to_string();
-            assert!(refused.contains("://…") && !refused.contains("corr"), "{refused}");
+            let rejected = of(cut).unwrap_err().to_string();
+            assert!(rejected.contains("://…") && !rejected.contains("corr"), "{rejected}");
         }
         assert!(of("sqlite::memory:").is_err() && of("shop").is_err());
     }

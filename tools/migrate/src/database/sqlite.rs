@@ -1,35 +1,37 @@
-//! SQLite: a file. It works on a thread of its own, so that the lock of the migrations is kept alive meanwhile.
+//! The SQLite driver. Statements run on a blocking thread, so that keep-alives for the migration lock continue
+//! meanwhile.
 
 use std::{os::unix::fs::MetadataExt as _, path::Path, time::Duration};
 
 use rusqlite::{Connection, ErrorCode, fallible_iterator::FallibleIterator as _, types::ValueRef};
 use tokio::task::spawn_blocking;
 
-use super::statement::{Answer, DatabaseError};
+use super::shared_driver_types::{DatabaseError, QueryResult};
 
-/// Longest wait for somebody else who writes.
+/// How long to wait for another writer.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A connection.
+/// A connection to an SQLite file.
 #[derive(Debug)]
-pub(crate) struct Sqlite {
-    /// It is elsewhere as long as it works.
+pub(crate) struct SqliteConnection {
+    /// `None` while a statement runs on the blocking thread.
     connection: Option<Connection>,
-    /// That of the file; 0 if there is none.
+    /// The file's inode number, or 0 if the file does not exist.
     pub(crate) inode: u64,
 }
 
-impl Sqlite {
-    /// Opens the file, or an empty database in memory if there is none and `only_looks`.
-    pub(super) fn open(file: &Path, only_looks: bool) -> Result<Self, DatabaseError> {
+impl SqliteConnection {
+    /// Opens the file. If it does not exist and `inspect_only` is true, opens an empty in-memory database instead of
+    /// creating it.
+    pub(super) fn open(file: &Path, inspect_only: bool) -> Result<Self, DatabaseError> {
         let open = || -> rusqlite::Result<Connection> {
-            let connection = match only_looks && !file.exists() {
+            let connection = match inspect_only && !file.exists() {
                 true => Connection::open_in_memory()?,
                 false => Connection::open(file)?,
             };
             connection.busy_timeout(BUSY_TIMEOUT)?;
-            // A table that is made anew under its old name would take the rows with it that refer to it. So references
-            // are checked at the end of each transaction instead.
+            // With foreign keys enabled, recreating a table under its old name would delete the rows that reference it.
+            // So references are checked at the end of each transaction instead.
             connection.pragma_update(None, "foreign_keys", false)?;
             Ok(connection)
         };
@@ -38,22 +40,23 @@ impl Sqlite {
         Ok(Self { connection: Some(connection), inode: file.metadata().map_or(0, |file| file.ino()) })
     }
 
-    pub(super) async fn run(&mut self, sql: &str) -> Result<Answer, DatabaseError> {
+    pub(super) async fn run(&mut self, sql: &str) -> Result<QueryResult, DatabaseError> {
         let (connection, sql) = (self.connection.take(), sql.to_owned());
-        let connection =
-            connection.ok_or_else(|| DatabaseError::Broken("an earlier statement panicked".into()))?;
-        let worked = spawn_blocking(move || {
-            let answer = run(&connection, &sql);
-            (connection, answer)
+        let connection = connection
+            .ok_or_else(|| DatabaseError::ConnectionLost("an earlier statement panicked".into()))?;
+        let task = spawn_blocking(move || {
+            let response = run(&connection, &sql);
+            (connection, response)
         });
-        let (connection, answer) = worked.await.map_err(|error| DatabaseError::Broken(error.into()))?;
+        let (connection, response) =
+            task.await.map_err(|error| DatabaseError::ConnectionLost(error.into()))?;
         self.connection = Some(connection);
-        answer.map_err(|error| refused(&error))
+        response.map_err(|error| convert_error(&error))
     }
 }
 
-fn run(connection: &Connection, sql: &str) -> Result<Answer, rusqlite::Error> {
-    let (mut answer, mut batch) = (Answer::default(), rusqlite::Batch::new(connection, sql));
+fn run(connection: &Connection, sql: &str) -> Result<QueryResult, rusqlite::Error> {
+    let (mut response, mut batch) = (QueryResult::default(), rusqlite::Batch::new(connection, sql));
     while let Some(mut statement) = batch.next()? {
         let columns = statement.column_count();
         let mut rows = statement.raw_query();
@@ -68,16 +71,16 @@ fn run(connection: &Connection, sql: &str) -> Result<Answer, rusqlite::Error> {
                     }
                 })
             };
-            answer.rows.push((0..columns).map(text).collect::<Result<_, rusqlite::Error>>()?);
+            response.rows.push((0..columns).map(text).collect::<Result<_, rusqlite::Error>>()?);
         }
-        answer.changed = connection.changes();
+        response.rows_affected = connection.changes();
     }
-    Ok(answer)
+    Ok(response)
 }
 
-fn refused(error: &rusqlite::Error) -> DatabaseError {
+fn convert_error(error: &rusqlite::Error) -> DatabaseError {
     match error.sqlite_error_code() {
         Some(ErrorCode::DatabaseBusy | ErrorCode::DatabaseLocked) => DatabaseError::Locked(error.to_string()),
-        _ => DatabaseError::Refused(error.to_string()),
+        _ => DatabaseError::Rejected(error.to_string()),
     }
 }

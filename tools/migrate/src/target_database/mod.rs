@@ -1,388 +1,432 @@
-//! One database, and what it says was done to it.
+//! The database being migrated, and its history table.
 //!
 //! ```text
 //!   sequor_migrations
-//!     name      the migrations that a row belongs to
-//!     script    the script; empty in the one row that has the token of the newest runner
-//!     digest    of the script as it was run; of what was begun of it, as long as it is not done; in the row without a
-//!               script, the cluster whose token it is
-//!     token     of the runner
-//!     parts     how many parts of the script are done
-//!     alone     1 if the next part was begun and cannot be part of a transaction; below 0 while the script is taken
-//!               back: so many parts of the way back are done
-//!     evidence  what that part was about to change, as it was before; it begins with "back" on the way back; in the
-//!               row without a script, the seed of the database (`identity.rs`)
-//!     done_at   when all of it was done; NULL before
+//!     name      the migration set that the row belongs to
+//!     script    the script's name; empty in the *fence row*, which holds the newest runner's fencing token
+//!     digest    the digest of the script as it was run, or of its started parts until it is done; in the fence row,
+//!               the cluster that issued the token
+//!     token     the runner's fencing token
+//!     parts     number of parts of the script that are applied
+//!     alone     1 if the next part is a standalone statement that was started; negative while the script is being
+//!               reverted: minus the number of applied parts of the down script
+//!     evidence  the previous state of what that statement changes, prefixed with "back" during a revert; in the
+//!               fence row, the database's seed (`unique_id.rs`)
+//!     done_at   when the whole script was applied; NULL until then
 //! ```
 //!
-//! The row is written in the transaction of the script. So they are both there or both not, whatever is killed, and a
-//! runner that was replaced commits nothing: each of its transactions looks for its token first.
+//! A script's row is written in the script's own transaction, so both commit atomically. A superseded runner commits
+//! nothing, because each of its transactions first checks its fencing token.
 //!
-//! MariaDB commits by itself whenever a table changes. There the runner holds a lock of the server, too (`lock.rs`),
-//! and most statements stand alone (`alone.rs`). `script.rs` has the way through a script.
+//! MariaDB commits implicitly on DDL. There the runner also holds an advisory lock (`advisory_lock.rs`), and most
+//! statements are standalone (`non_transactional_statements.rs`). `apply_script.rs` executes a script part by part.
 
-mod alone;
-mod histories;
-mod identity;
-mod lock;
-mod script;
-mod table;
+mod advisory_lock;
+mod apply_script;
+mod history_import;
+mod history_table;
+mod non_transactional_statements;
+mod unique_id;
 
 use std::{collections::BTreeMap, time::Duration};
 
+use sequor_cli_common::{
+    exit_codes::{CliExitCode, HasExitCode},
+    process_lifecycle::print_progress,
+    slow_operation_notice::with_progress,
+    terminal::humanize::time,
+};
 use sequor_client::protocol::Token;
-use sequor_jobs::{Identity, Run};
+use sequor_jobs::{MigrationRunner, RegisteredDatabase};
 use thiserror::Error;
 use tokio::time::{Instant, sleep};
 
-use sequor_cli_common::{exit::{Exit, Verdict}, terminal::words::time};
+pub(crate) use self::history_import::ForeignMigrationHistory;
+use crate::{
+    database::{DatabaseAddress, DatabaseConnection, DatabaseError, RunnerTag},
+    sql_splitter::{HISTORY_TABLE, SqlError},
+};
 
-pub(crate) use self::histories::History;
-use crate::{database::{Address, Database, DatabaseError, Mark}, sql::{SqlError, TABLE}};
-use sequor_cli_common::{program::print_progress, slow::patiently};
+/// How long a statement waits for a lock before it is rolled back and retried, in seconds. Other queries queue behind a
+/// waiting statement.
+const LOCK_WAIT_SECONDS: u64 = 5;
+/// How long to keep retrying a statement that is blocked by a lock. Further retries would only load the database.
+const LOCK_RETRY_TIMEOUT: Duration = Duration::from_secs(360);
+/// The delay between two retries.
+const LOCK_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Maximum number of rejected statements that are retried while taking over a database.
+const TAKEOVER_RETRIES_MAX: usize = 60;
+/// The prefix of the `evidence` column while a script is being reverted.
+const REVERT_PREFIX: &str = "back ";
 
-/// How long a statement waits for a lock before it is undone and tried again: all others queue behind it.
-const LOCK_SECONDS: u64 = 5;
-/// After so long, what a lock has stopped is not begun again: it would load the database for nothing.
-const LOCK_TIMEOUT: Duration = Duration::from_secs(360);
-/// Pause before it is begun again.
-const LOCK_PAUSE: Duration = Duration::from_secs(1);
-/// How often a database may refuse a runner that wants to take it over.
-const TAKE_TRIES: usize = 60;
-/// Stands before the evidence of a statement that takes something back.
-const BACK: &str = "back ";
-
-/// What the statements of a run are marked with.
-fn mark(name: &str, run: &Run) -> Mark {
-    Mark { name: name.to_owned(), cluster: run.cluster().to_string(), token: run.token().0 }
+/// Returns the tag for the statements of a runner.
+fn runner_tag(name: &str, run: &MigrationRunner) -> RunnerTag {
+    RunnerTag { name: name.to_owned(), cluster: run.cluster().to_string(), token: run.token().0 }
 }
 
-/// A lock was not free for too long.
-fn given_up(text: &str, begun: Instant) -> DatabaseError {
+/// Returns the error for a lock that was unavailable until the retries timed out.
+fn lock_retries_exhausted(text: &str, started: Instant) -> DatabaseError {
     DatabaseError::Locked(format!(
-        "{text}. It was tried for {}. Run it again when the table is less busy; if much of the script comes before \
-         this statement, put the statement into a script of its own",
-        time(begun.elapsed())
+        "{text}. Gave up after {}. Run the command again when the table is less busy; if much of the script \
+         precedes this statement, move the statement into its own script",
+        time(started.elapsed())
     ))
 }
 
-/// What a database says of a script.
+/// The state of one script in a database, from its row in the history table.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct State {
+pub(crate) struct ScriptState {
     pub(crate) digest: String,
     pub(crate) parts: usize,
-    /// The next part was begun by itself, and nobody has seen its end.
-    pub(crate) is_open: bool,
+    /// Whether the next part is a standalone statement that was started, and whose outcome is unknown.
+    pub(crate) is_in_doubt: bool,
     pub(crate) is_done: bool,
-    /// It is being taken back, and so many parts of the way back are done.
-    pub(crate) is_undoing: bool,
-    pub(crate) undone: usize,
-    /// What the open part was about to change.
+    /// Whether the script is being reverted. If so, `reverted_parts` is the number of applied parts of its down script.
+    pub(crate) is_reverting: bool,
+    pub(crate) reverted_parts: usize,
+    /// A fingerprint of the objects that the in-doubt statement changes, recorded before the statement ran.
     evidence: String,
 }
 
-/// Why a script is not done.
+/// An error from applying or reverting a script.
 #[derive(Debug, Error)]
-pub(crate) enum TargetError {
-    /// The database has refused it, or broke.
+pub(crate) enum ApplyScriptError {
+    /// The database rejected a statement, or the connection failed.
     #[error(transparent)]
     Database(#[from] DatabaseError),
     /// Another runner has taken over.
     #[error(
-        "another runner has taken over this database, or its address leads to another one now; nothing of this script \
-         was committed here"
+        "no part of this script was committed: another runner has taken over this database, or the database URL now \
+         leads to a different database"
     )]
     Superseded,
-    /// Tokens of two clusters cannot be compared.
+    /// The database was migrated by another cluster, whose fencing tokens are not comparable.
     #[error(
-        "{database} belongs to the migrations {name} of another cluster, {cluster}: look whether you mean this \
-         database, and this cluster. If the other one is gone or was a trial, or if the database is a copy, add \
-         --from-another-cluster"
+        "{database} is managed by the migration set {name} of another cluster, {cluster}: check that this is the \
+         right database and the right cluster. If the other cluster is gone or was a trial, or if the database is a \
+         copy, pass --from-another-cluster"
     )]
     OtherCluster {
-        /// The database.
+        /// The display name of the database.
         database: String,
-        /// What they are called.
+        /// The name of the migration set.
         name: String,
-        /// The other one.
+        /// The ID of the other cluster.
         cluster: String,
     },
-    /// This run has it already.
-    #[error("{0} is a database that is named before it, by another address: name each database once")]
-    Twice(String),
-    /// They were run with another `search_path`.
+    /// This runner has already taken over the database under another address.
+    #[error("{0} is the same database as an earlier --database URL: specify each database only once")]
+    DuplicateDatabase(String),
+    /// The migrations were previously run with a different `search_path`.
     #[error(
-        "what is done of {name} is noted in {table}, and the search_path of this address does not lead there: have it \
-         name that schema, or nothing would be found and all run again. If this schema has migrations of its own, \
-         give them another --name"
+        "all scripts would run again, because the history of {name} is in {table}, outside the connection's \
+         search_path. Add that table's schema to the search_path. If the connection's schema has its own migrations, \
+         give them a different --name"
     )]
-    Elsewhere {
-        /// The table with its schema.
+    HistoryNotOnSearchPath {
+        /// The schema-qualified name of the history table.
         table: String,
-        /// What the migrations are called.
+        /// The name of the migration set.
         name: String,
     },
-    /// There is nowhere to note what is done.
-    #[error("the search_path of this address names no schema that is there: make it first")]
+    /// There is no schema in which to create the history table.
+    #[error(
+        "cannot create the migration history table: no schema on the connection's search_path exists. Create \
+         one first"
+    )]
     NoSchema,
-    /// It cannot be run as it is.
+    /// The script cannot be run as written.
     #[error(transparent)]
     Sql(#[from] SqlError),
-    /// It is neither there nor gone.
-    #[error("the script was taken back half way: run `sequor migrate down` once more")]
-    HalfUndone,
-    /// It is half done, and is another one now.
+    /// The script is partially reverted.
     #[error(
-        "the part of the script that is done already was changed: put that back, and change only what comes after it"
+        "cannot apply the script, because it is partially reverted: run `sequor migrate down` again to \
+         finish reverting it"
     )]
-    ChangedHalfWay,
-    /// Nobody can tell whether a statement was done.
+    PartiallyReverted,
+    /// The script is partially applied, and the applied part was modified since.
     #[error(
-        "nobody has seen the end of this statement, and the database cannot tell whether all of it was done:\n{0}\n\
-         Look, and then say `sequor migrate settle`, with --done or --again"
+        "the already applied part of this script was changed: restore it to its original text, and change only the \
+         statements that are not applied yet"
     )]
-    Unclear(String),
-    /// A crash would leave a part of the rows.
+    AppliedPartChanged,
+    /// The outcome of an interrupted statement cannot be determined.
     #[error(
-        "the storage engine of the table {0} cannot undo what is written. Write `-- sequor: no transaction` into the script, \
-         and each statement is followed by itself; or change the engine to InnoDB"
+        "this statement was interrupted, and the database cannot show whether it was fully applied:\n{0}\n\
+Check it, and then run `sequor migrate resolve` with --done or --again"
     )]
-    NoUndo(String),
+    UnknownOutcome(String),
+    /// The script writes to a non-transactional table, so a crash would leave partial changes.
+    #[error(
+        "the storage engine of the table {0} does not support rollback. Add `-- sequor: no transaction` to the \
+         script to run and track each statement on its own, or change the engine to InnoDB"
+    )]
+    NonTransactionalTable(String),
 }
 
-impl TargetError {
-    /// Whether something could not be made because it is there.
-    pub(crate) fn is_there_already(&self) -> bool {
-        // PostgreSQL: a schema, a table, another thing, a function; MariaDB: a table. SQLite has no numbers for it.
-        const SIGNS: [&str; 6] = ["(42P06)", "(42P07)", "(42710)", "(42723)", "(1050)", "already exists"];
-        matches!(self, Self::Database(DatabaseError::Refused(text)) if SIGNS.iter().any(|sign| text.contains(sign)))
+impl ApplyScriptError {
+    /// Returns whether the database rejected a statement because the object already exists.
+    pub(crate) fn is_already_exists(&self) -> bool {
+        // PostgreSQL: duplicate schema, table, object or function. MariaDB: duplicate table. SQLite has no specific
+        // code.
+        const PATTERNS: [&str; 6] = ["(42P06)", "(42P07)", "(42710)", "(42723)", "(1050)", "already exists"];
+        matches!(self, Self::Database(DatabaseError::Rejected(text)) if PATTERNS.iter().any(|pattern| text.contains(pattern)))
     }
 }
 
-impl Verdict for TargetError {
-    fn exit(&self) -> Exit {
+impl HasExitCode for ApplyScriptError {
+    fn exit_code(&self) -> CliExitCode {
         match self {
-            Self::Database(error) => error.exit(),
+            Self::Database(error) => error.exit_code(),
             Self::Superseded
             | Self::OtherCluster { .. }
-            | Self::ChangedHalfWay
-            | Self::HalfUndone
-            | Self::Unclear(_) => Exit::Precondition,
-            Self::Sql(_) | Self::NoUndo(_) | Self::Twice(_) | Self::Elsewhere { .. } | Self::NoSchema => {
-                Exit::Usage
-            }
+            | Self::AppliedPartChanged
+            | Self::PartiallyReverted
+            | Self::UnknownOutcome(_) => CliExitCode::Precondition,
+            Self::Sql(_)
+            | Self::NonTransactionalTable(_)
+            | Self::DuplicateDatabase(_)
+            | Self::HistoryNotOnSearchPath { .. }
+            | Self::NoSchema => CliExitCode::Usage,
         }
     }
 }
 
-/// The newest runner of a database.
+/// The history table's fence row, which stores the newest runner's fencing token and the database's random seed.
 #[derive(Debug)]
-struct Holder {
+struct FenceRow {
     cluster: String,
     token: u64,
-    /// That of the database.
+    /// The random value from which the database's identity is derived: see `unique_id.rs`.
     seed: String,
 }
 
-/// See the file's header.
+/// A connection to the database being migrated. It applies scripts and records them in the history table, under the
+/// runner's fencing token.
 #[derive(Debug)]
-pub(crate) struct Target {
-    pub(crate) shown: String,
-    mark: Mark,
-    /// Runners of other clusters count as earlier ones.
-    is_heir: bool,
-    /// The table in this database, as it is written in a statement.
+pub(crate) struct TargetDatabase {
+    pub(crate) display_name: String,
+    tag: RunnerTag,
+    /// Whether this runner may take over the database from runners of other clusters.
+    supersedes_other_clusters: bool,
+    /// The name of the history table, quoted for SQL.
     table: String,
-    /// That of the database, once it is taken over.
+    /// The random seed of the database's identity. Empty until this runner has taken over the database.
     seed: String,
-    database: Database,
+    database: DatabaseConnection,
 }
 
-impl Target {
-    /// Connects to look, and changes nothing.
+impl TargetDatabase {
+    /// Connects for reading only, without taking over the database.
     ///
     /// # Errors
-    /// [`TargetError`].
-    pub(crate) async fn look(address: &Address, name: &str) -> Result<Self, TargetError> {
-        let mark = Mark { name: name.to_owned(), ..Mark::default() };
-        patiently(&address.shown(), Box::pin(Self::connect(address, mark))).await
+    /// Returns [`ApplyScriptError`] if the connection fails, or if the history table cannot be located.
+    pub(crate) async fn inspect(address: &DatabaseAddress, name: &str) -> Result<Self, ApplyScriptError> {
+        let tag = RunnerTag { name: name.to_owned(), ..RunnerTag::default() };
+        with_progress(&address.display_name(), Box::pin(Self::connect(address, tag))).await
     }
 
-    async fn connect(address: &Address, mark: Mark) -> Result<Self, TargetError> {
-        let mut database = address.connect(&mark).await?;
-        let table = table::find(&mut database, &mark.name).await?;
-        Ok(Self { shown: address.shown(), mark, is_heir: false, table, seed: String::new(), database })
+    async fn connect(address: &DatabaseAddress, tag: RunnerTag) -> Result<Self, ApplyScriptError> {
+        let mut database = address.connect(&tag).await?;
+        let table = history_table::find(&mut database, &tag.name).await?;
+        Ok(Self {
+            display_name: address.display_name(),
+            tag,
+            supersedes_other_clusters: false,
+            table,
+            seed: String::new(),
+            database,
+        })
     }
 
-    /// Takes the database over from the runner before: ends what it has left running, and keeps it from committing.
-    /// One of another cluster is a runner before only for an heir. A cluster that was restored is the heir of the one
-    /// from whose backup it comes. The log knows the databases `known`; which one this is comes back.
+    /// Takes over the database from the previous runner: terminates that runner's sessions, and fences it. A runner of
+    /// another cluster is superseded only if `supersedes_other_clusters` is true, or if this cluster was restored from
+    /// that cluster's backup. `known` lists the registered databases. Returns the connection and the database's
+    /// identity.
     ///
     /// # Errors
-    /// [`TargetError`].
+    /// Returns [`ApplyScriptError::OtherCluster`] if the database belongs to another cluster,
+    /// [`ApplyScriptError::Superseded`] if a newer runner has it, [`ApplyScriptError::DuplicateDatabase`] if this
+    /// runner already has it, or a database error.
     pub(crate) async fn take_over(
-        address: &Address,
+        address: &DatabaseAddress,
         name: &str,
-        run: &Run,
-        is_heir: bool,
-        known: &[(Identity, Token)],
-    ) -> Result<(Self, Identity), TargetError> {
-        let mut target = Self { is_heir, ..Self::connect(address, mark(name, run)).await? };
-        let holder = target.holder().await?;
-        if let Some(holder @ Holder { cluster, .. }) = &holder {
+        run: &MigrationRunner,
+        supersedes_other_clusters: bool,
+        known: &[(RegisteredDatabase, Token)],
+    ) -> Result<(Self, RegisteredDatabase), ApplyScriptError> {
+        let mut target =
+            Self { supersedes_other_clusters, ..Self::connect(address, runner_tag(name, run)).await? };
+        let holder = target.read_fence_row().await?;
+        if let Some(holder @ FenceRow { cluster, .. }) = &holder {
             if target.is_own(holder) {
-                // No other run has this token.
-                return Err(TargetError::Twice(target.shown));
+                // The database already holds this runner's unique token, so this runner has taken it over under another
+                // address.
+                return Err(ApplyScriptError::DuplicateDatabase(target.display_name));
             }
             if run.earlier_clusters().iter().any(|earlier| earlier.to_string() == *cluster) {
                 print_progress(&format!(
-                    "takes {} over from the cluster {cluster}, from whose backup this one was restored. If that one \
-                     still runs, it is refused there from now on",
-                    target.shown
+                    "taking over {} from the cluster {cluster}, from whose backup this cluster was restored. If \
+                     that cluster is still running, its runners are fenced from now on",
+                    target.display_name
                 ));
-                target.is_heir = true;
+                target.supersedes_other_clusters = true;
             }
         }
         target.check_cluster().await?;
-        target.seed = target.seed(holder, known).await?;
-        target.displace().await?;
-        target.hold().await?;
+        target.seed = target.choose_seed(holder, known).await?;
+        target.fence_previous_runners().await?;
+        target.acquire_advisory_lock().await?;
         let identity = target.identity(&target.seed.clone()).await?;
         Ok((target, identity))
     }
 
-    /// Ends what older runners have left running, and raises the token.
-    async fn displace(&mut self) -> Result<(), TargetError> {
-        let (begun, mut refusals, mut is_told) = (Instant::now(), 0, false);
+    /// Terminates the sessions of previous runners, and raises the fencing token.
+    async fn fence_previous_runners(&mut self) -> Result<(), ApplyScriptError> {
+        let (started, mut rejections, mut has_reported) = (Instant::now(), 0, false);
         loop {
-            self.database.end_older(self.is_heir).await?;
-            let Err(error) = self.raise().await else { return Ok(()) };
-            self.undo().await;
+            self.database.terminate_stale_sessions(self.supersedes_other_clusters).await?;
+            let Err(error) = self.raise_token().await else { return Ok(()) };
+            self.rollback().await;
             match error {
-                // Two runners make the table in one moment.
-                TargetError::Database(DatabaseError::Refused(_)) if refusals < TAKE_TRIES => refusals += 1,
-                TargetError::Database(DatabaseError::Locked(text)) => {
-                    let text = format!("{text}. {}", self.database.writers(&self.table).await?);
-                    if begun.elapsed() > LOCK_TIMEOUT {
+                // Two runners may be creating the table concurrently.
+                ApplyScriptError::Database(DatabaseError::Rejected(_))
+                    if rejections < TAKEOVER_RETRIES_MAX =>
+                {
+                    rejections += 1;
+                }
+                ApplyScriptError::Database(DatabaseError::Locked(text)) => {
+                    let text = format!("{text}. {}", self.database.describe_writers(&self.table).await?);
+                    if started.elapsed() > LOCK_RETRY_TIMEOUT {
                         return Err(DatabaseError::Locked(text).into());
                     }
-                    self.tell_locked(&text, &mut is_told);
+                    self.report_lock_wait(&text, &mut has_reported);
                 }
                 error => return Err(error),
             }
-            sleep(LOCK_PAUSE / 10).await;
+            sleep(LOCK_RETRY_DELAY / 10).await;
         }
     }
 
-    /// Says once that something waits for a lock in the database.
-    fn tell_locked(&self, text: &str, is_told: &mut bool) {
-        if !std::mem::replace(is_told, true) {
+    /// Reports, only once, that a statement is waiting for a database lock.
+    fn report_lock_wait(&self, text: &str, has_reported: &mut bool) {
+        if !std::mem::replace(has_reported, true) {
             print_progress(&format!(
-                "{}: somebody holds a lock that it needs: {text}. It is tried again for up to {}",
-                self.shown,
-                time(LOCK_TIMEOUT)
+                "{}: another session holds a required lock: {text}. Retrying for up to {}",
+                self.display_name,
+                time(LOCK_RETRY_TIMEOUT)
             ));
         }
     }
 
-    /// Connects anew to a database that this run has taken over.
+    /// Reconnects to a database that this runner has taken over.
     ///
     /// # Errors
-    /// [`TargetError::Superseded`] if another runner has it now, or if the address leads to another database.
-    pub(crate) async fn come_back(address: &Address, name: &str, run: &Run) -> Result<Self, TargetError> {
-        let mut target = Self::connect(address, mark(name, run)).await?;
-        let holder = target.holder().await?.filter(|holder| target.is_own(holder));
-        Ok(Self { seed: holder.ok_or(TargetError::Superseded)?.seed, ..target })
+    /// Returns [`ApplyScriptError::Superseded`] if another runner has taken over, or if the address now leads to a
+    /// different database.
+    pub(crate) async fn reconnect(
+        address: &DatabaseAddress,
+        name: &str,
+        run: &MigrationRunner,
+    ) -> Result<Self, ApplyScriptError> {
+        let mut target = Self::connect(address, runner_tag(name, run)).await?;
+        let holder = target.read_fence_row().await?.filter(|holder| target.is_own(holder));
+        Ok(Self { seed: holder.ok_or(ApplyScriptError::Superseded)?.seed, ..target })
     }
 
-    /// Whether the connection is still there. A server closes one that is idle for too long.
-    pub(crate) async fn answers(&mut self) -> bool {
+    /// Returns whether the connection still works. Servers close connections that are idle for too long.
+    pub(crate) async fn ping(&mut self) -> bool {
         self.database.run("SELECT 1").await.is_ok()
     }
 
-    /// The newest runner here.
-    async fn holder(&mut self) -> Result<Option<Holder>, DatabaseError> {
+    /// Reads the fence row, if it exists.
+    async fn read_fence_row(&mut self) -> Result<Option<FenceRow>, DatabaseError> {
         if self.columns().await?.is_empty() {
             return Ok(None);
         }
-        let holder =
-            format!("SELECT digest, token, evidence FROM {} WHERE {}", self.table, self.holder_row());
+        let holder = format!(
+            "SELECT digest, token, evidence FROM {} WHERE {}",
+            self.table,
+            self.fence_row_condition()
+        );
         let row = self.database.run(&holder).await?.rows.into_iter().next().unwrap_or_default();
         Ok(match <[Option<String>; 3]>::try_from(row) {
             Ok([Some(cluster), Some(token), seed]) => {
-                token.parse().ok().map(|token| Holder { cluster, token, seed: seed.unwrap_or_default() })
+                token.parse().ok().map(|token| FenceRow { cluster, token, seed: seed.unwrap_or_default() })
             }
             _ => None,
         })
     }
 
-    fn is_own(&self, holder: &Holder) -> bool {
-        holder.cluster == self.mark.cluster && holder.token == self.mark.token
+    fn is_own(&self, holder: &FenceRow) -> bool {
+        holder.cluster == self.tag.cluster && holder.token == self.tag.token
     }
 
-    /// The row that names the newest runner.
-    fn holder_row(&self) -> String {
-        format!("name = {} AND script = ''", self.database.text(&self.mark.name))
+    /// Returns the SQL condition that selects the fence row.
+    fn fence_row_condition(&self) -> String {
+        format!("name = {} AND script = ''", self.database.literal(&self.tag.name))
     }
 
-    /// The same, if that is this one.
-    fn own_row(&self) -> String {
-        let cluster = self.database.text(&self.mark.cluster);
-        format!("{} AND digest = {cluster} AND token = {}", self.holder_row(), self.mark.token)
+    /// Returns the SQL condition that selects the fence row only if it holds this runner's token.
+    fn own_fence_row_condition(&self) -> String {
+        let cluster = self.database.literal(&self.tag.cluster);
+        format!("{} AND digest = {cluster} AND token = {}", self.fence_row_condition(), self.tag.token)
     }
 
-    /// Leaves the database to the runners of another cluster, unless this is their heir.
-    async fn check_cluster(&mut self) -> Result<(), TargetError> {
-        match self.holder().await? {
-            Some(Holder { cluster, .. }) if cluster != self.mark.cluster && !self.is_heir => {
-                let (database, name) = (self.shown.clone(), self.mark.name.clone());
-                Err(TargetError::OtherCluster { database, name, cluster })
+    /// Fails if the database belongs to another cluster that this runner does not supersede.
+    async fn check_cluster(&mut self) -> Result<(), ApplyScriptError> {
+        match self.read_fence_row().await? {
+            Some(FenceRow { cluster, .. })
+                if cluster != self.tag.cluster && !self.supersedes_other_clusters =>
+            {
+                let (database, name) = (self.display_name.clone(), self.tag.name.clone());
+                Err(ApplyScriptError::OtherCluster { database, name, cluster })
             }
             _ => Ok(()),
         }
     }
 
-    /// Makes the table, and puts the token and the seed into it.
-    async fn raise(&mut self) -> Result<(), TargetError> {
+    /// Creates the history table if necessary, and writes the fencing token and the seed to the fence row.
+    async fn raise_token(&mut self) -> Result<(), ApplyScriptError> {
         let columns = self.columns().await?;
-        let (table, token) = (&self.table, self.mark.token);
+        let (table, token) = (&self.table, self.tag.token);
         let [name, cluster, seed] =
-            [&self.mark.name, &self.mark.cluster, &self.seed].map(|text| self.database.text(text));
+            [&self.tag.name, &self.tag.cluster, &self.seed].map(|text| self.database.literal(text));
         if columns.is_empty() {
-            let (text, more) = self.database.text_of_a_key();
-            let make = format!(
+            let (text, more) = self.database.key_type_and_table_options();
+            let create = format!(
                 "CREATE TABLE {table} (name {text} NOT NULL, script {text} NOT NULL, digest text NOT NULL, \
                  token bigint NOT NULL, parts bigint NOT NULL, alone integer NOT NULL, evidence text, done_at text, \
                  PRIMARY KEY (name, script)){more}"
             );
-            self.database.run(&make).await?;
+            self.database.run(&create).await?;
         }
         let (insert, more) = match self.database {
-            Database::Mariadb(_) => ("INSERT IGNORE", ""),
+            DatabaseConnection::Mariadb(_) => ("INSERT IGNORE", ""),
             _ => ("INSERT", "ON CONFLICT (name, script) DO NOTHING"),
         };
         let first = format!(
             "{insert} INTO {table} (name, script, digest, token, parts, alone) \
              VALUES ({name}, '', {cluster}, {token}, 0, 0) {more}"
         );
-        let is_before = match self.is_heir {
+        let is_predecessor = match self.supersedes_other_clusters {
             true => format!("(digest <> {cluster} OR token <= {token})"),
             false => format!("digest = {cluster} AND token <= {token}"),
         };
-        let raise = format!(
-            "UPDATE {table} SET token = {token}, digest = {cluster}, evidence = {seed} WHERE {} AND {is_before}",
-            self.holder_row()
+        let update = format!(
+            "UPDATE {table} SET token = {token}, digest = {cluster}, evidence = {seed} WHERE {} AND {is_predecessor}",
+            self.fence_row_condition()
         );
-        let is_mariadb = matches!(self.database, Database::Mariadb(_));
+        let is_mariadb = matches!(self.database, DatabaseConnection::Mariadb(_));
         self.begin().await?;
         if is_mariadb {
-            self.database.run(&format!("SET innodb_lock_wait_timeout = {LOCK_SECONDS}")).await?;
+            self.database.run(&format!("SET innodb_lock_wait_timeout = {LOCK_WAIT_SECONDS}")).await?;
         }
         self.database.run(&first).await?;
-        if self.database.run(&raise).await?.changed != 1 {
-            self.undo().await;
+        if self.database.run(&update).await?.rows_affected != 1 {
+            self.rollback().await;
             self.check_cluster().await?;
-            return Err(TargetError::Superseded);
+            return Err(ApplyScriptError::Superseded);
         }
         self.database.run("COMMIT").await?;
         if is_mariadb {
@@ -391,125 +435,129 @@ impl Target {
         Ok(())
     }
 
-    /// What was done here.
+    /// Reads the state of each script from the history table.
     ///
     /// # Errors
-    /// [`DatabaseError`].
-    pub(crate) async fn states(&mut self) -> Result<BTreeMap<String, State>, DatabaseError> {
+    /// Returns [`DatabaseError`] if the query fails, or if a row cannot be parsed.
+    pub(crate) async fn states(&mut self) -> Result<BTreeMap<String, ScriptState>, DatabaseError> {
         if self.columns().await?.is_empty() {
             return Ok(BTreeMap::new());
         }
         let rows = format!(
             "SELECT script, digest, parts, alone, evidence, done_at FROM {} WHERE name = {} AND script <> ''",
             self.table,
-            self.database.text(&self.mark.name)
+            self.database.literal(&self.tag.name)
         );
         let state = |row: Vec<Option<String>>| {
             let [script, digest, parts, alone, evidence, done_at] =
                 <[Option<String>; 6]>::try_from(row).ok()?;
             let (alone, evidence) = (alone?.parse::<i64>().ok()?, evidence.unwrap_or_default());
-            let back = evidence.strip_prefix(BACK);
-            let state = State {
+            let back = evidence.strip_prefix(REVERT_PREFIX);
+            let state = ScriptState {
                 digest: digest?,
                 parts: parts?.parse().ok()?,
-                is_open: alone > 0 || back.is_some(),
+                is_in_doubt: alone > 0 || back.is_some(),
                 is_done: done_at.is_some(),
-                is_undoing: alone < 0 || back.is_some(),
-                undone: usize::try_from(-alone).unwrap_or(0),
+                is_reverting: alone < 0 || back.is_some(),
+                reverted_parts: usize::try_from(-alone).unwrap_or(0),
                 evidence: back.map(str::to_owned).unwrap_or(evidence),
             };
             Some((script?, state))
         };
-        // To leave a row out would mean to run its script again.
+        // Skipping an unreadable row would run its script again.
         let unreadable = || {
             let text = format!(
-                "{TABLE} has a row that cannot be read: somebody, or a newer version, has written it"
+                "{HISTORY_TABLE} has a row that cannot be parsed: it was edited manually, or written by a newer \
+                    version"
             );
-            DatabaseError::Refused(text)
+            DatabaseError::Rejected(text)
         };
         let rows = self.database.run(&rows).await?.rows.into_iter();
         rows.map(|row| state(row).ok_or_else(unreadable)).collect()
     }
 
-    /// One transaction: is this still the newest runner, then the script, then the note of it. A statement that waits
-    /// for a lock is undone after a while and tried again: whoever reads the table would queue behind it.
-    async fn together(&mut self, sql: &str, note: &str) -> Result<(), TargetError> {
-        let (begun, mut is_told) = (Instant::now(), false);
+    /// Runs one transaction that checks the fencing token, executes `sql`, and updates the history table with
+    /// `history_sql`. If a statement waits too long for a lock, rolls back and retries, because readers of the table
+    /// would queue behind it.
+    async fn run_fenced(&mut self, sql: &str, history_sql: &str) -> Result<(), ApplyScriptError> {
+        let (started, mut has_reported) = (Instant::now(), false);
         loop {
-            let ended = self.transaction(sql, note).await;
+            let ended = self.try_run_fenced(sql, history_sql).await;
             if ended.is_err() {
-                self.undo().await;
+                self.rollback().await;
             }
-            let Err(TargetError::Database(DatabaseError::Locked(text))) = ended else { return ended };
-            if begun.elapsed() > LOCK_TIMEOUT {
-                return Err(given_up(&text, begun).into());
+            let Err(ApplyScriptError::Database(DatabaseError::Locked(text))) = ended else { return ended };
+            if started.elapsed() > LOCK_RETRY_TIMEOUT {
+                return Err(lock_retries_exhausted(&text, started).into());
             }
-            self.tell_locked(&text, &mut is_told);
-            sleep(LOCK_PAUSE).await;
+            self.report_lock_wait(&text, &mut has_reported);
+            sleep(LOCK_RETRY_DELAY).await;
         }
     }
 
-    async fn transaction(&mut self, sql: &str, note: &str) -> Result<(), TargetError> {
+    async fn try_run_fenced(&mut self, sql: &str, history_sql: &str) -> Result<(), ApplyScriptError> {
         self.begin().await?;
-        let (table, token, own) = (&self.table, self.mark.token, self.own_row());
+        let (table, token, own) = (&self.table, self.tag.token, self.own_fence_row_condition());
         let is_ours = match self.database {
-            // The next runner raises the token before it gets the lock, and must not wait for this transaction.
-            Database::Mariadb(_) => {
+            // Only read the fence row, without locking it. The next runner raises the token before it gets the advisory
+            // lock, and must not block on this transaction.
+            DatabaseConnection::Mariadb(_) => {
                 self.database.value(&format!("SELECT token FROM {table} WHERE {own}")).await?.is_some()
             }
             _ => {
                 let raised = format!("UPDATE {table} SET token = {token} WHERE {own}");
-                self.database.run(&raised).await?.changed == 1
+                self.database.run(&raised).await?.rows_affected == 1
             }
         };
         if !is_ours {
-            return Err(TargetError::Superseded);
+            return Err(ApplyScriptError::Superseded);
         }
-        let broken = "SELECT count(*) FROM pragma_foreign_key_check";
+        let count_violations = "SELECT count(*) FROM pragma_foreign_key_check";
         let before = match self.database {
-            Database::Sqlite(_) if !sql.is_empty() => self.database.value(broken).await?,
+            DatabaseConnection::Sqlite(_) if !sql.is_empty() => self.database.value(count_violations).await?,
             _ => None,
         };
         if !sql.is_empty() {
             self.database.run(sql).await?;
             match self.database {
-                // A script may have set where tables are looked for, or who it is.
-                Database::Postgres(_) => {
+                // The script may have changed the search path or the role.
+                DatabaseConnection::Postgres(_) => {
                     _ = self.database.run("RESET SESSION AUTHORIZATION; RESET ROLE; RESET ALL").await?;
                 }
-                // Its settings are for the whole script.
-                Database::Mariadb(_) => {}
-                Database::Sqlite(_) => {
+                // In MariaDB, settings stay in effect for the whole script.
+                DatabaseConnection::Mariadb(_) => {}
+                DatabaseConnection::Sqlite(_) => {
                     let count =
                         |text: Option<String>| text.and_then(|text| text.parse::<u64>().ok()).unwrap_or(0);
-                    let after = self.database.value(broken).await?;
+                    let after = self.database.value(count_violations).await?;
                     if count(after) > count(before) {
-                        let refused = "it leaves rows that refer to rows which are not there any more";
-                        return Err(DatabaseError::Refused(refused.to_owned()).into());
+                        let rejected =
+                            "the script leaves foreign key violations: rows that reference deleted rows";
+                        return Err(DatabaseError::Rejected(rejected.to_owned()).into());
                     }
                 }
             }
         }
-        if !note.is_empty() {
-            self.database.run(note).await?;
+        if !history_sql.is_empty() {
+            self.database.run(history_sql).await?;
         }
         self.database.run("COMMIT").await?;
         Ok(())
     }
 
     async fn begin(&mut self) -> Result<(), DatabaseError> {
-        if let Database::Mariadb(_) = self.database {
-            self.database.wait_for_locks(LOCK_SECONDS).await?;
+        if let DatabaseConnection::Mariadb(_) = self.database {
+            self.database.set_lock_timeout(LOCK_WAIT_SECONDS).await?;
         }
         self.database.run(self.database.begin()).await?;
-        if let Database::Postgres(_) = self.database {
-            self.database.run(&format!("SET LOCAL lock_timeout = '{LOCK_SECONDS}s'")).await?;
+        if let DatabaseConnection::Postgres(_) = self.database {
+            self.database.run(&format!("SET LOCAL lock_timeout = '{LOCK_WAIT_SECONDS}s'")).await?;
         }
         Ok(())
     }
 
-    async fn undo(&mut self) {
-        // One that is not open, or whose connection is gone, needs none.
-        let _none = self.database.run("ROLLBACK").await;
+    async fn rollback(&mut self) {
+        // Ignore errors: no rollback is needed if no transaction is open, or if the connection is gone.
+        let _ignored = self.database.run("ROLLBACK").await;
     }
 }

@@ -1,40 +1,43 @@
-//! `sequor append --expect-end N`: the whole input at once, if the log ends where it is expected to.
+//! `sequor append --expect-end N`: appends the whole input atomically, if the log ends at the expected offset.
 
-use tokio::io::AsyncBufRead;
-
+use sequor_cli_common::{
+    exit_codes::{CliError, CliExitCode, ErrorContext as _},
+    terminal::cluster_wait_notice::{self, WaitNoticeDelay},
+};
 use sequor_client::{
-    Client, Compare, Relation, Transaction,
+    Client, Compare, CompareOp, Transaction,
     protocol::{Offset, limits::KV_BYTES_MAX},
 };
+use tokio::io::AsyncBufRead;
 
-use sequor_cli_common::{exit::{Context as _, Exit, Failure}, terminal::waiting::{self, Told}};
-use crate::records::pieces::Pieces;
+use crate::records::input_reader::InputReader;
 
-/// Appends all pieces, or none.
+/// Appends all input records in one transaction, or none of them.
 ///
 /// # Errors
-/// If the log ends elsewhere, or the input does not fit one transaction.
+/// Fails if the log ends at another offset, or if the input does not fit into one transaction.
 pub(crate) async fn append<R: AsyncBufRead + Unpin>(
     client: Client,
-    pieces: &mut Pieces<R>,
+    input: &mut InputReader<R>,
     expected: Offset,
-) -> Result<(), Failure> {
+) -> Result<(), CliError> {
     let (mut transaction, timestamp) =
-        (Transaction::new().when(Compare::End(Relation::Equal, expected)), client.wall_clock_ms());
-    while let Some(piece) = pieces.next().await.context(|| "nothing was written".to_owned())? {
-        transaction = transaction.append(&piece.with_timestamp(timestamp)).map_err(|_too_long| {
-            Exit::Error.because(format!(
-                "nothing was written: with --expect-end the whole input has to fit {KV_BYTES_MAX} bytes"
+        (Transaction::new().when(Compare::End(CompareOp::Equal, expected)), client.wall_clock_ms());
+    while let Some(record) = input.next().await.context(|| "nothing was written".to_owned())? {
+        transaction = transaction.append(&record.with_timestamp(timestamp)).map_err(|_too_long| {
+            CliExitCode::Error.because(format!(
+                "nothing was written: with --expect-end, the whole input must fit into {KV_BYTES_MAX} bytes"
             ))
         })?;
     }
     let kv = client.kv();
     let writing = async { Ok(kv.transact(transaction).await?) };
-    let done = waiting::during(&client, Told::Person, writing).await?;
+    let done =
+        cluster_wait_notice::with_outage_notices(&client, WaitNoticeDelay::Interactive, writing).await?;
     client.close().await;
-    match done.unmet {
+    match done.failed_compare {
         None => Ok(()),
-        Some(_) => Err(Exit::Precondition
+        Some(_) => Err(CliExitCode::Precondition
             .because(format!("nothing was written: the log ends at offset {}, not at {expected}", done.end))),
     }
 }

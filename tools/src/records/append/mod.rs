@@ -1,25 +1,28 @@
-//! `sequor append`: writes each piece of an input exactly once, however often the command is run.
+//! `sequor append`: writes each input record exactly once, no matter how often the command is run.
 //!
-//! A piece is a line, or a record of a binary input. Its sequence is its number in the input. The producer's next
-//! sequence is therefore the number of the first missing piece, and one look-up tells which pieces the log has. A rerun
+//! An input record is a line, or a length-prefixed record. Its sequence number is its position in the input. The
+//! producer's next sequence number is therefore the position of the first missing record, and one lookup shows which
+//! records the log has. A rerun
 //!
-//! 1. looks the producer up without opening it, so a rerun with a typing error fences nobody;
-//! 2. skips the pieces that the log has. It compares the newest batches with them (`input_check.rs`), or the producer's
-//!    whole history (`--verify`, `past.rs`);
-//! 3. opens the producer. This fences an earlier run that may still be alive. The run compares what the earlier one
-//!    wrote in the meantime, too;
+//! 1. looks up the producer without opening it, so that a rerun with a typo fences no running writer;
+//! 2. skips the records that the log has, comparing them with the newest batches (`changed_input_check.rs`) or with the
+//!    producer's whole history (`--verify`, `producer_history.rs`);
+//! 3. opens the producer, which fences an earlier run that may still be alive, and also compares what that run wrote in
+//!    the meantime;
 //! 4. appends the rest, with many batches in flight.
 //!
-//! This command never seals a sequence, because each sequence stands for a piece. If the outcome of a batch is unknown
-//! at the deadline, the command says so, and the next run finds out.
+//! By default, `append` never aborts a sequence number, because each one stands for an input record. If the outcome of
+//! a batch is still unknown at the timeout, the command reports that, and the next run determines the outcome.
 //!
-//! With `--continue` a sequence does not depend on the input: the first piece gets the producer's next sequence. Within
-//! the run, each piece is still written once. A later run cannot tell which pieces this run wrote, so it skips nothing.
+//! With `--continue`, sequence numbers are independent of the input: the first record gets the producer's next sequence
+//! number. Within the run, each record is still written once. A later run cannot know which records this run wrote, so
+//! it skips nothing.
 //!
-//! With `--missing` it does not, either: the run compares contents instead of places (`append/missing.rs`).
+//! With `--missing`, sequence numbers are independent of the input position: the command compares record contents
+//! instead (`append/missing_records.rs`).
 
 mod conditional;
-mod missing;
+mod missing_records;
 
 use std::{
     env,
@@ -30,6 +33,28 @@ use std::{
 };
 
 use clap::ValueEnum;
+use sequor_cli_common::{
+    connection,
+    exit_codes::{CliError, CliExitCode, ErrorContext as _},
+    flag_or_env::{FlagOrEnvParser, FlagOrEnvValue, env_unless_empty, invalid_env_var},
+    global_flags::{GlobalArgs, name, number},
+    signals::{ShutdownSignal, ShutdownSignalListener},
+    terminal::{
+        buffered_stdout,
+        cluster_wait_notice::{self, WaitNoticeDelay},
+        humanize::plain_count,
+        sanitize::sanitize_path,
+        shell_quoting, stderr,
+    },
+};
+use sequor_client::{
+    AckFuture, AppendError, Client, LostRecordRange, ProducerBuilder,
+    protocol::{
+        self, BatchMetadata, CompressionCodec, ProducerInfo,
+        batch::{BatchBuilder, BatchPushError, Record},
+        limits::{BATCH_BYTES_MAX, BATCH_RECORDS_MAX, IN_FLIGHT_BATCHES_MAX},
+    },
+};
 use tokio::{
     fs::File,
     io::{AsyncBufRead, AsyncRead, BufReader, stdin},
@@ -37,64 +62,62 @@ use tokio::{
     time::timeout,
 };
 
-use sequor_client::{
-    Acknowledgement, AppendError, Client, Lost, OpenProducer,
-    protocol::{
-        self, Codec, Producer, Remembered,
-        batch::{BatchBuilder, PushError, Record},
-        limits::{BATCH_BYTES_MAX, BATCH_RECORDS_MAX, IN_FLIGHT_BATCHES_MAX},
+use self::missing_records::{WrittenRecords, trimmed_input_hint};
+use crate::records::{
+    acks::{AckOutputFormat, AckTracker, AppendInvocation, AppendMode, InFlightBatch},
+    changed_input_check::{BatchMismatch, ResumeInputVerifier, is_same_record},
+    framing::{RecordFraming, is_partial_line},
+    input_reader::{
+        InputReader, MalformedInputPolicy, PartialLinePolicy, SkippedRecords, is_pipe, wall_clock_ms,
     },
+    producer_history::ProducerRecordReader,
 };
 
-use self::missing::{Written, beyond_comparing};
-use sequor_cli_common::{global::{Global, name, number}, setting::{Read, Setting, unless_empty, wrong_variable}, exit::{Context as _, Exit, Failure}, interruption::{Interruption, Interruptions}, remote, terminal::{output, shell, stderr, visible::visible_path, waiting::{self, Told}, words::plain_count}};
-use crate::records::{confirmation::{Confirmation, Kind, OnItsWay, Print, Run}, form::{Form, is_marked_unended}, input_check::{InputCheck, Suspect, is_same}, past::Past, pieces::{Pieces, Rules, Skipped, Unended, is_pipe, wall_clock_ms}};
-
-/// How long the session of a run without a producer lives when nobody keeps it alive: longer than an election.
+/// TTL of the session of a run without `--producer`. Longer than an election.
 const SESSION_TTL: Duration = Duration::from_secs(30);
-/// How long a stopped run may take to end before it prints why it is still running.
-const FAREWELL: Duration = Duration::from_millis(200);
-/// Size of one read from the input. Bytes.
+/// How long after a stop signal `append` prints what it is still waiting for.
+const SHUTDOWN_NOTICE_DELAY: Duration = Duration::from_millis(200);
+/// Size in bytes of one read from the input.
 const READ_BYTES: usize = 256 << 10;
 
-/// The variable that names the producer.
-const PRODUCER: &str = "SEQUOR_PRODUCER";
+/// The environment variable that sets `--producer`.
+const PRODUCER_ENV_VAR: &str = "SEQUOR_PRODUCER";
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-sequor numbers the lines of the input from 0. After a crash of the client or of a broker, run the same command \
-again: it continues after the last line that the log has.
+Each line of the input gets a sequence number, starting at 0. After a crash of the client or of a broker, run the \
+same command again: it resumes after the last line that the log has.
 
-Before it writes, append compares the newest batches that the log remembers of this producer with the same lines of \
-the input. With --verify it compares everything that the producer ever wrote. If a line differs, append writes \
-nothing and ends with exit code 3.
+Before writing, append compares the producer's newest batches with the same lines of the input. With --verify it \
+compares everything that the producer ever wrote. If a line differs, append writes nothing and exits with code 3.
 
-If lines have come into the middle of the input, as rows do that a database commits late, add --missing. Then append \
-reads all that the producer wrote, and appends each line that it lacks. Equal lines are counted. You can repeat this \
-command, also after a crash. A line that has changed is a new line. One that is written out of its order gets \
-the header `late`.
+If lines were inserted in the middle of the input, such as database rows that committed late, add --missing. append \
+then reads everything that the producer wrote, and appends each line that is missing. Duplicate lines are matched by \
+count. This is safe to rerun, even after a crash. A changed line counts as a new line. A line that is written out of \
+order gets the header `late`.
 
-The program before a pipe may die within a line. So a last line without a line feed is not written if it comes from a \
-pipe: append writes the lines before it, and ends with exit code 1. `--unended take` writes it. One exception: \
-without --producer or with --continue, a single line is written, as in `printf a | sequor append`. The last line of a \
-file is written as it is. If that line grows later, --missing writes it again in full, and the cut one stays in the \
-log. A program that dies between two lines is not noticed: use `set -o pipefail`.
+The program that writes to a pipe may die in the middle of a line. So a last line without a newline is not written \
+if it comes from a pipe: append writes the lines before it, and exits with code 1. `--partial-line accept` writes it \
+anyway. One exception: without --producer or with --continue, a single line is written, as in `printf a | sequor \
+append`. The last line of a file is written as it is. If that line grows later, --missing writes it again in full, \
+and the truncated one stays in the log. append cannot detect a program that dies between two lines: use `set -o \
+pipefail`.
 
-With --length-prefixed, the same holds for records instead of lines. If the input ends within a record, append \
-writes the records before it and reports an error. Use the same --length-prefixed and --key-separator flags on every \
-run. `sequor tail -o raw` takes these flags, too, and prints the input again byte for byte.
+With --length-prefixed, the same applies to records instead of lines. If the input ends in the middle of a record, \
+append writes the records before it and reports an error. Use the same --length-prefixed and --key-separator flags \
+on every run. `sequor tail -o raw` accepts these flags too, and reproduces the input byte for byte.
 
-With --continue, the input must hold ONLY new lines, without those that are in the log. Its first line gets the \
-producer's next sequence, and append compares nothing. Each line is written once within this run. Do NOT repeat the \
-command if it ended with another code than 0: it would write lines again. It prints how many lines are written, and \
-whether that number is final. Leave those lines out of the next input. If another run opens the producer, this run \
-ends with exit code 3.
+With --continue, the input must contain ONLY new lines, not those already in the log. Its first line gets the \
+producer's next sequence number, and append compares nothing. Each line is written once within this run. Do NOT \
+rerun the command after a non-zero exit code: it would write duplicates. It prints how many lines were written, and \
+whether that count is final. Omit those lines from the next input. If another run opens the producer, this run exits \
+with code 3.
 
-On Ctrl-C, append stops reading, writes the lines that it has read, prints how far it came, and ends with exit code \
-130. A second Ctrl-C ends it at once.
+On Ctrl-C, append stops reading, writes the lines that it has read, prints its progress, and exits with code 130. A \
+second Ctrl-C makes it exit immediately.
 
-Without --producer, each run writes under a session of its own. Retries write no line twice, but a later run cannot \
-continue: it writes the whole input again.
+Without --producer, each run writes as an anonymous producer. Retries within the run are deduplicated, but a later \
+run cannot resume: it writes the whole input again.
 
 Examples:
   sequor append --producer import/1 lines.txt
@@ -106,12 +129,12 @@ Examples:
   date | sequor append --producer audit --continue
   date | sequor append --expect-end 42                only if the log still ends at offset 42")]
 pub(crate) struct AppendArgs {
-    /// Name of the producer, 1 to 255 bytes. Use one name for each input: a later run with the same name continues
-    /// where the log ends. Default: a session for this run alone.
-    #[arg(long, env = unless_empty(PRODUCER), value_name = "NAME", value_parser = Read(name))]
-    producer: Option<Setting<String>>,
+    /// Name of the producer, 1 to 255 bytes. Use one name per input: a later run with the same name resumes where this
+    /// one stopped. Default: an anonymous producer for this run only.
+    #[arg(long, env = env_unless_empty(PRODUCER_ENV_VAR), value_name = "NAME", value_parser = FlagOrEnvParser(name))]
+    producer: Option<FlagOrEnvValue<String>>,
 
-    /// Maximum number of records in a batch. A batch is smaller if the input has no more lines at the moment.
+    /// Maximum number of records per batch. A batch is smaller if no more input is available yet.
     #[arg(long, default_value_t = 100, value_parser = up_to(BATCH_RECORDS_MAX))]
     batch: u64,
 
@@ -120,59 +143,57 @@ pub(crate) struct AppendArgs {
     in_flight: u64,
 
     #[command(flatten)]
-    form: Form,
+    form: RecordFraming,
 
     /// Before writing, compare everything that the producer ever wrote with the input. This reads the whole log.
-    #[arg(long, conflicts_with = "goes_on", requires = "producer")]
+    #[arg(long, conflicts_with = "continues", requires = "producer")]
     verify: bool,
 
-    /// The input holds only new lines: append them after the producer's last record. Do not repeat this command: see
-    /// below.
+    /// The input contains only new lines: append them after the producer's last record. Not safe to rerun: see below.
     #[arg(long = "continue", requires = "producer")]
-    goes_on: bool,
+    continues: bool,
 
-    /// Append the lines that the producer lacks, wherever they stand in the input. This reads the whole log.
-    #[arg(long, conflicts_with_all = ["goes_on", "verify"], requires = "producer")]
+    /// Append the lines that the producer has not written, wherever they are in the input. This reads the whole log.
+    #[arg(long, conflicts_with_all = ["continues", "verify"], requires = "producer")]
     missing: bool,
 
-    /// What to do with a last line that has no line feed. Default: take that of a file, refuse that of a pipe.
-    #[arg(long, value_name = "WHAT", conflicts_with = "length_prefixed")]
-    unended: Option<LastLine>,
+    /// What to do with a last line that has no newline. Default: accept it from a file, reject it from a pipe.
+    #[arg(long, value_name = "POLICY", conflicts_with = "length_prefixed")]
+    partial_line: Option<PartialLineArg>,
 
-    /// Leave out lines that are too long for a record, name each on stderr, and go on.
+    /// Skip lines that are too long for a record, and report each on stderr.
     #[arg(long)]
     skip_too_long: bool,
 
-    /// Write only if the log ends at this offset: either the whole input at once, or nothing. Exit code 3: the log ends
-    /// at another offset.
+    /// Append the whole input atomically, and only if the log ends at this offset. Exit code 3: the log ends at another
+    /// offset.
     #[arg(long, value_name = "OFFSET", value_parser = number, conflicts_with_all = ["producer", "output"])]
     expect_end: Option<u64>,
 
-    /// When a batch counts as confirmed. In every mode, exit code 0 means that a majority of the brokers has all
-    /// records.
+    /// When a batch counts as acknowledged. In every mode, exit code 0 means that a quorum has stored all records.
     #[arg(long, default_value = "quorum")]
     acks: Acks,
 
-    /// How to compress batches. Brokers store and deliver them compressed.
+    /// Compression codec for batches. Brokers store and deliver them compressed.
     #[arg(long, value_name = "CODEC")]
     compress: Option<Compression>,
 
-    /// What to print on stdout for each confirmed batch.
+    /// What to print on stdout for each acknowledged batch.
     #[arg(short, long, default_value = "none")]
-    output: Print,
+    output: AckOutputFormat,
 
     /// The input file. Default, or `-`: standard input.
     file: Option<PathBuf>,
 
-    /// Extra arguments. The command refuses them: a user who wants to append words may give them as file names.
+    /// Extra arguments, accepted only to give a helpful error to a user who passes the text to append as arguments.
     #[arg(hide = true)]
     more: Vec<PathBuf>,
 }
 
-/// When a batch counts as confirmed.
+/// When a batch counts as acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Acks {
-    /// A majority of the brokers has the batch on stable storage.
+    /// A quorum of the brokers has the batch on stable storage.
     Quorum,
     /// The leader has the batch on stable storage. Its offsets are provisional.
     Leader,
@@ -180,13 +201,13 @@ enum Acks {
     None,
 }
 
-/// What to do with a last line that has no line feed.
+/// What to do with a last line that has no newline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-enum LastLine {
-    /// It is whole: write it.
-    Take,
-    /// It may be cut: write the lines before it, and end with exit code 1.
-    Refuse,
+enum PartialLineArg {
+    /// Treat the line as complete, and write it.
+    Accept,
+    /// Treat the line as truncated: write the lines before it, and exit with code 1.
+    Reject,
 }
 
 /// How batches are compressed.
@@ -196,38 +217,42 @@ enum Compression {
     Lz4,
 }
 
-fn up_to(most: usize) -> clap::builder::RangedU64ValueParser {
-    clap::value_parser!(u64).range(1..=most as u64)
+fn up_to(max: usize) -> clap::builder::RangedU64ValueParser {
+    clap::value_parser!(u64).range(1..=max as u64)
 }
 
 impl AppendArgs {
-    fn style(&self, producer: OpenProducer) -> OpenProducer {
+    fn configure_producer(&self, producer: ProducerBuilder) -> ProducerBuilder {
         producer.in_flight(self.in_flight()).acks(self.acks.into())
     }
 
     fn in_flight(&self) -> usize {
-        usize::try_from(self.in_flight).expect("it has a limit")
+        usize::try_from(self.in_flight).expect("clap limits the range")
     }
 
-    /// The input file. None for stdin.
+    /// Returns the input file, or `None` for stdin.
     fn file(&self) -> Option<&Path> {
         self.file.as_deref().filter(|path| path.as_os_str() != "-")
     }
 
-    fn rules(&self) -> Rules {
-        let unended = match self.unended {
-            Some(LastLine::Take) => Unended::Taken,
-            Some(LastLine::Refuse) => Unended::Refused,
-            None if !is_pipe(self.file()) => Unended::Told,
-            // To run it again costs nothing.
-            None if self.producer.is_some() && !self.goes_on => Unended::Refused,
-            None => Unended::ToldIfAlone,
+    fn input_policy(&self) -> MalformedInputPolicy {
+        let partial_line = match self.partial_line {
+            Some(PartialLineArg::Accept) => PartialLinePolicy::Accept,
+            Some(PartialLineArg::Reject) => PartialLinePolicy::Reject,
+            None if !is_pipe(self.file()) => PartialLinePolicy::Warn,
+            // Reject a partial last line if the run is resumable, because the command can then simply be rerun.
+            None if self.producer.is_some() && !self.continues => PartialLinePolicy::Reject,
+            None => PartialLinePolicy::WarnIfOnlyLine,
         };
-        Rules { unended, skips_too_long: self.skip_too_long, tell: |text| output::say("sequor", text) }
+        MalformedInputPolicy {
+            partial_line,
+            skips_too_long: self.skip_too_long,
+            warn: |text| buffered_stdout::notice("sequor", text),
+        }
     }
 
-    fn codec(&self) -> Codec {
-        self.compress.map_or(Codec::None, |Compression::Lz4| Codec::Lz4)
+    fn codec(&self) -> CompressionCodec {
+        self.compress.map_or(CompressionCodec::None, |Compression::Lz4| CompressionCodec::Lz4)
     }
 }
 
@@ -240,303 +265,313 @@ impl From<Acks> for protocol::Acks {
     }
 }
 
-pub(crate) async fn run(args: AppendArgs, global: &Global) -> Result<(), Failure> {
+pub(crate) async fn run(args: AppendArgs, global: &GlobalArgs) -> Result<(), CliError> {
     args.form.check()?;
     if !args.more.is_empty() {
-        let words: Vec<_> = args.file.iter().chain(&args.more).map(|word| shell::word(word)).collect();
+        let words: Vec<_> =
+            args.file.iter().chain(&args.more).map(|noun| shell_quoting::quote(noun)).collect();
         let words = words.join(" ");
-        return Err(Exit::Usage.because(format!(
+        return Err(CliExitCode::Usage.because(format!(
             "`append` takes one file. To append words: echo {words} | sequor append. To append several files: \
              cat {words} | sequor append"
         )));
     }
-    let name = args.producer.as_ref().map(Setting::get).transpose()?;
-    // Without a name, the next run would write everything again.
-    if name.is_none() && env::var_os(PRODUCER).is_some() {
-        return Err(wrong_variable(PRODUCER, "", "it is empty. Unset it, or give it a value"));
+    let name = args.producer.as_ref().map(FlagOrEnvValue::get).transpose()?;
+    // Reject an empty environment variable instead of falling back to an anonymous producer, with which the next run
+    // would write every record again.
+    if name.is_none() && env::var_os(PRODUCER_ENV_VAR).is_some() {
+        return Err(invalid_env_var(
+            PRODUCER_ENV_VAR,
+            "",
+            "the value is empty. Unset the variable, or set it to a producer name",
+        ));
     }
     let (input, bytes) = open(args.file()).await?;
-    let mut pieces =
-        Pieces::new(BufReader::with_capacity(READ_BYTES, input), args.form.clone()).by(args.rules());
-    let client = remote::connect(global).await?;
+    let mut input_records = InputReader::new(BufReader::with_capacity(READ_BYTES, input), args.form.clone())
+        .with_policy(args.input_policy());
+    let client = connection::connect(global).await?;
     if let Some(end) = args.expect_end {
-        return conditional::append(client, &mut pieces, protocol::Offset(end)).await;
+        return conditional::append(client, &mut input_records, protocol::Offset(end)).await;
     }
-    let opening = begin(&args, (name.as_deref(), global), &client, &mut pieces);
-    let Begun { producer, compared, mut written } = waiting::during(&client, Told::Person, opening).await?;
-    let pieces_word = pieces.word();
-    let run = Run {
-        producer: name.clone().unwrap_or_else(|| format!("#{}", producer.opened().id)),
-        word: pieces.word(),
-        identity: (producer.opened().id, producer.epoch()),
-        there: written
-            .as_ref()
-            .map_or(producer.opened().next.0, |all| all.count() + all.trimmed(producer.opened())),
+    let opening = prepare_append(&args, (name.as_deref(), global), &client, &mut input_records);
+    let PreparedAppend { producer, compared, mut written } =
+        cluster_wait_notice::with_outage_notices(&client, WaitNoticeDelay::Interactive, opening).await?;
+    let record_noun = input_records.record_noun();
+    let run = AppendInvocation {
+        producer: name.clone().unwrap_or_else(|| format!("#{}", producer.initial_state().id)),
+        noun: input_records.record_noun(),
+        identity: (producer.initial_state().id, producer.epoch()),
+        already_written: written.as_ref().map_or(producer.initial_state().next.0, |all| {
+            all.count() + all.trimmed(producer.initial_state())
+        }),
         compared,
-        skipped: pieces.skipped(),
-        kind: match name {
-            None => Kind::Session,
-            Some(_) if args.goes_on => Kind::Rest,
-            Some(_) if written.is_some() => Kind::Missing,
-            Some(_) => Kind::Whole,
+        skipped: input_records.skipped(),
+        mode: match name {
+            None => AppendMode::Anonymous,
+            Some(_) if args.continues => AppendMode::Continue,
+            Some(_) if written.is_some() => AppendMode::Missing,
+            Some(_) => AppendMode::Resumable,
         },
     };
-    let confirmation = Confirmation::new(run.clone(), bytes, args.output);
-    let mut interruptions = Interruptions::listen()?;
+    let ack_tracker = AckTracker::new(run.clone(), bytes, args.output);
+    let mut interruptions = ShutdownSignalListener::listen()?;
     let (stop, stopped) = watch::channel(None);
-    let source = Source { pieces: &mut pieces, written: written.as_mut(), next: None };
-    let writing = write(&args, source, (&client, producer), (run, confirmation), stopped);
+    let source =
+        RecordSource { input_records: &mut input_records, written: written.as_mut(), carried_over: None };
+    let writing = write(&args, source, (&client, producer), (run, ack_tracker), stopped);
     tokio::select! {
-        written = waiting::during(&client, Told::Person, writing) => written?,
-        abandoned = abandon(&mut interruptions, &stop, pieces_word) => return Err(abandoned),
+        written = cluster_wait_notice::with_outage_notices(&client, WaitNoticeDelay::Interactive, writing) => written?,
+        abandoned = handle_signals(&mut interruptions, &stop, record_noun) => return Err(abandoned),
     }
-    if let Some(left @ 1..) = written.as_ref().map(Written::left) {
-        output::say(
+    if let Some(left @ 1..) = written.as_ref().map(WrittenRecords::unmatched) {
+        buffered_stdout::notice(
             "sequor",
-            &format!("the producer has {} that this input has not", plain_count(left, "record")),
+            &format!("the producer has {} that this input does not contain", plain_count(left, "record")),
         );
     }
     client.close().await;
     Ok(())
 }
 
-/// Writes the pieces until the input ends or a signal stops the run. Then waits for the outcome of every batch.
+/// Appends the input until it ends or a signal stops the run. Then waits for the outcome of every batch.
 async fn write<R: AsyncBufRead + Unpin>(
     args: &AppendArgs,
-    source: Source<'_, R>,
+    source: RecordSource<'_, R>,
     (client, producer): (&Client, sequor_client::Producer),
-    (run, confirmation): (Run, Confirmation),
-    stopped: watch::Receiver<Option<Interruption>>,
-) -> Result<(), Failure> {
-    let (to_confirm, on_their_way) = mpsc::channel(args.in_flight());
-    let mut writer = Writer { client, producer, sent: 0, earlier: 0 };
+    (run, ack_tracker): (AppendInvocation, AckTracker),
+    stopped: watch::Receiver<Option<ShutdownSignal>>,
+) -> Result<(), CliError> {
+    let (in_flight_tx, in_flight_rx) = mpsc::channel(args.in_flight());
+    let mut writer = BatchSender { client, producer, sent: 0, sent_in_earlier_sessions: 0 };
     let (sent, confirmed) = tokio::join!(
-        send(args, source, &mut writer, to_confirm, stopped),
-        confirmation.run(on_their_way, client)
+        send(args, source, &mut writer, in_flight_tx, stopped),
+        ack_tracker.run(in_flight_rx, client)
     );
-    let Writer { producer, earlier, .. } = writer;
+    let BatchSender { producer, sent_in_earlier_sessions: earlier, .. } = writer;
     if args.acks != Acks::Quorum {
-        // `flush` has the outcome of batches that were confirmed early. A lost batch explains more than a general
-        // failure.
+        // With `--acks leader` or `none`, only `flush` reports the final outcome. Its lost-batch error is more specific
+        // than a general failure.
         let flushed = producer.flush().await;
-        if let Some(lost) = producer.lost().await?.into_iter().next() {
+        if let Some(lost) = producer.take_lost().await?.into_iter().next() {
             let (first, last) = (lost.first.plus(earlier), lost.last.plus(earlier));
-            return Err(Confirmation::lost(&run, Lost { first, last, ..lost }));
+            return Err(AckTracker::lost(&run, LostRecordRange { first, last, ..lost }));
         }
         if confirmed.is_ok() {
             flushed?;
         }
     }
-    // An unconfirmed batch comes before a read error, because its outcome may be unknown.
-    let confirmation = confirmed?;
-    match sent.map_err(|failure| confirmation.unread(failure))? {
-        Some(interruption) => Err(confirmation.interrupted(interruption)),
+    // A failed batch takes precedence over a read error, because its outcome may be unknown.
+    let ack_tracker = confirmed?;
+    match sent.map_err(|failure| ack_tracker.with_progress(failure))? {
+        Some(interruption) => Err(ack_tracker.interrupted(interruption)),
         None => Ok(()),
     }
 }
 
-/// Stops reading the input at the first signal. Returns at the second signal: the user does not want to wait.
-async fn abandon(
-    interruptions: &mut Interruptions,
-    stop: &watch::Sender<Option<Interruption>>,
-    word: &'static str,
-) -> Failure {
+/// Stops reading the input at the first signal. Returns at the second signal, without waiting for batches in flight.
+async fn handle_signals(
+    interruptions: &mut ShutdownSignalListener,
+    stop: &watch::Sender<Option<ShutdownSignal>>,
+    noun: &'static str,
+) -> CliError {
     stop.send_replace(Some(interruptions.next().await));
-    let second = match timeout(FAREWELL, interruptions.next()).await {
+    let second = match timeout(SHUTDOWN_NOTICE_DELAY, interruptions.next()).await {
         Ok(second) => second,
         Err(_still_writing) => {
             stderr::line(&format!(
-                "waiting to hear what became of the {word}s that were sent; Ctrl-C again ends it at once"
+                "waiting for the {noun}s in flight to be acknowledged; press Ctrl-C again to exit immediately"
             ));
             interruptions.next().await
         }
     };
-    Failure::from(second).context(format!(
-        "the {word}s on their way may or may not be written: it was not waited for. Of a producer with a name, \
-         `sequor producer show NAME` tells how many are"
+    CliError::from(second).context(format!(
+        "the {noun}s in flight may or may not have been written. For a named producer, `sequor producer show NAME` \
+         shows how many were"
     ))
 }
 
-/// Sends the batches of a run. Without a name, it opens another session if one has ended between two batches, because
-/// this process was frozen or cut off.
-struct Writer<'a> {
+/// Sends the batches of a run. For an anonymous producer, it opens a new session if the old one expired between two
+/// batches because this process was suspended or disconnected.
+struct BatchSender<'a> {
     client: &'a Client,
     producer: sequor_client::Producer,
-    /// Records that were sent, and how many of them in earlier sessions. Count.
+    /// Number of records sent in all sessions. `sent_in_earlier_sessions` counts only those of expired sessions.
     sent: u64,
-    earlier: u64,
+    sent_in_earlier_sessions: u64,
 }
 
-impl Writer<'_> {
-    async fn send(&mut self, args: &AppendArgs, batch: BatchBuilder) -> Result<Acknowledgement, Failure> {
+impl BatchSender<'_> {
+    async fn send(&mut self, args: &AppendArgs, batch: BatchBuilder) -> Result<AckFuture, CliError> {
         if !self.producer.is_alive().await? {
-            // No record may follow one that is not known to be written.
+            // No record may be appended after one whose outcome is unknown.
             self.producer.flush().await?;
-            self.producer = args.style(self.client.session(SESSION_TTL)).open().await?;
-            self.earlier = self.sent;
+            self.producer = args.configure_producer(self.client.session(SESSION_TTL)).open().await?;
+            self.sent_in_earlier_sessions = self.sent;
         }
         self.sent += batch.count() as u64;
         Ok(self.producer.send_batch(batch).await?)
     }
 }
 
-/// A run that is ready to write.
-struct Begun {
+/// An opened producer, with the result of checking the input against its earlier records.
+struct PreparedAppend {
     producer: sequor_client::Producer,
-    /// How many of the newest records were compared.
+    /// Number of the producer's newest records that were compared with the input.
     compared: u64,
-    /// The producer's records, if pieces are to be compared with them one by one.
-    written: Option<Written>,
+    /// With `--missing`: the producer's records, against which each input record is checked.
+    written: Option<WrittenRecords>,
 }
 
-/// Opens the producer after comparing what it wrote with the input, or opens a session.
-async fn begin<R: AsyncBufRead + Unpin>(
+/// Opens the named producer after comparing its records with the input, or opens an anonymous producer.
+async fn prepare_append<R: AsyncBufRead + Unpin>(
     args: &AppendArgs,
-    (name, global): (Option<&str>, &Global),
+    (name, global): (Option<&str>, &GlobalArgs),
     client: &Client,
-    pieces: &mut Pieces<R>,
-) -> Result<Begun, Failure> {
+    input_records: &mut InputReader<R>,
+) -> Result<PreparedAppend, CliError> {
     let Some(name) = name else {
-        let producer = args.style(client.session(SESSION_TTL)).open().await?;
-        return Ok(Begun { producer, compared: 0, written: None });
+        let producer = args.configure_producer(client.session(SESSION_TTL)).open().await?;
+        return Ok(PreparedAppend { producer, compared: 0, written: None });
     };
-    let deadline = global.deadline.get()?;
-    let past = (args.verify || args.missing).then(|| Past::new(client, deadline));
-    let (word, skipped, written) = (pieces.word(), pieces.skipped(), args.missing.then(Written::default));
-    let mut job = Job { client, producer: name, deadline, word, skipped, past, written };
+    let request_timeout = global.request_timeout.get()?;
+    let history = (args.verify || args.missing).then(|| ProducerRecordReader::new(client, request_timeout));
+    let (noun, skipped, written) =
+        (input_records.record_noun(), input_records.skipped(), args.missing.then(WrittenRecords::default));
+    let mut checker =
+        ResumeCheck { client, producer: name, request_timeout, noun, skipped, history, written };
     let mut compared_from = None;
-    if !args.goes_on
-        && let Some(known) = client.lookup(name).await?
+    if !args.continues
+        && let Some(producer_info) = client.lookup(name).await?
     {
-        job.look(pieces, &known).await?;
-        compared_from = Some(known.batches.first().map_or(known.next, |batch| batch.first).0);
+        checker.catch_up(input_records, &producer_info).await?;
+        compared_from = Some(producer_info.batches.first().map_or(producer_info.next, |batch| batch.first).0);
     }
-    let opened = args.style(client.producer(name)).keep_numbers().open().await;
+    let opened = args.configure_producer(client.producer(name)).keep_sequence().open().await;
     let producer = opened.context(|| format!("cannot write as producer {name:?}"))?;
-    if !args.goes_on {
-        job.look(pieces, producer.opened()).await?;
+    if !args.continues {
+        checker.catch_up(input_records, producer.initial_state()).await?;
     }
-    if let Some(mut written) = job.written {
-        match written.trimmed(producer.opened()) {
-            0 => written.recognise(pieces, name).await?,
-            trimmed => written.skip_trimmed(pieces, trimmed, name).await?,
+    if let Some(mut written) = checker.written {
+        match written.trimmed(producer.initial_state()) {
+            0 => written.verify_same_input(input_records, name).await?,
+            trimmed => written.skip_trimmed(input_records, trimmed, name).await?,
         }
-        return Ok(Begun { producer, compared: written.count(), written: Some(written) });
+        return Ok(PreparedAppend { producer, compared: written.count(), written: Some(written) });
     }
-    let there = producer.opened().next.0;
+    let already_written = producer.initial_state().next.0;
     let from = if args.verify { 0 } else { compared_from.unwrap_or(0) };
-    Ok(Begun { producer, compared: there - from.min(there), written: None })
+    Ok(PreparedAppend { producer, compared: already_written - from.min(already_written), written: None })
 }
 
 /// Opens the input. Also returns its size in bytes if it is a file.
-async fn open(file: Option<&Path>) -> Result<(Box<dyn AsyncRead + Unpin>, Option<u64>), Failure> {
+async fn open(file: Option<&Path>) -> Result<(Box<dyn AsyncRead + Unpin>, Option<u64>), CliError> {
     let Some(path) = file else {
-        tell_who_types();
+        hint_if_interactive();
         return Ok((Box::new(stdin()), None));
     };
-    let wrong = |error: io::Error| match error.kind() {
-        // Perhaps it is what somebody wants to append.
-        io::ErrorKind::NotFound => Exit::Error.because(format!(
+    let open_error = |error: io::Error| match error.kind() {
+        // The argument may be text that the user wants to append.
+        io::ErrorKind::NotFound => CliExitCode::Error.because(format!(
             "there is no file {}. To append the words themselves: echo {} | sequor append",
-            visible_path(path),
-            shell::word(path)
+            sanitize_path(path),
+            shell_quoting::quote(path)
         )),
-        _ => Exit::Error.because(format!("cannot open {}", path.display())).caused_by(&error),
+        _ => CliExitCode::Error.because(format!("cannot open {}", path.display())).caused_by(&error),
     };
-    let file = File::open(path).await.map_err(wrong)?;
-    let metadata = file.metadata().await.map_err(wrong)?;
+    let file = File::open(path).await.map_err(open_error)?;
+    let metadata = file.metadata().await.map_err(open_error)?;
     if metadata.is_dir() {
-        // Refused here, before the producer is opened.
-        return Err(wrong(io::ErrorKind::IsADirectory.into()));
+        // Reject a directory here, before the producer is opened.
+        return Err(open_error(io::ErrorKind::IsADirectory.into()));
     }
     Ok((Box::new(file), metadata.is_file().then_some(metadata.len())))
 }
 
-/// Tells a user at a terminal that the command reads what they type.
-fn tell_who_types() {
+/// Prints a hint if the command is reading from a terminal.
+fn hint_if_interactive() {
     if io::stdin().is_terminal() && io::stderr().is_terminal() {
-        stderr::line("reading what you type; Ctrl-D at the beginning of a line ends it");
+        stderr::line("reading from the terminal; press Ctrl-D at the start of a line to finish");
     }
 }
 
-/// The pieces to append, the producer, and the records to compare them with first.
+/// Finds where a rerun resumes, by comparing the input with the records that the producer already wrote.
 #[derive(Debug)]
-struct Job<'a> {
+struct ResumeCheck<'a> {
     client: &'a Client,
     producer: &'a str,
-    deadline: Duration,
-    /// What a piece is called.
-    word: &'static str,
-    skipped: Skipped,
-    /// Everything that the producer wrote, if `--verify` or `--missing` compares it.
-    past: Option<Past<'a>>,
-    /// What `--missing` has read of that.
-    written: Option<Written>,
+    request_timeout: Duration,
+    /// The noun for an input record in messages: "line" or "record".
+    noun: &'static str,
+    skipped: SkippedRecords,
+    /// The producer's whole history, with `--verify` or `--missing`.
+    history: Option<ProducerRecordReader<'a>>,
+    /// The part of the history that `--missing` has read so far.
+    written: Option<WrittenRecords>,
 }
 
-impl Job<'_> {
-    /// Finds out which pieces the log has according to `known`.
-    async fn look<R: AsyncBufRead + Unpin>(
+impl ResumeCheck<'_> {
+    /// Determines which input records are already in the log, given the producer's state `producer_info`.
+    async fn catch_up<R: AsyncBufRead + Unpin>(
         &mut self,
-        pieces: &mut Pieces<R>,
-        known: &Producer,
-    ) -> Result<(), Failure> {
-        // Opening the producer reports that it is retired.
-        if known.retired {
+        input_records: &mut InputReader<R>,
+        producer_info: &ProducerInfo,
+    ) -> Result<(), CliError> {
+        // The error for a retired producer is reported later, when the producer is opened.
+        if producer_info.retired {
             return Ok(());
         }
-        if let (Some(written), Some(past)) = (&mut self.written, &mut self.past) {
-            written.read(past, known).await?;
-            if written.count() > 0 || written.trimmed(known) == 0 {
+        if let (Some(written), Some(history)) = (&mut self.written, &mut self.history) {
+            written.read(history, producer_info).await?;
+            if written.count() > 0 || written.trimmed(producer_info) == 0 {
                 return Ok(());
             }
-            // All its records are trimmed. The brokers still remember the newest batches.
-            (self.written, self.past) = (None, None);
+            // All of the producer's records were trimmed, but the brokers still have the digests of its newest batches.
+            (self.written, self.history) = (None, None);
         }
-        self.skip(pieces, known).await
+        self.skip_written(input_records, producer_info).await
     }
 
-    /// Skips the pieces that the log has according to `known`, and compares all of them or the newest.
-    async fn skip<R: AsyncBufRead + Unpin>(
+    /// Skips the input records that the log already has, comparing either all of them or the newest.
+    async fn skip_written<R: AsyncBufRead + Unpin>(
         &mut self,
-        pieces: &mut Pieces<R>,
-        known: &Producer,
-    ) -> Result<(), Failure> {
-        let (word, producer) = (self.word, self.producer);
-        if let Some((first, end)) = known.sealed.first() {
-            return Err(Exit::Precondition.because(format!(
-                "{word}s {} to {end} can never be written in their places: producer {producer:?} has given their \
-                 numbers up. Nothing was written. With --missing, the same command appends each {word} that the \
-                 producer lacks",
+        input_records: &mut InputReader<R>,
+        producer_info: &ProducerInfo,
+    ) -> Result<(), CliError> {
+        let (noun, producer) = (self.noun, self.producer);
+        if let Some((first, end)) = producer_info.aborted.first() {
+            return Err(CliExitCode::Precondition.because(format!(
+                "input {noun}s {} to {end} can never be written in their original order: producer {producer:?} has \
+                 aborted their sequence numbers. Nothing was written. Add --missing to append each {noun} that the \
+                 producer has not written",
                 first.0 + 1
             )));
         }
-        let mut input_check = InputCheck::new(&known.batches, pieces.number());
-        while pieces.number() < known.next.0 {
-            let Some(piece) = pieces.next().await? else {
-                return Err(Exit::Precondition.because(format!(
-                    "the input is another one: it ends after {}, and producer {producer:?} has written {}. Nothing was \
+        let mut input_check = ResumeInputVerifier::new(&producer_info.batches, input_records.next_sequence());
+        while input_records.next_sequence() < producer_info.next.0 {
+            let Some(input_record) = input_records.next().await? else {
+                return Err(CliExitCode::Precondition.because(format!(
+                    "the input has changed: it ends after {}, but producer {producer:?} has written {}. Nothing was \
                      written. {}",
-                    plain_count(pieces.number(), word),
-                    known.next,
-                    self.way_on()
+                    plain_count(input_records.next_sequence(), noun),
+                    producer_info.next,
+                    self.changed_input_hint()
                 )));
             };
-            let number = pieces.number() - 1;
-            let Some(past) = &mut self.past else {
-                match input_check.take(piece) {
+            let number = input_records.next_sequence() - 1;
+            let Some(history) = &mut self.history else {
+                match input_check.push(input_record) {
                     Ok(()) => continue,
-                    Err(suspect) => return Err(self.difference(&suspect).await?),
+                    Err(mismatch) => return Err(self.locate_mismatch(&mismatch).await?),
                 }
             };
-            match past.next(known.id).await?.filter(|written| written.sequence.0 == number) {
-                Some(written) if is_same(&piece, &written.record) => {}
-                Some(written) => return Err(self.different(number, written.offset, &written.record)),
+            match history.next(producer_info.id).await?.filter(|written| written.sequence.0 == number) {
+                Some(written) if is_same_record(&input_record, &written.record) => {}
+                Some(written) => return Err(self.mismatch_error(number, written.offset, &written.record)),
                 None => {
-                    return Err(Exit::Precondition.because(format!(
-                        "the log has no record of producer {producer:?} with sequence {number}, which was given up \
-                         or is no longer kept: the input cannot be compared with all that the producer wrote. Nothing \
-                         was written"
+                    return Err(CliExitCode::Precondition.because(format!(
+                        "the log has no record of producer {producer:?} with sequence {number}, which was aborted or \
+                         trimmed: the input cannot be compared with everything that the producer wrote. Nothing was \
+                         written"
                     )));
                 }
             }
@@ -544,142 +579,145 @@ impl Job<'_> {
         Ok(())
     }
 
-    /// Reads the records that the log has in the place of these pieces, and names the first piece that differs.
-    async fn difference(&self, suspect: &Suspect) -> Result<Failure, Failure> {
-        let (Remembered { first, offset, count, .. }, word) = (suspect.batch, self.word);
+    /// Reads the mismatching batch from the log, and returns an error that names the first input record that differs.
+    async fn locate_mismatch(&self, mismatch: &BatchMismatch) -> Result<CliError, CliError> {
+        let (BatchMetadata { first, offset, count, .. }, noun) = (mismatch.batch, self.noun);
         if offset < self.client.end().await?.first {
-            return Ok(Exit::Precondition.because(format!(
-                "the input is another one: between {word} {} and {word} {} it differs from what producer {:?} wrote, and \
-                 the log no longer holds that. Nothing was written. {}",
-                self.skipped.place(first.0 + 1),
-                self.skipped.place(first.0 + u64::from(count)),
+            return Ok(CliExitCode::Precondition.because(format!(
+                "the input has changed: between {noun} {} and {noun} {} it differs from what producer {:?} wrote, \
+                 and those records have been trimmed. Nothing was written. {}",
+                self.skipped.input_position(first.0 + 1),
+                self.skipped.input_position(first.0 + u64::from(count)),
                 self.producer,
-                beyond_comparing(word)
+                trimmed_input_hint(noun)
             )));
         }
         let mut tail = self.client.tail(offset).await?;
         let mut written = Vec::new();
         while written.len() < count as usize {
-            written.push(remote::within(self.deadline, tail.next()).await??.record);
+            written.push(connection::with_timeout(self.request_timeout, tail.next()).await??.record);
         }
-        // Only a time or a header can differ if no piece does.
-        let at = (suspect.first_difference(&written) - first.0).min(u64::from(count) - 1);
-        Ok(self.different(first.0 + at, offset.plus(at), &written[at as usize]))
+        // If all keys and values match, the difference must be in a timestamp or a header.
+        let at = (mismatch.first_difference(&written) - first.0).min(u64::from(count) - 1);
+        Ok(self.mismatch_error(first.0 + at, offset.plus(at), &written[at as usize]))
     }
 
-    /// The input is not the one from which the producer wrote this record.
-    fn different(&self, number: u64, offset: protocol::Offset, written: &Record) -> Failure {
-        let cut = if is_marked_unended(written) {
-            ". That line had no line feed, and may have been cut"
+    /// Returns the error for an input record that differs from the record in the log.
+    fn mismatch_error(&self, number: u64, offset: protocol::Offset, written: &Record) -> CliError {
+        let cut = if is_partial_line(written) {
+            ". That line had no newline, and may have been truncated"
         } else {
             ""
         };
-        Exit::Precondition.because(format!(
-            "the input is another one: {} {} is not what producer {:?} wrote as sequence {number} (offset \
+        CliExitCode::Precondition.because(format!(
+            "the input has changed: {} {} is not what producer {:?} wrote as sequence {number} (offset \
              {offset}){cut}. Nothing was written. {}",
-            self.word,
-            self.skipped.place(number + 1),
+            self.noun,
+            self.skipped.input_position(number + 1),
             self.producer,
-            self.way_on()
+            self.changed_input_hint()
         ))
     }
 
-    /// What a user can do whose input is another one.
-    fn way_on(&self) -> String {
+    /// Returns advice for a user whose input has changed.
+    fn changed_input_hint(&self) -> String {
         format!(
-            "If the same import has got further {0}s, and --key-separator is as before, add --missing: that \
-             appends each {0} that the producer lacks, once. A new producer would \
-             write all {0}s, also those that are there",
-            self.word
+            "If this is the same import with additional {0}s, and --key-separator is unchanged, add --missing: it \
+             appends each missing {0} once. A new producer would write all {0}s, including those already in the log",
+            self.noun
         )
     }
 }
 
-/// The pieces that are to be written.
-struct Source<'a, R> {
-    pieces: &'a mut Pieces<R>,
-    /// The records that pieces are compared with one by one, if any.
-    written: Option<&'a mut Written>,
-    /// A piece that did not fit the last batch.
-    next: Option<Record>,
+/// Yields the input records that remain to be written.
+struct RecordSource<'a, R> {
+    input_records: &'a mut InputReader<R>,
+    /// With `--missing`: the producer's records, against which each input record is checked.
+    written: Option<&'a mut WrittenRecords>,
+    /// A record that did not fit into the previous batch.
+    carried_over: Option<Record>,
 }
 
-impl<R: AsyncBufRead + Unpin> Source<'_, R> {
-    /// As [`Pieces::next`].
-    async fn next(&mut self) -> Result<Option<Record>, Failure> {
-        if let Some(piece) = self.next.take() {
-            return Ok(Some(piece));
+impl<R: AsyncBufRead + Unpin> RecordSource<'_, R> {
+    /// Like [`InputReader::next`], but skips the records that `--missing` finds in the log.
+    async fn next(&mut self) -> Result<Option<Record>, CliError> {
+        if let Some(input_record) = self.carried_over.take() {
+            return Ok(Some(input_record));
         }
         match &mut self.written {
-            Some(written) => written.next_missing(self.pieces).await,
-            None => self.pieces.next().await,
+            Some(written) => written.next_missing(self.input_records).await,
+            None => self.input_records.next().await,
         }
     }
 }
 
-/// Sends pieces in batches until the input ends, confirmations stop, or a signal stops the run. Returns that signal.
+/// Sends the input in batches until it ends, a batch fails, or a signal stops the run. Returns that signal, if any.
 async fn send<R: AsyncBufRead + Unpin>(
     args: &AppendArgs,
-    mut source: Source<'_, R>,
-    writer: &mut Writer<'_>,
-    to_confirm: mpsc::Sender<OnItsWay>,
-    mut stopped: watch::Receiver<Option<Interruption>>,
-) -> Result<Option<Interruption>, Failure> {
+    mut source: RecordSource<'_, R>,
+    writer: &mut BatchSender<'_>,
+    in_flight_tx: mpsc::Sender<InFlightBatch>,
+    mut stopped: watch::Receiver<Option<ShutdownSignal>>,
+) -> Result<Option<ShutdownSignal>, CliError> {
     let mut interruption = None;
-    let batch = usize::try_from(args.batch).expect("it has a limit");
+    let batch = usize::try_from(args.batch).expect("clap limits the range");
     loop {
-        let mut builder = BatchBuilder::with_limits(batch, BATCH_BYTES_MAX).packed(args.codec());
-        let over = tokio::select! {
+        let mut builder = BatchBuilder::with_limits(batch, BATCH_BYTES_MAX).with_codec(args.codec());
+        let fill_result = tokio::select! {
             filled = fill(&mut builder, &mut source) => filled,
-            () = to_confirm.closed() => return Ok(None),
-            // Sends the pieces that were read completely, and drops a partial one.
+            () = in_flight_tx.closed() => return Ok(None),
+            // Send the records that were read completely, and drop a partial one.
             Ok(found) = stopped.wait_for(Option::is_some) => {
                 interruption = *found;
-                Ok(Filled::InputOver)
+                Ok(FillOutcome::EndOfInput)
             }
         };
         if !builder.is_empty() {
-            let (read, records) = (source.pieces.bytes(), builder.count() as u32);
+            let (read, records) = (source.input_records.bytes_read(), builder.count() as u32);
             let acknowledgement = Some(writer.send(args, builder).await?).filter(|_| args.acks != Acks::None);
-            if to_confirm.send(OnItsWay { acknowledgement, records, read }).await.is_err() {
+            if in_flight_tx
+                .send(InFlightBatch { acknowledgement, records, input_bytes_read: read })
+                .await
+                .is_err()
+            {
                 return Ok(None);
             }
         }
-        if over? == Filled::InputOver {
+        if fill_result? == FillOutcome::EndOfInput {
             return Ok(interruption);
         }
     }
 }
 
-/// Why a batch takes no more pieces.
+/// Why filling a batch stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Filled {
+enum FillOutcome {
     Full,
     NothingReady,
-    InputOver,
+    EndOfInput,
 }
 
-/// Fills a batch until it is full or the input has no piece ready. A piece of a slow input therefore leaves at once,
-/// and pieces of a fast input gather while earlier batches are in flight.
+/// Fills a batch until it is full or no input is ready. Slow input is therefore sent without delay, and fast input
+/// forms larger batches while earlier ones are in flight.
 async fn fill<R: AsyncBufRead + Unpin>(
     builder: &mut BatchBuilder,
-    source: &mut Source<'_, R>,
-) -> Result<Filled, Failure> {
+    source: &mut RecordSource<'_, R>,
+) -> Result<FillOutcome, CliError> {
     loop {
         let read = tokio::select! {
             biased;
             read = source.next() => read?,
-            () = ready(()), if !builder.is_empty() => return Ok(Filled::NothingReady),
+            () = ready(()), if !builder.is_empty() => return Ok(FillOutcome::NothingReady),
         };
-        let Some(piece) = read else { return Ok(Filled::InputOver) };
-        let piece = piece.with_timestamp(wall_clock_ms());
-        match builder.push(&piece) {
+        let Some(input_record) = read else { return Ok(FillOutcome::EndOfInput) };
+        let input_record = input_record.with_timestamp(wall_clock_ms());
+        match builder.push(&input_record) {
             Ok(()) => {}
-            Err(PushError::Full) => {
-                source.next = Some(piece);
-                return Ok(Filled::Full);
+            Err(BatchPushError::Full) => {
+                source.carried_over = Some(input_record);
+                return Ok(FillOutcome::Full);
             }
-            Err(PushError::Record(refusal)) => return Err(AppendError::Record(refusal).into()),
+            Err(BatchPushError::Record(rejection)) => return Err(AppendError::Record(rejection).into()),
         }
     }
 }

@@ -1,63 +1,73 @@
-//! A machine: a holder that takes jobs with its lease, runs their commands, and writes the outcomes. When the holder is
-//! gone, another one begins.
+//! A simulated machine with a lease holder that claims jobs, runs their commands, and records the outcomes. When the
+//! lease holder exits, a new one starts.
 
 use std::{collections::BTreeMap, time::Duration};
 
 use rand_chacha::ChaCha8Rng;
 
-use super::{Verdict, cluster::Cluster, tree::Tree};
+use super::{CheckResult, cluster::ClusterModel, process_tree::ProcessTree};
 use crate::{
-    Time,
-    supervisor::{Ending, Event, Order, Place, Remark, Rules, Supervisor},
+    TimeSinceBoot,
+    supervisor::{
+        CommandOutcome, ConcurrencySlotId, Supervisor, SupervisorAction, SupervisorConfig, SupervisorEvent,
+        SupervisorWarning,
+    },
 };
 
-/// How long a command may take.
-pub(super) const LIMIT: Duration = Duration::from_secs(5);
+/// The timeout of a command.
+pub(super) const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(super) struct Holder {
+pub(super) struct SimLeaseHolder {
     pub(super) supervisor: Supervisor,
     pub(super) lease: u64,
-    renew_at: Time,
-    next_tick: Option<Time>,
-    /// The job of each place, and whether its command has ended.
-    pub(super) work: BTreeMap<Place, (usize, bool)>,
-    has_said_full: bool,
+    renew_at: TimeSinceBoot,
+    next_tick: Option<TimeSinceBoot>,
+    /// The job in each slot, and whether its command has ended.
+    pub(super) jobs: BTreeMap<ConcurrencySlotId, (usize, bool)>,
+    has_warned_full: bool,
 }
 
 #[derive(Default)]
-pub(super) struct Machine {
-    pub(super) holder: Option<Holder>,
-    pub(super) trees: Vec<Tree>,
-    /// The holder alone does nothing before then.
-    pub(super) frozen_until: Time,
-    /// Nothing at all runs before then.
-    pub(super) asleep_until: Time,
-    pub(super) cut_until: Time,
-    /// Nobody reads the log before then. At worst, whoever says something waits for so long.
-    pub(super) unread_until: Time,
-    /// Its rule is taken away. It can still renew its lease, and give it back.
-    pub(super) is_refused: bool,
+pub(super) struct SimMachine {
+    pub(super) holder: Option<SimLeaseHolder>,
+    pub(super) trees: Vec<ProcessTree>,
+    /// Until this time the holder is frozen, while its watchdogs and commands keep running.
+    pub(super) frozen_until: TimeSinceBoot,
+    /// Until this time the whole machine is suspended.
+    pub(super) suspended_until: TimeSinceBoot,
+    pub(super) partitioned_until: TimeSinceBoot,
+    /// Until this time the holder's log output is not drained, so in the worst case logging blocks.
+    pub(super) log_blocked_until: TimeSinceBoot,
+    /// Whether the holder's ACL rule was removed. It can still renew and release its lease.
+    pub(super) is_rejected: bool,
 }
 
-/// Until when a lease is sure that was renewed now, as the client library counts.
-fn sure(now: Time, ttl: Duration) -> Time {
+/// Returns the time until which a lease that is renewed at `now` is guaranteed valid, as the client library computes
+/// it.
+fn valid_until(now: TimeSinceBoot, ttl: Duration) -> TimeSinceBoot {
     now + ttl - ttl / 50
 }
 
-impl Machine {
-    /// Whether its holder runs and gets answers.
-    pub(super) fn is_heard(&self, now: Time, cluster: &Cluster) -> bool {
-        now >= self.frozen_until.max(self.asleep_until).max(self.cut_until).max(cluster.down_until)
+impl SimMachine {
+    /// Returns whether the holder is running and can reach the cluster.
+    pub(super) fn is_connected(&self, now: TimeSinceBoot, cluster: &ClusterModel) -> bool {
+        now >= self.frozen_until.max(self.suspended_until).max(self.partitioned_until).max(cluster.down_until)
     }
 
-    /// Whether it could begin a job now.
-    pub(super) fn is_able(&self, now: Time, cluster: &Cluster, rules: Rules) -> bool {
-        let has_room = |it: &Holder| it.supervisor.stop().is_none() && it.work.len() < rules.places;
-        self.is_heard(now, cluster) && !self.is_refused && self.holder.as_ref().is_none_or(has_room)
+    /// Returns whether the machine could start a job now.
+    pub(super) fn can_start_job(
+        &self,
+        now: TimeSinceBoot,
+        cluster: &ClusterModel,
+        config: SupervisorConfig,
+    ) -> bool {
+        let has_capacity =
+            |it: &SimLeaseHolder| it.supervisor.stop_reason().is_none() && it.jobs.len() < config.max_slots;
+        self.is_connected(now, cluster) && !self.is_rejected && self.holder.as_ref().is_none_or(has_capacity)
     }
 
-    /// Something happens to its holder.
-    pub(super) fn handle(&mut self, now: Time, event: Event) {
+    /// Passes an event to the holder's supervisor.
+    pub(super) fn handle(&mut self, now: TimeSinceBoot, event: SupervisorEvent) {
         if let Some(holder) = &mut self.holder {
             holder.supervisor.handle(now, event);
             holder.next_tick = Some(now);
@@ -66,42 +76,47 @@ impl Machine {
 
     pub(super) fn end_holder(&mut self) {
         self.holder = None;
-        self.trees.iter_mut().for_each(Tree::orphan);
+        self.trees.iter_mut().for_each(ProcessTree::orphan);
     }
 
     pub(super) fn step(
         &mut self,
-        now: Time,
-        cluster: &mut Cluster,
-        rules: Rules,
+        now: TimeSinceBoot,
+        cluster: &mut ClusterModel,
+        config: SupervisorConfig,
         random: &mut ChaCha8Rng,
-    ) -> Verdict {
-        if now < self.asleep_until {
+    ) -> CheckResult {
+        if now < self.suspended_until {
             return Ok(());
         }
         if now >= self.frozen_until {
-            if self.is_heard(now, cluster) {
-                self.talk(now, cluster, rules);
+            if self.is_connected(now, cluster) {
+                self.sync_with_cluster(now, cluster, config);
             }
-            self.listen(now);
-            self.obey(now, cluster, rules)?;
+            self.reap_watchdogs(now);
+            self.drive_supervisor(now, cluster, config)?;
         }
         self.trees.iter_mut().try_for_each(|tree| tree.step(now, random))?;
-        self.trees.retain(|tree| !tree.is_heard || tree.runs() || tree.has_watchdog());
+        self.trees.retain(|tree| !tree.is_reaped || tree.is_running() || tree.has_watchdog());
         Ok(())
     }
 
-    /// Gets a lease or renews it, and writes outcomes.
-    fn talk(&mut self, now: Time, cluster: &mut Cluster, rules: Rules) {
+    /// Acquires or renews the lease, and records outcomes.
+    fn sync_with_cluster(
+        &mut self,
+        now: TimeSinceBoot,
+        cluster: &mut ClusterModel,
+        config: SupervisorConfig,
+    ) {
         let ttl = cluster.ttl;
         let Some(holder) = &mut self.holder else {
-            self.holder = (!self.is_refused).then(|| Holder {
-                supervisor: Supervisor::new(rules, ttl, sure(now, ttl)),
+            self.holder = (!self.is_rejected).then(|| SimLeaseHolder {
+                supervisor: Supervisor::new(config, ttl, valid_until(now, ttl)),
                 lease: cluster.grant(),
                 renew_at: now + ttl / 3,
                 next_tick: Some(now),
-                work: BTreeMap::new(),
-                has_said_full: false,
+                jobs: BTreeMap::new(),
+                has_warned_full: false,
             });
             return;
         };
@@ -109,104 +124,117 @@ impl Machine {
         if now >= holder.renew_at {
             holder.renew_at = now + ttl / 3;
             events.push(if cluster.renew(holder.lease) {
-                Event::Renewed(sure(now, ttl))
+                SupervisorEvent::Renewed(valid_until(now, ttl))
             } else {
-                Event::Lost
+                SupervisorEvent::Lost
             });
         }
-        if self.is_refused {
-            events.push(Event::Refused);
+        if self.is_rejected {
+            events.push(SupervisorEvent::Rejected);
         } else {
-            for (place, (job, _)) in holder.work.extract_if(.., |_, (_, has_ended)| *has_ended) {
-                cluster.end(job, holder.lease);
-                events.push(Event::Release(place));
+            for (slot, (job, _)) in holder.jobs.extract_if(.., |_, (_, has_ended)| *has_ended) {
+                cluster.unlock(job, holder.lease);
+                events.push(SupervisorEvent::Release(slot));
             }
         }
         events.into_iter().for_each(|event| self.handle(now, event));
     }
 
-    /// Hears of watchdogs that have ended.
-    fn listen(&mut self, now: Time) {
+    /// Notifies the supervisor of watchdogs that have exited.
+    fn reap_watchdogs(&mut self, now: TimeSinceBoot) {
         let mut events = Vec::new();
-        for tree in self.trees.iter_mut().filter(|tree| !tree.has_watchdog() && !tree.is_heard) {
-            if tree.report.is_none() {
+        for tree in self.trees.iter_mut().filter(|tree| !tree.has_watchdog() && !tree.is_reaped) {
+            if tree.exit_message.is_none() {
                 tree.kill_orphans();
             }
-            tree.is_heard = true;
-            events.push(Event::Ended(tree.place, tree.report));
+            tree.is_reaped = true;
+            events.push(SupervisorEvent::WatchdogExited(tree.slot, tree.exit_message));
         }
         events.into_iter().for_each(|event| self.handle(now, event));
     }
 
-    /// Takes a job if one is free, and carries out what the supervisor wants.
-    fn obey(&mut self, now: Time, cluster: &mut Cluster, rules: Rules) -> Verdict {
-        let may_claim = self.is_heard(now, cluster) && !self.is_refused;
+    /// Claims a free job, if any, and executes the supervisor's actions.
+    fn drive_supervisor(
+        &mut self,
+        now: TimeSinceBoot,
+        cluster: &mut ClusterModel,
+        config: SupervisorConfig,
+    ) -> CheckResult {
+        let may_claim = self.is_connected(now, cluster) && !self.is_rejected;
         let Some(holder) = &mut self.holder else { return Ok(()) };
-        let mut is_asleep = holder.next_tick.is_none_or(|at| now < at);
+        let mut is_before_next_tick = holder.next_tick.is_none_or(|at| now < at);
         let mut is_full = false;
         if let Some(job) = cluster.free_job(holder.lease).filter(|_| may_claim) {
-            is_asleep = false;
-            match holder.supervisor.occupy(now) {
-                Some(place) => {
+            is_before_next_tick = false;
+            match holder.supervisor.acquire_slot(now) {
+                Some(slot) => {
                     cluster.claim(job, holder.lease);
-                    holder.work.insert(place, (job, false));
+                    holder.jobs.insert(slot, (job, false));
                     let until = holder
                         .supervisor
-                        .start(now, place, Some(LIMIT))
-                        .expect("it has just given the place");
-                    self.trees.push(Tree::new((holder.lease, place, job), cluster.ttl, until));
+                        .start(now, slot, Some(COMMAND_TIMEOUT))
+                        .expect("the slot was just acquired");
+                    self.trees.push(ProcessTree::new((holder.lease, slot, job), cluster.ttl, until));
                 }
-                None => is_full = holder.supervisor.stop().is_none() && holder.work.len() >= rules.places,
+                None => {
+                    is_full =
+                        holder.supervisor.stop_reason().is_none() && holder.jobs.len() >= config.max_slots;
+                }
             }
         }
         holder.supervisor.tick(now);
         holder.next_tick = holder.supervisor.next_tick();
-        while let Some(order) = self.holder.as_mut().and_then(|holder| holder.supervisor.poll_order()) {
-            if is_asleep {
-                return Err(format!("OVERSLEPT: a supervisor wants {order:?} at {now:?}"));
+        while let Some(action) = self.holder.as_mut().and_then(|holder| holder.supervisor.poll_action()) {
+            if is_before_next_tick {
+                return Err(format!("MISSED TICK: a supervisor emitted {action:?} at {now:?}"));
             }
-            self.carry_out(order, now, cluster)?;
+            self.execute(action, now, cluster)?;
         }
         match &self.holder {
-            Some(holder) if is_full && !holder.has_said_full => Err(format!("SILENT at {now:?}")),
+            Some(holder) if is_full && !holder.has_warned_full => Err(format!("MISSING WARNING at {now:?}")),
             _ => Ok(()),
         }
     }
 
-    fn carry_out(&mut self, order: Order, now: Time, cluster: &mut Cluster) -> Verdict {
-        let (is_heard, is_watched) = (self.is_heard(now, cluster), self.is_watched(now));
-        let holder = self.holder.as_mut().expect("it has given the order");
+    fn execute(
+        &mut self,
+        action: SupervisorAction,
+        now: TimeSinceBoot,
+        cluster: &mut ClusterModel,
+    ) -> CheckResult {
+        let (is_connected, is_watched) = (self.is_connected(now, cluster), self.is_watched(now));
+        let holder = self.holder.as_mut().expect("the holder emitted the action");
         let lease = holder.lease;
-        let is_at = |place| move |tree: &&mut Tree| (tree.lease, tree.place) == (lease, place);
-        match order {
-            Order::Tell(place, word) => {
-                self.trees.iter_mut().filter(is_at(place)).for_each(|tree| tree.tell(word));
+        let is_at = |slot| move |tree: &&mut ProcessTree| (tree.lease, tree.slot) == (lease, slot);
+        match action {
+            SupervisorAction::Send(slot, message) => {
+                self.trees.iter_mut().filter(is_at(slot)).for_each(|tree| tree.send(message));
             }
-            Order::Kill(place) => self.trees.iter_mut().filter(is_at(place)).for_each(|tree| {
+            SupervisorAction::Kill(slot) => self.trees.iter_mut().filter(is_at(slot)).for_each(|tree| {
                 tree.kill_watchdog();
                 tree.kill_orphans();
             }),
-            Order::Ended(place, ending) => {
-                holder.work.entry(place).and_modify(|(_, has_ended)| *has_ended = true);
-                if ending == Ending::Code(0)
-                    && self.trees.iter_mut().filter(is_at(place)).any(|tree| tree.is_spoilt)
+            SupervisorAction::Ended(slot, ending) => {
+                holder.jobs.entry(slot).and_modify(|(_, has_ended)| *has_ended = true);
+                if ending == CommandOutcome::Code(0)
+                    && self.trees.iter_mut().filter(is_at(slot)).any(|tree| tree.is_tainted)
                 {
                     return Err(format!("FALSE SUCCESS at {now:?}"));
                 }
-                if ending == Ending::Lost && cluster.is_calm {
+                if ending == CommandOutcome::Lost && cluster.has_no_faults {
                     return Err(format!("FALSE ALARM at {now:?}"));
                 }
             }
-            Order::Say(remark) => {
-                holder.has_said_full |= matches!(remark, Remark::Full(_));
+            SupervisorAction::Warn(warning) => {
+                holder.has_warned_full |= matches!(warning, SupervisorWarning::Full(_));
                 if is_watched {
-                    self.frozen_until = self.frozen_until.max(self.unread_until);
+                    self.frozen_until = self.frozen_until.max(self.log_blocked_until);
                 }
             }
-            Order::GiveBack if is_heard => cluster.revoke(lease),
-            Order::GiveBack => {}
-            Order::Leave => {
-                // It ends after it has given its lease back.
+            SupervisorAction::ReleaseLease if is_connected => cluster.revoke(lease),
+            SupervisorAction::ReleaseLease => {}
+            SupervisorAction::Exit => {
+                // The process exits shortly after it has released its lease.
                 self.frozen_until = now + Duration::from_millis(100);
                 self.end_holder();
             }
@@ -214,8 +242,8 @@ impl Machine {
         Ok(())
     }
 
-    /// Whether all of its commands would end without the holder.
-    pub(super) fn is_watched(&self, now: Time) -> bool {
+    /// Returns whether the watchdogs would terminate all commands even without the lease holder.
+    pub(super) fn is_watched(&self, now: TimeSinceBoot) -> bool {
         self.trees.iter().all(|tree| tree.is_watched(now))
     }
 }

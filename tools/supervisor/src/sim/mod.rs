@@ -1,30 +1,31 @@
-//! Supervisors and watchdogs in virtual time: three machines compete for the locks of three jobs, and faults strike.
+//! Deterministic simulation of supervisors and watchdogs: three machines compete for the locks of three jobs while
+//! faults are injected.
 //!
-//! | the judge says | if |
+//! | violation | condition |
 //! |---|---|
-//! | TWO COMMANDS | processes of two commands run under one lock |
-//! | NOBODY WORKS | a job does not begin for a long time, though a machine could do it |
-//! | FALSE SUCCESS | a caller gets the exit code of a command that was ended, or has run without its lease |
-//! | FALSE ALARM | a lease counts as lost in a run without faults |
-//! | SILENT | work waits at a full holder, which does not say so |
-//! | OVERSLEPT | something was due before the moment that `next_tick` has named |
-//! | SET ASIDE | an outage has set more records aside than the rules allow |
+//! | TWO COMMANDS | processes of two commands run under the same lock |
+//! | NO PROGRESS | a job does not start for a long time, although a machine could run it |
+//! | FALSE SUCCESS | a caller gets the exit code of a command that was terminated, or that ran without its lease |
+//! | FALSE ALARM | a lease is reported as lost in a run without faults |
+//! | MISSING WARNING | a job waits at a lease holder whose slots are all in use, and no warning is logged |
+//! | MISSED TICK | an action was due before the time that `next_tick` returned |
+//! | DEAD LETTERS | an outage dead-lettered more records than the policy allows |
 //!
-//! | file | noun |
+//! | file | contents |
 //! |---|---|
-//! | `world.rs` | the faults, and the judge of the locks |
+//! | `faults_and_checker.rs` | fault injection, and the mutual exclusion checker |
 //! | `cluster.rs` | leases and locks |
-//! | `machine.rs` | a holder and its caller |
-//! | `tree.rs` | a watchdog and its processes |
-//! | `records.rs` | a command that fails on records, for `restarts.rs` |
+//! | `machine.rs` | a lease holder and its caller |
+//! | `process_tree.rs` | a watchdog and its process tree |
+//! | `failing_consumer.rs` | a command that fails on records, for `restart_policy.rs` |
 //!
 //! `SEQUOR_TEST_SEEDS=100..200` runs other seeds.
 
 mod cluster;
+mod failing_consumer;
+mod faults_and_checker;
 mod machine;
-mod records;
-mod tree;
-mod world;
+mod process_tree;
 
 use std::{ops::Range, time::Duration};
 
@@ -33,49 +34,50 @@ use rand_chacha::ChaCha8Rng;
 
 const SEEDS: Range<u64> = 0..2000;
 
-/// The faults that can be built in, and what the judge has to say. The first five were once real.
-const FAULTS: [(&str, &str); 9] = [
+/// The injectable bugs, each with the violation that the checker must report. The first five were once real bugs.
+const INJECTED_BUGS: [(&str, &str); 9] = [
     ("helper-without-watchdog", "TWO COMMANDS"),
     ("watchdog-trusts-its-holder", "TWO COMMANDS"),
-    ("refused-keeps-its-lease", "NOBODY WORKS"),
-    ("full-in-silence", "SILENT"),
-    ("outage-is-set-aside", "SET ASIDE"),
+    ("refused-keeps-its-lease", "NO PROGRESS"),
+    ("full-in-silence", "MISSING WARNING"),
+    ("outage-is-set-aside", "DEAD LETTERS"),
     ("descendants-stay", "TWO COMMANDS"),
-    ("sigterm-is-enough", "NOBODY WORKS"),
+    ("sigterm-is-enough", "NO PROGRESS"),
     ("gives-back-too-soon", "TWO COMMANDS"),
     ("late-success", "FALSE SUCCESS"),
 ];
 
-/// What the judge says of a run that breaks a promise.
-type Verdict = Result<(), String>;
+/// The result of a check. The error describes the violation.
+type CheckResult = Result<(), String>;
 
 fn ms(random: &mut ChaCha8Rng, range: Range<u64>) -> Duration {
     Duration::from_millis(random.random_range(range))
 }
 
-fn run(seed: u64) -> Verdict {
-    world::run(seed).and_then(|()| records::run(seed))
+fn run(seed: u64) -> CheckResult {
+    faults_and_checker::run(seed).and_then(|()| failing_consumer::run(seed))
 }
 
 fn seeds() -> Range<u64> {
     let Ok(text) = std::env::var("SEQUOR_TEST_SEEDS") else { return SEEDS };
-    let (first, end) = text.split_once("..").expect("such as 100..200");
+    let (first, end) = text.split_once("..").expect("SEQUOR_TEST_SEEDS has the form 100..200");
     first.parse().unwrap()..end.parse().unwrap()
 }
 
 #[test]
-fn no_seed_breaks_a_promise() {
+fn no_seed_violates_an_invariant() {
     for seed in seeds() {
         assert_eq!(run(seed), Ok(()), "seed {seed}");
     }
 }
 
 #[test]
-fn the_judge_finds_each_fault_that_is_built_in() {
-    for (fault, expected) in FAULTS {
-        crate::PLANTED.set(fault);
-        let is_found = |seed: &u64| run(*seed).is_err_and(|said| said.starts_with(expected));
-        let seed = SEEDS.clone().find(is_found).unwrap_or_else(|| panic!("nobody has found {fault}"));
-        println!("{fault}: {expected} in seed {seed}");
+fn checker_finds_every_injected_bug() {
+    for (bug, expected) in INJECTED_BUGS {
+        crate::INJECTED_BUG.set(bug);
+        let is_found = |seed: &u64| run(*seed).is_err_and(|violation| violation.starts_with(expected));
+        let seed =
+            SEEDS.clone().find(is_found).unwrap_or_else(|| panic!("no seed found the injected bug {bug}"));
+        println!("{bug}: {expected} in seed {seed}");
     }
 }

@@ -1,150 +1,152 @@
-//! A disk in memory that can crash at any moment. The same seed always gives the same crash.
+//! An in-memory disk with fault injection. It can crash at any moment, and the same seed always reproduces the same
+//! crash.
 //!
-//! Every file has a live image, which reads see, and a durable image, which survives a crash. The two differ
-//! in the sectors written since the last sync. The disk keeps the old content of those sectors, and a crash
-//! restores some of it.
+//! Every file has a live image, which reads see, and a durable image, which survives a crash. They differ in the
+//! sectors written since the last sync. The disk keeps the old content of those sectors, and a crash restores a random
+//! subset.
 //!
-//! The same holds for the names in the directory. A sync of a file makes its content durable, but not its
-//! name. [`Disk::create`], [`Disk::replace`] and [`Disk::remove`] sync the name themselves, so only a crash
-//! *within* them can lose it. To crash there, let the n-th write or sync fail. The operation then stops where
-//! it is, and everything fails until [`MemoryDisk::crash`] or [`MemoryDisk::kill`].
+//! Directory entries also have a live and a durable state: syncing a file makes its content durable, but not its name.
+//! [`Disk::create`], [`Disk::replace`] and [`Disk::remove`] sync the directory themselves, so only a crash *within* one
+//! of them can lose the change. To crash at such a point, make the n-th write or sync fail. The operation then stops
+//! there, and every operation fails until [`MemoryDisk::crash`] or [`MemoryDisk::kill`].
 //!
-//! The zeros at the end of a sector take no memory, nor does a removed file that nobody has open. So the log of a
-//! simulated month fits.
+//! Trailing zeros in a sector take no memory, and neither does a deleted file that is no longer open, so the log of a
+//! simulated month fits in memory.
 
-use std::collections::BTreeMap;
-use std::io;
-use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::{
+    collections::BTreeMap,
+    io,
+    ops::Range,
+    sync::{Arc, Mutex, MutexGuard},
+};
 
 use bytes::Bytes;
 
-use super::{Disk, PAGE_BYTES, Region, SECTOR_BYTES_MIN, SMALL_FILE_BYTES_MAX, check_range};
-use crate::Haste;
+use super::{Disk, FixedSizeFile, PAGE_BYTES, SECTOR_BYTES_MIN, SMALL_FILE_BYTES_MAX, check_range};
+use crate::IoPriority;
 
-/// Size of a sector, which is written whole or not at all. Bytes.
+/// Size in bytes of a sector, which is written atomically.
 pub const SECTOR_BYTES: usize = SECTOR_BYTES_MIN as usize;
 
-/// A directory in memory. All clones share the same directory.
+/// An in-memory [`Disk`] with fault injection, for tests and simulation. All clones share the same directory.
 #[derive(Clone, Debug, Default)]
 pub struct MemoryDisk {
-    state: Arc<Mutex<State>>,
+    state: Arc<Mutex<DiskState>>,
 }
 
-/// Counts of the operations on one file, or on all files.
+/// I/O counters for one file or for the whole disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct FileCounters {
-    /// Syncs, including those inside other operations.
+pub struct FileIoCounters {
+    /// Number of syncs, including those inside other operations.
     pub syncs: u64,
-    /// Writes, including those inside other operations.
+    /// Number of writes, including those inside other operations.
     pub writes: u64,
-    /// Bytes written by those writes.
+    /// Number of bytes written.
     pub bytes: u64,
 }
 
 #[derive(Debug, Default)]
-struct State {
-    /// Rises with every crash and kill. Regions from an earlier life no longer work.
-    life: u64,
+struct DiskState {
+    /// A counter that increases with every crash and kill. I/O fails on files that were opened in an earlier
+    /// generation.
+    generation: u64,
     names: BTreeMap<String, FileId>,
-    /// Changes of names since the directory was last synced: each name, and the file it named before. A crash keeps or
-    /// loses a group of them together.
+    /// Directory changes since the last directory sync: each name with the file that it referred to before. A crash
+    /// keeps or loses each group atomically.
     unsynced_names: Vec<Vec<(String, Option<FileId>)>>,
     files: Vec<File>,
-    /// The files that have lost their last name for good, and still take memory.
+    /// Files that are durably deleted but still take memory.
     removed: Vec<FileId>,
-    counters: FileCounters,
-    /// How many more writes or syncs succeed before one fails; `None` if none is to fail.
+    counters: FileIoCounters,
+    /// Number of writes that succeed before the injected write failure; `None` if no failure is scheduled.
     writes_left: Option<u64>,
     syncs_left: Option<u64>,
-    /// A fault has struck. Every operation fails until the next life.
-    down: bool,
+    /// Whether an injected fault has fired. Every operation then fails until a crash or a kill.
+    is_down: bool,
     is_full: bool,
-    /// Callers that do not wait for the disk find nothing in memory.
+    /// Whether the page cache is cold, so that non-blocking reads fail.
     is_cold: bool,
 }
 
 type FileId = usize;
 
-/// The bytes of a sector, without the zeros at its end.
+/// The bytes of a sector, without trailing zeros.
 type Sector = Box<[u8]>;
 
 #[derive(Debug, Default)]
 struct File {
     bytes: usize,
     live: Vec<Sector>,
-    /// The last synced content of the sectors that were written since.
-    lost_content: BTreeMap<usize, Sector>,
-    /// Each region of the file holds a clone.
-    openings: Arc<()>,
-    /// The length is not synced: a crash may leave a shorter file.
+    /// The last synced content of each sector that has been written since the last sync.
+    synced_content: BTreeMap<usize, Sector>,
+    /// Counts the open handles to the file.
+    open_handles: Arc<()>,
+    /// Whether the file's length is not synced yet, in which case a crash may leave a shorter file.
     length_unsynced: bool,
-    counters: FileCounters,
+    counters: FileIoCounters,
 }
 
-/// One file, opened in one life of the process.
+/// An open file, valid until the next crash or kill.
 #[derive(Debug)]
 struct MemoryRegion {
-    state: Arc<Mutex<State>>,
-    life: u64,
+    state: Arc<Mutex<DiskState>>,
+    generation: u64,
     id: FileId,
     name: String,
     bytes: u64,
-    _opening: Arc<()>,
+    _open_handle: Arc<()>,
 }
 
 impl MemoryDisk {
-    /// An empty directory.
+    /// Creates an empty disk.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Simulates a power failure. The seed decides which unsynced sectors and unsynced names are kept, and
-    /// which are lost. Whatever remains is durable. All open regions stop working, and all planned faults are
-    /// dropped.
+    /// Simulates a power failure. The seed decides which unsynced sectors and directory changes are lost. Everything
+    /// that remains is durable. All open file handles become invalid, and all scheduled faults are cleared.
     pub fn crash(&self, seed: u64) {
         let mut state = self.lock();
-        let mut random = Random(seed);
+        let mut random = SplitMix64(seed);
         for file in &mut state.files {
             file.crash(&mut random);
         }
         let unsynced = std::mem::take(&mut state.unsynced_names);
         for group in unsynced.into_iter().rev() {
             if random.coin() {
-                take_back(&mut state.names, &group);
+                revert(&mut state.names, &group);
             }
         }
-        state.next_life();
+        state.next_generation();
     }
 
-    /// Simulates a kill of the process. Everything written stays, but is still unsynced, so a later crash can
-    /// lose it. All open regions stop working, and all planned faults are dropped.
+    /// Simulates a kill of the process. All writes are kept but stay unsynced, so a later crash can lose them. All open
+    /// file handles become invalid, and all scheduled faults are cleared.
     pub fn kill(&self) {
-        self.lock().next_life();
+        self.lock().next_generation();
     }
 
     /// Flips one bit (0 to 7) of a byte, in both the live and the durable image.
     ///
     /// # Panics
-    /// If there is no such file or byte.
+    /// Panics if the file does not exist, or if the position is past its end.
     pub fn flip(&self, name: &str, position: u64, bit: u8) {
         let mut state = self.lock();
         let at = usize::try_from(position).expect("a position in memory");
         let file = state.file_named(name);
         assert!(at < file.bytes, "{name} has no byte {at}");
         let number = at / SECTOR_BYTES;
-        for sector in file.lost_content.get_mut(&number).into_iter().chain([&mut file.live[number]]) {
+        for sector in file.synced_content.get_mut(&number).into_iter().chain([&mut file.live[number]]) {
             let byte = sector.get(at % SECTOR_BYTES).unwrap_or(&0) ^ 1 << bit;
             *sector = patched(sector, at % SECTOR_BYTES, &[byte]);
         }
     }
 
-    /// Overwrites bytes in both the live and the durable image, like a disk that lost a write, or a person
-    /// with an editor.
+    /// Overwrites bytes in both the live and the durable image, to simulate a lost write or a manual edit.
     ///
     /// # Panics
-    /// If there is no such file or range.
+    /// Panics if the file does not exist, or if the range extends past its end.
     pub fn overwrite(&self, name: &str, position: u64, content: &[u8]) {
         for (at, byte) in (position..).zip(content) {
             let found =
@@ -153,104 +155,102 @@ impl MemoryDisk {
         }
     }
 
-    /// The live image of a file.
+    /// Returns the current content of a file, including unsynced writes.
     #[must_use]
     pub fn image(&self, name: &str) -> Option<Vec<u8>> {
         let state = self.lock();
         state.names.get(name).map(|&id| state.files[id].image())
     }
 
-    /// The durable image of a file: what remains after a crash that loses everything unsynced.
+    /// Returns the content of a file that would remain after a crash that loses all unsynced writes.
     #[must_use]
     pub fn durable_image(&self, name: &str) -> Option<Vec<u8>> {
         let state = self.lock();
         state.names.get(name).map(|&id| state.files[id].durable().image())
     }
 
-    /// Another disk with only the durable content of this one, as after a crash that loses everything
-    /// unsynced.
+    /// Returns an independent copy of this disk, as it would be after a crash that loses everything unsynced.
     #[must_use]
-    pub fn surely_kept(&self) -> Self {
+    pub fn durable_copy(&self) -> Self {
         let state = self.lock();
         let mut kept = state.names.clone();
-        state.unsynced_names.iter().rev().for_each(|group| take_back(&mut kept, group));
+        state.unsynced_names.iter().rev().for_each(|group| revert(&mut kept, group));
         let files = kept.values().map(|&id| state.files[id].durable());
         let (files, names) = (files.collect(), kept.into_keys().zip(0..).collect());
-        Self { state: Arc::new(Mutex::new(State { names, files, ..State::default() })) }
+        Self { state: Arc::new(Mutex::new(DiskState { names, files, ..DiskState::default() })) }
     }
 
-    /// Lets the `n`-th sync from now fail (1 is the next one). Every operation after it fails too, until a
-    /// crash or a kill.
+    /// Makes the `n`-th sync from now fail (1 is the next one). Every later operation fails too, until a crash or a
+    /// kill.
     pub fn fail_sync(&self, n: u64) {
         self.lock().syncs_left = Some(n.saturating_sub(1));
     }
 
-    /// Lets the `n`-th write from now fail after half of it (1 is the next one). Every operation after it
-    /// fails too, until a crash or a kill.
+    /// Makes the `n`-th write from now fail halfway through (1 is the next one). Every later operation fails too, until
+    /// a crash or a kill.
     pub fn fail_write(&self, n: u64) {
         self.lock().writes_left = Some(n.saturating_sub(1));
     }
 
-    /// Sets whether the disk is full. A full disk makes no new files, and stays full through a crash.
-    pub fn fill(&self, is_full: bool) {
+    /// Sets whether the disk is full. A full disk cannot create files, and stays full across a crash.
+    pub fn set_full(&self, is_full: bool) {
         self.lock().is_full = is_full;
     }
 
-    /// Sets whether the page cache is cold. Callers that do not wait for the disk then find nothing in
-    /// memory.
-    pub fn cool(&self, is_cold: bool) {
+    /// Sets whether the page cache is cold. Non-blocking reads then find nothing in memory.
+    pub fn set_cold(&self, is_cold: bool) {
         self.lock().is_cold = is_cold;
     }
 
-    /// Whether a fault has struck. Every operation then fails until a crash or a kill.
+    /// Returns whether an injected fault has fired. Every operation then fails until a crash or a kill.
     #[must_use]
     pub fn is_down(&self) -> bool {
-        self.lock().down
+        self.lock().is_down
     }
 
-    /// Drops the planned faults that have not struck yet.
-    pub fn forget_faults(&self) {
+    /// Clears the scheduled faults that have not fired yet.
+    pub fn clear_faults(&self) {
         let mut state = self.lock();
         (state.writes_left, state.syncs_left) = (None, None);
     }
 
-    /// Counts for one file since it was made; zeros if there is no such file.
+    /// Returns the counters of one file since its creation, or zeros if the file does not exist.
     #[must_use]
-    pub fn counters(&self, name: &str) -> FileCounters {
+    pub fn counters(&self, name: &str) -> FileIoCounters {
         let state = self.lock();
         state.names.get(name).map(|&id| state.files[id].counters).unwrap_or_default()
     }
 
-    /// Counts for all files and the directory since the disk was made.
+    /// Returns the counters of all files and the directory since the disk was created.
     #[must_use]
-    pub fn total(&self) -> FileCounters {
+    pub fn total(&self) -> FileIoCounters {
         self.lock().counters
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().expect("no operation of this disk panics half way")
+    fn lock(&self) -> MutexGuard<'_, DiskState> {
+        self.state.lock().expect("no operation panics while it holds the lock")
     }
 
-    fn region(&self, state: &State, name: &str, id: FileId) -> Arc<dyn Region> {
+    fn open_handle(&self, state: &DiskState, name: &str, id: FileId) -> Arc<dyn FixedSizeFile> {
         Arc::new(MemoryRegion {
             state: Arc::clone(&self.state),
-            life: state.life,
+            generation: state.generation,
             id,
             name: name.into(),
             bytes: state.files[id].bytes as u64,
-            _opening: Arc::clone(&state.files[id].openings),
+            _open_handle: Arc::clone(&state.files[id].open_handles),
         })
     }
 }
 
-impl State {
-    fn next_life(&mut self) {
-        self.life += 1;
-        (self.writes_left, self.syncs_left, self.down) = (None, None, false);
+impl DiskState {
+    fn next_generation(&mut self) {
+        self.generation += 1;
+        (self.writes_left, self.syncs_left, self.is_down) = (None, None, false);
     }
 
-    fn alive(&self, life: u64) -> io::Result<()> {
-        match self.down || life != self.life {
+    fn check_alive(&self, generation: u64) -> io::Result<()> {
+        match self.is_down || generation != self.generation {
             true => Err(io::Error::other("this disk is down")),
             false => Ok(()),
         }
@@ -268,21 +268,21 @@ impl State {
 
     /// Writes the content, or only half of it if this write is the one that fails.
     fn write(&mut self, id: FileId, position: usize, content: &[u8]) -> io::Result<()> {
-        let fails = strikes(&mut self.writes_left);
+        let fails = fault_fires(&mut self.writes_left);
         let done = if fails { content.len() / 2 / SECTOR_BYTES * SECTOR_BYTES } else { content.len() };
         self.files[id].write(position, &content[..done]);
         for counters in [&mut self.counters, &mut self.files[id].counters] {
             counters.writes += 1;
             counters.bytes += done as u64;
         }
-        self.fail_if(fails, "this write was told to fail")
+        self.fail_if(fails, "injected write failure")
     }
 
     fn sync(&mut self, id: FileId) -> io::Result<()> {
-        let fails = strikes(&mut self.syncs_left);
+        let fails = fault_fires(&mut self.syncs_left);
         self.counters.syncs += 1;
         self.files[id].counters.syncs += 1;
-        self.fail_if(fails, "this sync was told to fail")?;
+        self.fail_if(fails, "injected sync failure")?;
         self.files[id].sync();
         Ok(())
     }
@@ -291,26 +291,26 @@ impl State {
         if self.unsynced_names.is_empty() {
             return Ok(());
         }
-        let fails = strikes(&mut self.syncs_left);
+        let fails = fault_fires(&mut self.syncs_left);
         self.counters.syncs += 1;
-        self.fail_if(fails, "this sync was told to fail")?;
+        self.fail_if(fails, "injected sync failure")?;
         let before = self.unsynced_names.drain(..).flatten().filter_map(|(_, before)| before);
         self.removed.extend(before.filter(|id| !self.names.values().any(|named| named == id)));
         self.removed.retain(|&id| !self.files[id].free());
         Ok(())
     }
 
-    fn fail_if(&mut self, fails: bool, why: &str) -> io::Result<()> {
-        self.down |= fails;
-        if fails { Err(io::Error::other(why)) } else { Ok(()) }
+    fn fail_if(&mut self, fails: bool, message: &str) -> io::Result<()> {
+        self.is_down |= fails;
+        if fails { Err(io::Error::other(message)) } else { Ok(()) }
     }
 
-    fn point(&mut self, name: &str, to: Option<FileId>) {
-        self.point_all(&[(name, to)]);
+    fn link(&mut self, name: &str, to: Option<FileId>) {
+        self.link_all(&[(name, to)]);
     }
 
-    /// Changes several names at once, as a rename does.
-    fn point_all(&mut self, changes: &[(&str, Option<FileId>)]) {
+    /// Changes several directory entries atomically, as a rename does.
+    fn link_all(&mut self, changes: &[(&str, Option<FileId>)]) {
         let group = changes.iter().map(|&(name, to)| {
             let before = match to {
                 Some(id) => self.names.insert(name.into(), id),
@@ -328,8 +328,8 @@ impl State {
     }
 }
 
-/// Takes back a group of changes, the last one first.
-fn take_back(names: &mut BTreeMap<String, FileId>, group: &[(String, Option<FileId>)]) {
+/// Reverts a group of directory changes, in reverse order.
+fn revert(names: &mut BTreeMap<String, FileId>, group: &[(String, Option<FileId>)]) {
     for (name, before) in group.iter().rev() {
         match before {
             Some(id) => names.insert(name.clone(), *id),
@@ -338,8 +338,8 @@ fn take_back(names: &mut BTreeMap<String, FileId>, group: &[(String, Option<File
     }
 }
 
-/// Counts down to a fault. Returns whether it strikes now.
-fn strikes(left: &mut Option<u64>) -> bool {
+/// Counts down to a scheduled fault. Returns whether it fires now.
+fn fault_fires(left: &mut Option<u64>) -> bool {
     match left {
         Some(0) => true,
         Some(left) => {
@@ -350,13 +350,13 @@ fn strikes(left: &mut Option<u64>) -> bool {
     }
 }
 
-/// The sector with these bytes at this place.
+/// Returns a copy of `sector` with `content` written at offset `at`.
 fn patched(sector: &[u8], at: usize, content: &[u8]) -> Sector {
     const ZEROS: [u8; SECTOR_BYTES] = [0; SECTOR_BYTES];
     let mut whole = ZEROS;
     whole[..sector.len()].copy_from_slice(sector);
     whole[at..at + content.len()].copy_from_slice(content);
-    // In steps, because a loop over bytes takes long in a build that is not optimised.
+    // Strip trailing zeros in large steps, because a byte-by-byte loop is slow in debug builds.
     let mut end = SECTOR_BYTES;
     for step in [512, 256, 128, 64, 32, 16] {
         if end >= step && whole[end - step..end] == ZEROS[..step] {
@@ -366,9 +366,9 @@ fn patched(sector: &[u8], at: usize, content: &[u8]) -> Sector {
     whole[..end].into()
 }
 
-/// Cuts a range of a file at the borders of sectors. Each piece is the number of a sector, the place in that sector,
-/// and the part of the range.
-fn pieces(position: usize, bytes: usize) -> impl Iterator<Item = (usize, usize, Range<usize>)> {
+/// Splits a byte range of a file at sector boundaries. Yields the sector number, the offset in that sector, and the
+/// corresponding subrange.
+fn split_by_sector(position: usize, bytes: usize) -> impl Iterator<Item = (usize, usize, Range<usize>)> {
     let mut done = 0;
     std::iter::from_fn(move || {
         let (from, at) = (done, position + done);
@@ -385,21 +385,21 @@ impl File {
 
     fn write(&mut self, position: usize, content: &[u8]) {
         self.resize(self.bytes.max(position + content.len()));
-        for (number, at, part) in pieces(position, content.len()) {
+        for (number, at, part) in split_by_sector(position, content.len()) {
             let new = patched(&self.live[number], at, &content[part]);
             let old = std::mem::replace(&mut self.live[number], new);
             if !self.length_unsynced {
-                self.lost_content.entry(number).or_insert(old);
+                self.synced_content.entry(number).or_insert(old);
             }
         }
     }
 
     fn read(&self, position: usize, bytes: usize) -> Vec<u8> {
         let mut read = vec![0; bytes];
-        for (number, at, part) in pieces(position, bytes) {
-            let held = self.live[number].get(at..).unwrap_or_default();
-            let bytes = held.len().min(part.len());
-            read[part][..bytes].copy_from_slice(&held[..bytes]);
+        for (number, at, part) in split_by_sector(position, bytes) {
+            let stored = self.live[number].get(at..).unwrap_or_default();
+            let bytes = stored.len().min(part.len());
+            read[part][..bytes].copy_from_slice(&stored[..bytes]);
         }
         read
     }
@@ -408,41 +408,42 @@ impl File {
         self.read(0, self.bytes)
     }
 
-    /// Writes zeros from `end` to the end of its page, as a real disk does. If the caller was wrong and bytes
-    /// follow there, they are lost here too.
+    /// Writes zeros from `end` to the end of its page, as the real disk does. Any data that follows `end` in that page
+    /// is lost, as it would be on the real disk.
     fn fill_page(&mut self, end: usize) {
         let rest = end.next_multiple_of(PAGE_BYTES).min(self.bytes) - end;
         let is_used =
             |(number, at, _): (usize, usize, _)| self.live[number].iter().skip(at).any(|&byte| byte != 0);
-        if pieces(end, rest).any(is_used) {
+        if split_by_sector(end, rest).any(is_used) {
             self.write(end, &vec![0; rest]);
         }
     }
 
     fn sync(&mut self) {
-        self.lost_content.clear();
+        self.synced_content.clear();
         self.length_unsynced = false;
     }
 
     fn durable(&self) -> Self {
         let mut live = self.live.clone();
-        self.lost_content.iter().for_each(|(number, old)| live[*number].clone_from(old));
+        self.synced_content.iter().for_each(|(number, old)| live[*number].clone_from(old));
         Self { bytes: self.bytes, live, ..Self::default() }
     }
 
-    /// Gives the memory of a removed file back, unless it is open or a crash can still change it. Returns whether it
-    /// has.
+    /// Frees the memory of a deleted file, unless it is open or a crash can still change it. Returns whether it was
+    /// freed.
     fn free(&mut self) -> bool {
-        let is_over =
-            Arc::strong_count(&self.openings) == 1 && self.lost_content.is_empty() && !self.length_unsynced;
-        if is_over {
+        let is_unused = Arc::strong_count(&self.open_handles) == 1
+            && self.synced_content.is_empty()
+            && !self.length_unsynced;
+        if is_unused {
             *self = Self::default();
         }
-        is_over
+        is_unused
     }
 
-    fn crash(&mut self, random: &mut Random) {
-        for (number, old) in std::mem::take(&mut self.lost_content) {
+    fn crash(&mut self, random: &mut SplitMix64) {
+        for (number, old) in std::mem::take(&mut self.synced_content) {
             if random.coin() {
                 self.live[number] = old;
             }
@@ -460,89 +461,89 @@ impl File {
 impl Disk for MemoryDisk {
     fn list(&self) -> io::Result<Vec<String>> {
         let mut state = self.lock();
-        state.alive(state.life)?;
+        state.check_alive(state.generation)?;
         state.sync_names()?;
         Ok(state.names.keys().filter(|name| !is_temporary(name)).cloned().collect())
     }
 
-    fn create(&self, name: &str, bytes: u64, _haste: &Haste) -> io::Result<Arc<dyn Region>> {
+    fn create(&self, name: &str, bytes: u64, _priority: &IoPriority) -> io::Result<Arc<dyn FixedSizeFile>> {
         let mut state = self.lock();
-        state.alive(state.life)?;
+        state.check_alive(state.generation)?;
         if state.names.contains_key(name) {
-            return Err(io::Error::new(io::ErrorKind::AlreadyExists, format!("{name} is there already")));
+            return Err(io::Error::new(io::ErrorKind::AlreadyExists, format!("{name} already exists")));
         }
         if state.is_full {
             return Err(io::ErrorKind::StorageFull.into());
         }
         let id = state.new_file();
-        state.point(name, Some(id));
+        state.link(name, Some(id));
         state.write(id, 0, &vec![0; usize::try_from(bytes).expect("a file in memory")])?;
         state.sync(id)?;
         state.sync_names()?;
-        Ok(self.region(&state, name, id))
+        Ok(self.open_handle(&state, name, id))
     }
 
-    fn open(&self, name: &str) -> io::Result<Arc<dyn Region>> {
+    fn open(&self, name: &str) -> io::Result<Arc<dyn FixedSizeFile>> {
         let state = self.lock();
-        state.alive(state.life)?;
+        state.check_alive(state.generation)?;
         let id = state.find(name)?;
-        Ok(self.region(&state, name, id))
+        Ok(self.open_handle(&state, name, id))
     }
 
     fn read(&self, name: &str) -> io::Result<Option<Bytes>> {
         let state = self.lock();
-        state.alive(state.life)?;
+        state.check_alive(state.generation)?;
         let Some(&id) = state.names.get(name) else { return Ok(None) };
         let file = &state.files[id];
         if file.bytes as u64 > SMALL_FILE_BYTES_MAX {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidData,
-                format!("{name} is too large to be read whole"),
+                format!("{name} is too large to be read into memory"),
             ));
         }
         Ok(Some(file.image().into()))
     }
 
-    fn replace_with(&self, name: &str, pieces: &[&[u8]], _haste: &Haste) -> io::Result<()> {
+    fn replace_with(&self, name: &str, chunks: &[&[u8]], _priority: &IoPriority) -> io::Result<()> {
         let mut state = self.lock();
-        state.alive(state.life)?;
+        state.check_alive(state.generation)?;
         let id = state.new_file();
-        let temporary = format!("{name}{TEMPORARY}");
-        state.point(&temporary, Some(id));
-        state.write(id, 0, &pieces.concat())?;
+        let temporary = format!("{name}{TEMPORARY_SUFFIX}");
+        state.link(&temporary, Some(id));
+        state.write(id, 0, &chunks.concat())?;
         state.sync(id)?;
-        state.point(&temporary, None);
-        state.point(name, Some(id));
+        state.link(&temporary, None);
+        state.link(name, Some(id));
         state.sync_names()
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
         let mut state = self.lock();
-        state.alive(state.life)?;
+        state.check_alive(state.generation)?;
         let id = state.find(from)?;
-        state.point_all(&[(from, None), (to, Some(id))]);
+        state.link_all(&[(from, None), (to, Some(id))]);
         state.sync_names()
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
         let mut state = self.lock();
-        state.alive(state.life)?;
+        state.check_alive(state.generation)?;
         state.find(name)?;
-        state.point(name, None);
+        state.link(name, None);
         state.sync_names()
     }
 }
 
-const TEMPORARY: &str = ".new";
+const TEMPORARY_SUFFIX: &str = ".new";
 
 fn is_temporary(name: &str) -> bool {
-    name.ends_with(TEMPORARY)
+    name.ends_with(TEMPORARY_SUFFIX)
 }
 
 impl MemoryRegion {
-    fn lock(&self) -> io::Result<MutexGuard<'_, State>> {
-        let state = self.state.lock().expect("no operation of this disk panics half way");
-        state.alive(self.life)?;
+    fn lock(&self) -> io::Result<MutexGuard<'_, DiskState>> {
+        let state = self.state.lock().expect("no operation panics while it holds the lock");
+        state.check_alive(self.generation)?;
         Ok(state)
     }
 
@@ -552,7 +553,7 @@ impl MemoryRegion {
     }
 }
 
-impl Region for MemoryRegion {
+impl FixedSizeFile for MemoryRegion {
     fn name(&self) -> &str {
         &self.name
     }
@@ -583,7 +584,7 @@ impl Region for MemoryRegion {
         Ok(self.lock()?.files[self.id].read(at, bytes).into())
     }
 
-    fn scan(&self, position: u64, into: &mut [u8]) -> io::Result<()> {
+    fn read_into(&self, position: u64, into: &mut [u8]) -> io::Result<()> {
         let at = self.check(position, into.len())?;
         into.copy_from_slice(&self.lock()?.files[self.id].read(at, into.len()));
         Ok(())
@@ -594,11 +595,11 @@ impl Region for MemoryRegion {
     }
 }
 
-/// A random number generator with a seed: splitmix64.
+/// A seeded random number generator (splitmix64).
 #[derive(Debug)]
-struct Random(u64);
+struct SplitMix64(u64);
 
-impl Random {
+impl SplitMix64 {
     fn next(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
         let mut z = self.0;

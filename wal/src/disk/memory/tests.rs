@@ -1,9 +1,9 @@
-//! What a crash, a kill and a fault leave of the disk in memory.
+//! Tests of the in-memory disk's behaviour after crashes, kills and injected faults.
 
 use super::*;
 
-fn written(disk: &MemoryDisk) -> Arc<dyn Region> {
-    let region = disk.create("file", 4096, &Haste::at_once()).unwrap();
+fn file_with_unsynced_writes(disk: &MemoryDisk) -> Arc<dyn FixedSizeFile> {
+    let region = disk.create("file", 4096, &IoPriority::high()).unwrap();
     region.write_at(512, &[Bytes::from(vec![1; 1024]), Bytes::from(vec![2; 512])]).unwrap();
     region
 }
@@ -13,7 +13,7 @@ fn a_crash_keeps_or_loses_each_unsynced_sector() {
     let mut seen = std::collections::BTreeSet::new();
     for seed in 0..64 {
         let disk = MemoryDisk::new();
-        written(&disk);
+        file_with_unsynced_writes(&disk);
         disk.crash(seed);
         let image = disk.image("file").unwrap();
         seen.insert((image[512], image[1024], image[1536]));
@@ -22,9 +22,9 @@ fn a_crash_keeps_or_loses_each_unsynced_sector() {
 }
 
 #[test]
-fn who_is_wrong_that_nothing_follows_loses_what_does() {
+fn append_at_zeroes_the_rest_of_the_page() {
     let disk = MemoryDisk::new();
-    let region = disk.create("file", 8192, &Haste::at_once()).unwrap();
+    let region = disk.create("file", 8192, &IoPriority::high()).unwrap();
     for at in [1024, 3000, 4096] {
         region.write_at(at, &[Bytes::from_static(b"there")]).unwrap();
     }
@@ -34,15 +34,15 @@ fn who_is_wrong_that_nothing_follows_loses_what_does() {
     assert_eq!((image[1023], image[1024], image[3000], &image[4096..4101]), (1, 0, 0, &b"there"[..]));
     disk.crash(1);
     let kept = disk.image("file").unwrap()[1024];
-    assert!(kept == 0 || kept == b't', "and a crash keeps the zeros or what they replaced");
+    assert!(kept == 0 || kept == b't', "a crash keeps either the zeros or the old data");
     assert!(disk.open("file").unwrap().append_at(8192, &[Bytes::from_static(b"x")]).is_err());
 }
 
 #[test]
-fn a_sync_survives_every_crash() {
+fn synced_data_survives_every_crash() {
     for seed in 0..32 {
         let disk = MemoryDisk::new();
-        let region = written(&disk);
+        let region = file_with_unsynced_writes(&disk);
         region.sync().unwrap();
         disk.crash(seed);
         assert_eq!(&disk.image("file").unwrap()[1535..1537], [1, 2]);
@@ -50,30 +50,30 @@ fn a_sync_survives_every_crash() {
 }
 
 #[test]
-fn the_durable_image_holds_what_was_synced_and_nothing_else() {
+fn durable_image_holds_only_synced_data() {
     let disk = MemoryDisk::new();
-    let region = written(&disk);
+    let region = file_with_unsynced_writes(&disk);
     assert_eq!(disk.durable_image("file").unwrap(), vec![0; 4096]);
     region.sync().unwrap();
     assert_eq!(disk.durable_image("file"), disk.image("file"));
     assert_eq!(disk.durable_image("another"), None);
     region.write_at(0, &[Bytes::from(vec![3; 512])]).unwrap();
-    let kept = disk.surely_kept();
+    let kept = disk.durable_copy();
     assert_eq!(kept.image("file"), disk.durable_image("file"));
     assert_ne!(kept.image("file"), disk.image("file"));
     kept.open("file").unwrap().write_at(0, &[Bytes::from(vec![4; 512])]).unwrap();
-    assert_eq!(disk.image("file").unwrap()[0], 3, "it is another disk");
+    assert_eq!(disk.image("file").unwrap()[0], 3, "the copy is independent");
 }
 
 #[test]
-fn after_a_kill_a_crash_can_still_lose_what_was_written() {
+fn crash_after_kill_can_still_lose_unsynced_writes() {
     let disk = MemoryDisk::new();
-    written(&disk);
+    file_with_unsynced_writes(&disk);
     disk.kill();
     assert_eq!(disk.image("file").unwrap()[512], 1);
     let lost = (0..32).any(|seed| {
         let disk = MemoryDisk::new();
-        written(&disk);
+        file_with_unsynced_writes(&disk);
         disk.kill();
         disk.crash(seed);
         disk.image("file").unwrap()[512] == 0
@@ -82,9 +82,9 @@ fn after_a_kill_a_crash_can_still_lose_what_was_written() {
 }
 
 #[test]
-fn regions_of_an_earlier_life_are_dead() {
+fn regions_opened_before_a_kill_are_invalid() {
     let disk = MemoryDisk::new();
-    let region = written(&disk);
+    let region = file_with_unsynced_writes(&disk);
     disk.kill();
     assert!(region.sync().is_err());
     assert!(region.read(0, 1).is_err());
@@ -92,9 +92,9 @@ fn regions_of_an_earlier_life_are_dead() {
 }
 
 #[test]
-fn a_fault_takes_the_disk_down_until_the_next_life() {
+fn injected_fault_fails_all_operations_until_a_crash() {
     let disk = MemoryDisk::new();
-    let region = written(&disk);
+    let region = file_with_unsynced_writes(&disk);
     disk.fail_sync(1);
     assert!(region.sync().is_err());
     assert!(region.write_at(0, &[Bytes::from_static(b"x")]).is_err());
@@ -104,7 +104,7 @@ fn a_fault_takes_the_disk_down_until_the_next_life() {
 }
 
 #[test]
-fn a_replaced_file_is_old_or_new_whatever_fails() {
+fn replace_is_atomic_under_every_fault() {
     for seed in 0..16 {
         for fail in 1..=3 {
             let disk = MemoryDisk::new();
@@ -124,7 +124,7 @@ fn a_replaced_file_is_old_or_new_whatever_fails() {
 #[test]
 fn a_flipped_bit_and_overwritten_bytes_survive_a_crash() {
     let disk = MemoryDisk::new();
-    written(&disk);
+    file_with_unsynced_writes(&disk);
     disk.flip("file", 512, 3);
     disk.overwrite("file", 4000, b"edited");
     disk.crash(5);
@@ -134,7 +134,7 @@ fn a_flipped_bit_and_overwritten_bytes_survive_a_crash() {
 }
 
 #[test]
-fn a_crash_while_a_file_gets_another_name_leaves_it_under_one_of_the_two() {
+fn rename_is_atomic_across_a_crash() {
     let mut seen = std::collections::BTreeSet::new();
     for seed in 0..16 {
         let disk = MemoryDisk::new();

@@ -1,132 +1,135 @@
-//! The connections between clients and brokers.
+//! The simulated connections between clients and brokers.
 //!
-//! A connection carries frames in order, in both directions, with the same bytes as a real one. It ends if
-//! either side closes it, or if one side dies. Then all frames on their way are lost. The other side notices
-//! the death only after a while, as it would with a silent peer.
+//! A connection carries frames in order, in both directions, with the same bytes as a real one. It ends if either side
+//! closes it or crashes, and all frames in flight are then lost. The other side notices a crash only after an idle
+//! timeout.
 
+mod delivery_checker;
 #[cfg(feature = "virtual")]
-mod program;
-mod reader;
+mod external_clients;
 
-use std::collections::BTreeMap;
-use std::mem;
+use std::{collections::BTreeMap, mem};
 
 use bytes::Bytes;
-use rand_chacha::ChaCha8Rng;
-use rand_chacha::rand_core::Rng;
-use sequor_protocol::batch::BatchBuilder;
-use sequor_protocol::frame::{self, Decoder, Frame, RawFrame};
-use sequor_protocol::limits::DELIVERY_BYTES_MAX;
-use sequor_protocol::{Acks, Append, Context, Epoch, ProducerId, Request, RequestId, Response, Sequence, ServerHello, Subscribe};
-use sequor_state::work;
+use rand_chacha::{ChaCha8Rng, rand_core::Rng};
+use sequor_protocol::{
+    Acks, AppendRequest, Epoch, ProducerId, Request, RequestId, RequestMetadata, Response, Sequence,
+    ServerHello, SubscribeRequest,
+    batch::BatchBuilder,
+    frame::{self, Frame, FrameDecoder, RawFrame},
+    limits::DELIVERY_BYTES_MAX,
+};
+use sequor_state::cpu_cost;
 
-use crate::sim::checks::answers::Since;
-use crate::sim::chance::{chance, within};
-use crate::sim::brokers::cluster::spend_for;
-use crate::sim::faults::Fault;
-use crate::sim::checks::judge::Violation;
-use super::Node;
-use crate::sim::world::{Event, World};
-use crate::core::time::Time;
-use crate::core::{Caller, Core, Reply, StreamId};
-
+use self::delivery_checker::DeliveryChecker;
 #[cfg(feature = "virtual")]
-pub(crate) use self::program::Port;
-use self::reader::Reader;
+pub(crate) use self::external_clients::ResponseSink;
+use super::Endpoint;
+use crate::{
+    core::{BrokerCore, OutgoingResponse, RequestOrigin, StreamId, time::MonotonicTime},
+    sim::{
+        brokers::cluster::charge_send,
+        checks::{invariants::InvariantViolation, response_checker::ArrivalIndexes},
+        faults::Fault,
+        random::{chance, within},
+        world::{SimEvent, SimWorld},
+    },
+};
 
-/// Time until one side notices that the other side is silent. Microseconds.
-const SILENCE_US: (u64, u64) = (1_000, 1_500_000);
-/// Pause between two breaks of all connections in a storm. Microseconds.
-const STORM_US: (u64, u64) = (1_000, 100_000);
-/// Approximate size of the records in one delivery. Bytes.
+/// Time until one side notices that the other side is unresponsive, in microseconds.
+const IDLE_TIMEOUT_US: (u64, u64) = (1_000, 1_500_000);
+/// Pause between two resets of all connections in a retry storm, in microseconds.
+const RETRY_STORM_INTERVAL_US: (u64, u64) = (1_000, 100_000);
+/// Approximate size of the records in one delivery, in bytes.
 const DELIVERY_BYTES: usize = 8 << 10;
 const _: () = assert!(DELIVERY_BYTES <= DELIVERY_BYTES_MAX);
 
 /// A message to a broker.
 #[derive(Debug)]
-pub(in crate::sim) enum ToBroker {
+pub(in crate::sim) enum MessageToBroker {
     /// A client connects.
     Hello,
-    /// A frame.
+    /// An encoded request frame.
     Frame(Bytes),
     /// Bytes that no client library would send.
     Garbage(Bytes),
     /// The reader ends its subscription.
     Unsubscribe(RequestId),
-    /// The client is gone.
+    /// The client has closed or lost the connection.
     Closed,
 }
 
 /// A message to a client.
 #[derive(Debug)]
-pub(in crate::sim) enum ToClient {
+pub(in crate::sim) enum MessageToClient {
     /// The broker has accepted the connection.
     Hello(Box<ServerHello>),
-    /// A frame.
+    /// An encoded response frame.
     Frame(Bytes),
-    /// The broker is gone, or never answered.
+    /// The broker has closed or lost the connection, or never accepted it.
     Closed,
 }
 
 /// The client side of a connection.
 #[derive(Debug)]
-pub(in crate::sim) enum End {
-    /// A client of this world, with the number of its predecessors.
+pub(in crate::sim) enum ClientEnd {
+    /// A simulated client, with its generation.
     Client { number: usize, generation: u64 },
-    /// A program outside of this world.
+    /// A program outside the simulator.
     #[cfg(feature = "virtual")]
-    Program(Box<dyn Port>),
+    Program(Box<dyn ResponseSink>),
 }
 
 #[derive(Debug)]
 struct Connection {
-    end: End,
+    end: ClientEnd,
     broker: u64,
-    /// When the last message in each direction arrives. The next message must not overtake it.
-    last_to_broker: Time,
-    last_to_client: Time,
-    /// The client has forgotten the connection.
-    forgotten: bool,
-    /// The broker has closed the connection.
-    hung_up: bool,
-    /// A message to the broker, or to the client, was lost. No later message in that direction may arrive.
+    /// The arrival time of the last message to the broker. The next message must not overtake it.
+    last_to_broker: MonotonicTime,
+    last_to_client: MonotonicTime,
+    /// Whether the client has dropped the connection.
+    closed_by_client: bool,
+    /// Whether the broker has closed the connection.
+    closed_by_broker: bool,
+    /// Whether a message to the broker was lost. If so, all later messages to it are dropped too.
     lost_to_broker: bool,
     lost_to_client: bool,
-    /// The subscriptions on the connection. Readers of the log also store what has arrived; readers of keys
-    /// have `None`.
-    readers: BTreeMap<RequestId, Option<Reader>>,
+    /// The subscriptions on the connection. A log subscription has a checker for its deliveries; a watch has `None`.
+    subscriptions: BTreeMap<RequestId, Option<DeliveryChecker>>,
 }
 
 impl Connection {
-    /// The two ends of the connection, if both are in this world.
-    fn link(&self) -> Option<(Node, Node)> {
+    /// Returns the two ends of the connection, if both are simulated nodes.
+    fn link(&self) -> Option<(Endpoint, Endpoint)> {
         match self.end {
-            End::Client { number, .. } => Some((Node::Client(number), Node::Broker(self.broker))),
+            ClientEnd::Client { number, .. } => {
+                Some((Endpoint::Client(number), Endpoint::Broker(self.broker)))
+            }
             #[cfg(feature = "virtual")]
-            End::Program(_) => None,
+            ClientEnd::Program(_) => None,
         }
     }
 
-    fn hang_up(&mut self) {
-        self.hung_up = true;
-        self.readers.clear();
+    fn close_by_broker(&mut self) {
+        self.closed_by_broker = true;
+        self.subscriptions.clear();
     }
 }
 
-/// All connections of the world.
+/// All client connections of the simulation.
 #[derive(Debug, Default)]
 pub(in crate::sim) struct Connections {
     open: BTreeMap<u64, Connection>,
-    next: u64,
-    /// The messages of muted brokers.
+    last_id: u64,
+    /// The messages that are held back for each muted broker.
     #[cfg(feature = "virtual")]
-    stuck: BTreeMap<u64, program::Stuck>,
+    held_messages: BTreeMap<u64, external_clients::HeldMessages>,
 }
 
 impl Connections {
-    /// The broker at the other end of a connection.
+    /// Returns the broker at the other end of a connection, or `None` if the broker has closed the connection.
     pub(in crate::sim) fn broker_of(&self, connection: u64) -> Option<u64> {
-        self.open.get(&connection).filter(|open| !open.hung_up).map(|open| open.broker)
+        self.open.get(&connection).filter(|open| !open.closed_by_broker).map(|open| open.broker)
     }
 
     fn of_broker(&self, broker: u64) -> Vec<u64> {
@@ -134,97 +137,101 @@ impl Connections {
     }
 
     fn of_client(&self, client: usize) -> Vec<u64> {
-        let is_theirs = |end: &End| matches!(end, End::Client { number, .. } if *number == client);
-        self.open.iter().filter(|(_, c)| is_theirs(&c.end) && !c.forgotten).map(|(id, _)| *id).collect()
+        let is_theirs =
+            |end: &ClientEnd| matches!(end, ClientEnd::Client { number, .. } if *number == client);
+        self.open
+            .iter()
+            .filter(|(_, c)| is_theirs(&c.end) && !c.closed_by_client)
+            .map(|(id, _)| *id)
+            .collect()
     }
 }
 
-/// Whether deliveries follow this answer.
-fn begins_reading(response: &Response) -> bool {
-    matches!(response, Response::Subscribed(_) | Response::Watching(_))
+/// Returns whether this response starts a subscription.
+fn starts_subscription(response: &Response) -> bool {
+    matches!(response, Response::Subscribe(_) | Response::Watch(_))
 }
 
-impl World {
+impl SimWorld {
     /// Opens a connection to a broker.
-    pub(in crate::sim) fn connect(&mut self, end: End, broker: u64) -> u64 {
-        self.connections.next += 1;
-        let id = self.connections.next;
+    pub(in crate::sim) fn connect(&mut self, end: ClientEnd, broker: u64) -> u64 {
+        self.connections.last_id += 1;
+        let id = self.connections.last_id;
         let connection = Connection {
             end,
             broker,
             last_to_broker: self.now,
             last_to_client: self.now,
-            forgotten: false,
-            hung_up: false,
+            closed_by_client: false,
+            closed_by_broker: false,
             lost_to_broker: false,
             lost_to_client: false,
-            readers: BTreeMap::new(),
+            subscriptions: BTreeMap::new(),
         };
         self.connections.open.insert(id, connection);
-        self.send_to_broker(id, ToBroker::Hello);
+        self.send_to_broker(id, MessageToBroker::Hello);
         id
     }
 
-    /// Sends a message to the broker of a connection. It arrives later than all earlier messages, because
-    /// events of the same time happen in random order, but a stream must keep its order.
-    pub(in crate::sim) fn send_to_broker(&mut self, connection: u64, what: ToBroker) {
+    /// Sends a message to the broker of a connection. It arrives strictly after all earlier messages, because
+    /// simultaneous events run in random order, but a stream must stay ordered.
+    pub(in crate::sim) fn send_to_broker(&mut self, connection: u64, message: MessageToBroker) {
         let delay = self.network.delay(&mut self.random);
         let Some(open) = self.connections.open.get_mut(&connection) else { return };
         if let Some((client, broker)) = open.link()
             && (open.lost_to_broker || self.network.is_cut(client, broker))
         {
-            let is_news = !mem::replace(&mut open.lost_to_broker, true);
-            if matches!(what, ToBroker::Closed) {
-                // The broker notices the silence by itself.
-                let notice = within(&mut self.random, SILENCE_US);
-                return self.after(notice, Event::ToBroker { connection, what });
+            let is_first_loss = !mem::replace(&mut open.lost_to_broker, true);
+            if matches!(message, MessageToBroker::Closed) {
+                // The broker detects the dead connection by its own timeout.
+                let notice = within(&mut self.random, IDLE_TIMEOUT_US);
+                return self.schedule_after(notice, SimEvent::ToBroker { connection, message });
             }
-            return self.starve(connection, is_news);
+            return self.drop_message(connection, is_first_loss);
         }
         open.last_to_broker = (open.last_to_broker + 1).max(self.now + delay);
         let at = open.last_to_broker;
-        self.at(at, Event::ToBroker { connection, what });
+        self.schedule_at(at, SimEvent::ToBroker { connection, message });
     }
 
-    fn send_to_client(&mut self, connection: u64, what: ToClient) {
+    fn send_to_client(&mut self, connection: u64, message: MessageToClient) {
         let delay = self.network.delay(&mut self.random);
         let Some(open) = self.connections.open.get_mut(&connection) else { return };
         if let Some((client, broker)) = open.link()
             && (open.lost_to_client || self.network.is_cut(broker, client))
         {
-            let is_news = !mem::replace(&mut open.lost_to_client, true);
-            return self.starve(connection, is_news);
+            let is_first_loss = !mem::replace(&mut open.lost_to_client, true);
+            return self.drop_message(connection, is_first_loss);
         }
         open.last_to_client = (open.last_to_client + 1).max(self.now + delay);
         let at = open.last_to_client;
-        self.at(at, Event::ToClient { connection, what });
+        self.schedule_at(at, SimEvent::ToClient { connection, message });
     }
 
-    /// Notes that a message was lost on a cut connection. The connection is given up after a while of
-    /// silence.
-    fn starve(&mut self, connection: u64, is_news: bool) {
-        if is_news {
-            self.reached.note("lost between client and broker");
-            self.fall_silent(connection);
+    /// Records that a message was lost on a partitioned connection. The connection times out after a while.
+    fn drop_message(&mut self, connection: u64, is_first_loss: bool) {
+        if is_first_loss {
+            self.coverage.record("client message lost");
+            self.schedule_idle_timeout(connection);
         }
     }
 
-    /// Lets the client forget a connection. The broker learns of it when the message arrives.
-    pub(in crate::sim) fn forget_connection(&mut self, connection: u64) {
+    /// Closes a connection on the client side. The broker learns of it when the message arrives.
+    pub(in crate::sim) fn close_connection(&mut self, connection: u64) {
         if let Some(open) = self.connections.open.get_mut(&connection) {
-            open.forgotten = true;
+            open.closed_by_client = true;
         }
-        self.send_to_broker(connection, ToBroker::Closed);
+        self.send_to_broker(connection, MessageToBroker::Closed);
     }
 
-    /// Removes all connections of a client that can no longer close them itself.
-    pub(in crate::sim) fn forget_connections(&mut self, client: usize) {
+    /// Closes all connections of a client that can no longer close them itself.
+    pub(in crate::sim) fn close_client_connections(&mut self, client: usize) {
         for connection in self.connections.of_client(client) {
-            self.forget_connection(connection);
+            self.close_connection(connection);
         }
     }
 
-    /// Whether a client has a connection that it knows of.
+    /// Returns whether a client has an open connection.
     pub(in crate::sim) fn is_connected(&self, client: usize) -> bool {
         !self.connections.of_client(client).is_empty()
     }
@@ -232,68 +239,76 @@ impl World {
     /// Breaks all connections of a client, which notices it at once.
     pub(in crate::sim) fn reset_client(&mut self, client: usize) {
         for connection in self.connections.of_client(client) {
-            self.forget_connection(connection);
+            self.close_connection(connection);
             let Some(open) = self.connections.open.get(&connection) else { continue };
             match open.end {
-                End::Client { generation, .. } => self.client_lost(client, generation, open.broker),
+                ClientEnd::Client { generation, .. } => {
+                    self.client_disconnected(client, generation, open.broker);
+                }
                 #[cfg(feature = "virtual")]
-                End::Program(_) => {}
+                ClientEnd::Program(_) => {}
             }
         }
-        self.at(self.now, Event::Wake { client });
+        self.schedule_at(self.now, SimEvent::Wake { client });
     }
 
     /// Breaks the connections of all clients several times, so that all clients reconnect at the same time.
-    pub(in crate::sim) fn storm(&mut self, times: u64) {
+    pub(in crate::sim) fn inject_retry_storm(&mut self, times: u64) {
         for client in 0..self.clients.len() {
             self.reset_client(client);
         }
         if times > 1 {
-            let next = within(&mut self.random, STORM_US);
-            self.after(next, Event::Fault(Fault::Storm { times: times - 1 }));
+            let next = within(&mut self.random, RETRY_STORM_INTERVAL_US);
+            self.schedule_after(next, SimEvent::Fault(Fault::RetryStorm { times: times - 1 }));
         }
     }
 
-    /// Breaks all connections of a dead broker. Its clients notice it after a while.
+    /// Breaks all connections of a crashed broker. Its clients notice after a while.
     pub(in crate::sim) fn break_connections_of_broker(&mut self, broker: u64) {
         #[cfg(feature = "virtual")]
-        self.forget_stuck(broker);
+        self.drop_held_messages(broker);
         for connection in self.connections.of_broker(broker) {
             let Some(open) = self.connections.open.get_mut(&connection) else { continue };
-            if open.forgotten {
+            if open.closed_by_client {
                 self.connections.open.remove(&connection);
                 continue;
             }
-            open.hang_up();
-            self.fall_silent(connection);
+            open.close_by_broker();
+            self.schedule_idle_timeout(connection);
         }
     }
 
-    fn fall_silent(&mut self, connection: u64) {
-        let notice = self.now + within(&mut self.random, SILENCE_US);
-        self.at(notice, Event::ToClient { connection, what: ToClient::Closed });
+    fn schedule_idle_timeout(&mut self, connection: u64) {
+        let notice = self.now + within(&mut self.random, IDLE_TIMEOUT_US);
+        self.schedule_at(notice, SimEvent::ToClient { connection, message: MessageToClient::Closed });
     }
 
-    pub(in crate::sim) fn arrive_at_broker(&mut self, connection: u64, what: ToBroker) -> Result<(), Violation> {
+    pub(in crate::sim) fn arrive_at_broker(
+        &mut self,
+        connection: u64,
+        message: MessageToBroker,
+    ) -> Result<(), InvariantViolation> {
         let Some(open) = self.connections.open.get(&connection) else { return Ok(()) };
-        let (broker, hung_up) = (open.broker, open.hung_up);
-        match what {
-            ToBroker::Closed => {
+        let (broker, hung_up) = (open.broker, open.closed_by_broker);
+        match message {
+            MessageToBroker::Closed => {
                 self.connections.open.remove(&connection);
-                self.stop_reading(broker, connection);
+                self.handle_client_left(broker, connection);
             }
-            // A running broker that does not know a connection says so at once.
-            _ if hung_up && self.is_awake(broker) => self.send_to_client(connection, ToClient::Closed),
+            // A running broker immediately resets a connection that it does not know.
+            _ if hung_up && self.is_awake(broker) => self.send_to_client(connection, MessageToClient::Closed),
             _ if hung_up => {}
-            _ if self.core(broker).is_none() => self.fall_silent(connection),
-            ToBroker::Hello => {
+            _ if self.core(broker).is_none() => self.schedule_idle_timeout(connection),
+            MessageToBroker::Hello => {
                 let hello = self.core(broker).map(|core| Box::new(core.hello()));
-                hello.into_iter().for_each(|hello| self.send_to_client(connection, ToClient::Hello(hello)));
+                hello
+                    .into_iter()
+                    .for_each(|hello| self.send_to_client(connection, MessageToClient::Hello(hello)));
             }
-            ToBroker::Frame(bytes) => self.take_request(connection, broker, decode(bytes)?)?,
-            ToBroker::Garbage(bytes) => self.take_garbage(connection, broker, bytes)?,
-            ToBroker::Unsubscribe(id) => {
-                self.connections.open.get_mut(&connection).map(|open| open.readers.remove(&id));
+            MessageToBroker::Frame(bytes) => self.receive_request(connection, broker, decode(bytes)?)?,
+            MessageToBroker::Garbage(bytes) => self.receive_garbage(connection, broker, bytes)?,
+            MessageToBroker::Unsubscribe(id) => {
+                self.connections.open.get_mut(&connection).map(|open| open.subscriptions.remove(&id));
                 if let Some(core) = self.core(broker) {
                     core.handle_unsubscribed(StreamId(connection), id);
                 }
@@ -302,94 +317,119 @@ impl World {
         Ok(())
     }
 
-    fn take_request(&mut self, connection: u64, broker: u64, frame: RawFrame) -> Result<(), Violation> {
-        let (id, context, request) = frame.request().map_err(|(_, refusal)| unreadable(&refusal))?;
+    fn receive_request(
+        &mut self,
+        connection: u64,
+        broker: u64,
+        frame: RawFrame,
+    ) -> Result<(), InvariantViolation> {
+        let (id, context, request) = frame.request().map_err(|(_, rejection)| unreadable(&rejection))?;
         let reader = match &request {
-            Request::Subscribe(Subscribe { from, filter }) => {
-                Some(filter.takes_all().then(|| Reader::new(*from)))
+            Request::Subscribe(SubscribeRequest { from, filter }) => {
+                Some(filter.matches_all().then(|| DeliveryChecker::new(*from)))
             }
             Request::Watch(_) => Some(None),
             _ => None,
         };
         if let (Some(reader), Some(open)) = (reader, self.connections.open.get_mut(&connection)) {
-            open.readers.insert(id, reader);
+            open.subscriptions.insert(id, reader);
         }
-        let now = self.time_at(broker);
-        let caller = Caller { stream: StreamId(connection), id, ..Caller::default() };
-        self.note_request(broker, caller, &context, &request);
-        self.meter = work::Meter::start();
+        let now = self.local_time(broker);
+        let caller = RequestOrigin { stream: StreamId(connection), id, ..RequestOrigin::default() };
+        self.track_request(broker, caller, &context, &request);
+        self.meter = cpu_cost::CostMeter::start();
         if let Some(core) = self.core(broker) {
-            // Some questions are answered at once.
+            // The broker responds to some reads within this call.
             core.handle_request(now, caller, &context, request);
-            self.be_busy(broker);
+            self.charge_cpu_time(broker);
         }
-        self.request_pass(broker);
+        self.schedule_iteration(broker);
         Ok(())
     }
 
-    /// Lets the judges check the answer to this request, if a client of this world sent it.
-    fn note_request(&mut self, broker: u64, caller: Caller, context: &Context, request: &Request) {
-        let committed =
-            self.machines.iter().filter_map(|machine| machine.core.as_ref()).map(Core::commit).max();
+    /// Records a request so that the checkers can verify its response, if a simulated client sent it.
+    fn track_request(
+        &mut self,
+        broker: u64,
+        caller: RequestOrigin,
+        context: &RequestMetadata,
+        request: &Request,
+    ) {
+        let committed = self
+            .machines
+            .iter()
+            .filter_map(|machine| machine.core.as_ref())
+            .map(BrokerCore::commit_index)
+            .max();
         let applied = self.core(broker).map(|core| core.applied_index());
-        if let (Some(End::Client { .. }), Some(applied), Some(committed)) =
+        if let (Some(ClientEnd::Client { .. }), Some(applied), Some(committed)) =
             (self.end_of(caller.stream.0), applied, committed)
         {
-            self.lifetimes.ask(caller, request, self.now);
-            self.answers.ask(caller, context, request, Since { applied, committed });
+            self.session_expiry.on_request(caller, request, self.now);
+            self.response_checker.record_request(
+                caller,
+                context,
+                request,
+                ArrivalIndexes { applied, committed },
+            );
         }
     }
 
-    /// Handles garbage from a client. The broker answers bytes that have the form of a request, and closes
-    /// the connection on anything else.
-    fn take_garbage(&mut self, connection: u64, broker: u64, bytes: Bytes) -> Result<(), Violation> {
-        let mut decoder = Decoder::new();
+    /// Handles garbage from a client. The broker responds to bytes that parse as a request, and closes the connection
+    /// on anything else.
+    fn receive_garbage(
+        &mut self,
+        connection: u64,
+        broker: u64,
+        bytes: Bytes,
+    ) -> Result<(), InvariantViolation> {
+        let mut decoder = FrameDecoder::new();
         decoder.push(bytes);
         if let Ok(Some(frame)) = decoder.next()
             && frame.clone().request().is_ok()
         {
-            self.reached.note("garbage in the form of a request");
-            return self.take_request(connection, broker, frame);
+            self.coverage.record("garbage decoded as a request");
+            return self.receive_request(connection, broker, frame);
         }
-        self.reached.note("broker hung up on garbage");
+        self.coverage.record("broker closed the connection on garbage");
         if let Some(open) = self.connections.open.get_mut(&connection) {
-            open.hang_up();
+            open.close_by_broker();
         }
-        self.stop_reading(broker, connection);
-        self.fall_silent(connection);
+        self.handle_client_left(broker, connection);
+        self.schedule_idle_timeout(connection);
         Ok(())
     }
 
-    fn stop_reading(&mut self, broker: u64, connection: u64) {
+    fn handle_client_left(&mut self, broker: u64, connection: u64) {
         if let Some(core) = self.core(broker) {
-            core.handle_left(StreamId(connection));
+            core.handle_stream_closed(StreamId(connection));
         }
     }
 
-    /// Sends bytes that the client library would never send.
-    pub(in crate::sim) fn garble(&mut self, client: usize) {
+    /// Makes a client send invalid bytes to a broker.
+    pub(in crate::sim) fn send_garbage(&mut self, client: usize) {
         let Some(&connection) = self.connections.of_client(client).first() else { return };
         let bytes = garbage(&mut self.random);
-        self.send_to_broker(connection, ToBroker::Garbage(bytes));
+        self.send_to_broker(connection, MessageToBroker::Garbage(bytes));
     }
 
-    /// Sends a broker's answer to the client that sent the request.
-    pub(in crate::sim) fn send_reply(&mut self, broker: u64, reply: &Reply) {
-        let now = self.time_at(broker);
+    /// Sends a broker's response to the client that sent the request.
+    pub(in crate::sim) fn send_reply(&mut self, broker: u64, reply: &OutgoingResponse) {
+        let now = self.local_time(broker);
         if let Some((commit, log_time_ms)) =
-            self.core(broker).map(|core| (core.commit(), core.log_time_ms(now)))
+            self.core(broker).map(|core| (core.commit_index(), core.log_time_ms(now)))
         {
-            self.answers.give(reply, commit, log_time_ms);
-            self.lifetimes.give(reply);
+            self.response_checker.record_response(reply, commit, log_time_ms);
+            self.session_expiry.on_response(reply);
         }
         let (connection, id) = (reply.caller.stream.0, reply.caller.id);
-        let mine = |open: &&mut Connection| open.broker == broker && !open.hung_up;
+        let mine = |open: &&mut Connection| open.broker == broker && !open.closed_by_broker;
         let Some(open) = self.connections.open.get_mut(&connection).filter(mine) else {
-            return self.stop_reading(broker, connection);
+            return self.handle_client_left(broker, connection);
         };
-        let has_unsubscribed = begins_reading(&reply.response) && !open.readers.contains_key(&id);
-        if matches!(reply.response, Response::Refused(_)) {
-            open.readers.remove(&id);
+        let has_unsubscribed = starts_subscription(&reply.response) && !open.subscriptions.contains_key(&id);
+        if matches!(reply.response, Response::Rejected(_)) {
+            open.subscriptions.remove(&id);
         }
         if let Some(core) = self.core(broker).filter(|_| has_unsubscribed) {
             core.handle_unsubscribed(StreamId(connection), id);
@@ -397,20 +437,20 @@ impl World {
         self.send_response(connection, id, &reply.response);
     }
 
-    /// Tells all clients of a broker some news.
-    pub(in crate::sim) fn announce(&mut self, broker: u64, news: &Response) {
+    /// Sends an unsolicited event to all clients of a broker.
+    pub(in crate::sim) fn broadcast(&mut self, broker: u64, event: &Response) {
         for connection in self.connections.of_broker(broker) {
             if self.connections.broker_of(connection).is_some() {
-                self.send_response(connection, RequestId::NONE, news);
+                self.send_response(connection, RequestId::NONE, event);
             }
         }
     }
 
     fn send_response(&mut self, connection: u64, id: RequestId, response: &Response) {
-        let frame = frame::encode_response(id, response).expect("a broker's answers keep the limits");
+        let frame = frame::encode_response(id, response).expect("a broker's responses are within the limits");
         let bytes = flatten(frame);
-        spend_for(&bytes);
-        self.send_to_client(connection, ToClient::Frame(bytes));
+        charge_send(&bytes);
+        self.send_to_client(connection, MessageToClient::Frame(bytes));
     }
 
     /// Sends the next deliveries to the readers.
@@ -420,56 +460,60 @@ impl World {
         }
     }
 
-    /// Notes that a reader has room for another delivery.
-    fn taken(&mut self, connection: u64, id: RequestId) {
+    /// Notifies the broker that a reader can accept another delivery.
+    fn acknowledge_delivery(&mut self, connection: u64, id: RequestId) {
         let Some(broker) = self.connections.broker_of(connection) else { return };
         if let Some(core) = self.core(broker) {
-            core.handle_taken(StreamId(connection), id);
-            self.request_pass(broker);
+            core.handle_delivery_consumed(StreamId(connection), id);
+            self.schedule_iteration(broker);
         }
     }
 
-    pub(in crate::sim) fn arrive_at_client(&mut self, connection: u64, what: ToClient) -> Result<(), Violation> {
+    pub(in crate::sim) fn arrive_at_client(
+        &mut self,
+        connection: u64,
+        message: MessageToClient,
+    ) -> Result<(), InvariantViolation> {
         let Some(open) = self.connections.open.get_mut(&connection) else { return Ok(()) };
-        if open.forgotten {
+        if open.closed_by_client {
             return Ok(());
         }
         let broker = open.broker;
         let (client, generation) = match open.end {
-            End::Client { number, generation } => (number, generation),
+            ClientEnd::Client { number, generation } => (number, generation),
             #[cfg(feature = "virtual")]
-            End::Program(_) => return self.arrive_at_program(connection, what),
+            ClientEnd::Program(_) => return self.deliver_to_external(connection, message),
         };
-        match what {
-            ToClient::Hello(hello) => self.client_connected(client, generation, &hello),
-            ToClient::Frame(bytes) => {
+        match message {
+            MessageToClient::Hello(hello) => self.client_connected(client, generation, &hello),
+            MessageToClient::Frame(bytes) => {
                 let (id, response) = decode(bytes)?.response().map_err(|error| unreadable(&error))?;
                 if let (Response::Delivery(delivery), Some(Some(reader))) =
-                    (&response, open.readers.get_mut(&id))
+                    (&response, open.subscriptions.get_mut(&id))
                 {
-                    reader.take(delivery)?;
+                    reader.check(delivery)?;
                 }
-                let is_piece = matches!(response, Response::Delivery(_) | Response::Changes(_));
-                if is_piece || begins_reading(&response) {
-                    self.taken(connection, id);
+                let is_chunk = matches!(response, Response::Delivery(_) | Response::Changes(_));
+                if is_chunk || starts_subscription(&response) {
+                    self.acknowledge_delivery(connection, id);
                 }
-                self.client_answered(client, generation, broker, id, response);
+                self.client_received_response(client, generation, broker, id, response);
             }
-            ToClient::Closed => {
+            MessageToClient::Closed => {
                 self.connections.open.remove(&connection);
-                self.client_lost(client, generation, broker);
+                self.client_disconnected(client, generation, broker);
             }
         }
         self.wake(client)
     }
 
-    /// The client side of a connection; `None` if the connection is over.
-    pub(in crate::sim) fn end_of(&self, connection: u64) -> Option<&End> {
+    /// Returns the client side of a connection, or `None` if the connection has ended.
+    pub(in crate::sim) fn end_of(&self, connection: u64) -> Option<&ClientEnd> {
         self.connections.open.get(&connection).map(|open| &open.end)
     }
 }
 
-/// Either a valid request with a batch whose checksum is wrong, or random bytes.
+/// Returns either random bytes, or a well-formed request with one bit flipped in its batch.
 fn garbage(random: &mut ChaCha8Rng) -> Bytes {
     let noise: Vec<u8> = (0..within(random, (1, 300))).map(|_| random.next_u64().to_le_bytes()[0]).collect();
     if chance(random, 500) {
@@ -482,8 +526,8 @@ fn garbage(random: &mut ChaCha8Rng) -> Bytes {
     let mut batch = sealed.to_vec();
     let at = usize::try_from(random.next_u64() % batch.len() as u64).expect("an index fits a usize");
     batch[at] ^= 1 << (random.next_u64() % 8);
-    let append = Append { acks: Acks::Quorum, settled: Sequence(0), batch: batch.into() };
-    let context = Context { deadline_ms: 1000, ..Context::default() };
+    let append = AppendRequest { acks: Acks::Quorum, first_unacked: Sequence(0), batch: batch.into() };
+    let context = RequestMetadata { timeout_ms: 1000, ..RequestMetadata::default() };
     encode(RequestId(u64::MAX), &context, &Request::Append(append))
 }
 
@@ -491,18 +535,25 @@ fn flatten(frame: Frame) -> Bytes {
     frame.into_chunks().collect::<Vec<_>>().concat().into()
 }
 
-/// The frame of a request, as bytes.
-pub(in crate::sim) fn encode(id: RequestId, context: &sequor_protocol::Context, request: &Request) -> Bytes {
-    flatten(frame::encode_request(id, context, request).expect("the library's requests keep the limits"))
+/// Encodes a request as the bytes of its frame.
+pub(in crate::sim) fn encode(
+    id: RequestId,
+    context: &sequor_protocol::RequestMetadata,
+    request: &Request,
+) -> Bytes {
+    flatten(
+        frame::encode_request(id, context, request).expect("the library's requests are within the limits"),
+    )
 }
 
-fn decode(bytes: Bytes) -> Result<RawFrame, Violation> {
-    let mut decoder = Decoder::new();
+fn decode(bytes: Bytes) -> Result<RawFrame, InvariantViolation> {
+    let mut decoder = FrameDecoder::new();
     decoder.push(bytes);
-    let frame = decoder.next().map_err(|error| Violation(format!("a frame cannot be read: {error}")))?;
-    frame.ok_or_else(|| Violation("a frame is not whole".into()))
+    let frame =
+        decoder.next().map_err(|error| InvariantViolation(format!("cannot decode a frame: {error}")))?;
+    frame.ok_or_else(|| InvariantViolation("a frame is incomplete".into()))
 }
 
-fn unreadable(why: &dyn std::fmt::Display) -> Violation {
-    Violation(format!("a frame does not hold what it should: {why}"))
+fn unreadable(reason: &dyn std::fmt::Display) -> InvariantViolation {
+    InvariantViolation(format!("a frame has invalid contents: {reason}"))
 }

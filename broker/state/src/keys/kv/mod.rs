@@ -1,87 +1,88 @@
-//! The key-value view: the current version of each key, and its older versions for a while.
+//! The key-value view: a multi-version store with the current version of each key, and its older versions for a limited
+//! time.
 //!
 //! ```text
-//!   live     key      -> the current version, which says where the one before it is
-//!   past     number   -> an older version, and the revision that ended it
-//!   erased   key      -> the last version of a deleted key, on its way to `past`
+//!   live             key -> the current version, with a link to its predecessor
+//!   history          id  -> an older version, and the revision that ended it
+//!   bulk_deletions   key -> the last version of a deleted key, not yet moved to `history`
 //! ```
 //!
-//! A client can put a key with a session. The entry that ends the session then deletes the key.
+//! A client can attach a key to a lease. The entry that ends the lease's session then deletes the key.
 //!
-//! Values stay in the log (`version.rs`). Everything else lies in packed blocks (`packed.rs`). A clone of the view is
-//! O(1), and its holder reads from it as from a snapshot.
+//! Values stay in the log (`version_encoding.rs`). Everything else is stored in packed blocks
+//! (`compact_ordered_map.rs`). A clone of the view is O(1), and serves as a consistent read snapshot.
 //!
-//! Clients can read old versions for one hour of log time. A client can change that time, and can compact the view up
-//! to a revision. Nobody can read a compacted version. Its memory is freed a little later: each entry of the log
-//! frees a small slice, and each new version two old ones. So all brokers hold the same versions after the same entry,
-//! no request waits for the cleaning, and it keeps up with any load.
+//! By default, clients can read old versions for one hour of log time. A client can change that retention, and can
+//! compact the view up to a revision. A compacted version is unreadable at once, but its memory is freed incrementally:
+//! each log entry frees a small batch, and each new version frees two old ones. All brokers therefore hold the same
+//! versions after the same entry, no request waits for the cleanup, and the cleanup keeps up with any load.
 
-mod block;
-mod erased;
-mod list;
-pub(crate) mod merged;
-mod packed;
-mod past;
-mod sizes;
+mod append_only_list;
+mod bulk_deletion;
+mod compact_ordered_map;
+pub(crate) mod merge_iter;
+mod prefix_compressed_block;
+mod quota_usage;
 #[cfg(test)]
 mod tests;
-pub mod version;
+pub mod version_encoding;
+mod version_history;
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 use imbl::{OrdMap, Vector};
-use sequor_protocol::limits::BULK_DELETION_KEYS;
-use sequor_protocol::{Keys, ProducerId, RULES, Refusal, Revision};
+use sequor_protocol::{ACL_PREFIX, KeyRange, ProducerId, Rejection, Revision, limits::BULK_DELETION_KEYS};
 use sequor_wal::Index;
 use serde::{Deserialize, Serialize};
 
-use self::erased::Erased;
-use self::list::List;
-use self::merged::{Merged, Source};
-use self::packed::Packed;
-use self::past::Past;
-use self::sizes::Sizes;
-use self::version::{Place, Trail, Value, Version};
+use self::{
+    append_only_list::PackedList,
+    bulk_deletion::BulkDeletion,
+    compact_ordered_map::PackedMap,
+    merge_iter::{KeyIter, MergeIter},
+    quota_usage::QuotaUsage,
+    version_encoding::{KeyVersion, StoredValueRef, ValueLocation, VersionChain},
+    version_history::VersionHistory,
+};
 use super::key_ranges::KeyRanges;
-use crate::cluster::rules::Access;
-use crate::tally::Tally;
+use crate::{cluster::acl::AclTable, state_hash::StateHash};
 
-/// How long clients can read an old version, unless a client sets another time. Milliseconds of log time.
+/// Default retention of old versions, in milliseconds of log time.
 const HISTORY_MS: u64 = 3_600_000;
-/// The view knows the age of old versions to this fraction of the time for which it keeps them.
-const HISTORY_SHARE: u64 = 60;
-/// Old versions that each entry of the log forgets, if they are compacted. Count.
-const SLICE: usize = 128;
+/// The age of old versions is tracked with a resolution of the retention divided by this number.
+const AGE_BUCKETS: u64 = 60;
+/// Number of compacted versions that each log entry frees.
+const COMPACTION_BATCH: usize = 128;
 
 /// A write to keys by a transaction.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Written {
-    /// A key gets a new value.
+pub enum KeyWrite {
+    /// Sets the value of a key.
     Put {
         /// The key.
         key: Bytes,
-        /// Length of the value. Bytes.
+        /// Length of the value in bytes.
         bytes: u32,
         /// The revision that created the key.
         created: Revision,
-        /// Number of writes to the key since then, including the first one.
+        /// Number of writes to the key since its creation, including this one.
         version: u64,
-        /// The session whose end deletes the key.
+        /// The lease whose expiry deletes the key.
         lease: Option<ProducerId>,
     },
-    /// Keys are deleted.
+    /// Deletes a key or a range of keys.
     Delete {
         /// The keys to delete.
-        keys: Keys,
-        /// How many of these keys existed.
+        keys: KeyRange,
+        /// Number of these keys that existed.
         count: u64,
     },
 }
 
-impl Written {
-    /// How many keys it changes one by one. A deletion of very many keys is one write.
-    pub(crate) fn writes(&self) -> usize {
+impl KeyWrite {
+    /// Returns the number of keys that are changed individually. A bulk deletion counts as one.
+    pub(crate) fn change_count(&self) -> usize {
         match self {
             Self::Put { .. } => 1,
             Self::Delete { count, .. } => {
@@ -90,520 +91,550 @@ impl Written {
         }
     }
 
-    fn changes_rules(&self) -> bool {
+    fn changes_acl(&self) -> bool {
         match self {
-            Self::Put { key, .. } | Self::Delete { keys: Keys::One(key), .. } => key.starts_with(RULES),
-            Self::Delete { keys, .. } => Keys::prefix(RULES).common(keys).is_some(),
+            Self::Put { key, .. } | Self::Delete { keys: KeyRange::One(key), .. } => {
+                key.starts_with(ACL_PREFIX)
+            }
+            Self::Delete { keys, .. } => KeyRange::prefix(ACL_PREFIX).intersection(keys).is_some(),
         }
     }
 }
 
-/// See the file's header. A clone is O(1).
+/// The multi-version key-value store that results from applying the log. A clone is O(1).
 ///
 /// Invariants:
-/// 1. `revision` starts at 1. It rises by 1 with each transaction, and each end of a session, that writes keys.
-/// 2. `live` holds each key as it was last written, unless it was deleted since.
-/// 3. `past` and `erased` hold each version that ended at or after `oldest`.
-/// 4. A key is in `live`, or in one of `erased`, or among the deleted ones in `past`, and never in two of these.
-/// 5. `tally` is the sum of the items in `live` and `erased`.
+/// 1. `revision` starts at 1, and increases by 1 with each transaction or session end that writes keys.
+/// 2. `live` holds the last version of each key that has not been deleted since.
+/// 3. `history` and `bulk_deletions` hold each version that was replaced or deleted at or after `oldest`.
+/// 4. A key is in at most one of `live`, an element of `bulk_deletions`, and the deleted keys of `history`.
+/// 5. `state_hash` is the sum of the hashes of the items in `live` and `bulk_deletions`.
 #[derive(Clone, Debug)]
-pub struct Kv {
-    live: Packed,
-    past: Past,
-    /// Keys that are deleted, and wait to be moved to `past`. The oldest deletion comes first.
-    erased: Vector<Erased>,
-    /// Session and key, for each key that was put with a session. Keys in `erased` may still be here.
-    attached: Packed,
-    /// For each of these sessions, how much its end would write for these keys. Bytes.
-    loads: OrdMap<ProducerId, usize>,
+pub struct KvView {
+    live: PackedMap,
+    history: VersionHistory,
+    /// Bulk deletions whose keys have not yet moved to `history`, oldest first.
+    bulk_deletions: Vector<BulkDeletion>,
+    /// An index of (lease, key) for each key with a lease. It may still include keys in `bulk_deletions`.
+    lease_index: PackedMap,
+    /// For each lease, the number of bytes that deleting its keys would write to the log.
+    lease_bytes: OrdMap<ProducerId, usize>,
     revision: Revision,
     /// The oldest revision that clients can read.
     oldest: Revision,
-    /// How long clients can read an old version. Milliseconds of log time.
+    /// Retention of old versions, in milliseconds of log time.
     history_ms: u64,
-    /// For some past log times, the newest revision at that time.
-    ages: OrdMap<u64, Revision>,
-    /// What the rules among the keys allow.
-    access: Arc<Access>,
-    /// What the keys take that clients with a limit may write.
-    sizes: Sizes,
-    tally: Tally,
+    /// Samples of the newest revision at past log times, for time-based compaction.
+    revision_samples: OrdMap<u64, Revision>,
+    /// The ACL table, derived from the rule keys.
+    acl: Arc<AclTable>,
+    /// The size of the keys that principals with a key size quota may write.
+    quota_usage: QuotaUsage,
+    state_hash: StateHash,
 }
 
-/// The intervals that a transaction deletes.
+/// The key ranges that a transaction deletes.
 #[derive(Debug, Default)]
-pub(crate) struct DeletedIntervals<'a> {
-    /// The union of the intervals with few keys. So a key in several of them is copied only once.
+pub(crate) struct DeletedRanges<'a> {
+    /// The union of the ranges with few keys, so that a key in several of them is copied only once.
     pub(crate) key_by_key: KeyRanges,
-    /// The first key and the end of each interval that is deleted as a whole: see `erased.rs`.
+    /// The start and end of each range that is deleted in bulk: see `bulk_deletion.rs`.
     pub(crate) bulk: Vec<(&'a [u8], Option<&'a [u8]>)>,
 }
 
-/// The newest that the view has of a key.
+/// The latest state of a key: live or deleted.
 #[derive(Clone, Copy, Debug)]
-enum Newest<'a> {
+enum KeyState<'a> {
     /// The current version.
-    Live(Version<'a>),
-    /// The last version, and the revision that deleted the key.
-    Erased(Version<'a>, Revision),
-    /// The key is deleted, and all its versions are in `past`.
-    Deleted(Trail),
+    Live(KeyVersion<'a>),
+    /// The last version of a key in a pending bulk deletion, and the revision that deleted it.
+    BulkDeleted(KeyVersion<'a>, Revision),
+    /// The key is deleted, and all its versions are in `history`.
+    Deleted(VersionChain),
 }
 
-impl Default for Kv {
+impl Default for KvView {
     fn default() -> Self {
         Self {
-            live: Packed::default(),
-            past: Past::default(),
-            erased: Vector::new(),
-            attached: Packed::default(),
-            loads: OrdMap::new(),
+            live: PackedMap::default(),
+            history: VersionHistory::default(),
+            bulk_deletions: Vector::new(),
+            lease_index: PackedMap::default(),
+            lease_bytes: OrdMap::new(),
             revision: Revision(1),
             oldest: Revision(1),
             history_ms: HISTORY_MS,
-            ages: OrdMap::new(),
-            access: Arc::default(),
-            sizes: Sizes::default(),
-            tally: Tally::default(),
+            revision_samples: OrdMap::new(),
+            acl: Arc::default(),
+            quota_usage: QuotaUsage::default(),
+            state_hash: StateHash::default(),
         }
     }
 }
 
-impl Kv {
-    /// The newest revision.
+impl KvView {
+    /// Returns the newest revision.
     #[must_use]
     pub fn revision(&self) -> Revision {
         self.revision
     }
 
-    /// The oldest revision that clients can read.
+    /// Returns the oldest revision that clients can read.
     #[must_use]
     pub fn oldest(&self) -> Revision {
         self.oldest
     }
 
-    /// Number of keys.
+    /// Returns the number of keys.
     #[must_use]
     pub fn len(&self) -> usize {
         self.live.len()
     }
 
-    /// True if there are no keys.
+    /// Returns whether there are no keys.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.live.len() == 0
     }
 
-    /// Number of old versions that the view still holds.
+    /// Returns the number of old versions that the view still holds.
     #[must_use]
-    pub fn past_len(&self) -> usize {
-        self.past.len()
+    pub fn history_len(&self) -> usize {
+        self.history.len()
     }
 
-    pub(crate) fn tally(&self) -> Tally {
-        let Tally(items) = self.tally;
-        Tally::of([items, self.past.tally().0, self.revision.0, self.oldest.0, self.history_ms])
+    pub(crate) fn state_hash(&self) -> StateHash {
+        let StateHash(items) = self.state_hash;
+        StateHash::of([items, self.history.state_hash().0, self.revision.0, self.oldest.0, self.history_ms])
     }
 
-    /// The revision at which a request reads: the one that it asks for, or the newest.
+    /// Returns the revision at which a request reads: the requested one, or else the newest.
     ///
     /// # Errors
-    /// [`Refusal::Compacted`], [`Refusal::FutureRevision`].
-    pub(crate) fn readable(&self, asked: Option<Revision>) -> Result<Revision, Refusal> {
-        match asked {
-            Some(asked) if asked > self.revision => {
-                Err(Refusal::FutureRevision { asked, newest: self.revision })
+    /// Returns [`Rejection::Compacted`] if the revision has been compacted, and [`Rejection::FutureRevision`] if it
+    /// does not exist yet.
+    pub(crate) fn resolve_revision(&self, requested: Option<Revision>) -> Result<Revision, Rejection> {
+        match requested {
+            Some(requested) if requested > self.revision => {
+                Err(Rejection::FutureRevision { requested, newest: self.revision })
             }
-            Some(asked) if asked < self.oldest => Err(Refusal::Compacted { asked, oldest: self.oldest }),
-            asked => Ok(asked.unwrap_or(self.revision)),
+            Some(requested) if requested < self.oldest => {
+                Err(Rejection::Compacted { requested, oldest: self.oldest })
+            }
+            requested => Ok(requested.unwrap_or(self.revision)),
         }
     }
 
-    /// The version of a key at a revision, which must be readable.
-    pub(crate) fn get(&self, key: &[u8], at: Revision) -> Option<Version<'_>> {
+    /// Returns the version of a key at a revision, which must be readable.
+    pub(crate) fn get(&self, key: &[u8], at: Revision) -> Option<KeyVersion<'_>> {
         if at == self.revision {
-            return self.live.get(key).map(Version::decode);
+            return self.live.get(key).map(KeyVersion::decode);
         }
-        self.had(self.newest(key)?, at).map(|(version, _)| version)
+        self.version_at(self.newest(key)?, at).map(|(version, _)| version)
     }
 
-    /// The revision that last wrote a key. `None` if the key does not exist.
+    /// Returns the revision that last wrote a key, or `None` if the key does not exist.
     #[must_use]
     pub fn modified(&self, key: &[u8]) -> Option<Revision> {
         self.get(key, self.revision).map(|version| version.modified)
     }
 
-    fn newest(&self, key: &[u8]) -> Option<Newest<'_>> {
-        let live = || self.live.get(key).map(|live| Newest::Live(Version::decode(live)));
+    fn newest(&self, key: &[u8]) -> Option<KeyState<'_>> {
+        let live = || self.live.get(key).map(|live| KeyState::Live(KeyVersion::decode(live)));
         let erased = || {
-            let at_and_last = self.erased.iter().find_map(|erased| Some((erased.at, erased.get(key)?)));
-            at_and_last.map(|(at, last)| Newest::Erased(Version::decode(last), at))
+            let at_and_last =
+                self.bulk_deletions.iter().find_map(|deletion| Some((deletion.revision, deletion.get(key)?)));
+            at_and_last.map(|(at, last)| KeyState::BulkDeleted(KeyVersion::decode(last), at))
         };
-        live().or_else(erased).or_else(|| self.past.trail(key).map(Newest::Deleted))
+        live().or_else(erased).or_else(|| self.history.deleted_chain(key).map(KeyState::Deleted))
     }
 
-    /// What a key had at a revision. If the key was deleted while it had that, also the revision that did it.
-    fn had<'a>(&'a self, newest: Newest<'a>, at: Revision) -> Option<(Version<'a>, Option<Revision>)> {
-        let trail = match newest {
-            Newest::Live(version) if version.modified <= at => return Some((version, None)),
-            Newest::Erased(_, until) if until <= at => return None,
-            Newest::Erased(version, until) if version.modified <= at => return Some((version, Some(until))),
-            Newest::Live(version) | Newest::Erased(version, _) => version.trail,
-            Newest::Deleted(trail) => trail,
+    /// Returns the version that a key had at revision `at`. If that version ended with the key's deletion, also returns
+    /// the deleting revision.
+    fn version_at<'a>(
+        &'a self,
+        newest: KeyState<'a>,
+        at: Revision,
+    ) -> Option<(KeyVersion<'a>, Option<Revision>)> {
+        let chain = match newest {
+            KeyState::Live(version) if version.modified <= at => return Some((version, None)),
+            KeyState::BulkDeleted(_, until) if until <= at => return None,
+            KeyState::BulkDeleted(version, until) if version.modified <= at => {
+                return Some((version, Some(until)));
+            }
+            KeyState::Live(version) | KeyState::BulkDeleted(version, _) => version.chain,
+            KeyState::Deleted(chain) => chain,
         };
-        let (ended, _) = self.past.follow(trail, |ended| ended.until > at);
-        let ended = ended.filter(|ended| ended.version.modified <= at)?;
-        Some((ended.version, ended.is_deleted().then_some(ended.until)))
+        let (old, _) = self.history.seek(chain, |old| old.end_revision > at);
+        let old = old.filter(|old| old.version.modified <= at)?;
+        Some((old.version, old.is_deleted().then_some(old.end_revision)))
     }
 
-    /// The versions of these keys at a revision, which must be readable. Ascending or descending by key.
+    /// Iterates in key order over the versions of `keys` at a revision, which must be readable.
     ///
-    /// At an old revision, `None` stands for a key that the view had to look at and that did not exist. So the caller
-    /// can stop before that becomes too much.
+    /// At an old revision, the iterator yields `None` for each scanned key that did not exist then, so that the caller
+    /// can limit the cost of the scan.
     pub(crate) fn select<'a>(
         &'a self,
-        keys: &Keys,
+        keys: &KeyRange,
         at: Revision,
         descending: bool,
-    ) -> Source<'a, Option<Version<'a>>> {
+    ) -> KeyIter<'a, Option<KeyVersion<'a>>> {
         match keys {
-            Keys::Between { from, until } if at == self.revision => {
+            KeyRange::Between { from, until } if at == self.revision => {
                 let live = self.live.range(from, until.as_deref());
-                let live = live.map(|entry| (entry.key().into(), Some(Version::decode(entry.content))));
+                let live = live.map(|entry| (entry.key().into(), Some(KeyVersion::decode(entry.content))));
                 if descending { Box::new(live.rev()) } else { Box::new(live) }
             }
-            Keys::One(key) => {
+            KeyRange::One(key) => {
                 Box::new(self.get(key, at).map(|version| (key.clone(), Some(version))).into_iter())
             }
-            Keys::Between { .. } => Box::new(
-                self.known(keys, descending)
-                    .map(move |(key, newest)| (key, self.had(newest, at).map(|(version, _)| version))),
+            KeyRange::Between { .. } => Box::new(
+                self.scan_newest(keys, descending)
+                    .map(move |(key, newest)| (key, self.version_at(newest, at).map(|(version, _)| version))),
             ),
         }
     }
 
-    /// All that the view has of these keys, ascending or descending by key.
-    fn known<'a>(&'a self, keys: &Keys, descending: bool) -> Source<'a, Newest<'a>> {
+    /// Iterates in key order over the newest state of each of `keys`, including deleted ones.
+    fn scan_newest<'a>(&'a self, keys: &KeyRange, descending: bool) -> KeyIter<'a, KeyState<'a>> {
         let (from, until) = match keys {
-            Keys::One(key) => {
+            KeyRange::One(key) => {
                 return Box::new(self.newest(key).map(|newest| (key.clone(), newest)).into_iter());
             }
-            Keys::Between { from, until } => (from, until.as_deref()),
+            KeyRange::Between { from, until } => (from, until.as_deref()),
         };
         fn directed<'a, T>(
             all: impl DoubleEndedIterator<Item = (Vec<u8>, T)> + 'a,
             descending: bool,
-        ) -> Source<'a, T> {
+        ) -> KeyIter<'a, T> {
             let all = all.map(|(key, newest)| (Bytes::from(key), newest));
             if descending { Box::new(all.rev()) } else { Box::new(all) }
         }
         let live = self.live.range(from, until);
-        let live = live.map(|entry| (entry.key(), Newest::Live(Version::decode(entry.content))));
-        let deleted = self.past.deleted(from, until).map(|(key, trail)| (key, Newest::Deleted(trail)));
-        let erased = self.erased.iter().map(|Erased { at, keys, .. }| {
-            let last = |content| Newest::Erased(Version::decode(content), *at);
+        let live = live.map(|entry| (entry.key(), KeyState::Live(KeyVersion::decode(entry.content))));
+        let deleted = self.history.deleted(from, until).map(|(key, chain)| (key, KeyState::Deleted(chain)));
+        let erased = self.bulk_deletions.iter().map(|BulkDeletion { revision: at, keys, .. }| {
+            let last = |content| KeyState::BulkDeleted(KeyVersion::decode(content), *at);
             directed(keys.range(from, until).map(move |entry| (entry.key(), last(entry.content))), descending)
         });
         let others = [directed(live, descending), directed(deleted, descending)];
-        Box::new(Merged::new(others.into_iter().chain(erased), descending))
+        Box::new(MergeIter::new(others.into_iter().chain(erased), descending))
     }
 
-    /// Number of keys from `from` up to, but not including, `until`.
+    /// Returns the number of keys from `from` up to, but not including, `until`.
     pub(crate) fn count(&self, from: &[u8], until: Option<&[u8]>) -> usize {
         self.live.count(from, until)
     }
 
-    /// The newest versions of a key, at most `limit`, or only those from before a revision. The newest comes first.
-    /// Each comes with the revision that wrote it; `None` stands for a deletion.
+    /// Returns at most `limit` versions of a key, newest first, and only those before the revision `before` if it is
+    /// set. Each is paired with the revision that wrote it; `None` is a deletion.
     pub(crate) fn history<'a>(
         &'a self,
         key: &[u8],
         before: Option<Revision>,
         limit: usize,
-    ) -> Vec<(Revision, Option<Version<'a>>)> {
+    ) -> Vec<(Revision, Option<KeyVersion<'a>>)> {
         let before = before.unwrap_or(Revision(u64::MAX));
         let mut all = Vec::new();
-        let mut tell = |version: Version<'a>, until: Revision, is_deleted: bool| {
+        let mut visit = |version: KeyVersion<'a>, until: Revision, is_deleted: bool| {
             let deletion = (is_deleted && until >= self.oldest).then_some((until, None));
-            let had = (until > self.oldest).then_some((version.modified, Some(version)));
-            all.extend(deletion.into_iter().chain(had).filter(|(revision, _)| *revision < before));
+            let stored = (until > self.oldest).then_some((version.modified, Some(version)));
+            all.extend(deletion.into_iter().chain(stored).filter(|(revision, _)| *revision < before));
             all.len() < limit && until > self.oldest
         };
-        let (trail, goes_on) = match self.newest(key) {
+        let (chain, has_more) = match self.newest(key) {
             None => return all,
-            Some(Newest::Live(version)) => (version.trail, tell(version, Revision(u64::MAX), false)),
-            Some(Newest::Erased(version, at)) => (version.trail, tell(version, at, true)),
-            Some(Newest::Deleted(trail)) => (trail, true),
+            Some(KeyState::Live(version)) => (version.chain, visit(version, Revision(u64::MAX), false)),
+            Some(KeyState::BulkDeleted(version, at)) => (version.chain, visit(version, at, true)),
+            Some(KeyState::Deleted(chain)) => (chain, true),
         };
-        if goes_on {
-            let (_, trail) = self.past.follow(trail, |ended| ended.version.modified >= before);
-            let mut older = self.past.along(trail);
-            while older.next().is_some_and(|ended| tell(ended.version, ended.until, ended.is_deleted())) {}
+        if has_more {
+            let (_, chain) = self.history.seek(chain, |old| old.version.modified >= before);
+            let mut older = self.history.iter_chain(chain);
+            while older.next().is_some_and(|old| visit(old.version, old.end_revision, old.is_deleted())) {}
         }
         all.truncate(limit);
         all
     }
 
-    /// The keys among these that a revision deleted, with `true`; and others that the view had to look at, with
-    /// `false`. Has no deleted ones once the view has forgotten those deletions.
-    pub fn deleted_at(&self, keys: &Keys, at: Revision) -> Source<'_, bool> {
+    /// Scans `keys`, and yields each scanned key with whether the revision `at` deleted it. Compacted deletions are not
+    /// reported.
+    pub fn deleted_at(&self, keys: &KeyRange, at: Revision) -> KeyIter<'_, bool> {
         let before = Revision(at.0 - 1);
-        Box::new(self.known(keys, false).map(move |(key, newest)| {
-            let had = self.had(newest, before);
-            (key, had.is_some_and(|(_, deleted)| deleted == Some(at)))
+        Box::new(self.scan_newest(keys, false).map(move |(key, newest)| {
+            let previous = self.version_at(newest, before);
+            (key, previous.is_some_and(|(_, deleted)| deleted == Some(at)))
         }))
     }
 
-    /// What the next write gives to a key: the revision that created the key, and the number of writes to it.
+    /// Returns the creation revision and the version number that the next write to a key will get.
     pub(crate) fn next_version(&self, key: &[u8]) -> (Revision, u64) {
-        let live = self.live.get(key).map(Version::decode);
+        let live = self.live.get(key).map(KeyVersion::decode);
         live.map_or((self.revision.plus(1), 1), |live| (live.created, live.version + 1))
     }
 
-    /// Applies the writes of a transaction. `values` holds the values of the keys, one after the other. They begin at
-    /// byte `at` in the data of the entry `index`.
-    pub fn absorb(&mut self, written: &[Written], values: &[u8], index: Index, at: usize) {
+    /// Applies the writes of a transaction. `values` holds the concatenated values, which start at byte `at` in the
+    /// data of the entry `index`.
+    pub fn apply(&mut self, written: &[KeyWrite], values: &[u8], index: Index, at: usize) {
         if written.is_empty() {
             return;
         }
         self.revision = self.revision.plus(1);
         let mut begin = 0;
-        let most = if sequor_wal::bugs::is_planted("half-transaction") { 1 } else { usize::MAX };
-        let written = &written[..written.len().min(most)];
+        let limit_writes =
+            if sequor_wal::injected_bugs::is_injected("half-transaction") { 1 } else { usize::MAX };
+        let written = &written[..written.len().min(limit_writes)];
         let mut changes = Vec::with_capacity(written.len());
         for written in written {
             match written {
-                Written::Put { key, bytes, created, version, lease } => {
+                KeyWrite::Put { key, bytes, created, version, lease } => {
                     let end = begin + *bytes as usize;
-                    let value = Value::new(&values[begin..end], index, at + begin);
+                    let value = StoredValueRef::new(&values[begin..end], index, at + begin);
                     let (modified, lease) = (self.revision, *lease);
-                    let version = Version {
+                    let version = KeyVersion {
                         created: *created,
                         modified,
                         version: *version,
                         value,
                         lease,
-                        trail: Trail::default(),
+                        chain: VersionChain::default(),
                     };
                     changes.push((key.clone(), Some(version)));
                     begin = end;
                 }
-                Written::Delete { keys: Keys::One(key), .. } => changes.push((key.clone(), None)),
-                Written::Delete { keys: Keys::Between { .. }, .. } => {}
+                KeyWrite::Delete { keys: KeyRange::One(key), .. } => changes.push((key.clone(), None)),
+                KeyWrite::Delete { keys: KeyRange::Between { .. }, .. } => {}
             }
         }
-        let DeletedIntervals { key_by_key, bulk } = self.deleted_intervals(written);
+        let DeletedRanges { key_by_key, bulk } = self.deleted_ranges(written);
         changes.extend(self.keys_within(&key_by_key).map(|key| (key.into(), None)));
-        self.change(changes);
-        bulk.into_iter().for_each(|(from, until)| self.erase(from, until));
-        if written.iter().any(Written::changes_rules) {
-            self.read_rules();
+        self.apply_changes(changes);
+        bulk.into_iter().for_each(|(from, until)| self.bulk_delete(from, until));
+        if written.iter().any(KeyWrite::changes_acl) {
+            self.rebuild_acl();
         }
     }
 
-    /// How [`Self::absorb`] deletes the intervals among these writes.
-    pub(crate) fn deleted_intervals<'a>(&self, written: &'a [Written]) -> DeletedIntervals<'a> {
-        let mut intervals = DeletedIntervals::default();
+    /// Splits the range deletions among these writes into key-by-key and bulk deletions, as [`Self::apply`] applies
+    /// them.
+    pub(crate) fn deleted_ranges<'a>(&self, written: &'a [KeyWrite]) -> DeletedRanges<'a> {
+        let mut ranges = DeletedRanges::default();
         for written in written {
-            let Written::Delete { keys: Keys::Between { from, until }, .. } = written else { continue };
+            let KeyWrite::Delete { keys: KeyRange::Between { from, until }, .. } = written else { continue };
             match self.live.has_more_than(BULK_DELETION_KEYS, from, until.as_deref()) {
-                true => intervals.bulk.push((from, until.as_deref())),
-                false => intervals.key_by_key.add(from, until.as_ref()),
+                true => ranges.bulk.push((from, until.as_deref())),
+                false => ranges.key_by_key.add(from, until.as_ref()),
             }
         }
-        intervals
+        ranges
     }
 
-    /// The current keys in these ranges, ascending.
+    /// Iterates over the current keys in these ranges, in ascending order.
     pub(crate) fn keys_within(&self, ranges: &KeyRanges) -> impl Iterator<Item = Vec<u8>> {
         let entries =
             ranges.iter().flat_map(|(from, until)| self.live.range(from, until.map(|until| &until[..])));
         entries.map(|entry| entry.key())
     }
 
-    /// Number of bulk deletions whose keys still have to move to the history. Each entry of the log moves some keys.
+    /// Returns the number of bulk deletions whose keys still have to move to the history. Each log entry moves some
+    /// keys.
     #[must_use]
     pub fn pending_bulk_deletions(&self) -> usize {
-        self.erased.len()
+        self.bulk_deletions.len()
     }
 
-    fn read_rules(&mut self) {
-        self.access = Arc::new(Access::read(self.live_from(RULES).map(|(key, _)| key)));
-        self.sizes = Sizes::of(self.access.limited_keys().map(|(_, keys, _)| keys), &self.live, &self.sizes);
+    fn rebuild_acl(&mut self) {
+        self.acl = Arc::new(AclTable::read(self.iter_live_from(ACL_PREFIX).map(|(key, _)| key)));
+        self.quota_usage = QuotaUsage::compute(
+            self.acl.key_quotas().map(|(_, keys, _)| keys),
+            &self.live,
+            &self.quota_usage,
+        );
     }
 
-    /// What these keys take, which must be all that a client with a limit may write. Bytes.
-    pub fn size(&self, of_client: &KeyRanges) -> u64 {
-        self.sizes.within(of_client)
+    /// Returns the total size in bytes of the keys and values in the given ranges, which must be the writable ranges of
+    /// a principal with a key size quota.
+    pub fn quota_bytes_used(&self, writable_keys: &KeyRanges) -> u64 {
+        self.quota_usage.bytes_in(writable_keys)
     }
 
-    /// What the rules among the keys allow.
-    pub fn access(&self) -> &Access {
-        &self.access
+    /// Returns the ACL table, which is derived from the rule keys.
+    pub fn acl(&self) -> &AclTable {
+        &self.acl
     }
 
-    /// Gives keys their new versions; `None` deletes a key. The replaced versions go to `past`.
-    fn change(&mut self, mut changes: Vec<(Bytes, Option<Version<'_>>)>) {
+    /// Sets the new versions of keys; `None` deletes a key. The replaced versions move to `history`.
+    fn apply_changes(&mut self, mut changes: Vec<(Bytes, Option<KeyVersion<'_>>)>) {
         changes.sort_unstable_by(|(a, _), (b, _)| a.cmp(b));
-        // Two steps may have deleted the same key.
+        // Two ops may have deleted the same key.
         changes.dedup_by(|(a, _), (b, _)| a == b);
         let mut live = Vec::with_capacity(changes.len());
         for (key, version) in changes {
-            let trail = match self.live.get(&key).map(<[u8]>::to_vec) {
+            let chain = match self.live.get(&key).map(<[u8]>::to_vec) {
                 Some(before) => {
-                    let before = Version::decode(&before);
-                    self.tally -= before.tally(&key);
-                    self.sizes.subtract(&key, &before);
+                    let before = KeyVersion::decode(&before);
+                    self.state_hash -= before.state_hash(&key);
+                    self.quota_usage.subtract(&key, &before);
                     self.detach(&key, before.lease);
                     match version {
-                        Some(_) => self.past.take((&key, before), self.revision, false),
+                        Some(_) => self.history.push((&key, before), self.revision, false),
                         None => {
-                            self.past.take_deleted((&key, before), self.revision);
-                            Trail::default()
+                            self.history.push_deleted((&key, before), self.revision);
+                            VersionChain::default()
                         }
                     }
                 }
                 None if version.is_none() => continue,
-                None => self.revive_erased(&key).unwrap_or_else(|| self.past.revive(&key)),
+                None => {
+                    self.recreate_bulk_deleted(&key).unwrap_or_else(|| self.history.take_deleted_chain(&key))
+                }
             };
-            let version = version.map(|version| Version { trail, ..version });
+            let version = version.map(|version| KeyVersion { chain, ..version });
             if let Some(version) = &version {
-                self.tally += version.tally(&key);
-                self.sizes.add(&key, version);
+                self.state_hash += version.state_hash(&key);
+                self.quota_usage.add(&key, version);
                 self.attach(&key, version.lease);
             }
             live.push((key, version.map(|version| version.encode())));
         }
-        self.past.forget(self.oldest, 2 * live.len());
-        self.live.change(&live);
+        self.history.compact(self.oldest, 2 * live.len());
+        self.live.apply_batch(&live);
     }
 
-    /// Deletes the keys from `from` up to, but not including, `until`. The current revision does it.
-    fn erase(&mut self, from: &[u8], until: Option<&[u8]>) {
-        let keys = self.live.take(from, until);
+    /// Deletes the keys from `from` up to, but not including, `until` in bulk, at the current revision.
+    fn bulk_delete(&mut self, from: &[u8], until: Option<&[u8]>) {
+        let keys = self.live.take_range(from, until);
         if keys.len() > 0 {
-            self.sizes.subtract_all(&keys);
-            let erased = Erased::new(self.revision, keys);
-            self.tally += erased.tally();
-            self.erased.push_back(erased);
+            self.quota_usage.subtract_all(&keys);
+            let deletion = BulkDeletion::new(self.revision, keys);
+            self.state_hash += deletion.state_hash();
+            self.bulk_deletions.push_back(deletion);
         }
     }
 
-    /// Moves a slice of the erased keys to `past`.
-    fn bury_slice(&mut self) {
-        let Some(mut erased) = self.erased.pop_front() else { return };
-        self.tally -= erased.tally();
-        for entry in erased.take_slice(self.erased.len()).range(&[], None) {
-            let (key, version) = (entry.key(), Version::decode(entry.content));
-            self.forget_erased(&key, version);
-            // Clients cannot read older ones any more.
-            if erased.at >= self.oldest {
-                self.past.take_deleted((&key, version), erased.at);
+    /// Moves the next batch of bulk-deleted keys to `history`.
+    fn drain_bulk_deletion(&mut self) {
+        let Some(mut deletion) = self.bulk_deletions.pop_front() else { return };
+        self.state_hash -= deletion.state_hash();
+        for entry in deletion.take_batch(self.bulk_deletions.len()).range(&[], None) {
+            let (key, version) = (entry.key(), KeyVersion::decode(entry.content));
+            self.release_bulk_deleted(&key, version);
+            // Drop versions that are already compacted.
+            if deletion.revision >= self.oldest {
+                self.history.push_deleted((&key, version), deletion.revision);
             }
         }
-        if erased.keys.len() > 0 {
-            self.tally += erased.tally();
-            self.erased.push_front(erased);
+        if deletion.keys.len() > 0 {
+            self.state_hash += deletion.state_hash();
+            self.bulk_deletions.push_front(deletion);
         }
     }
 
-    /// The trail of a key that is erased, and exists again from now on. Its last version moves to `past`.
-    fn revive_erased(&mut self, key: &[u8]) -> Option<Trail> {
-        let found = self.erased.iter().enumerate();
-        let mut found = found.filter_map(|(at, erased)| Some((at, erased.get(key)?.to_vec())));
+    /// Handles the re-creation of a key in a pending bulk deletion: moves its last version to `history`, and returns
+    /// its version chain. Returns `None` if the key is in no such deletion.
+    fn recreate_bulk_deleted(&mut self, key: &[u8]) -> Option<VersionChain> {
+        let found = self.bulk_deletions.iter().enumerate();
+        let mut found = found.filter_map(|(at, deletion)| Some((at, deletion.get(key)?.to_vec())));
         let (at, version) = found.next()?;
         drop(found);
-        let (mut erased, version) = (self.erased.remove(at), Version::decode(&version));
-        self.tally -= erased.tally();
-        erased.keys.remove(key);
-        self.forget_erased(key, version);
-        let is_readable = erased.at >= self.oldest;
-        let trail = is_readable.then(|| self.past.take((key, version), erased.at, true));
-        if erased.keys.len() > 0 {
-            self.tally += erased.tally();
-            self.erased.insert(at, erased);
+        let (mut deletion, version) = (self.bulk_deletions.remove(at), KeyVersion::decode(&version));
+        self.state_hash -= deletion.state_hash();
+        deletion.keys.remove(key);
+        self.release_bulk_deleted(key, version);
+        let is_readable = deletion.revision >= self.oldest;
+        let chain = is_readable.then(|| self.history.push((key, version), deletion.revision, true));
+        if deletion.keys.len() > 0 {
+            self.state_hash += deletion.state_hash();
+            self.bulk_deletions.insert(at, deletion);
         }
-        Some(trail.unwrap_or_default())
+        Some(chain.unwrap_or_default())
     }
 
-    fn forget_erased(&mut self, key: &[u8], version: Version<'_>) {
-        self.tally -= version.tally(key);
+    fn release_bulk_deleted(&mut self, key: &[u8], version: KeyVersion<'_>) {
+        self.state_hash -= version.state_hash(key);
         self.detach(key, version.lease);
     }
 
-    /// Whether the current value of a key is this one, was written by this revision, and lies in the log.
-    pub(crate) fn has(&self, key: &[u8], modified: Revision, value: &[u8]) -> bool {
-        let live = self.live.get(key).map(Version::decode).filter(|live| live.modified == modified);
+    /// Returns whether the key's current version was written at `modified`, and has `value` stored in the log.
+    pub(crate) fn has_value_in_log(&self, key: &[u8], modified: Revision, value: &[u8]) -> bool {
+        let live = self.live.get(key).map(KeyVersion::decode).filter(|live| live.modified == modified);
         live.is_some_and(|live| match live.value {
-            Value::There(place) => (place.bytes as usize, place.crc) == (value.len(), crc32fast::hash(value)),
-            Value::Here(_) => false,
+            StoredValueRef::InLog(location) => {
+                (location.bytes as usize, location.crc) == (value.len(), crc32fast::hash(value))
+            }
+            StoredValueRef::Inline(_) => false,
         })
     }
 
-    /// Notes that the current value of a key now lies at byte `at` in the data of the entry `index`. The tally does not
-    /// depend on that.
-    pub(crate) fn carry(&mut self, key: &[u8], value: &[u8], index: Index, at: usize) {
+    /// Records that the current value of a key is now stored at byte `at` in the data of the entry `index`. The state
+    /// hash does not depend on that location.
+    pub(crate) fn relocate_value(&mut self, key: &[u8], value: &[u8], index: Index, at: usize) {
         let Some(live) = self.live.get(key).map(<[u8]>::to_vec) else { return };
-        let carried = Version { value: Value::new(value, index, at), ..Version::decode(&live) };
-        self.live.insert(key, &carried.encode());
+        let relocated =
+            KeyVersion { value: StoredValueRef::new(value, index, at), ..KeyVersion::decode(&live) };
+        self.live.insert(key, &relocated.encode());
     }
 
-    /// The keys from `from` on, ascending, with their current versions.
-    pub fn live_from(&self, from: &[u8]) -> impl Iterator<Item = (Bytes, Version<'_>)> {
-        self.live.range(from, None).map(|entry| (entry.key().into(), Version::decode(entry.content)))
+    /// Iterates over the keys from `from` on in ascending order, with their current versions.
+    pub fn iter_live_from(&self, from: &[u8]) -> impl Iterator<Item = (Bytes, KeyVersion<'_>)> {
+        self.live.range(from, None).map(|entry| (entry.key().into(), KeyVersion::decode(entry.content)))
     }
 
-    /// The places of all values in the log that clients can read. First those of the current versions, then those of
-    /// the older ones.
-    pub fn places(&self) -> (impl Iterator<Item = Place>, impl Iterator<Item = Place>) {
-        let place = |version: Version<'_>| match version.value {
-            Value::There(place) => Some(place),
-            Value::Here(_) => None,
+    /// Returns the log locations of all readable values: one iterator for current versions, and one for older versions.
+    pub fn value_locations(
+        &self,
+    ) -> (impl Iterator<Item = ValueLocation>, impl Iterator<Item = ValueLocation>) {
+        let location = |version: KeyVersion<'_>| match version.value {
+            StoredValueRef::InLog(location) => Some(location),
+            StoredValueRef::Inline(_) => None,
         };
-        let live = self.live.range(&[], None).filter_map(move |entry| place(Version::decode(entry.content)));
+        let live =
+            self.live.range(&[], None).filter_map(move |entry| location(KeyVersion::decode(entry.content)));
         let oldest = self.oldest;
-        let past = self.past.iter().filter(move |ended| ended.until > oldest);
-        let past = past.filter_map(move |ended| place(ended.version));
-        let erased = self.erased.iter().filter(move |erased| erased.at > oldest);
+        let past = self.history.iter().filter(move |old| old.end_revision > oldest);
+        let past = past.filter_map(move |old| location(old.version));
+        let erased = self.bulk_deletions.iter().filter(move |erased| erased.revision > oldest);
         let erased = erased.flat_map(|erased| erased.keys.range(&[], None));
-        let erased = erased.filter_map(move |entry| place(Version::decode(entry.content)));
+        let erased = erased.filter_map(move |entry| location(KeyVersion::decode(entry.content)));
         (live, past.chain(erased))
     }
 
     fn attach(&mut self, key: &[u8], lease: Option<ProducerId>) {
         if let Some(lease) = lease {
-            self.attached.insert(&attachment(lease, key), &[]);
-            *self.loads.entry(lease).or_default() += load_of(key);
+            self.lease_index.insert(&lease_index_key(lease, key), &[]);
+            *self.lease_bytes.entry(lease).or_default() += deletion_bytes_max(key);
         }
     }
 
     fn detach(&mut self, key: &[u8], lease: Option<ProducerId>) {
         let Some(lease) = lease else { return };
-        let load = self.loads.remove(&lease).unwrap_or_default().saturating_sub(load_of(key));
+        let load =
+            self.lease_bytes.remove(&lease).unwrap_or_default().saturating_sub(deletion_bytes_max(key));
         if load > 0 {
-            self.loads.insert(lease, load);
+            self.lease_bytes.insert(lease, load);
         }
-        self.attached.remove(&attachment(lease, key));
+        self.lease_index.remove(&lease_index_key(lease, key));
     }
 
-    /// The keys that the end of a session deletes, in their order, from the key `from` on.
-    pub(crate) fn attached_to(
+    /// Iterates in order over the keys that are attached to a session, starting at the key `from`.
+    pub(crate) fn lease_keys(
         &self,
         session: ProducerId,
         from: &[u8],
     ) -> impl Iterator<Item = Bytes> + use<'_> {
-        let (begin, end) = (attachment(session, from), attachment(session.plus(1), &[]));
-        let all = self.attached.range(&begin, Some(&end));
+        let (begin, end) = (lease_index_key(session, from), lease_index_key(session.plus(1), &[]));
+        let all = self.lease_index.range(&begin, Some(&end));
         let all = all.map(|entry| Bytes::from(entry.key()).slice(size_of::<u64>()..));
         all.filter(move |key| {
-            self.live.get(key).map(Version::decode).is_some_and(|live| live.lease == Some(session))
+            self.live.get(key).map(KeyVersion::decode).is_some_and(|live| live.lease == Some(session))
         })
     }
 
-    /// The most that the end of a session will write for its keys, in bytes. It includes the keys of pending bulk
-    /// deletions.
-    pub(crate) fn load_max(&self, session: ProducerId) -> usize {
-        self.loads.get(&session).copied().unwrap_or_default()
+    /// Returns an upper bound in bytes for the key deletions that are logged when this session ends. Keys in pending
+    /// bulk deletions are included.
+    pub(crate) fn lease_bytes_max(&self, session: ProducerId) -> usize {
+        self.lease_bytes.get(&session).copied().unwrap_or_default()
     }
 
     /// Compacts the view up to a revision, which must exist.
@@ -611,144 +642,164 @@ impl Kv {
         self.oldest = self.oldest.max(oldest);
     }
 
-    /// Raises the revision by so much, and forgets all older versions.
-    pub(crate) fn leap(&mut self, by: u64) {
-        while !self.erased.is_empty() {
-            self.bury_slice();
+    /// Increases the revision by `by`, and drops all old versions.
+    pub(crate) fn bump_revision(&mut self, by: u64) {
+        while !self.bulk_deletions.is_empty() {
+            self.drain_bulk_deletion();
         }
-        self.past.clear();
-        self.ages = OrdMap::default();
+        self.history.clear();
+        self.revision_samples = OrdMap::default();
         self.revision = self.revision.plus(by);
         self.oldest = self.revision;
     }
 
-    /// Sets the revision of a view whose keys were each written once. No older one can be read.
-    pub(crate) fn begin_at(&mut self, revision: Revision) {
+    /// Sets the revision of a key-value view in which each key was written only once. Older revisions become
+    /// unreadable.
+    pub(crate) fn set_initial_revision(&mut self, revision: Revision) {
         self.revision = revision;
-        self.leap(0);
+        self.bump_revision(0);
     }
 
-    /// How long clients can read an old version. Milliseconds of log time.
+    /// Returns the retention of old versions, in milliseconds of log time.
     pub(crate) fn history_ms(&self) -> u64 {
         self.history_ms
     }
 
-    /// Sets how long clients can read an old version. Milliseconds of log time.
-    pub(crate) fn retain(&mut self, history_ms: u64) {
+    /// Sets the retention of old versions, in milliseconds of log time.
+    pub(crate) fn set_history_ms(&mut self, history_ms: u64) {
         self.history_ms = history_ms;
     }
 
-    /// Whether the next entry would compact versions that are too old.
-    pub fn is_past_due(&self, log_time_ms: u64) -> bool {
-        self.ages.get_min().is_some_and(|(at, _)| at + self.history_ms <= log_time_ms)
+    /// Returns whether an entry at this log time would compact versions that have exceeded the retention.
+    pub fn is_compaction_due(&self, log_time_ms: u64) -> bool {
+        self.revision_samples.get_min().is_some_and(|(at, _)| at + self.history_ms <= log_time_ms)
     }
 
-    /// Called at the beginning of each entry of the log. Compacts the versions that are too old, and frees a slice of
-    /// those that are compacted.
-    pub(crate) fn age(&mut self, log_time_ms: u64) {
-        while self.is_past_due(log_time_ms)
-            && let Some(&(at, revision)) = self.ages.get_min()
+    /// Compacts the versions that have exceeded the retention, and frees a batch of compacted ones. Called at the start
+    /// of each log entry.
+    pub(crate) fn advance_time(&mut self, log_time_ms: u64) {
+        while self.is_compaction_due(log_time_ms)
+            && let Some(&(at, revision)) = self.revision_samples.get_min()
         {
-            self.ages.remove(&at);
+            self.revision_samples.remove(&at);
             self.compact(revision);
         }
-        let last = self.ages.get_max().copied();
+        let last = self.revision_samples.get_max().copied();
         if last.is_none_or(|(at, revision)| {
-            revision < self.revision && at + self.history_ms / HISTORY_SHARE <= log_time_ms
+            revision < self.revision && at + self.history_ms / AGE_BUCKETS <= log_time_ms
         }) {
-            self.ages.insert(log_time_ms, self.revision);
+            self.revision_samples.insert(log_time_ms, self.revision);
         }
-        self.bury_slice();
-        self.past.forget(self.oldest, SLICE);
+        self.drain_bulk_deletion();
+        self.history.compact(self.oldest, COMPACTION_BATCH);
     }
 
-    /// The view and its blocks, for a checkpoint. The blocks still belong to the view.
-    pub(crate) fn image(&self) -> (Image, Vec<Bytes>) {
+    /// Returns the view's metadata and blocks for a checkpoint. The blocks are shared, not copied.
+    pub(crate) fn to_checkpoint(&self) -> (KvCheckpoint, Vec<Bytes>) {
         let mut all = Vec::new();
         let mut lengths = |blocks: &mut dyn Iterator<Item = Bytes>| {
             let from = all.len();
             all.extend(blocks);
             all[from..].iter().map(Bytes::len).collect()
         };
-        let (past, deleted) = self.past.parts();
-        let image = Image {
+        let (past, deleted) = self.history.parts();
+        let checkpoint = KvCheckpoint {
             live: lengths(&mut self.live.blocks()),
-            past: lengths(&mut past.blocks()),
-            past_numbers: past.numbers(),
+            history: lengths(&mut past.blocks()),
+            history_ids: past.id_range(),
             deleted: lengths(&mut deleted.blocks()),
-            erased: self.erased.iter().map(|one| (one.at, lengths(&mut one.keys.blocks()))).collect(),
+            bulk_deletions: self
+                .bulk_deletions
+                .iter()
+                .map(|one| (one.revision, lengths(&mut one.keys.blocks())))
+                .collect(),
             revisions: [self.revision, self.oldest],
             history_ms: self.history_ms,
-            ages: self.ages.iter().map(|(&at, &revision)| (at, revision)).collect(),
+            ages: self.revision_samples.iter().map(|(&at, &revision)| (at, revision)).collect(),
         };
-        (image, all)
+        (checkpoint, all)
     }
 
-    /// The same view, with a hash and sizes that are computed again from its keys.
-    fn counted_again(&self) -> Self {
-        let mut tally = Tally::default();
+    /// Returns a copy of the view whose hash and sizes are recomputed from its keys.
+    fn recompute_derived(&self) -> Self {
+        let mut state_hash = StateHash::default();
         for entry in self.live.range(&[], None) {
-            tally += Version::decode(entry.content).tally(&entry.key());
+            state_hash += KeyVersion::decode(entry.content).state_hash(&entry.key());
         }
-        for erased in &self.erased {
-            tally += erased.tally();
-            for entry in erased.keys.range(&[], None) {
-                tally += Version::decode(entry.content).tally(&entry.key());
+        for deletion in &self.bulk_deletions {
+            state_hash += deletion.state_hash();
+            for entry in deletion.keys.range(&[], None) {
+                state_hash += KeyVersion::decode(entry.content).state_hash(&entry.key());
             }
         }
-        let sizes =
-            Sizes::of(self.access.limited_keys().map(|(_, keys, _)| keys), &self.live, &Sizes::default());
-        Self { tally, sizes, ..self.clone() }
+        let sizes = QuotaUsage::compute(
+            self.acl.key_quotas().map(|(_, keys, _)| keys),
+            &self.live,
+            &QuotaUsage::default(),
+        );
+        Self { state_hash, quota_usage: sizes, ..self.clone() }
     }
 
-    /// Reads the view from a checkpoint. `None` if the blocks have other lengths.
-    pub(crate) fn from_image(image: Image, mut blocks: Bytes) -> Option<Self> {
-        let Image { live, past, past_numbers, deleted, erased, revisions, history_ms, ages } = image;
+    /// Restores the view from a checkpoint. Returns `None` if the blocks do not have the recorded lengths.
+    pub(crate) fn from_checkpoint(checkpoint: KvCheckpoint, mut blocks: Bytes) -> Option<Self> {
+        let KvCheckpoint {
+            live,
+            history: past,
+            history_ids: past_numbers,
+            deleted,
+            bulk_deletions: erased,
+            revisions,
+            history_ms,
+            ages,
+        } = checkpoint;
         let mut take = |lengths: Vec<usize>| -> Option<Vec<Bytes>> {
             let fitting = |length| (length <= blocks.len()).then(|| blocks.split_to(length));
             lengths.into_iter().map(fitting).collect()
         };
-        let live = Packed::from_blocks(take(live)?);
-        let past = List::from_blocks(take(past)?, past_numbers);
-        let past = Past::of_parts(past, Packed::from_blocks(take(deleted)?));
-        let erased =
-            erased.into_iter().map(|(at, keys)| Some(Erased::new(at, Packed::from_blocks(take(keys)?))));
+        let live = PackedMap::from_blocks(take(live)?);
+        let past = PackedList::from_blocks(take(past)?, past_numbers);
+        let past = VersionHistory::from_parts(past, PackedMap::from_blocks(take(deleted)?));
+        let erased = erased
+            .into_iter()
+            .map(|(at, keys)| Some(BulkDeletion::new(at, PackedMap::from_blocks(take(keys)?))));
         let erased = erased.collect::<Option<_>>()?;
         if !blocks.is_empty() {
             return None;
         }
         let ([revision, oldest], ages) = (revisions, ages.into_iter().collect());
-        let mut kv = Self { live, past, erased, revision, oldest, ..Self::default() };
+        let mut kv =
+            Self { live, history: past, bulk_deletions: erased, revision, oldest, ..Self::default() };
         let all: Vec<_> =
-            kv.erased.iter().map(|erased| erased.keys.clone()).chain([kv.live.clone()]).collect();
+            kv.bulk_deletions.iter().map(|erased| erased.keys.clone()).chain([kv.live.clone()]).collect();
         for entry in all.iter().flat_map(|packed| packed.range(&[], None)) {
-            kv.attach(&entry.key(), Version::decode(entry.content).lease);
+            kv.attach(&entry.key(), KeyVersion::decode(entry.content).lease);
         }
-        let access = Arc::new(Access::read(kv.live_from(RULES).map(|(key, _)| key)));
-        Some(Self { history_ms, ages, access, ..kv }.counted_again())
+        let access = Arc::new(AclTable::read(kv.iter_live_from(ACL_PREFIX).map(|(key, _)| key)));
+        Some(Self { history_ms, revision_samples: ages, acl: access, ..kv }.recompute_derived())
     }
 }
 
-/// The key in `attached` that ties a key to its session.
-fn attachment(session: ProducerId, key: &[u8]) -> Vec<u8> {
+/// Returns the entry of the lease index that links a key to its session.
+fn lease_index_key(session: ProducerId, key: &[u8]) -> Vec<u8> {
     [&session.0.to_be_bytes(), key].concat()
 }
 
-/// Maximum size of a key's deletion in the log. Bytes.
-pub fn load_of(key: &[u8]) -> usize {
+/// Returns the maximum size in bytes of a key's deletion in the log.
+pub fn deletion_bytes_max(key: &[u8]) -> usize {
     key.len() + 8
 }
 
-/// The view in a checkpoint. Its blocks follow it, in the order of these fields. Here are their lengths, in bytes.
+/// The metadata of the view in a checkpoint. The vectors hold the lengths in bytes of the blocks, which follow in field
+/// order.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Image {
+pub(crate) struct KvCheckpoint {
     live: Vec<usize>,
-    past: Vec<usize>,
-    /// Number of the first old version, and of the next one.
-    past_numbers: [u64; 2],
+    history: Vec<usize>,
+    /// The ids of the first old version and of the next one.
+    history_ids: [u64; 2],
     deleted: Vec<usize>,
-    erased: Vec<(Revision, Vec<usize>)>,
-    /// The newest one, and the oldest one that clients can read.
+    bulk_deletions: Vec<(Revision, Vec<usize>)>,
+    /// The newest revision, and the oldest revision that clients can read.
     revisions: [Revision; 2],
     history_ms: u64,
     ages: Vec<(u64, Revision)>,

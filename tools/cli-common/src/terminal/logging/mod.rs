@@ -1,8 +1,6 @@
-//! Logs: on stderr, as text or as JSON, never with a client's keys or values.
+//! Logging to stderr, as text or as JSON. Logs never contain a client's keys or values.
 
-mod repeats;
-
-pub use self::repeats::SpecialTargets;
+mod warning_dedup;
 
 use std::{
     io::{self, IsTerminal as _},
@@ -18,19 +16,26 @@ use tracing_subscriber::{
     util::SubscriberInitExt as _,
 };
 
-use self::repeats::Repeats;
-pub(crate) use self::repeats::tell_the_rest;
-use crate::{global::{Global, LogFormat}, exit::Failure, terminal::{outlet, stderr}};
+use self::warning_dedup::DedupLayer;
+pub use self::warning_dedup::LogDedupOverrides;
+pub(crate) use self::warning_dedup::flush_summaries;
+use crate::{
+    exit_codes::CliError,
+    global_flags::{GlobalArgs, LogFormat},
+    terminal::{output_queue, stderr},
+};
 
-/// Sends the log of the whole process to stderr: what was asked for, else from the usual level on.
+/// Initializes logging to stderr for the whole process, with the filter of `--log`, or else the level `default_level`.
 ///
 /// # Errors
-/// If SEQUOR_LOG names a level that is none, or SEQUOR_LOG_FORMAT a format.
-pub fn start(global: &Global, usual: LevelFilter) -> Result<(), Failure> {
+/// Fails if SEQUOR_LOG or SEQUOR_LOG_FORMAT has an invalid value.
+pub fn init(global: &GlobalArgs, default_level: LevelFilter) -> Result<(), CliError> {
     let filter = match &global.log {
         Some(filter) => filter.get()?,
-        // The commands say it in their own words.
-        None => Targets::new().with_default(usual).with_target("sequor_client::outage", LevelFilter::OFF),
+        // By default, hide the client library's outage warnings, because commands report outages themselves.
+        None => {
+            Targets::new().with_default(default_level).with_target("sequor_client::outage", LevelFilter::OFF)
+        }
     };
     let is_terminal = io::stderr().is_terminal();
     let format = match &global.log_format {
@@ -38,24 +43,28 @@ pub fn start(global: &Global, usual: LevelFilter) -> Result<(), Failure> {
         None if is_terminal => LogFormat::Text,
         None => LogFormat::Json,
     };
-    outlet::IS_LOG_JSON.store(format == LogFormat::Json, Ordering::Relaxed);
-    // `log_internal_errors` would print past the queue.
-    let log = fmt::layer().with_writer(|| stderr::Log).log_internal_errors(false);
+    output_queue::IS_LOG_JSON.store(format == LogFormat::Json, Ordering::Relaxed);
+    // `log_internal_errors` would bypass the output queue.
+    let log = fmt::layer().with_writer(|| stderr::LogWriter).log_internal_errors(false);
     let log = match format {
         LogFormat::Text if is_terminal => log.with_target(false).boxed(),
         LogFormat::Text => log.with_target(false).with_ansi(false).boxed(),
         LogFormat::Json => log.json().flatten_event(true).boxed(),
     };
-    // Only what has passed the filter is counted.
-    registry().with(log).with(Repeats).with(filter.with_target(repeats::TARGET, LevelFilter::WARN)).init();
+    // Only events that pass the filter are counted as repeats.
+    registry()
+        .with(log)
+        .with(DedupLayer)
+        .with(filter.with_target(warning_dedup::TARGET, LevelFilter::WARN))
+        .init();
     Ok(())
 }
 
-/// The variables by which a program beside this one logs as this one was asked to.
+/// Returns the environment variables that pass the logging flags on to an external subcommand.
 ///
 /// # Errors
-/// As [`start`].
-pub fn variables(global: &Global) -> Result<Vec<(&'static str, String)>, Failure> {
+/// Fails in the same cases as [`init`].
+pub fn env_vars(global: &GlobalArgs) -> Result<Vec<(&'static str, String)>, CliError> {
     let mut variables = Vec::new();
     if let Some(filter) = &global.log {
         variables.push(("SEQUOR_LOG", filter.get()?.to_string()));

@@ -1,70 +1,87 @@
-//! Creating streams and forks. To ask twice for the same stream is harmless.
+//! Creates streams and forks. Creation is idempotent.
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use jiff::Timestamp;
-use sequor_client::{Compare, Keys, Query, Relation, Step, Transaction, protocol::ProducerId};
+use sequor_client::{Compare, CompareOp, KeyRange, Op, RangeQuery, Transaction, protocol::ProducerId};
 
-use crate::{streams::{storage::{about::{About, Expiry, ExpiryRule, Fork, Inherited, essence}, chunk::{Chunk, Header, Request}, keys::{self, Place}}, name::Name, offset::{self, Offset}, Found, Streams, with_slack}, server::refusal::Refusal};
+use crate::{
+    server::error_response::HttpError,
+    streams::{
+        StreamHandle, StreamStore, lease_ttl_for_idle_timeout,
+        offset::{self, StreamOffset},
+        storage::{
+            key_layout::{self, StreamKeys},
+            message_chunk::{Chunk, ChunkHeader, RequestSummary},
+            metadata::{ExpiryRule, ForkParams, InheritedRange, StreamExpiry, StreamMetadata, mime_essence},
+        },
+        stream_name::StreamName,
+    },
+};
 
-/// Type of a stream that was created without one.
-const UNTYPED: &str = "application/octet-stream";
-/// The shortest that the lease of a stream lives.
+/// The content type of a stream that was created without one.
+const DEFAULT_CONTENT_TYPE: &str = "application/octet-stream";
+/// The minimum TTL of a stream's lease.
 const EXPIRY_MIN: Duration = Duration::from_millis(500);
-/// The longest that a lease lives.
+/// The maximum TTL of a stream's lease.
 const EXPIRY_MAX: Duration = Duration::from_secs(315_576_000);
 
-/// The stream that somebody wants.
+/// A request to create a stream.
 #[derive(Clone, Debug)]
-pub(crate) struct Creation {
+pub(crate) struct CreateRequest {
     pub(crate) content_type: Option<String>,
     pub(crate) expiry: Option<ExpiryRule>,
     pub(crate) is_closed: bool,
-    pub(crate) fork: Option<ForkOf>,
-    /// The first messages, as in an append.
+    pub(crate) fork: Option<ForkPoint>,
+    /// The stream's initial messages, in the same format as the body of an append.
     pub(crate) data: Bytes,
     pub(crate) count: u64,
 }
 
-/// Where a fork begins.
+/// The stream and the position that a fork branches from.
 #[derive(Clone, Debug)]
-pub(crate) struct ForkOf {
-    pub(crate) source: Name,
-    /// None: at its end.
-    pub(crate) at: Option<Offset>,
-    /// So many messages or bytes behind that.
-    pub(crate) beyond: u64,
+pub(crate) struct ForkPoint {
+    pub(crate) source: StreamName,
+    /// The offset at which the fork branches. `None` means the end of the source stream.
+    pub(crate) offset: Option<StreamOffset>,
+    /// Number of messages or bytes after `offset` to include (`Stream-Fork-Sub-Offset`).
+    pub(crate) sub_offset: u64,
 }
 
-/// A stream that is there as somebody wants it.
+/// The result of a create request: a new stream, or a matching existing one.
 #[derive(Clone, Debug)]
-pub(crate) struct Created {
-    pub(crate) about: About,
-    pub(crate) next: Offset,
+pub(crate) struct CreateResponse {
+    pub(crate) metadata: StreamMetadata,
+    pub(crate) next_offset: StreamOffset,
     pub(crate) is_closed: bool,
-    /// It was not there before.
+    /// Whether this request created the stream.
     pub(crate) is_new: bool,
 }
 
-impl Streams {
-    /// Creates a stream, or finds it as it is wanted.
+impl StreamStore {
+    /// Creates a stream, or returns the existing one if it matches the request.
     ///
     /// # Errors
-    /// 409 if there is a stream of this name with another type, end or source. 400, 404 or 409 if it is to be a fork,
-    /// and its source is not there, or not long enough.
-    pub(crate) async fn create(&self, name: &Name, creation: &Creation) -> Result<Created, Refusal> {
+    /// 409 if a stream with this name exists with a different content type, expiry, closed state or source. For a fork,
+    /// 400, 404 or 409 if the source is too short, missing or incompatible.
+    pub(crate) async fn create(
+        &self,
+        name: &StreamName,
+        creation: &CreateRequest,
+    ) -> Result<CreateResponse, HttpError> {
         loop {
-            if let Some(there) = self.look(name).await? {
-                if there.about.deleted {
-                    return Err(Refusal::conflict(
-                        "a stream of this name was deleted, and is kept for its forks: the name is free when they are deleted",
+            if let Some(existing) = self.lookup(name).await? {
+                if existing.metadata.deleted {
+                    return Err(HttpError::conflict(
+                        "a stream with this name was deleted, and is kept for its forks: the name becomes free \
+                         when they are deleted",
                     ));
                 }
-                if self.lives(&there).await? {
-                    return self.compare(&there, creation).await;
+                if self.is_alive(&existing).await? {
+                    return self.match_existing(&existing, creation).await;
                 }
-                self.remove(&there).await?;
+                self.remove(&existing).await?;
             }
             if let Some(created) = self.try_to_create(name, creation).await? {
                 return Ok(created);
@@ -72,184 +89,216 @@ impl Streams {
         }
     }
 
-    /// Whether a stream is the one that is wanted.
-    async fn compare(&self, there: &Found, creation: &Creation) -> Result<Created, Refusal> {
-        let (end, is_closed) = self.end(there).await?;
-        let about = &there.about;
-        let fork = |fork: &Fork| (fork.from.clone(), fork.position, fork.beyond);
-        let wanted_fork = creation.fork.as_ref().map(|one| {
-            // Without an offset, it is the end as it was then.
-            let position = one.at.map(|at| at.position).or(about.fork.as_ref().map(|fork| fork.position));
-            (one.source.to_string(), position.unwrap_or_default(), one.beyond)
+    /// Returns the existing stream if it matches the request, and 409 otherwise.
+    async fn match_existing(
+        &self,
+        existing: &StreamHandle,
+        creation: &CreateRequest,
+    ) -> Result<CreateResponse, HttpError> {
+        let (end, is_closed) = self.end_position(existing).await?;
+        let metadata = &existing.metadata;
+        let fork = |fork: &ForkParams| (fork.from.clone(), fork.position, fork.beyond);
+        let wanted_fork = creation.fork.as_ref().map(|requested| {
+            // Without an offset, the request matches the position at which the existing fork was created.
+            let position =
+                requested.offset.map(|at| at.position).or(metadata.fork.as_ref().map(|fork| fork.position));
+            (requested.source.to_string(), position.unwrap_or_default(), requested.sub_offset)
         });
-        let usual = if about.fork.is_some() { &about.content_type } else { UNTYPED };
-        let wanted_type = creation.content_type.as_deref().unwrap_or(usual);
-        let rule = about.expiry.as_ref().map(|expiry| &expiry.rule);
-        // A fork without an expiry of its own has that of its source.
-        let has_same_end =
-            creation.expiry.as_ref() == rule || creation.expiry.is_none() && about.fork.is_some();
-        let difference = if essence(wanted_type) != essence(&about.content_type) {
-            format!("is {}", about.content_type)
-        } else if !has_same_end {
-            "ends at another time".to_owned()
+        let default = if metadata.fork.is_some() { &metadata.content_type } else { DEFAULT_CONTENT_TYPE };
+        let wanted_type = creation.content_type.as_deref().unwrap_or(default);
+        let rule = metadata.expiry.as_ref().map(|expiry| &expiry.rule);
+        // A fork without an expiry of its own inherits the expiry of its source stream.
+        let has_same_expiry =
+            creation.expiry.as_ref() == rule || creation.expiry.is_none() && metadata.fork.is_some();
+        let difference = if mime_essence(wanted_type) != mime_essence(&metadata.content_type) {
+            format!("is {}", metadata.content_type)
+        } else if !has_same_expiry {
+            "has a different expiry".to_owned()
         } else if creation.is_closed != is_closed {
             (if is_closed { "is closed" } else { "is open" }).to_owned()
-        } else if wanted_fork != about.fork.as_ref().map(fork) {
-            "has another source".to_owned()
+        } else if wanted_fork != metadata.fork.as_ref().map(fork) {
+            "has a different source".to_owned()
         } else {
-            let next = Offset { position: end, line: about.line };
-            return Ok(Created { about: (**about).clone(), next, is_closed, is_new: false });
+            let next = StreamOffset { position: end, generation: metadata.line };
+            return Ok(CreateResponse {
+                metadata: (**metadata).clone(),
+                next_offset: next,
+                is_closed,
+                is_new: false,
+            });
         };
-        Err(Refusal::conflict(format!("there is a stream of this name, and it {difference}")))
+        Err(HttpError::conflict(format!("a stream with this name already exists, and it {difference}")))
     }
 
-    /// Creates a stream. None if somebody else was faster, or has changed the source.
-    async fn try_to_create(&self, name: &Name, creation: &Creation) -> Result<Option<Created>, Refusal> {
-        let id = rand::random_range(1..offset::END);
-        let place = Place { name: name.clone(), id };
-        let mut transaction = Transaction::new().when(Compare::absent(keys::about(name)));
-        let content_type = creation.content_type.clone().unwrap_or_else(|| UNTYPED.to_owned());
-        let mut about = About::new(id, self.shared.history, content_type);
+    /// Tries to create a stream. Returns `None` if another client created it, or changed the source, concurrently.
+    async fn try_to_create(
+        &self,
+        name: &StreamName,
+        creation: &CreateRequest,
+    ) -> Result<Option<CreateResponse>, HttpError> {
+        let id = rand::random_range(1..offset::OFFSET_PART_LIMIT);
+        let stream_keys = StreamKeys { name: name.clone(), id };
+        let mut transaction = Transaction::new().when(Compare::absent(key_layout::metadata(name)));
+        let content_type = creation.content_type.clone().unwrap_or_else(|| DEFAULT_CONTENT_TYPE.to_owned());
+        let mut metadata = StreamMetadata::new(id, self.shared.timeline, content_type);
         let mut rule = creation.expiry.clone();
         if let Some(fork) = &creation.fork {
-            let source = self.source(fork).await?;
-            self.inherit(&mut about, fork, &source, creation).await?;
-            rule = rule.or_else(|| source.about.expiry.as_ref().map(|expiry| expiry.rule.clone()));
-            let unchanged =
-                Compare::Modified(Keys::One(keys::about(&fork.source)), Relation::Equal, source.modified);
+            let source = self.find_fork_source(fork).await?;
+            self.inherit(&mut metadata, fork, &source, creation).await?;
+            rule = rule.or_else(|| source.metadata.expiry.as_ref().map(|expiry| expiry.rule.clone()));
+            let unchanged = Compare::Modified(
+                KeyRange::One(key_layout::metadata(&fork.source)),
+                CompareOp::Equal,
+                source.mod_revision,
+            );
             transaction = transaction.when(unchanged);
-            for inherited in &about.inherited {
-                transaction = transaction.then(Step::put(inherited.place()?.fork(&place), ""));
+            for inherited in &metadata.inherited {
+                transaction = transaction.then(Op::put(inherited.source_keys()?.fork(&stream_keys), ""));
             }
         }
-        let mut alive = Step::put(place.alive(), "");
+        let mut alive = Op::put(stream_keys.liveness_key(), "");
         if let Some(rule) = rule {
-            let expiry = self.begin_expiry(rule).await?;
+            let expiry = self.grant_expiry_lease(rule).await?;
             let lease = ProducerId(expiry.lease);
             alive = alive.with_lease(lease);
-            transaction = transaction.then(Step::put(place.ends(), "").with_lease(lease));
-            about.expiry = Some(expiry);
+            transaction = transaction.then(Op::put(stream_keys.expiry(), "").with_lease(lease));
+            metadata.expiry = Some(expiry);
         }
-        let begin = about.begin();
-        let end = begin + creation.count;
-        let value = serde_json::to_vec(&about).expect("it has string keys");
-        transaction = transaction.then(Step::put(keys::about(name), value)).then(alive);
-        let header =
-            |first, requests, tag, parts| Header { first, summed_up: begin, seq: None, tag, parts, requests };
+        let start = metadata.start_position();
+        let end = start + creation.count;
+        let value = serde_json::to_vec(&metadata).expect("stream metadata is serializable");
+        transaction = transaction.then(Op::put(key_layout::metadata(name), value)).then(alive);
+        let header = |first, requests, tag, parts| ChunkHeader {
+            first,
+            summarized_until: start,
+            seq: None,
+            tag,
+            parts,
+            requests,
+        };
         if creation.count > 0 {
             let bytes = u32::try_from(creation.data.len()).expect("a body is bounded");
-            let request = Request { count: creation.count, bytes, numbered: None };
+            let request = RequestSummary { count: creation.count, bytes, sequenced: None };
             let tag = rand::random();
-            let parts = self.put_parts(&place, tag, &creation.data, false).await?;
+            let parts = self.put_parts(&stream_keys, tag, &creation.data, false).await?;
             let data: &[&[u8]] = if parts > 0 { &[] } else { &[&creation.data] };
-            let chunk = header(begin, vec![request], tag, parts).encode(data, about.is_json());
-            transaction = transaction.then(Step::put(place.chunk(end), chunk));
+            let chunk = header(start, vec![request], tag, parts).encode(data, metadata.is_json());
+            transaction = transaction.then(Op::put(stream_keys.chunk(end), chunk));
         }
         if creation.is_closed {
-            transaction = transaction
-                .then(Step::put(place.closing(end), header(end, Vec::new(), 0, 0).encode(&[], false)));
+            transaction = transaction.then(Op::put(
+                stream_keys.close_marker(end),
+                header(end, Vec::new(), 0, 0).encode(&[], false),
+            ));
         }
         let done = self.transact(transaction).await;
-        let is_there = match &done {
-            Ok(done) if done.unmet.is_none() => true,
-            // It may be this very stream, if the transaction was sent twice.
-            _ => self.look(name).await?.is_some_and(|there| there.place == place),
+        let exists = match &done {
+            Ok(done) if done.failed_compare.is_none() => true,
+            // If the transaction was retried, the existing stream may be the one that this request created.
+            _ => self.lookup(name).await?.is_some_and(|existing| existing.keys == stream_keys),
         };
-        if !is_there && let Some(Expiry { lease, .. }) = &about.expiry {
-            // It ends by itself if this fails.
-            let _ended = self.shared.client.revoke(ProducerId(*lease)).await;
+        if !exists && let Some(StreamExpiry { lease, .. }) = &metadata.expiry {
+            // If the revoke fails, the lease expires on its own.
+            let _ignored = self.shared.client.revoke(ProducerId(*lease)).await;
         }
         done?;
-        let next = Offset { position: end, line: about.line };
-        Ok(is_there.then_some(Created { about, next, is_closed: creation.is_closed, is_new: true }))
+        let next = StreamOffset { position: end, generation: metadata.line };
+        Ok(exists.then_some(CreateResponse {
+            metadata,
+            next_offset: next,
+            is_closed: creation.is_closed,
+            is_new: true,
+        }))
     }
 
-    /// Grants the lease of a stream that expires.
+    /// Grants the lease for a stream that expires.
     ///
     /// # Errors
-    /// If the cluster does not answer.
-    pub(crate) async fn begin_expiry(&self, rule: ExpiryRule) -> Result<Expiry, Refusal> {
+    /// Fails if the cluster does not respond.
+    pub(crate) async fn grant_expiry_lease(&self, rule: ExpiryRule) -> Result<StreamExpiry, HttpError> {
         let ttl = match &rule {
-            ExpiryRule::Idle(seconds) => with_slack(Duration::from_secs(*seconds)),
-            ExpiryRule::At(moment) => self.until(*moment).await?,
+            ExpiryRule::Idle(seconds) => lease_ttl_for_idle_timeout(Duration::from_secs(*seconds)),
+            ExpiryRule::At(at) => self.time_until(*at).await?,
         };
         let lease = self.shared.client.grant(ttl.clamp(EXPIRY_MIN, EXPIRY_MAX)).await;
-        Ok(Expiry { lease: lease.map_err(Refusal::unwritten)?.0, rule })
+        Ok(StreamExpiry { lease: lease.map_err(HttpError::from_write_error)?.0, rule })
     }
 
-    /// How long it is until a moment, by the clock of the cluster. Zero if it is over.
+    /// Returns the time until `at` by the cluster's clock, or zero if it has passed.
     ///
     /// # Errors
-    /// If the cluster does not answer.
-    pub(crate) async fn until(&self, moment: Timestamp) -> Result<Duration, Refusal> {
-        let left = moment.as_millisecond().saturating_sub(self.now_ms().await?);
+    /// Fails if the cluster does not respond.
+    pub(crate) async fn time_until(&self, at: Timestamp) -> Result<Duration, HttpError> {
+        let left = at.as_millisecond().saturating_sub(self.now_ms().await?);
         Ok(Duration::from_millis(u64::try_from(left).unwrap_or_default()))
     }
 
-    async fn source(&self, fork: &ForkOf) -> Result<Found, Refusal> {
-        let source = self.look(&fork.source).await?;
-        let source =
-            source.ok_or_else(|| Refusal::new(404, format!("there is no stream {} to fork", fork.source)))?;
-        if source.about.deleted {
-            return Err(Refusal::conflict(format!("the stream {} was deleted", fork.source)));
+    async fn find_fork_source(&self, fork: &ForkPoint) -> Result<StreamHandle, HttpError> {
+        let source = self.lookup(&fork.source).await?;
+        let source = source
+            .ok_or_else(|| HttpError::new(404, format!("there is no stream {} to fork", fork.source)))?;
+        if source.metadata.deleted {
+            return Err(HttpError::conflict(format!("the stream {} was deleted", fork.source)));
         }
-        if self.lives(&source).await? { Ok(source) } else { Err(self.expired(&source).await) }
+        if self.is_alive(&source).await? { Ok(source) } else { Err(self.remove_expired(&source).await) }
     }
 
-    /// Gives a fork what it has from its source.
+    /// Fills in the metadata that a fork inherits from its source.
     async fn inherit(
         &self,
-        about: &mut About,
-        fork: &ForkOf,
-        source: &Found,
-        creation: &Creation,
-    ) -> Result<(), Refusal> {
-        let wanted = &source.about.content_type;
-        if let Some(other) = creation.content_type.as_ref().filter(|one| essence(one) != essence(wanted)) {
-            return Err(Refusal::conflict(format!("the source is {wanted}, and not {other}")));
+        metadata: &mut StreamMetadata,
+        fork: &ForkPoint,
+        source: &StreamHandle,
+        creation: &CreateRequest,
+    ) -> Result<(), HttpError> {
+        let wanted = &source.metadata.content_type;
+        if let Some(other) =
+            creation.content_type.as_ref().filter(|requested| mime_essence(requested) != mime_essence(wanted))
+        {
+            return Err(HttpError::conflict(format!("the source is {wanted}, and not {other}")));
         }
-        let (end, _) = self.end(source).await?;
-        let position = fork.at.map_or(Ok(end), |at| {
-            if at.position > end { Ok(at.position) } else { source.about.position(at) }
+        let (end, _) = self.end_position(source).await?;
+        let position = fork.offset.map_or(Ok(end), |at| {
+            if at.position > end { Ok(at.position) } else { source.metadata.position(at) }
         })?;
         if position > end {
-            return Err(Refusal::malformed("Stream-Fork-Offset is behind the end of the source"));
+            return Err(HttpError::malformed("Stream-Fork-Offset is past the end of the source"));
         }
         let mut until = position;
-        if fork.beyond > 0 {
-            let boundary = self.boundary(source, position).await?;
-            until = position.saturating_add(fork.beyond);
+        if fork.sub_offset > 0 {
+            let boundary = self.request_boundary(source, position).await?;
+            until = position.saturating_add(fork.sub_offset);
             if until > boundary {
-                return Err(Refusal::malformed(format!(
+                return Err(HttpError::malformed(format!(
                     "Stream-Fork-Sub-Offset is {}, and the message there ends after {}",
-                    fork.beyond,
+                    fork.sub_offset,
                     boundary - position
                 )));
             }
         }
-        about.line = source.about.line;
-        about.former = source.about.former.clone();
-        about.content_type = creation.content_type.clone().unwrap_or_else(|| wanted.clone());
-        about.fork = Some(Fork { from: fork.source.to_string(), position, beyond: fork.beyond });
-        about.inherited = source.about.inherited.clone();
-        about.inherited.push(Inherited::new(&source.place, u64::MAX));
-        for inherited in &mut about.inherited {
+        metadata.line = source.metadata.line;
+        metadata.former = source.metadata.former.clone();
+        metadata.content_type = creation.content_type.clone().unwrap_or_else(|| wanted.clone());
+        metadata.fork = Some(ForkParams { from: fork.source.to_string(), position, beyond: fork.sub_offset });
+        metadata.inherited = source.metadata.inherited.clone();
+        metadata.inherited.push(InheritedRange::new(&source.keys, u64::MAX));
+        for inherited in &mut metadata.inherited {
             inherited.until = inherited.until.min(until);
         }
         Ok(())
     }
 
-    /// Where the request that has added the message at a position has ended.
-    async fn boundary(&self, source: &Found, position: u64) -> Result<u64, Refusal> {
-        let place = match source.about.inherited.iter().find(|one| one.until > position) {
-            Some(inherited) => (inherited.place()?, inherited.until),
-            None => (source.place.clone(), u64::MAX),
+    /// Returns the end position of the request that appended the message at `position`.
+    async fn request_boundary(&self, source: &StreamHandle, position: u64) -> Result<u64, HttpError> {
+        let keys = match source.metadata.inherited.iter().find(|requested| requested.until > position) {
+            Some(inherited) => (inherited.source_keys()?, inherited.until),
+            None => (source.keys.clone(), u64::MAX),
         };
-        let query = Query::new(place.0.after(position)).limit(1);
-        let chunk = self.kv().range(query).await.map_err(Refusal::unread)?.selection.items.pop();
+        let query = RangeQuery::new(keys.0.chunks_after(position)).limit(1);
+        let chunk = self.kv().range(query).await.map_err(HttpError::from_read_error)?.page.items.pop();
         let Some(chunk) = chunk else { return Ok(position) };
-        let chunk = Chunk::decode(&chunk.value.unwrap_or_default(), source.about.is_json());
-        let chunk = chunk.map_err(|error| Refusal::new(500, error.to_string()))?;
-        Ok(chunk.boundary_after(position).min(place.1).max(position))
+        let chunk = Chunk::decode(&chunk.value.unwrap_or_default(), source.metadata.is_json());
+        let chunk = chunk.map_err(|error| HttpError::new(500, error.to_string()))?;
+        Ok(chunk.boundary_after(position).min(keys.1).max(position))
     }
 }

@@ -1,68 +1,87 @@
-//! Cleaning up behind streams that have expired. The brokers end their leases, and with them the keys that say that
-//! they live. Their messages are deleted here.
+//! Cleans up expired streams. The brokers expire a stream's lease, which deletes its liveness keys. This module then
+//! deletes its messages.
 
 use std::collections::HashSet;
 
 use bytes::Bytes;
-use sequor_client::{Keys, Query, Watch, Watched};
+use sequor_client::{KeyRange, RangeQuery, WatchEvent, WatchRequest};
 
-use crate::{streams::{duty::Duty, storage::keys::{ABOUT, ENDS, Place}, name::Name, Streams, found}, server::refusal::{Refusal, causes}};
+use crate::{
+    server::error_response::{HttpError, error_chain},
+    streams::{
+        StreamStore, parse_stream,
+        singleton_task::SingletonTask,
+        storage::key_layout::{EXPIRY_PREFIX, METADATA_PREFIX, StreamKeys},
+        stream_name::StreamName,
+    },
+};
 
-/// The duty of one gateway.
-const CLEANING: Duty =
-    Duty { lock: "streams/expiry", keys: ENDS, what: "clean up behind streams that have expired" };
+/// The task that cleans up expired streams. Only one gateway runs it at a time.
+const CLEANUP_TASK: SingletonTask = SingletonTask {
+    lock: "streams/expiry",
+    key_prefix: EXPIRY_PREFIX,
+    description: "clean up expired streams",
+};
 
-/// Cleans up as long as this gateway runs.
-pub(crate) async fn clean(streams: Streams) {
-    CLEANING.attend(streams, clean_up).await;
+/// Runs the cleanup task for the lifetime of this gateway.
+pub(crate) async fn run_cleanup(streams: StreamStore) {
+    CLEANUP_TASK.run(streams, clean_up).await;
 }
 
-async fn clean_up(streams: Streams) -> Result<(), String> {
-    let told = |refusal: Refusal| format!("{refusal:?}");
-    // What ends from now on is heard. What ended before is looked for once.
-    let watch = Watch::new(Keys::prefix(ENDS));
-    let mut ends = streams.kv().watch(watch).await.map_err(|error| causes(&error))?;
-    streams.clean_missed().await.map_err(told)?;
+async fn clean_up(streams: StreamStore) -> Result<(), String> {
+    let to_message = |rejection: HttpError| format!("{rejection:?}");
+    // The watch reports streams that expire from now on. One scan finds those that expired earlier.
+    let watch = WatchRequest::new(KeyRange::prefix(EXPIRY_PREFIX));
+    let mut expiry_events = streams.kv().watch(watch).await.map_err(|error| error_chain(&error))?;
+    streams.remove_all_expired().await.map_err(to_message)?;
     loop {
-        match ends.next().await.map_err(|error| causes(&error))? {
-            Watched::Begin => return Err("changes were compacted before they were seen".to_owned()),
-            Watched::Changed(changed) if changed.now.value.is_none() => {
-                if let Some(place) = Place::of_end(&changed.now.key) {
-                    streams.clean_one(&place.name).await.map_err(told)?;
+        match expiry_events.next().await.map_err(|error| error_chain(&error))? {
+            WatchEvent::Reset => return Err("changes were compacted before they were seen".to_owned()),
+            WatchEvent::Changed(changed) if changed.current.value.is_none() => {
+                if let Some(stream_keys) = StreamKeys::from_expiry_key(&changed.current.key) {
+                    streams.remove_if_expired(&stream_keys.name).await.map_err(to_message)?;
                 }
             }
-            Watched::Changed(_) | Watched::Until(_) => {}
+            WatchEvent::Changed(_) | WatchEvent::Progress(_) => {}
         }
     }
 }
 
-impl Streams {
-    /// Cleans up behind a stream, if it has expired.
-    async fn clean_one(&self, name: &Name) -> Result<(), Refusal> {
-        match self.look(name).await? {
-            Some(found) if !found.about.deleted && !self.lives(&found).await? => self.remove(&found).await,
+impl StreamStore {
+    /// Removes a stream if it has expired.
+    async fn remove_if_expired(&self, name: &StreamName) -> Result<(), HttpError> {
+        match self.lookup(name).await? {
+            Some(found) if !found.metadata.deleted && !self.is_alive(&found).await? => {
+                self.remove(&found).await
+            }
             _ => Ok(()),
         }
     }
 
-    /// Cleans up behind the streams that have expired while no gateway ran.
-    async fn clean_missed(&self) -> Result<(), Refusal> {
-        let ends = self.kv().all(Query::new(Keys::prefix(ENDS)).keys_only()).await;
-        let ends: HashSet<Bytes> =
-            ends.map_err(Refusal::unread)?.selection.items.into_iter().map(|item| item.key).collect();
-        let mut next = Some(Query::new(Keys::prefix(ABOUT)));
+    /// Removes the streams that expired while no gateway was running.
+    async fn remove_all_expired(&self) -> Result<(), HttpError> {
+        let expiry_events = self.kv().all(RangeQuery::new(KeyRange::prefix(EXPIRY_PREFIX)).keys_only()).await;
+        let expiry_events: HashSet<Bytes> = expiry_events
+            .map_err(HttpError::from_read_error)?
+            .page
+            .items
+            .into_iter()
+            .map(|item| item.key)
+            .collect();
+        let mut next = Some(RangeQuery::new(KeyRange::prefix(METADATA_PREFIX)));
         while let Some(query) = next {
-            let page = self.kv().range(query.clone()).await.map_err(Refusal::unread)?;
-            for item in &page.selection.items {
-                let name =
-                    str::from_utf8(&item.key).ok().and_then(|key| Name::new(key.strip_prefix(ABOUT)?).ok());
+            let page = self.kv().range(query.clone()).await.map_err(HttpError::from_read_error)?;
+            for item in &page.page.items {
+                let name = str::from_utf8(&item.key)
+                    .ok()
+                    .and_then(|key| StreamName::new(key.strip_prefix(METADATA_PREFIX)?).ok());
                 let Some(name) = name else { continue };
-                let found = found(&name, item)?;
-                if found.about.expiry.is_some() && !ends.contains(&found.place.ends()) {
-                    self.clean_one(&name).await?;
+                let found = parse_stream(&name, item)?;
+                if found.metadata.expiry.is_some() && !expiry_events.contains(&found.keys.expiry()) {
+                    self.remove_if_expired(&name).await?;
                 }
             }
-            next = query.following(&page);
+            next = query.next_page(&page);
         }
         Ok(())
     }

@@ -1,6 +1,6 @@
 //! Creating, forking, deleting and expiring streams, and their state after a restore.
 
 pub(crate) mod creation;
-pub(crate) mod removal;
+pub(crate) mod deletion;
 pub(crate) mod expiry;
-pub(crate) mod restored;
+pub(crate) mod restore_from_backup;

@@ -1,5 +1,5 @@
-//! Live reading by server-sent events. Each data event is followed by a control event that says where to go on, in one
-//! piece: whoever loses the connection has both or none.
+//! Live reads over server-sent events (SSE). Each data event is followed by a control event with the next offset. Both
+//! are sent in one write, so a client that loses the connection has both or neither.
 
 use std::{
     sync::PoisonError,
@@ -12,29 +12,41 @@ use futures_util::{Stream, StreamExt as _, stream};
 use serde::Serialize;
 use tokio::{sync::watch, time::timeout_at};
 
-use crate::{streams::{read::{cursor, news::{Fresh, News, Next}, reading::joined}, offset::Offset, Found, Streams}, server::refusal::Refusal};
+use crate::{
+    server::error_response::HttpError,
+    streams::{
+        StreamHandle, StreamStore,
+        offset::StreamOffset,
+        read::{
+            cache_busting_cursor,
+            catch_up_read::join_messages,
+            fanout_buffer::{BufferedChunk, FeedBuffer, FeedLookup},
+        },
+    },
+};
 
-/// A connection ends after this time, so that new readers can share one with others on the way. They come back.
+/// Maximum lifetime of an SSE connection. Clients then reconnect, which lets a proxy or CDN collapse several readers
+/// onto one connection.
 const LIFETIME: Duration = Duration::from_secs(60);
 
-/// A reader.
+/// The state of one SSE connection.
 #[derive(Debug)]
-pub(crate) struct Reader {
-    streams: Streams,
-    found: Found,
+pub(crate) struct SseReader {
+    streams: StreamStore,
+    handle: StreamHandle,
     position: u64,
     cursor: Option<u64>,
-    news: Option<watch::Receiver<News>>,
-    until: Instant,
-    /// Whether the reader knows that it has all.
-    is_told: bool,
-    is_over: bool,
+    updates: Option<watch::Receiver<FeedBuffer>>,
+    deadline: Instant,
+    /// Whether the client has been notified that it is up to date.
+    sent_up_to_date: bool,
+    is_finished: bool,
 }
 
 /// The content of a control event.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-struct Control {
+struct ControlEvent {
     stream_next_offset: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     stream_cursor: Option<String>,
@@ -44,83 +56,98 @@ struct Control {
     stream_closed: bool,
 }
 
-impl Reader {
-    pub(crate) fn new(streams: Streams, found: Found, position: u64, cursor: Option<u64>) -> Self {
-        let until = Instant::now() + LIFETIME;
-        Self { streams, found, position, cursor, news: None, until, is_told: false, is_over: false }
+impl SseReader {
+    pub(crate) fn new(
+        streams: StreamStore,
+        handle: StreamHandle,
+        position: u64,
+        cursor: Option<u64>,
+    ) -> Self {
+        let deadline = Instant::now() + LIFETIME;
+        Self {
+            streams,
+            handle,
+            position,
+            cursor,
+            updates: None,
+            deadline,
+            sent_up_to_date: false,
+            is_finished: false,
+        }
     }
 
-    /// The events. They end when the stream is closed or deleted, and after a minute.
+    /// Returns the event stream. It ends when the stream is closed or deleted, or after one minute.
     ///
     /// # Errors
-    /// Why there is not even the first one.
+    /// Fails if the first read fails.
     pub(crate) async fn events(
         mut self,
-    ) -> Result<impl Stream<Item = Result<Bytes, Refusal>> + Send, Refusal> {
+    ) -> Result<impl Stream<Item = Result<Bytes, HttpError>> + Send, HttpError> {
         let first = self.read().await?;
         let others = stream::unfold(self, async |mut reader| {
             let event = reader.next().await.transpose()?;
-            // After an error the connection is cut: the reader comes back to where its last control event was.
-            reader.is_over |= event.is_err();
+            // An error closes the connection. The client resumes from the offset in its last control event.
+            reader.is_finished |= event.is_err();
             Some((event, reader))
         });
         Ok(stream::once(async { Ok(first) }).chain(others))
     }
 
-    async fn next(&mut self) -> Result<Option<Bytes>, Refusal> {
-        while !self.is_over {
-            let Some(news) = &mut self.news else { return self.read().await.map(Some) };
-            let next = news.borrow_and_update().after(self.position);
+    async fn next(&mut self) -> Result<Option<Bytes>, HttpError> {
+        while !self.is_finished {
+            let Some(updates) = &mut self.updates else { return self.read().await.map(Some) };
+            let next = updates.borrow_and_update().lookup(self.position);
             match next {
-                Next::Chunk { fresh, is_last, is_closed } => {
-                    return Ok(Some(self.fresh(&fresh, is_last, is_closed)));
+                FeedLookup::Chunk { buffered: fresh, is_last, is_closed } => {
+                    return Ok(Some(self.chunk_event(&fresh, is_last, is_closed)));
                 }
-                Next::Closed => {
-                    self.is_over = true;
+                FeedLookup::Closed => {
+                    self.is_finished = true;
                     return Ok(Some(self.event(&[], true, true)));
                 }
-                Next::Read => {
-                    self.news = None;
-                    // A stream that was deleted has no more to say. The next request is told so.
-                    self.is_over = !self.streams.is_there(&self.found).await? || Instant::now() >= self.until;
+                FeedLookup::Miss => {
+                    self.updates = None;
+                    // If the stream was deleted, end the response. The client's next request gets the error.
+                    self.is_finished =
+                        !self.streams.still_exists(&self.handle).await? || Instant::now() >= self.deadline;
                 }
-                Next::Wait => {
-                    // The sender lives as long as its readers.
-                    let changed = timeout_at(self.until.into(), news.changed()).await;
-                    self.is_over = !matches!(changed, Ok(Ok(())));
+                FeedLookup::Wait => {
+                    // Wait for the feed's next chunk, or end the response when the connection's lifetime is over.
+                    let changed = timeout_at(self.deadline.into(), updates.changed()).await;
+                    self.is_finished = !matches!(changed, Ok(Ok(())));
                 }
             }
         }
         Ok(None)
     }
 
-    /// Reads from the brokers, until the newest message is reached.
-    async fn read(&mut self) -> Result<Bytes, Refusal> {
-        let page = self.streams.read(&self.found, self.position).await?;
-        self.position = page.next;
-        self.is_over = page.is_closed;
+    /// Reads the next page from the brokers. Once the reader has caught up, subscribes to live updates.
+    async fn read(&mut self) -> Result<Bytes, HttpError> {
+        let page = self.streams.read(&self.handle, self.position).await?;
+        self.position = page.next_position;
+        self.is_finished = page.is_closed;
         if page.is_up_to_date && !page.is_closed {
-            self.news = Some(self.streams.follow(&self.found, self.position, page.revision)?);
+            self.updates = Some(self.streams.subscribe_feed(&self.handle, self.position, page.revision)?);
         }
-        if page.parts.is_empty() && self.is_told && !page.is_closed {
-            // Nothing is new, and that was said before.
+        if page.parts.is_empty() && self.sent_up_to_date && !page.is_closed {
+            // There is no new data, and the client already knows that it is up to date.
             return Ok(Bytes::new());
         }
-        self.is_told = page.is_up_to_date;
+        self.sent_up_to_date = page.is_up_to_date;
         Ok(self.event(&page.parts, page.is_up_to_date, page.is_closed))
     }
 
-    /// The event of a new chunk. All who have read what came before share it.
-    fn fresh(&mut self, fresh: &Fresh, is_last: bool, is_closed: bool) -> Bytes {
+    /// Returns the event for a newly written chunk. All readers that are caught up share one encoded copy.
+    fn chunk_event(&mut self, fresh: &BufferedChunk, is_last: bool, is_closed: bool) -> Bytes {
         let header = &fresh.chunk.header;
-        let begins = self.position == header.first;
-        let data = fresh.chunk.between(self.position, u64::MAX);
+        let starts_at_chunk = self.position == header.first;
+        let data = fresh.chunk.slice(self.position, u64::MAX);
         self.position = header.end();
-        self.is_over = is_closed;
-        if !begins || !is_last {
+        self.is_finished = is_closed;
+        if !starts_at_chunk || !is_last {
             return self.event(&[data], is_last, is_closed);
         }
-        let id = (cursor::after(self.cursor), is_closed);
+        let id = (cache_busting_cursor::next_cursor(self.cursor), is_closed);
         let mut shared = fresh.event.lock().unwrap_or_else(PoisonError::into_inner);
         match &*shared {
             Some((same, event)) if *same == id => event.clone(),
@@ -133,17 +160,17 @@ impl Reader {
     }
 
     fn event(&self, parts: &[Bytes], up_to_date: bool, is_closed: bool) -> Bytes {
-        self.event_with(parts, up_to_date, is_closed, cursor::after(self.cursor))
+        self.event_with(parts, up_to_date, is_closed, cache_busting_cursor::next_cursor(self.cursor))
     }
 
     fn event_with(&self, parts: &[Bytes], up_to_date: bool, stream_closed: bool, cursor: u64) -> Bytes {
-        let about = &self.found.about;
+        let metadata = &self.handle.metadata;
         let mut event = Vec::new();
         if parts.iter().any(|part| !part.is_empty()) {
-            let body = joined(parts, about.is_json());
+            let body = join_messages(parts, metadata.is_json());
             event.extend_from_slice(b"event: data\n");
-            if about.is_text() {
-                text(&mut event, &body);
+            if metadata.is_text() {
+                write_text(&mut event, &body);
             } else {
                 event.extend_from_slice(b"data:");
                 event.extend_from_slice(BASE64_STANDARD.encode(&body).as_bytes());
@@ -151,8 +178,9 @@ impl Reader {
             }
             event.push(b'\n');
         }
-        let control = Control {
-            stream_next_offset: Offset { position: self.position, line: about.line }.to_string(),
+        let control = ControlEvent {
+            stream_next_offset: StreamOffset { position: self.position, generation: metadata.line }
+                .to_string(),
             stream_cursor: (!stream_closed).then(|| cursor.to_string()),
             up_to_date,
             stream_closed,
@@ -163,14 +191,15 @@ impl Reader {
     }
 }
 
-/// Writes text as lines of an event. Each way to end a line ends one here, or the text could end the event.
-fn text(event: &mut Vec<u8>, mut rest: &[u8]) {
+/// Writes text as the `data:` lines of an event. Splits at LF, CR and CRLF, so that the text cannot terminate the
+/// event.
+fn write_text(event: &mut Vec<u8>, mut rest: &[u8]) {
     loop {
         let end = rest.iter().position(|byte| matches!(byte, b'\n' | b'\r'));
         let line = &rest[..end.unwrap_or(rest.len())];
         event.extend_from_slice(b"data:");
         if line.starts_with(b" ") {
-            // The reader takes one away.
+            // SSE clients strip one leading space.
             event.push(b' ');
         }
         event.extend_from_slice(line);
@@ -186,9 +215,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn text_cannot_end_its_event() {
+    fn line_breaks_in_text_cannot_terminate_the_event() {
         let mut event = Vec::new();
-        text(&mut event, b"a\r\nb\r\rc\n d\n");
+        write_text(&mut event, b"a\r\nb\r\rc\n d\n");
         assert_eq!(event, b"data:a\ndata:b\ndata:\ndata:c\ndata:  d\ndata:\n");
     }
 }

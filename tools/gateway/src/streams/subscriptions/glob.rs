@@ -1,9 +1,9 @@
-//! Patterns of names: `*` is one segment, and `**` any number of them.
+//! Glob patterns for stream names: `*` matches one path segment, and `**` any number of segments.
 
-/// Whether a name has a pattern.
+/// Returns whether a name matches a pattern.
 pub(super) fn matches(pattern: &str, name: &str) -> bool {
     let (pattern, name): (Vec<_>, Vec<_>) = (pattern.split('/').collect(), name.split('/').collect());
-    // Which beginnings of the name the pattern can have so far. So no pattern takes longer than its length says.
+    // `reached[n]` is whether the pattern so far matches the first n segments. This avoids exponential backtracking.
     let mut reached = vec![false; name.len() + 1];
     reached[0] = true;
     for part in pattern {
@@ -20,8 +20,8 @@ pub(super) fn matches(pattern: &str, name: &str) -> bool {
     reached[name.len()]
 }
 
-/// What all names of a pattern begin with.
-pub(super) fn beginning(pattern: &str) -> &str {
+/// Returns the prefix that all names matching the pattern share.
+pub(super) fn literal_prefix(pattern: &str) -> &str {
     pattern.split('*').next().unwrap_or_default()
 }
 
@@ -30,7 +30,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn stars_stand_for_segments() {
+    fn wildcards_match_whole_segments() {
         for (pattern, name) in [
             ("events/*", "events/a"),
             ("**", "a/b"),
@@ -45,7 +45,7 @@ mod tests {
         {
             assert!(!matches(pattern, name), "{pattern} {name}");
         }
-        assert_eq!(beginning("events/*/a"), "events/");
+        assert_eq!(literal_prefix("events/*/a"), "events/");
         let (long, deep) = (["**"; 200].join("/") + "/x", vec!["a"; 500].join("/"));
         assert!(!matches(&long, &deep));
     }

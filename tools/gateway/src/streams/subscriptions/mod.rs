@@ -1,19 +1,20 @@
-//! Subscriptions: a cursor over many streams, which wakes a worker when there is something new.
+//! Subscriptions: a subscription tracks a cursor in each of many streams, and sends a worker a notification (a *wake*)
+//! when there are new messages.
 //!
 //! ```text
-//!   idle ──► something is new: a wake, with the next generation ──► told by a webhook or a stream ──► a worker has it
-//!     ▲                                                                                                   │
-//!     └───────────────────────── done, released, or nothing heard for the time of the lease ◄─────────────┘
+//!   idle ──► new messages: a wake with the next generation ──► sent by webhook or stream ──► held by a worker
+//!     ▲                                                                                            │
+//!     └──────────────────────────── done, released, or the lease expires ◄─────────────────────────┘
 //! ```
 //!
-//! All that a subscription is lies in one key, and each change compares it. So a worker that was replaced changes
-//! nothing more, whichever gateway it asks. One gateway at a time looks for what is new (`driver.rs`); if it dies,
-//! another one does.
+//! A subscription's whole state is stored in one key, and each update is a compare-and-set. A worker that has been
+//! replaced is therefore fenced, whichever gateway it uses. One gateway at a time checks for new messages
+//! (`new_message_notifier.rs`); if it fails, another takes over.
 
-mod driver;
 mod glob;
-mod keyring;
+mod new_message_notifier;
 mod routes;
+mod signing_keys;
 mod webhook;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,87 +23,90 @@ use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use jiff::Timestamp;
 use sequor_client::{
-    Keys, Query, Swap,
+    CasResult, KeyRange, RangeQuery,
     protocol::{Revision, limits::KV_BYTES_MAX},
 };
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::{streams::{name::Name, offset::Offset, Found, Streams}, server::refusal::Refusal};
+pub(crate) use self::{new_message_notifier::run_notifier, routes::routes};
+use crate::{
+    server::error_response::HttpError,
+    streams::{StreamHandle, StreamStore, offset::StreamOffset, stream_name::StreamName},
+};
 
-pub(crate) use self::{driver::drive, routes::routes};
-
-/// Streams that one subscription follows. Count.
+/// Maximum number of streams per subscription.
 const STREAMS_MAX: usize = 4096;
-/// Maximum stored size of a subscription with a wake. The rest of a transaction is for its key, the worker's name and
-/// counters. Bytes.
+/// Maximum stored size in bytes of a subscription, including a pending notification (wake). The rest of a transaction's
+/// size limit is reserved for the key, the worker's name and counters.
 const STORED_BYTES_MAX: usize = KV_BYTES_MAX - (16 << 10);
-/// Streams that are looked at at the same time. Count.
-const READS: usize = 64;
+/// Maximum number of streams that are read concurrently.
+const CONCURRENT_READS: usize = 64;
 
-/// A subscription, as it lies in its key.
+/// A subscription, as stored in its key.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 struct Subscription {
     id: String,
-    wanted: Wanted,
-    /// The address of gateways, as its creator knows it.
+    wanted: SubscriptionConfig,
+    /// The gateways' base URL, as seen by the client that created the subscription.
     base: String,
     created_at: Timestamp,
-    /// Of the last wake.
+    /// The generation of the last notification (wake). It increases with each one, and fences earlier workers.
     generation: u64,
-    wake: Option<Wake>,
-    /// Webhooks that have failed since the last one that has not.
+    wake: Option<WorkerNotification>,
+    /// Number of consecutive failed webhook deliveries.
     failures: u32,
-    /// When the next one is due. Milliseconds since 1970.
+    /// Time of the next webhook attempt, in milliseconds since the Unix epoch.
     next_attempt_ms: i64,
-    cursors: BTreeMap<String, Cursor>,
+    cursors: BTreeMap<String, StreamCursor>,
 }
 
-/// What its creator has asked for.
+/// The configuration that a subscription was created with.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-struct Wanted {
-    kind: Kind,
+struct SubscriptionConfig {
+    kind: NotifyMethod,
     pattern: Option<String>,
     streams: BTreeSet<String>,
     lease_ttl_ms: i64,
     description: Option<String>,
 }
 
-/// How workers are woken.
+/// How a subscription's workers are notified of new messages.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-enum Kind {
-    /// By a request to this address.
+enum NotifyMethod {
+    /// By an HTTP request to this URL.
     Webhook(String),
-    /// By a message in this stream.
+    /// By a message appended to this stream.
     PullWake(String),
 }
 
-/// How far a stream was processed.
+/// How far a stream has been processed.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-struct Cursor {
-    /// None: nothing of it.
+struct StreamCursor {
+    /// The last acknowledged offset, or `None` if nothing has been acknowledged.
     acked: Option<String>,
     is_explicit: bool,
     is_matched: bool,
 }
 
-/// A worker was woken, or will be.
+/// A notification to a worker that there are new messages, either pending or delivered.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-struct Wake {
+struct WorkerNotification {
     id: String,
-    /// The ends of the streams at that time.
+    /// The end offsets of the streams when the notification was created.
     tails: BTreeMap<String, String>,
-    /// Whether the webhook has answered, or the stream has the message.
+    /// Whether the notification was delivered: the webhook has responded, or the message was appended to the wake
+    /// stream.
     is_told: bool,
     holder: Option<String>,
-    /// When the lease ends. Milliseconds since 1970.
+    /// When the worker's lease on this notification expires, in milliseconds since the Unix epoch.
     until_ms: Option<i64>,
 }
 
-/// A stream of a subscription, and whether it has something new.
+/// The status of one stream of a subscription, including whether it has unacknowledged messages.
 #[derive(Clone, Debug, Serialize)]
-struct Followed {
+struct StreamStatus {
     path: String,
     link_type: &'static str,
     acked_offset: String,
@@ -110,9 +114,9 @@ struct Followed {
     has_pending: bool,
 }
 
-/// What a worker says.
+/// A worker's progress report: its acknowledgements, and whether it is done.
 #[derive(Debug, Deserialize)]
-struct Report {
+struct WorkerReport {
     wake_id: String,
     generation: u64,
     #[serde(default)]
@@ -132,93 +136,108 @@ fn key(id: &str) -> Bytes {
     format!("streams/subscriptions/{id}").into()
 }
 
-fn missing() -> Refusal {
-    Refusal::coded(404, "SUBSCRIPTION_NOT_FOUND", "there is no such subscription")
+fn not_found() -> HttpError {
+    HttpError::with_code(404, "SUBSCRIPTION_NOT_FOUND", "there is no such subscription")
 }
 
-impl Wanted {
-    fn has(&self, name: &str) -> bool {
+impl SubscriptionConfig {
+    fn matches(&self, name: &str) -> bool {
         self.pattern.as_ref().is_some_and(|pattern| glob::matches(pattern, name))
     }
 }
 
 impl Subscription {
-    /// Follows a stream, unless it does.
-    fn follow(&mut self, name: &str, acked: Option<String>, is_explicit: bool) -> Result<(), Refusal> {
+    /// Adds a stream to the subscription, unless it is already included.
+    fn add_stream(&mut self, name: &str, acked: Option<String>, is_explicit: bool) -> Result<(), HttpError> {
         if self.cursors.len() >= STREAMS_MAX && !self.cursors.contains_key(name) {
-            let text = format!("a subscription follows at most {STREAMS_MAX} streams");
-            return Err(Refusal::coded(409, "INVALID_REQUEST", text));
+            let text = format!("a subscription can follow at most {STREAMS_MAX} streams");
+            return Err(HttpError::with_code(409, "INVALID_REQUEST", text));
         }
-        let new = Cursor { acked, is_explicit: false, is_matched: false };
+        let new = StreamCursor { acked, is_explicit: false, is_matched: false };
         let cursor = self.cursors.entry(name.to_owned()).or_insert(new);
         cursor.is_explicit |= is_explicit;
         cursor.is_matched |= !is_explicit;
         Ok(())
     }
 
-    /// Checks that the subscription can still be stored at its largest: with an acknowledged offset for each stream,
-    /// and a wake, which lists all streams again. Otherwise it would be accepted, and never wake a worker.
-    fn check_size(&self) -> Result<(), Refusal> {
-        let (mut largest, offset) = (self.clone(), Offset { position: 0, line: 0 }.to_string());
+    /// Checks that the subscription would still fit into its key at its largest: with an acknowledged offset for each
+    /// stream, and with a pending notification, which lists all streams again. Otherwise the subscription would be
+    /// accepted but could never notify a worker.
+    fn check_size(&self) -> Result<(), HttpError> {
+        let (mut largest, offset) = (self.clone(), StreamOffset { position: 0, generation: 0 }.to_string());
         largest.cursors.values_mut().for_each(|cursor| cursor.acked = Some(offset.clone()));
-        largest.wake(&[]).tails = self.cursors.keys().map(|name| (name.clone(), offset.clone())).collect();
-        let bytes = serde_json::to_vec(&largest).expect("it has string keys").len();
+        largest.start_wake(&[]).tails =
+            self.cursors.keys().map(|name| (name.clone(), offset.clone())).collect();
+        let bytes = serde_json::to_vec(&largest).expect("the subscription serializes to JSON").len();
         if bytes > STORED_BYTES_MAX {
             let text = format!(
                 "the subscription would take {bytes} bytes, and the limit is {STORED_BYTES_MAX}: follow fewer streams, \
                  or give them shorter names"
             );
-            return Err(Refusal::coded(409, "INVALID_REQUEST", text));
+            return Err(HttpError::with_code(409, "INVALID_REQUEST", text));
         }
         Ok(())
     }
 
-    /// Ends a wake whose lease is over, and begins one if something is new. `name` is a stream that has news. Whether
-    /// that one is followed from now on.
-    fn look(&mut self, name: Option<&str>, followed: &[Followed], now_ms: i64) -> Result<bool, Refusal> {
-        if let Some(name) = name.filter(|name| self.wanted.has(name)) {
+    /// Drops a notification (wake) whose lease has expired, and creates a new one if there are pending messages. `name`
+    /// is a stream that has new data; it is added to the subscription if it matches the pattern. Returns whether it was
+    /// newly added.
+    fn advance(
+        &mut self,
+        name: Option<&str>,
+        followed: &[StreamStatus],
+        now_ms: i64,
+    ) -> Result<bool, HttpError> {
+        if let Some(name) = name.filter(|name| self.wanted.matches(name)) {
             let is_added = !self.cursors.contains_key(name);
-            self.follow(name, None, false)?;
+            self.add_stream(name, None, false)?;
             if is_added {
                 self.check_size()?;
             }
         }
         self.wake.take_if(|wake| wake.until_ms.is_some_and(|until| until <= now_ms));
         let is_new = name.is_some_and(|name| followed.iter().all(|one| one.path != name));
-        // Of a stream that was not followed before, the end is known the next time.
+        // The end offset of a newly added stream is not known until the next call.
         if self.wake.is_none() && !is_new && followed.iter().any(|one| one.has_pending) {
-            self.wake(followed);
+            self.start_wake(followed);
         }
         Ok(is_new && self.cursors.contains_key(name.unwrap_or_default()))
     }
 
-    /// Begins a wake.
-    fn wake(&mut self, followed: &[Followed]) -> &mut Wake {
+    /// Creates a new worker notification (wake) with the next generation.
+    fn start_wake(&mut self, followed: &[StreamStatus]) -> &mut WorkerNotification {
         self.generation += 1;
         let tails = followed.iter().map(|one| (one.path.clone(), one.tail_offset.clone())).collect();
         let id = format!("w_{:016x}", rand::random::<u64>());
-        self.wake.insert(Wake { id, tails, is_told: false, holder: None, until_ms: None })
+        self.wake.insert(WorkerNotification { id, tails, is_told: false, holder: None, until_ms: None })
     }
 
-    /// Takes what a worker has done, if it still has the wake.
-    fn report(&mut self, report: &Report, followed: &[Followed], now_ms: i64) -> Result<(), Refusal> {
+    /// Applies a worker's progress report, if that worker still holds the lease on the current notification.
+    fn apply_report(
+        &mut self,
+        report: &WorkerReport,
+        followed: &[StreamStatus],
+        now_ms: i64,
+    ) -> Result<(), HttpError> {
         self.check_wake(report)?;
         for ack in &report.acks {
-            let wrong = |text: &str| Refusal::coded(409, "INVALID_OFFSET", format!("{}: {text}", ack.stream));
+            let invalid_offset =
+                |text: &str| HttpError::with_code(409, "INVALID_OFFSET", format!("{}: {text}", ack.stream));
             let name = ack.stream.trim_matches('/');
             let stream = followed.iter().find(|one| one.path == name);
-            let stream = stream.ok_or_else(|| wrong("the subscription does not follow this stream"))?;
-            let offset = Offset::parse(&ack.offset)?;
-            if Offset::parse(&stream.tail_offset)? < offset {
-                return Err(wrong("the stream ends before this offset"));
+            let stream =
+                stream.ok_or_else(|| invalid_offset("the subscription does not follow this stream"))?;
+            let offset = StreamOffset::parse(&ack.offset)?;
+            if StreamOffset::parse(&stream.tail_offset)? < offset {
+                return Err(invalid_offset("the offset is past the end of the stream"));
             }
-            let cursor = self.cursors.get_mut(name).expect("it is followed");
+            let cursor = self.cursors.get_mut(name).expect("a followed stream has a cursor");
             if cursor
                 .acked
                 .as_ref()
-                .is_some_and(|acked| *acked > ack.offset && !is_of_another(acked, &ack.offset))
+                .is_some_and(|acked| *acked > ack.offset && !is_from_different_stream(acked, &ack.offset))
             {
-                return Err(wrong("more of this stream is done already"));
+                return Err(invalid_offset("a later offset has already been acknowledged"));
             }
             cursor.acked = Some(ack.offset.clone());
         }
@@ -230,16 +249,16 @@ impl Subscription {
         Ok(())
     }
 
-    fn check_wake(&self, report: &Report) -> Result<(), Refusal> {
+    fn check_wake(&self, report: &WorkerReport) -> Result<(), HttpError> {
         let is_current = self.wake.as_ref().is_some_and(|wake| wake.id == report.wake_id);
         if is_current && self.generation == report.generation {
             return Ok(());
         }
-        Err(Refusal::coded(409, "FENCED", "this wake is over: another one may have begun"))
+        Err(HttpError::with_code(409, "FENCED", "this wake has ended, and a newer one may have started"))
     }
 
-    /// What others are told of it.
-    fn shown(&self, followed: &[Followed], key_id: &str) -> Value {
+    /// Returns the subscription as the HTTP API represents it.
+    fn to_api_json(&self, followed: &[StreamStatus], key_id: &str) -> Value {
         let streams: Vec<_> = followed
             .iter()
             .map(
@@ -247,12 +266,12 @@ impl Subscription {
             )
             .collect();
         let (kind, webhook, wake_stream) = match &self.wanted.kind {
-            Kind::Webhook(url) => {
+            NotifyMethod::Webhook(url) => {
                 let jwks = format!("{}/v1/stream/__ds/jwks.json", self.base);
                 let signing = json!({"alg": "ed25519", "kid": key_id, "jwks_url": jwks});
                 ("webhook", Some(json!({"url": url, "signing": signing})), None)
             }
-            Kind::PullWake(stream) => ("pull-wake", None, Some(stream)),
+            NotifyMethod::PullWake(stream) => ("pull-wake", None, Some(stream)),
         };
         json!({
             "id": self.id,
@@ -270,62 +289,66 @@ impl Subscription {
     }
 }
 
-/// Whether two offsets are of different streams of the same name.
-fn is_of_another(one: &str, other: &str) -> bool {
+/// Returns whether two offsets belong to different streams with the same name.
+fn is_from_different_stream(one: &str, other: &str) -> bool {
     one.split('_').nth(1) != other.split('_').nth(1)
 }
 
-impl Streams {
-    async fn subscription(&self, id: &str) -> Result<Option<(Subscription, Revision)>, Refusal> {
-        let Some(item) = self.kv().get(key(id)).await.map_err(Refusal::unread)? else {
+impl StreamStore {
+    async fn subscription(&self, id: &str) -> Result<Option<(Subscription, Revision)>, HttpError> {
+        let Some(item) = self.kv().get(key(id)).await.map_err(HttpError::from_read_error)? else {
             return Ok(None);
         };
         let read = serde_json::from_slice(item.value.as_deref().unwrap_or_default());
         let read = read
-            .map_err(|error| Refusal::new(500, format!("the subscription {id} cannot be read: {error}")))?;
+            .map_err(|error| HttpError::new(500, format!("the subscription {id} cannot be read: {error}")))?;
         Ok(Some((read, item.modified)))
     }
 
-    /// Writes a subscription, if nobody else has since.
-    async fn replace(&self, subscription: &Subscription, modified: Revision) -> Result<bool, Refusal> {
-        let value = serde_json::to_vec(subscription).expect("it has string keys");
+    /// Writes a subscription if its key is unchanged since `modified`. Returns whether it was written.
+    async fn compare_and_set_subscription(
+        &self,
+        subscription: &Subscription,
+        modified: Revision,
+    ) -> Result<bool, HttpError> {
+        let value = serde_json::to_vec(subscription).expect("the subscription serializes to JSON");
         let swap = self.kv().update(key(&subscription.id), value, modified).await;
-        Ok(matches!(swap.map_err(Refusal::unwritten)?, Swap::Done { .. }))
+        Ok(matches!(swap.map_err(HttpError::from_write_error)?, CasResult::Written { .. }))
     }
 
-    /// Changes a subscription: as it is now, whatever others do meanwhile.
-    async fn change<T>(
+    /// Applies `change` to the current state of a subscription, retrying on conflicts.
+    async fn update_subscription<T>(
         &self,
         id: &str,
-        change: impl Fn(&mut Subscription, &[Followed]) -> Result<T, Refusal>,
-    ) -> Result<(T, Subscription, Vec<Followed>), Refusal> {
+        change: impl Fn(&mut Subscription, &[StreamStatus]) -> Result<T, HttpError>,
+    ) -> Result<(T, Subscription, Vec<StreamStatus>), HttpError> {
         loop {
-            let (mut subscription, modified) = self.subscription(id).await?.ok_or_else(missing)?;
-            let followed = self.followed(&subscription).await?;
+            let (mut subscription, modified) = self.subscription(id).await?.ok_or_else(not_found)?;
+            let followed = self.stream_statuses(&subscription).await?;
             let before = subscription.clone();
             let result = change(&mut subscription, &followed)?;
-            if subscription == before || self.replace(&subscription, modified).await? {
+            if subscription == before || self.compare_and_set_subscription(&subscription, modified).await? {
                 return Ok((result, subscription, followed));
             }
         }
     }
 
-    /// The streams of a subscription, as they are now.
-    async fn followed(&self, subscription: &Subscription) -> Result<Vec<Followed>, Refusal> {
-        let looks = subscription
+    /// Reads the current status of each stream of a subscription.
+    async fn stream_statuses(&self, subscription: &Subscription) -> Result<Vec<StreamStatus>, HttpError> {
+        let reads = subscription
             .cursors
             .iter()
-            .map(|(name, cursor)| self.clone().look_at(name.clone(), cursor.clone()));
-        let looks: Vec<_> = looks.collect();
-        stream::iter(looks).buffered(READS).try_collect().await
+            .map(|(name, cursor)| self.clone().stream_status(name.clone(), cursor.clone()));
+        let reads: Vec<_> = reads.collect();
+        stream::iter(reads).buffered(CONCURRENT_READS).try_collect().await
     }
 
-    async fn look_at(self, name: String, cursor: Cursor) -> Result<Followed, Refusal> {
-        let found = self.living(&name).await?;
-        let tail = self.tail_of(found.as_ref()).await?;
-        let acked = cursor.acked.as_ref().and_then(|acked| Offset::parse(acked).ok());
-        let done = acked.zip(found).and_then(|(acked, found)| found.about.position(acked).ok());
-        Ok(Followed {
+    async fn stream_status(self, name: String, cursor: StreamCursor) -> Result<StreamStatus, HttpError> {
+        let found = self.lookup_undeleted(&name).await?;
+        let tail = self.end_offset_of(found.as_ref()).await?;
+        let acked = cursor.acked.as_ref().and_then(|acked| StreamOffset::parse(acked).ok());
+        let done = acked.zip(found).and_then(|(acked, found)| found.metadata.position(acked).ok());
+        Ok(StreamStatus {
             has_pending: tail.position > done.unwrap_or_default(),
             path: name,
             link_type: if cursor.is_explicit { "explicit" } else { "glob" },
@@ -334,25 +357,26 @@ impl Streams {
         })
     }
 
-    /// The end of a stream. One that is not there ends at 0.
-    async fn tail(&self, name: &str) -> Result<Offset, Refusal> {
-        self.tail_of(self.living(name).await?.as_ref()).await
+    /// Returns the end offset of a stream, or position 0 if the stream does not exist.
+    async fn end_offset(&self, name: &str) -> Result<StreamOffset, HttpError> {
+        self.end_offset_of(self.lookup_undeleted(name).await?.as_ref()).await
     }
 
-    async fn tail_of(&self, found: Option<&Found>) -> Result<Offset, Refusal> {
-        let Some(found) = found else { return Ok(Offset { position: 0, line: 0 }) };
-        Ok(Offset { position: self.end(found).await?.0, line: found.about.line })
+    async fn end_offset_of(&self, found: Option<&StreamHandle>) -> Result<StreamOffset, HttpError> {
+        let Some(found) = found else { return Ok(StreamOffset { position: 0, generation: 0 }) };
+        Ok(StreamOffset { position: self.end_position(found).await?.0, generation: found.metadata.line })
     }
 
-    async fn living(&self, name: &str) -> Result<Option<Found>, Refusal> {
-        Ok(self.look(&Name::new(name)?).await?.filter(|found| !found.about.deleted))
+    async fn lookup_undeleted(&self, name: &str) -> Result<Option<StreamHandle>, HttpError> {
+        Ok(self.lookup(&StreamName::new(name)?).await?.filter(|found| !found.metadata.deleted))
     }
 
-    /// The names of all streams that have a pattern.
-    async fn matching(&self, pattern: &str) -> Result<Vec<String>, Refusal> {
+    /// Returns the names of all streams that match a pattern.
+    async fn streams_matching(&self, pattern: &str) -> Result<Vec<String>, HttpError> {
         let prefix = "streams/about/";
-        let query = Query::new(Keys::prefix(format!("{prefix}{}", glob::beginning(pattern)))).keys_only();
-        let all = self.kv().all(query).await.map_err(Refusal::unread)?.selection.items;
+        let query = RangeQuery::new(KeyRange::prefix(format!("{prefix}{}", glob::literal_prefix(pattern))))
+            .keys_only();
+        let all = self.kv().all(query).await.map_err(HttpError::from_read_error)?.page.items;
         let names = all.iter().filter_map(|item| str::from_utf8(&item.key).ok()?.strip_prefix(prefix));
         Ok(names.filter(|name| glob::matches(pattern, name)).map(str::to_owned).collect())
     }

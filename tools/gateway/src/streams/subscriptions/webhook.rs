@@ -1,7 +1,7 @@
-//! Webhooks: requests of the gateway to an address that somebody else has chosen.
+//! Webhook delivery: HTTP requests from the gateway to a URL that a client has chosen.
 //!
-//! So nobody may choose one that only this machine or its network can reach. The name is looked up once, and the
-//! connection goes to an address that was looked at. It follows no redirection.
+//! To prevent server-side request forgery (SSRF), the URL must not point to this host or its private network. The host
+//! name is resolved once, and the connection goes to the address that was checked. Redirects are not followed.
 
 use std::{
     io,
@@ -23,66 +23,68 @@ use tokio::{
 };
 use tokio_rustls::TlsConnector;
 
-/// How long a receiver may take to answer.
-const PATIENCE: Duration = Duration::from_secs(30);
-/// What is read of an answer. Bytes.
-const ANSWER_BYTES_MAX: usize = 64 << 10;
+/// Timeout of a webhook request.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum number of bytes read from a response body.
+const RESPONSE_BYTES_MAX: usize = 64 << 10;
 
-/// The address of a webhook.
+/// A validated webhook URL.
 #[derive(Clone, Debug)]
-pub(super) struct Address {
+pub(super) struct WebhookUrl {
     uri: Uri,
     host: String,
     port: u16,
     is_secure: bool,
 }
 
-impl Address {
-    /// Reads an address. Without TLS, only this machine is allowed, and only to a gateway that serves nobody else.
+impl WebhookUrl {
+    /// Parses and validates a webhook URL. Plain HTTP is allowed only to localhost, and only if the gateway accepts no
+    /// remote clients.
     ///
     /// # Errors
-    /// Why it is refused, as a sentence.
-    pub(super) fn parse(url: &str, serves_others: bool) -> Result<Self, String> {
-        let uri: Uri = url.parse().map_err(|error| format!("webhook.url is no address: {error}"))?;
+    /// Returns a message for the client if the URL is malformed or not allowed.
+    pub(super) fn parse(url: &str, allows_remote: bool) -> Result<Self, String> {
+        let uri: Uri = url.parse().map_err(|error| format!("webhook.url is not a valid URL: {error}"))?;
         let host = uri.host().unwrap_or_default().trim_matches(['[', ']']).to_ascii_lowercase();
         let address = host.parse::<IpAddr>().ok();
-        let is_own = host == "localhost" || address.is_some_and(|address| address.is_loopback());
+        let is_loopback = host == "localhost" || address.is_some_and(|address| address.is_loopback());
         let is_secure = match uri.scheme_str() {
-            Some("http") if is_own && !serves_others => false,
-            Some("http") => return Err("webhook.url has to begin with https://".to_owned()),
-            Some("https") if is_own || address.is_some_and(is_internal) || host.is_empty() => {
-                return Err("webhook.url is an address that the internet does not have".to_owned());
+            Some("http") if is_loopback && !allows_remote => false,
+            Some("http") => return Err("webhook.url must start with https://".to_owned()),
+            Some("https") if is_loopback || address.is_some_and(is_internal) || host.is_empty() => {
+                return Err("webhook.url must be a public internet address".to_owned());
             }
             Some("https") => true,
-            _ => return Err("webhook.url has to begin with https://".to_owned()),
+            _ => return Err("webhook.url must start with https://".to_owned()),
         };
         let port = uri.port_u16().unwrap_or(if is_secure { 443 } else { 80 });
         Ok(Self { uri, host, port, is_secure })
     }
 
-    /// Sends JSON, and reads the answer. Whether the receiver says that it is done.
+    /// Posts a JSON body. Returns whether the response contains `"done": true`.
     ///
     /// # Errors
-    /// If it does not answer, or with an error.
+    /// Fails if the receiver is unreachable, times out, or responds with a non-2xx status.
     pub(super) async fn send(&self, body: String, signature: &str) -> io::Result<bool> {
-        let answered = timeout(PATIENCE, self.try_to_send(body, signature)).await;
-        answered.map_err(|_| io::Error::other("it has not answered in time"))?
+        let result = timeout(REQUEST_TIMEOUT, self.connect_and_post(body, signature)).await;
+        result.map_err(|_| io::Error::other("the request timed out"))?
     }
 
-    async fn try_to_send(&self, body: String, signature: &str) -> io::Result<bool> {
+    async fn connect_and_post(&self, body: String, signature: &str) -> io::Result<bool> {
         let mut addresses = lookup_host((&*self.host, self.port)).await?;
         let is_allowed = |address: &SocketAddr| !self.is_secure || !is_internal(address.ip());
         let address = addresses.find(is_allowed);
-        let address = address.ok_or_else(|| io::Error::other("its name has no address on the internet"))?;
+        let address =
+            address.ok_or_else(|| io::Error::other("the host name does not resolve to a public address"))?;
         let socket = TcpStream::connect(address).await?;
         if !self.is_secure {
-            return self.ask(socket, body, signature).await;
+            return self.post(socket, body, signature).await;
         }
         let name = ServerName::try_from(self.host.clone()).map_err(io::Error::other)?;
-        self.ask(TlsConnector::from(tls()?).connect(name, socket).await?, body, signature).await
+        self.post(TlsConnector::from(tls()?).connect(name, socket).await?, body, signature).await
     }
 
-    async fn ask(
+    async fn post(
         &self,
         socket: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
         body: String,
@@ -98,22 +100,22 @@ impl Address {
             .header("webhook-signature", signature)
             .body(Full::new(Bytes::from(body)))
             .map_err(io::Error::other)?;
-        let answer = async {
-            let answer = sender.send_request(request).await.map_err(io::Error::other)?;
-            if !answer.status().is_success() {
-                return Err(io::Error::other(format!("it answers with {}", answer.status())));
+        let response = async {
+            let response = sender.send_request(request).await.map_err(io::Error::other)?;
+            if !response.status().is_success() {
+                return Err(io::Error::other(format!("the receiver responded with {}", response.status())));
             }
-            let body = Limited::new(answer.into_body(), ANSWER_BYTES_MAX).collect().await;
-            // What is no JSON says nothing.
-            let said =
+            let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect().await;
+            // A body that is not JSON counts as not done.
+            let json =
                 body.ok().and_then(|body| serde_json::from_slice::<serde_json::Value>(&body.to_bytes()).ok());
-            Ok(said.is_some_and(|said| said["done"] == true))
+            Ok(json.is_some_and(|json| json["done"] == true))
         };
-        let mut answer = std::pin::pin!(answer);
+        let mut response = std::pin::pin!(response);
         tokio::select! {
-            answer = &mut answer => answer,
-            // The connection may end with the answer.
-            _ = connection => answer.await,
+            response = &mut response => response,
+            // The connection may close as soon as the response has arrived.
+            _ = connection => response.await,
         }
     }
 }
@@ -131,20 +133,20 @@ fn tls() -> io::Result<Arc<ClientConfig>> {
     Ok(Arc::new(config.map_err(io::Error::other)?.with_root_certificates(roots).with_no_client_auth()))
 }
 
-/// Whether an address belongs to this machine or its network, and not to the internet.
+/// Returns whether an address is not a public internet address, such as a loopback, private or reserved one.
 fn is_internal(address: IpAddr) -> bool {
     match address {
         IpAddr::V4(address) => is_internal_v4(address),
         IpAddr::V6(address) => {
             let v4 = |high: u16, low: u16| Ipv4Addr::from(u32::from(high) << 16 | u32::from(low));
             match address.segments() {
-                // These lead to an address of IPv4.
+                // IPv4-mapped, NAT64 and 6to4 addresses embed an IPv4 address.
                 [0, 0, 0, 0, 0, 0xffff, high, low]
                 | [0x64, 0xff9b, 0, 0, 0, 0, high, low]
                 | [0x2002, high, low, ..] => is_internal_v4(v4(high, low)),
-                // These are for tunnels, tests and documents.
+                // Reserved for tunnels, benchmarking and documentation.
                 [0x2001, 0..0x200 | 0xdb8, ..] => true,
-                // All of the internet begins with these three bits.
+                // All global unicast addresses are in 2000::/3.
                 [first, ..] => first >> 13 != 1,
             }
         }
@@ -171,8 +173,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_webhook_goes_to_the_internet_or_to_a_developer() {
-        let is_good = |url: &str, serves_others| Address::parse(url, serves_others).is_ok();
+    fn webhook_url_must_be_public_https_or_localhost_in_development() {
+        let is_good = |url: &str, allows_remote| WebhookUrl::parse(url, allows_remote).is_ok();
         for good in [
             "https://worker.example/hook",
             "https://1.1.1.1:8443/",

@@ -1,4 +1,4 @@
-//! An append: what somebody wants to add to a stream, with which others it can be written, and what he is answered.
+//! Append requests, their results, and the rules for batching them.
 
 use std::{collections::VecDeque, sync::Arc};
 
@@ -6,100 +6,117 @@ use bytes::Bytes;
 use sequor_client::protocol::Token;
 use tokio::sync::oneshot;
 
-use crate::{streams::{storage::chunk::{Numbered, PART_BYTES_MAX}, offset::Offset, write::rights::Rights, Streams}, server::refusal::Refusal};
+use crate::{
+    server::error_response::HttpError,
+    streams::{
+        StreamStore,
+        offset::StreamOffset,
+        storage::message_chunk::{PART_BYTES_MAX, ProducerSeq},
+        write::write_permissions::WritePermissions,
+    },
+};
 
-/// What a chunk has of each request beside its data and its producer, at most. Bytes.
-const REQUEST_BYTES: usize = 64;
+/// Maximum overhead of one request in a chunk, in bytes, excluding its data and its producer name.
+const REQUEST_OVERHEAD_BYTES: usize = 64;
 
-/// What somebody wants to add to a stream.
+/// A request to append to a stream.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Append {
-    /// JSON messages are joined by commas.
+pub(crate) struct AppendRequest {
+    /// The data to append. JSON messages are joined by commas.
     pub(crate) data: Bytes,
-    /// Messages, or bytes.
+    /// Number of messages, or of bytes if the stream is not JSON.
     pub(crate) count: u64,
-    /// Without data, none is needed.
+    /// The request's content type. Optional if the request has no data.
     pub(crate) content_type: Option<String>,
-    /// `Stream-Seq`.
+    /// The value of the `Stream-Seq` header.
     pub(crate) seq: Option<String>,
-    pub(crate) numbered: Option<Numbered>,
+    pub(crate) producer_seq: Option<ProducerSeq>,
     pub(crate) closes: bool,
-    /// `Fencing-Token`.
+    /// The fencing tokens from the `Fencing-Token` header.
     pub(crate) tokens: Vec<Token>,
-    /// It goes to the log.
-    pub(crate) is_record: bool,
-    /// The key of each record, or nothing.
+    /// Whether the append goes to the log instead of a stream.
+    pub(crate) is_for_log: bool,
+    /// The key of each record, or empty if the records have no keys.
     pub(crate) keys: Vec<Bytes>,
 }
 
-impl Append {
-    /// The size of its data and its keys. Bytes.
+impl AppendRequest {
+    /// Returns the size of the data and the keys in bytes.
     pub(crate) fn bytes(&self) -> usize {
         self.data.len() + self.keys.iter().map(Bytes::len).sum::<usize>()
     }
 }
 
-/// An append that is in the stream.
+/// The result of a successful append.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Appended {
-    /// The place behind it.
-    pub(crate) next: Offset,
+pub(crate) struct StreamAppendAck {
+    /// The offset after the appended data.
+    pub(crate) next_offset: StreamOffset,
     pub(crate) is_closed: bool,
-    /// It was there before.
-    pub(crate) is_repeated: bool,
-    /// The epoch and the last number of its producer.
+    /// Whether the request was a duplicate of one that is already stored.
+    pub(crate) is_duplicate: bool,
+    /// The producer's epoch and last sequence number.
     pub(crate) producer: Option<(u64, u64)>,
 }
 
-pub(crate) type Answer = Result<Appended, Refusal>;
+pub(crate) type AppendResult = Result<StreamAppendAck, HttpError>;
 
-/// An append, and who waits for its outcome. Small, because each queue has room for some before any has come.
+/// A queued append with its reply channel. Kept small, because each queue preallocates several of these.
 #[derive(Debug)]
-pub(crate) struct Asked {
-    pub(crate) append: Box<Append>,
-    /// The streams, as the sender may use them.
-    pub(crate) streams: Streams,
-    pub(crate) reply: oneshot::Sender<Answer>,
+pub(crate) struct PendingAppend {
+    pub(crate) append: Box<AppendRequest>,
+    /// The handle to the streams, with the sender's permissions.
+    pub(crate) streams: StreamStore,
+    pub(crate) reply: oneshot::Sender<AppendResult>,
 }
 
-impl Asked {
-    /// Whether both can be written at once. Records have one author, and each of them has only its own tokens.
-    fn goes_with(&self, other: &Self, rights: &Rights) -> bool {
-        let epoch = |asked: &Self| asked.append.numbered.as_ref().map(|one| one.epoch);
-        let can_share = |asked: &Self| rights.can_share(asked.streams.caller());
-        match self.append.is_record {
+impl PendingAppend {
+    /// Returns whether both appends can share a transaction. Appends to the log must have the same principal, epoch and
+    /// fencing tokens.
+    fn can_batch_with(&self, other: &Self, permissions: &WritePermissions) -> bool {
+        let epoch = |pending: &Self| pending.append.producer_seq.as_ref().map(|sequenced| sequenced.epoch);
+        let can_share = |pending: &Self| permissions.can_share(pending.streams.caller());
+        match self.append.is_for_log {
             true => {
-                self.is_of(other) && self.append.tokens == other.append.tokens && epoch(self) == epoch(other)
+                self.has_same_principal(other)
+                    && self.append.tokens == other.append.tokens
+                    && epoch(self) == epoch(other)
             }
-            false => self.is_of(other) || can_share(self) && can_share(other),
+            false => self.has_same_principal(other) || can_share(self) && can_share(other),
         }
     }
 
-    /// Whether both are of one name.
-    pub(crate) fn is_of(&self, other: &Self) -> bool {
+    /// Returns whether both appends come from the same principal.
+    pub(crate) fn has_same_principal(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.streams.shared, &other.streams.shared)
     }
 
     fn bytes(&self) -> usize {
-        let producer = self.append.numbered.as_ref().map_or(0, |one| one.producer.len());
-        self.append.bytes() + producer + REQUEST_BYTES
+        let producer = self.append.producer_seq.as_ref().map_or(0, |sequenced| sequenced.producer.len());
+        self.append.bytes() + producer + REQUEST_OVERHEAD_BYTES
     }
 }
 
-/// Takes the first request that waits, and all that can be written with it. Requests of a producer stay in order.
-pub(crate) fn next_together(waiting: &mut VecDeque<Asked>, rights: &Rights) -> Vec<Asked> {
-    let (mut next, mut others, mut bytes) = (Vec::new(), VecDeque::new(), 0);
-    for asked in waiting.drain(..) {
-        let fits = next.first().is_none_or(|first| bytes <= PART_BYTES_MAX && asked.goes_with(first, rights));
+/// Removes the first waiting request, and all requests that can be batched with it. Each producer's requests stay in
+/// order.
+pub(crate) fn take_batch(
+    waiting: &mut VecDeque<PendingAppend>,
+    permissions: &WritePermissions,
+) -> Vec<PendingAppend> {
+    let (mut batch, mut others, mut bytes) = (Vec::new(), VecDeque::new(), 0);
+    for pending in waiting.drain(..) {
+        let fits = batch
+            .first()
+            .is_none_or(|first| bytes <= PART_BYTES_MAX && pending.can_batch_with(first, permissions));
         if fits {
-            bytes += asked.bytes() + rights.bytes(asked.streams.caller());
+            bytes += pending.bytes() + permissions.compare_bytes(pending.streams.caller());
         }
-        if fits && (next.is_empty() || bytes <= PART_BYTES_MAX) {
-            next.push(asked);
+        if fits && (batch.is_empty() || bytes <= PART_BYTES_MAX) {
+            batch.push(pending);
         } else {
-            others.push_back(asked);
+            others.push_back(pending);
         }
     }
     *waiting = others;
-    next
+    batch
 }

@@ -1,7 +1,7 @@
 //! The append path: deduplication of producers, and group commit.
 
 pub(crate) mod append;
+pub(crate) mod group_commit;
+pub(crate) mod write_permissions;
 pub(crate) mod writer;
-pub(crate) mod known;
-pub(crate) mod rights;
-pub(crate) mod group;
+pub(crate) mod writer_state;

@@ -1,14 +1,15 @@
-//! One task for each stream that is written to. It decides about requests in order, and writes all that wait as one
-//! chunk.
+//! One writer task per active stream. It evaluates append requests in order, and writes all queued requests as one
+//! chunk (group commit).
 //!
 //! ```text
-//!   requests ──► judged against what is known ──► one transaction: nobody has written since, and the stream lives
-//!                          ▲                          │ held: all are answered
-//!                          └── read what is new ◄─────┘ did not hold
+//!   requests ──► evaluate against cached state ──► one transaction: no write since, and the stream is alive
+//!                          ▲                          │ compares succeed: respond to all requests
+//!                          └── refresh the cache ◄────┘ a compare fails
 //! ```
 //!
-//! What is known is a cache: the transaction proves it, and with it each refusal that was decided beside it. So there
-//! can be any number of gateways, and each can die at any moment.
+//! The writer's state is only a cache. The transaction's compares fail if the cache is stale, so no append or rejection
+//! is returned on the basis of stale state. Any number of gateways can therefore write to a stream, and each can crash
+//! at any time.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -22,76 +23,99 @@ use tokio::{
     time::timeout,
 };
 
-use crate::{streams::{write::{append::{Answer, Append, Asked, next_together}, known::{Known, Written}, rights::Rights}, name::Name, Streams}, server::refusal::Refusal};
+use crate::{
+    server::error_response::HttpError,
+    streams::{
+        StreamStore,
+        stream_name::StreamName,
+        write::{
+            append::{AppendRequest, AppendResult, PendingAppend, take_batch},
+            write_permissions::WritePermissions,
+            writer_state::{StreamWriteOutcome, WriterState},
+        },
+    },
+};
 
-/// Requests that wait for one stream. Others wait for a place. Count.
-const WAITING_MAX: usize = 4096;
-/// How long a writer stays when nobody writes.
-const IDLE: Duration = Duration::from_secs(30);
+/// Capacity of one stream's request queue. Further requests wait (backpressure).
+const QUEUE_CAPACITY: usize = 4096;
+/// How long an idle writer task stays alive.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The writers of the streams that are written to now. Cheap to clone.
+/// The writer tasks of the streams that are currently being written. Cheap to clone.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Writers(Arc<Mutex<HashMap<Name, mpsc::Sender<Asked>>>>);
+pub(crate) struct StreamWriters(Arc<Mutex<HashMap<StreamName, mpsc::Sender<PendingAppend>>>>);
 
-impl Writers {
-    /// Adds to a stream, together with all others who do at this moment.
+impl StreamWriters {
+    /// Appends to a stream, batched with all concurrent appends to the same stream.
     ///
     /// # Errors
-    /// Why it was not added, or why that is not known.
-    pub(crate) async fn append(&self, streams: &Streams, name: &Name, append: Append) -> Answer {
-        let (reply, answer) = oneshot::channel();
-        let mut asked = Asked { append: Box::new(append), streams: streams.clone(), reply };
-        // A writer that has just ended gives the request back.
-        while let Err(returned) = self.writer(streams.keeper(), name).send(asked).await {
-            asked = returned.0;
+    /// Fails if the append was rejected, or if its outcome is unknown.
+    pub(crate) async fn append(
+        &self,
+        streams: &StreamStore,
+        name: &StreamName,
+        append: AppendRequest,
+    ) -> AppendResult {
+        let (reply, result) = oneshot::channel();
+        let mut request = PendingAppend { append: Box::new(append), streams: streams.clone(), reply };
+        // If the writer task has just exited, the send returns the request. Retry with a new task.
+        while let Err(returned) = self.writer(streams.as_gateway(), name).send(request).await {
+            request = returned.0;
         }
-        answer.await.unwrap_or_else(|_| Err(Refusal::later("this gateway stops: ask again")))
+        result.await.unwrap_or_else(|_| {
+            Err(HttpError::unavailable("this gateway is shutting down: retry the request"))
+        })
     }
 
-    /// All callers share the writer of a stream, so that they do not hold each other up.
-    fn writer(&self, keeper: &Streams, name: &Name) -> mpsc::Sender<Asked> {
+    /// Returns the queue of the stream's writer task, spawning the task if needed. All callers share one task, so that
+    /// their writes do not conflict.
+    fn writer(&self, own_streams: &StreamStore, name: &StreamName) -> mpsc::Sender<PendingAppend> {
         let mut writers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(writer) = writers.get(name).filter(|writer| !writer.is_closed()) {
             return writer.clone();
         }
-        let (sender, queue) = mpsc::channel(WAITING_MAX);
+        let (sender, queue) = mpsc::channel(QUEUE_CAPACITY);
         writers.insert(name.clone(), sender.clone());
-        let (keeper, name, rights) = (keeper.clone(), name.clone(), Rights::default());
-        tokio::spawn(Writer { keeper, name, known: None, rights }.run(queue, self.clone()));
+        let (own_streams, name, permissions) =
+            (own_streams.clone(), name.clone(), WritePermissions::default());
+        tokio::spawn(
+            StreamWriterTask { own_streams, name, state: None, permissions }.run(queue, self.clone()),
+        );
         sender
     }
 }
 
-/// Writes to one stream.
+/// The task that writes to one stream.
 #[derive(Debug)]
-struct Writer {
-    keeper: Streams,
-    name: Name,
-    known: Option<Known>,
-    rights: Rights,
+struct StreamWriterTask {
+    own_streams: StreamStore,
+    name: StreamName,
+    state: Option<WriterState>,
+    permissions: WritePermissions,
 }
 
-impl Writer {
-    async fn run(mut self, mut queue: mpsc::Receiver<Asked>, all: Writers) {
+impl StreamWriterTask {
+    async fn run(mut self, mut queue: mpsc::Receiver<PendingAppend>, all: StreamWriters) {
         let mut waiting = VecDeque::new();
         loop {
             if waiting.is_empty() {
-                match timeout(IDLE, queue.recv()).await {
+                match timeout(IDLE_TIMEOUT, queue.recv()).await {
                     Ok(Some(first)) => waiting.push_back(first),
                     Ok(None) => break,
                     Err(_) => {
-                        // Who has got the sender before gets the request back, or it is still answered here.
+                        // Closing the queue loses no request: a concurrent send either fails and returns the request to
+                        // its caller, or the request is still served here.
                         queue.close();
                         continue;
                     }
                 }
             }
-            while waiting.len() < WAITING_MAX
-                && let Ok(asked) = queue.try_recv()
+            while waiting.len() < QUEUE_CAPACITY
+                && let Ok(request) = queue.try_recv()
             {
-                waiting.push_back(asked);
+                waiting.push_back(request);
             }
-            // On the heap, so that a writer takes little room while it waits.
+            // Boxed, so that an idle writer task uses little memory.
             Box::pin(self.serve(&mut waiting)).await;
         }
         let mut writers = all.0.lock().unwrap_or_else(PoisonError::into_inner);
@@ -100,73 +124,75 @@ impl Writer {
         }
     }
 
-    /// Writes what can be written together, and answers it.
-    async fn serve(&mut self, waiting: &mut VecDeque<Asked>) {
-        let names = || waiting.iter().filter_map(|asked| asked.streams.caller());
-        if !self.name.is_log() && waiting.iter().any(|asked| !asked.is_of(&waiting[0])) {
-            self.rights.learn(&self.keeper, &self.name, names()).await;
+    /// Writes the next batch of compatible requests, and responds to them.
+    async fn serve(&mut self, waiting: &mut VecDeque<PendingAppend>) {
+        let names = || waiting.iter().filter_map(|request| request.streams.caller());
+        if !self.name.is_log() && waiting.iter().any(|request| !request.has_same_principal(&waiting[0])) {
+            self.permissions.load(&self.own_streams, &self.name, names()).await;
         }
-        let together = next_together(waiting, &self.rights);
-        let is_shared = together.iter().any(|asked| !asked.is_of(&together[0]));
-        let (streams, rights) = match is_shared {
+        let batch = take_batch(waiting, &self.permissions);
+        let is_shared = batch.iter().any(|request| !request.has_same_principal(&batch[0]));
+        let (streams, permissions) = match is_shared {
             true => {
-                let names = together.iter().filter_map(|asked| asked.streams.caller());
-                (self.keeper.clone(), self.rights.conditions(names))
+                let names = batch.iter().filter_map(|request| request.streams.caller());
+                (self.own_streams.clone(), self.permissions.compares(names))
             }
-            false => (together[0].streams.clone(), Vec::new()),
+            false => (batch[0].streams.clone(), Vec::new()),
         };
-        let answers = match self.write(&streams, &rights, &together).await {
-            Ok(Some(answers)) => answers,
+        let results = match self.write(&streams, &permissions, &batch).await {
+            Ok(Some(results)) => results,
             Ok(None) => {
-                self.rights.forget();
-                return together.into_iter().rev().for_each(|asked| waiting.push_front(asked));
+                self.permissions.clear();
+                return batch.into_iter().rev().for_each(|request| waiting.push_front(request));
             }
-            Err(refusal) if is_shared && refusal.is_for_want_of_a_rule() => {
-                self.rights.separate();
-                return together.into_iter().rev().for_each(|asked| waiting.push_front(asked));
+            Err(rejection) if is_shared && rejection.is_permission_denied() => {
+                self.permissions.disable_sharing();
+                return batch.into_iter().rev().for_each(|request| waiting.push_front(request));
             }
-            Err(mut refusal) => {
-                if !refusal.is_for_want_of_a_rule() {
-                    self.known = None;
-                } else if let Err(exact) = streams.look(&self.name).await {
-                    // Who has no rule at all cannot even open a session, and is told of a rule for that.
-                    refusal = exact;
+            Err(mut rejection) => {
+                if !rejection.is_permission_denied() {
+                    self.state = None;
+                } else if let Err(exact) = streams.lookup(&self.name).await {
+                    // A user without any ACL rule cannot even open a session, so the error names the rule for sessions.
+                    // Report the missing stream permission instead.
+                    rejection = exact;
                 }
-                vec![Err(refusal); together.len()]
+                vec![Err(rejection); batch.len()]
             }
         };
-        for (asked, answer) in together.into_iter().zip(answers) {
-            // Who has gone away needs no answer.
-            let _gone = asked.reply.send(answer);
+        for (request, result) in batch.into_iter().zip(results) {
+            // The caller may have gone away.
+            let _ignored = request.reply.send(result);
         }
     }
 
-    /// None: one of the names may not write any more, and nothing was written.
+    /// Writes a batch of requests and returns their results. Returns `None`, with nothing written, if one of the users
+    /// has lost its write permission.
     async fn write(
         &mut self,
-        streams: &Streams,
-        rights: &[Compare],
-        asked: &[Asked],
-    ) -> Result<Option<Vec<Answer>>, Refusal> {
+        streams: &StreamStore,
+        permissions: &[Compare],
+        requests: &[PendingAppend],
+    ) -> Result<Option<Vec<AppendResult>>, HttpError> {
         loop {
-            let known = match &mut self.known {
-                Some(known) => known,
-                none => none.insert(Known::load(streams, &self.name).await?),
+            let state = match &mut self.state {
+                Some(state) => state,
+                none => none.insert(WriterState::load(streams, &self.name).await?),
             };
-            if !streams.renew(&known.found).await? {
-                return Err(streams.expired(&known.found).await);
+            if !streams.renew(&state.stream).await? {
+                return Err(streams.remove_expired(&state.stream).await);
             }
-            known.sum_up(streams, &asked[0].append.tokens).await?;
-            known.read_producers(streams, asked).await?;
-            let mut plan = known.plan(streams, rights, asked).await?;
-            match known.write(streams, &mut plan).await? {
-                Written::Done => return Ok(Some(known.take(plan))),
-                Written::Changed => {}
-                Written::NotAllowed => return Ok(None),
-                Written::Gone => {
-                    self.known = None;
+            state.summarize(streams, &requests[0].append.tokens).await?;
+            state.read_producers(streams, requests).await?;
+            let mut plan = state.plan(streams, permissions, requests).await?;
+            match state.write(streams, &mut plan).await? {
+                StreamWriteOutcome::Committed => return Ok(Some(state.apply(plan))),
+                StreamWriteOutcome::Conflict => {}
+                StreamWriteOutcome::AclChanged => return Ok(None),
+                StreamWriteOutcome::Gone => {
+                    self.state = None;
                     if !self.name.is_log() {
-                        streams.find_living(&self.name).await?;
+                        streams.find_unexpired(&self.name).await?;
                     }
                 }
             }

@@ -1,0 +1,45 @@
+//! Benchmarks applying an entry: it is decoded, and each effect is evaluated again, compared with its recorded result,
+//! and applied.
+
+use bytes::Bytes;
+use criterion::{BatchSize, Criterion, Throughput};
+use sequor_state::{
+    entry_effects::{EntryDataHeader, EntryEffectIter, FEATURE_LEVEL, encode},
+    state_machine::StateMachine,
+};
+
+use crate::shared_workload::{effects, state_with_producer};
+
+const HEADER: EntryDataHeader = EntryDataHeader { level: FEATURE_LEVEL, log_time_ms: 1, wall_ms: 1 };
+
+pub(crate) fn bench(criterion: &mut Criterion) {
+    let mut group = criterion.benchmark_group("apply");
+    for (requests, records) in [(1, 1), (256, 1), (16, 100), (7, 1000)] {
+        let (mut state, producer) = state_with_producer();
+        effects(&mut state, producer, 0, requests, records);
+        let applied = state.clone();
+        let next = effects(&mut state, producer, requests * records as u64, requests, records);
+        group.throughput(Throughput::Elements(requests));
+        group.bench_function(format!("encode/{requests} x {records}"), |bencher| {
+            bencher.iter(|| encode(HEADER, &next));
+        });
+        let entry = encode(HEADER, &next);
+        group.bench_function(format!("apply/{requests} x {records}"), |bencher| {
+            bencher.iter_batched(
+                || applied.clone(),
+                |state| apply_entry(state, entry.clone()),
+                BatchSize::SmallInput,
+            );
+        });
+    }
+    group.finish();
+}
+
+fn apply_entry(mut state: StateMachine, entry: Bytes) -> StateMachine {
+    for effect in EntryEffectIter::open(entry).expect("the entry was just encoded") {
+        state
+            .apply(&effect.expect("the entry was just encoded"))
+            .expect("the effect was evaluated against this state");
+    }
+    state
+}

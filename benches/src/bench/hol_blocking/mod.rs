@@ -1,0 +1,243 @@
+//! `sequor-lab bench hol-blocking`: measures head-of-line blocking, that is, whether expensive requests of some clients
+//! delay all others.
+//!
+//! Each case has its own cluster with default settings. The brokers, the clients that generate the workload, and a
+//! latency probe that writes one key in a loop all share this host's CPUs.
+//!
+//! ```text
+//!   prepare ─► the probe writes next to spinning threads ─► the probe writes next to the workload
+//!                          "busy p99"                             p99, term, memory, time, done
+//! ```
+//!
+//! | file | contents |
+//! |---|---|
+//! | `args.rs` | the flags |
+//! | `workload.rs` | the workload of each case, and its cluster |
+//! | `latency_probe.rs` | the client whose latency is measured |
+
+mod args;
+mod latency_probe;
+mod workload;
+
+use std::time::Duration;
+
+use hdrhistogram::Histogram;
+use sequor_cli_common::{
+    exit_codes::CliError,
+    signals::ShutdownSignalListener,
+    terminal::{
+        buffered_stdout,
+        humanize::format_thousands,
+        table::{RowStyle, Table},
+    },
+};
+use tokio::time::{Instant, sleep};
+
+pub(super) use self::args::HolBlockingArgs;
+use self::{
+    args::{MB, WorkloadCase},
+    latency_probe::LatencyProbeClient,
+    workload::TestCluster,
+};
+use super::{
+    latency_recorder::micros, output_format::format_micros, progress_bar::SweepProgress,
+    resource_usage::ProcessStats, target_cluster::create_work_dir,
+};
+
+/// Interval at which the leader's memory is sampled.
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(20);
+
+/// The latency, memory and time targets of a benchmark case. In addition, no case may cause a leader election (a new
+/// Raft term).
+#[derive(Clone, Copy, Debug, Default)]
+struct CaseTargets {
+    p99: Option<LatencyLimit>,
+    /// Maximum growth of the leader's memory in MB.
+    memory_mb: Option<u64>,
+    time_limit: Option<Duration>,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum LatencyLimit {
+    Ms(u64),
+    /// A p99 latency limit, as a multiple of the baseline p99 that is measured while busy-looping threads load the
+    /// CPUs.
+    TimesBaseline(u64),
+}
+
+impl WorkloadCase {
+    fn targets(self) -> CaseTargets {
+        let minute = Some(Duration::from_secs(60));
+        let goal =
+            |p99, memory_mb, within| CaseTargets { p99, memory_mb: Some(memory_mb), time_limit: within };
+        match self {
+            Self::Delete | Self::Transactions => goal(Some(LatencyLimit::Ms(100)), 64, None),
+            Self::Listings | Self::Follower => goal(Some(LatencyLimit::TimesBaseline(3)), 64, minute),
+            Self::Watchers | Self::LargeValues => goal(None, 128, None),
+            Self::Reads => goal(Some(LatencyLimit::TimesBaseline(3)), 128, None),
+            Self::Quotas => goal(Some(LatencyLimit::TimesBaseline(2)), 64, minute),
+            // This case has no fixed time limit: `prepare` derives one from a baseline run.
+            Self::Semaphore => CaseTargets::default(),
+        }
+    }
+}
+
+/// The measurements of one head-of-line blocking case.
+struct CaseResult {
+    case: WorkloadCase,
+    targets: CaseTargets,
+    done: u64,
+    total: u64,
+    took: Duration,
+    terms: (u64, u64),
+    latencies: Histogram<u64>,
+    baseline_latencies: Histogram<u64>,
+    /// The leader's memory in bytes before the workload, and at its peak.
+    memory: (u64, u64),
+}
+
+pub(super) async fn run(args: HolBlockingArgs) -> Result<(), CliError> {
+    let mut signals = ShutdownSignalListener::listen()?;
+    signals.run_until_signal(run_all(&args)).await
+}
+
+async fn run_all(args: &HolBlockingArgs) -> Result<(), CliError> {
+    let mut progress = SweepProgress::new(args.cases.len());
+    let mut table =
+        Table::new(["case", "done", "took", "term", "p99", "longest", "busy p99", "memory, MB", "misses"]);
+    for &case in &args.cases {
+        progress.start(case.name().as_str());
+        let (style, row) = match run_case(case, args, &progress).await {
+            Ok(outcome) => outcome.row(),
+            // Record the failure, and continue with the other cases.
+            Err(failure @ CliError::Message { .. }) => {
+                let mut row = [const { String::new() }; 9];
+                (row[0], row[8]) = (case.name(), failure.to_string());
+                (RowStyle::Bad, row)
+            }
+            Err(failure) => return Err(failure),
+        };
+        progress.end(&row.join("  "));
+        table.row(style, row);
+    }
+    progress.finish();
+    buffered_stdout::print_best_effort(&table.text(1..8))
+}
+
+async fn run_case(
+    case: WorkloadCase,
+    args: &HolBlockingArgs,
+    progress: &SweepProgress,
+) -> Result<CaseResult, CliError> {
+    let work_dir = create_work_dir(args.dir.as_ref())?;
+    let mut test_cluster = TestCluster::start(work_dir.path(), args).await?;
+    progress.start(&format!("{}: preparing", case.name()));
+    let mut goal = case.targets();
+    if let Some(within) = case.prepare(&mut test_cluster, args).await? {
+        goal.time_limit = Some(within);
+    }
+    progress.start(&format!("{}: measuring the baseline next to spinning threads", case.name()));
+    let busy = measure_baseline(&test_cluster, case.client_threads(), Duration::from_secs(args.busy_seconds))
+        .await?;
+    progress.start(&case.name());
+    let before = (test_cluster.term().await, memory(test_cluster.leader_pid())?);
+    let probe = LatencyProbeClient::start(&test_cluster.config, test_cluster.timeout).await?;
+    let (started, mut peak) = (Instant::now(), before.1);
+    let (process, completed) = (test_cluster.leader_pid(), test_cluster.completed.clone());
+    let work_result = {
+        let mut work = std::pin::pin!(case.work(&mut test_cluster, args));
+        loop {
+            tokio::select! {
+                work_result = &mut work => break work_result,
+                () = sleep(SAMPLE_INTERVAL) => peak = peak.max(memory(process)?),
+            }
+        }
+    };
+    let took = started.elapsed();
+    let latencies = probe.stop().await?;
+    test_cluster.cluster.check()?;
+    if let Err(CliError::Message { text, .. }) = &work_result {
+        progress.print(&format!("{}: {text}", case.name()));
+    }
+    let terms = (before.0, test_cluster.term().await);
+    let total = case.total(args);
+    Ok(CaseResult {
+        case,
+        targets: goal,
+        done: completed.get(),
+        total,
+        took,
+        terms,
+        latencies,
+        baseline_latencies: busy,
+        memory: (before.1, peak),
+    })
+}
+
+/// Measures the baseline write latency while `threads` busy-looping threads load the CPUs.
+async fn measure_baseline(
+    test_cluster: &TestCluster,
+    threads: u64,
+    length: Duration,
+) -> Result<Histogram<u64>, CliError> {
+    let probe = LatencyProbeClient::start(&test_cluster.config, test_cluster.timeout).await?;
+    let until = Instant::now() + length;
+    for _ in 0..threads {
+        std::thread::spawn(move || while Instant::now() < until {});
+    }
+    tokio::time::sleep_until(until).await;
+    probe.stop().await
+}
+
+fn memory(process: Option<u32>) -> Result<u64, CliError> {
+    Ok(ProcessStats::read(process.as_slice())?.memory_bytes())
+}
+
+impl CaseResult {
+    fn p99(latencies: &Histogram<u64>) -> Duration {
+        Duration::from_micros(latencies.value_at_quantile(0.99))
+    }
+
+    /// Returns the names of the targets that were missed.
+    fn misses(&self) -> Vec<&'static str> {
+        let Self { targets: goal, latencies, baseline_latencies: busy, .. } = self;
+        let latency_limit = goal.p99.map_or(Duration::MAX, |latency_limit| match latency_limit {
+            LatencyLimit::Ms(ms) => Duration::from_millis(ms),
+            LatencyLimit::TimesBaseline(times) => {
+                Self::p99(busy) * u32::try_from(times).expect("the factor is small")
+            }
+        });
+        let growth = self.memory.1 - self.memory.0;
+        [
+            ("done", self.done < self.total),
+            ("time", goal.time_limit.is_some_and(|within| self.took > within)),
+            ("term", self.terms.0 != self.terms.1),
+            ("p99", Self::p99(latencies) > latency_limit),
+            ("memory", goal.memory_mb.is_some_and(|max| growth > max * MB)),
+        ]
+        .into_iter()
+        .filter_map(|(what, misses)| misses.then_some(what))
+        .collect()
+    }
+
+    fn row(&self) -> (RowStyle, [String; 9]) {
+        let misses = self.misses();
+        let wait = |wait| format_micros(micros(wait));
+        let done = match self.done >= self.total {
+            true => "all".to_owned(),
+            false => format!("{} of {}", format_thousands(self.done), format_thousands(self.total)),
+        };
+        let row = [
+            self.case.name(),
+            done,
+            wait(self.took),
+            format!("{} > {}", self.terms.0, self.terms.1),
+            wait(Self::p99(&self.latencies)),
+            format_micros(self.latencies.max()),
+            wait(Self::p99(&self.baseline_latencies)),
+            format!("{} > {}", self.memory.0 / MB, self.memory.1 / MB),
+            if misses.is_empty() { "-".to_owned() } else { misses.join(", ") },
+        ];
+        (if misses.is_empty() { RowStyle::Plain } else { RowStyle::Bad }, row)
+    }
+}

@@ -1,0 +1,108 @@
+//! Collects information about the benchmark host, which is needed to interpret the results.
+
+use std::{fs, path::Path, thread};
+
+use rustix::{fs::statfs, system::uname};
+use serde::Serialize;
+
+/// The `statfs` magic numbers of file systems, with their names.
+const FILESYSTEMS: [(u64, &str); 7] = [
+    (0xef53, "ext4"),
+    (0x5846_5342, "xfs"),
+    (0x9123_683e, "btrfs"),
+    (TMPFS, "tmpfs"),
+    (0x794c_7630, "overlayfs"),
+    (0x2fc1_2fc1, "zfs"),
+    (0x6969, "nfs"),
+];
+/// The magic number of tmpfs, on which fsync does nothing.
+const TMPFS: u64 = 0x0102_1994;
+
+/// The hardware, operating system and build that a benchmark ran on.
+#[derive(Clone, Debug, PartialEq, Serialize)]
+pub(super) struct HostInfo {
+    pub(super) sequor: &'static str,
+    /// Whether this is a release build.
+    pub(super) optimised: bool,
+    pub(super) system: String,
+    pub(super) processor: String,
+    pub(super) processors: usize,
+    pub(super) memory_bytes: u64,
+    /// The file system that holds the logs. `None` for an existing cluster.
+    pub(super) filesystem: Option<String>,
+    /// The one-minute load average. Other load on the host makes all results worse.
+    pub(super) load_average: f64,
+}
+
+impl HostInfo {
+    /// Collects the information about this host. `dir` is the directory that holds the logs.
+    pub(super) fn read(dir: Option<&Path>) -> Self {
+        let text = |path| fs::read_to_string(path).unwrap_or_default();
+        let named = |text: &str, name: &str| {
+            let line = text.lines().find(|line| line.starts_with(name));
+            line.and_then(|line| line.split_once(':')).map(|(_, value)| value.trim().to_owned())
+        };
+        let memory = named(&text("/proc/meminfo"), "MemTotal").unwrap_or_default();
+        let kib: u64 = memory.split(' ').next().and_then(|kib| kib.parse().ok()).unwrap_or(0);
+        let load = text("/proc/loadavg");
+        let system = uname();
+        let words = [system.sysname(), system.release(), system.machine()].map(|word| word.to_string_lossy());
+        Self {
+            sequor: env!("CARGO_PKG_VERSION"),
+            optimised: !cfg!(debug_assertions),
+            system: words.join(" "),
+            processor: named(&text("/proc/cpuinfo"), "model name").unwrap_or_else(|| "unknown".to_owned()),
+            processors: thread::available_parallelism().map_or(1, Into::into),
+            memory_bytes: kib << 10,
+            filesystem: dir.and_then(filesystem),
+            load_average: load.split(' ').next().and_then(|load| load.parse().ok()).unwrap_or(0.0),
+        }
+    }
+
+    /// Returns warnings about conditions that make the results unreliable.
+    pub(super) fn warnings(&self) -> Vec<String> {
+        let mut warnings = Vec::new();
+        if !self.optimised {
+            warnings.push("this is a debug build: use `cargo build --release` for benchmarks".to_owned());
+        }
+        if self.filesystem.as_deref() == Some("tmpfs") {
+            warnings
+                .push("the logs are on tmpfs, where fsync costs nothing: pass a --dir on a disk".to_owned());
+        }
+        if self.load_average > self.processors as f64 / 2.0 {
+            warnings.push(format!(
+                "the machine was already busy: load average {:.1} on {} processors",
+                self.load_average, self.processors
+            ));
+        }
+        warnings
+    }
+}
+
+fn filesystem(dir: &Path) -> Option<String> {
+    let magic = statfs(dir).ok()?.f_type as u64 & 0xffff_ffff;
+    let known = FILESYSTEMS.iter().find(|(number, _)| *number == magic);
+    Some(known.map_or_else(|| format!("{magic:#x}"), |(_, name)| (*name).to_owned()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn host_is_described_and_bad_conditions_produce_warnings() {
+        let machine = HostInfo::read(Some(Path::new("/")));
+        assert!(machine.processors > 0 && machine.memory_bytes > 1 << 20, "{machine:?}");
+        assert!(machine.system.starts_with("Linux ") && machine.filesystem.is_some(), "{machine:?}");
+        let bad = HostInfo {
+            optimised: false,
+            filesystem: Some("tmpfs".into()),
+            load_average: 99.0,
+            processors: 2,
+            ..machine
+        };
+        assert_eq!(bad.warnings().len(), 3, "{:?}", bad.warnings());
+        let good = HostInfo { optimised: true, filesystem: Some("ext4".into()), load_average: 0.1, ..bad };
+        assert!(good.warnings().is_empty());
+    }
+}

@@ -1,0 +1,68 @@
+//! One run of a load on a cluster: wait until idle, warm up, measure, and drain the requests in flight.
+
+use std::time::{Duration, Instant};
+
+use sequor_cli_common::exit_codes::CliError;
+
+use super::{
+    latency_recorder::AckRecorder,
+    load_generator::{AppendLoad, MeasurementWindow},
+    parameter_sweep::SweepPoint,
+    progress_bar::SweepProgress,
+    resource_usage::BrokerResourceUsage,
+    target_cluster::ClusterUnderTest,
+};
+
+/// Duration of the warm-up, in which connections reach full speed and files are first written.
+pub(super) const WARM_UP: Duration = Duration::from_millis(500);
+/// Number of round trips added to the warm-up, because the congestion window doubles once per round trip (slow start).
+pub(super) const WARM_UP_ROUND_TRIPS: u32 = 20;
+
+/// The raw results of running one load on one cluster.
+#[derive(Debug)]
+pub(super) struct TrialResult<R> {
+    pub(super) recorder: R,
+    /// Number of requests that an open loop scheduled in the window and had not sent by the end of the grace period.
+    pub(super) unsent: u64,
+    pub(super) resource_usage: BrokerResourceUsage,
+    /// Number of datagrams that the latency-injecting UDP proxy dropped because of overflow.
+    pub(super) proxy_overflow_drops: u64,
+}
+
+impl<R: AckRecorder> TrialResult<R> {
+    /// Runs a load on a cluster, with a measurement window of duration `length`.
+    pub(super) async fn run(
+        target: &mut ClusterUnderTest,
+        point: &SweepPoint,
+        length: Duration,
+        progress: &SweepProgress,
+        recorder: impl FnOnce(MeasurementWindow) -> R,
+    ) -> Result<Self, CliError> {
+        target.wait_until_idle(progress).await?;
+        let load = AppendLoad::prepare(&target.client, point).await?;
+        let start = Instant::now();
+        let from = start + WARM_UP + target.setup.rtt * WARM_UP_ROUND_TRIPS;
+        let window = MeasurementWindow { start: from, end: from + length };
+        let overflowed = target.proxy_overflow_drops();
+        let mut recorder = recorder(window);
+        // Run the load as a separate task, so that it is not polled whenever another future here wakes up.
+        let run = tokio::spawn(async move {
+            let unsent = load.run(window, |ack| recorder.record(ack)).await?;
+            Ok::<(R, u64), CliError>((recorder, unsent))
+        });
+        let progress_bar = progress.animate(start, window.end - start);
+        let sampling = async {
+            tokio::select! {
+                never = progress_bar => match never {},
+                costs = target.measure_resource_usage(window, point.size) => costs,
+            }
+        };
+        let load_result =
+            async { run.await.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic())) };
+        // If the load fails, return without waiting for the window to end.
+        let (costs, (recorder, unsent)) = tokio::try_join!(sampling, load_result)?;
+        target.check_running()?;
+        let overflowed = target.proxy_overflow_drops() - overflowed;
+        Ok(Self { recorder, unsent, resource_usage: costs, proxy_overflow_drops: overflowed })
+    }
+}

@@ -1,0 +1,200 @@
+//! Preallocated, zero-filled segment files, like sequor's.
+//!
+//! The null log's segments use sequor's disk code (`MmapDisk::create` writes the zeros and syncs the file and its
+//! directory), segment size and number of spares, and are also created by a separate thread. They differ from sequor's
+//! in two ways: they have no header, because they are never read, and they are created at full speed.
+//!
+//! In in-place mode, a single segment is overwritten repeatedly. This gives an upper bound on the throughput of a log
+//! that has all its space from the start and never needs a new page of memory.
+
+use std::{
+    io,
+    path::Path,
+    sync::{Arc, mpsc},
+    thread,
+};
+
+use bytes::Bytes;
+use sequor_cli_common::exit_codes::{CliError, cannot};
+use sequor_wal::{Disk, FixedSizeFile, IoPriority, LogSettings, PageCacheTracker, disk::mmap::MmapDisk};
+
+/// Number of recently written bytes that stay in the page cache, as on sequor's followers.
+const CACHED_BYTES: u64 = 8 << 20;
+/// Size in bytes of each read that loads a segment into the page cache.
+const WARM_BYTES: usize = 1 << 20;
+
+/// The active segment, its write position, and the supply of spare segments.
+#[derive(Debug)]
+pub(crate) struct SegmentAllocator {
+    /// The preallocated spare segments. `None` in in-place mode.
+    spares: Option<mpsc::Receiver<Arc<dyn FixedSizeFile>>>,
+    active: Arc<dyn FixedSizeFile>,
+    position: u64,
+    alignment: u64,
+    zeros: Bytes,
+    /// Tracks written pages in order to evict them from the page cache, as on a sequor follower. The data is never
+    /// read.
+    cached: PageCacheTracker,
+}
+
+impl SegmentAllocator {
+    /// Creates the first segment and as many spares as sequor keeps. After it returns, no preallocation happens until a
+    /// segment is full. The directory must exist and hold no segments.
+    ///
+    /// # Errors
+    /// Fails if the directory cannot be used, or a thread or segment cannot be created.
+    pub(crate) fn open(directory: &Path, bytes: u64) -> Result<Self, CliError> {
+        let disk = MmapDisk::open(directory).map_err(cannot("use the directory of the log"))?;
+        let spares = LogSettings::default().spares;
+        // The preallocation thread holds one spare segment while it blocks on the channel, and the channel holds the
+        // rest.
+        let (segment_tx, ready) = mpsc::sync_channel(spares - 1);
+        let (created, filled) = mpsc::channel();
+        let fill = move || preallocate(&disk, bytes, &created, &segment_tx);
+        let filler = thread::Builder::new().name("null-filler".into()).spawn(fill);
+        filler.map_err(cannot("start a thread"))?;
+        let active = ready.recv().map_err(cannot("get a segment: the preallocation thread has exited"))?;
+        (0..=spares)
+            .try_for_each(|_| filled.recv())
+            .map_err(cannot("get a segment: the preallocation thread has exited"))?;
+        Ok(Self::new(active, Some(ready)))
+    }
+
+    /// Creates a single segment that is overwritten repeatedly. The directory must exist and hold no segments.
+    ///
+    /// # Errors
+    /// Fails if the segment cannot be created or read.
+    pub(crate) fn open_in_place(directory: &Path, bytes: u64) -> Result<Self, CliError> {
+        let created = MmapDisk::open(directory).map_err(cannot("use the directory of the log"))?.create(
+            &file_name(1),
+            bytes,
+            &IoPriority::high(),
+        );
+        let active = created.map_err(cannot("create a segment"))?;
+        warm(&*active).map_err(cannot("read a segment"))?;
+        Ok(Self::new(active, None))
+    }
+
+    fn new(active: Arc<dyn FixedSizeFile>, ready: Option<mpsc::Receiver<Arc<dyn FixedSizeFile>>>) -> Self {
+        let alignment = LogSettings::default().alignment;
+        let zeros = vec![0; usize::try_from(alignment).expect("a few sectors")].into();
+        let mut cached = PageCacheTracker::default();
+        cached.set_limit(ready.is_some().then_some(CACHED_BYTES));
+        Self { spares: ready, active, position: 0, alignment: alignment.into(), zeros, cached }
+    }
+
+    /// Writes one block, padded to whole sectors, and syncs it. Rolls to the next segment if the block does not fit.
+    ///
+    /// # Errors
+    /// Fails on an I/O error, after which the state of the block is unknown.
+    pub(crate) fn append(&mut self, mut chunks: Vec<Bytes>) -> Result<(), CliError> {
+        let bytes: u64 = chunks.iter().map(|chunk| chunk.len() as u64).sum();
+        let padded = bytes.next_multiple_of(self.alignment);
+        chunks.push(self.zeros.slice(..usize::try_from(padded - bytes).expect("less than a sector")));
+        if padded > self.active.bytes() - self.position {
+            if let Some(ready) = &self.spares {
+                self.active =
+                    ready.recv().map_err(cannot("get a segment: the preallocation thread has exited"))?;
+            }
+            self.position = 0;
+        }
+        if let Some(stale) = self.cached.next_eviction() {
+            stale.evict();
+        }
+        let written = match self.spares {
+            Some(_) => {
+                self.cached.record_write(&self.active, self.position..self.position + padded);
+                self.active.append_at(self.position, &chunks)
+            }
+            None => self.active.write_at(self.position, &chunks),
+        };
+        let synced = written.and_then(|()| self.active.sync());
+        synced.map_err(cannot("write to the log"))?;
+        self.position += padded;
+        Ok(())
+    }
+}
+
+/// Loads a whole file into the page cache.
+fn warm(region: &dyn FixedSizeFile) -> io::Result<()> {
+    let mut chunk = vec![0; WARM_BYTES];
+    for position in (0..region.bytes()).step_by(WARM_BYTES) {
+        let bytes =
+            usize::try_from(region.bytes() - position).map_or(WARM_BYTES, |left| left.min(WARM_BYTES));
+        region.read_into(position, &mut chunk[..bytes])?;
+    }
+    Ok(())
+}
+
+fn file_name(number: u64) -> String {
+    format!("segment-{number:020}")
+}
+
+/// Preallocates segments until the receiver is dropped. Signals on `created` before it hands over each one.
+fn preallocate(
+    disk: &MmapDisk,
+    bytes: u64,
+    created: &mpsc::Sender<()>,
+    segment_tx: &mpsc::SyncSender<Arc<dyn FixedSizeFile>>,
+) {
+    for number in 1_u64.. {
+        match disk.create(&file_name(number), bytes, &IoPriority::high()) {
+            Ok(region) => {
+                // The receiver waits only for the first few signals.
+                let _ignored = created.send(());
+                if segment_tx.send(region).is_err() {
+                    return;
+                }
+            }
+            Err(error) => return eprintln!("nulllog: cannot create segment {number}: {error}"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn open_returns_after_the_spares_are_preallocated() {
+        let dir = tempfile::tempdir().unwrap();
+        let _segments = SegmentAllocator::open(dir.path(), 1 << 20).unwrap();
+        let is_complete = |number: usize| {
+            let file = dir.path().join(file_name(number as u64));
+            std::fs::metadata(file).is_ok_and(|file| file.len() == 1 << 20)
+        };
+        let spares = LogSettings::default().spares;
+        assert!((1..=1 + spares).all(is_complete) && !is_complete(2 + spares));
+    }
+
+    #[test]
+    fn in_place_mode_uses_one_segment() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut segments = SegmentAllocator::open_in_place(dir.path(), 2048).unwrap();
+        for byte in [1, 2, 3] {
+            segments.append(vec![Bytes::from(vec![byte; 1100])]).unwrap();
+            assert_eq!(segments.position, 1536);
+        }
+        let only = std::fs::read(dir.path().join(file_name(1))).unwrap();
+        assert!(only.len() == 2048 && only[..1100].iter().all(|byte| *byte == 3));
+        assert!(!dir.path().join(file_name(2)).exists());
+    }
+
+    #[test]
+    fn blocks_are_padded_and_roll() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut segments = SegmentAllocator::open(dir.path(), 2048).unwrap();
+        segments.append(vec![Bytes::from_static(&[1; 700]), Bytes::from_static(&[2; 700])]).unwrap();
+        assert_eq!(segments.position, 1536);
+        segments.append(vec![Bytes::from_static(&[3; 512])]).unwrap();
+        assert_eq!(segments.position, 2048);
+        segments.append(vec![Bytes::from_static(&[4; 513])]).unwrap();
+        assert_eq!(segments.position, 1024);
+        let first = std::fs::read(dir.path().join(format!("segment-{:020}", 1))).unwrap();
+        assert_eq!(first.len(), 2048);
+        assert!(first[..700].iter().all(|byte| *byte == 1) && first[700..1400].iter().all(|byte| *byte == 2));
+        assert!(
+            first[1400..1536].iter().all(|byte| *byte == 0) && first[1536..].iter().all(|byte| *byte == 3)
+        );
+    }
+}

@@ -1,0 +1,213 @@
+//! Disks that can lose power or fill up. Each broker gets its own file system in an image file.
+//!
+//! ```text
+//!   broker ─► mounted ext4 ─► loop device ─► image-N, a file          synced data is in the file; data that is only
+//!                                              │  copy                in the page cache of the mounted ext4 is not
+//!                                              ▼
+//!                                             next image-N ─► mounted in its place
+//! ```
+//!
+//! The broker is paused while its image is copied, and the copy is retaken if the kernel wrote to the image in the
+//! meantime. The copy is thus the disk's content at one instant, without any writes that had not reached it.
+//!
+//! To fill a disk, a filler file next to the broker's data takes all remaining space.
+
+use std::{
+    io,
+    path::{Path, PathBuf},
+    process::Stdio,
+    time::SystemTime,
+};
+
+use rustix::{
+    fs::{FallocateFlags, fallocate},
+    io::Errno,
+};
+use sequor_cli::local_cluster::cluster::LocalCluster;
+use sequor_cli_common::exit_codes::{CliError, CliExitCode, cannot};
+use sequor_client::protocol::BrokerId;
+use tokio::process::Command;
+
+/// Size of an image in bytes. The file is sparse.
+const IMAGE_BYTES: u64 = 8 << 30;
+/// Maximum number of attempts to copy an image. The kernel writes to it only every few seconds.
+const COPY_ATTEMPTS_MAX: usize = 20;
+
+/// Name of the file that takes up all free space to simulate a full disk.
+const FILLER: &str = "filling";
+/// The range of allocation sizes in bytes that are tried when filling a disk.
+const ALLOCATION_BYTES: std::ops::RangeInclusive<u64> = 4096..=1 << 30;
+
+/// One broker's disk.
+#[derive(Debug)]
+struct BrokerDisk {
+    broker: BrokerId,
+    image: PathBuf,
+    mount: PathBuf,
+    mounted: bool,
+}
+
+/// The disks of all brokers. They are unmounted on drop.
+#[derive(Debug)]
+pub(super) struct BrokerDisks {
+    disks: Vec<BrokerDisk>,
+    power_cuts: u64,
+}
+
+impl BrokerDisks {
+    /// Moves the data of brokers that have not been started yet to their own disks.
+    ///
+    /// # Errors
+    /// Fails if an image cannot be created or mounted, which needs root and loop devices.
+    pub(super) async fn prepare(cluster: &mut LocalCluster) -> Result<Self, CliError> {
+        let mut disks = Self { disks: Vec::new(), power_cuts: 0 };
+        for broker in cluster.ids() {
+            let path_of = |name: &str| cluster.dir().join(format!("{name}-{broker}"));
+            let disk = BrokerDisk { broker, image: path_of("image"), mount: path_of("disk"), mounted: false };
+            let file = std::fs::File::create(&disk.image).and_then(|file| file.set_len(IMAGE_BYTES));
+            file.map_err(cannot("create a disk image"))?;
+            std::fs::create_dir(&disk.mount).map_err(cannot("create a directory"))?;
+            let format = ["-q", "-F", "-E", "lazy_itable_init=0,lazy_journal_init=0"];
+            run("mkfs.ext4", format.map(Path::new).into_iter().chain([&*disk.image])).await?;
+            disks.disks.push(disk);
+            let disk = disks.disks.last_mut().expect("it was just added");
+            disk.mount().await?;
+            let (before, data) = (cluster.data(broker), disk.mount.join("data"));
+            run("cp", [Path::new("-a"), &before, &data]).await?;
+            // The initial data was durable in its original location, so it must be durable here too.
+            run("sync", [Path::new("-f"), &data]).await?;
+            cluster.set(broker, "data", data.to_string_lossy());
+        }
+        Ok(disks)
+    }
+
+    /// Copies the images of paused brokers, which gives the state after a power loss. The brokers restart from the
+    /// copies after they are killed and [`BrokerDisks::restore`] is called.
+    pub(super) async fn copy(&mut self, brokers: &[BrokerId]) -> Result<Vec<PathBuf>, CliError> {
+        let mut copies = Vec::new();
+        for disk in self.disks.iter().filter(|disk| brokers.contains(&disk.broker)) {
+            self.power_cuts += 1;
+            let copy = disk.image.with_file_name(format!("image-{}-{}", disk.broker, self.power_cuts));
+            disk.copy(&copy).await?;
+            copies.push(copy);
+        }
+        Ok(copies)
+    }
+
+    /// Fills the disks of these brokers.
+    ///
+    /// # Errors
+    /// Fails if a filler file cannot be created or extended.
+    pub(super) fn fill(&self, brokers: &[BrokerId]) -> Result<(), CliError> {
+        let mut disks = self.disks.iter().filter(|disk| brokers.contains(&disk.broker));
+        disks.try_for_each(|disk| fill(&disk.mount.join(FILLER)).map_err(cannot("fill a disk")))
+    }
+
+    /// Removes the filler files from all disks.
+    ///
+    /// # Errors
+    /// Fails if a filler file cannot be removed.
+    pub(super) fn remove_fillers(&self) -> Result<(), CliError> {
+        self.disks.iter().try_for_each(BrokerDisk::remove_filler)
+    }
+
+    /// Replaces the disks of stopped brokers with the copies.
+    pub(super) async fn restore(
+        &mut self,
+        brokers: &[BrokerId],
+        copies: Vec<PathBuf>,
+    ) -> Result<(), CliError> {
+        let disks = self.disks.iter_mut().filter(|disk| brokers.contains(&disk.broker));
+        for (disk, copy) in disks.zip(copies) {
+            disk.unmount().await?;
+            std::fs::rename(copy, &disk.image).map_err(cannot("replace a disk image"))?;
+            disk.mount().await?;
+            // A power loss can bring back a filler file that was just removed.
+            disk.remove_filler()?;
+        }
+        Ok(())
+    }
+}
+
+impl BrokerDisk {
+    async fn mount(&mut self) -> Result<(), CliError> {
+        run("mount", [Path::new("-o"), Path::new("loop"), &self.image, &self.mount]).await?;
+        self.mounted = true;
+        Ok(())
+    }
+
+    async fn unmount(&mut self) -> Result<(), CliError> {
+        run("umount", [&*self.mount]).await?;
+        self.mounted = false;
+        Ok(())
+    }
+
+    fn remove_filler(&self) -> Result<(), CliError> {
+        match std::fs::remove_file(self.mount.join(FILLER)) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                Err(cannot("remove the filler file")(error))
+            }
+            Ok(()) | Err(_) => Ok(()),
+        }
+    }
+
+    async fn copy(&self, to: &Path) -> Result<(), CliError> {
+        for _ in 0..COPY_ATTEMPTS_MAX {
+            let before = self.modified_at()?;
+            run("cp", [Path::new("--sparse=always"), &self.image, to]).await?;
+            if self.modified_at()? == before {
+                return Ok(());
+            }
+        }
+        let text = format!("the kernel wrote to {} during every attempt to copy it", self.image.display());
+        Err(CliExitCode::Error.because(text))
+    }
+
+    /// Returns the image's modification time.
+    fn modified_at(&self) -> Result<SystemTime, CliError> {
+        let changed = std::fs::metadata(&self.image).and_then(|file| file.modified());
+        changed.map_err(cannot("read the metadata of a disk image"))
+    }
+}
+
+impl Drop for BrokerDisks {
+    fn drop(&mut self) {
+        for disk in self.disks.iter().filter(|disk| disk.mounted) {
+            // Unmount lazily, because a broker that is about to exit may still use the disk.
+            let unmounted = std::process::Command::new("umount").arg("-l").arg(&disk.mount).status();
+            if !unmounted.is_ok_and(|status| status.success()) {
+                tracing::warn!(path = %disk.mount.display(), "cannot unmount a disk");
+            }
+        }
+    }
+}
+
+/// Allocates all remaining space to a file, in ever smaller chunks.
+fn fill(path: &Path) -> io::Result<()> {
+    let file = std::fs::File::create(path)?;
+    let (mut taken, mut chunk) = (0, *ALLOCATION_BYTES.end());
+    while chunk >= *ALLOCATION_BYTES.start() {
+        match fallocate(&file, FallocateFlags::empty(), taken, chunk) {
+            Ok(()) => taken += chunk,
+            Err(Errno::NOSPC) => chunk /= 2,
+            // Retry after a signal.
+            Err(Errno::INTR) => {}
+            Err(error) => return Err(error.into()),
+        }
+    }
+    Ok(())
+}
+
+async fn run<'a>(program: &str, args: impl IntoIterator<Item = &'a Path>) -> Result<(), CliError> {
+    let args: Vec<_> = args.into_iter().collect();
+    let mut command = Command::new(program);
+    let ran = command.args(&args).stdin(Stdio::null()).kill_on_drop(true).output().await;
+    let output = ran.map_err(cannot("run a disk image tool"))?;
+    if output.status.success() {
+        return Ok(());
+    }
+    let words = args.iter().map(|arg| arg.to_string_lossy());
+    let command = std::iter::once(program.into()).chain(words).collect::<Vec<_>>().join(" ");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    Err(CliExitCode::Error.because(format!("{command} failed with {}: {}", output.status, stderr.trim_end())))
+}

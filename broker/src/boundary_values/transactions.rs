@@ -1,0 +1,165 @@
+//! Generates transactions at the limits: many ops, long keys, large values, full leases, and many fences, groups and
+//! ACL rules.
+
+use bytes::Bytes;
+use sequor_client::core::Transaction;
+use sequor_protocol::{
+    ACL_PREFIX, AclRule, Compare, CompareOp, ConsumerGroupState, FenceScope, GROUP_OFFSET_PREFIX,
+    IdempotencyKey, KeyRange, Op, ProducerId, QuotaKind, RangeQuery, RecordFilter, Rejection,
+    encoding::size_of,
+    limits::{
+        CLIENT_NAME_BYTES_MAX, FENCES_MAX, KEY_BYTES_MAX, KV_BYTES_MAX, LEASE_KEYS_BYTES_MAX, NAME_BYTES_MAX,
+    },
+};
+use sequor_state::{keys::kv::deletion_bytes_max, ops::Operation};
+
+use super::{key_set_generator::KeySet, random_source::RandomChoices};
+
+/// Approximate number of bytes that each op adds to the size of a transaction, beyond its own encoding.
+const OP_OVERHEAD_BYTES: usize = 24;
+/// The key whose value pads a transaction to a given size.
+const FILLER_KEY: &str = "E/filler";
+
+/// Generates the compares and ops of one random transaction.
+#[derive(Debug)]
+pub(super) struct TransactionGenerator<'a, 'b> {
+    pub(super) source: &'a mut RandomChoices<'b>,
+    /// The keys that the transaction writes.
+    pub(super) write_keys: KeySet,
+    /// The keys that the transaction compares and reads.
+    pub(super) read_keys: KeySet,
+    pub(super) lease: Option<ProducerId>,
+    /// The remaining size budget of the transaction, in bytes.
+    pub(super) bytes_max: usize,
+}
+
+impl TransactionGenerator<'_, '_> {
+    pub(super) fn draw(mut self) -> Transaction {
+        let (compares, reads) = match self.source.below(6) {
+            0..=2 => (Vec::new(), Vec::new()),
+            3 => (self.compares(), Vec::new()),
+            _ => (Vec::new(), self.reads()),
+        };
+        self.bytes_max = self.bytes_max.saturating_sub(size_of(&(&compares, &reads)));
+        self.bytes_max = self.bytes_max.saturating_sub(reads.len() * OP_OVERHEAD_BYTES);
+        let writes = match self.source.below(16) {
+            0..=7 => self.puts(),
+            8..=10 => self.deletes(),
+            11 | 12 => vec![Op::add("E/counter", 1)],
+            13 => self.fences(),
+            14 => self.groups(),
+            _ => self.rules(),
+        };
+        let transaction = compares.into_iter().fold(Transaction::new(), Transaction::when);
+        let transaction = writes.into_iter().chain(reads).fold(transaction, Transaction::then);
+        if self.source.one_in(12) { pad(transaction, self.source.near(KV_BYTES_MAX)) } else { transaction }
+    }
+
+    /// Generates up to `count_max` items, and no more than roughly fit in a transaction.
+    fn repeat<T: serde::Serialize>(&mut self, count_max: usize, item: impl Fn(usize) -> T) -> Vec<T> {
+        let fitting = self.bytes_max / (size_of(&item(0)) + OP_OVERHEAD_BYTES);
+        (0..self.source.size(fitting.min(count_max))).map(item).collect()
+    }
+
+    fn puts(&mut self) -> Vec<Op> {
+        let (keys, lease) = (self.write_keys, self.lease.filter(|_| self.source.one_in(2)));
+        let first = if self.source.one_in(2) { self.source.size(30_000) } else { 0 };
+        let value_bytes = if self.source.one_in(2) { self.source.size(self.bytes_max) } else { 1 };
+        let (value, previous) = (Bytes::from(vec![b'v'; value_bytes]), self.source.one_in(8));
+        let count_max = lease.map_or(usize::MAX, |_| LEASE_KEYS_BYTES_MAX / deletion_bytes_max(&keys.key(0)));
+        self.repeat(count_max, |number| {
+            let (key, value) = (keys.key(first + number), value.clone());
+            Op::Put { key, value, previous, lease, keeps_lease: false }
+        })
+    }
+
+    fn deletes(&mut self) -> Vec<Op> {
+        let (keys, previous) = (self.write_keys.selector(self.source), self.source.one_in(6));
+        self.repeat(usize::MAX, |number| Op::Delete { keys: keys(number), previous })
+    }
+
+    fn reads(&mut self) -> Vec<Op> {
+        let keys = self.read_keys.selector(self.source);
+        let query = query(self.source, KeyRange::all());
+        self.repeat(usize::MAX, |number| Op::Get(RangeQuery { keys: keys(number), ..query }))
+    }
+
+    /// Generates compares that hold for most keys, so that the broker evaluates all of them.
+    fn compares(&mut self) -> Vec<Compare> {
+        let (keys, on_values) = (self.read_keys.selector(self.source), self.source.one_in(2));
+        let only = self.source.one_in(2).then_some(0);
+        self.repeat(usize::MAX, |number| match on_values {
+            true => Compare::Value(keys(only.unwrap_or(number)), CompareOp::Greater, Bytes::new()),
+            false => Compare::Version(keys(only.unwrap_or(number)), CompareOp::Less, u64::MAX),
+        })
+    }
+
+    fn fences(&mut self) -> Vec<Op> {
+        let (keys, lease) = (self.write_keys, self.lease.filter(|_| !self.source.one_in(3)));
+        let first = self.source.size(30_000);
+        let mut ops = self.repeat(FENCES_MAX, |number| {
+            let scope = FenceScope::Prefix(keys.key(first + number));
+            lease.map_or(Op::Unfence(scope.clone()), |lease| Op::Fence { scope, lease })
+        });
+        ops.push(Op::put("E/guards", "v"));
+        ops
+    }
+
+    fn groups(&mut self) -> Vec<Op> {
+        if self.source.one_in(4) {
+            return vec![Op::delete(KeyRange::prefix(GROUP_OFFSET_PREFIX))];
+        }
+        let name_bytes = self.source.size(NAME_BYTES_MAX);
+        let (filter_bytes, filters) = (self.source.size(KEY_BYTES_MAX), self.source.size(4096));
+        self.repeat(usize::MAX, |number| {
+            let filter = RecordFilter {
+                keys: Some(name(number % filters, filter_bytes).into()),
+                ..RecordFilter::default()
+            };
+            let group = ConsumerGroupState {
+                name: name(number, name_bytes),
+                filter,
+                ..ConsumerGroupState::default()
+            };
+            Op::put(group.key(), postcard::to_stdvec(&group).expect("a group has a postcard form"))
+        })
+    }
+
+    fn rules(&mut self) -> Vec<Op> {
+        if self.source.one_in(4) {
+            return vec![Op::delete(KeyRange::prefix(ACL_PREFIX))];
+        }
+        let name_bytes = self.source.size(CLIENT_NAME_BYTES_MAX);
+        let first = self.source.size(30_000);
+        self.repeat(usize::MAX, |number| {
+            let rule = match number % 2 {
+                0 => AclRule::Limit(QuotaKind::Keys, 1 << 20),
+                _ => AclRule::Write(format!("A{number}")),
+            };
+            Op::put(rule.key(&name(first + number / 2, name_bytes)), "")
+        })
+    }
+}
+
+/// Generates a query for `keys` with random options.
+pub(super) fn query(source: &mut RandomChoices<'_>, keys: KeyRange) -> RangeQuery {
+    let limit = if source.one_in(3) { source.size(1 << 16) as u32 } else { 0 };
+    let (descending, values, count) = (source.one_in(3), !source.one_in(3), source.one_in(3));
+    RangeQuery { keys, at: None, limit, descending, values, count }
+}
+
+/// Returns a name that ends with this number, and has at least `bytes` bytes.
+pub(super) fn name(number: usize, bytes: usize) -> String {
+    let number = number.to_string();
+    "n".repeat(bytes.saturating_sub(number.len())) + &number
+}
+
+/// Adds a put whose value brings the transaction to `bytes`, as the broker counts them.
+fn pad(transaction: Transaction, bytes: usize) -> Transaction {
+    let with = |value_bytes| transaction.clone().then(Op::put(FILLER_KEY, vec![b'v'; value_bytes]));
+    let oversized = with(KV_BYTES_MAX).into_idempotent_request(IdempotencyKey { id: [0; 16], until_ms: 0 });
+    match Operation::from_request(oversized.into()) {
+        Err(Rejection::TooLarge { found, .. }) => with((KV_BYTES_MAX + bytes).saturating_sub(found as usize)),
+        _ => transaction,
+    }
+}

@@ -1,0 +1,223 @@
+//! The checks that run at the end of a history, when every log has been read: they compare the clients' results with
+//! the log.
+
+use super::{HistoryChecker, ObservedSequenceState};
+use crate::consistency_check::{
+    BatchSummary, GuaranteeViolation, OffsetRange,
+    append_attempts::{AppendAttemptOutcome, ContentMatch},
+    reference_log::IndexedBatch,
+};
+
+impl HistoryChecker {
+    pub(super) fn check_end_offsets(&mut self) {
+        let (reported, id) = self.max_reported_end;
+        if reported > self.reference_log.end() {
+            self.report(GuaranteeViolation::EndBeyondLog { id, reported, end: self.reference_log.end() });
+        }
+        let Some(reference) = self.reference_broker else { return };
+        let (expected, batches, markers) =
+            (self.reference_log.end(), self.reference_log.batches.len(), self.reference_log.markers.len());
+        let others: Vec<_> = std::mem::take(&mut self.log_comparisons).into_iter().collect();
+        for (broker, comparison) in others {
+            match comparison.end {
+                None => self.report_malformed(format!("the log of broker {broker} was not read to its end")),
+                Some(_) if comparison.differs => {}
+                Some(end) if end != expected => {
+                    self.report(GuaranteeViolation::EndsDiffer { broker, end, reference, expected });
+                }
+                Some(_) if (comparison.batches, comparison.markers) != (batches, markers) => {
+                    self.report(GuaranteeViolation::LogsDiffer { broker, reference, offset: expected });
+                }
+                Some(_) => {}
+            }
+        }
+    }
+
+    /// Checks every batch in the log: a client sent it, with this content, and it was not rejected.
+    pub(super) fn check_log(&mut self) {
+        for at in 0..self.reference_log.batches.len() {
+            let batch = self.reference_log.batches[at];
+            let attempts = &self.attempts[batch.producer as usize];
+            let (mut next, mut rejected) = (batch.first_sequence, None);
+            for attempt in attempts.overlapping(batch.epoch, batch.first_sequence, batch.end()) {
+                if attempt.first_sequence > next {
+                    break;
+                }
+                if attempt.outcome == AppendAttemptOutcome::Rejected {
+                    rejected.get_or_insert(attempt.first_sequence.max(batch.first_sequence));
+                }
+                next = next.max(attempt.end());
+            }
+            let content = attempts.compare(batch.first_sequence, batch.end(), batch.digest);
+            let (producer, epoch) = (attempts.name.clone(), batch.epoch);
+            let offset_of = |sequence: u64| batch.offset + (sequence - batch.first_sequence);
+            if next < batch.end() {
+                let offset = offset_of(next);
+                self.report(GuaranteeViolation::Phantom { producer, sequence: next, epoch, offset });
+            } else if let Some(sequence) = rejected {
+                let offset = offset_of(sequence);
+                self.report(GuaranteeViolation::RejectedButWritten { producer, sequence, epoch, offset });
+            } else if content == ContentMatch::Changed {
+                let IndexedBatch { offset, first_sequence: first, count, digest, .. } = batch;
+                let batch = Box::new(BatchSummary { offset, producer, epoch, first, count, digest });
+                self.report(GuaranteeViolation::Changed { run: batch });
+            }
+            self.stats.incomparable += u64::from(content == ContentMatch::Incomparable);
+        }
+    }
+
+    /// Checks that every acknowledged record is in the log, at its acknowledged offset.
+    pub(super) fn check_attempts(&mut self) {
+        for producer in 0..self.attempts.len() {
+            let id = u32::try_from(producer).expect("less than four billion producers");
+            for at in 0..self.attempts[producer].count() {
+                let attempt = self.attempts[producer].all()[at].clone();
+                match attempt.outcome {
+                    AppendAttemptOutcome::Unknown | AppendAttemptOutcome::Rejected => {}
+                    AppendAttemptOutcome::Written(ref ranges) => {
+                        self.check_offsets(id, attempt.first_sequence, ranges);
+                    }
+                    AppendAttemptOutcome::AlreadyWritten => {
+                        self.check_written(id, attempt.first_sequence, attempt.end());
+                    }
+                }
+                if matches!(
+                    attempt.outcome,
+                    AppendAttemptOutcome::Written(_) | AppendAttemptOutcome::AlreadyWritten
+                ) && let Some(epoch_start) = self.reference_log.first_sequence_of_epoch(id, attempt.epoch)
+                {
+                    let first = attempt.first_sequence.max(epoch_start);
+                    self.check_writer(id, attempt.epoch, first, attempt.end());
+                }
+            }
+        }
+    }
+
+    /// Checks that this epoch, and no other, wrote these sequence numbers.
+    ///
+    /// Callers check only the acknowledged sequence numbers from the first one of the client's own epoch. Lower ones
+    /// were written by an earlier epoch, and the client resends them deliberately. If this check always passes, no two
+    /// clients got an acknowledgement for the same record.
+    fn check_writer(&mut self, producer: u32, epoch: u64, first: u64, end: u64) {
+        let mut sequence = first;
+        while sequence < end {
+            let Some(batch) = self.reference_log.batch_of(producer, sequence).copied() else { return };
+            if batch.epoch != epoch {
+                let (offset, by) = (batch.offset + (sequence - batch.first_sequence), batch.epoch);
+                let producer = self.name(producer);
+                return self.report(GuaranteeViolation::WrongWriter {
+                    producer,
+                    sequence,
+                    epoch,
+                    by,
+                    offset,
+                });
+            }
+            sequence = batch.end();
+        }
+    }
+
+    /// Checks that the sequence numbers starting at `first` are at these offsets. Reports the first one that is not.
+    fn check_offsets(&mut self, producer: u32, first: u64, ranges: &[OffsetRange]) {
+        let mut sequence = first;
+        for range in ranges {
+            let end = range.end();
+            if end - range.offset != u64::from(range.count) {
+                let (producer, offset) = (self.name(producer), range.offset);
+                return self.report(GuaranteeViolation::Lost { producer, sequence, offset });
+            }
+            let mut offset = range.offset;
+            while offset < end {
+                let batch = self.reference_log.batch_at_offset(offset).filter(|batch| {
+                    let number = batch.first_sequence + (offset - batch.offset);
+                    batch.producer == producer && number == sequence
+                });
+                let Some(batch) = batch else {
+                    let found = self.reference_log.offset_of(producer, sequence);
+                    let producer = self.name(producer);
+                    return self.report(match found {
+                        Some(found) => {
+                            GuaranteeViolation::Misplaced { producer, sequence, reported: offset, found }
+                        }
+                        None => GuaranteeViolation::Lost { producer, sequence, offset },
+                    });
+                };
+                let records = batch.end_offset().min(end) - offset;
+                (offset, sequence) = (offset + records, sequence + records);
+            }
+        }
+    }
+
+    fn check_written(&mut self, producer: u32, first: u64, end: u64) {
+        if let Some(sequence) =
+            (first..end).find(|number| self.reference_log.offset_of(producer, *number).is_none())
+        {
+            let producer = self.name(producer);
+            self.report(GuaranteeViolation::Missing { producer, sequence });
+        }
+    }
+
+    pub(super) fn check_sequence_reports(&mut self) {
+        for report in std::mem::take(&mut self.sequence_reports) {
+            match report {
+                ObservedSequenceState::Aborted { producer, sequence } => {
+                    let offset = self.reference_log.offset_of(producer, sequence);
+                    let is_used_up = self.reference_log.is_used(producer, sequence);
+                    let producer = self.name(producer);
+                    match offset {
+                        Some(offset) => {
+                            self.report(GuaranteeViolation::AbortedButWritten { producer, sequence, offset });
+                        }
+                        None if is_used_up => {}
+                        None => self.report(GuaranteeViolation::AbortedButUnused { producer, sequence }),
+                    }
+                }
+                ObservedSequenceState::Committed { producer, sequence, offset, epoch } => {
+                    match offset {
+                        None => self.check_written(producer, sequence, sequence.saturating_add(1)),
+                        Some(offset) => {
+                            self.check_offsets(producer, sequence, &[OffsetRange { offset, count: 1 }]);
+                        }
+                    }
+                    if let Some(epoch) = epoch {
+                        self.check_writer(producer, epoch, sequence, sequence.saturating_add(1));
+                    }
+                }
+                ObservedSequenceState::UsedUpTo { producer, next } => {
+                    let last = next.checked_sub(1);
+                    if let Some(sequence) = last.filter(|last| !self.reference_log.is_used(producer, *last)) {
+                        let producer = self.name(producer);
+                        self.report(GuaranteeViolation::Missing { producer, sequence });
+                    }
+                }
+            }
+        }
+    }
+
+    pub(super) fn check_readers(&mut self) {
+        for (reader, reader_state) in std::mem::take(&mut self.readers) {
+            // Look only for received batches that are not in the log. Batches in the wrong order have already been
+            // reported.
+            let wrong = reader_state.batches.iter().find(|batch| !self.matches_log(batch));
+            if let Some(IndexedBatch { offset, .. }) = wrong {
+                self.report(GuaranteeViolation::ReadDiffers { reader, offset: *offset });
+            }
+        }
+    }
+
+    /// Returns whether the log contains what the reader received: a whole batch, or the tail of one.
+    fn matches_log(&self, read: &IndexedBatch) -> bool {
+        self.reference_log.batch_at_offset(read.offset).is_some_and(|logged| {
+            let skip = read.offset - logged.offset;
+            let same = logged.producer == read.producer && logged.epoch == read.epoch;
+            let fits = logged.first_sequence + skip == read.first_sequence
+                && logged.end_offset() == read.end_offset();
+            let sent = &self.attempts[read.producer as usize];
+            let is_content = match skip {
+                0 => logged.digest == read.digest,
+                _ => sent.compare(read.first_sequence, read.end(), read.digest) != ContentMatch::Changed,
+            };
+            same && fits && is_content
+        })
+    }
+}

@@ -1,0 +1,499 @@
+//! The history checker: consumes a history event by event, and reports the violated guarantees at the end.
+//!
+//! Some checks run on each event: logs are compared with each other, each reader's offsets must be contiguous, and
+//! returned end offsets are compared with earlier acknowledgements. The other checks run in [`HistoryChecker::finish`],
+//! because only then are the contents of the log known.
+
+mod end_of_history_checks;
+
+use std::collections::{BTreeMap, HashMap};
+
+use serde::Serialize;
+
+use super::{
+    BatchSummary, GuaranteeViolation, HistoryEvent, KvHistoryEvent, OffsetRange,
+    append_attempts::{AppendAttempt, AppendAttemptOutcome, ProducerAttempts},
+    kv_checker::KvChecker,
+    reference_log::{IndexedBatch, ProducerMarker, ProducerMarkerKind, ReferenceLog, SequenceContinuity},
+};
+
+/// Maximum number of violations that the checker keeps. Further ones are only counted.
+const VIOLATIONS_MAX: usize = 100;
+
+/// The numbers of requests, outcomes, records and faults in a test history.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct HistoryStats {
+    /// Batches that clients sent.
+    pub requests: u64,
+    /// Batches that were acknowledged.
+    pub written: u64,
+    /// Acknowledged batches that the broker recognized as duplicates.
+    pub duplicates: u64,
+    /// Batches that the broker reported as already written, without their offsets.
+    pub already_written: u64,
+    /// Batches that were definitely rejected.
+    pub rejected: u64,
+    /// Batches whose outcome is unknown.
+    pub unknown: u64,
+    /// Acknowledged records, each counted once.
+    pub records: u64,
+    /// Records in the log.
+    pub log_records: u64,
+    /// Logs that were read to the end.
+    pub logs: u64,
+    /// Records that readers received.
+    pub read: u64,
+    /// Responses to end offset queries.
+    pub ends: u64,
+    /// Responses to key-value requests.
+    pub keys: u64,
+    /// Batches in the log whose content could not be compared, because no attempt had the same boundaries.
+    pub incomparable: u64,
+    /// Faults that a test has injected or healed.
+    pub faults: u64,
+}
+
+/// The result of checking a history.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct HistoryCheckResult {
+    /// The numbers of requests, outcomes, records and faults in the history.
+    pub stats: HistoryStats,
+    /// The first hundred violations.
+    pub violations: Vec<GuaranteeViolation>,
+    /// Total number of violations.
+    pub violation_count: u64,
+}
+
+impl HistoryCheckResult {
+    /// Returns whether the history has no violations.
+    #[must_use]
+    pub fn is_ok(&self) -> bool {
+        self.violation_count == 0
+    }
+}
+
+/// The progress of comparing one log with the reference log.
+#[derive(Debug, Default)]
+struct LogComparison {
+    batches: usize,
+    markers: usize,
+    differs: bool,
+    end: Option<u64>,
+}
+
+/// The batches that one reader received.
+#[derive(Debug, Default)]
+struct ReaderState {
+    batches: Vec<IndexedBatch>,
+    next_offset: Option<u64>,
+}
+
+/// A broker's response about the state of a producer's sequence numbers, which the checker later verifies against the
+/// log.
+#[derive(Debug)]
+enum ObservedSequenceState {
+    Aborted { producer: u32, sequence: u64 },
+    Committed { producer: u32, sequence: u64, offset: Option<u64>, epoch: Option<u64> },
+    UsedUpTo { producer: u32, next: u64 },
+}
+
+/// Checks a history against sequor's guarantees. Feed it the events in order with [`HistoryChecker::push`], and then
+/// call [`HistoryChecker::finish`] for the result.
+#[derive(Debug, Default)]
+pub struct HistoryChecker {
+    /// Number of brokers, or `None` until a history event has given it.
+    brokers: Option<u64>,
+    producer_ids: HashMap<String, u32>,
+    attempts: Vec<ProducerAttempts>,
+    /// Attempts without an outcome: the producer, and the index in its list of attempts.
+    pending_attempts: HashMap<u64, (u32, usize)>,
+    sequence_reports: Vec<ObservedSequenceState>,
+    /// Pending end offset queries, each with a lower bound for the end offset when it was sent.
+    pending_end_queries: HashMap<u64, u64>,
+    /// Pending sequence number queries: the producer, and a lower bound for its used sequence numbers when the query
+    /// was sent.
+    pending_sequence_queries: HashMap<u64, (u32, u64)>,
+    /// One past the highest offset that a client knows to be written.
+    known_end: u64,
+    /// The highest end offset in any response, and the ID of its query.
+    max_reported_end: (u64, u64),
+    reference_log: ReferenceLog,
+    /// The broker whose log the other brokers' logs are compared with.
+    reference_broker: Option<u64>,
+    log_comparisons: BTreeMap<u64, LogComparison>,
+    readers: BTreeMap<u64, ReaderState>,
+    kv_checker: KvChecker,
+    stats: HistoryStats,
+    violations: Vec<GuaranteeViolation>,
+    violation_count: u64,
+}
+
+impl HistoryChecker {
+    /// Creates a checker with an empty history.
+    #[must_use]
+    pub fn new() -> Self {
+        Self::default()
+    }
+
+    /// Consumes the next event.
+    pub fn push(&mut self, event: &HistoryEvent) {
+        match event {
+            HistoryEvent::Started { brokers } => self.brokers = Some(*brokers),
+            HistoryEvent::Invoked { .. } => self.on_invoked(event),
+            HistoryEvent::Split { id, count, rest } => self.on_split(*id, *count, *rest),
+            HistoryEvent::Written { id, ranges, duplicate } => self.on_written(*id, ranges, *duplicate),
+            HistoryEvent::AlreadyWritten { id } => self.on_already_written(*id),
+            HistoryEvent::Rejected { id, .. } => {
+                self.stats.rejected += 1;
+                self.record_outcome(*id, AppendAttemptOutcome::Rejected);
+            }
+            // Attempts that never get an outcome are counted as unknown too, in `finish`.
+            HistoryEvent::Unknown { id, .. } => {
+                self.stats.unknown += 1;
+                self.record_outcome(*id, AppendAttemptOutcome::Unknown);
+            }
+            HistoryEvent::Aborted { producer, sequence } => {
+                let producer = self.mark_used_up_to(producer, sequence.saturating_add(1));
+                self.sequence_reports.push(ObservedSequenceState::Aborted { producer, sequence: *sequence });
+            }
+            HistoryEvent::Committed { producer, sequence, offset, epoch } => {
+                let producer = self.mark_used_up_to(producer, sequence.saturating_add(1));
+                let (sequence, offset, epoch) = (*sequence, *offset, *epoch);
+                self.sequence_reports.push(ObservedSequenceState::Committed {
+                    producer,
+                    sequence,
+                    offset,
+                    epoch,
+                });
+            }
+            HistoryEvent::SequenceQuery { id, producer } => self.on_sequence_query(*id, producer),
+            HistoryEvent::NextSequence { id, next } => {
+                if let Some(producer) = self.on_sequence_unused(*id, *next) {
+                    self.attempts[producer as usize].mark_used(*next);
+                    self.sequence_reports.push(ObservedSequenceState::UsedUpTo { producer, next: *next });
+                }
+            }
+            HistoryEvent::SequenceUnused { id, sequence } => _ = self.on_sequence_unused(*id, *sequence),
+            HistoryEvent::EndQuery { id } => {
+                if self.pending_end_queries.insert(*id, self.known_end).is_some() {
+                    self.report_malformed(format!("query {id} is sent twice"));
+                }
+            }
+            HistoryEvent::EndResponse { id, end } => self.on_end_response(*id, *end),
+            HistoryEvent::Subscribed { reader, from } => self.on_subscribed(*reader, *from),
+            HistoryEvent::Read { reader, batch: run } => self.on_read(*reader, run),
+            HistoryEvent::LogBatch { broker, batch: run } => self.on_log_batch(*broker, run),
+            HistoryEvent::LogSkip { broker, producer, first, end } => {
+                self.on_log_marker(*broker, producer, ProducerMarkerKind::Skip { first: *first, end: *end });
+            }
+            HistoryEvent::LogEpoch { broker, producer, epoch } => {
+                self.on_log_marker(*broker, producer, ProducerMarkerKind::Epoch { epoch: *epoch });
+            }
+            HistoryEvent::LogEnd { broker, end } => self.on_log_end(*broker, *end),
+            HistoryEvent::Keys(event) => {
+                self.stats.keys += u64::from(matches!(event, KvHistoryEvent::Response { .. }));
+                let violation = self.kv_checker.push(event);
+                violation.into_iter().for_each(|broken| self.report(broken.into()));
+            }
+            HistoryEvent::Fault { .. } => self.stats.faults += 1,
+        }
+    }
+
+    fn on_already_written(&mut self, id: u64) {
+        self.stats.already_written += 1;
+        if let Some((producer, attempt)) = self.record_outcome(id, AppendAttemptOutcome::AlreadyWritten) {
+            self.attempts[producer as usize].mark_used(attempt.end());
+        }
+    }
+
+    /// Returns the first violation found so far, if any.
+    #[must_use]
+    pub fn violation(&self) -> Option<&GuaranteeViolation> {
+        self.violations.first()
+    }
+
+    /// Runs the final checks on the complete history, and returns the result.
+    #[must_use]
+    pub fn finish(mut self) -> HistoryCheckResult {
+        self.stats.unknown += self.pending_attempts.len() as u64;
+        match self.brokers {
+            None => self.report_malformed("it does not state the number of brokers".into()),
+            Some(brokers) if brokers != self.stats.logs => {
+                self.report_malformed(format!("it has {brokers} brokers, but {} logs", self.stats.logs));
+            }
+            Some(_) => {}
+        }
+        self.stats.log_records = self.reference_log.end();
+        self.stats.records = self.attempts.iter().map(ProducerAttempts::acknowledged).sum();
+        for producer in 0..self.attempts.len() {
+            if let Some(epoch) = self.attempts[producer].sort() {
+                let name = &self.attempts[producer].name;
+                self.report_malformed(format!("sequence numbers of {name} were sent twice in epoch {epoch}"));
+            }
+        }
+        self.check_end_offsets();
+        self.check_log();
+        self.check_attempts();
+        self.check_sequence_reports();
+        self.check_readers();
+        self.kv_checker.finish().into_iter().for_each(|broken| self.report(broken.into()));
+        HistoryCheckResult {
+            stats: self.stats,
+            violations: self.violations,
+            violation_count: self.violation_count,
+        }
+    }
+
+    fn report(&mut self, violation: GuaranteeViolation) {
+        self.violation_count += 1;
+        if self.violations.len() < VIOLATIONS_MAX {
+            self.violations.push(violation);
+        }
+    }
+
+    fn report_malformed(&mut self, reason: String) {
+        self.report(GuaranteeViolation::Malformed(reason));
+    }
+
+    fn producer_id(&mut self, producer: &str) -> u32 {
+        if let Some(id) = self.producer_ids.get(producer) {
+            return *id;
+        }
+        let id = u32::try_from(self.attempts.len()).expect("less than four billion producers");
+        self.producer_ids.insert(producer.to_owned(), id);
+        self.attempts.push(ProducerAttempts::new(producer));
+        id
+    }
+
+    fn name(&self, producer: u32) -> String {
+        self.attempts[producer as usize].name.clone()
+    }
+}
+
+/// Handlers for the history events of clients and readers.
+impl HistoryChecker {
+    fn on_invoked(&mut self, event: &HistoryEvent) {
+        let HistoryEvent::Invoked { id, producer, epoch, first, count, digest } = event else { return };
+        self.stats.requests += 1;
+        let (log_end, number) = (self.known_end, self.producer_id(producer));
+        let attempts = &mut self.attempts[number as usize];
+        let index = attempts.count();
+        let same = attempts.add(*epoch, *first, *count, *digest, log_end);
+        if *count == 0 || !same {
+            self.report_malformed(format!(
+                "attempt {id}: {producer}/{first} was sent with different content before, or is empty"
+            ));
+        }
+        if self.pending_attempts.insert(*id, (number, index)).is_some() {
+            self.report_malformed(format!("attempt {id} starts twice"));
+        }
+    }
+
+    fn on_split(&mut self, id: u64, count: u32, rest: u64) {
+        let second = self.pending_attempts.get(&id).copied().and_then(|(producer, index)| {
+            let position = self.attempts[producer as usize].split(index, count)?;
+            Some((producer, position))
+        });
+        let is_split = second.is_some_and(|behind| self.pending_attempts.insert(rest, behind).is_none());
+        if !is_split {
+            self.report_malformed(format!(
+                "attempt {id} cannot be split after {count} records into the new attempt {rest}"
+            ));
+        }
+    }
+
+    fn on_written(&mut self, id: u64, ranges: &[OffsetRange], duplicate: bool) {
+        self.stats.written += 1;
+        self.stats.duplicates += u64::from(duplicate);
+        let acknowledged: u64 = ranges.iter().map(|range| u64::from(range.count)).sum();
+        let Some((producer, attempt)) =
+            self.record_outcome(id, AppendAttemptOutcome::Written(ranges.to_vec()))
+        else {
+            return;
+        };
+        let AppendAttempt { min_offset, first_sequence: mut first, count, .. } = attempt;
+        if acknowledged != u64::from(count) {
+            self.report_malformed(format!(
+                "attempt {id} has {count} records, but {acknowledged} were acknowledged"
+            ));
+        }
+        self.attempts[producer as usize].mark_used(attempt.end());
+        for range in ranges {
+            if range.offset < min_offset {
+                let (producer, sequence, offset) = (self.name(producer), first, range.offset);
+                self.report(GuaranteeViolation::RealTimeOrder {
+                    producer,
+                    sequence,
+                    offset,
+                    end: min_offset,
+                });
+            }
+            first = first.saturating_add(range.count.into());
+            self.known_end = self.known_end.max(range.end());
+        }
+    }
+
+    /// Records the outcome of an attempt. Returns its producer and the attempt.
+    fn record_outcome(&mut self, id: u64, outcome: AppendAttemptOutcome) -> Option<(u32, AppendAttempt)> {
+        let Some((producer, index)) = self.pending_attempts.remove(&id) else {
+            self.report_malformed(format!(
+                "attempt {id} has an outcome but was never started, or has two outcomes"
+            ));
+            return None;
+        };
+        let attempt = self.attempts[producer as usize].get_mut(index);
+        attempt.outcome = outcome;
+        Some((producer, attempt.clone()))
+    }
+
+    /// Records that a client knows all sequence numbers of a producer below `next` to be used. Returns the producer's
+    /// ID.
+    fn mark_used_up_to(&mut self, producer: &str, next: u64) -> u32 {
+        let producer = self.producer_id(producer);
+        self.attempts[producer as usize].mark_used(next);
+        producer
+    }
+
+    fn on_sequence_query(&mut self, id: u64, producer: &str) {
+        let producer = self.producer_id(producer);
+        let used = self.attempts[producer as usize].used_end();
+        if self.pending_sequence_queries.insert(id, (producer, used)).is_some() {
+            self.report_malformed(format!("query {id} is sent twice"));
+        }
+    }
+
+    /// Handles a response that reports this sequence number as unused. Returns the producer.
+    fn on_sequence_unused(&mut self, id: u64, reported: u64) -> Option<u32> {
+        let Some((producer, used)) = self.pending_sequence_queries.remove(&id) else {
+            self.report_malformed(format!("query {id} has a response but was never sent"));
+            return None;
+        };
+        if reported < used {
+            let producer = self.name(producer);
+            self.report(GuaranteeViolation::StaleSequence { id, producer, reported, used });
+        }
+        Some(producer)
+    }
+
+    fn on_end_response(&mut self, id: u64, reported: u64) {
+        self.stats.ends += 1;
+        self.known_end = self.known_end.max(reported);
+        self.max_reported_end = self.max_reported_end.max((reported, id));
+        match self.pending_end_queries.remove(&id) {
+            Some(end) if reported < end => self.report(GuaranteeViolation::StaleEnd { id, reported, end }),
+            Some(_) => {}
+            None => self.report_malformed(format!("query {id} has a response but was never sent")),
+        }
+    }
+
+    fn on_subscribed(&mut self, reader: u64, from: u64) {
+        let reader_state = ReaderState { next_offset: Some(from), batches: Vec::new() };
+        if self.readers.insert(reader, reader_state).is_some() {
+            self.report_malformed(format!("reader {reader} subscribes twice"));
+        }
+    }
+
+    fn on_read(&mut self, reader: u64, run: &BatchSummary) {
+        self.stats.read += u64::from(run.count);
+        let run = IndexedBatch::new(self.producer_id(&run.producer), run);
+        let reader_state = self.readers.entry(reader).or_default();
+        let expected = reader_state.next_offset.replace(run.end_offset()).unwrap_or(run.offset);
+        self.known_end = self.known_end.max(run.end_offset());
+        reader_state.batches.push(run);
+        if expected != run.offset {
+            self.report(GuaranteeViolation::Misread { reader, expected, found: run.offset });
+        }
+    }
+}
+
+/// Handlers for the history events that describe the brokers' logs.
+impl HistoryChecker {
+    fn on_log_batch(&mut self, broker: u64, run: &BatchSummary) {
+        let producer = self.producer_id(&run.producer);
+        let batch = IndexedBatch::new(producer, run);
+        if *self.reference_broker.get_or_insert(broker) != broker {
+            return self.compare(broker, batch.offset, |comparison, reference| {
+                comparison.batches += 1;
+                reference.batches.get(comparison.batches - 1) == Some(&batch)
+            });
+        }
+        let expected = self.reference_log.end();
+        if batch.offset != expected {
+            self.report(GuaranteeViolation::NotContiguous { broker, expected, found: batch.offset });
+        }
+        let continuity = self.reference_log.push(batch);
+        self.check_continuity(continuity, producer, batch.epoch, batch.first_sequence, batch.offset);
+    }
+
+    fn on_log_marker(&mut self, broker: u64, producer: &str, kind: ProducerMarkerKind) {
+        let producer = self.producer_id(producer);
+        let offset = self.reference_log.end();
+        if *self.reference_broker.get_or_insert(broker) != broker {
+            return self.compare(broker, offset, |comparison, reference| {
+                comparison.markers += 1;
+                let mark = ProducerMarker { batches_before: comparison.batches, producer, kind };
+                reference.markers.get(comparison.markers - 1) == Some(&mark)
+            });
+        }
+        let continuity = self.reference_log.push_marker(producer, kind);
+        let (epoch, sequence) = match kind {
+            ProducerMarkerKind::Skip { first, .. } => (0, first),
+            ProducerMarkerKind::Epoch { epoch } => (epoch, 0),
+        };
+        self.check_continuity(continuity, producer, epoch, sequence, offset);
+    }
+
+    fn check_continuity(
+        &mut self,
+        continuity: SequenceContinuity,
+        producer: u32,
+        epoch: u64,
+        sequence: u64,
+        offset: u64,
+    ) {
+        let producer = self.name(producer);
+        self.report(match continuity {
+            SequenceContinuity::Valid => return,
+            SequenceContinuity::Empty => GuaranteeViolation::Empty { producer, offset },
+            SequenceContinuity::Fenced { current_epoch: by } => {
+                GuaranteeViolation::FencedButWritten { producer, sequence, epoch, offset, by }
+            }
+            SequenceContinuity::Reused { previous_epoch: before } => {
+                GuaranteeViolation::EpochReused { producer, epoch, before }
+            }
+            SequenceContinuity::Gap { from, to } => GuaranteeViolation::Gap { producer, from, to },
+            SequenceContinuity::Duplicated => GuaranteeViolation::Duplicated { producer, sequence, offset },
+            SequenceContinuity::Reordered { highest_sequence: before } => {
+                GuaranteeViolation::Reordered { producer, sequence, offset, before }
+            }
+        });
+    }
+
+    /// Compares the next item of a log with the reference log. Stops comparing that log after the first difference.
+    fn compare(
+        &mut self,
+        broker: u64,
+        offset: u64,
+        same: impl FnOnce(&mut LogComparison, &ReferenceLog) -> bool,
+    ) {
+        let comparison = self.log_comparisons.entry(broker).or_default();
+        if comparison.differs || same(comparison, &self.reference_log) {
+            return;
+        }
+        comparison.differs = true;
+        let reference = self.reference_broker.unwrap_or(broker);
+        self.report(GuaranteeViolation::LogsDiffer { broker, reference, offset });
+    }
+
+    fn on_log_end(&mut self, broker: u64, end: u64) {
+        self.stats.logs += 1;
+        if *self.reference_broker.get_or_insert(broker) == broker {
+            let found = self.reference_log.end();
+            if found != end {
+                self.report(GuaranteeViolation::NotContiguous { broker, expected: end, found });
+            }
+        } else {
+            self.log_comparisons.entry(broker).or_default().end = Some(end);
+        }
+    }
+}

@@ -1,0 +1,137 @@
+//! Converts a broker's log into history events.
+
+use std::{array, collections::HashMap, iter::Flatten};
+
+use sequor_protocol::{KeyRange, Offset, ProducerId, batch::Batch};
+use sequor_state::{
+    entry_effects::{
+        AppendOp, AssignedOffset, AssignedProducerEpoch, EntryEffect, FirstAbortedSequence, KeyChanges,
+        LoggedOp,
+    },
+    keys::kv::KeyWrite,
+};
+
+use super::{BatchSummary, HistoryEvent, KvHistoryEvent};
+
+/// Returns the name that a history uses for a session's anonymous producer, which has no name in the log.
+#[must_use]
+pub fn session_name(id: ProducerId) -> String {
+    format!("session {id}")
+}
+
+/// The events for one effect: at most two.
+pub type EffectHistoryEvents = Flatten<array::IntoIter<Option<HistoryEvent>, 2>>;
+
+/// Converts the effects of a broker's log into history events, in order.
+#[derive(Debug)]
+pub struct LogEventConverter {
+    broker: u64,
+    names: HashMap<ProducerId, String>,
+    end: Offset,
+}
+
+impl LogEventConverter {
+    /// Creates a converter for the log of this broker.
+    #[must_use]
+    pub fn new(broker: u64) -> Self {
+        Self { broker, names: HashMap::new(), end: Offset(0) }
+    }
+
+    /// Returns the events for an effect: none if histories do not record that kind of effect. `summarize` summarizes a
+    /// batch, given its producer's name and its offset.
+    ///
+    /// # Errors
+    /// Returns the error of `summarize`, if it fails.
+    pub fn convert<E>(
+        &mut self,
+        effect: &EntryEffect,
+        summarize: impl FnOnce(&str, Offset, &Batch) -> Result<BatchSummary, E>,
+    ) -> Result<EffectHistoryEvents, E> {
+        let broker = self.broker;
+        let mut revision_change = None;
+        let event = match effect {
+            EntryEffect::OpenProducer(LoggedOp { op, assignment: AssignedProducerEpoch { id, epoch } }) => {
+                self.names.insert(*id, op.name.clone());
+                HistoryEvent::LogEpoch { broker, producer: op.name.clone(), epoch: epoch.0 }
+            }
+            EntryEffect::OpenSession(LoggedOp { assignment, .. }) => {
+                let producer = session_name(assignment.id);
+                self.names.insert(assignment.id, producer.clone());
+                HistoryEvent::LogEpoch { broker, producer, epoch: 1 }
+            }
+            EntryEffect::Append(LoggedOp {
+                op: AppendOp { batch, .. },
+                assignment: AssignedOffset { offset },
+            }) => {
+                self.end = offset.plus(batch.count().into());
+                HistoryEvent::LogBatch {
+                    broker,
+                    batch: summarize(&self.name(batch.producer()), *offset, batch)?,
+                }
+            }
+            EntryEffect::Resolve(LoggedOp { op: abort, assignment: FirstAbortedSequence { first } }) => {
+                let (producer, end) = (self.name(abort.producer), abort.sequence.plus(1));
+                HistoryEvent::LogSkip { broker, producer, first: first.0, end: end.0 }
+            }
+            // A history records the revision of an internal write of the leader, but not its contents.
+            EntryEffect::Commit(LoggedOp { op, .. }) if op.is_internal() => {
+                let revision = op.at.plus(1).0;
+                HistoryEvent::Keys(KvHistoryEvent::LogRevision {
+                    broker,
+                    revision,
+                    write: Vec::new(),
+                    ended_session: None,
+                })
+            }
+            EntryEffect::Commit(LoggedOp { op, .. }) if op.idempotency_key.is_some() => {
+                let keys = effect.key_changes().map(|change| revision_event(broker, change, None));
+                return Ok([keys, None].into_iter().flatten());
+            }
+            EntryEffect::Commit(LoggedOp { op, .. }) => {
+                revision_change = effect.key_changes().map(|change| revision_event(broker, change, None));
+                let (producer, end) = (self.name(op.producer), op.first.plus(op.count.into()));
+                HistoryEvent::LogSkip { broker, producer, first: op.first.0, end: end.0 }
+            }
+            EntryEffect::EndSession(end) => {
+                let keys =
+                    effect.key_changes().map(|change| revision_event(broker, change, Some(end.op.session.0)));
+                return Ok([keys, None].into_iter().flatten());
+            }
+            _ => return Ok([None, None].into_iter().flatten()),
+        };
+        Ok([Some(event), revision_change].into_iter().flatten())
+    }
+
+    /// Returns the event for the end of the log.
+    #[must_use]
+    pub fn end(self) -> HistoryEvent {
+        HistoryEvent::LogEnd { broker: self.broker, end: self.end.0 }
+    }
+
+    fn name(&self, id: ProducerId) -> String {
+        self.names.get(&id).cloned().unwrap_or_else(|| format!("#{id}"))
+    }
+}
+
+/// Returns the event for a change of keys. For a deleted key range, the event names only the start of the range.
+fn revision_event(broker: u64, change: KeyChanges<'_>, ended: Option<u64>) -> HistoryEvent {
+    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+    let mut begin = 0;
+    let pair = |written: &KeyWrite| match written {
+        KeyWrite::Put { key, bytes, .. } => {
+            let value = begin..begin + *bytes as usize;
+            begin = value.end;
+            (text(key), Some(text(&change.values[value])))
+        }
+        KeyWrite::Delete { keys: KeyRange::One(key) | KeyRange::Between { from: key, .. }, .. } => {
+            (text(key), None)
+        }
+    };
+    let write = change.written.iter().map(pair).collect();
+    HistoryEvent::Keys(KvHistoryEvent::LogRevision {
+        broker,
+        revision: change.prev_revision.plus(1).0,
+        write,
+        ended_session: ended,
+    })
+}

@@ -1,0 +1,289 @@
+//! The applied state machine, and its indexes into the log.
+//!
+//! Only [`AppliedState::apply`] modifies the state, one entry at a time. Code that also needs past entries reads
+//! through [`AppliedView`].
+
+use std::cell::Cell;
+
+use bytes::Bytes;
+use sequor_protocol::{Revision, StateHash};
+use sequor_state::{
+    entry_effects::{EntryDataHeader, EntryDecodeError, EntryEffect, EntryEffectIter},
+    keys::kv::KvView,
+    state_machine::StateMachine,
+};
+use sequor_wal::{Entry, Index, Log, PrefetchTask, ReadBlockingPolicy};
+
+use super::{
+    initial_state::{CoreStartupState, LogRetentionBounds, first_needed_indexes},
+    sparse_index::{MS_PER_MARK, SparseIndex},
+    value_reader::LogValueReader,
+};
+use crate::core::{
+    HaltReason,
+    replica::{Replica, required_fetch},
+};
+
+/// Interval, in entries, at which the core saves the state hash, so that brokers with different applied indexes can be
+/// compared.
+const HASH_INTERVAL_ENTRIES: Index = 1000;
+/// Number of recent state hashes that the core keeps. The state of a follower that lags further behind cannot be
+/// compared.
+const HASHES_MAX: usize = 16;
+
+/// The applied state machine, with its applied index and its sparse indexes into the log.
+///
+/// Invariant: `machine` is the state after all entries up to `index`, and all of them are committed.
+#[derive(Debug)]
+pub(in crate::core) struct AppliedState {
+    machine: StateMachine,
+    index: Index,
+    /// The sparse index from offsets to entries.
+    offset_index: SparseIndex,
+    /// The sparse index from revisions to entries.
+    revision_index: SparseIndex,
+    /// The latest state hashes, each with its index.
+    hashes: Vec<StateHash>,
+    /// The log requirements of the checkpoint that last allowed segments to be deleted. States older than that
+    /// checkpoint may need deleted entries.
+    trimmed_by: Option<LogRetentionBounds>,
+    /// The highest feature level that this broker supports.
+    supported_level: u16,
+}
+
+impl AppliedState {
+    /// Creates the applied state from `start`, for a log that starts at index `first`.
+    pub(in crate::core) fn new(start: CoreStartupState, first: Index, known_level: u16) -> Self {
+        let index = start.index();
+        let CoreStartupState { state: machine, offset_index: positions, revision_index: revisions, .. } =
+            start;
+        let (hashes, cut_by) = (Vec::new(), None);
+        let mut state = Self {
+            machine,
+            index,
+            offset_index: positions,
+            revision_index: revisions,
+            hashes,
+            trimmed_by: cut_by,
+            supported_level: known_level,
+        };
+        state.trim_indexes(first);
+        state
+    }
+
+    /// Returns the state machine.
+    pub(in crate::core) fn machine(&self) -> &StateMachine {
+        &self.machine
+    }
+
+    /// Returns the index of the last applied entry.
+    pub(in crate::core) fn index(&self) -> Index {
+        self.index
+    }
+
+    pub(in crate::core) fn offset_index(&self) -> &SparseIndex {
+        &self.offset_index
+    }
+
+    pub(in crate::core) fn revision_index(&self) -> &SparseIndex {
+        &self.revision_index
+    }
+
+    pub(in crate::core) fn hashes(&self) -> &[StateHash] {
+        &self.hashes
+    }
+
+    /// Returns an immutable copy of the state with this broker's segment table. The copy shares memory with the state.
+    /// The broker may soon delete the log before `removes_before`.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`HaltReason::Log`] if the last applied entry cannot be read from the log.
+    pub(in crate::core) fn freeze(
+        &self,
+        log: &Log,
+        removes_before: Index,
+    ) -> Result<CoreStartupState, HaltReason> {
+        let position = log.position(self.index)?.expect("applied entries are in the log");
+        let (positions, revisions) = (self.offset_index().clone(), self.revision_index().clone());
+        let (state, segments) = (self.machine().clone(), Some(log.segment_table(self.index)));
+        Ok(CoreStartupState {
+            position,
+            state,
+            offset_index: positions,
+            revision_index: revisions,
+            segments,
+            log_start_upper_bound: removes_before,
+        })
+    }
+
+    /// Returns the first indexes that record readers and watchers currently need: see [`first_needed_indexes`].
+    pub(super) fn first_needed_now(&self) -> (Index, Index) {
+        first_needed_indexes(&self.machine, &self.offset_index, &self.revision_index, self.index + 1)
+    }
+
+    /// Records that the log now starts at index `first`. `by` holds the requirements of the checkpoint that allowed the
+    /// earlier entries to be deleted.
+    pub(in crate::core) fn on_log_trimmed(&mut self, first: Index, by: LogRetentionBounds) {
+        self.trimmed_by = Some(by);
+        self.trim_indexes(first);
+    }
+
+    fn trim_indexes(&mut self, first: Index) {
+        self.offset_index.trim_before(first);
+        self.revision_index.trim_before(first);
+    }
+
+    /// Applies the next committed entry, and calls `on_effect` for each effect. `keys` is the key-value view after the
+    /// entry, if this broker already computed it as the leader.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`HaltReason`] if the entry cannot be decoded, needs a newer feature level, decreases log time, or
+    /// gives a different result than on the leader.
+    pub(in crate::core) fn apply(
+        &mut self,
+        entry: &Entry,
+        keys: Option<KvView>,
+        on_effect: impl FnMut(&EntryEffect),
+    ) -> Result<(), HaltReason> {
+        assert_eq!(entry.index, self.index + 1, "entries are applied in order, each once");
+        if !entry.data.is_empty() {
+            self.apply_effects(entry, keys, on_effect)?;
+        }
+        self.index = entry.index;
+        if self.index.is_multiple_of(HASH_INTERVAL_ENTRIES) {
+            if self.hashes.len() == HASHES_MAX {
+                self.hashes.remove(0);
+            }
+            self.hashes.push(StateHash { index: self.index, hash: self.machine.hash() });
+        }
+        Ok(())
+    }
+
+    fn apply_effects(
+        &mut self,
+        Entry { index, data, .. }: &Entry,
+        keys: Option<KvView>,
+        mut on_effect: impl FnMut(&EntryEffect),
+    ) -> Result<(), HaltReason> {
+        let (index, bytes) = (*index, data.len());
+        let undecodable = |cause| HaltReason::UndecodableEntry { index, cause };
+        let (end, revision) = (self.machine.end(), self.machine.kv().revision());
+        let effects = EntryEffectIter::open(data.clone()).map_err(undecodable)?;
+        let EntryDataHeader { level, log_time_ms, .. } = effects.header;
+        if level > self.supported_level {
+            return Err(undecodable(EntryDecodeError::NewerLevel(level)));
+        }
+        if log_time_ms / MS_PER_MARK > self.machine.log_time_ms() / MS_PER_MARK {
+            self.offset_index.mark_next();
+        }
+        if !self.machine.begin_entry(index, log_time_ms) {
+            return Err(HaltReason::LogTimeDecreased {
+                index,
+                before: self.machine.log_time_ms(),
+                found: log_time_ms,
+            });
+        }
+        for effect in effects {
+            let effect = effect.map_err(undecodable)?;
+            let applied = match &keys {
+                Some(_) => self.machine.apply_except_keys(&effect),
+                None => self.machine.apply(&effect).map(drop),
+            };
+            applied.map_err(|cause| HaltReason::Mismatch { index, cause })?;
+            on_effect(&effect);
+        }
+        if let Some(keys) = keys {
+            self.machine.set_keys(keys);
+        }
+        match self.machine.end() > end {
+            true => self.offset_index.record(end.0, index, bytes),
+            false => self.offset_index.skip(bytes),
+        }
+        match self.machine.kv().revision() > revision {
+            true => self.revision_index.record(revision.0 + 1, index, bytes),
+            false => self.revision_index.skip(bytes),
+        }
+        Ok(())
+    }
+
+    /// Discards all producers: see [`StateMachine::clear_producers`].
+    #[cfg(sequor_bugs)]
+    pub(in crate::core) fn clear_producers(&mut self) {
+        self.machine.clear_producers();
+    }
+}
+
+/// A read-only view of the applied state and the log up to it. Code that serves reads gets this instead of the whole
+/// core.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::core) struct AppliedView<'a> {
+    pub(in crate::core) state: &'a AppliedState,
+    pub(in crate::core) replica: &'a Replica,
+    /// The CPU cost, in work units, incurred in the current event-loop iteration.
+    pub(in crate::core) work_units: &'a Cell<usize>,
+}
+
+impl<'a> AppliedView<'a> {
+    pub(in crate::core) fn machine(self) -> &'a StateMachine {
+        &self.state.machine
+    }
+
+    /// Returns the first revision whose changes can be delivered to watchers from this log.
+    pub(in crate::core) fn first_watchable_revision(self) -> Revision {
+        let oldest = self.machine().kv().oldest();
+        match self.state.trimmed_by {
+            Some(needs) => needs.oldest_revision.plus(1).max(oldest),
+            // The log had already been trimmed when this broker started.
+            None if self.log().first_index() > 1 => oldest.plus(1),
+            None => oldest,
+        }
+    }
+
+    /// Returns the first revision from which the log has all changes, even if they are compacted.
+    pub(in crate::core) fn first_logged_revision(self) -> Revision {
+        // The very first change creates revision 2.
+        let marked = self.state.revision_index.first_number_from(self.log().first_index());
+        marked
+            .map_or(Revision(u64::MAX), |first| Revision(if first > 2 { first } else { 0 }))
+            .min(self.first_watchable_revision())
+    }
+
+    /// Returns whether entries that the state at `index` needs may have been deleted.
+    pub(in crate::core) fn may_be_trimmed(self, index: Index) -> bool {
+        self.state.trimmed_by.is_some_and(|by| index < by.applied_index)
+    }
+
+    pub(in crate::core) fn log(self) -> &'a Log {
+        self.replica.log()
+    }
+
+    /// Returns a reader for the values of keys.
+    pub(in crate::core) fn value_reader(self, wait: ReadBlockingPolicy) -> LogValueReader<'a> {
+        LogValueReader::new(self.replica, wait, self.work_units)
+    }
+
+    /// Returns the disk read that is needed before the entry at `index` can be read without blocking, or `None` if it
+    /// is in memory.
+    pub(in crate::core) fn required_fetch(self, index: Index) -> Option<PrefetchTask> {
+        required_fetch(self.log(), index)
+    }
+
+    /// Returns the data of an entry, which is empty if the entry has no effects.
+    pub(in crate::core) fn data_at(self, index: Index) -> Result<Bytes, HaltReason> {
+        Ok(self.log().entry(index)?.data)
+    }
+
+    /// Returns the size of an entry in bytes, and its effects in order.
+    pub(in crate::core) fn effects_at(
+        self,
+        index: Index,
+    ) -> Result<(usize, impl Iterator<Item = Result<EntryEffect, HaltReason>> + use<>), HaltReason> {
+        let undecodable = move |cause| HaltReason::UndecodableEntry { index, cause };
+        let data = self.data_at(index)?;
+        let bytes = data.len();
+        let effects = (bytes > 0).then(|| EntryEffectIter::open(data)).transpose().map_err(undecodable)?;
+        Ok((bytes, effects.into_iter().flatten().map(move |effect| effect.map_err(undecodable))))
+    }
+}

@@ -1,0 +1,295 @@
+//! The state from which a core starts: a state machine, and the position of the last entry that it includes.
+//!
+//! Before a cluster's first entry, a core starts from the cluster's initial state. Later it starts from a checkpoint
+//! that `BrokerCore::checkpoint` created. A checkpoint has the sections of the state machine
+//! (`sequor_state::checkpoint`) and two more:
+//!
+//! ```text
+//! section          content (postcard)
+//! 6  positions     two sparse indexes into the log: by offset, and by revision
+//! 11 log           Index: this broker's log starts at or before this entry, unless it has lost files
+//! ```
+//!
+//! A checkpoint also holds the log's table of old segments, so that startup need not read them. `load_newest` in
+//! `io/storage/checkpoints.rs` loads a checkpoint from disk.
+
+use sequor_protocol::{ClusterId, Revision};
+use sequor_state::{
+    checkpoint::StateDecodeError,
+    cluster::initial_state::{InitialClusterConfig, InitialConfigError, decode_section, encode_section},
+    state_machine::StateMachine,
+};
+use sequor_wal::{
+    Checkpoint, CheckpointError, Disk, EntryId, FileSection, Index, IoPriority, Log, SegmentTable,
+};
+use thiserror::Error;
+
+use super::sparse_index::SparseIndex;
+
+const SPARSE_INDEXES_SECTION: u32 = 6;
+const LOG_START_SECTION: u32 = 11;
+
+/// A state machine with its log position and indexes, from which a core can start.
+#[derive(Clone, Debug)]
+pub struct CoreStartupState {
+    pub(super) position: EntryId,
+    pub(super) state: StateMachine,
+    pub(in crate::core) offset_index: SparseIndex,
+    pub(in crate::core) revision_index: SparseIndex,
+    /// The table of this broker's log segments, up to about the last entry that the state includes.
+    pub(super) segments: Option<SegmentTable>,
+    /// An upper bound for the first index of this broker's log. A log that starts later has lost files.
+    pub(super) log_start_upper_bound: Index,
+}
+
+/// An error from saving a checkpoint. The broker keeps its older checkpoints and the log after them.
+#[derive(Debug, Error)]
+pub enum SaveCheckpointError {
+    /// The file could not be written or read.
+    #[error(transparent)]
+    File(#[from] CheckpointError),
+    /// The checkpoint file disappeared before it was read back for verification.
+    #[error("cannot verify the new checkpoint: another process has removed the checkpoint file")]
+    Missing,
+    /// The file does not decode to the state that was written.
+    #[error("the new checkpoint failed verification: it does not decode to the state that was written")]
+    State(#[from] StateDecodeError),
+}
+
+/// The earliest log entries that a state depends on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LogRetentionBounds {
+    /// The index of the last entry that the state includes.
+    pub applied_index: Index,
+    /// The first index that readers and watchers need.
+    pub readers_first_index: Index,
+    /// The index of the entry with the oldest retained value. At most `state + 1`.
+    pub oldest_value_index: Index,
+    /// Total size in bytes of the live values stored before `readers_first_index`.
+    pub old_value_bytes: u64,
+    /// Watchers can read the changes after this revision from the log.
+    pub oldest_revision: Revision,
+}
+
+impl LogRetentionBounds {
+    /// Returns the first log index that must be retained: for the state's values, for readers, or to restart from this
+    /// state.
+    #[must_use]
+    pub fn first_needed_index(&self) -> Index {
+        self.readers_first_index.min(self.oldest_value_index)
+    }
+}
+
+/// Returns two lower bounds: on the first Raft index that record readers need, and on the first that watchers need.
+/// `next` is the applied index plus one.
+pub(super) fn first_needed_indexes(
+    state: &StateMachine,
+    positions: &SparseIndex,
+    revisions: &SparseIndex,
+    next: Index,
+) -> (Index, Index) {
+    let records = match state.first() < state.end() {
+        true => positions.index_lower_bound(state.first().0),
+        false => next,
+    };
+    let changes = match state.kv().oldest() < state.kv().revision() {
+        true => revisions.index_lower_bound(state.kv().oldest().0 + 1),
+        false => next,
+    };
+    (records, changes)
+}
+
+impl CoreStartupState {
+    /// Returns the state before a cluster's first entry.
+    #[must_use]
+    pub fn initial(cluster: ClusterId, genesis: &InitialClusterConfig) -> Self {
+        let position = EntryId::start(&cluster.0);
+        let (positions, revisions) = Default::default();
+        let begins_by = Index::MAX;
+        Self {
+            position,
+            state: StateMachine::new(genesis),
+            offset_index: positions,
+            revision_index: revisions,
+            segments: None,
+            log_start_upper_bound: begins_by,
+        }
+    }
+
+    /// Decodes a checkpoint.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`StateDecodeError`] if a section is missing, unknown, malformed or from a newer version, or if the
+    /// state does not match its hash.
+    pub fn from_checkpoint(checkpoint: &Checkpoint) -> Result<Self, StateDecodeError> {
+        let others = [SPARSE_INDEXES_SECTION, LOG_START_SECTION, SegmentTable::SECTION];
+        let sections = checkpoint.sections.iter().filter(|section| !others.contains(&section.id));
+        let state = StateMachine::decode(sections.map(|section| (section.id, section.content())))?;
+        let (positions, revisions) = match checkpoint.section(SPARSE_INDEXES_SECTION) {
+            Some(content) => decode_section(SPARSE_INDEXES_SECTION, &content)?,
+            None if checkpoint.index == 0 => Default::default(),
+            None => return Err(InitialConfigError::Missing { id: SPARSE_INDEXES_SECTION }.into()),
+        };
+        let segments = SegmentTable::read(checkpoint);
+        let begins_by = checkpoint
+            .section(LOG_START_SECTION)
+            .map_or(Ok(Index::MAX), |content| decode_section(LOG_START_SECTION, &content))?;
+        Ok(Self {
+            position: checkpoint.position(),
+            state,
+            offset_index: positions,
+            revision_index: revisions,
+            segments,
+            log_start_upper_bound: begins_by,
+        })
+    }
+
+    /// Returns the earliest log entries that this state depends on. Scans every key.
+    #[must_use]
+    pub fn log_requirements(&self) -> LogRetentionBounds {
+        let (kv, next) = (self.state.kv(), self.index() + 1);
+        let (records, changes) =
+            first_needed_indexes(&self.state, &self.offset_index, &self.revision_index, next);
+        let readers = records.min(changes);
+        let (mut values, mut old_value_bytes) = (next, 0);
+        let (live, past) = kv.value_locations();
+        for location in live {
+            values = values.min(location.index);
+            old_value_bytes += if location.index < readers { u64::from(location.bytes) } else { 0 };
+        }
+        let values = past.map(|location| location.index).fold(values, Index::min);
+        LogRetentionBounds {
+            applied_index: self.index(),
+            readers_first_index: readers,
+            oldest_value_index: values,
+            old_value_bytes,
+            oldest_revision: kv.oldest(),
+        }
+    }
+
+    /// Writes the state as a checkpoint, and verifies it by reading it back as startup would. Returns the state's log
+    /// requirements and the checkpoint's size in bytes. Blocks on disk I/O. Reading it back briefly uses about twice
+    /// that size in memory.
+    ///
+    /// # Errors
+    ///
+    /// - [`SaveCheckpointError::File`] if the disk fails, or if the checkpoint would exceed 512 MiB.
+    /// - [`SaveCheckpointError::Missing`] if another process deletes the file before it is read back.
+    /// - [`SaveCheckpointError::State`] if no broker could start from the checkpoint, which indicates a bug. The file
+    ///   is then deleted.
+    pub fn save(
+        &self,
+        disk: &dyn Disk,
+        priority: &IoPriority,
+    ) -> Result<(LogRetentionBounds, u64), SaveCheckpointError> {
+        let requirements = self.log_requirements();
+        let checkpoint = self.checkpoint_with(&requirements);
+        checkpoint.save(disk, priority)?;
+        let bytes = checkpoint.sections.iter().map(|section| section.len() as u64).sum();
+        drop(checkpoint);
+        let written = Checkpoint::load(disk, self.index())?.ok_or(SaveCheckpointError::Missing)?;
+        if let Err(error) = Self::from_checkpoint(&written) {
+            Checkpoint::remove(disk, self.index())?;
+            return Err(error.into());
+        }
+        Ok((requirements, bytes))
+    }
+
+    /// Encodes the state as a checkpoint, from which a core can start later.
+    #[must_use]
+    pub fn checkpoint(&self) -> Checkpoint {
+        self.checkpoint_with(&self.log_requirements())
+    }
+
+    fn checkpoint_with(&self, requirements: &LogRetentionBounds) -> Checkpoint {
+        let mut sections = self.state.encode();
+        sections.push(FileSection::new(
+            SPARSE_INDEXES_SECTION,
+            encode_section(&(&self.offset_index, &self.revision_index)),
+        ));
+        let begins = self.segments.as_ref().map_or(0, |table| table.start().index + 1);
+        sections.push(FileSection::new(
+            LOG_START_SECTION,
+            encode_section(&self.log_start_upper_bound.max(requirements.first_needed_index()).max(begins)),
+        ));
+        sections.extend(self.segments.as_ref().map(SegmentTable::section));
+        let EntryId { index, term, chain } = self.position;
+        Checkpoint { index, term, chain, sections }
+    }
+
+    /// Returns the position of the last entry that the state includes.
+    #[must_use]
+    pub fn position(&self) -> EntryId {
+        self.position
+    }
+
+    /// Returns the index of the last entry that the state includes.
+    #[must_use]
+    pub fn index(&self) -> Index {
+        self.position.index
+    }
+
+    /// Returns the table of segments that startup need not read, if the checkpoint has one.
+    #[must_use]
+    pub fn segments(&self) -> Option<&SegmentTable> {
+        self.segments.as_ref()
+    }
+
+    /// Returns an upper bound for the first index of the log of the broker that wrote this checkpoint. A log that
+    /// starts later has lost files.
+    #[must_use]
+    pub fn log_start_upper_bound(&self) -> Index {
+        self.log_start_upper_bound
+    }
+
+    /// Returns the state machine.
+    #[must_use]
+    pub fn state(&self) -> &StateMachine {
+        &self.state
+    }
+
+    /// Returns whether the log contains the state's last entry, with the same term and chained checksum.
+    #[must_use]
+    pub fn matches_log(&self, log: &Log) -> bool {
+        log.position(self.position.index).is_ok_and(|held| held == Some(self.position))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use sequor_protocol::{BrokerId, IdempotencyKey, Revision};
+    use sequor_state::{
+        cluster::initial_state::Member,
+        ops::{Commit, EntryEffect, LoggedOp},
+    };
+    use sequor_wal::disk::memory::MemoryDisk;
+
+    use super::*;
+
+    #[test]
+    fn a_checkpoint_that_cannot_be_read_back_is_removed() {
+        let member = Member { id: BrokerId(1), address: "broker-1:7400".into(), certificate: [1; 32] };
+        let genesis = InitialClusterConfig::new(vec![member], Default::default()).unwrap();
+        let (mut start, disk) = (CoreStartupState::initial(ClusterId([7; 16]), &genesis), MemoryDisk::new());
+        start.position.index = 1;
+        start.save(&disk, &IoPriority::high()).unwrap();
+
+        // Applying a commit twice without evaluating it counts its idempotency key twice in the hash.
+        let once = Some(IdempotencyKey { id: [1; 16], until_ms: 1000 });
+        let op =
+            Commit { idempotency_key: once, ..Commit::internal(Revision(1), Vec::new(), Default::default()) };
+        (0..2).for_each(|_| {
+            _ = start
+                .state
+                .apply_unchecked(&EntryEffect::Commit(LoggedOp { op: op.clone(), assignment: () }));
+        });
+        start.position.index = 2;
+        let error = start.save(&disk, &IoPriority::high()).unwrap_err();
+        assert!(
+            matches!(error, SaveCheckpointError::State(StateDecodeError::HashMismatch { .. })),
+            "{error:?}"
+        );
+        assert_eq!(Checkpoint::list(&disk).unwrap(), [1]);
+    }
+}

@@ -1,0 +1,109 @@
+//! Restores a cluster's state and log as the initial state and log of a new cluster.
+//!
+//! ```text
+//!   old state ──► replay the log ──► reset: new members, no locks held ──► initial state of the new cluster
+//! ```
+//!
+//! The new cluster keeps the records, producers, keys and consumer positions, and the old log entries that contain
+//! them. It never applies those entries again, because its state starts after them. Its log must therefore not start at
+//! entry 1: a new broker would then apply the whole log from the beginning, and arrive at the state of the old cluster.
+
+use sequor_protocol::Offset;
+use sequor_state::{
+    cluster::initial_state::{InitialConfigError, Member},
+    entry_effects::{self, EntryDecodeError, EntryEffect, EntryEffectIter, FEATURE_LEVEL},
+};
+use sequor_wal::{Entry, EntryId, Log, SegmentTable};
+
+use super::{indexed_state_machine::AppliedState, sparse_index::SparseIndex};
+use crate::core::{CoreStartupState, HaltReason};
+
+/// Truncates an entry before the record at offset `until`. Returns the remaining entry (`None` if nothing remains), and
+/// whether the entry contained that record.
+///
+/// Requests stay atomic: a batch or transaction with records on both sides of `until` is dropped entirely.
+///
+/// # Errors
+///
+/// Returns an [`EntryDecodeError`] if the entry cannot be decoded.
+pub fn truncate_entry(entry: Entry, until: Offset) -> Result<(Option<Entry>, bool), EntryDecodeError> {
+    if entry.data.is_empty() {
+        return Ok((Some(entry), false));
+    }
+    let effects = EntryEffectIter::open(entry.data.clone())?;
+    let (envelope, mut kept) = (effects.header, Vec::new());
+    for effect in effects {
+        let effect = effect?;
+        if let EntryEffect::Append(done) = &effect
+            && done.assignment.offset.plus(done.op.batch.count().into()) > until
+        {
+            // If the batch belongs to a transaction, also drop that transaction's key changes, which immediately
+            // precede it.
+            kept.pop_if(|before| {
+                matches!(before, EntryEffect::Commit(commit) if commit.op.producer == done.op.batch.producer())
+            });
+            let data = entry_effects::encode(envelope, &kept);
+            return Ok(((!kept.is_empty()).then_some(Entry { data, ..entry }), true));
+        }
+        kept.push(effect);
+    }
+    Ok((Some(entry), false))
+}
+
+/// Returns when the leader wrote an entry, in milliseconds since the Unix epoch by its wall clock. Returns `None` if
+/// the entry has no data.
+#[must_use]
+pub fn written_at(entry: &Entry) -> Option<u64> {
+    EntryEffectIter::open(entry.data.clone()).ok().map(|effects| effects.header.wall_ms)
+}
+
+impl CoreStartupState {
+    /// Returns this initial state with its log position moved past an empty entry. An empty entry does not change the
+    /// state.
+    #[must_use]
+    pub fn after_empty_entry(self, position: EntryId) -> Self {
+        assert_eq!(self.index(), 0, "only the genesis state can be repositioned");
+        Self { position, ..self }
+    }
+
+    /// Returns a copy of this state with `table` as its segment table.
+    #[must_use]
+    pub fn with_segments(&self, table: SegmentTable) -> Self {
+        Self { segments: Some(table), ..self.clone() }
+    }
+
+    /// Applies the remaining entries of `log`, and returns the state after the last one.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`HaltReason`] if an entry cannot be read or decoded, or if applying it gives a different result than
+    /// it records.
+    ///
+    /// # Panics
+    ///
+    /// Panics if this state does not [match](CoreStartupState::matches_log) the log.
+    pub fn replay(self, log: &Log) -> Result<Self, HaltReason> {
+        assert!(self.matches_log(log), "the log does not contain the last entry of the start state");
+        let mut state = AppliedState::new(self, log.first_index(), FEATURE_LEVEL);
+        for index in state.index() + 1..=log.last_index() {
+            state.apply(&log.entry(index)?, None, |_| {})?;
+        }
+        state.freeze(log, 0)
+    }
+
+    /// Converts this state into the initial state of a new cluster with these members. `now_s` is the creation time in
+    /// seconds since the Unix epoch.
+    ///
+    /// # Errors
+    ///
+    /// Returns an [`InitialConfigError`] if `members` do not form a valid cluster.
+    pub fn into_new_cluster(mut self, members: Vec<Member>, now_s: u64) -> Result<Self, InitialConfigError> {
+        let genesis = self.state.initial_config_for(members)?;
+        self.state.reset_for_new_cluster(&genesis, now_s);
+        // Force a sparse index mark for the next record, so that lookups do not scan the old log, whose revisions
+        // belong to the old cluster.
+        self.offset_index.mark_next();
+        self.revision_index = SparseIndex::default();
+        Ok(self)
+    }
+}

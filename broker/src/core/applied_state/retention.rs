@@ -1,0 +1,368 @@
+//! Retention: which part of the log a broker still needs, and how it frees the rest.
+//!
+//! | purpose | first log entry needed |
+//! |---|---|
+//! | reading records | the entry with the first readable offset |
+//! | watching keys | the entry with the first change after the oldest readable revision |
+//! | the values of keys | the entry with the oldest value |
+//! | the next startup | the entry after the *older* of the two latest checkpoints |
+//!
+//! Each checkpoint records the first entry that its state needs ([`LogRetentionBounds`]). A later state never needs an
+//! earlier entry, because a change refers only to entries that are already needed and to new ones. A broker can
+//! therefore delete whatever the older checkpoint does not need.
+//!
+//! A few old values could pin a large part of the log. If they make up less than half of its oldest part, the leader
+//! *relocates* them: it rewrites them to the end of the log, in slices (`ops/rewrite_live_values.rs`). This is a form
+//! of log compaction.
+//!
+//! Only `RelocateValues` and `Trim` are replicated; each broker deletes segments independently, possibly at different
+//! times. `BrokerCore::handle_checkpoint` selects the segments and returns a `DeleteSegmentsTask`, which another thread
+//! runs (`io/storage/checkpoints.rs`). Nothing else deletes a log file while the broker is serving. At startup, it may
+//! replace a log that is corrupt or too far behind (`io/storage/repair.rs`).
+
+use std::collections::VecDeque;
+
+use bytes::{Bytes, BytesMut};
+use sequor_protocol::{Offset, SegmentRetentionReason, TrimRequest};
+use sequor_state::{
+    entry_effects::{LOG_TIME_OFFSET, u64_at},
+    keys::kv::version_encoding::{StoredValueRef, ValueReader as _},
+    ops::{Operation, RelocateValues, RelocatedKey},
+    state_machine::StateMachine,
+};
+use sequor_wal::{Index, ReadBlockingPolicy, ReadError};
+
+use super::{
+    indexed_state_machine::AppliedView,
+    initial_state::LogRetentionBounds,
+    sparse_index::{BYTES_PER_MARK, MS_PER_MARK},
+};
+use crate::core::{
+    RetentionPolicy,
+    reads::{DiskReadRetries, DiskReadWaiter, ReadService},
+    time::MonotonicTime,
+};
+
+/// Number of checkpoints that are kept usable for startup.
+pub const CHECKPOINTS_KEPT: usize = 2;
+/// Interval between two slices (batches) of relocated values, in microseconds.
+const SLICE_INTERVAL_US: u64 = 10_000;
+const RETENTION_CHECK_INTERVAL_US: u64 = 1_000_000;
+/// Maximum log time between two entries while any session exists, in milliseconds.
+const LOG_TIME_ENTRY_INTERVAL_MS: u64 = 600_000;
+/// Maximum number of keys that the leader scans for one slice (batch) of relocated values.
+const KEYS_PER_SLICE: usize = 1024;
+/// Maximum bytes of keys and values in one slice (batch) of relocated values, unless a single pair is larger. Ensures
+/// that a slice fits into an entry.
+const SLICE_BYTES: usize = 128 << 10;
+
+/// Tracks this broker's checkpoints, and the progress of value relocation and segment deletion.
+#[derive(Debug, Default)]
+pub(in crate::core) struct RetentionTracker {
+    /// The log requirements of the latest checkpoints, oldest first.
+    checkpoints: VecDeque<LogRetentionBounds>,
+    relocation: Option<ValueRelocation>,
+    /// Whether the relocation is urgent, because the disk is full or a client waits for the space.
+    is_relocation_urgent: bool,
+    /// The index of the entry that asks all brokers to checkpoint after an urgent relocation.
+    checkpoint_request_index: Index,
+    /// Whether segments are being deleted.
+    is_removing: bool,
+    /// The index up to which old values were last relocated.
+    relocated_to: Index,
+    next_slice_at: MonotonicTime,
+    next_retention_check_at: MonotonicTime,
+}
+
+/// A relocation in progress: the leader rewrites the values stored before `end_index`.
+#[derive(Clone, Debug)]
+struct ValueRelocation {
+    end_index: Index,
+    /// The first key that has not been scanned yet.
+    next_key: Bytes,
+    retries: DiskReadRetries,
+    /// Whether the next values are being read from disk.
+    is_reading_disk: bool,
+}
+
+/// A saved copy of the relocation progress, for rolling back.
+#[derive(Debug)]
+pub(in crate::core) struct RelocationProgress {
+    relocation: Option<ValueRelocation>,
+    is_relocation_urgent: bool,
+    relocated_to: Index,
+}
+
+impl RetentionTracker {
+    pub(in crate::core) fn progress(&self) -> RelocationProgress {
+        let Self { is_relocation_urgent, relocated_to, .. } = *self;
+        RelocationProgress { relocation: self.relocation.clone(), is_relocation_urgent, relocated_to }
+    }
+
+    /// Rolls the relocation back to `progress`, because the operations generated since then were not proposed.
+    pub(in crate::core) fn roll_back_to(&mut self, progress: RelocationProgress) {
+        RelocationProgress {
+            relocation: self.relocation,
+            is_relocation_urgent: self.is_relocation_urgent,
+            relocated_to: self.relocated_to,
+        } = progress;
+    }
+
+    /// Returns an upper bound for the log's first index after the next checkpoint: earlier entries may then be deleted.
+    pub(in crate::core) fn next_log_start_bound(&self) -> Index {
+        self.checkpoints.back().map_or(0, LogRetentionBounds::first_needed_index)
+    }
+
+    /// Returns whether space is urgently needed, and only new checkpoints can free it.
+    pub(super) fn needs_checkpoint_to_free_space(&self, applied: AppliedView<'_>) -> bool {
+        let (is_disk_full, is_wanted) =
+            (applied.replica.exhausted_resource().is_some(), applied.machine().is_reclaim_urgent());
+        let Some(second) = second_segment_first_index(applied).filter(|_| is_disk_full || is_wanted) else {
+            return false;
+        };
+        let (records, changes) = applied.state.first_needed_now();
+        let readers = records.min(changes);
+        let checkpoints = &self.checkpoints;
+        let is_behind = |needs: &LogRetentionBounds| {
+            is_wanted && needs.applied_index < applied.machine().last_reclaim_index()
+                || is_disk_full && needs.readers_first_index < readers
+        };
+        readers >= second && (checkpoints.len() < CHECKPOINTS_KEPT || checkpoints.iter().any(is_behind))
+    }
+
+    /// Returns what prevents the oldest segment from being deleted.
+    pub(in crate::core) fn retention_reason(&self, applied: AppliedView<'_>) -> SegmentRetentionReason {
+        let is_under_way = self.is_removing
+            || applied.replica.is_leader() && (self.relocation.is_some() || self.is_relocation_urgent)
+            || applied.state.index() < self.checkpoint_request_index
+            || self.needs_checkpoint_to_free_space(applied);
+        let Some(second) = second_segment_first_index(applied).filter(|_| !is_under_way) else {
+            return if is_under_way {
+                SegmentRetentionReason::Checkpoints
+            } else {
+                SegmentRetentionReason::Readers
+            };
+        };
+        let is_behind = |needs: &LogRetentionBounds| needs.readers_first_index < second;
+        match applied.state.first_needed_now() {
+            (records, _) if records < second => SegmentRetentionReason::Readers,
+            (_, changes) if changes < second => SegmentRetentionReason::Changes,
+            _ if self.checkpoints.len() < CHECKPOINTS_KEPT => SegmentRetentionReason::Checkpoints,
+            _ if self.checkpoints.iter().any(is_behind) => SegmentRetentionReason::Checkpoints,
+            _ => SegmentRetentionReason::Values,
+        }
+    }
+
+    /// Records whether segments are being deleted.
+    pub(super) fn set_removing(&mut self, is_removing: bool) {
+        self.is_removing = is_removing;
+    }
+
+    /// Stops relying on all existing checkpoints.
+    pub(super) fn invalidate_checkpoints(&mut self) {
+        self.checkpoints.clear();
+    }
+
+    /// Records which log entries a new durable checkpoint needs. Returns the requirements of the older retained
+    /// checkpoint, if the log before them can be deleted.
+    pub(super) fn record_checkpoint(
+        &mut self,
+        needs: LogRetentionBounds,
+        applied: AppliedView<'_>,
+        is_halted: bool,
+    ) -> Option<LogRetentionBounds> {
+        let is_awaited = self.needs_checkpoint_to_free_space(applied);
+        self.checkpoints.push_back(needs);
+        if self.checkpoints.len() < CHECKPOINTS_KEPT || is_halted {
+            return None;
+        }
+        self.checkpoints.drain(..self.checkpoints.len() - CHECKPOINTS_KEPT);
+        let older = self.checkpoints[0];
+        self.maybe_start_relocation(older, applied, is_awaited);
+        Some(older)
+    }
+
+    /// Starts moving old values to the end of the log if that is worthwhile, so that the log before `needs.readers` can
+    /// be deleted.
+    fn maybe_start_relocation(
+        &mut self,
+        needs: LogRetentionBounds,
+        applied: AppliedView<'_>,
+        is_awaited: bool,
+    ) {
+        if self.relocation.is_some() {
+            self.is_relocation_urgent |= is_awaited;
+            return;
+        }
+        if needs.oldest_value_index >= needs.readers_first_index || !applied.replica.is_leader() {
+            return;
+        }
+        let (log, index_range) = (applied.log(), self.relocated_to..needs.readers_first_index);
+        let segments = log.segment_first_indexes().filter(|first| index_range.contains(first)).count() as u64;
+        if segments * log.settings().segment_bytes > 2 * needs.old_value_bytes {
+            let (goal, next, retries) = (needs.readers_first_index, Bytes::new(), DiskReadRetries::default());
+            self.relocation =
+                Some(ValueRelocation { end_index: goal, next_key: next, retries, is_reading_disk: false });
+            self.is_relocation_urgent = is_awaited;
+        }
+    }
+
+    /// Returns the maintenance operations that the leader proposes about once a second: a trim, and no-op entries that
+    /// allow new checkpoints.
+    pub(in crate::core) fn periodic_operations(
+        &mut self,
+        now: MonotonicTime,
+        applied: AppliedView<'_>,
+        head: &StateMachine,
+        policy: RetentionPolicy,
+        reads: &mut ReadService,
+    ) -> Vec<Operation> {
+        if now < self.next_retention_check_at {
+            return Vec::new();
+        }
+        self.next_retention_check_at = now + RETENTION_CHECK_INTERVAL_US;
+        let log_time_ms = applied.replica.log_time_ms(now);
+        let mut operations = Vec::from_iter(next_trim(policy, applied, (head.first(), log_time_ms), reads));
+        if self.is_relocation_urgent && self.relocation.is_none() {
+            self.is_relocation_urgent = false;
+            self.checkpoint_request_index = applied.replica.next_index();
+            operations.push(Operation::RelocateValues(RelocateValues::empty(true)));
+        }
+        // Propose a no-op entry if progress depends on one while clients are idle: to compact old key versions on a
+        // full disk, to record the log time, or to allow another checkpoint.
+        let is_saved =
+            self.checkpoints.back().is_some_and(|needs| needs.applied_index == applied.state.index());
+        let is_past_due =
+            applied.replica.exhausted_resource().is_some() && head.kv().is_compaction_due(log_time_ms);
+        let is_time_unwritten = time_to_log_time_entry_ms(head, log_time_ms) == Some(0);
+        if is_past_due || is_time_unwritten || is_saved && self.needs_checkpoint_to_free_space(applied) {
+            operations.push(Operation::RelocateValues(RelocateValues::empty(false)));
+        }
+        operations
+    }
+
+    /// Returns the operation that relocates the next slice of values, if one is due.
+    pub(in crate::core) fn next_slice(
+        &mut self,
+        now: MonotonicTime,
+        applied: AppliedView<'_>,
+        head: &StateMachine,
+        reads: &mut ReadService,
+    ) -> Result<Option<Operation>, ReadError> {
+        let relocation = self
+            .relocation
+            .as_mut()
+            .filter(|relocation| now >= self.next_slice_at && !relocation.is_reading_disk);
+        let Some(relocation) = relocation else { return Ok(None) };
+        self.next_slice_at = now + SLICE_INTERVAL_US;
+        let values = applied.value_reader(relocation.retries.blocking_policy());
+        let (mut keys, mut data, mut next) = (Vec::new(), BytesMut::new(), None);
+        let mut keys_bytes = 0;
+        for (scanned, (key, version)) in head.kv().iter_live_from(&relocation.next_key).enumerate() {
+            if scanned == KEYS_PER_SLICE {
+                next = Some(key);
+                break;
+            }
+            let StoredValueRef::InLog(location) = version.value else { continue };
+            if !data.is_empty() && keys_bytes + data.len() + key.len() + location.bytes as usize > SLICE_BYTES
+            {
+                next = Some(key);
+                break;
+            }
+            if location.index < relocation.end_index
+                // Ignoring a read error here is safe, because `values` records it.
+                && let Ok(value) = values.value(location)
+            {
+                keys_bytes += key.len();
+                keys.push(RelocatedKey { key, modified: version.modified, bytes: location.bytes });
+                data.extend_from_slice(&value);
+            }
+        }
+        let fetches = values.into_fetches()?;
+        if !fetches.is_empty() {
+            (relocation.is_reading_disk, relocation.retries) = (true, relocation.retries.incremented());
+            reads.wait_for_disk(DiskReadWaiter::Relocation, fetches);
+            return Ok(None);
+        }
+        relocation.retries = DiskReadRetries::default();
+        match next {
+            Some(next) => relocation.next_key = next,
+            None => {
+                self.relocated_to = relocation.end_index;
+                self.relocation = None;
+            }
+        }
+        let relocate = RelocateValues { keys, frees_space: false, values: data.freeze(), values_at: 0 };
+        Ok((!relocate.keys.is_empty()).then_some(Operation::RelocateValues(relocate)))
+    }
+
+    /// Resumes the relocation after its values were read from disk.
+    pub(in crate::core) fn resume_relocation(&mut self) {
+        if let Some(relocation) = &mut self.relocation {
+            relocation.is_reading_disk = false;
+        }
+    }
+}
+
+/// Returns the milliseconds until the leader writes an entry only to record the log time, or `None` if there are no
+/// sessions.
+///
+/// After a full cluster restart, log time continues from the last entry. Without such entries, a long lease on an idle
+/// cluster would start its TTL again.
+pub(in crate::core) fn time_to_log_time_entry_ms(state: &StateMachine, log_time_ms: u64) -> Option<u64> {
+    state.sessions().first_deadline_ms()?;
+    Some((state.log_time_ms() + LOG_TIME_ENTRY_INTERVAL_MS).saturating_sub(log_time_ms))
+}
+
+/// Returns the trim that [`RetentionPolicy`] requires, if any. Segments that are already trimmed may still exist while
+/// they wait for checkpoints.
+fn next_trim(
+    policy: RetentionPolicy,
+    applied: AppliedView<'_>,
+    (first, log_time_ms): (Offset, u64),
+    reads: &mut ReadService,
+) -> Option<Operation> {
+    let log = applied.log();
+    // The number of segments that hold at least `bytes`. It allows for a trim that extends into the oldest retained
+    // segment, up to the next sparse index mark. One more is kept below, because the newest may be nearly empty.
+    let full =
+        |bytes: u64| bytes.saturating_add(BYTES_PER_MARK as u64).div_ceil(log.settings().segment_bytes);
+    let kept = policy.bytes.map(|bytes| full(bytes) as usize + 1);
+    let first_kept = kept.and_then(|kept| log.segment_first_indexes().rev().nth(kept - 1));
+    // The first offset that a sparse index mark at or after `index` points to. If there is no such mark, the trim
+    // extends to the end of the log.
+    let first_from =
+        |index| applied.state.offset_index().first_number_from(index).map_or(applied.machine().end(), Offset);
+    if let Some(before) = first_kept.map(first_from).filter(|before| *before > first) {
+        return Some(Operation::Trim(TrimRequest { before, reclaim_now: false }));
+    }
+
+    // The oldest segment with readable records can be trimmed if the next segment's first entry is old enough.
+    let age_ms = policy.age_ms?;
+    let mut later = log.segment_first_indexes().skip(1).map(|index| (index, first_from(index)));
+    let (next, before) = later.find(|(_, before)| *before > first)?;
+    // Read the log time of the segment's first two entries: an empty entry has none, but two empty entries are never
+    // adjacent.
+    let location = LOG_TIME_OFFSET..LOG_TIME_OFFSET + size_of::<u64>();
+    let (mut time, mut fetches) = (None, Vec::new());
+    for index in next..=next + 1 {
+        match log.read_range(index, location.clone(), ReadBlockingPolicy::Never) {
+            Ok(found) if found.len() == size_of::<u64>() => time = time.or(Some(found)),
+            Err(ReadError::NotInMemory { .. }) => fetches.push(log.prefetch_task(index, location.clone())),
+            _ => {}
+        }
+    }
+    if !fetches.is_empty() {
+        // Prefetch the data from disk, so that the next retention check finds it in memory.
+        reads.wait_for_disk(DiskReadWaiter::Prefetch, fetches);
+    }
+    let time = time?;
+    // The trim extends to the next sparse index mark, so it can include records that are up to `MS_PER_MARK` newer.
+    let is_old = age_ms == 0 || (u64_at(&time, 0) + MS_PER_MARK).saturating_add(age_ms) < log_time_ms;
+    is_old.then_some(Operation::Trim(TrimRequest { before, reclaim_now: false }))
+}
+
+/// Returns the first index of the second segment. The first segment can be deleted once no earlier entry is needed.
+fn second_segment_first_index(applied: AppliedView<'_>) -> Option<Index> {
+    applied.log().segment_first_indexes().nth(1)
+}

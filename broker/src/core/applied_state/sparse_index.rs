@@ -1,0 +1,127 @@
+//! A sparse index from offsets or revisions to the Raft indexes of the entries that contain them.
+//!
+//! Offsets have no gaps, but an entry may contain many batches or none. Indexing every record would use memory without
+//! bound, so a broker keeps one *mark* per 64 KiB of log. A reader starts at the last mark at or before its offset and
+//! scans the log from there, which covers at most the distance between two marks.
+//!
+//! The first record in each ten minutes of log time also gets a mark, so all records between two adjacent marks have
+//! about the same age.
+//!
+//! ```text
+//!   entries   | marked, any size | … under 64 KiB, with records … | … without records … | marked | …
+//! ```
+//!
+//! A broker builds the marks as it applies the log. Checkpoints store them, and a replay rebuilds the rest.
+
+use sequor_wal::Index;
+use serde::{Deserialize, Serialize};
+
+/// Bytes of log between two marks of the sparse index.
+pub(in crate::core) const BYTES_PER_MARK: usize = 64 << 10;
+/// Interval of log time, in milliseconds, after which the sparse index gets a new mark. The records between two
+/// adjacent marks all fall into one such interval.
+pub(super) const MS_PER_MARK: u64 = 600_000;
+
+/// A sparse index into the log. Each mark pairs the first offset (or revision) of an entry with the entry's Raft index.
+///
+/// Invariant: both values increase from mark to mark.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(in crate::core) struct SparseIndex {
+    marks: Vec<(u64, Index)>,
+    bytes_since_mark: usize,
+}
+
+impl SparseIndex {
+    /// Records an entry of `bytes` bytes at `index`, whose first offset or revision is `first`.
+    pub(in crate::core) fn record(&mut self, first: u64, index: Index, bytes: usize) {
+        self.bytes_since_mark += bytes;
+        if self.marks.is_empty() || self.bytes_since_mark >= BYTES_PER_MARK {
+            debug_assert!(self.marks.last().is_none_or(|&(o, i)| o < first && i < index));
+            self.marks.push((first, index));
+            self.bytes_since_mark = 0;
+        }
+    }
+
+    /// Records an entry of `bytes` bytes that contains no offset or revision.
+    pub(in crate::core) fn skip(&mut self, bytes: usize) {
+        self.bytes_since_mark += bytes;
+    }
+
+    /// Forces a mark for the next recorded entry, however close the last mark is.
+    pub(in crate::core) fn mark_next(&mut self) {
+        self.bytes_since_mark = BYTES_PER_MARK;
+    }
+
+    /// Discards the marks before `index`, the new start of the log.
+    pub(in crate::core) fn trim_before(&mut self, index: Index) {
+        let gone = self.marks.partition_point(|&(_, at)| at < index);
+        self.marks.drain(..gone);
+    }
+
+    /// Returns the offset or revision of the first mark at or after `index`.
+    pub(in crate::core) fn first_number_from(&self, index: Index) -> Option<u64> {
+        self.marks.get(self.marks.partition_point(|&(_, at)| at < index)).map(|&(first, _)| first)
+    }
+
+    /// Returns the Raft index of the first mark at or after `index`.
+    pub(in crate::core) fn first_entry_from(&self, index: Index) -> Option<Index> {
+        self.marks.get(self.marks.partition_point(|&(_, at)| at < index)).map(|&(_, at)| at)
+    }
+
+    /// Returns the last mark at or before `index`. The offsets or revisions up to the next mark are in the marked entry
+    /// and the [`BYTES_PER_MARK`] bytes that follow it.
+    pub(in crate::core) fn mark_at_or_before(&self, index: Index) -> Option<(u64, Index)> {
+        let after = self.marks.partition_point(|&(_, at)| at <= index);
+        after.checked_sub(1).map(|at| self.marks[at])
+    }
+
+    /// Returns the Raft index of the middle mark strictly between two indexes, for a binary search. Returns `None` if
+    /// there is no such mark.
+    pub(in crate::core) fn mark_between(&self, after: Index, before: Index) -> Option<Index> {
+        let begin = self.marks.partition_point(|&(_, at)| at <= after);
+        let end = self.marks.partition_point(|&(_, at)| at < before);
+        (begin < end).then(|| self.marks[begin.midpoint(end)].1)
+    }
+
+    /// Returns a lower bound on the Raft index of the entry that contains this offset or revision.
+    #[must_use]
+    pub(in crate::core) fn index_lower_bound(&self, number: u64) -> Index {
+        let after = self.marks.partition_point(|&(first, _)| first <= number);
+        after.checked_sub(1).map_or(1, |at| self.marks[at].1)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lookup_returns_an_index_at_or_shortly_before_the_record() {
+        let mut positions = SparseIndex::default();
+        assert_eq!(positions.index_lower_bound(7), 1, "an empty index starts the scan at entry 1");
+        for entry in 0..100 {
+            positions.record(entry * 10, entry + 3, 10_000);
+        }
+        for offset in 0..1000 {
+            let index = positions.index_lower_bound(offset);
+            let holder = offset / 10 + 3;
+            assert!(
+                index <= holder && holder - index <= 7,
+                "offset {offset} is in entry {holder}, but the scan starts at {index}"
+            );
+        }
+    }
+
+    #[test]
+    fn entry_after_a_long_run_without_records_gets_its_own_mark() {
+        let mut positions = SparseIndex::default();
+        positions.record(0, 1, 100);
+        positions.skip(BYTES_PER_MARK);
+        positions.record(1, 900, 100);
+        assert_eq!((positions.index_lower_bound(0), positions.index_lower_bound(1)), (1, 900));
+        assert_eq!(
+            (positions.mark_at_or_before(899), positions.mark_at_or_before(900)),
+            (Some((0, 1)), Some((1, 900)))
+        );
+    }
+}

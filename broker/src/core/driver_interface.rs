@@ -1,0 +1,320 @@
+//! The interface between the core and its driver: inputs (`handle_*`) and outputs (`poll_*`).
+
+use sequor_protocol::{
+    BrokerId, LeaderChanged, Rejection, RequestId, Response, SegmentResourceKind, SubscriptionBatches,
+};
+use sequor_state::{catch_panic, cpu_cost::CostMeter};
+use sequor_wal::{CorruptionDetails, PreallocateResult, PreallocateTask, WriteCompletion, WriteTask};
+
+use super::{
+    BackupReadResult, BackupReadTask, BrokerCore, BrokerReadiness, DiskReadCompletion, DiskReadTask,
+    OutgoingResponse, PanicReport, PeerMessage, Subscription,
+    applied_state::indexed_state_machine::AppliedView,
+    client_principals::{RequestOrigin, StreamId},
+    reads::{DiskReadRetries, DiskReadWaiter, ReadRequest, ReadResult},
+    time::MonotonicTime,
+};
+
+/// Inputs and outputs for timers and client responses.
+impl BrokerCore {
+    /// Advances the core's timers. Call this at [`BrokerCore::next_timeout`], or as soon after as possible.
+    pub fn handle_tick(&mut self, now: MonotonicTime) {
+        if self.replica.tick(now) {
+            self.reads.tick(now);
+        }
+    }
+
+    /// Returns when to call [`BrokerCore::handle_tick`] next: at the next tick or, on an idle broker, when a heartbeat
+    /// or an election is due.
+    #[must_use]
+    pub fn next_timeout(&mut self) -> MonotonicTime {
+        let is_idle = self.is_idle();
+        self.replica.next_timeout(is_idle)
+    }
+
+    /// Records that all brokers were suspended for `micros` microseconds. That time does not count towards their ticks.
+    pub fn handle_suspension(&mut self, micros: u64) {
+        self.replica.handle_suspension(micros);
+    }
+
+    /// Returns the next response to a client.
+    pub fn poll_reply(&mut self) -> Option<OutgoingResponse> {
+        self.poll_reply_with(|_| true)
+    }
+
+    /// Returns the next response to a client. Serves reads only on streams for which `has_capacity` reports capacity,
+    /// and only within the CPU budget of the event-loop iteration.
+    pub fn poll_reply_with(&mut self, has_capacity: impl Fn(StreamId) -> bool) -> Option<OutgoingResponse> {
+        while self.responses.is_empty() && self.halt.is_none() && !self.budget_exhausted() {
+            let read = self.reads.next_request(&has_capacity)?;
+            self.report_operation_start(read.1.name());
+            self.serve_read(read);
+        }
+        self.responses.pop_front()
+    }
+
+    fn serve_read(&mut self, read: (RequestOrigin, ReadRequest, DiskReadRetries)) {
+        let (now, caller, name) = (self.replica.next_tick(), read.0, read.1.name());
+        let applied =
+            AppliedView { state: &self.state, replica: &self.replica, work_units: &self.work_units };
+        let (work_before, meter) = (self.work_units.get(), CostMeter::start());
+        let result = catch_panic::catch(|| {
+            if let Some(principal) = self.clients.restricted_principal(caller.client)
+                && let Err(rejection) =
+                    applied.machine().check_access(principal, &read.1.required_permissions())
+            {
+                return Ok(Some(Response::Rejected(rejection)));
+            }
+            self.reads.serve((now, self.replica.log_time_ms(now)), applied, read)
+        });
+        self.charge_measured(work_before, meter);
+        let internal = |panic| Ok(Some(Response::Rejected(self.panics.fail_request(name, panic))));
+        match result.unwrap_or_else(internal) {
+            Ok(Some(mut response)) => {
+                if let Response::ListMembers(members) = &mut response {
+                    self.add_replication_status(now, members);
+                }
+                self.reply(caller, response);
+            }
+            Ok(None) => {}
+            Err(halt) => self.halt(halt),
+        }
+    }
+
+    /// Returns the next panic that the core has caught. The driver logs it.
+    pub fn poll_panic(&mut self) -> Option<PanicReport> {
+        self.panics.next_report()
+    }
+
+    /// Returns the current leader if the leader or its term has changed since the last call. The driver notifies all
+    /// connected clients.
+    pub fn poll_leader_change(&mut self) -> Option<LeaderChanged> {
+        let leadership = self.replica.leadership()?;
+        (self.announced_leader.replace(leadership) != Some(leadership)).then_some(leadership)
+    }
+}
+
+/// Subscriptions and watches.
+impl BrokerCore {
+    /// Returns the next delivery for a subscription or watch: about `bytes_max` bytes of records or key changes, or the
+    /// rejection that ends it. The driver calls [`BrokerCore::handle_delivery_consumed`] once the reader has consumed
+    /// it.
+    pub fn poll_delivery(&mut self, bytes_max: usize) -> Option<OutgoingResponse> {
+        if !self.is_leader() {
+            let caller = self.reads.evict_one()?;
+            let rejection = Rejection::NotLeader { leader: self.leader() };
+            return Some(OutgoingResponse { caller, response: Response::Rejected(rejection) });
+        }
+        self.report_operation_start("deliveries to readers and watchers");
+        let applied =
+            AppliedView { state: &self.state, replica: &self.replica, work_units: &self.work_units };
+        match self.reads.next_delivery(applied, &self.clients, &mut self.panics, bytes_max) {
+            Ok(delivery) => delivery.map(|(caller, response)| OutgoingResponse { caller, response }),
+            Err(halt) => {
+                self.halt(halt);
+                None
+            }
+        }
+    }
+
+    /// Returns the next records for a subscription that the caller owns: about `bytes_max` bytes, but at least one
+    /// batch. Returns `None` if there are none yet.
+    ///
+    /// # Errors
+    ///
+    /// - [`Rejection::NotLeader`] if this broker is not the leader.
+    /// - [`Rejection::OffsetOutOfRange`] if the next record was trimmed.
+    /// - [`Rejection::LogUnreadable`] if the log cannot be read. The core has then halted.
+    pub fn deliver(
+        &mut self,
+        subscription: &mut Subscription,
+        bytes_max: usize,
+    ) -> Result<Option<SubscriptionBatches>, Rejection> {
+        if !self.is_leader() {
+            return Err(Rejection::NotLeader { leader: self.leader() });
+        }
+        let applied =
+            AppliedView { state: &self.state, replica: &self.replica, work_units: &self.work_units };
+        match subscription.read(applied, bytes_max) {
+            Ok(ReadResult::Ready(Response::Delivery(delivery))) => Ok(Some(delivery)),
+            Ok(ReadResult::Ready(Response::Rejected(rejection))) => Err(rejection),
+            Ok(_) => Ok(None),
+            Err(halt) => {
+                self.halt(halt);
+                Err(Rejection::LogUnreadable { at: subscription.next() })
+            }
+        }
+    }
+
+    /// Records that a reader has consumed a delivery or its initial response, which frees capacity for another
+    /// delivery.
+    pub fn handle_delivery_consumed(&mut self, stream: StreamId, id: RequestId) {
+        self.reads.handle_delivery_consumed(stream, id);
+    }
+
+    /// Ends a subscription that its client has cancelled.
+    pub fn handle_unsubscribed(&mut self, stream: StreamId, id: RequestId) {
+        self.reads.handle_unsubscribed(stream, id);
+    }
+
+    /// Ends all subscriptions and reads of a closed stream. The driver must call this again if it later polls a message
+    /// for that stream, because another of the stream's requests may have been served since.
+    pub fn handle_stream_closed(&mut self, stream: StreamId) {
+        self.reads.handle_stream_closed(stream);
+    }
+}
+
+/// Disk I/O.
+impl BrokerCore {
+    /// Returns the next task that writes and fsyncs the log, unless one is already running.
+    pub fn poll_write_task(&mut self, now: MonotonicTime) -> Option<WriteTask> {
+        if self.halt.is_some() { None } else { self.replica.poll_write_task(now) }
+    }
+
+    /// Handles the completion of a write task.
+    pub fn handle_synced(&mut self, now: MonotonicTime, done: WriteCompletion) {
+        self.replica.handle_synced(now, done);
+    }
+
+    /// Returns the next task that preallocates a segment. If the disk was full, the core retries about once a second.
+    pub fn poll_preallocate(&mut self, now: MonotonicTime) -> Option<PreallocateTask> {
+        if self.halt.is_some() { None } else { self.replica.poll_preallocate(now) }
+    }
+
+    /// Handles the result of preallocating a segment.
+    pub fn handle_preallocated(&mut self, now: MonotonicTime, prepared: PreallocateResult) {
+        self.replica.handle_preallocated(now, prepared);
+    }
+
+    /// Makes the running segment preallocation finish at full speed, because a caller is waiting for it.
+    pub fn expedite_preallocation(&self) {
+        self.log().raise_preallocation_priority();
+    }
+
+    /// Returns the next disk read. The driver runs it on a thread that may block.
+    pub fn poll_disk_read(&mut self) -> Option<DiskReadTask> {
+        while let Some((wanted, fetches)) = self.replica.take_fetch_request() {
+            self.reads.wait_for_disk(DiskReadWaiter::Entries(wanted), fetches);
+        }
+        self.reads.next_disk_read()
+    }
+
+    /// Handles a completed disk read, and resumes the operations that waited for it.
+    pub fn handle_disk_read(&mut self, read: &DiskReadCompletion) {
+        match self.reads.handle_disk_read(read) {
+            Some(DiskReadWaiter::Producer(producer)) => self.queue.resume(producer),
+            Some(DiskReadWaiter::Entries(wanted)) => self.replica.handle_fetched(wanted),
+            Some(DiskReadWaiter::Relocation) => self.retention.resume_relocation(),
+            _ => {}
+        }
+    }
+
+    /// Returns the next read of a backup chunk. The driver runs it on a thread that may block.
+    pub fn poll_backup_read(&mut self) -> Option<BackupReadTask> {
+        self.reads.next_backup_read()
+    }
+
+    /// Handles a completed read of a backup chunk, and queues the response.
+    pub fn handle_backup_read(&mut self, now: MonotonicTime, returned: BackupReadResult) {
+        match self.reads.handle_backup_read(now, returned) {
+            Ok((caller, response)) => self.reply(caller, response),
+            Err(halt) => self.halt(halt),
+        }
+    }
+
+    /// Rewrites the vote file after corruption was found in it.
+    pub fn rewrite_vote(&mut self) {
+        self.replica.log_mut().rewrite_vote();
+    }
+
+    /// Halts the core after corruption was found in the log. The broker must stop and repair the log.
+    pub fn handle_corruption(&mut self, corruption: CorruptionDetails) {
+        self.halt(super::HaltReason::Log(corruption.into()));
+    }
+
+    /// Prepares for a clean stop: requests a sync marker, which records that the log's last block was fsynced.
+    pub fn prepare_to_stop(&mut self) {
+        self.replica.log_mut().request_sync_marker();
+    }
+
+    /// Returns whether the current fsync has taken so long that a leader stops accepting writes.
+    #[must_use]
+    pub fn is_stalled(&self) -> bool {
+        self.replica.is_stalled()
+    }
+
+    /// Returns the resource whose exhaustion prevents the log from allocating another segment, if any.
+    #[must_use]
+    pub fn exhausted_resource(&self) -> Option<SegmentResourceKind> {
+        self.replica.exhausted_resource()
+    }
+
+    /// Returns the shortest recent fsync latency in microseconds, if the disk is slow enough to extend the election
+    /// timeout.
+    #[must_use]
+    pub fn slow_sync_us(&self) -> Option<u64> {
+        self.replica.slow_sync_us()
+    }
+}
+
+/// Inputs and outputs for communication with the other brokers.
+impl BrokerCore {
+    /// Handles a message from the authenticated peer `from`.
+    pub fn handle_peer(&mut self, now: MonotonicTime, from: BrokerId, message: PeerMessage) {
+        // Process the ticks that elapsed before the message arrived, and only then the message.
+        self.handle_tick(now);
+        // Ignore removed brokers. One that does not know of its removal could otherwise request and win votes.
+        if self.is_removed_peer(from) {
+            return;
+        }
+        // An append response makes the leader read the next entries for that follower.
+        let is_append_response = message.raft.get_msg_type() == raft::eraftpb::MessageType::MsgAppendResponse;
+        self.report_operation_start(if is_append_response {
+            "reading entries for a follower"
+        } else {
+            "handling a peer message"
+        });
+        if let Err(halt) = self.replica.handle_message(now, from, message) {
+            self.halt(halt);
+        }
+    }
+
+    /// Halts the core because an authenticated peer reports that this broker was removed from the cluster.
+    pub fn handle_removal_notice(&mut self) {
+        self.halt(super::HaltReason::Removed);
+    }
+
+    /// Reports that the connection to a peer broke. Messages in flight may be lost.
+    pub fn handle_peer_lost(&mut self, peer: BrokerId) {
+        self.replica.handle_peer_lost(peer);
+    }
+
+    /// Returns the next message for a peer.
+    pub fn poll_peer(&mut self) -> Option<(BrokerId, PeerMessage)> {
+        self.replica.next_message()
+    }
+
+    /// Transfers leadership to the follower with the longest log, preferring followers with a healthy disk. Does
+    /// nothing unless this broker is the leader.
+    pub fn transfer_leadership(&mut self, now: MonotonicTime) {
+        self.replica.transfer_leadership_above(now, 0);
+    }
+
+    /// Returns the minimum election timeout in microseconds. It adapts to the disk's fsync latency.
+    #[must_use]
+    pub fn election_timeout_us(&self) -> u64 {
+        self.replica.election_timeout_us()
+    }
+
+    /// Returns the heartbeat interval in microseconds.
+    #[must_use]
+    pub fn heartbeat_us(&self) -> u64 {
+        self.replica.heartbeat_us()
+    }
+
+    /// Returns whether this broker is ready to take part in writes and, if not, why.
+    #[must_use]
+    pub fn readiness(&self) -> BrokerReadiness {
+        self.replica.readiness()
+    }
+}

@@ -1,0 +1,78 @@
+//! Reads that a follower serves (Ongaro 2014, section 6.4).
+//!
+//! | [`ReadConsistency`] | what the follower does |
+//! |---|---|
+//! | `Leader` | rejects the read |
+//! | `Any` | gets the commit index from the leader (ReadIndex), and applies the log up to it first |
+//! | `Stale` | responds immediately if it has applied all that the client has seen; otherwise as for `Any` |
+//!
+//! All reads of one event-loop iteration share one ReadIndex request. If the request or its response is lost, the next
+//! round serves these reads too. When the leader changes, the follower rejects the pending reads, and their clients
+//! retry.
+
+use sequor_protocol::{ReadConsistency, Rejection, RequestMetadata, Response};
+
+use super::{
+    BrokerCore,
+    leader::{pending_responses::PendingResponse, request_queue::DecodedRequest},
+    reads::ReadRequest,
+    time::MonotonicTime,
+};
+
+/// How long a follower waits for a ReadIndex response before it retries, in microseconds.
+const READ_INDEX_RETRY_US: u64 = 30_000;
+
+impl BrokerCore {
+    /// Handles the queued requests on a broker that is not the leader.
+    pub(super) fn serve_as_follower(&mut self, now: MonotonicTime) {
+        let leader = self.leader();
+        let leadership = self.replica.leadership();
+        let mut reads = Vec::new();
+        self.queue.resume_all();
+        while let Some(request) = self.queue.pop() {
+            match request.request {
+                DecodedRequest::Read(read)
+                    if request.read_consistency != ReadConsistency::Leader
+                        && read.can_serve_on_follower()
+                        && leadership.is_some() =>
+                {
+                    reads.push((request.caller, PendingResponse::Read(read)));
+                }
+                _ => self.reply(request.caller, Response::Rejected(Rejection::NotLeader { leader })),
+            }
+        }
+        let is_due = self.pending_responses.has_unconfirmed_round()
+            && self.read_index_request.is_none_or(|(_, retry_at)| now >= retry_at);
+        if let Some(leadership) = leadership.filter(|_| is_due || !reads.is_empty()) {
+            self.read_index_request = Some((leadership, now + READ_INDEX_RETRY_US));
+            let round = self.pending_responses.wait_for_read_index(0, reads);
+            match sequor_wal::injected_bugs::is_injected("follower-does-not-ask") {
+                true => self.pending_responses.confirm_round(round, 0),
+                false => self.replica.request_read_index(round),
+            }
+        }
+    }
+
+    /// Rejects the reads that wait for a ReadIndex response from a former leader.
+    pub(super) fn reject_reads_on_leader_change(&mut self) {
+        if self
+            .read_index_request
+            .take_if(|(leadership, _)| Some(*leadership) != self.replica.leadership())
+            .is_some()
+        {
+            self.fail_pending_requests();
+        }
+    }
+
+    /// Returns whether this broker can serve a read from its current state without a ReadIndex round. The client must
+    /// accept stale reads, and this broker must have applied everything that the client has seen and everything that
+    /// was known to be committed at startup.
+    pub(super) fn can_serve_stale(&self, context: &RequestMetadata, read: &ReadRequest) -> bool {
+        let seen = context.seen.unwrap_or_default();
+        context.reads == ReadConsistency::Stale
+            && read.can_serve_on_follower()
+            && self.state.machine().end() >= seen.end
+            && self.state.machine().kv().revision() >= seen.revision
+            && self.state.index() >= self.replica.commit_at_startup()
+    }
+}

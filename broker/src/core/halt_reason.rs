@@ -1,0 +1,112 @@
+//! The reasons why a broker must stop serving. `docs/operations.md` explains how to handle each.
+
+use sequor_protocol::BrokerId;
+use sequor_state::{entry_effects::EntryDecodeError, state_machine::DivergenceError};
+use sequor_wal::{Index, ReadError};
+use thiserror::Error;
+
+/// The reason why a core has halted. A halted core never resumes. After [`HaltReason::NeedsSnapshot`], the broker
+/// creates a new core (`run_on` in `io/mod.rs`).
+#[derive(Debug, Error)]
+#[non_exhaustive]
+pub enum HaltReason {
+    /// Applying an entry gave a different result on this broker than on the leader.
+    #[error("log entry {index} cannot be applied")]
+    Mismatch {
+        /// Raft index of the entry.
+        index: Index,
+        /// The leader's result and this broker's result.
+        #[source]
+        cause: DivergenceError,
+    },
+    /// A log entry cannot be decoded.
+    #[error("log entry {index} cannot be read")]
+    UndecodableEntry {
+        /// Raft index of the entry.
+        index: Index,
+        /// The decoding error.
+        #[source]
+        cause: EntryDecodeError,
+    },
+    /// An entry has an earlier log time than the preceding entry.
+    #[error(
+        "entry {index} has log time {found} ms after an entry with {before} ms: log time must never decrease"
+    )]
+    LogTimeDecreased {
+        /// Raft index of the entry.
+        index: Index,
+        /// Log time of the preceding entry, in milliseconds.
+        before: u64,
+        /// Log time of the entry, in milliseconds.
+        found: u64,
+    },
+    /// Not a fault: this broker's log ends before the leader's log starts. The broker installs a snapshot and restarts
+    /// its core (`replica/snapshot_catch_up.rs`).
+    #[error("this broker's log ends before the first entry of its leader, broker {leader}")]
+    NeedsSnapshot {
+        /// The leader.
+        leader: BrokerId,
+    },
+    /// The log cannot be read, or the disk returned corrupt data.
+    #[error("the log cannot be read")]
+    Log(#[from] ReadError),
+    /// This broker has lost entries that it acknowledged: the commit index that the leader sent is beyond the end of
+    /// its log.
+    #[error(
+        "this broker has lost entries that it had acknowledged: the leader's commit index for it is {commit}, but \
+         its log ends at {last}; it must not vote again; leave its data directory unchanged, and let the cluster \
+         continue without it"
+    )]
+    LostEntries {
+        /// The commit index that the leader has sent to this broker.
+        commit: Index,
+        /// The last index of this broker's log.
+        last: Index,
+    },
+    /// This broker acknowledged the leader's entry, but its log now has a different entry at that index.
+    #[error(
+        "this broker has lost entries that it had acknowledged: its entry {index} now differs from the leader's; \
+         it must not vote again; leave its data directory unchanged, and let the cluster continue without it"
+    )]
+    AcknowledgedEntryDiffers {
+        /// Raft index of the entry.
+        index: Index,
+    },
+    /// The leader has a different entry at an index that is committed on this broker.
+    #[error(
+        "this broker's log has diverged: the leader has a different entry at index {index}, which is \
+         committed here. Compare both logs with `sequor wal verify`"
+    )]
+    CommittedEntryDiffers {
+        /// Raft index of the entry.
+        index: Index,
+    },
+    /// Both logs have an entry with the same index and term, but differ at or before it. This violates Raft's Log
+    /// Matching property.
+    #[error(
+        "the log differs from the leader's at or before index {index}: the chained checksum is {found:#010x} here and \
+         {expected:#010x} on the leader"
+    )]
+    LogDiverged {
+        /// Index of the entry at which the divergence was detected.
+        index: Index,
+        /// The leader's chained checksum at that index.
+        expected: u32,
+        /// This broker's chained checksum at that index.
+        found: u32,
+    },
+    /// This broker was removed from the cluster.
+    #[error(
+        "this broker was removed from the cluster, and its data directory is no longer needed; `sequor member \
+         add` creates a new broker"
+    )]
+    Removed,
+}
+
+impl HaltReason {
+    /// Returns whether this broker must never run again, because it lost acknowledged entries or was removed.
+    #[must_use]
+    pub fn forbids_restart(&self) -> bool {
+        matches!(self, Self::LostEntries { .. } | Self::AcknowledgedEntryDiffers { .. } | Self::Removed)
+    }
+}

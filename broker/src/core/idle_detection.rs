@@ -1,0 +1,31 @@
+//! Detects whether a broker is idle, and for how long it can stay idle.
+//!
+//! If all brokers of a cluster are idle and have the same log, they exchange only heartbeats. The simulator can skip
+//! such a period.
+
+use super::{BrokerCore, applied_state::retention::time_to_log_time_entry_ms, time::MonotonicTime};
+
+impl BrokerCore {
+    /// Returns whether this broker has no pending requests, has nothing left to write, evaluate, apply or send, and has
+    /// written the sync marker for its last block.
+    #[must_use]
+    pub fn is_idle(&self) -> bool {
+        let has_no_requests = self.queue.is_empty()
+            && self.pending_responses.is_empty()
+            && self.reads.is_idle()
+            && self.responses.is_empty();
+        self.halt.is_none()
+            && self.replica.is_idle(self.state.index())
+            && has_no_requests
+            && !self.needs_iteration()
+    }
+
+    /// Returns the microseconds from `now` until the leader proposes an entry without a client request, to expire a
+    /// session (unless a keep-alive arrives) or to record the log time. Returns `None` if there are no sessions.
+    #[must_use]
+    pub fn time_to_internal_entry_us(&self, now: MonotonicTime) -> Option<u64> {
+        let (state, log_time_ms) = (self.state.machine(), self.replica.log_time_ms(now));
+        let until_end_ms = state.sessions().first_deadline_ms()?.saturating_sub(log_time_ms);
+        Some(until_end_ms.min(time_to_log_time_entry_ms(state, log_time_ms)?) * 1000)
+    }
+}

@@ -1,0 +1,87 @@
+//! The draft of the next log entry, which the leader builds by evaluating queued requests.
+
+use bytes::Bytes;
+use sequor_protocol::{KeyRange, Response, limits::ENTRY_BYTES_MAX};
+use sequor_state::{
+    entry_effects::ENTRY_DATA_HEADER_BYTES,
+    keys::kv::KeyWrite,
+    ops::{EntryEffect, EvaluationResult, Operation},
+    state_machine::StateMachine,
+};
+use sequor_wal::Index;
+
+use super::pending_responses::PendingResponse;
+use crate::core::RequestOrigin;
+
+/// The effects and responses of the next entry, and a copy of the speculative state with those effects applied.
+///
+/// Invariant: `machine` is the speculative state after `effects`, and `bytes` is the size of the entry that holds them.
+/// A panic breaks the invariant, and [`EntryDraft::roll_back`] restores it.
+pub(super) struct EntryDraft {
+    pub(super) machine: StateMachine,
+    pub(super) effects: Vec<EntryEffect>,
+    pub(super) bytes: usize,
+    /// The values that the entry writes to keys, each with its byte position in the entry, in ascending order.
+    pub(super) values: Vec<(usize, Bytes)>,
+    pub(super) responses: Vec<(RequestOrigin, PendingResponse)>,
+    /// Early acknowledgements, which are sent as soon as the entry is durable on the leader.
+    pub(super) early_acks: Vec<(RequestOrigin, Response)>,
+}
+
+impl EntryDraft {
+    /// Starts a draft of the entry with this index and log time.
+    pub(super) fn new(head: &StateMachine, index: Index, log_time_ms: u64) -> Self {
+        let mut machine = head.clone();
+        let follows = machine.begin_entry(index, log_time_ms);
+        debug_assert!(follows, "a leader's clock continues from the log time of the last entry");
+        let (effects, values, responses, early) = Default::default();
+        Self { machine, effects, bytes: ENTRY_DATA_HEADER_BYTES, values, responses, early_acks: early }
+    }
+
+    /// Adds an effect to the entry and applies it to the draft's state. Returns the response for the client.
+    pub(super) fn write(&mut self, mut effect: EntryEffect) -> Response {
+        self.bytes += effect.bytes();
+        assert!(self.bytes <= ENTRY_BYTES_MAX, "no follower accepts an entry of {} bytes", self.bytes);
+        effect.set_end_position(self.bytes);
+        if let EntryEffect::Commit(done) = &effect
+            && !done.op.values.is_empty()
+        {
+            self.values.push((done.op.values_at, done.op.values.clone()));
+        }
+        let response = self.machine.apply_unchecked(&effect);
+        if sequor_wal::injected_bugs::is_injected("operation-panics") {
+            panic_at_marked_keys(&effect);
+        }
+        self.effects.push(effect);
+        response
+    }
+
+    /// Evaluates an operation that the leader itself issues, and adds it to the entry if it changes the state.
+    pub(super) fn write_internal(&mut self, operation: &Operation) {
+        if let EvaluationResult::Write(effect) = self.machine.evaluate(operation) {
+            self.write(effect);
+        }
+    }
+
+    /// Keeps only the first `kept` effects, and rebuilds the state from `head`. The responses are kept.
+    pub(super) fn roll_back(&mut self, kept: usize, head: &StateMachine) {
+        let mut rebuilt = Self::new(head, self.machine.index(), self.machine.log_time_ms());
+        self.effects.drain(..).take(kept).for_each(|effect| _ = rebuilt.write(effect));
+        if !sequor_wal::injected_bugs::is_injected("draft-not-rebuilt") {
+            self.machine = rebuilt.machine;
+        }
+        (self.effects, self.bytes, self.values) = (rebuilt.effects, rebuilt.bytes, rebuilt.values);
+    }
+}
+
+/// An injected bug for tests with real processes: a put of `panic/put` and a deletion of `panic/delete` panic.
+fn panic_at_marked_keys(effect: &EntryEffect) {
+    for written in effect.key_changes().iter().flat_map(|change| change.written) {
+        match written {
+            KeyWrite::Put { key, .. } => assert!(key != "panic/put", "an injected bug"),
+            KeyWrite::Delete { keys, .. } => {
+                assert!(*keys != KeyRange::one("panic/delete"), "an injected bug");
+            }
+        }
+    }
+}

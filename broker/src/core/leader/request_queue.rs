@@ -1,0 +1,166 @@
+//! The queue of decoded requests that wait to be evaluated in the next event-loop iteration.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use sequor_protocol::{ProducerId, ReadConsistency, Rejection, Request, Token};
+use sequor_state::ops::Operation;
+
+use crate::core::{
+    client_principals::{RequestOrigin, StreamId},
+    reads::{DiskReadRetries, ReadRequest},
+    time::MonotonicTime,
+};
+
+/// Maximum total size of the queued requests in bytes.
+pub(in crate::core) const QUEUED_BYTES_MAX: usize = 64 << 20;
+/// Bytes that each request counts towards the queue's size in addition to its data.
+const REQUEST_OVERHEAD_BYTES: usize = 256;
+
+/// A decoded request that waits to be evaluated.
+#[derive(Debug)]
+pub(in crate::core) struct QueuedRequest {
+    pub(in crate::core) caller: RequestOrigin,
+    pub(in crate::core) deadline: MonotonicTime,
+    pub(in crate::core) read_consistency: ReadConsistency,
+    pub(in crate::core) tokens: Vec<Token>,
+    pub(in crate::core) retries: DiskReadRetries,
+    /// Whether the client also wants an early acknowledgement, as soon as the write is durable on the leader.
+    pub(in crate::core) early_ack: bool,
+    /// The name of the request type.
+    pub(in crate::core) name: &'static str,
+    pub(in crate::core) request: DecodedRequest,
+}
+
+/// A decoded request, classified as a write or a read.
+#[derive(Clone, Debug)]
+pub(crate) enum DecodedRequest {
+    /// A request that may change the state.
+    Write(Operation),
+    /// A read-only request.
+    Read(ReadRequest),
+}
+
+impl DecodedRequest {
+    /// Decodes a request.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`Rejection`] if the request is invalid regardless of the state.
+    pub(crate) fn decode(request: Request) -> Result<Self, Rejection> {
+        Ok(Operation::from_request(request)?.map_or_else(|read| Self::Read(read.into()), Self::Write))
+    }
+
+    /// Returns the number of bytes that the request counts towards the queue's size.
+    fn bytes(&self) -> usize {
+        match self {
+            // A lease revocation counts only the fixed size: its entry lists the lease's keys, but its request does
+            // not.
+            Self::Write(Operation::Revoke(_)) | Self::Read(_) => REQUEST_OVERHEAD_BYTES,
+            Self::Write(operation) => REQUEST_OVERHEAD_BYTES + operation.bytes_max(),
+        }
+    }
+
+    /// Returns the producer whose sequence numbers the request uses. The leader evaluates each producer's requests in
+    /// order.
+    pub(in crate::core) fn producer(&self) -> Option<ProducerId> {
+        match self {
+            Self::Write(Operation::Txn(transaction)) => Some(transaction.ordering_id()),
+            Self::Write(Operation::Append(write)) => Some(write.batch.producer()),
+            _ => None,
+        }
+    }
+}
+
+/// The requests that wait to be evaluated. Their total size is bounded.
+///
+/// A transaction may need a value that is not in memory, or its stream may have no capacity for a response. The queue
+/// then *parks* the transaction and all later writes of the same producer. Other requests proceed.
+#[derive(Debug, Default)]
+pub(in crate::core) struct RequestQueue {
+    ready: VecDeque<QueuedRequest>,
+    parked: BTreeMap<ProducerId, VecDeque<QueuedRequest>>,
+    /// The producers that are parked until a stream has capacity.
+    awaiting_capacity: Vec<(StreamId, ProducerId)>,
+    /// Total size of all requests in bytes, including parked ones.
+    bytes: usize,
+}
+
+impl RequestQueue {
+    pub(in crate::core) fn push(&mut self, request: QueuedRequest) -> Result<(), Rejection> {
+        let bytes = request.request.bytes();
+        if self.bytes + bytes > QUEUED_BYTES_MAX {
+            return Err(Rejection::Busy { limit_bytes: QUEUED_BYTES_MAX as u64 });
+        }
+        self.bytes += bytes;
+        self.ready.push_back(request);
+        Ok(())
+    }
+
+    pub(in crate::core) fn pop(&mut self) -> Option<QueuedRequest> {
+        let request = self.ready.pop_front()?;
+        self.bytes -= request.request.bytes();
+        Some(request)
+    }
+
+    pub(in crate::core) fn is_empty(&self) -> bool {
+        self.ready.is_empty()
+    }
+
+    /// Parks a request until [`RequestQueue::resume`] is called for its producer. The producer's later writes wait
+    /// behind it.
+    pub(in crate::core) fn park(&mut self, producer: ProducerId, request: QueuedRequest) {
+        self.bytes += request.request.bytes();
+        self.parked.entry(producer).or_default().push_back(request);
+    }
+
+    /// Parks a request until its stream has capacity for a response.
+    pub(in crate::core) fn park_until_capacity(&mut self, producer: ProducerId, request: QueuedRequest) {
+        self.awaiting_capacity.push((request.caller.stream, producer));
+        self.park(producer, request);
+    }
+
+    /// Resumes the producers whose streams have capacity again.
+    pub(in crate::core) fn resume_unblocked(&mut self, has_capacity: impl Fn(StreamId) -> bool) {
+        let waiting = std::mem::take(&mut self.awaiting_capacity);
+        for (stream, producer) in waiting {
+            match has_capacity(stream) {
+                true => self.resume(producer),
+                false => self.awaiting_capacity.push((stream, producer)),
+            }
+        }
+    }
+
+    pub(in crate::core) fn parked_producer(&self, task: &DecodedRequest) -> Option<ProducerId> {
+        task.producer().filter(|producer| self.parked.contains_key(producer))
+    }
+
+    /// Moves a producer's parked requests back to the front of the queue.
+    pub(in crate::core) fn resume(&mut self, producer: ProducerId) {
+        for request in self.parked.remove(&producer).into_iter().flatten().rev() {
+            self.ready.push_front(request);
+        }
+    }
+
+    /// Moves all parked requests back into the queue, because this broker is no longer the leader.
+    pub(in crate::core) fn resume_all(&mut self) {
+        while let Some((_, parked)) = self.parked.pop_first() {
+            self.ready.extend(parked);
+        }
+    }
+
+    /// Returns whether the next request is a membership change. That needs its own entry, because Raft treats it
+    /// specially.
+    pub(in crate::core) fn next_is_membership_change(&self) -> bool {
+        matches!(
+            self.ready.front(),
+            Some(QueuedRequest { request: DecodedRequest::Write(Operation::ChangeMember(_)), .. })
+        )
+    }
+
+    pub(in crate::core) fn next_entry_bytes(&self) -> Option<usize> {
+        self.ready.front().map(|request| match &request.request {
+            DecodedRequest::Write(operation) => operation.bytes_max() + operation.audit_bytes_max(),
+            DecodedRequest::Read(_) => 0,
+        })
+    }
+}

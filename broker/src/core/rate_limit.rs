@@ -1,0 +1,118 @@
+//! Enforces per-principal rate limits, such as `limit requests:1000/s`, and connection limits.
+//!
+//! ```text
+//!   request ──► is the principal within its rate limit? ──► the request is decoded and evaluated
+//!                              └──► "try again in 300 ms"
+//! ```
+//!
+//! The limiter is a token bucket in the form of the generic cell rate algorithm (GCRA). Each request has a cost in
+//! time, and a principal may be at most one second in debt. After a pause it can therefore send a burst of one second's
+//! worth. A larger request is admitted too, and is followed by a longer wait.
+//!
+//! Each broker limits independently, in memory only. Nothing is written to the log.
+//!
+//! Storage quotas are derived from the state machine (`cluster/quotas.rs`), and are therefore the same on all brokers.
+
+use std::collections::BTreeMap;
+
+use sequor_protocol::{QuotaKind, Rejection};
+use sequor_state::cluster::{
+    authorization::{AclTable, Principal},
+    quotas::{RETRY_AFTER_MS, quota_exceeded},
+};
+
+use super::{client_principals::ClientRegistry, time::MonotonicTime};
+
+/// The burst size of a rate limit, in microseconds: how far a principal may run ahead of its rate.
+const BURST_US: u64 = 1_000_000;
+/// The default connection limit for a principal without an ACL, so that it cannot crowd out others.
+const UNKNOWN_PRINCIPAL_CONNECTIONS_MAX: u64 = 16;
+/// Number of tracked principals above which the rate limiter evicts those whose token buckets are full.
+const TRACKED_PRINCIPALS_MAX: usize = 1024;
+
+/// The token buckets of each principal, by name: one for requests and one for bytes.
+#[derive(Debug, Default)]
+pub(super) struct RateLimiter(BTreeMap<String, [TokenBucket; 2]>);
+
+/// The token bucket of one rate limit.
+#[derive(Clone, Copy, Debug, Default)]
+struct TokenBucket {
+    /// When the bucket is full again (the theoretical arrival time of GCRA).
+    full_at: MonotonicTime,
+    /// The earliest retry time to give to the next rejected request.
+    next_retry_at: MonotonicTime,
+}
+
+impl TokenBucket {
+    /// Returns the microseconds that a request of this cost must wait, or `None` if it is admitted now. Rejected
+    /// requests get staggered retry times, so that they do not all return at once.
+    fn retry_after_us(&mut self, now: MonotonicTime, cost_us: u64) -> Option<u64> {
+        let free_at = MonotonicTime(self.full_at.0.saturating_sub(BURST_US));
+        if free_at <= now {
+            return None;
+        }
+        self.next_retry_at = self.next_retry_at.max(free_at);
+        let wait = self.next_retry_at.0 - now.0;
+        self.next_retry_at = self.next_retry_at + cost_us;
+        Some(wait)
+    }
+
+    fn take(&mut self, now: MonotonicTime, cost_us: u64) {
+        self.full_at = self.full_at.max(now) + cost_us;
+    }
+}
+
+impl RateLimiter {
+    /// Charges a request of `bytes` bytes, or rejects it without charging.
+    pub(super) fn charge(
+        &mut self,
+        now: MonotonicTime,
+        access: &AclTable,
+        principal: &Principal,
+        bytes: usize,
+    ) -> Result<(), Rejection> {
+        let name = access.quota_owner(principal);
+        let Some(limits) = access.limits(name) else { return Ok(()) };
+        let RateLimiter(buckets) = self;
+        if buckets.len() >= TRACKED_PRINCIPALS_MAX && !buckets.contains_key(name) {
+            buckets.retain(|_, buckets| buckets.iter().any(|bucket| bucket.full_at > now));
+        }
+        if !buckets.contains_key(name) {
+            buckets.insert(name.to_owned(), Default::default());
+        }
+        let buckets = buckets.get_mut(name).expect("the entry was just inserted");
+        let costs = [(QuotaKind::Requests, 1), (QuotaKind::Bytes, bytes as u64)].map(|(quota, amount)| {
+            let limit = limits.get(&quota).copied();
+            (quota, limit, limit.map_or(0, |limit| amount * 1_000_000 / limit))
+        });
+        for (bucket, (quota, limit, cost_us)) in buckets.iter_mut().zip(costs) {
+            if let Some(limit) = limit
+                && let Some(wait_us) = bucket.retry_after_us(now, cost_us)
+            {
+                return Err(quota_exceeded(name, quota, limit, wait_us.div_ceil(1000)));
+            }
+        }
+        for (bucket, (_, _, cost_us)) in buckets.iter_mut().zip(costs) {
+            bucket.take(now, cost_us);
+        }
+        Ok(())
+    }
+}
+
+/// Checks that a principal may open another connection to this broker.
+pub(super) fn check_connections(
+    clients: &ClientRegistry,
+    access: &AclTable,
+    principal: &Principal,
+) -> Result<(), Rejection> {
+    let name = access.quota_owner(principal);
+    let limit = access.limits(name).and_then(|limits| limits.get(&QuotaKind::Connections)).copied();
+    let limit = limit.or_else(|| access.has_no_rules(name).then_some(UNKNOWN_PRINCIPAL_CONNECTIONS_MAX));
+    let Some(limit) = limit.filter(|_| *principal != Principal::administrator()) else { return Ok(()) };
+    let count = clients.all().filter(|other| access.quota_owner(other) == name).count();
+    if (count as u64) < limit {
+        Ok(())
+    } else {
+        Err(quota_exceeded(name, QuotaKind::Connections, limit, RETRY_AFTER_MS))
+    }
+}

@@ -1,0 +1,191 @@
+//! Sends a backup to a client in chunks.
+//!
+//! A backup consists of a checkpoint and the log from the first entry that the checkpoint needs. Replaying that log
+//! yields every later state. If the log still starts at the cluster's first entry, the checkpoint is the cluster's
+//! initial state.
+//!
+//! The client requests each chunk, so it controls the rate. A follower can serve a backup after it has obtained the
+//! commit index from the leader (`follower_reads.rs`). A backup does not pin the log: if the log is trimmed meanwhile,
+//! the client is notified and starts again.
+//!
+//! Another thread reads the backup chunks, because most of the data is only on disk. It reads only one chunk at a time
+//! across all clients, so that what queues up in memory is small requests rather than large responses.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use sequor_protocol::{
+    BackupChunkRequest, BackupChunkResponse, CheckpointChunk, LogChunk, Response, Timeline,
+    limits::ENTRY_BYTES_MAX,
+};
+use sequor_wal::{Disk, Index, ReadError, SerializeEntriesTask};
+
+use super::{DiskReadRetries, ReadRequest, ReadResult, read_queue::ReadQueue};
+use crate::core::{
+    HaltReason,
+    applied_state::{indexed_state_machine::AppliedView, snapshot::Snapshot},
+    client_principals::RequestOrigin,
+    time::MonotonicTime,
+};
+
+/// How long a loaded checkpoint stays cached after its last request, in microseconds.
+const CHECKPOINT_CACHE_US: u64 = 60_000_000;
+/// Size of a backup chunk in bytes.
+const CHUNK_BYTES: usize = ENTRY_BYTES_MAX;
+/// Maximum number of entries in a backup chunk.
+const CHUNK_ENTRIES_MAX: u64 = 4096;
+
+/// The state of the backups that this broker is serving.
+#[derive(Debug, Default)]
+pub(super) struct BackupSender {
+    /// The checkpoint that is being sent, and when it is evicted.
+    checkpoint: Option<(Snapshot, MonotonicTime)>,
+    task: Option<BackupReadTask>,
+    /// Whether another thread is reading a chunk.
+    is_reading: bool,
+    /// The chunk requests that wait for the current disk read to finish.
+    waiting: Vec<(RequestOrigin, BackupChunkRequest)>,
+}
+
+/// A task that reads one chunk of a backup, on a thread that may block. The driver then calls
+/// [`BrokerCore::handle_backup_read`](crate::core::BrokerCore::handle_backup_read).
+#[derive(Debug)]
+pub struct BackupReadTask {
+    caller: RequestOrigin,
+    source: ChunkSource,
+}
+
+#[derive(Debug)]
+enum ChunkSource {
+    /// Reads the oldest checkpoint. This broker's log starts at index `first`.
+    Checkpoint { disk: Arc<dyn Disk>, first: Index },
+    /// Reads log entries to fill a chunk whose other fields are already set.
+    Log(Box<(SerializeEntriesTask, LogChunk)>),
+}
+
+/// The result of a [`BackupReadTask`].
+#[derive(Debug)]
+pub struct BackupReadResult {
+    caller: RequestOrigin,
+    data: ChunkData,
+}
+
+#[derive(Debug)]
+enum ChunkData {
+    Checkpoint(Option<Snapshot>),
+    Log(Result<LogChunk, ReadError>),
+}
+
+impl BackupReadTask {
+    /// Reads the chunk. Blocks on disk I/O.
+    #[must_use]
+    pub fn run(&self) -> BackupReadResult {
+        let data = match &self.source {
+            ChunkSource::Checkpoint { disk, first } => {
+                ChunkData::Checkpoint(Snapshot::oldest(&**disk, *first).ok().flatten())
+            }
+            ChunkSource::Log(extraction) => {
+                let (extract, chunk) = &**extraction;
+                ChunkData::Log(extract.run().map(|(before, next, entries)| {
+                    let (term, chain) = (before.term, before.chain);
+                    LogChunk { next, term, chain, entries, ..chunk.clone() }
+                }))
+            }
+        };
+        BackupReadResult { caller: self.caller, data }
+    }
+}
+
+fn checkpoint_chunk(image: &Snapshot, at: u64) -> CheckpointChunk {
+    let (content, needs) = (&image.content, image.prev_entry.index + 1);
+    let begin = usize::try_from(at).unwrap_or(usize::MAX).min(content.len());
+    let bytes = content.slice(begin..content.len().min(begin + CHUNK_BYTES));
+    CheckpointChunk { index: image.index, first_needed_index: needs, total: content.len() as u64, bytes }
+}
+
+impl BackupSender {
+    /// Evicts the cached checkpoint if it has not been requested recently.
+    pub(super) fn evict_expired(&mut self, now: MonotonicTime) {
+        self.checkpoint.take_if(|(_, until)| *until < now);
+    }
+
+    /// Returns the next read of a backup chunk.
+    pub(super) fn next_task(&mut self) -> Option<BackupReadTask> {
+        self.task.take()
+    }
+
+    /// Handles a completed read and returns its response. Requeues the requests that waited for it in `queue`.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`HaltReason::Log`] if the log could not be read.
+    pub(super) fn handle_completion(
+        &mut self,
+        now: MonotonicTime,
+        BackupReadResult { caller, data }: BackupReadResult,
+        queue: &mut ReadQueue,
+    ) -> Result<(RequestOrigin, Response), HaltReason> {
+        self.is_reading = false;
+        for (caller, request) in std::mem::take(&mut self.waiting) {
+            queue.push(caller, ReadRequest::Plain(request.into()), DiskReadRetries::default());
+        }
+        let response = match data {
+            ChunkData::Checkpoint(image) => {
+                let chunk = image.as_ref().map(|image| checkpoint_chunk(image, 0));
+                self.checkpoint = image.map(|image| (image, now + CHECKPOINT_CACHE_US));
+                Response::BackupChunk(BackupChunkResponse::Checkpoint(chunk.unwrap_or_default()))
+            }
+            ChunkData::Log(chunk) => Response::BackupChunk(BackupChunkResponse::Log(chunk?)),
+        };
+        Ok((caller, response))
+    }
+
+    /// Serves a request for a chunk of the checkpoint or the log. The first chunk comes from the oldest checkpoint.
+    pub(super) fn serve_chunk(
+        &mut self,
+        now: MonotonicTime,
+        applied: AppliedView<'_>,
+        timeline: Timeline,
+        caller: RequestOrigin,
+        request: BackupChunkRequest,
+    ) -> ReadResult {
+        let log = applied.log();
+        let task = match request {
+            BackupChunkRequest::Checkpoint { index: Some(index), at } => {
+                let checkpoint = self.checkpoint.as_mut().filter(|(checkpoint, _)| checkpoint.index == index);
+                let chunk = checkpoint.map(|(checkpoint, until)| {
+                    *until = now + CHECKPOINT_CACHE_US;
+                    checkpoint_chunk(checkpoint, at)
+                });
+                return ReadResult::Ready(Response::BackupChunk(BackupChunkResponse::Checkpoint(
+                    chunk.unwrap_or_default(),
+                )));
+            }
+            BackupChunkRequest::Checkpoint { index: None, .. } => {
+                ChunkSource::Checkpoint { disk: log.disk(), first: log.first_index() }
+            }
+            BackupChunkRequest::Log { from, until } => {
+                let (first, last) = (log.first_index(), applied.state.index());
+                let from = from.clamp(first, last + 1);
+                let until = last.min(until).saturating_add(1).clamp(from, from + CHUNK_ENTRIES_MAX);
+                let extract = log.serialize_task(from, until, CHUNK_BYTES);
+                let holds = applied.machine().log_end(timeline);
+                let chunk = LogChunk {
+                    first,
+                    last,
+                    log_end: holds,
+                    next: from,
+                    term: 0,
+                    chain: 0,
+                    entries: Bytes::new(),
+                };
+                ChunkSource::Log(Box::new((extract, chunk)))
+            }
+        };
+        match self.is_reading {
+            true => self.waiting.push((caller, request)),
+            false => (self.is_reading, self.task) = (true, Some(BackupReadTask { caller, source: task })),
+        }
+        ReadResult::Pending
+    }
+}

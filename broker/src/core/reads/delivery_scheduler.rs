@@ -1,0 +1,303 @@
+//! Schedules the deliveries of this broker's readers: log subscriptions and key watches.
+//!
+//! A reader is registered when its request is accepted, and removed when it is cancelled or this broker loses
+//! leadership. The broker prepares at most [`DELIVERIES_AHEAD_MAX`] unconsumed deliveries per reader, so a slow reader
+//! costs little memory and does not delay the others.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use sequor_protocol::{KeyRange, Offset, RequestId};
+use sequor_state::{
+    cluster::authorization::RequiredPermission,
+    keys::{key_ranges::KeyRanges, kv::KeyWrite},
+    ops::KeyChanges,
+};
+use sequor_wal::{Index, PrefetchTask, ReadBlockingPolicy};
+
+use super::{
+    DiskReadRetries, ReadResult, Subscription,
+    watch_index::{ReaderId, WatchIndex},
+    watcher::{CachedDelivery, Watcher},
+};
+use crate::core::{
+    HaltReason,
+    applied_state::indexed_state_machine::AppliedView,
+    client_principals::{RequestOrigin, StreamId},
+    time::MonotonicTime,
+};
+
+/// Maximum number of deliveries per reader that the driver has polled and the reader has not consumed.
+pub const DELIVERIES_AHEAD_MAX: usize = 2;
+
+/// The interval of progress notifications, which report a new revision to watchers whose keys did not change, in
+/// microseconds.
+const PROGRESS_INTERVAL_US: u64 = 1_000_000;
+
+/// The data source of a streaming reader: the log or a range of keys.
+#[derive(Debug)]
+pub(super) enum ReaderSource {
+    /// A subscription to the log's records.
+    Log(Subscription),
+    /// A watch of key changes.
+    Keys(Box<Watcher>),
+}
+
+/// The scheduling state of a reader.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum ReaderState {
+    /// The reader is caught up, and waits for new data.
+    Idle,
+    /// The reader has too many unconsumed deliveries, or is being served.
+    Busy,
+    /// The reader is queued for its next delivery.
+    Due,
+    /// The reader's next data is being read from disk.
+    WaitingForDisk,
+}
+
+#[derive(Debug)]
+pub(super) struct StreamingReader {
+    pub(super) caller: RequestOrigin,
+    source: ReaderSource,
+    /// Number of unconsumed deliveries, including the initial response.
+    unconsumed: usize,
+    state: ReaderState,
+    retries: DiskReadRetries,
+}
+
+impl StreamingReader {
+    pub(super) fn id(&self) -> ReaderId {
+        (self.caller.stream, self.caller.id)
+    }
+
+    /// Returns the permission that the reader requires.
+    pub(super) fn required_permission(&self) -> RequiredPermission {
+        match &self.source {
+            ReaderSource::Log(_) => RequiredPermission::READ_LOG,
+            ReaderSource::Keys(watcher) => RequiredPermission::read(watcher.keys()),
+        }
+    }
+
+    /// Returns the disk read that is needed before the reader can continue, if any. Checks only the next entry, because
+    /// the operating system reads ahead.
+    pub(super) fn required_fetch(&self, applied: AppliedView<'_>) -> Option<PrefetchTask> {
+        let next = match &self.source {
+            ReaderSource::Log(subscription) => subscription.next_entry(applied),
+            ReaderSource::Keys(watcher) => watcher.next_entry(applied),
+        };
+        // The last entry was just applied, so it is in memory.
+        let next = next.filter(|next| {
+            *next < applied.state.index() && self.retries.blocking_policy() == ReadBlockingPolicy::Never
+        })?;
+        applied.required_fetch(next)
+    }
+
+    /// Builds the reader's next delivery. `round` is the current progress notification round of [`ReaderRegistry`].
+    pub(super) fn read(
+        &mut self,
+        applied: AppliedView<'_>,
+        bytes_max: usize,
+        round: u64,
+        cached_delivery: &mut Option<CachedDelivery>,
+    ) -> Result<ReadResult, HaltReason> {
+        match &mut self.source {
+            ReaderSource::Log(subscription) => subscription.read(applied, bytes_max),
+            ReaderSource::Keys(watcher) => {
+                watcher.read(applied, bytes_max, self.retries.blocking_policy(), round, cached_delivery)
+            }
+        }
+    }
+
+    /// Returns the reader with its count of unconsumed deliveries incremented.
+    pub(super) fn after_delivery(self) -> Self {
+        Self { unconsumed: self.unconsumed + 1, retries: DiskReadRetries::default(), ..self }
+    }
+
+    /// Returns the reader marked as caught up.
+    pub(super) fn idle(self) -> Self {
+        Self { state: ReaderState::Idle, ..self }
+    }
+
+    /// Returns the reader marked as waiting for the disk.
+    pub(super) fn waiting_for_disk(self) -> Self {
+        Self { state: ReaderState::WaitingForDisk, retries: self.retries.incremented(), ..self }
+    }
+}
+
+/// All subscriptions and watches of this broker.
+///
+/// Invariants:
+/// 1. `due` contains the readers in state [`ReaderState::Due`], and possibly some that were removed.
+/// 2. `idle_subscriptions` and `watch_index` contain the readers in state [`ReaderState::Idle`]. Nothing was written
+///    for them since they were last served.
+#[derive(Debug, Default)]
+pub(super) struct ReaderRegistry {
+    readers: BTreeMap<ReaderId, StreamingReader>,
+    /// The readers that are ready for a delivery, in round-robin order.
+    due: VecDeque<ReaderId>,
+    /// Idle readers of the log.
+    idle_subscriptions: BTreeSet<ReaderId>,
+    /// Idle watchers of keys.
+    watch_index: WatchIndex,
+    /// The end offset when idle subscriptions were last woken.
+    seen_end: Offset,
+    /// The number of the current round of progress notifications.
+    pub(super) progress_round: u64,
+    handled_progress_round: u64,
+    next_progress_round_at: MonotonicTime,
+}
+
+impl ReaderRegistry {
+    /// Registers a reader.
+    pub(super) fn add(&mut self, caller: RequestOrigin, source: ReaderSource) {
+        let reader = StreamingReader {
+            caller,
+            source,
+            unconsumed: 1,
+            state: ReaderState::Busy,
+            retries: DiskReadRetries::default(),
+        };
+        self.put_back(reader);
+    }
+
+    /// Queues a reader for a delivery if it is not idle and has capacity for one.
+    fn schedule(&mut self, key: ReaderId) {
+        if let Some(reader) = self.readers.get_mut(&key)
+            && reader.state == ReaderState::Busy
+            && reader.unconsumed < DELIVERIES_AHEAD_MAX
+        {
+            reader.state = ReaderState::Due;
+            self.due.push_back(key);
+        }
+    }
+
+    /// Starts the next round of progress notifications if it is due.
+    pub(super) fn tick(&mut self, now: MonotonicTime) {
+        if now >= self.next_progress_round_at {
+            self.progress_round += 1;
+            self.next_progress_round_at = now + PROGRESS_INTERVAL_US;
+        }
+    }
+
+    /// Wakes the idle watchers affected by a change that the entry at `index` made.
+    pub(super) fn notify_watchers(&mut self, change: &KeyChanges<'_>, index: Index) {
+        if self.watch_index.is_empty() {
+            return;
+        }
+        let mut changed = KeyRanges::default();
+        for written in change.written {
+            match written {
+                KeyWrite::Put { key, .. } => changed.add_keys(&KeyRange::One(key.clone())),
+                KeyWrite::Delete { keys, .. } => changed.add_keys(keys),
+            }
+        }
+        for key in self.watch_index.affected(&changed) {
+            if let Some(StreamingReader { source: ReaderSource::Keys(watcher), .. }) =
+                self.readers.get_mut(&key)
+                && watcher.advance_to(change.prev_revision.plus(1), index)
+            {
+                self.wake(key);
+            }
+        }
+    }
+
+    /// Wakes the idle subscriptions if the log has grown, and the idle watchers that are due a progress notification.
+    /// [`ReaderRegistry::notify_watchers`] handles key changes.
+    pub(super) fn wake_idle(&mut self, applied: AppliedView<'_>) {
+        let (end, revision) = (applied.machine().end(), applied.machine().kv().revision());
+        let next = applied.state.index() + 1;
+        if self.seen_end != end {
+            self.seen_end = end;
+            std::mem::take(&mut self.idle_subscriptions).into_iter().for_each(|key| self.wake(key));
+        }
+        if self.handled_progress_round != self.progress_round {
+            self.handled_progress_round = self.progress_round;
+            let owed = self.readers.iter_mut().filter_map(|(key, reader)| match &mut reader.source {
+                ReaderSource::Keys(watcher)
+                    if reader.state == ReaderState::Idle && watcher.needs_progress(revision) =>
+                {
+                    watcher.advance_to(revision.plus(1), next).then_some(*key)
+                }
+                _ => None,
+            });
+            owed.collect::<Vec<_>>().into_iter().for_each(|key| self.wake(key));
+        }
+    }
+
+    /// Wakes an idle reader.
+    fn wake(&mut self, key: ReaderId) {
+        self.remove_from_idle(key);
+        self.resume(key);
+    }
+
+    fn remove_from_idle(&mut self, key: ReaderId) {
+        match self.readers.get(&key) {
+            Some(StreamingReader {
+                state: ReaderState::Idle, source: ReaderSource::Keys(watcher), ..
+            }) => {
+                self.watch_index.remove(key, watcher.keys());
+            }
+            Some(StreamingReader { state: ReaderState::Idle, source: ReaderSource::Log(_), .. }) => {
+                _ = self.idle_subscriptions.remove(&key);
+            }
+            _ => {}
+        }
+    }
+
+    /// Removes an arbitrary reader and returns its caller.
+    pub(super) fn evict_one(&mut self) -> Option<RequestOrigin> {
+        let Some((&key, &StreamingReader { caller, .. })) = self.readers.first_key_value() else {
+            self.due.clear();
+            return None;
+        };
+        self.remove(key);
+        Some(caller)
+    }
+
+    /// Records that a reader has consumed a delivery, which frees capacity for another.
+    pub(super) fn handle_delivery_consumed(&mut self, key: ReaderId) {
+        if let Some(reader) = self.readers.get_mut(&key) {
+            reader.unconsumed = reader.unconsumed.saturating_sub(1);
+            self.schedule(key);
+        }
+    }
+
+    /// Removes the readers of a stream.
+    pub(super) fn remove_stream(&mut self, stream: StreamId) {
+        let own = (stream, RequestId(0))..=(stream, RequestId(u64::MAX));
+        let left: Vec<_> = self.readers.range(own).map(|(key, _)| *key).collect();
+        left.into_iter().for_each(|key| self.remove(key));
+    }
+
+    pub(super) fn remove(&mut self, key: ReaderId) {
+        self.remove_from_idle(key);
+        self.readers.remove(&key);
+    }
+
+    /// Removes and returns the next reader to serve. The caller puts it back unless its subscription has ended.
+    pub(super) fn take_next(&mut self) -> Option<StreamingReader> {
+        let next = std::iter::from_fn(|| self.due.pop_front()).find_map(|key| self.readers.remove(&key));
+        next.map(|reader| StreamingReader { state: ReaderState::Busy, ..reader })
+    }
+
+    /// Resumes a reader that was idle or whose disk read has completed.
+    pub(super) fn resume(&mut self, key: ReaderId) {
+        if let Some(reader) = self.readers.get_mut(&key) {
+            reader.state = ReaderState::Busy;
+            self.schedule(key);
+        }
+    }
+
+    pub(super) fn put_back(&mut self, reader: StreamingReader) {
+        let key = reader.id();
+        match (reader.state, &reader.source) {
+            (ReaderState::Idle, ReaderSource::Log(_)) => _ = self.idle_subscriptions.insert(key),
+            (ReaderState::Idle, ReaderSource::Keys(watcher)) => {
+                self.watch_index.add(key, watcher.keys().clone());
+            }
+            _ => {}
+        }
+        self.readers.insert(key, reader);
+        self.schedule(key);
+    }
+}

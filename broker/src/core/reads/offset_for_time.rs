@@ -1,0 +1,182 @@
+//! Finds the first record written at or after a point in time, and the revision at that record.
+//!
+//! Each entry contains the wall-clock time that the brokers agreed on when it was proposed (`wall_clock.rs`). The
+//! sparse index has one mark per 64 KiB of log (`sparse_index.rs`), and each marked entry has records. A search
+//! therefore does a binary search over the marks, and then scans the entries between two of them:
+//!
+//! ```text
+//!   marks    |        |        |        |        |        |
+//!          earlier                    from       to     later          the record is in between, or first at `to`
+//! ```
+//!
+//! The entries' times need not be monotonic, because the clocks of a quorum can be set back. The search then returns
+//! one of the offsets at which a record before the target time is followed by one at or after it.
+//!
+//! Old entries may be only on disk, and the core does not block on the disk (`disk_reads.rs`), so a search is
+//! resumable.
+
+use std::ops::Range;
+
+use sequor_protocol::{LogBounds, Offset, Rejection, Response, Revision, Timeline};
+use sequor_state::entry_effects::{EntryEffect, EntryEffectIter, WALL_TIME_OFFSET, u64_at};
+use sequor_wal::{Index, ReadBlockingPolicy, ReadError};
+
+use super::ReadResult;
+use crate::core::{
+    HaltReason,
+    applied_state::{indexed_state_machine::AppliedView, sparse_index::BYTES_PER_MARK},
+};
+
+/// The byte range of the wall-clock time in an entry with records.
+const WALL_TIME_RANGE: Range<usize> = WALL_TIME_OFFSET..WALL_TIME_OFFSET + size_of::<u64>();
+/// Number of entries that a scan reads ahead from disk.
+const READ_AHEAD_ENTRIES: Index = 64;
+
+/// The state of a resumable search by time.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct TimestampSearch {
+    time_ms: u64,
+    /// The lower bound of the search: no entry before this index contains the record.
+    lower_index: Index,
+    /// The upper bound of the search: an entry in the sparse index that was written at or after the target time, or
+    /// `Index::MAX` if none is known.
+    upper_index: Index,
+}
+
+impl TimestampSearch {
+    pub(super) fn new(time_ms: u64) -> Self {
+        Self { time_ms, lower_index: 0, upper_index: Index::MAX }
+    }
+
+    /// Continues the search as far as the log is in memory. The response has the end offset of the log at the target
+    /// time.
+    pub(super) fn resume(
+        &mut self,
+        applied: AppliedView<'_>,
+        timeline: Timeline,
+        wait: ReadBlockingPolicy,
+    ) -> Result<ReadResult, HaltReason> {
+        let (log, positions, first) =
+            (applied.log(), applied.state.offset_index(), applied.machine().first());
+        let respond_at = |offset| applied.end_at(offset, timeline, wait);
+        self.lower_index = self.lower_index.max(positions.index_lower_bound(first.0)).max(log.first_index());
+        if self.upper_index <= self.lower_index {
+            // The records up to `upper_index` were trimmed in the meantime.
+            self.upper_index = Index::MAX;
+        }
+        while let Some(mark) = positions.mark_between(self.lower_index, self.upper_index) {
+            // This partial read skips the checksum. The entry at which the search ends is verified.
+            match log.read_range(mark, WALL_TIME_RANGE, wait) {
+                Ok(time) if u64_at(&time, 0) < self.time_ms => self.lower_index = mark,
+                Ok(_) => self.upper_index = mark,
+                Err(ReadError::NotInMemory { .. }) => {
+                    return Ok(ReadResult::NeedsDiskRead(vec![log.prefetch_task(mark, WALL_TIME_RANGE)]));
+                }
+                Err(error) => return Err(error.into()),
+            }
+        }
+        let (mut index, mut scanned_bytes) = (self.lower_index, 0);
+        // All records up to the next sparse index mark are within `BYTES_PER_MARK` of the previous mark, so the scan
+        // can stop there.
+        while index < self.upper_index && index <= applied.state.index() && scanned_bytes < BYTES_PER_MARK {
+            if wait == ReadBlockingPolicy::Never
+                && let Some(fetch) = applied.required_fetch(index)
+            {
+                self.lower_index = index;
+                return Ok(ReadResult::NeedsDiskRead(vec![fetch]));
+            }
+            let data = applied.data_at(index)?;
+            // The entry at the sparse index mark itself does not count towards `BYTES_PER_MARK`.
+            scanned_bytes += if index == self.lower_index { 0 } else { data.len() };
+            if !data.is_empty() {
+                let undecodable = |cause| HaltReason::UndecodableEntry { index, cause };
+                let effects = EntryEffectIter::open(data).map_err(undecodable)?;
+                if effects.header.wall_ms >= self.time_ms {
+                    for effect in effects {
+                        if let EntryEffect::Append(written) = effect.map_err(undecodable)?
+                            && written.assignment.offset.plus(written.op.batch.count().into()) > first
+                        {
+                            return respond_at(written.assignment.offset.max(first));
+                        }
+                    }
+                }
+            }
+            index += 1;
+        }
+        respond_at(positions.first_number_from(self.upper_index).map_or(applied.machine().end(), Offset))
+    }
+}
+
+impl AppliedView<'_> {
+    /// Returns the end offset and revision as of the record at `offset`. The revision includes the record's own
+    /// transaction.
+    pub(super) fn end_at(
+        self,
+        offset: Offset,
+        timeline: Timeline,
+        wait: ReadBlockingPolicy,
+    ) -> Result<ReadResult, HaltReason> {
+        let (first, end) = (self.machine().first(), self.machine().end());
+        if offset > end || offset < first {
+            let rejection = Rejection::OffsetOutOfRange { requested: offset, first, end };
+            return Ok(ReadResult::Ready(Response::Rejected(rejection)));
+        }
+        let respond = |revision| {
+            Ok(ReadResult::Ready(Response::GetEnd(LogBounds { first, end: offset, revision, timeline })))
+        };
+        if offset == end {
+            return respond(self.machine().kv().revision());
+        }
+        let (positions, revisions) = (self.state.offset_index(), self.state.revision_index());
+        let near = positions.index_lower_bound(offset.0).max(self.log().first_index());
+        // If the sparse index has no earlier mark, the revision before `near` is unknown until the scan reaches the
+        // next key change.
+        let mark = revisions.mark_at_or_before(near);
+        let is_untrimmed = self.log().first_index() == 1;
+        let (mut revision, mut index) = match mark {
+            Some((first, index)) => (Some(Revision(first - 1)), index),
+            None => (is_untrimmed.then_some(Revision(1)), near),
+        };
+        let last = self.state.index();
+        let (begin, mut scanned_bytes, mut is_past_record) = (index, 0, false);
+        while index <= last {
+            if wait == ReadBlockingPolicy::Never
+                && let Some(first) = self.required_fetch(index)
+            {
+                let next = (index + 1..=last.min(index + READ_AHEAD_ENTRIES))
+                    .filter_map(|index| self.required_fetch(index));
+                return Ok(ReadResult::NeedsDiskRead([first].into_iter().chain(next).collect()));
+            }
+            let (bytes, effects) = self.effects_at(index)?;
+            // The entry at the sparse index mark itself does not count towards `BYTES_PER_MARK`.
+            scanned_bytes += if index == begin { 0 } else { bytes };
+            for effect in effects {
+                let effect = effect?;
+                if let Some(change) = effect.key_changes() {
+                    if is_past_record {
+                        return respond(change.prev_revision);
+                    }
+                    revision = Some(change.prev_revision.plus(1));
+                }
+                if let EntryEffect::Append(done) = &effect
+                    && done.assignment.offset.plus(done.op.batch.count().into()) > offset
+                {
+                    match revision {
+                        Some(revision) => return respond(revision),
+                        None => is_past_record = true,
+                    }
+                }
+            }
+            // All revisions up to the next sparse index mark are within `BYTES_PER_MARK` of the previous mark, so the
+            // scan can skip ahead to the next mark.
+            index += 1;
+            if scanned_bytes > BYTES_PER_MARK {
+                match is_past_record {
+                    true => index = revisions.first_entry_from(index).unwrap_or(last + 1),
+                    false => index = near.max(index),
+                }
+            }
+        }
+        respond(self.machine().kv().revision())
+    }
+}

@@ -1,0 +1,58 @@
+//! Read requests, which the broker serves from its applied state once `pending_responses.rs` releases them.
+
+use sequor_protocol::{GetEndRequest, OffsetSpec, Request, batch::Batch};
+use sequor_state::cluster::authorization::{RequiredPermission, required_read_access};
+
+use super::offset_for_time::TimestampSearch;
+
+/// A request that does not change the state.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum ReadRequest {
+    /// A read-only protocol request.
+    Plain(Request),
+    /// A search for the first record written at or after a point in time.
+    TimeSearch(TimestampSearch),
+    /// A check whether a batch's records are already written under its sequence numbers, in batches with different
+    /// boundaries.
+    Rebatched(Batch),
+}
+
+impl From<Request> for ReadRequest {
+    fn from(request: Request) -> Self {
+        match request {
+            Request::GetEnd(GetEndRequest { at: OffsetSpec::Time(time_ms) }) => {
+                Self::TimeSearch(TimestampSearch::new(time_ms))
+            }
+            other => Self::Plain(other),
+        }
+    }
+}
+
+impl ReadRequest {
+    /// Returns the name of the request type.
+    pub(in crate::core) fn name(&self) -> &'static str {
+        match self {
+            Self::Plain(request) => request.name(),
+            Self::TimeSearch(_) => "GetEnd",
+            Self::Rebatched(_) => "Append",
+        }
+    }
+
+    /// Returns the permissions that the read requires.
+    pub(in crate::core) fn required_permissions(&self) -> Vec<RequiredPermission> {
+        match self {
+            Self::Plain(request) => required_read_access(request),
+            Self::TimeSearch(_) => vec![RequiredPermission::READ_LOG],
+            Self::Rebatched(batch) => vec![RequiredPermission::Append(batch.producer())],
+        }
+    }
+
+    /// Returns whether a follower can serve this read. Only the leader serves subscriptions and watches.
+    pub(in crate::core) fn can_serve_on_follower(&self) -> bool {
+        match self {
+            Self::Plain(request) => !matches!(request, Request::Subscribe(_) | Request::Watch(_)),
+            Self::TimeSearch(_) => true,
+            Self::Rebatched(_) => false,
+        }
+    }
+}

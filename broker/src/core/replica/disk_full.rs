@@ -1,0 +1,156 @@
+//! How a broker behaves when its disk is *full*, that is, when it cannot create more log segments.
+//!
+//! A broker is full if the disk is out of space, or if the OS does not let it open or map more files. All brokers store
+//! the same log, usually on identical machines, so they become full at the same entry. If a full broker stopped, the
+//! whole cluster would stop.
+//!
+//! The log preallocates zero-filled segments, so a broker detects the shortage while at least one segment is still
+//! unused. From then on, the leader rejects client writes. After an election timeout it transfers leadership to a
+//! broker that reports free space in its heartbeat responses, if there is one. The remaining space is reserved for
+//! essential writes:
+//!
+//! | reserve | used for |
+//! |---|---|
+//! | preallocated segments | keep-alives, ending sessions, trims and compactions |
+//! | preallocated segments of a follower | entries from a leader that has more space |
+//! | the rest of the last segment | the first entry of a new term |
+//!
+//! A leader with a full disk still serves reads. A follower that has used up its reserve buffers entries in memory, up
+//! to a limit, and meanwhile neither acknowledges entries nor votes.
+//!
+//! Recovery from a full disk is automatic. The broker retries the preallocation about once a second. When the log has
+//! all its preallocated segments again, clients can write. No session expires during a grace period after that, because
+//! the leader may have rejected keep-alives.
+
+use raft::eraftpb::Message;
+use sequor_protocol::{BrokerId, Rejection, SegmentResourceKind};
+use sequor_state::{
+    cluster::members::ClusterMembership,
+    state_machine::{EvaluationResult, Operation},
+};
+use sequor_wal::{PreallocateResult, PreallocateTask};
+
+use super::{
+    Replica,
+    disk_stall::{EXPIRY_GRACE_US, is_heartbeat_response},
+};
+use crate::core::time::MonotonicTime;
+
+/// How much of its log a follower keeps in the page cache, in bytes. A follower reads only the entries that it is about
+/// to apply.
+const FOLLOWER_PAGE_CACHE_BYTES: u64 = 8 << 20;
+
+/// Interval at which a broker with a full disk retries preallocating a segment, in microseconds.
+const PREALLOCATE_RETRY_US: u64 = 1_000_000;
+
+/// Converts a resource of the WAL to its wire protocol equivalent.
+#[must_use]
+pub fn to_protocol_resource(exhausted: sequor_wal::OsResource) -> SegmentResourceKind {
+    match exhausted {
+        sequor_wal::OsResource::Disk => SegmentResourceKind::Disk,
+        sequor_wal::OsResource::Files => SegmentResourceKind::Files,
+        sequor_wal::OsResource::Memory => SegmentResourceKind::Memory,
+    }
+}
+
+impl Replica {
+    /// Returns the next segment preallocation task. After a failure for lack of space, it retries about once a second.
+    pub(in crate::core) fn poll_preallocate(&mut self, now: MonotonicTime) -> Option<PreallocateTask> {
+        if now < self.next_preallocation_at {
+            return None;
+        }
+        self.log_mut().poll_preallocate()
+    }
+
+    /// Returns how many bytes of the log to keep in the page cache. A leader has no limit, because it serves
+    /// subscribers, and slow subscribers read old entries.
+    pub(super) fn page_cache_limit(&self) -> Option<u64> {
+        (!self.is_leader()).then_some(FOLLOWER_PAGE_CACHE_BYTES)
+    }
+
+    /// Handles the result of a segment preallocation.
+    pub(in crate::core) fn handle_preallocated(&mut self, now: MonotonicTime, prepared: PreallocateResult) {
+        if matches!(prepared, PreallocateResult::Exhausted { .. }) {
+            self.next_preallocation_at = now + PREALLOCATE_RETRY_US;
+        }
+        self.log_mut().handle_preallocated(prepared);
+        self.has_had_reserve |= self.log().has_all_spares();
+        if self.exhausted_resource().is_some() {
+            self.disk_full_since.get_or_insert(now);
+        } else if self.disk_full_since.take().is_some() {
+            self.defer_session_expiry(now + EXPIRY_GRACE_US);
+        }
+    }
+
+    /// Flags a heartbeat response if this broker's disk is full. The flag is stored in `reject_hint`, which Raft does
+    /// not use in that message.
+    pub(super) fn report_disk_full(&self, message: &mut Message) {
+        if is_heartbeat_response(message) {
+            message.reject_hint = self.exhausted_resource().is_some().into();
+        }
+    }
+
+    /// Records whether a peer reports that its log cannot grow.
+    pub(super) fn record_peer_disk_full(&mut self, now: MonotonicTime, peer: BrokerId, is_full: bool) {
+        match is_full {
+            true => self.peers_with_space_at.remove(&peer),
+            false => self.peers_with_space_at.insert(peer, now),
+        };
+    }
+
+    /// Transfers leadership to a broker with free space if this broker's disk has been full for an election timeout.
+    /// The wait gives the peers time to report whether the same entry has filled their disks too.
+    pub(in crate::core) fn check_disk_space(&mut self, now: MonotonicTime, members: &ClusterMembership) {
+        let timeout = self.election_timeout_us();
+        if self.disk_full_since.is_some_and(|since| now.since(since) >= timeout) {
+            let is_recent = |at: &MonotonicTime| now.since(*at) < timeout;
+            let has_space = |id: &BrokerId| self.peers_with_space_at.get(id).is_some_and(is_recent);
+            let with_space: Vec<u64> = members.voters().filter(has_space).map(|id| id.0).collect();
+            self.node.transfer_leadership_to_any(&with_space);
+        }
+    }
+
+    /// Returns the resource whose exhaustion prevents the log from creating another segment, if any.
+    pub(in crate::core) fn exhausted_resource(&self) -> Option<SegmentResourceKind> {
+        self.log().exhausted_resource().map(to_protocol_resource)
+    }
+
+    /// Returns the rejection for client writes while the log cannot create more segments.
+    pub(in crate::core) fn disk_full_rejection(&self) -> Option<Rejection> {
+        let segment_bytes = self.log().settings().segment_bytes;
+        self.exhausted_resource()
+            .map(|exhausted| Rejection::ResourceExhausted { resource: exhausted, segment_bytes })
+    }
+
+    /// Returns the rejection for a request that would write while the disk is stalled (`disk_stall.rs`) or full. The
+    /// rejection is definite for this attempt. It needs no ReadIndex, because it reveals nothing about the log.
+    pub(in crate::core) fn write_rejection(
+        &self,
+        operation: &Operation,
+        evaluation: &EvaluationResult,
+    ) -> Option<Rejection> {
+        // A sequence gap counts as a write: the missing sequence numbers may belong to a write that was just rejected.
+        let would_write = matches!(
+            evaluation,
+            EvaluationResult::Write(_)
+                | EvaluationResult::Commit(..)
+                | EvaluationResult::Reject(Rejection::SequenceGap { .. })
+        );
+        // Essential operations are those that free space, and those that keep sessions alive or end them.
+        let is_essential = matches!(
+            operation,
+            Operation::KeepAlive(_) | Operation::Revoke(_) | Operation::Trim(_) | Operation::Retain(_)
+        );
+        if !would_write {
+            return None;
+        }
+        // Essential operations may use up the reserve.
+        let shortage = self.disk_full_rejection().filter(|_| !(is_essential && self.log().has_spare()));
+        shortage.or_else(|| self.is_stalled().then_some(Rejection::Unavailable))
+    }
+
+    /// Returns whether there is space for essential writes, even if the leader rejects client writes.
+    pub(in crate::core) fn has_space_for_essential_writes(&self) -> bool {
+        self.exhausted_resource().is_none() || self.log().has_spare()
+    }
+}

@@ -1,0 +1,165 @@
+//! The messages between this broker and its peers.
+//!
+//! Peer messages are Raft's messages, with these additions:
+//!
+//! - Every message carries the sender's log time, wall-clock time, feature level and scheduling delay.
+//! - A heartbeat response reports whether the sender's disk is stalled, and whether its log can grow.
+//! - An append carries the chained checksum of the log before its entries, so a follower detects diverged logs before
+//!   it appends.
+
+use raft::eraftpb::{Message, MessageType};
+use sequor_protocol::BrokerId;
+use sequor_wal::ReadError;
+
+use super::{Replica, disk_stall};
+use crate::core::{HaltReason, PeerMessage, time::MonotonicTime};
+
+/// The leader considers a member reachable for this many election timeouts after its last message.
+const REACHABLE_ELECTION_TIMEOUTS: u64 = 2;
+
+impl Replica {
+    /// Handles a message from the authenticated member `from`.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`HaltReason`] if this broker needs a snapshot, its log diverges from the leader's or has lost
+    /// entries, or the log cannot be read.
+    pub(in crate::core) fn handle_message(
+        &mut self,
+        now: MonotonicTime,
+        from: BrokerId,
+        message: PeerMessage,
+    ) -> Result<(), HaltReason> {
+        // Too much unsynced data is in memory. Drop the message; the peer will resend it.
+        if self.node.is_backlog_full() {
+            return Ok(());
+        }
+        let kind = message.raft.get_msg_type();
+        if kind == MessageType::MsgSnapshot {
+            return self.handle_snapshot_notice(now, from, &message.raft);
+        }
+        self.check_log_matching(&message)?;
+        if kind == MessageType::MsgTimeoutNow && self.is_replaying() {
+            return Ok(());
+        }
+        self.peer_feature_levels.insert(from, message.level);
+        self.last_contact.insert(from, now);
+        self.cluster_clock.record(from, now, message.wall_ms);
+        let (log_time_ms, term) = (message.log_time_ms, message.raft.term);
+        let delay_us = u64::from(message.scheduling_delay_ms) * 1000;
+        let disk = disk_stall::is_heartbeat_response(&message.raft)
+            .then_some((message.raft.reject, message.raft.reject_hint == 1));
+        let committed = (kind == MessageType::MsgHeartbeat).then_some(message.raft.index);
+        if self.node.is_late_vote(&message.raft) {
+            self.election_timeout.record_late_vote(self.node.term());
+        }
+        if self.node.step(from.0, message.raft)? && term == self.node.term() {
+            if self.leader() == Some(from) {
+                self.clock.sync_to_leader(log_time_ms, now);
+                self.election_timeout.record_leader_delay(delay_us);
+            }
+            self.catch_up_target = self.catch_up_target.or(committed);
+            if let Some((is_stalled, is_full)) = disk {
+                self.record_peer_disk_stall(now, from, is_stalled);
+                self.record_peer_disk_full(now, from, is_full);
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the number of entries by which a member lags, or `None` if it has sent no message recently.
+    pub(in crate::core) fn replication_lag(&self, now: MonotonicTime, member: BrokerId) -> Option<u64> {
+        if member == self.id {
+            return Some(0);
+        }
+        let contact_timeout_us = REACHABLE_ELECTION_TIMEOUTS * self.election_timeout_us();
+        let is_reachable =
+            self.last_contact.get(&member).is_some_and(|at| now.since(*at) < contact_timeout_us);
+        is_reachable.then(|| self.node.last_index().saturating_sub(self.node.match_index(member.0)))
+    }
+
+    /// Transfers leadership to the reachable voter among `voters` that has the smallest lag.
+    pub(in crate::core) fn transfer_leadership_to(
+        &mut self,
+        now: MonotonicTime,
+        voters: impl IntoIterator<Item = BrokerId>,
+    ) {
+        let lags = voters.into_iter().filter_map(|voter| Some((self.replication_lag(now, voter)?, voter)));
+        if let Some((_, voter)) = lags.min() {
+            self.node.transfer_leadership(voter.0);
+        }
+    }
+
+    /// Notifies Raft of what has become durable, and sends the messages that waited for it.
+    pub(in crate::core) fn on_persisted(&mut self, now: MonotonicTime) -> Result<(), HaltReason> {
+        let messages = self.node.on_persisted();
+        self.send(now, messages)
+    }
+
+    /// Reports that the connection to a peer broke. Messages in flight may be lost.
+    pub(in crate::core) fn handle_peer_lost(&mut self, peer: BrokerId) {
+        self.node.report_unreachable(peer.0);
+    }
+
+    /// Adds this broker's extra fields to Raft's messages, and queues them for sending.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`HaltReason::Log`] if the log cannot be read.
+    pub(in crate::core) fn send(
+        &mut self,
+        now: MonotonicTime,
+        messages: Vec<Message>,
+    ) -> Result<(), HaltReason> {
+        let log_time_ms = self.clock.read(now);
+        for mut raft in messages {
+            self.node.annotate_heartbeat(&mut raft);
+            self.report_disk_stall(now, &mut raft);
+            self.report_disk_full(&mut raft);
+            if let Some(chain) = self.prev_log_chain(&raft)? {
+                self.enqueue_message(raft, chain, log_time_ms);
+            }
+        }
+        Ok(())
+    }
+
+    /// Puts a message into the outbox, with the sender fields that every message carries.
+    pub(super) fn enqueue_message(&mut self, raft: Message, chain: u32, log_time_ms: u64) {
+        let held_up_ms =
+            u16::try_from(self.election_timeout.scheduling_delay_us() / 1000).unwrap_or(u16::MAX);
+        let (level, wall_ms) = (self.feature_level, self.cluster_clock.outgoing_ms(self.is_leader()));
+        let message =
+            PeerMessage { raft, chain, log_time_ms, wall_ms, level, scheduling_delay_ms: held_up_ms };
+        self.outbox.push_back((BrokerId(message.raft.to), message));
+    }
+
+    /// Returns the chained checksum of the log at a `MsgAppend`'s prevLogIndex, or 0 for other messages.
+    ///
+    /// Returns `None` if the `MsgAppend` is stale because a newer leader overwrote the entry at its prevLogIndex.
+    fn prev_log_chain(&self, message: &Message) -> Result<Option<u32>, ReadError> {
+        if message.get_msg_type() != MessageType::MsgAppend {
+            return Ok(Some(0));
+        }
+        let before = self.node.log().position(message.index)?;
+        Ok(before.filter(|before| before.term == message.log_term).map(|before| before.chain))
+    }
+
+    /// Verifies Raft's Log Matching property: if both logs have an entry with the same index and term, they must be
+    /// identical up to that entry.
+    fn check_log_matching(&self, message: &PeerMessage) -> Result<(), HaltReason> {
+        let before = &message.raft;
+        let is_current = before.term >= self.node.term();
+        if before.get_msg_type() != MessageType::MsgAppend
+            || !is_current
+            || before.index > self.node.last_index()
+        {
+            return Ok(());
+        }
+        match self.node.log().position(before.index)? {
+            Some(own) if own.term == before.log_term && own.chain != message.chain => {
+                Err(HaltReason::LogDiverged { index: own.index, expected: message.chain, found: own.chain })
+            }
+            _ => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,59 @@
+//! Catches up a follower that needs entries that the leader has deleted. This takes the place of Raft's InstallSnapshot
+//! (Ongaro and Ousterhout 2014, section 7).
+//!
+//! 1. The leader sends the follower the first index of its log.
+//! 2. The follower halts its core ([`HaltReason::NeedsSnapshot`]), so it neither votes nor acknowledges, and its log
+//!    does not change.
+//! 3. It fetches a checkpoint and the matching log from the leader (`io/storage/repair.rs`).
+//! 4. It installs both (`core/applied_state/snapshot.rs`) and restarts its core.
+//! 5. Raft replicates the remaining entries.
+//!
+//! The cluster loses little availability during the catch-up, because such a follower cannot help to commit anything
+//! until it has the new log. Only reads that need a ReadIndex quorum may have to wait, if another broker fails.
+
+use raft::eraftpb::{Message, MessageType};
+use sequor_protocol::BrokerId;
+
+use super::Replica;
+use crate::core::{HaltReason, time::MonotonicTime};
+
+/// The interval between two notices to a follower that needs a snapshot, in microseconds.
+const SNAPSHOT_NOTICE_INTERVAL_US: u64 = 200_000;
+
+impl Replica {
+    /// Notifies the followers whose next entry is no longer in the leader's log. The notice is a `MsgSnapshot`, which
+    /// Raft does not otherwise send here.
+    pub(super) fn send_snapshot_notices(&mut self, now: MonotonicTime) {
+        if !self.is_leader() || now < self.next_snapshot_notice_at {
+            return;
+        }
+        self.next_snapshot_notice_at = now + SNAPSHOT_NOTICE_INTERVAL_US;
+        let (from, term, index) = (self.id.0, self.node.term(), self.log().first_index());
+        for to in self.node.followers_needing_snapshot() {
+            let mut message = Message { to, from, term, index, ..Message::default() };
+            message.set_msg_type(MessageType::MsgSnapshot);
+            self.enqueue_message(message, 0, self.clock.read(now));
+        }
+    }
+
+    /// Handles the leader's notice that this broker needs a snapshot. If this broker already has all entries before the
+    /// start of the leader's log, it acknowledges them instead of halting, because the leader may not know that yet.
+    pub(super) fn handle_snapshot_notice(
+        &mut self,
+        now: MonotonicTime,
+        leader: BrokerId,
+        message: &Message,
+    ) -> Result<(), HaltReason> {
+        if self.leader() != Some(leader) || self.node.term() != message.term {
+            return Ok(());
+        }
+        let committed = self.node.commit_index();
+        if committed + 1 < message.index {
+            return Err(HaltReason::NeedsSnapshot { leader });
+        }
+        let (from, term, index) = (self.id.0, message.term, committed.min(self.log().durable()));
+        let mut ack = Message { to: leader.0, from, term, index, commit: index, ..Message::default() };
+        ack.set_msg_type(MessageType::MsgAppendResponse);
+        self.send(now, vec![ack])
+    }
+}

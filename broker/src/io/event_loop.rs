@@ -1,0 +1,573 @@
+//! The driver: the event loop that runs the core. It waits for an event, passes it to the core, runs one iteration of
+//! the core, and executes the resulting I/O.
+//!
+//! ```text
+//!   clients, peers: wakeup ───┐
+//!   syncer: fsync done ───────┤
+//!   preallocator: result ─────┼─► feed ─► iterate ─► write task ─► syncer
+//!   reader: data in memory ───┤
+//!   copier: chunk read ───────┤
+//!   tick due ─────────────────┤                      messages ───► peer links
+//!   stop request ─────────────┘                      responses ──► one write per stream
+//!                                                    deliveries ─► subscriptions
+//! ```
+//!
+//! No timer delays an event, and one iteration handles all events that have accumulated since the previous one. So
+//! under load each iteration batches many requests, and on an idle broker each request gets its own iteration.
+//!
+//! A subscriber to old records always has more to read, and never blocks on a socket if its filter drops the records.
+//! So the driver serves subscribers in time slices. After each slice the runtime polls the sockets, and new input takes
+//! priority.
+
+use std::{
+    collections::BTreeSet,
+    pin::pin,
+    rc::Rc,
+    sync::Arc,
+    time::{Duration, Instant, SystemTime, UNIX_EPOCH},
+};
+
+use bytes::Bytes;
+use sequor_protocol::{BrokerId, BrokerStatus, ClockStatus, Offset, Response};
+use sequor_transport::close_codes::CloseCode;
+use sequor_wal::{PreallocateResult, PreallocateTask, ReadError, WriteCompletion, WriteTask};
+use tokio::{task::yield_now, time::sleep_until};
+
+use super::{
+    ServeError,
+    error_chain::with_causes,
+    host_environment::HostEnvironment,
+    limits::{
+        DELIVERY_BYTES, DELIVERY_BYTES_PER_ITERATION_MAX, DELIVERY_SLICE, LAST_SYNC_TIMEOUT,
+        SERVING_TIME_PER_ITERATION_MAX, STALL_LOG_THRESHOLD, TRANSFER_ELECTION_TIMEOUTS,
+    },
+    monitor::{
+        MonitorHandle, commit_latency::CommitLatency, histogram::Histogram, published_status::StatusSnapshot,
+    },
+    peers::PeerConnections,
+    shared_broker_state::Broker,
+    storage::{
+        background_scrub::ScrubScheduler,
+        checkpoints::{CheckpointSchedule, Checkpointer},
+    },
+    worker_thread::WorkerThread,
+};
+use crate::core::{
+    BackupReadTask, BrokerCore, DiskReadTask, HaltReason, IoDriverStats, OutgoingResponse, PanicReport,
+};
+
+/// The `tracing` target of this module's log lines.
+pub(super) const LOG_TARGET: &str = module_path!();
+
+/// The shutdown phase of a broker.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum ShutdownPhase {
+    /// The broker is serving normally.
+    Serving,
+    /// The broker is shutting down, and waits for another broker to become the leader.
+    TransferringLeadership {
+        /// The deadline for the leadership transfer.
+        deadline: Instant,
+    },
+    /// The broker waits for its last fsync, and for its last responses to be written.
+    Draining {
+        /// The deadline for draining.
+        deadline: Instant,
+    },
+}
+
+/// The event loop of one broker.
+#[derive(Debug)]
+pub(super) struct BrokerEventLoop<'a> {
+    broker: Rc<Broker>,
+    peers: Rc<PeerConnections>,
+    host: Rc<dyn HostEnvironment>,
+    syncer: WorkerThread<WriteTask>,
+    preallocator: WorkerThread<PreallocateTask>,
+    reader: WorkerThread<DiskReadTask>,
+    copier: WorkerThread<BackupReadTask>,
+    checkpoints: Checkpointer,
+    scrubs: ScrubScheduler,
+    monitor: &'a mut MonitorHandle,
+    /// When the fsync in flight started.
+    sync_started: Option<Instant>,
+    /// Histogram of fsync latencies.
+    fsync_latency: Histogram,
+    commit_latency: CommitLatency,
+    /// Whether the last event-loop iteration ended before everything was processed.
+    has_pending_work: bool,
+    /// The time spent on readers and watchers since the runtime last polled the sockets.
+    delivery_time: Duration,
+    /// When the last time slice for readers and watchers ended.
+    last_delivery: Instant,
+    /// The term and the leader that this process has last logged.
+    logged_leader: (u64, Option<BrokerId>),
+    /// When the disk stall started, and whether it has been logged.
+    stall: Option<(Instant, bool)>,
+    /// Whether the slow-disk warning has been logged.
+    logged_slow_disk: bool,
+    /// Whether the clock skew warning has been logged.
+    logged_clock_skew: bool,
+    /// The first readable offset, as last logged.
+    logged_first_offset: Offset,
+    phase: ShutdownPhase,
+}
+
+impl<'a> BrokerEventLoop<'a> {
+    /// Creates a driver and starts its worker threads.
+    pub(super) fn new(
+        broker: Rc<Broker>,
+        peers: Rc<PeerConnections>,
+        host: Rc<dyn HostEnvironment>,
+        checkpoints: CheckpointSchedule,
+        monitor: &'a mut MonitorHandle,
+        scrub_every: Duration,
+    ) -> std::io::Result<Self> {
+        let on_failure = host.disk_failure_policy();
+        let scrubs = ScrubScheduler::start(scrub_every, on_failure)?;
+        let first = broker.core().first_offset();
+        Ok(Self {
+            broker,
+            peers,
+            host,
+            syncer: WorkerThread::start(on_failure)?,
+            preallocator: WorkerThread::start(on_failure)?,
+            reader: WorkerThread::start(on_failure)?,
+            copier: WorkerThread::start(on_failure)?,
+            checkpoints: Checkpointer::start(checkpoints, on_failure)?,
+            scrubs,
+            monitor,
+            sync_started: None,
+            fsync_latency: Histogram::default(),
+            commit_latency: CommitLatency::default(),
+            has_pending_work: false,
+            delivery_time: Duration::ZERO,
+            last_delivery: Instant::now(),
+            logged_leader: (0, None),
+            stall: None,
+            logged_slow_disk: false,
+            logged_clock_skew: false,
+            logged_first_offset: first,
+            phase: ShutdownPhase::Serving,
+        })
+    }
+
+    /// Runs until `stop` completes, leadership is transferred, and everything is written and fsynced.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ServeError::Halted`] if the core halts, [`ServeError::NeedsSnapshot`] if it needs a snapshot,
+    /// [`ServeError::Corrupt`] if the log is corrupt, [`ServeError::Panicked`] if a task panics, and
+    /// [`ServeError::Disk`] on a disk error that does not terminate the process.
+    pub(super) async fn run(mut self, stop: impl Future<Output = ()>) -> Result<(), ServeError> {
+        let mut stop = pin!(stop);
+        let mut due = self.run_iteration(true)?;
+        let mut tick = pin!(sleep_until(due.into()));
+        while !self.is_done() {
+            if self.delivery_time >= DELIVERY_SLICE {
+                self.yield_to_other_work().await?;
+            }
+            tokio::select! {
+                biased;
+                () = self.broker.notified() => {}
+                done = self.syncer.next_result() => self.handle_synced(done?),
+                spare = self.preallocator.next_result() => self.handle_preallocated(spare?),
+                read = self.reader.next_result() => self.broker.core().handle_disk_read(&read?),
+                returned = self.copier.next_result() => self.broker.core().handle_backup_read(self.broker.now(), returned?),
+                () = &mut tick => {}
+                () = &mut stop, if self.phase == ShutdownPhase::Serving => self.start_shutdown(),
+                () = yield_now(), if self.has_pending_work => {}
+            }
+            let next = self.run_iteration(true)?;
+            if next != due {
+                due = next;
+                tick.as_mut().reset(due.into());
+            }
+        }
+        self.close_connections().await;
+        Ok(())
+    }
+
+    /// Lets all other tasks run before subscribers get their next time slice. A task that yields resumes after the
+    /// runtime has run the other tasks and polled its sockets and timers.
+    async fn yield_to_other_work(&mut self) -> Result<(), ServeError> {
+        self.delivery_time = Duration::ZERO;
+        // The first yield polls the sockets; the second runs the tasks that read them.
+        yield_now().await;
+        yield_now().await;
+        self.run_iteration(false)?;
+        // Yield so that the writer tasks can send the iteration's output.
+        yield_now().await;
+        Ok(())
+    }
+
+    /// Runs one event-loop iteration: passes the accumulated events to the core and executes its output. Returns when
+    /// the next tick is due.
+    fn run_iteration(&mut self, should_deliver: bool) -> Result<Instant, ServeError> {
+        while let Some(done) = self.syncer.try_next_result() {
+            self.handle_synced(done?);
+        }
+        while let Some(spare) = self.preallocator.try_next_result() {
+            self.handle_preallocated(spare?);
+        }
+        while let Some(read) = self.reader.try_next_result() {
+            self.broker.core().handle_disk_read(&read?);
+        }
+        let broker = Rc::clone(&self.broker);
+        let mut core = broker.core();
+        let now = broker.now();
+        core.handle_tick(now);
+        core.set_socket_stats(broker.network().socket.traffic());
+        core.run_iteration_with(now, wall_ms(), &|stream| broker.can_accept_response(stream));
+        check_halted(&broker, &core).map_err(|error| match error {
+            ServeError::Corrupt(mut corruptions) => {
+                let found = self.scrubs.take_corruptions().into_iter();
+                corruptions.extend(
+                    found.filter(|corruption| corruption.file != corruptions[0].file).collect::<Vec<_>>(),
+                );
+                ServeError::Corrupt(corruptions)
+            }
+            error => error,
+        })?;
+        self.execute_output(&mut core);
+        self.peers.update_members(Arc::clone(core.state().members()));
+        let has_served_all = self.send_responses(&mut core) & (should_deliver && self.deliver(&mut core));
+        self.submit_reads(&mut core);
+        self.advance_shutdown(&mut core);
+        broker.loop_timer().end_iteration(Duration::from_micros(core.heartbeat_us()));
+        // If the log cannot be read, the core first notifies its readers; only then does this broker stop.
+        self.has_pending_work = core.needs_iteration() || !has_served_all || core.halted().is_some();
+        Ok(broker.instant(core.next_timeout()))
+    }
+
+    /// Executes the core's output. Disk writes go first, because they take longest. Messages to peers go next, because
+    /// the peers must fsync too. Clients are served afterwards.
+    fn execute_output(&mut self, core: &mut BrokerCore) {
+        self.submit_sync(core);
+        let mut lost = BTreeSet::new();
+        while let Some((peer, message)) = core.poll_peer() {
+            if !self.peers.send(peer, &message) {
+                lost.insert(peer);
+            }
+        }
+        for peer in lost {
+            core.handle_peer_lost(peer);
+        }
+        if let Some(leader) = core.poll_leader_change() {
+            self.broker.broadcast(&Response::LeaderChanged(leader));
+        }
+        if let Some(members) = core.poll_members() {
+            self.broker.broadcast(&Response::MembersChanged(members));
+        }
+        let status = core.status();
+        self.commit_latency.observe(&status);
+        self.log_leader_change(&status, core.is_stalled());
+        self.log_disk_stall(core);
+        self.log_slow_disk(core);
+        self.check_clock_skew(core);
+        self.log_trims(core);
+        self.host.observe(&status, core.readiness());
+        if self.monitor.is_due() {
+            self.update_monitor(core, status);
+        }
+        while let Some(task) = core.poll_preallocate(self.broker.now()) {
+            self.preallocator.submit(task);
+        }
+        while let Some(copy_job) = core.poll_backup_read() {
+            self.copier.submit(copy_job);
+        }
+        self.checkpoints.poll(core);
+        while let Some(PanicReport { operation, lease, panic }) = core.poll_panic() {
+            let lease = lease.map(|lease| lease.0);
+            tracing::error!(operation, lease, error = %panic, "an operation panicked; it changed nothing");
+        }
+        self.scrubs.poll(core, &mut self.checkpoints);
+    }
+
+    fn submit_sync(&mut self, core: &mut BrokerCore) {
+        if let Some(task) = core.poll_write_task(self.broker.now()) {
+            self.sync_started = Some(Instant::now());
+            self.syncer.submit(task);
+        }
+    }
+
+    fn update_monitor(&mut self, core: &mut BrokerCore, status: BrokerStatus) {
+        let broker = &self.broker;
+        let credentials = broker.network().credentials();
+        let callers = broker.connection_stats();
+        let (disk_space, memory) = self.monitor.resource_usage();
+        core.set_host_stats(IoDriverStats {
+            disk_space,
+            certificates: credentials.certificates(),
+            connections: callers.clone(),
+            memory,
+            fsync_latency: self.fsync_latency.summary(),
+            commit_latency: self.commit_latency.histogram.summary(),
+            checkpoint_error: self.checkpoints.error.clone(),
+        });
+        self.monitor.publish(StatusSnapshot {
+            taken_at: Instant::now(),
+            cluster: core.hello().cluster,
+            status,
+            readiness: core.readiness(),
+            first_offset: core.first_offset(),
+            clock: core.clock(),
+            panics: core.panics(),
+            is_checkpoint_failing: self.checkpoints.error.is_some(),
+            state: core.state_and_log_time(),
+            is_behind: false,
+            connections: callers,
+            rejection_totals: broker.rejections().totals(),
+            peers: self.peers.link_states(),
+            certificates: credentials.certificates(),
+            client_certificates: broker.client_certificates(),
+            fsync_latency: self.fsync_latency,
+            iteration_durations: broker.loop_timer().histogram(),
+            request_latencies: broker.request_latencies(),
+        });
+    }
+
+    /// Sends responses to the clients that can accept them. Returns `false` if more may be pending.
+    fn send_responses(&self, core: &mut BrokerCore) -> bool {
+        let start = Instant::now();
+        while let Some(reply) = core.poll_reply_with(|stream| self.broker.can_accept_response(stream)) {
+            self.dispatch_reply(core, reply);
+            if start.elapsed() >= SERVING_TIME_PER_ITERATION_MAX {
+                return false;
+            }
+        }
+        true
+    }
+
+    /// Sends the next deliveries to subscribers and watchers. Returns `false` if more may be pending. The time slice is
+    /// as long as the time since the previous one, within fixed bounds, so that they keep up with the writers.
+    fn deliver(&mut self, core: &mut BrokerCore) -> bool {
+        let (start, mut bytes) = (Instant::now(), 0);
+        let slice = (start - self.last_delivery).clamp(DELIVERY_SLICE, SERVING_TIME_PER_ITERATION_MAX);
+        let delivering = self.delivery_time;
+        while let Some(delivery) = core.poll_delivery(DELIVERY_BYTES) {
+            bytes += content_bytes(&delivery.response);
+            self.dispatch_reply(core, delivery);
+            self.last_delivery = Instant::now();
+            let took = self.last_delivery - start;
+            self.delivery_time = delivering + took;
+            if bytes >= DELIVERY_BYTES_PER_ITERATION_MAX || took >= slice {
+                return false;
+            }
+        }
+        true
+    }
+
+    /// Submits the disk reads that pending responses and deliveries need.
+    fn submit_reads(&self, core: &mut BrokerCore) {
+        while let Some(reading) = core.poll_disk_read() {
+            self.reader.submit(reading);
+        }
+    }
+
+    fn dispatch_reply(&self, core: &mut BrokerCore, reply: OutgoingResponse) {
+        let stream = reply.caller.stream;
+        if !self.broker.dispatch_reply(reply) {
+            core.handle_stream_closed(stream);
+        }
+    }
+
+    /// Logs one line for each change of leader: operators look for this first.
+    fn log_leader_change(&mut self, status: &BrokerStatus, is_stalled: bool) {
+        let now = (status.term, status.leader);
+        if now == self.logged_leader {
+            return;
+        }
+        if is_stalled && self.logged_leader.1 == Some(status.id) {
+            tracing::warn!("this broker is stepping down as leader because its disk is stalled or full");
+        }
+        self.logged_leader = now;
+        match status.leader {
+            Some(leader) if leader == status.id => {
+                tracing::info!(term = status.term, "this broker is the leader");
+            }
+            Some(leader) => tracing::info!(term = status.term, %leader, "another broker is the leader"),
+            None => tracing::info!(term = status.term, "there is no leader"),
+        }
+    }
+
+    /// Logs the start and the end of a disk stall. Short stalls are not logged.
+    fn log_disk_stall(&mut self, core: &BrokerCore) {
+        // If the disk is full, the broker has already logged that.
+        let is_stalled = core.is_stalled() && core.exhausted_resource().is_none();
+        match self.stall {
+            None if is_stalled => self.stall = Some((Instant::now(), false)),
+            Some((since, false)) if is_stalled && since.elapsed() >= STALL_LOG_THRESHOLD => {
+                if core.is_leader() {
+                    tracing::warn!(
+                        "the disk is stalled: this broker is the leader, and rejects writes until the disk responds"
+                    );
+                } else {
+                    tracing::warn!(
+                        "the disk is stalled: this broker stores no entries until the disk responds"
+                    );
+                }
+                self.stall = Some((since, true));
+            }
+            Some((since, was_logged)) if !is_stalled => {
+                if was_logged {
+                    tracing::warn!(seconds = since.elapsed().as_secs(), "the disk is responding again");
+                }
+                self.stall = None;
+            }
+            _ => {}
+        }
+    }
+
+    /// Logs once if fsyncs are slow enough to extend the election timeout.
+    fn log_slow_disk(&mut self, core: &BrokerCore) {
+        if let Some(sync_us) = core.slow_sync_us().filter(|_| !self.logged_slow_disk) {
+            self.logged_slow_disk = true;
+            tracing::warn!(
+                sync_ms = sync_us / 1000,
+                election_ms = core.election_timeout_us() / 1000,
+                "the disk is slow: the election timeout exceeds the configured `election_ms` while fsyncs take \
+                 this long"
+            );
+        }
+    }
+
+    /// Updates the time used for certificate validation, and logs when the local clock becomes skewed or recovers.
+    fn check_clock_skew(&mut self, core: &BrokerCore) {
+        let ClockStatus { ahead_ms, .. } = core.clock();
+        self.broker.network().credentials().tls.time().set_clock_skew(ahead_ms);
+        let is_wrong = ahead_ms.unsigned_abs() >= ClockStatus::SKEW_THRESHOLD_MS;
+        if is_wrong && !self.logged_clock_skew {
+            let ahead_s = ahead_ms / 1000;
+            tracing::warn!(
+                ahead_s,
+                "the local clock is skewed: this broker uses the time of the other brokers"
+            );
+        } else if !is_wrong && self.logged_clock_skew {
+            tracing::info!("the local clock is no longer skewed");
+        }
+        self.logged_clock_skew = is_wrong;
+    }
+
+    /// Logs each trim, because trimmed records cannot be recovered.
+    fn log_trims(&mut self, core: &BrokerCore) {
+        let first = core.first_offset();
+        if first > self.logged_first_offset {
+            tracing::info!(
+                before = first.0,
+                records = first.0 - self.logged_first_offset.0,
+                "records were trimmed"
+            );
+            self.logged_first_offset = first;
+        }
+    }
+
+    fn handle_synced(&mut self, done: WriteCompletion) {
+        self.fsync_latency.record(self.sync_started.take().map_or(Duration::ZERO, |since| since.elapsed()));
+        self.broker.core().handle_synced(self.broker.now(), done);
+    }
+
+    fn handle_preallocated(&mut self, prepared: PreallocateResult) {
+        let mut core = self.broker.core();
+        let before = core.exhausted_resource();
+        core.handle_preallocated(self.broker.now(), prepared);
+        match core.exhausted_resource() {
+            now if now == before => {}
+            Some(lacking) => {
+                let (reason, bytes) = (lacking.exhaustion_message(), core.log().settings().segment_bytes);
+                tracing::warn!(
+                    bytes,
+                    "the log cannot grow: as the leader, this broker rejects writes; {reason}"
+                );
+            }
+            None => tracing::warn!("the log can grow again"),
+        }
+    }
+
+    fn start_shutdown(&mut self) {
+        tracing::info!("stopping: transferring leadership, then waiting for the disk");
+        self.host.report_stopping();
+        self.broker.stop_accepting();
+        self.broker.core().transfer_leadership(self.broker.now());
+        let elections =
+            Duration::from_micros(self.broker.core().election_timeout_us()) * TRANSFER_ELECTION_TIMEOUTS;
+        // A broker without peers cannot transfer leadership.
+        let timeout = if self.peers.is_empty() { Duration::ZERO } else { elections };
+        self.phase = ShutdownPhase::TransferringLeadership { deadline: Instant::now() + timeout };
+    }
+
+    /// Starts draining once another broker is the leader, or once the transfer times out.
+    fn advance_shutdown(&mut self, core: &mut BrokerCore) {
+        if let ShutdownPhase::TransferringLeadership { deadline: until } = self.phase
+            && (!core.is_leader() || Instant::now() >= until)
+        {
+            core.prepare_to_stop();
+            self.submit_sync(core);
+            self.phase = ShutdownPhase::Draining { deadline: Instant::now() + LAST_SYNC_TIMEOUT };
+        }
+    }
+
+    fn is_done(&self) -> bool {
+        match self.phase {
+            ShutdownPhase::Serving | ShutdownPhase::TransferringLeadership { .. } => false,
+            ShutdownPhase::Draining { deadline: until } => {
+                let drained = self.sync_started.is_none() && self.broker.all_responses_written();
+                drained || Instant::now() >= until
+            }
+        }
+    }
+
+    /// Closes all client and peer connections, so that they need not wait for a timeout.
+    async fn close_connections(&self) {
+        if !self.broker.network().close(CloseCode::Stopping, b"this broker is shutting down").await {
+            tracing::debug!("timed out notifying some connections of the shutdown");
+        }
+        tracing::info!("stopped");
+    }
+}
+
+impl Drop for BrokerEventLoop<'_> {
+    fn drop(&mut self) {
+        // Finish the preallocation at full speed, because the worker threads are joined next, whether the run succeeded
+        // or failed.
+        self.broker.expedite_preallocation();
+    }
+}
+
+fn check_halted(broker: &Broker, core: &BrokerCore) -> Result<(), ServeError> {
+    if let Some(HaltReason::NeedsSnapshot { leader }) = core.halted() {
+        return Err(ServeError::NeedsSnapshot { leader: *leader });
+    }
+    if let Some(halt) = core.halted() {
+        tracing::error!(error = with_causes(halt), "this broker has halted; it acknowledges nothing more");
+        if halt.forbids_restart() {
+            broker.mark_do_not_start(&halt.to_string());
+        }
+        if let HaltReason::Log(ReadError::Corrupt(corruption)) = halt {
+            return Err(ServeError::Corrupt(vec![corruption.clone()]));
+        }
+        return Err(ServeError::Halted { reason: with_causes(halt) });
+    }
+    if broker.has_panicked() {
+        return Err(ServeError::Panicked);
+    }
+    Ok(())
+}
+
+/// Returns the size of the records or values in a delivery, in bytes.
+fn content_bytes(delivery: &Response) -> usize {
+    match delivery {
+        Response::Delivery(delivery) => delivery.chunks.iter().map(Bytes::len).sum(),
+        Response::Changes(changes) => {
+            let values = changes.items.iter().filter_map(|changed| changed.current.value.as_ref());
+            values.map(Bytes::len).sum()
+        }
+        _ => 0,
+    }
+}
+
+/// Returns the local wall-clock time, in milliseconds since the Unix epoch.
+fn wall_ms() -> u64 {
+    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
+}

@@ -1,0 +1,614 @@
+//! The outgoing link to one peer: a connection that reconnects automatically, and a bounded queue for each of its two
+//! streams.
+//!
+//! ```text
+//!  core ─► send ─► urgent queue ─► stream, high priority ─┐
+//!               └► bulk queue   ─► stream, low priority  ─┴─► one connection
+//! ```
+//!
+//! Raft retransmits a message until it gets a response. So a full queue may drop messages, and a broken connection may
+//! lose those in flight. In both cases the link notifies the core, which resumes replication from the peer's last known
+//! log position.
+//!
+//! A peer that was killed and restarted does not respond on the old connection. Two followers rarely exchange messages,
+//! so they would notice the dead connection only when one of them starts an election. But a restarted peer connects to
+//! this broker immediately, and its hello carries a new boot ID. This broker then abandons the old connection. It also
+//! skips the current backoff, and restarts a connection attempt that started before the peer was up.
+//!
+//! When this broker reloads its certificates, the link reconnects with them. The old connection carries messages until
+//! the new one is established. If the peer rejects the new certificate, the old connection stays in use.
+//!
+//! The link also tries the address from which the peer last connected, which works because a broker has only one
+//! socket. So a peer whose address has changed is found even before the membership is updated.
+
+use std::{
+    cell::{Cell, RefCell},
+    convert::Infallible,
+    net::SocketAddr,
+    pin::pin,
+    rc::Rc,
+    time::{Duration, Instant},
+};
+
+use bytes::Bytes;
+use quinn::{ConnectError, Connection, ConnectionError, WriteError};
+use rustls::pki_types::UnixTime;
+use sequor_protocol::{ALPN_PEER, BrokerId};
+use sequor_transport::{
+    address::{self, DnsResolver, ParseAddressError},
+    cert_error::CertificateProblem,
+    close_codes::CloseCode,
+    quic::{self, QuicEndpointRole},
+};
+use thiserror::Error;
+use tokio::{
+    sync::Notify,
+    time::{sleep, timeout},
+};
+
+use super::{
+    connectivity,
+    handshake::{self, PeerHandshakeError},
+    stream_framing::{framed, stream_kind_byte},
+};
+use crate::{
+    core::{PeerMessage, PeerStreamKind},
+    io::{
+        error_chain::with_causes,
+        limits::{
+            PEER_CONNECT_TIMEOUT, PEER_QUEUE_BYTES_MAX, PEER_RESPONSE_GRACE, RECONNECT_BACKOFF_MAX,
+            RECONNECT_BACKOFF_MIN,
+        },
+        shared_broker_state::{Broker, BrokerEndpoint},
+        tls::{
+            ConnectionRoleError, chain_of,
+            credentials::{self, Credentials},
+            server_name,
+        },
+    },
+};
+
+/// The `tracing` target of this module's log lines.
+pub(in crate::io) const LOG_TARGET: &str = module_path!();
+
+/// The close reason sent to a broker that was removed from the cluster.
+const REMOVED_REASON: &str = "this broker was removed from the cluster";
+
+/// The value of `owner` in `LinkError::Certificate` when this broker rejected the peer's certificate.
+const OWNER_PEER: &str = "the peer";
+
+/// The reason why there is no connection to a peer.
+#[derive(Debug, Error)]
+pub(in crate::io) enum LinkError {
+    /// The peer's address is invalid.
+    #[error(transparent)]
+    Address(#[from] ParseAddressError),
+    /// The peer's host name cannot be resolved.
+    #[error("cannot resolve {address}")]
+    Resolve {
+        /// The peer's address.
+        address: String,
+        /// The error of the resolver.
+        source: std::io::Error,
+    },
+    /// This broker's socket cannot reach the peer's address family.
+    #[error(
+        "{address} cannot be reached from a socket on {local_address}: set `listen` to [::] with the same port, \
+         which reaches IPv4 and IPv6"
+    )]
+    Unreachable {
+        /// The peer's address.
+        address: String,
+        /// The address of this broker's socket.
+        local_address: SocketAddr,
+    },
+    /// The connection could not be started.
+    #[error("cannot connect to the peer")]
+    Connect(#[from] ConnectError),
+    /// The connection broke.
+    #[error("the connection was lost")]
+    Connection(#[from] ConnectionError),
+    /// One side rejected the other's certificate.
+    #[error("the certificate of {owner} was rejected: {flaw}")]
+    Certificate {
+        /// The owner of the certificate.
+        owner: &'static str,
+        /// The problem with the certificate.
+        flaw: CertificateProblem,
+        /// The TLS error.
+        source: ConnectionError,
+    },
+    /// The connection attempt timed out.
+    #[error("the peer sent no response within {} ms", PEER_CONNECT_TIMEOUT.as_millis())]
+    Timeout,
+    /// The broker that responded is not the one that was dialed.
+    #[error("a different broker responded at the peer's address")]
+    WrongRole(#[from] ConnectionRoleError),
+    /// The handshake failed.
+    #[error("the handshake with the peer failed")]
+    Handshake(#[from] PeerHandshakeError),
+    /// The peer's process has restarted.
+    #[error("the peer has restarted")]
+    PeerRestarted,
+    /// The peer reports that this broker was removed from the cluster.
+    #[error("this broker was removed from the cluster")]
+    SelfRemoved,
+    /// The peer was removed from the cluster.
+    #[error("the peer was removed from the cluster")]
+    PeerRemoved,
+    /// The peer accepts no more messages.
+    #[error("the peer no longer accepts messages")]
+    Write(#[from] WriteError),
+}
+
+/// A connection to a peer that has completed the handshake.
+#[derive(Debug)]
+struct EstablishedConnection {
+    connection: Connection,
+    /// The boot ID of the peer's process.
+    boot_id: u64,
+    established_at: UnixTime,
+    /// The credentials with which the connection was established.
+    credentials: Rc<Credentials>,
+}
+
+/// The outgoing link to one peer.
+#[derive(Debug)]
+pub(in crate::io) struct PeerLink {
+    peer: BrokerId,
+    address: RefCell<String>,
+    /// The address from which the peer last connected.
+    last_source_address: Cell<Option<SocketAddr>>,
+    /// The socket addresses that this broker last tried for the peer.
+    candidates: RefCell<Vec<SocketAddr>>,
+    resolver: DnsResolver,
+    urgent: PeerSendQueue,
+    bulk: PeerSendQueue,
+    /// The boot ID of the connected peer process, or `None` if there is no connection.
+    connected_boot_id: Cell<Option<u64>>,
+    /// Notified when a new process of the peer connects to this broker, which means that the peer has started or
+    /// restarted.
+    new_process_seen: Notify,
+    /// Whether the peer was removed from the cluster.
+    is_removed: Cell<bool>,
+    removed: Notify,
+}
+
+/// A size-bounded queue of the framed messages for one peer stream, oldest first.
+#[derive(Debug, Default)]
+struct PeerSendQueue {
+    chunks: RefCell<Vec<Bytes>>,
+    /// Size of `chunks` in bytes, plus the bytes that the writer has taken but not written yet.
+    bytes: Cell<usize>,
+    not_empty: Notify,
+}
+
+impl PeerLink {
+    /// Creates the link to a peer. It stays disconnected until [`PeerLink::maintain`] runs.
+    pub(in crate::io) fn new(peer: BrokerId, address: &str) -> Self {
+        Self {
+            peer,
+            address: RefCell::new(address.to_owned()),
+            last_source_address: Cell::new(None),
+            candidates: RefCell::default(),
+            resolver: DnsResolver::default(),
+            urgent: PeerSendQueue::default(),
+            bulk: PeerSendQueue::default(),
+            connected_boot_id: Cell::new(None),
+            new_process_seen: Notify::new(),
+            is_removed: Cell::new(false),
+            removed: Notify::new(),
+        }
+    }
+
+    /// Returns whether the link is connected.
+    pub(in crate::io) fn is_up(&self) -> bool {
+        self.connected_boot_id.get().is_some()
+    }
+
+    /// Updates the peer's address from the membership. A working connection is kept.
+    pub(in crate::io) fn set_address(&self, address: &str) {
+        address.clone_into(&mut self.address.borrow_mut());
+    }
+
+    /// Returns whether this is a known address of the peer.
+    pub(in crate::io) fn has_address(&self, candidate: SocketAddr) -> bool {
+        self.candidates.borrow().iter().any(|known| {
+            (known.ip().to_canonical(), known.port()) == (candidate.ip().to_canonical(), candidate.port())
+        })
+    }
+
+    /// Shuts the link down permanently, and notifies the peer that it was removed from the cluster.
+    pub(in crate::io) fn mark_removed(&self) {
+        self.is_removed.set(true);
+        self.removed.notify_waiters();
+    }
+
+    /// Records that the peer has connected to this broker from `from`, with the boot ID `boot_id`.
+    pub(in crate::io) fn record_inbound(&self, boot_id: u64, from: SocketAddr) {
+        self.last_source_address.set(Some(from));
+        if self.connected_boot_id.get() != Some(boot_id) {
+            self.new_process_seen.notify_waiters();
+        }
+    }
+
+    /// Completes once the current connection attempt is stale: the peer has come up since the attempt started, and the
+    /// grace period has passed. The caller then starts a new attempt, which is faster than waiting for QUIC's
+    /// exponential retransmission backoff.
+    async fn wait_until_attempt_is_stale(&self) {
+        self.new_process_seen.notified().await;
+        sleep(PEER_RESPONSE_GRACE).await;
+    }
+
+    /// Queues a message. Returns `false` if the link is connected, but the message was dropped because the queue is
+    /// full.
+    #[must_use]
+    pub(in crate::io) fn send(&self, message: &PeerMessage) -> bool {
+        self.connected_boot_id.get().is_none()
+            || self.queue(message.stream_kind()).push(framed(message.encode()))
+    }
+
+    /// Keeps the link connected until the peer is removed from the cluster.
+    pub(in crate::io) async fn maintain(self: Rc<Self>, broker: Rc<Broker>) {
+        let mut backoff = RECONNECT_BACKOFF_MIN;
+        let mut last_error = String::new();
+        let mut replacement = None;
+        while !self.is_removed.get() {
+            let connected = match replacement.take() {
+                Some(replacement) => Ok(replacement),
+                None => tokio::select! {
+                    connected = self.connect(&broker) => connected,
+                    () = self.wait_until_attempt_is_stale() => continue,
+                },
+            };
+            let address = self.address.borrow().clone();
+            let (error, was_up) = match connected {
+                Ok(established) => {
+                    tracing::info!(peer = %self.peer, address = %established.connection.remote_address(),
+                        "connected to peer");
+                    match self.run(&broker, &established).await {
+                        Ok(next) => {
+                            replacement = Some(next);
+                            self.mark_down(&broker, true);
+                            continue;
+                        }
+                        Err(error) => (error, true),
+                    }
+                }
+                Err(error) => (error, false),
+            };
+            self.mark_down(&broker, was_up);
+            if matches!(error, LinkError::SelfRemoved) {
+                broker.handle_removal_notice();
+            }
+            if let Some(reason) = local_rejection_reason(&error) {
+                broker.rejections().record_peer(self.peer, reason, Instant::now());
+            }
+            // Log each error only once, because an unreachable peer would flood the log. At shutdown all links end
+            // anyway.
+            let message = with_causes(&error);
+            if !broker.is_stopping() && (was_up || last_error != message) {
+                if is_graceful_shutdown(&error) {
+                    tracing::info!(peer = %self.peer, address, "the peer is shutting down");
+                } else if matches!(error, LinkError::PeerRemoved) {
+                    tracing::info!(peer = %self.peer, address, "the peer was removed from the cluster");
+                } else {
+                    tracing::warn!(peer = %self.peer, address, error = message, "no connection to peer");
+                }
+                last_error = message;
+            }
+            backoff = next_backoff(backoff, was_up, &error);
+            if !matches!(error, LinkError::PeerRestarted) {
+                // The backoff ends early as soon as the peer is up.
+                let _either = timeout(backoff, self.new_process_seen.notified()).await;
+            }
+        }
+    }
+
+    /// Connects to the peer and performs the handshake.
+    async fn connect(&self, broker: &Broker) -> Result<EstablishedConnection, LinkError> {
+        let credentials = broker.network().credentials();
+        let connection = self.dial(broker.network(), &credentials).await?;
+        match handshake::initiate(broker, self.peer, &connection).await {
+            Ok(boot_id) => {
+                let since = credentials.tls.time().now();
+                Ok(EstablishedConnection { connection, boot_id, established_at: since, credentials })
+            }
+            Err(_) if is_closed_as_removed(&connection) => Err(LinkError::SelfRemoved),
+            // The peer verifies this broker's certificate only after this side has finished its part of the TLS
+            // handshake.
+            Err(_) if let Some(rejected) = connection.close_reason().and_then(certificate_error) => {
+                Err(rejected)
+            }
+            Err(error) => {
+                error.close_code().close(&connection, &error.to_string());
+                Err(error.into())
+            }
+        }
+    }
+
+    /// Opens a QUIC connection to the peer, without exchanging handshake messages.
+    pub(in crate::io) async fn dial(
+        &self,
+        network: &BrokerEndpoint,
+        credentials: &Credentials,
+    ) -> Result<Connection, LinkError> {
+        let name = server_name(self.peer);
+        let dial = async {
+            let attempts =
+                self.resolve_candidates(network.local_address).await?.into_iter().map(async |candidate| {
+                    let mut config = credentials.peer_client_config.clone();
+                    config.transport_config(quic::config(QuicEndpointRole::Peer, network.mtu, candidate));
+                    let connecting = network.endpoint.connect_with(config, candidate, &name)?;
+                    connecting.await.map_err(|error| {
+                        certificate_error(error.clone()).unwrap_or(LinkError::Connection(error))
+                    })
+                });
+            let dialled = address::first_success(attempts).await;
+            dialled.map_err(|mut errors: Vec<LinkError>| {
+                errors.pop().expect("there is at least one candidate address")
+            })
+        };
+        let connection = timeout(PEER_CONNECT_TIMEOUT, dial).await.unwrap_or(Err(LinkError::Timeout))?;
+        if let Err(error) = credentials.tls.check_peer(self.peer, &chain_of(&connection)) {
+            CloseCode::WrongRole.close(&connection, &with_causes(&error));
+            return Err(error.into());
+        }
+        Ok(connection)
+    }
+
+    /// Returns the socket addresses at which the peer may be reachable: at least one.
+    async fn resolve_candidates(&self, local_address: SocketAddr) -> Result<Vec<SocketAddr>, LinkError> {
+        let address = self.address.borrow().clone();
+        let found = self.resolver.resolve(&address.parse()?).await;
+        let last_source_address = self.last_source_address.get();
+        let found = match found {
+            Err(source) if last_source_address.is_none() => {
+                return Err(LinkError::Resolve { address, source });
+            }
+            found => found.unwrap_or_default(),
+        };
+        let adapt = |candidate| connectivity::adapt_to_socket(local_address, candidate);
+        let mut candidates: Vec<_> = found.into_iter().filter_map(adapt).collect();
+        candidates
+            .extend(last_source_address.and_then(adapt).filter(|candidate| !candidates.contains(candidate)));
+        self.candidates.borrow_mut().clone_from(&candidates);
+        if candidates.is_empty() {
+            Err(LinkError::Unreachable { address, local_address })
+        } else {
+            Ok(candidates)
+        }
+    }
+
+    /// Writes the queued messages until the connection is lost or the peer restarts. Returns the replacement connection
+    /// if this one was replaced after a certificate reload.
+    async fn run(
+        &self,
+        broker: &Broker,
+        established: &EstablishedConnection,
+    ) -> Result<EstablishedConnection, LinkError> {
+        let connection = &established.connection;
+        self.connected_boot_id.set(Some(established.boot_id));
+        let broken = async {
+            tokio::select! {
+                error = connection.closed() => error.into(),
+                () = self.new_process_seen.notified() => LinkError::PeerRestarted,
+                () = self.removed.notified() => LinkError::PeerRemoved,
+                Err(error) = self.write(PeerStreamKind::Urgent, connection) => error,
+                Err(error) = self.write(PeerStreamKind::Bulk, connection) => error,
+            }
+        };
+        let mut replacement = pin!(self.reconnect_after_reload(broker, established));
+        let ended = tokio::select! {
+            biased;
+            ended = &mut replacement => ended,
+            // The peer closes this connection once it has the replacement, and that close may arrive first.
+            error = broken => match is_replaced(connection) {
+                true => timeout(PEER_RESPONSE_GRACE, replacement).await.unwrap_or(Err(error)),
+                false => Err(error),
+            },
+        };
+        if is_closed_as_removed(connection) {
+            return Err(LinkError::SelfRemoved);
+        }
+        match ended {
+            Err(LinkError::PeerRemoved) => close_as_removed(connection),
+            _ => CloseCode::Done.close(connection, "the link is closing"),
+        }
+        ended
+    }
+
+    /// Opens a replacement connection once this broker has new certificates. Fails if it no longer trusts the peer.
+    async fn reconnect_after_reload(
+        &self,
+        broker: &Broker,
+        established: &EstablishedConnection,
+    ) -> Result<EstablishedConnection, LinkError> {
+        let mut changes = broker.network().watch_credentials();
+        credentials::wait_for_reload(&mut changes, &established.credentials).await;
+        let mut last_error = String::new();
+        loop {
+            let chain = chain_of(&established.connection);
+            broker.network().credentials().tls.role(Some(ALPN_PEER), &chain, established.established_at)?;
+            let error = match self.connect(broker).await {
+                Err(error) if !matches!(error, LinkError::SelfRemoved) => with_causes(&error),
+                ended => return ended,
+            };
+            if last_error != error {
+                tracing::warn!(peer = %self.peer, error,
+                    "cannot connect to the peer with the new certificates; keeping the old connection");
+                last_error = error;
+            }
+            sleep(RECONNECT_BACKOFF_MAX).await;
+        }
+    }
+
+    async fn write(
+        &self,
+        stream_kind: PeerStreamKind,
+        connection: &Connection,
+    ) -> Result<Infallible, LinkError> {
+        let mut send = connection.open_uni().await?;
+        // Setting the priority fails only if the stream is already closed, and then the first write fails too.
+        let _over = send.set_priority(if stream_kind == PeerStreamKind::Urgent { 1 } else { 0 });
+        send.write_chunk(Bytes::copy_from_slice(&[stream_kind_byte(stream_kind)])).await?;
+        loop {
+            let (mut chunks, bytes) = self.queue(stream_kind).take().await;
+            send.write_all_chunks(&mut chunks).await?;
+            self.queue(stream_kind).mark_written(bytes);
+        }
+    }
+
+    fn mark_down(&self, broker: &Broker, was_up: bool) {
+        self.connected_boot_id.set(None);
+        self.urgent.clear();
+        self.bulk.clear();
+        if was_up {
+            broker.handle_peer_lost(self.peer);
+        }
+    }
+
+    fn queue(&self, stream_kind: PeerStreamKind) -> &PeerSendQueue {
+        match stream_kind {
+            PeerStreamKind::Urgent => &self.urgent,
+            PeerStreamKind::Bulk => &self.bulk,
+        }
+    }
+}
+
+impl PeerSendQueue {
+    fn push(&self, message: Vec<Bytes>) -> bool {
+        let bytes = self.bytes.get() + message.iter().map(Bytes::len).sum::<usize>();
+        if bytes > PEER_QUEUE_BYTES_MAX {
+            return false;
+        }
+        self.bytes.set(bytes);
+        self.chunks.borrow_mut().extend(message);
+        self.not_empty.notify_one();
+        true
+    }
+
+    /// Waits for messages, and takes all that are queued. Returns them with their size in bytes.
+    async fn take(&self) -> (Vec<Bytes>, usize) {
+        while self.chunks.borrow().is_empty() {
+            self.not_empty.notified().await;
+        }
+        let chunks = self.chunks.take();
+        let bytes = chunks.iter().map(Bytes::len).sum();
+        (chunks, bytes)
+    }
+
+    fn mark_written(&self, bytes: usize) {
+        self.bytes.set(self.bytes.get() - bytes);
+    }
+
+    fn clear(&self) {
+        self.chunks.borrow_mut().clear();
+        self.bytes.set(0);
+    }
+}
+
+/// Closes the connection to a broker that was removed from the cluster, with a code that says so.
+pub(in crate::io) fn close_as_removed(connection: &Connection) {
+    CloseCode::Removed.close(connection, REMOVED_REASON);
+}
+
+/// Returns whether the remote end closed the connection because this broker was removed from the cluster.
+pub(in crate::io) fn is_closed_as_removed(connection: &Connection) -> bool {
+    is_closed_with(connection, CloseCode::Removed)
+}
+
+/// Returns whether the remote end closed the connection because this broker opened a newer one.
+fn is_replaced(connection: &Connection) -> bool {
+    is_closed_with(connection, CloseCode::Replaced)
+}
+
+fn is_closed_with(connection: &Connection, code: CloseCode) -> bool {
+    matches!(connection.close_reason(), Some(ConnectionError::ApplicationClosed(close))
+        if close.error_code == code.code())
+}
+
+/// Returns the certificate error if the TLS handshake failed because of a certificate.
+fn certificate_error(source: ConnectionError) -> Option<LinkError> {
+    let owner = match &source {
+        ConnectionError::TransportError(_) => OWNER_PEER,
+        ConnectionError::ConnectionClosed(_) => "this broker",
+        _ => return None,
+    };
+    let flaw = CertificateProblem::from_message(&source.to_string())?;
+    Some(LinkError::Certificate { owner, flaw, source })
+}
+
+/// If this broker rejected the peer (and not the reverse), returns the reason.
+fn local_rejection_reason(error: &LinkError) -> Option<String> {
+    match error {
+        LinkError::Handshake(rejection) if rejection.is_rejection() => Some(with_causes(rejection)),
+        LinkError::WrongRole(_) | LinkError::Certificate { owner: OWNER_PEER, .. } => {
+            Some(with_causes(error))
+        }
+        _ => None,
+    }
+}
+
+/// Returns whether the peer closed the connection for a graceful shutdown, which is not an error.
+fn is_graceful_shutdown(error: &LinkError) -> bool {
+    matches!(error, LinkError::Connection(ConnectionError::ApplicationClosed(close))
+        if close.error_code == CloseCode::Stopping.code())
+}
+
+/// Returns the next reconnect backoff. It doubles with each attempt, and is at its maximum after a rejection.
+fn next_backoff(backoff: Duration, was_up: bool, error: &LinkError) -> Duration {
+    match error {
+        LinkError::Handshake(_) | LinkError::WrongRole(_) | LinkError::Certificate { .. } => {
+            RECONNECT_BACKOFF_MAX
+        }
+        _ if was_up => RECONNECT_BACKOFF_MIN,
+        _ => (backoff * 2).min(RECONNECT_BACKOFF_MAX),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+
+    use super::*;
+
+    #[test]
+    fn full_queue_drops_messages_until_some_are_written() {
+        let queue = PeerSendQueue::default();
+        let half = Bytes::from(vec![0; PEER_QUEUE_BYTES_MAX / 2]);
+        assert!(queue.push(vec![half.clone()]) && queue.push(vec![half.clone()]));
+        assert!(!queue.push(vec![Bytes::from_static(b"x")]), "the limit is enforced");
+        queue.mark_written(half.len());
+        assert!(queue.push(vec![Bytes::from_static(b"x")]));
+        queue.clear();
+        assert!(queue.push(vec![half.clone(), half]));
+    }
+
+    #[tokio::test]
+    async fn inbound_connection_from_a_new_peer_process_wakes_the_link() {
+        let link = PeerLink::new(BrokerId(2), "localhost:1");
+        for (connected_boot_id, is_new_process) in [(None, true), (Some(7), true), (Some(8), false)] {
+            link.connected_boot_id.set(connected_boot_id);
+            let mut seen = pin!(link.new_process_seen.notified());
+            assert!(!seen.as_mut().enable());
+            link.record_inbound(8, "127.0.0.1:1".parse().unwrap());
+            let at_once = timeout(Duration::ZERO, seen).await;
+            assert_eq!(at_once.is_ok(), is_new_process, "a connection to {connected_boot_id:?}");
+        }
+    }
+
+    #[test]
+    fn backoff_grows_to_its_cap_and_resets_after_a_connection() {
+        let mut backoff = RECONNECT_BACKOFF_MIN;
+        for _ in 0..10 {
+            backoff = next_backoff(backoff, false, &LinkError::Timeout);
+        }
+        assert_eq!(backoff, RECONNECT_BACKOFF_MAX);
+        assert_eq!(next_backoff(backoff, true, &LinkError::Timeout), RECONNECT_BACKOFF_MIN);
+        assert_eq!(
+            next_backoff(RECONNECT_BACKOFF_MIN, true, &PeerHandshakeError::Timeout.into()),
+            RECONNECT_BACKOFF_MAX
+        );
+    }
+}

@@ -1,0 +1,545 @@
+//! The state that all tasks of a running broker share: the core and the connected clients.
+//!
+//! All of these tasks run on one thread. A task that has an event for the core passes it in directly, and then notifies
+//! the driver (`event_loop.rs`). The driver wakes after all such tasks have run, and handles all their events in one
+//! event-loop iteration. No task holds a borrow of the core across an `await`.
+
+use std::{
+    cell::{Cell, RefCell},
+    collections::{BTreeMap, HashMap},
+    fmt,
+    net::SocketAddr,
+    pin::Pin,
+    rc::Rc,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use quinn::{Connecting, ConnectionError, Endpoint, Incoming, ServerConfig};
+use rustls::pki_types::CertificateDer;
+use sequor_protocol::{
+    BrokerId, ConnectionRejectReason, ConnectionStats, Incarnation, Rejection, Request, RequestMetadata,
+    Response, ServerHello, StreamKind,
+};
+use sequor_transport::{
+    address::Address,
+    close_codes::CloseCode,
+    quic::{self, QuicEndpointRole},
+};
+use sequor_wal::Disk;
+use tokio::{
+    sync::{Notify, mpsc, watch},
+    time::timeout,
+};
+
+use super::{
+    clients::in_flight_requests::{InFlightBudget, InFlightRequests},
+    error_chain::with_causes,
+    limits::{ADMIN_RESERVED_CONNECTIONS, CLOSE_TIMEOUT, TOTAL_IN_FLIGHT_BYTES_MAX},
+    monitor::{event_loop_timer::LoopTimer, histogram::Histogram},
+    net::{rejected_connections::RejectionLog, socket_metrics::CountedSocket},
+    peers::{
+        handshake::LocalPeer,
+        peer_incarnations::{IncarnationPinError, IncarnationPins},
+    },
+    storage::data_loss_marker,
+    tls::{
+        certificate::{common_name, expiry_time},
+        credentials::{Credentials, CredentialsWatch},
+    },
+};
+use crate::core::{
+    BrokerCore, ClientId, OperationStartCallback, OutgoingResponse, PeerHello, PeerMessage, RaftStateReport,
+    RequestOrigin, StreamId, time::MonotonicTime,
+};
+
+/// Maximum number of client certificates that the metrics report.
+const REPORTED_CERTIFICATES_MAX: usize = 100;
+
+/// The destination of the responses for one client stream.
+pub(super) enum ResponseSink {
+    /// A request stream of the given kind.
+    Requests(StreamKind, Rc<InFlightRequests>),
+    /// A subscription stream.
+    Subscription(mpsc::Sender<Response>),
+}
+
+/// The broker's network endpoint and its settings. Only the credentials change while the process runs.
+#[derive(Debug)]
+pub(super) struct BrokerEndpoint {
+    pub(super) endpoint: Endpoint,
+    /// The UDP socket that the QUIC endpoint uses.
+    pub(super) socket: Arc<CountedSocket>,
+    pub(super) local_address: SocketAddr,
+    /// The base configuration for incoming connections. [`BrokerEndpoint::accept`] adds the TLS and transport settings.
+    pub(super) server: ServerConfig,
+    /// Largest UDP payload that path MTU discovery may probe, in bytes.
+    pub(super) mtu: u16,
+    pub(super) credentials: watch::Sender<Rc<Credentials>>,
+    /// Maximum number of clients connected at once.
+    pub(super) clients_max: usize,
+    /// Whether metrics are served, in which case request latencies are measured.
+    pub(super) metrics_enabled: bool,
+}
+
+impl BrokerEndpoint {
+    /// Returns the current credentials.
+    pub(super) fn credentials(&self) -> Rc<Credentials> {
+        Rc::clone(&self.credentials.borrow())
+    }
+
+    /// Subscribes to changes of the credentials.
+    pub(super) fn watch_credentials(&self) -> CredentialsWatch {
+        self.credentials.subscribe()
+    }
+
+    /// Closes all connections, and waits briefly for the remote ends to be notified. Returns `false` on timeout.
+    pub(super) async fn close(&self, code: CloseCode, reason: &[u8]) -> bool {
+        self.endpoint.close(code.code(), reason);
+        timeout(CLOSE_TIMEOUT, self.endpoint.wait_idle()).await.is_ok()
+    }
+
+    /// Accepts a connection. The returned future completes with the mutual TLS handshake.
+    ///
+    /// # Errors
+    /// Fails if the initial packet is invalid.
+    pub(super) fn accept(&self, incoming: Incoming) -> Result<Connecting, ConnectionError> {
+        let mut server = self.server.clone();
+        server.crypto = self.credentials().tls.server();
+        server.transport_config(quic::config(QuicEndpointRole::Broker, self.mtu, incoming.remote_address()));
+        incoming.accept_with(Arc::new(server))
+    }
+}
+
+/// A running broker: the core, and the state that the tasks of its thread share.
+pub(super) struct Broker {
+    id: BrokerId,
+    core: RefCell<BrokerCore>,
+    started: Instant,
+    boot_id: u64,
+    wakeup: Rc<Notify>,
+    loop_timer: Arc<LoopTimer>,
+    sinks: RefCell<HashMap<StreamId, ResponseSink>>,
+    next_stream_id: Cell<u64>,
+    request_budget: Rc<InFlightBudget>,
+    control_budget: Rc<InFlightBudget>,
+    pins: RefCell<IncarnationPins>,
+    network: BrokerEndpoint,
+    stopping: Cell<bool>,
+    panicked: Cell<bool>,
+    /// Handshakes in progress.
+    pub(super) handshakes: Gauge,
+    /// Connected clients.
+    pub(super) clients: Gauge,
+    rejections: RefCell<RejectionLog>,
+    /// The number of connections that use each client certificate, keyed by its expiry time and common name.
+    certificates: RefCell<BTreeMap<(u64, String), usize>>,
+}
+
+impl Broker {
+    /// Creates a broker. `started` is time 0 of the core's clock. `boot_id` identifies this run of the process to
+    /// peers.
+    pub(super) fn new(
+        mut core: BrokerCore,
+        started: Instant,
+        boot_id: u64,
+        pins: IncarnationPins,
+        network: BrokerEndpoint,
+    ) -> Rc<Self> {
+        let loop_timer = Arc::new(LoopTimer::new());
+        core.set_operation_callback(Arc::clone(&loop_timer) as Arc<dyn OperationStartCallback>);
+        Rc::new(Self {
+            id: core.status().id,
+            core: RefCell::new(core),
+            started,
+            boot_id,
+            wakeup: Rc::default(),
+            loop_timer,
+            sinks: RefCell::default(),
+            next_stream_id: Cell::new(0),
+            request_budget: InFlightBudget::new(TOTAL_IN_FLIGHT_BYTES_MAX, network.metrics_enabled),
+            control_budget: InFlightBudget::new(usize::MAX, network.metrics_enabled),
+            pins: RefCell::new(pins),
+            network,
+            stopping: Cell::new(false),
+            panicked: Cell::new(false),
+            handshakes: Gauge::default(),
+            clients: Gauge::default(),
+            rejections: RefCell::default(),
+            certificates: RefCell::default(),
+        })
+    }
+
+    /// Spawns a local task. If the task panics, the broker stops, because the core may be left in an inconsistent
+    /// state.
+    pub(super) fn spawn(self: &Rc<Self>, task: impl Future<Output = ()> + 'static) {
+        self.spawn_boxed(Box::pin(task));
+    }
+
+    /// Spawns a local task from a boxed future. Boxing reduces code size, because tokio instantiates its task code
+    /// twice for each future type.
+    fn spawn_boxed(self: &Rc<Self>, task: Pin<Box<dyn Future<Output = ()>>>) {
+        let panic_guard = PanicGuard(Rc::clone(self));
+        tokio::task::spawn_local(async move {
+            let _panic_guard = panic_guard;
+            task.await;
+        });
+    }
+
+    /// Returns the ID of this broker.
+    pub(super) fn id(&self) -> BrokerId {
+        self.id
+    }
+
+    /// Borrows the core. The caller must release the borrow before an `await`.
+    pub(super) fn core(&self) -> std::cell::RefMut<'_, BrokerCore> {
+        self.core.borrow_mut()
+    }
+
+    /// Makes the segment preallocation in progress run at full speed, because the broker is about to join its threads.
+    pub(super) fn expedite_preallocation(&self) {
+        // If a task panicked while it used the core, the core stays borrowed and need not be notified.
+        if let Ok(core) = self.core.try_borrow() {
+            core.expedite_preallocation();
+        }
+    }
+
+    /// Returns the current time on the core's clock.
+    pub(super) fn now(&self) -> MonotonicTime {
+        MonotonicTime(
+            u64::try_from(self.started.elapsed().as_micros()).expect("half a million years of uptime"),
+        )
+    }
+
+    /// Converts a time on the core's clock to an `Instant`.
+    pub(super) fn instant(&self, time: MonotonicTime) -> Instant {
+        self.started + Duration::from_micros(time.0)
+    }
+
+    /// Waits until a task wakes the driver.
+    pub(super) async fn notified(&self) {
+        self.wakeup.notified().await;
+    }
+
+    /// Returns the `Notify` that wakes the driver.
+    pub(super) fn wakeup(&self) -> Rc<Notify> {
+        Rc::clone(&self.wakeup)
+    }
+
+    /// Registers a newly connected client under the name in its certificate, or under the name that it impersonates.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Rejection::QuotaExceeded`] if the principal has reached its connection quota.
+    pub(super) fn register_client(
+        self: &Rc<Self>,
+        chain: &[CertificateDer<'_>],
+        impersonates: Option<&str>,
+    ) -> Result<ConnectedClient, Rejection> {
+        let name = certificate_name(chain);
+        let registered = self.core().register_client(&name, impersonates);
+        let id = registered.inspect_err(|_| {
+            self.record_rejection(ConnectionRejectReason::QuotaExceeded, impersonates.unwrap_or(&name));
+        })?;
+        let certificate = (chain.first().and_then(expiry_time).unwrap_or(0), name);
+        *self.certificates.borrow_mut().entry(certificate.clone()).or_default() += 1;
+        Ok(ConnectedClient { broker: Rc::clone(self), id, certificate })
+    }
+
+    /// Returns whether the connection limit admits one more client with this certificate.
+    pub(super) fn has_connection_slot(&self, chain: &[CertificateDer<'_>]) -> bool {
+        let free =
+            (self.network.clients_max + ADMIN_RESERVED_CONNECTIONS).saturating_sub(self.clients.count());
+        free > ADMIN_RESERVED_CONNECTIONS
+            || free > 0 && self.core().is_administrator(&certificate_name(chain))
+    }
+
+    /// Borrows the log of rejected connections.
+    pub(super) fn rejections(&self) -> std::cell::RefMut<'_, RejectionLog> {
+        self.rejections.borrow_mut()
+    }
+
+    /// Records a rejected client connection.
+    pub(super) fn record_rejection(&self, reason: ConnectionRejectReason, client: impl fmt::Display) {
+        self.rejections().record_client(reason, client.to_string(), Instant::now());
+    }
+
+    /// Returns the number of connected clients, and the recently rejected clients and peers.
+    pub(super) fn connection_stats(&self) -> ConnectionStats {
+        let (rejections, now) = (self.rejections(), Instant::now());
+        ConnectionStats {
+            clients: self.clients.count() as u64,
+            clients_max: self.network.clients_max as u64,
+            clients_rejected: rejections.clients(now),
+            peers_rejected: rejections.peers(now),
+        }
+    }
+
+    /// Returns the certificates of connected clients, soonest expiry first, as pairs of expiry time (Unix seconds) and
+    /// client name.
+    pub(super) fn client_certificates(&self) -> Vec<(u64, String)> {
+        self.certificates.borrow().keys().take(REPORTED_CERTIFICATES_MAX).cloned().collect()
+    }
+
+    /// Charges a request against the client's quota, before the request is decoded.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Rejection::QuotaExceeded`] if the quota is exceeded.
+    pub(super) fn charge(&self, client: ClientId, bytes: usize) -> Result<(), Rejection> {
+        self.core().charge_request(self.now(), client, bytes)
+    }
+
+    /// Passes a client's request to the core.
+    pub(super) fn handle_request(&self, caller: RequestOrigin, context: &RequestMetadata, request: Request) {
+        self.core().handle_request(self.now(), caller, context, request);
+        self.wakeup.notify_one();
+    }
+
+    /// Passes a peer's message to the core.
+    pub(super) fn handle_peer(&self, peer: BrokerId, message: PeerMessage) {
+        self.core().handle_peer(self.now(), peer, message);
+        self.loop_timer.pause();
+        self.wakeup.notify_one();
+    }
+
+    /// Notifies the core that messages to this peer were lost.
+    pub(super) fn handle_peer_lost(&self, peer: BrokerId) {
+        self.core().handle_peer_lost(peer);
+        self.wakeup.notify_one();
+    }
+
+    /// Notifies the core that a subscription has sent a chunk of the log and can accept the next one.
+    pub(super) fn handle_delivery_sent(&self, caller: RequestOrigin) {
+        self.core().handle_delivery_consumed(caller.stream, caller.id);
+        self.wakeup.notify_one();
+    }
+
+    /// Routes a response to the stream that waits for it. Returns `false` if the stream has ended.
+    pub(super) fn dispatch_reply(&self, reply: OutgoingResponse) -> bool {
+        let RequestOrigin { stream, id, .. } = reply.caller;
+        let sinks = self.sinks.borrow();
+        let sink = sinks.get(&stream);
+        match sink {
+            Some(ResponseSink::Requests(_, exchange)) => exchange.respond(id, &reply.response),
+            // The channel has capacity for all outstanding responses, so this fails only if the stream has ended.
+            Some(ResponseSink::Subscription(reader)) => drop(reader.try_send(reply.response)),
+            None => {}
+        }
+        sink.is_some()
+    }
+
+    /// Returns the timer of the event-loop iterations.
+    pub(super) fn loop_timer(&self) -> &LoopTimer {
+        &self.loop_timer
+    }
+
+    /// Returns whether a stream can accept another response now. A stream that has ended accepts and discards all.
+    pub(super) fn can_accept_response(&self, stream: StreamId) -> bool {
+        match self.sinks.borrow().get(&stream) {
+            Some(ResponseSink::Requests(_, exchange)) => exchange.can_accept_response(),
+            Some(ResponseSink::Subscription(_)) | None => true,
+        }
+    }
+
+    /// Sends an unsolicited event to all connected clients.
+    pub(super) fn broadcast(&self, event: &Response) {
+        for sink in self.sinks.borrow().values() {
+            if let ResponseSink::Requests(StreamKind::Control, exchange) = sink {
+                exchange.send_event(event);
+            }
+        }
+    }
+
+    /// Registers a response sink under a new stream ID, until the returned registration is dropped.
+    pub(super) fn register(self: &Rc<Self>, sink: ResponseSink) -> StreamRegistration {
+        let stream = StreamId(self.next_stream_id.get());
+        self.next_stream_id.set(stream.0 + 1);
+        self.sinks.borrow_mut().insert(stream, sink);
+        StreamRegistration { broker: Rc::clone(self), stream }
+    }
+
+    /// Returns whether all queued responses are written.
+    pub(super) fn all_responses_written(&self) -> bool {
+        self.sinks.borrow().values().all(|sink| match sink {
+            ResponseSink::Requests(_, exchange) => exchange.is_written(),
+            ResponseSink::Subscription(_) => true,
+        })
+    }
+
+    /// Returns the in-flight budget for a stream of this kind. Control streams have their own budget, so small and
+    /// urgent requests never wait behind large ones.
+    pub(super) fn budget(&self, kind: StreamKind) -> Rc<InFlightBudget> {
+        Rc::clone(if kind == StreamKind::Control { &self.control_budget } else { &self.request_budget })
+    }
+
+    /// Returns the request latency histograms of the control streams and of the other streams.
+    pub(super) fn request_latencies(&self) -> [Histogram; 2] {
+        [self.control_budget.latencies(), self.request_budget.latencies()]
+    }
+
+    /// Returns the handshake message that this broker sends to clients.
+    pub(super) fn hello(&self) -> ServerHello {
+        self.core().hello()
+    }
+
+    /// Returns this broker's address in the cluster membership.
+    pub(super) fn advertised_address(&self) -> Option<Address> {
+        let ServerHello { broker, members, .. } = self.hello();
+        members.iter().find(|member| member.id == broker)?.address.parse().ok()
+    }
+
+    /// Writes the do-not-start marker, so that no broker runs on this data directory again.
+    pub(super) fn mark_do_not_start(&self, reason: &str) {
+        if let Err(error) = data_loss_marker::set(self.pins.borrow().disk(), reason) {
+            tracing::error!(
+                error = with_causes(&error),
+                "cannot write the do-not-start marker; do not start this broker again"
+            );
+        }
+    }
+
+    /// Returns the disk that stores the log.
+    pub(super) fn disk(&self) -> Arc<dyn Disk> {
+        self.pins.borrow().shared_disk()
+    }
+
+    /// Returns whether a peer was removed from the cluster.
+    pub(super) fn is_removed_peer(&self, peer: BrokerId) -> bool {
+        self.core().is_removed_peer(peer)
+    }
+
+    /// Handles a peer's report that this broker was removed from the cluster.
+    pub(super) fn handle_removal_notice(&self) {
+        self.core().handle_removal_notice();
+        self.wakeup.notify_one();
+    }
+
+    pub(super) fn network(&self) -> &BrokerEndpoint {
+        &self.network
+    }
+
+    /// Returns whether this broker is shutting down, and therefore rejects new connections.
+    pub(super) fn is_stopping(&self) -> bool {
+        self.stopping.get()
+    }
+
+    /// Rejects all new connections from now on.
+    pub(super) fn stop_accepting(&self) {
+        self.stopping.set(true);
+    }
+
+    /// Returns whether a task has panicked.
+    pub(super) fn has_panicked(&self) -> bool {
+        self.panicked.get()
+    }
+}
+
+impl LocalPeer for Broker {
+    fn peer_hello(&self) -> PeerHello {
+        self.core().peer_hello(self.boot_id)
+    }
+
+    fn check_pin(&self, peer: BrokerId, incarnation: Incarnation) -> Result<(), IncarnationPinError> {
+        self.pins.borrow_mut().check(peer, incarnation)
+    }
+
+    fn raft_state_report(&self) -> Option<RaftStateReport> {
+        self.core().raft_state_report()
+    }
+}
+
+impl fmt::Debug for Broker {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Broker").field("network", &self.network).finish_non_exhaustive()
+    }
+}
+
+/// A connected client. Dropping this value unregisters the client.
+#[derive(Debug)]
+pub(super) struct ConnectedClient {
+    broker: Rc<Broker>,
+    pub(super) id: ClientId,
+    certificate: (u64, String),
+}
+
+impl Drop for ConnectedClient {
+    fn drop(&mut self) {
+        let mut certificates = self.broker.certificates.borrow_mut();
+        if let Some(count) = certificates.get_mut(&self.certificate) {
+            *count -= 1;
+        }
+        certificates.retain(|_, count| *count > 0);
+        // If a task panicked while it used the core, the core stays borrowed and need not be notified.
+        if let Ok(mut core) = self.broker.core.try_borrow_mut() {
+            core.unregister_client(self.id);
+        }
+    }
+}
+
+/// Returns the common name in a client's certificate. TLS has already rejected clients without a certificate. A client
+/// without a name matches no ACL, and may do nothing.
+fn certificate_name(chain: &[CertificateDer<'_>]) -> String {
+    chain.first().and_then(common_name).unwrap_or_default()
+}
+
+/// Keeps a response sink registered until it is dropped.
+#[derive(Debug)]
+pub(super) struct StreamRegistration {
+    broker: Rc<Broker>,
+    stream: StreamId,
+}
+
+impl StreamRegistration {
+    pub(super) fn stream(&self) -> StreamId {
+        self.stream
+    }
+}
+
+impl Drop for StreamRegistration {
+    fn drop(&mut self) {
+        self.broker.sinks.borrow_mut().remove(&self.stream);
+        // If a task panicked while it used the core, the core stays borrowed and need not be notified.
+        if let Ok(mut core) = self.broker.core.try_borrow_mut() {
+            core.handle_stream_closed(self.stream);
+        }
+    }
+}
+
+/// A count of live objects, such as connections.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Gauge(Rc<Cell<usize>>);
+
+/// Adds one to its gauge until it is dropped.
+#[derive(Debug)]
+pub(super) struct GaugeGuard(Gauge);
+
+impl Gauge {
+    pub(super) fn count(&self) -> usize {
+        self.0.get()
+    }
+
+    pub(super) fn enter(&self) -> GaugeGuard {
+        self.0.set(self.0.get() + 1);
+        GaugeGuard(self.clone())
+    }
+}
+
+impl Drop for GaugeGuard {
+    fn drop(&mut self) {
+        let gauge = &self.0.0;
+        gauge.set(gauge.get() - 1);
+    }
+}
+
+/// Stops the broker if its task panics.
+struct PanicGuard(Rc<Broker>);
+
+impl Drop for PanicGuard {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            self.0.panicked.set(true);
+            self.0.wakeup.notify_one();
+        }
+    }
+}

@@ -1,0 +1,249 @@
+//! Startup: turns a configuration into a runnable broker. All setup errors surface here, before any connection is
+//! accepted.
+//!
+//! ```text
+//! data directory ─► lock ─► identity ─► initial config ─► certificates ─► incarnation ─► socket ─► log ─► core
+//! ```
+//!
+//! Startup never creates the data directory: an empty disk at an old path must not look like a new broker. It does
+//! generate the broker's incarnation, once per directory, and fsyncs it before the first message to a peer.
+
+use std::{rc::Rc, sync::Arc, time::Instant};
+
+use quinn::{AsyncUdpSocket, Endpoint, EndpointConfig, ServerConfig, TokioRuntime};
+use sequor_protocol::{BrokerId, ClusterId, Incarnation, Timeline};
+use sequor_transport::{crypto, quic};
+use sequor_wal::{
+    BrokerIdentity, CorruptionDetails, Disk, Index, OpenError, RecoveredLog, RecoveredVote, RepairPlan,
+    disk::mmap::MmapDisk, has_log, mark_end_lost, snapshot_install,
+};
+use tokio::sync::watch;
+
+use super::{
+    DataDirError, ServeError,
+    host_environment::HostEnvironment,
+    limits::{INCOMING_BYTES_MAX, INCOMING_MAX, RECOVERY_LOG_INTERVAL},
+    net::{socket_metrics::CountedSocket, stateless_reset},
+    peers::peer_incarnations::IncarnationPins,
+    shared_broker_state::{Broker, BrokerEndpoint},
+    storage::{
+        checkpoints::{self, CheckpointSchedule, LoadedCheckpoint},
+        data_loss_marker,
+    },
+    tls::credentials::{CredentialSource, Credentials},
+};
+use crate::{
+    config::Config,
+    core::{
+        BrokerCore, CoreSettings, CoreStartupState, HaltReason, RaftTiming, RetentionPolicy,
+        time::MonotonicTime,
+    },
+};
+
+/// The resources that a broker acquires before it opens its log.
+pub(super) struct StartupResources {
+    pub(super) disk: Arc<dyn Disk>,
+    /// The broker's identity. Its incarnation is always set.
+    pub(super) identity: BrokerIdentity,
+    /// The newest readable checkpoint.
+    pub(super) checkpoint: Result<LoadedCheckpoint, DataDirError>,
+    pub(super) pins: IncarnationPins,
+    pub(super) credentials: Credentials,
+    pub(super) endpoint_config: EndpointConfig,
+    pub(super) socket: Arc<dyn AsyncUdpSocket>,
+}
+
+/// Opens the data directory and binds the socket.
+///
+/// # Errors
+///
+/// Returns a [`ServeError`] if the directory, the certificates or the address are unusable. Nothing except the
+/// incarnation has then been written to the directory.
+pub(super) fn prepare(config: &Config, host: &dyn HostEnvironment) -> Result<StartupResources, ServeError> {
+    let disk: Arc<dyn Disk> = Arc::new(MmapDisk::open(&config.data)?);
+    let unusable = |source| ServeError::Data { dir: config.data.clone(), source };
+    match snapshot_install::finish(&disk).map_err(|error| unusable(OpenError::from(error).into()))? {
+        true => tracing::info!("finished installing the checkpoint and the log received from another broker"),
+        false => snapshot_install::discard(&disk).map_err(|error| unusable(OpenError::from(error).into()))?,
+    }
+    let mut identity = BrokerIdentity::load(&*disk).map_err(|error| unusable(error.into()))?;
+    if let Some(reason) = data_loss_marker::get(&*disk).map_err(|error| unusable(error.into()))? {
+        return Err(unusable(DataDirError::MarkedDoNotStart { reason }));
+    }
+    let start = checkpoints::load_newest(&*disk);
+    let own = BrokerId(identity.broker);
+    if start.as_ref().is_ok_and(|newest| newest.start.state().members().has_left(own)) {
+        return Err(ServeError::Halted { reason: HaltReason::Removed.to_string() });
+    }
+    let credentials = CredentialSource::new(config, ClusterId(identity.cluster), own).load()?;
+    let mut endpoint_config = quic::endpoint_config(config.mtu);
+    stateless_reset::configure(&mut endpoint_config, &*disk).map_err(|error| unusable(error.into()))?;
+    if identity.incarnation.is_none() {
+        let incarnation = random()?;
+        identity.set_incarnation(&*disk, incarnation).map_err(|error| unusable(error.into()))?;
+    }
+    let pins = IncarnationPins::load(Arc::clone(&disk)).map_err(|error| unusable(error.into()))?;
+    // Bind the socket before reading the log, which may take long. If nothing listens, clients conclude that
+    // the broker is gone.
+    let socket = host.socket(&config.listen);
+    let socket = socket.map_err(|source| ServeError::Bind { address: config.listen.clone(), source })?;
+    Ok(StartupResources { disk, identity, checkpoint: start, pins, credentials, endpoint_config, socket })
+}
+
+/// Opens the data directory and its log, and binds the socket. Reads the part of the log that the newest checkpoint
+/// does not cover.
+///
+/// # Errors
+///
+/// Returns a [`ServeError`] if the directory, the log, the certificates or the address are unusable. The directory is
+/// unchanged, apart from crash recovery.
+pub(super) fn open(
+    config: &Config,
+    host: &dyn HostEnvironment,
+) -> Result<(Rc<Broker>, CheckpointSchedule), ServeError> {
+    let StartupResources { disk, identity, checkpoint: start, pins, credentials, endpoint_config, socket } =
+        prepare(config, host)?;
+    let unusable = |source| ServeError::Data { dir: config.data.clone(), source };
+    let LoadedCheckpoint { start, has_corrupt } = start.map_err(unusable)?;
+    let missing_segment =
+        RepairPlan::segment_before(&*disk).map_err(|error| unusable(DataDirError::List(error)))?;
+    let every = config.checkpoint_entries;
+    let schedule = CheckpointSchedule {
+        disk: Arc::clone(&disk),
+        interval_entries: every,
+        newest_index: start.index(),
+        has_corrupt,
+    };
+    if pins.peers().next().is_some()
+        && !has_log(&*disk).map_err(|error| unusable(DataDirError::List(error)))?
+    {
+        // Record that the end of the log is lost. A broker without a vote and a log looks new, but this one has
+        // connected to peers before, so it once had both.
+        mark_end_lost(&*disk).map_err(|error| unusable(OpenError::from(error).into()))?;
+    }
+    let opened = open_log(config, disk, &identity, &start).map_err(|error| match error {
+        DataDirError::Log(OpenError::Corrupt(_)) if start.index() == 0 && missing_segment.is_some() => {
+            DataDirError::NoUsableCheckpoint("the log starts after the only readable checkpoint".into())
+        }
+        error => error,
+    });
+    let RecoveredLog { log, commit, vote } = opened.map_err(unusable)?;
+    if !start.matches_log(&log) {
+        return Err(unusable(DataDirError::CheckpointMismatch { index: start.index() }));
+    }
+    if let Some(file) = missing_segment.filter(|_| log.first_index() > start.log_start_upper_bound()) {
+        // The missing segment can be repaired only if the segment table records the entry that precedes it.
+        return Err(unusable(match start.segments().and_then(|table| table.position_before(&file)) {
+            Some(_) => OpenError::Corrupt(missing_segments_error(file, start.log_start_upper_bound())).into(),
+            None => DataDirError::NoUsableCheckpoint(
+                "the log starts after the first entry that the checkpoint needs".into(),
+            ),
+        }));
+    }
+    let core = BrokerCore::new(settings(config, &identity)?, start, log, commit, MonotonicTime(0));
+    if let RecoveredVote::Corrupt(damage) = vote {
+        let (broker, lost_vote) = (BrokerId(identity.broker), core.into_vote_recovery().into());
+        return Err(unusable(DataDirError::VoteCorrupt { broker, damage, lost_vote }));
+    }
+    let network = network(config, socket, endpoint_config, credentials)?;
+    let boot_id = u64::from_le_bytes(random()?);
+    Ok((Broker::new(core, Instant::now(), boot_id, pins, network), schedule))
+}
+
+/// Describes the loss of the first segments of a log. `file` is the last of the missing segments.
+fn missing_segments_error(file: String, needed: Index) -> CorruptionDetails {
+    let expected = format!("a log that starts at entry {needed} or earlier");
+    CorruptionDetails { file, offset: 0, expected, found: "no file".into() }
+}
+
+fn open_log(
+    config: &Config,
+    disk: Arc<dyn Disk>,
+    identity: &BrokerIdentity,
+    start: &CoreStartupState,
+) -> Result<RecoveredLog, DataDirError> {
+    let settings = log_settings(config, &*disk);
+    let mut last_logged = Instant::now();
+    let log_progress = |read, all| {
+        if last_logged.elapsed() >= RECOVERY_LOG_INTERVAL {
+            last_logged = Instant::now();
+            let mib = |segments: u64| segments.saturating_mul(config.segment_bytes) >> 20;
+            tracing::info!(
+                read_mib = mib(read),
+                all_mib = mib(all),
+                "reading the log; clients are served afterwards"
+            );
+        }
+    };
+    let (known, state) = (start.segments(), start.position());
+    Ok(sequor_wal::open_with_table(known, state, disk, identity, settings, log_progress)?)
+}
+
+/// Returns the WAL settings for this data directory.
+pub(super) fn log_settings(config: &Config, disk: &dyn Disk) -> sequor_wal::LogSettings {
+    let (segment_bytes, alignment) = (config.segment_bytes, disk.sector_bytes());
+    sequor_wal::LogSettings { segment_bytes, alignment, ..Default::default() }
+}
+
+fn settings(config: &Config, identity: &BrokerIdentity) -> Result<CoreSettings, ServeError> {
+    let incarnation =
+        identity.incarnation.expect("the incarnation is generated and fsynced before the log is opened");
+    let ticks = |ms: u64| u32::try_from(ms / config.tick_ms).expect("the configuration bounds it");
+    let seed = u64::from_le_bytes(random()?);
+    Ok(CoreSettings {
+        cluster: ClusterId(identity.cluster),
+        timeline: Timeline(identity.timeline),
+        broker: BrokerId(identity.broker),
+        incarnation: Incarnation(incarnation),
+        tick_us: config.tick_ms * 1000,
+        timing: RaftTiming {
+            heartbeat_ticks: ticks(config.heartbeat_ms),
+            election_ticks: ticks(config.election_ms),
+        },
+        feature_level: sequor_state::entry_effects::FEATURE_LEVEL,
+        retention: RetentionPolicy {
+            bytes: config.keep_bytes,
+            age_ms: config.keep_hours.map(|hours| hours * 3_600_000),
+        },
+        seed,
+    })
+}
+
+pub(super) fn network(
+    config: &Config,
+    socket: Arc<dyn AsyncUdpSocket>,
+    endpoint_config: EndpointConfig,
+    credentials: Credentials,
+) -> Result<BrokerEndpoint, ServeError> {
+    let bound = |source| ServeError::Bind { address: config.listen.clone(), source };
+    let mut server = ServerConfig::with_crypto(credentials.tls.server());
+    server.max_incoming(INCOMING_MAX).incoming_buffer_size_total(INCOMING_BYTES_MAX);
+    let socket = Arc::new(CountedSocket::new(socket));
+    let runtime = Arc::new(TokioRuntime);
+    let endpoint = Endpoint::new_with_abstract_socket(
+        endpoint_config,
+        Some(server.clone()),
+        Arc::clone(&socket) as Arc<dyn AsyncUdpSocket>,
+        runtime,
+    );
+    let endpoint = endpoint.map_err(bound)?;
+    let local_address = endpoint.local_addr().map_err(bound)?;
+    let clients_max = usize::try_from(config.connections_max).expect("the configuration bounds it");
+    Ok(BrokerEndpoint {
+        endpoint,
+        socket,
+        local_address,
+        server,
+        mtu: config.mtu,
+        credentials: watch::Sender::new(Rc::new(credentials)),
+        clients_max,
+        metrics_enabled: config.http.is_some(),
+    })
+}
+
+/// Returns cryptographically secure random bytes from the operating system.
+pub(super) fn random<const N: usize>() -> Result<[u8; N], ServeError> {
+    let mut bytes = [0; N];
+    crypto::random().fill(&mut bytes).map_err(|_| ServeError::NoRandomness)?;
+    Ok(bytes)
+}

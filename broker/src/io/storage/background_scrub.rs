@@ -1,0 +1,134 @@
+//! Background scrubbing: a throttled thread that reads the log and verifies its checksums, so that corruption is found
+//! while peers still have intact copies. The first scrub starts soon after startup, because startup reads only the tail
+//! of the log. A scrub also verifies the checkpoints and the vote.
+
+use std::{
+    io,
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicBool, Ordering},
+    },
+    thread,
+    time::{Duration, Instant},
+};
+
+use sequor_wal::{CorruptionDetails, Scrubber, SyncError};
+
+use super::checkpoints::Checkpointer;
+use crate::{
+    core::BrokerCore,
+    io::{
+        host_environment::DiskFailurePolicy,
+        limits::{SCRUB_BYTES_PER_SECOND, SCRUB_PAUSE_MAX},
+        worker_thread::{BlockingTask, WorkerThread},
+    },
+};
+
+/// The `tracing` target of this module's log lines.
+pub(in crate::io) const LOG_TARGET: &str = module_path!();
+
+/// The first scrub starts after the scrub interval divided by this value: after one minute, by default.
+const FIRST_SCRUB_DIVISOR: u32 = 1440;
+
+/// Starts a scrub whenever one is due, and handles its results.
+#[derive(Debug)]
+pub(in crate::io) struct ScrubScheduler {
+    scrubber: WorkerThread<ScrubTask>,
+    interval: Duration,
+    /// When the next scrub starts. `None` while one is in progress.
+    next_scrub_at: Option<Instant>,
+    stop: Arc<AtomicBool>,
+    /// The corrupt segments. The broker stops to repair all of them.
+    corruptions: Vec<CorruptionDetails>,
+}
+
+impl ScrubScheduler {
+    pub(in crate::io) fn start(interval: Duration, on_failure: DiskFailurePolicy) -> io::Result<Self> {
+        let (due, stop) = (Some(Instant::now() + interval / FIRST_SCRUB_DIVISOR), Arc::default());
+        Ok(Self {
+            scrubber: WorkerThread::start(on_failure)?,
+            interval,
+            next_scrub_at: due,
+            stop,
+            corruptions: Vec::new(),
+        })
+    }
+
+    /// Takes the corrupt segments that the last scrub found.
+    pub(in crate::io) fn take_corruptions(&mut self) -> Vec<CorruptionDetails> {
+        std::mem::take(&mut self.corruptions)
+    }
+
+    /// Handles the results of the last scrub, and starts the next one if it is due.
+    pub(in crate::io) fn poll(&mut self, core: &mut BrokerCore, checkpoints: &mut Checkpointer) {
+        if let Some(Ok(corruptions)) = self.scrubber.try_next_result() {
+            self.next_scrub_at = Some(Instant::now() + self.interval.max(SCRUB_PAUSE_MAX));
+            for corruption in corruptions {
+                match corruption.file.as_str() {
+                    _ if corruption.is_in_log() => {
+                        core.handle_corruption(corruption.clone());
+                        self.corruptions.push(corruption);
+                        self.next_scrub_at = None;
+                    }
+                    // The vote and the state machine are in memory, so the broker can rewrite their files itself.
+                    "vote" => {
+                        tracing::warn!(%corruption, "rewriting the corrupt vote file");
+                        core.rewrite_vote();
+                    }
+                    _ => {
+                        tracing::warn!(%corruption, "writing a new checkpoint to replace a corrupt one");
+                        checkpoints.handle_corruption(core);
+                    }
+                }
+            }
+        }
+        if self.next_scrub_at.take_if(|due| *due <= Instant::now()).is_some() {
+            let (interval, stop) = (self.interval, Arc::clone(&self.stop));
+            self.scrubber.submit(ScrubTask { scrub: Mutex::new(core.log().scrub()), interval, stop });
+        }
+    }
+}
+
+impl Drop for ScrubScheduler {
+    fn drop(&mut self) {
+        self.stop.store(true, Ordering::Relaxed);
+    }
+}
+
+/// The background task that runs one scrub.
+#[derive(Debug)]
+struct ScrubTask {
+    scrub: Mutex<Scrubber>,
+    /// The scrub interval. The scrub is paced to finish well within it.
+    interval: Duration,
+    stop: Arc<AtomicBool>,
+}
+
+impl BlockingTask for ScrubTask {
+    type Output = Vec<CorruptionDetails>;
+    const THREAD_NAME: &'static str = "sequor-scrubber";
+    const IS_LATENCY_SENSITIVE: bool = false;
+
+    fn execute(&self) -> Result<Vec<CorruptionDetails>, SyncError> {
+        let mut scrub = self.scrub.lock().expect("a scrub task runs only once");
+        let mut corruptions = scrub.check_metadata_files();
+        let required_rate = (2 * scrub.bytes()).checked_div(self.interval.as_secs()).unwrap_or_default();
+        let bytes_per_second = SCRUB_BYTES_PER_SECOND.max(required_rate);
+        while !self.stop.load(Ordering::Relaxed) {
+            let read = match scrub.step() {
+                Ok(Some(read)) => read,
+                Ok(None) => {
+                    tracing::debug!(bytes = scrub.bytes(), "finished scrubbing the log");
+                    break;
+                }
+                Err(corruption) => {
+                    corruptions.push(corruption);
+                    continue;
+                }
+            };
+            let pause = Duration::from_micros(read.saturating_mul(1_000_000) / bytes_per_second);
+            thread::sleep(pause.min(SCRUB_PAUSE_MAX));
+        }
+        Ok(corruptions)
+    }
+}

@@ -1,0 +1,248 @@
+//! A broker that is repairing itself. It has no core, so it neither votes nor acknowledges entries. It sends repair
+//! requests to its peers, and serves theirs (`repair_requests.rs`).
+//!
+//! A repairing broker connects to the members that it knows, and to any peer that connects to it. So it finds its peers
+//! even if it cannot read a checkpoint that lists them.
+
+use std::{cell::RefCell, collections::BTreeMap, io, net::SocketAddr, rc::Rc, sync::Arc, time::Instant};
+
+use quinn::Connection;
+use sequor_protocol::{BrokerId, ClusterId, Incarnation, Timeline};
+use sequor_state::{cluster::initial_state::Member, entry_effects::FEATURE_LEVEL};
+use sequor_transport::close_codes::CloseCode;
+use sequor_wal::{BrokerIdentity, Disk};
+use tokio::{
+    task::spawn_local,
+    time::{sleep, timeout},
+};
+
+use super::repair_requests;
+use crate::{
+    core::{PEER_VERSIONS, PeerHello, RaftStateReport},
+    io::{
+        ServeError,
+        error_chain::with_causes,
+        host_environment::HostEnvironment,
+        limits::{REPAIR_BACKOFF, REPAIR_LOG_INTERVAL, REPAIR_RESPONSE_TIMEOUT},
+        monitor::MonitorHandle,
+        peers::{
+            handshake::{self, LocalPeer},
+            outbound_connection::PeerLink,
+            peer_incarnations::{IncarnationPinError, IncarnationPins},
+        },
+        shared_broker_state::BrokerEndpoint,
+        startup,
+        tls::{ConnectionRole, chain_of, protocol_of},
+    },
+};
+
+/// The network side of a broker that is repairing itself: sends and serves repair requests.
+pub(in crate::io) struct RecoveringBroker {
+    disk: Arc<dyn Disk>,
+    hello: PeerHello,
+    network: BrokerEndpoint,
+    pins: RefCell<IncarnationPins>,
+    /// The Raft state (term and membership) to report to peers that have also lost their votes. Set only if this
+    /// broker's own log is intact.
+    raft_state: RefCell<Option<RaftStateReport>>,
+    peer_connections: RefCell<BTreeMap<BrokerId, Rc<RepairConnection>>>,
+}
+
+/// The link to one peer, and its open connection, if any.
+struct RepairConnection {
+    link: PeerLink,
+    connection: RefCell<Option<Connection>>,
+}
+
+impl LocalPeer for RecoveringBroker {
+    fn peer_hello(&self) -> PeerHello {
+        self.hello.clone()
+    }
+
+    fn check_pin(&self, peer: BrokerId, incarnation: Incarnation) -> Result<(), IncarnationPinError> {
+        self.pins.borrow_mut().check(peer, incarnation)
+    }
+
+    fn raft_state_report(&self) -> Option<RaftStateReport> {
+        self.raft_state.borrow().clone()
+    }
+}
+
+impl RecoveringBroker {
+    /// Creates the broker, and starts accepting connections from peers.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the operating system provides no random bytes.
+    pub(in crate::io) fn new(
+        disk: Arc<dyn Disk>,
+        identity: &BrokerIdentity,
+        network: BrokerEndpoint,
+        pins: IncarnationPins,
+    ) -> Result<Rc<Self>, ServeError> {
+        let hello = PeerHello {
+            versions: PEER_VERSIONS,
+            cluster: ClusterId(identity.cluster),
+            timeline: Timeline(identity.timeline),
+            broker: BrokerId(identity.broker),
+            incarnation: Incarnation(
+                identity.incarnation.expect("the incarnation is generated before the log is first opened"),
+            ),
+            boot_id: u64::from_le_bytes(startup::random()?),
+            level: FEATURE_LEVEL,
+            first_index: 0,
+            last: (0, 0, 0),
+        };
+        let (pins, raft_state, peer_connections) = (pins.into(), RefCell::default(), RefCell::default());
+        let recovering = Rc::new(Self { disk, hello, network, pins, raft_state, peer_connections });
+        spawn_local(listen(Rc::clone(&recovering)));
+        Ok(recovering)
+    }
+
+    /// Sets the Raft state (term and membership) to report to peers that have lost their votes.
+    pub(in crate::io) fn set_recovery_state(&self, raft_state: &RaftStateReport) {
+        self.raft_state.replace(Some(raft_state.clone()));
+    }
+
+    /// Adds these members as peers, or updates their addresses.
+    pub(in crate::io) fn add_members<'a>(&self, members: impl IntoIterator<Item = &'a Member>) {
+        let mut peer_connections = self.peer_connections.borrow_mut();
+        for member in members.into_iter().filter(|member| member.id != self.hello.broker) {
+            match peer_connections.get(&member.id) {
+                Some(connection_state) => connection_state.link.set_address(&member.address),
+                None => {
+                    _ = peer_connections.insert(member.id, RepairConnection::new(member.id, &member.address));
+                }
+            }
+        }
+    }
+
+    /// Returns the IDs of the known peers.
+    pub(in crate::io) fn peers(&self) -> Vec<BrokerId> {
+        self.peer_connections.borrow().keys().copied().collect()
+    }
+
+    /// Runs a request against a peer, connecting first if necessary. The error describes why there is no response.
+    pub(in crate::io) async fn request<T>(
+        &self,
+        peer: BrokerId,
+        send_request: impl AsyncFnOnce(&Connection) -> io::Result<T>,
+    ) -> Result<T, String> {
+        let connection_state =
+            self.peer_connections.borrow().get(&peer).cloned().ok_or("its address is unknown")?;
+        let open = connection_state.connection.take();
+        let connection = match open {
+            Some(connection) => connection,
+            None => {
+                let dialled = connection_state.link.dial(&self.network, &self.network.credentials()).await;
+                let connection = dialled.map_err(|error| with_causes(&error))?;
+                let handshake = handshake::initiate(self, peer, &connection).await;
+                handshake.map_err(|error| with_causes(&error))?;
+                connection
+            }
+        };
+        let response = send_request(&connection).await.map_err(|error| error.to_string())?;
+        connection_state.connection.replace(Some(connection));
+        Ok(response)
+    }
+
+    fn record_inbound(&self, peer: BrokerId, boot_id: u64, from: SocketAddr) {
+        let mut peer_connections = self.peer_connections.borrow_mut();
+        peer_connections
+            .entry(peer)
+            .or_insert_with(|| RepairConnection::new(peer, &from.to_string()))
+            .link
+            .record_inbound(boot_id, from);
+    }
+
+    /// Closes all connections, so that the socket is released.
+    pub(in crate::io) async fn close(&self) {
+        self.network.close(CloseCode::Done, b"this broker is restarting").await;
+    }
+}
+
+impl RepairConnection {
+    fn new(peer: BrokerId, address: &str) -> Rc<Self> {
+        Rc::new(Self { link: PeerLink::new(peer, address), connection: RefCell::default() })
+    }
+}
+
+/// Serves the repair requests of peers that are also repairing themselves. Rejects clients.
+async fn listen(recovering: Rc<RecoveringBroker>) {
+    while let Some(incoming) = recovering.network.endpoint.accept().await {
+        let recovering = Rc::clone(&recovering);
+        spawn_local(async move {
+            let Ok(Ok(connection)) =
+                timeout(REPAIR_RESPONSE_TIMEOUT, async { recovering.network.accept(incoming)?.await }).await
+            else {
+                return;
+            };
+            let credentials = recovering.network.credentials();
+            let now = credentials.tls.time().now();
+            match credentials.tls.role(protocol_of(&connection).as_deref(), &chain_of(&connection), now) {
+                Ok(ConnectionRole::Peer(peer)) => {
+                    match handshake::accept(&*recovering, peer, &connection).await {
+                        Ok(boot_id) => {
+                            recovering.record_inbound(peer, boot_id, connection.remote_address());
+                            let disk = Arc::clone(&recovering.disk);
+                            repair_requests::serve(recovering, disk, connection).await;
+                        }
+                        Err(error) => error.close_code().close(&connection, &with_causes(&error)),
+                    }
+                }
+                Ok(ConnectionRole::Client) => {
+                    CloseCode::Stopping.close(&connection, "this broker is repairing itself");
+                }
+                Err(error) => CloseCode::WrongRole.close(&connection, &with_causes(&error)),
+            }
+        });
+    }
+}
+
+/// Paces the retries of a repair, and reports which peers it is waiting for and why: immediately, on each change, and
+/// periodically.
+pub(in crate::io) struct RepairRetries<'a> {
+    monitor: &'a MonitorHandle,
+    host: &'a dyn HostEnvironment,
+    /// A description of the repair, such as "repairing its log".
+    activity: String,
+    last_logged: Option<(Instant, Vec<BrokerId>)>,
+}
+
+impl<'a> RepairRetries<'a> {
+    pub(in crate::io) fn new(
+        monitor: &'a MonitorHandle,
+        host: &'a dyn HostEnvironment,
+        activity: impl Into<String>,
+    ) -> Self {
+        let activity = activity.into();
+        monitor.set_activity(&activity);
+        host.report_repair(&activity);
+        Self { monitor, host, activity, last_logged: None }
+    }
+
+    /// Reports the peers that did not respond, each with the reason, and sleeps before the next attempt.
+    pub(in crate::io) async fn wait(&mut self, missing: &BTreeMap<BrokerId, String>) {
+        let names: Vec<String> = missing.keys().map(ToString::to_string).collect();
+        let waiting_for = match names.as_slice() {
+            [] => "any other broker".to_owned(),
+            [one] => format!("broker {one}"),
+            all => format!("brokers {}", all.join(", ")),
+        };
+        let ids: Vec<BrokerId> = missing.keys().copied().collect();
+        let is_old = |at: Instant| at.elapsed() >= REPAIR_LOG_INTERVAL;
+        if self.last_logged.as_ref().is_none_or(|(at, logged)| is_old(*at) || *logged != ids) {
+            let reason: Vec<_> = missing.iter().map(|(id, reason)| format!("{id}: {reason}")).collect();
+            tracing::warn!(
+                why = reason.join("; "),
+                "this broker is {}, and waiting for {waiting_for}",
+                self.activity
+            );
+            self.last_logged = Some((Instant::now(), ids));
+        }
+        let text = format!("{}, and waiting for {waiting_for}", self.activity);
+        self.monitor.set_activity(&text);
+        self.host.report_repair(&text);
+        sleep(REPAIR_BACKOFF).await;
+    }
+}

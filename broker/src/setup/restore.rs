@@ -1,0 +1,361 @@
+//! Restore: creates a new cluster with the data of another one.
+//!
+//! ```text
+//!   checkpoint, log ─► copy the log to each broker ─► apply it ─► new cluster's state ─► a checkpoint per broker
+//! ```
+//!
+//! The new cluster has its own ID, timeline, certificates and members (`core/applied_state/restore.rs` describes how
+//! the state changes). All brokers start with all data, because two empty brokers could elect each other. The
+//! directories get their identities only when all of them are otherwise complete, so no broker serves partial data.
+
+use std::{
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
+
+use sequor_protocol::{ClusterId, Offset, Revision};
+use sequor_state::{
+    cluster::initial_state::{InitialClusterConfig, InitialConfigError},
+    entry_effects::EntryDecodeError,
+};
+use sequor_transport::address::Address;
+use sequor_wal::{
+    BrokerIdentity, CheckpointError, Disk, Entry, EntryId, IoPriority, Log, LogSettings, OpenError,
+    ReadError, SyncError, Vote, open_trimmed,
+};
+use thiserror::Error;
+
+use super::{
+    CertificateValidity, ClusterDir, InitialClusterData, RestoreSource, RestoreSourceError, SetupError,
+    data_dir, random,
+};
+use crate::core::{
+    CoreStartupState, HaltReason, SaveCheckpointError,
+    applied_state::{
+        kv_import::{ImportError, ImportedKvData},
+        restore,
+    },
+};
+
+/// Total size of the log entries that a restore writes at once, in bytes.
+const CHUNK_BYTES: usize = 4 << 20;
+
+/// A summary of the data in a restored cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RestoreSummary {
+    /// The first offset that can be read.
+    pub first: Offset,
+    /// The end offset: one past the offset of the last record.
+    pub end: Offset,
+    /// Whether the restored log ends before the requested end offset, because that offset falls inside a batch and the
+    /// whole batch was dropped.
+    pub is_truncated_early: bool,
+    /// The current revision of the key-value view.
+    pub revision: Revision,
+    /// When the newest entry was written, by the leader's clock, in milliseconds since the Unix epoch.
+    pub last_entry_time_ms: Option<u64>,
+}
+
+/// The reason why a cluster could not be restored. The partial cluster is deleted.
+#[derive(Debug, Error)]
+#[non_exhaustive]
+pub enum RestoreError {
+    /// The files of the new cluster could not be created.
+    #[error(transparent)]
+    Setup(#[from] SetupError),
+    /// The backup or the directory cannot be read.
+    #[error(transparent)]
+    Source(#[from] RestoreSourceError),
+    /// The data imported from another system exceeds a limit or is invalid.
+    #[error(transparent)]
+    Import(#[from] ImportError),
+    /// The requested end offset precedes the checkpoint.
+    #[error(
+        "cannot restore up to offset {requested}: the checkpoint already includes the records before {minimum}. \
+         Choose an offset of at least {minimum}, or an older backup"
+    )]
+    TooEarly {
+        /// The requested end offset.
+        requested: Offset,
+        /// The lowest possible end offset.
+        minimum: Offset,
+    },
+    /// The source's log starts at index 1, but not with the empty entry that a cluster's first leader appends.
+    #[error(
+        "the log to restore is invalid: it does not start with the empty entry that a cluster's first leader \
+         writes"
+    )]
+    InvalidFirstEntry,
+    /// An entry cannot be read.
+    #[error("entry {index} of the log to restore cannot be decoded")]
+    Entry {
+        /// The index of the entry.
+        index: u64,
+        /// The decoding error.
+        source: EntryDecodeError,
+    },
+    /// The log cannot be applied to the checkpoint.
+    #[error("the log to restore cannot be applied to its checkpoint")]
+    Apply(#[from] HaltReason),
+    /// The new state cannot be written.
+    #[error("the restored state machine cannot be written")]
+    State(#[from] SaveCheckpointError),
+    /// The given brokers cannot form a cluster.
+    #[error("the given brokers cannot form a cluster")]
+    InitialConfig(#[from] InitialConfigError),
+    /// A data directory cannot be created.
+    #[error("cannot create a data directory")]
+    Log(#[from] OpenError),
+    /// The new log cannot be read back.
+    #[error("cannot read back the restored log")]
+    Read(#[from] ReadError),
+    /// The disk failed.
+    #[error("cannot write the restored log")]
+    Disk(#[from] SyncError),
+    /// The new checkpoint could not be written.
+    #[error("cannot write the checkpoint of the restored cluster")]
+    Checkpoint(#[from] CheckpointError),
+    /// There is not enough disk space.
+    #[error(
+        "not enough disk space for the log of {brokers} broker{}: free some space, or choose a directory on \
+         another disk{}",
+        if *.brokers == 1 { "" } else { "s" },
+        if *.brokers == 1 { "" } else { ". One broker needs less: `--brokers 1`" }
+    )]
+    Full {
+        /// The number of brokers that were to be created.
+        brokers: usize,
+    },
+}
+
+impl ClusterDir {
+    /// Creates a new cluster in `path`, like [`ClusterDir::create_with_validity`], with the data of another one. If
+    /// `end_offset` is given, the log ends before the record at that offset. `on_progress` is called with the index of
+    /// the last entry written so far, and the last index of the source.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`RestoreError::TooEarly`] if `end_offset` precedes the source's checkpoint, [`RestoreError::Full`] if
+    /// the disk is full, and another variant if the source is corrupt or a file cannot be written. The partial cluster
+    /// is then deleted.
+    pub fn restore<A>(
+        path: &Path,
+        addresses: &[A],
+        validity: CertificateValidity,
+        restore_source: RestoreSource<'_>,
+        end_offset: Option<Offset>,
+        on_progress: impl FnMut(u64, u64),
+    ) -> Result<(Self, RestoreSummary), RestoreError>
+    where
+        A: Clone + Into<Address>,
+    {
+        let minimum = restore_source.checkpoint.state().end();
+        if let Some(requested) = end_offset.filter(|end_offset| *end_offset < minimum) {
+            return Err(RestoreError::TooEarly { requested, minimum });
+        }
+        let mut restored = None;
+        let cluster = Self::create_with(
+            path,
+            addresses,
+            validity,
+            InitialClusterData::Restored,
+            |initial_config, directories| {
+                let into_new_cluster = |old: CoreStartupState| {
+                    old.into_new_cluster(initial_config.members().to_vec(), now().as_secs())
+                };
+                restored = Some(write_data_dirs(
+                    initial_config,
+                    directories,
+                    restore_source,
+                    end_offset,
+                    into_new_cluster,
+                    on_progress,
+                )?);
+                Ok::<_, RestoreError>(())
+            },
+        )?;
+        Ok((cluster, restored.expect("the directories were filled")))
+    }
+
+    /// Like [`ClusterDir::restore`], but with the keys and leases of another system.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`RestoreError::Import`] if the data cannot be imported, [`RestoreError::Full`] if the disk is full, and
+    /// another variant if a file cannot be written. The partial cluster is then deleted.
+    pub fn import<A: Clone + Into<Address>>(
+        path: &Path,
+        addresses: &[A],
+        validity: CertificateValidity,
+        import: &ImportedKvData,
+        on_progress: impl FnMut(u64, u64),
+    ) -> Result<Self, RestoreError> {
+        Self::create_with(
+            path,
+            addresses,
+            validity,
+            InitialClusterData::Restored,
+            |initial_config, directories| {
+                let cluster = directories[0].1.cluster;
+                let (entries, start) =
+                    import.build_log(ClusterId(cluster), initial_config, now().as_secs() * 1000)?;
+                let (before, last, entries) =
+                    (EntryId::start(&cluster), start.index(), Box::new(entries.into_iter().map(Ok)));
+                write_data_dirs(
+                    initial_config,
+                    directories,
+                    RestoreSource { checkpoint: start, prev_entry: before, last_index: last, entries },
+                    None,
+                    Ok,
+                    on_progress,
+                )
+                .map(drop)
+            },
+        )
+    }
+}
+
+/// Returns the time since the Unix epoch.
+fn now() -> Duration {
+    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
+}
+
+/// The data directory of one broker, while the restore writes it.
+struct RestoreTarget {
+    disk: Arc<dyn Disk>,
+    /// The broker's identity, which is written only after everything else.
+    identity: BrokerIdentity,
+    log: Log,
+}
+
+impl RestoreTarget {
+    fn create(
+        dir: &Path,
+        identity: &BrokerIdentity,
+        initial_config: &InitialClusterConfig,
+        before: EntryId,
+    ) -> Result<Self, RestoreError> {
+        let disk: Arc<dyn Disk> =
+            Arc::new(data_dir::prepare(dir, ClusterId(identity.cluster), initial_config)?);
+        // Log blocks are tied to an incarnation, so generate it now instead of at the broker's first start.
+        let incarnation = random()?;
+        let identity = BrokerIdentity { incarnation: Some(incarnation), ..identity.clone() };
+        Vote { term: before.term, voted_for: 0 }.create(&*disk, incarnation)?;
+        let settings = LogSettings { alignment: disk.sector_bytes(), spares: 1, ..LogSettings::default() };
+        let opened = open_trimmed(before, Arc::clone(&disk), &identity, settings, |_, _| {})?;
+        Ok(Self { disk, identity, log: opened.log })
+    }
+
+    /// Appends and fsyncs these entries. Returns `false` if the disk is full.
+    fn write(&mut self, entries: &[Entry]) -> Result<bool, RestoreError> {
+        let log = &mut self.log;
+        let term = entries.last().map_or(log.last().term, |last| last.term);
+        // The persisted Raft term must not be lower than the term of the log's last entry.
+        log.set_vote(Vote { term, voted_for: 0 });
+        log.append(entries.to_vec())?;
+        log.set_commit(log.last_index());
+        Ok(log.flush()?)
+    }
+}
+
+fn write_data_dirs(
+    initial_config: &InitialClusterConfig,
+    directories: &[(PathBuf, BrokerIdentity)],
+    restore_source: RestoreSource<'_>,
+    end_offset: Option<Offset>,
+    into_new_cluster: impl FnOnce(CoreStartupState) -> Result<CoreStartupState, InitialConfigError>,
+    mut on_progress: impl FnMut(u64, u64),
+) -> Result<RestoreSummary, RestoreError> {
+    let RestoreSource { checkpoint: mut start, prev_entry: mut before, last_index: last, mut entries } =
+        restore_source;
+    if before.index == 0 {
+        // The new log starts after the first entry: see `core/applied_state/restore.rs`.
+        let first = entries.next().transpose()?.filter(|first| first.data.is_empty());
+        before = before.advance(&first.ok_or(RestoreError::InvalidFirstEntry)?);
+        if start.index() == 0 {
+            start = start.after_empty_entry(before);
+        }
+    }
+    let initial_config = start.state().initial_config_for(initial_config.members().to_vec())?;
+    let copies = directories
+        .iter()
+        .map(|(dir, identity)| RestoreTarget::create(dir, identity, &initial_config, before));
+    let mut copies = copies.collect::<Result<Vec<_>, _>>()?;
+    let brokers = copies.len();
+
+    let (mut newest_ms, mut is_done, mut is_truncated) = (None, false, false);
+    while !is_done {
+        let (mut chunk, mut bytes) = (Vec::new(), 0);
+        while bytes < CHUNK_BYTES && !is_done {
+            let Some(entry) = entries.next().transpose()? else {
+                is_done = true;
+                break;
+            };
+            let index = entry.index;
+            let kept = match end_offset {
+                Some(end_offset) if index > start.index() => {
+                    let (kept, ends) = restore::truncate_entry(entry, end_offset)
+                        .map_err(|source| RestoreError::Entry { index, source })?;
+                    (is_done, is_truncated) = (ends, ends);
+                    kept
+                }
+                _ => Some(entry),
+            };
+            if let Some(entry) = kept {
+                bytes += entry.encoded_bytes();
+                newest_ms = restore::written_at(&entry).or(newest_ms);
+                chunk.push(entry);
+            }
+        }
+        for copy in &mut copies {
+            if !copy.write(&chunk)? {
+                return Err(RestoreError::Full { brokers });
+            }
+        }
+        on_progress(copies[0].log.last_index(), last);
+    }
+
+    let first = finish(copies, start, into_new_cluster)?;
+    let state = first.state();
+    let (first, end, revision) = (state.first(), state.end(), state.kv().revision());
+    Ok(RestoreSummary {
+        first,
+        end,
+        is_truncated_early: is_truncated && end_offset > Some(end),
+        revision,
+        last_entry_time_ms: newest_ms,
+    })
+}
+
+/// Closes the logs, and writes the new cluster's checkpoint and then the identity to each directory. Returns the
+/// checkpoint's state.
+fn finish(
+    mut copies: Vec<RestoreTarget>,
+    start: CoreStartupState,
+    into_new_cluster: impl FnOnce(CoreStartupState) -> Result<CoreStartupState, InitialConfigError>,
+) -> Result<CoreStartupState, RestoreError> {
+    let brokers = copies.len();
+    for copy in &mut copies {
+        copy.log.request_sync_marker();
+        if !copy.write(&[])? {
+            return Err(RestoreError::Full { brokers });
+        }
+    }
+
+    let RestoreTarget { disk, identity, log } = copies.remove(0);
+    if !start.matches_log(&log) {
+        return Err(RestoreSourceError::NoCheckpoint.into());
+    }
+    let first = into_new_cluster(start.replay(&log)?)?;
+    first.save(&*disk, &IoPriority::high())?;
+    let mut completed = vec![(disk, identity)];
+    for RestoreTarget { disk, identity, log } in copies {
+        first.with_segments(log.segment_table(first.index())).save(&*disk, &IoPriority::high())?;
+        completed.push((disk, identity));
+    }
+    for (disk, identity) in completed {
+        BrokerIdentity::create(&*disk, &identity).map_err(SetupError::from)?;
+    }
+    Ok(first)
+}

@@ -1,0 +1,354 @@
+//! The sources from which a cluster can be restored. Each provides a checkpoint and the log that follows it.
+//!
+//! | source | contains |
+//! |---|---|
+//! | a backup | everything that was acknowledged before the backup started |
+//! | the data directory of one broker | everything that this broker has received |
+//!
+//! A restore modifies neither the backup nor the data directory.
+
+use std::{
+    fs::{self, File},
+    io::{self, BufReader, Seek as _},
+    path::{Path, PathBuf},
+};
+
+use bytes::{Bytes, BytesMut};
+use sequor_protocol::backup::{BackupFileError, BackupFilePart, BackupFileReader, BackupMetadata};
+use sequor_wal::{
+    BrokerIdentity, Checkpoint, CheckpointError, CorruptionDetails, Entry, EntryId, IdentityFileError,
+    InspectError, InspectionReport, RawLogItem, SerializedEntriesError, SyncError, deserialize_entries,
+    disk::{mmap::OpenDirError, read_only::ReadOnlyDisk},
+    inspect, snapshot_install,
+};
+use thiserror::Error;
+
+use super::{ClusterDir, SetupError, check_finished, data_dir_path};
+use crate::core::{CoreStartupState, StateDecodeError};
+
+/// Buffer size for reading a backup, in bytes.
+const BUFFER_BYTES: usize = 1 << 20;
+
+/// The input of a restore: a checkpoint, and an iterator over the log that goes with it.
+#[expect(missing_debug_implementations, reason = "the boxed iterator does not implement Debug")]
+pub struct RestoreSource<'a> {
+    pub(super) checkpoint: CoreStartupState,
+    /// The ID of the entry just before the first entry of `entries`.
+    pub(super) prev_entry: EntryId,
+    /// The index of the last entry in the log.
+    pub(super) last_index: u64,
+    pub(super) entries: Box<dyn Iterator<Item = Result<Entry, RestoreSourceError>> + 'a>,
+}
+
+/// An error from reading a backup or a data directory for a restore.
+#[derive(Debug, Error)]
+#[non_exhaustive]
+pub enum RestoreSourceError {
+    /// The file is corrupt, or is not a backup.
+    #[error("cannot restore from {}", .path.display())]
+    Backup {
+        /// The path of the backup file.
+        path: PathBuf,
+        /// The problem with the file.
+        source: BackupFileError,
+    },
+    /// The file cannot be opened.
+    #[error("cannot open the backup {}", .path.display())]
+    Open {
+        /// The path of the backup file.
+        path: PathBuf,
+        /// The operating system's error.
+        source: io::Error,
+    },
+    /// The path is not a regular file, so it cannot be read twice.
+    #[error(
+        "{} is not a regular file, and a backup is read twice: save it to a file first, and restore that",
+        .path.display()
+    )]
+    NotAFile {
+        /// The path that was given for the backup.
+        path: PathBuf,
+    },
+    /// The entries in the backup do not form a contiguous, valid log.
+    #[error("the log in the backup is incomplete or corrupt")]
+    InvalidEntries(#[from] SerializedEntriesError),
+    /// The checkpoint cannot be read.
+    #[error("cannot read the checkpoint")]
+    Checkpoint(#[from] CheckpointError),
+    /// The state machine in the checkpoint cannot be decoded.
+    #[error("cannot decode the state machine in the checkpoint")]
+    State(#[from] StateDecodeError),
+    /// The data directory cannot be used for a restore.
+    #[error("cannot restore a cluster from {}; nothing was created", .dir.display())]
+    DataDir {
+        /// The path of the data directory.
+        dir: PathBuf,
+        /// The reason why the data directory cannot be used.
+        source: Box<SurvivingDataDirError>,
+    },
+    /// No checkpoint matches the log.
+    #[error("no checkpoint matches the log to restore")]
+    NoCheckpoint,
+}
+
+/// The reason why a broker's data directory cannot be used for a restore.
+#[derive(Debug, Error)]
+#[non_exhaustive]
+pub enum SurvivingDataDirError {
+    /// The directory does not exist.
+    #[error("the directory does not exist: give the path that `data` has in the broker's configuration")]
+    Absent,
+    /// The path is a file, not a directory.
+    #[error("the path is a file. Give the data directory of a broker; for a backup, use `sequor restore`")]
+    File,
+    /// The directory's broker is running.
+    #[error(
+        "the directory is in use: its broker is running. If a quorum of the brokers can be started, start them \
+         instead: then no data is lost. If the other brokers are lost permanently, stop this one, and run the \
+         command again"
+    )]
+    InUse,
+    /// The directory cannot be opened.
+    #[error(transparent)]
+    Directory(OpenDirError),
+    /// The path is a cluster directory, which contains the data directories of several brokers.
+    #[error("the path is a cluster directory: give the data directory of one broker, such as {}", .data.display())]
+    Cluster {
+        /// One of the data directories inside the cluster directory.
+        data: PathBuf,
+    },
+    /// The directory contains no broker data.
+    #[error(transparent)]
+    Inspect(#[from] InspectError),
+    /// The cluster that the directory belongs to is incomplete.
+    #[error(transparent)]
+    Setup(#[from] SetupError),
+    /// The directory has no identity, because its creation was interrupted.
+    #[error(
+        "the directory has no file `identity`: the command that created it was interrupted, and no broker has \
+         served from it"
+    )]
+    NoIdentity,
+    /// The broker's log has no entries.
+    #[error(
+        "the directory contains no entries: its broker never received any, or the files `segment-…` are missing. \
+         Restore those files, or use the directory of another broker, or a backup"
+    )]
+    Empty,
+    /// The log is corrupt.
+    #[error(
+        "{damage}. Use the directory of another broker, or a backup. `sequor wal verify` on this directory lists \
+         all corruption"
+    )]
+    Corrupt {
+        /// The first corruption found.
+        damage: CorruptionDetails,
+    },
+    /// The broker stopped while it was installing a snapshot.
+    #[error(
+        "this broker was installing a snapshot when it stopped: start it once with `sequor serve`, and stop it again"
+    )]
+    SnapshotInstallPending,
+    /// A file cannot be read.
+    #[error(transparent)]
+    Disk(#[from] SyncError),
+    /// The checkpoints cannot be listed.
+    #[error("cannot read the directory's checkpoints")]
+    Checkpoint(#[from] CheckpointError),
+    /// No readable checkpoint matches the log.
+    #[error(
+        "none of the directory's checkpoints (the files `checkpoint-…`) is readable and matches the log: use the \
+         directory of another broker, or a backup"
+    )]
+    NoCheckpoint,
+}
+
+/// An open backup file that has been read and verified completely. The file stays open, so it does not matter if
+/// another file, such as the next backup, replaces it at its path.
+#[derive(Debug)]
+pub struct BackupFile {
+    path: PathBuf,
+    file: File,
+    metadata: BackupMetadata,
+    state: Bytes,
+}
+
+impl BackupFile {
+    /// Opens a backup, and reads it once to verify it.
+    ///
+    /// # Errors
+    /// Returns [`RestoreSourceError::Open`] if the file cannot be opened, [`RestoreSourceError::NotAFile`] if it is not
+    /// a regular file, and [`RestoreSourceError::Backup`] if it is corrupt or is not a backup.
+    pub fn open(path: &Path) -> Result<Self, RestoreSourceError> {
+        let open_error = |source| RestoreSourceError::Open { path: path.to_path_buf(), source };
+        // Opening a pipe can block forever.
+        if !fs::metadata(path).map_err(open_error)?.is_file() {
+            return Err(RestoreSourceError::NotAFile { path: path.to_path_buf() });
+        }
+        let file = File::open(path).map_err(open_error)?;
+        let corrupt = |source| RestoreSourceError::Backup { path: path.to_path_buf(), source };
+        let mut reader = read(&file).map_err(corrupt)?;
+        let mut state = BytesMut::new();
+        while let Some(part) = reader.next().map_err(corrupt)? {
+            if let BackupFilePart::State(chunk) = part {
+                state.extend_from_slice(&chunk);
+            }
+        }
+        let metadata = *reader.metadata();
+        Ok(Self { path: path.to_path_buf(), file, metadata, state: state.freeze() })
+    }
+
+    /// Returns the metadata of the backup.
+    #[must_use]
+    pub fn metadata(&self) -> &BackupMetadata {
+        &self.metadata
+    }
+
+    /// Returns the checkpoint and the log of the backup, as the input for a restore.
+    ///
+    /// # Errors
+    /// Returns a [`RestoreSourceError`] if the checkpoint cannot be decoded or the file cannot be read again. Errors in
+    /// the log are reported later, during the restore.
+    pub fn restore_source(&self) -> Result<RestoreSource<'_>, RestoreSourceError> {
+        let (index, term, chain) = self.metadata.prev_entry;
+        let before = EntryId { index, term, chain };
+        let start =
+            CoreStartupState::from_checkpoint(&Checkpoint::decode(self.metadata.state_index, &self.state)?)?;
+        let corrupt = |source| RestoreSourceError::Backup { path: self.path.clone(), source };
+        let (mut reader, mut last) = (read(&self.file).map_err(corrupt)?, before);
+        let mut next = move || -> Result<Option<Vec<Entry>>, RestoreSourceError> {
+            while let Some(part) = reader.next().map_err(corrupt)? {
+                if let BackupFilePart::Log(serialized) = part {
+                    let entries = deserialize_entries(last, &serialized)?;
+                    last = entries.iter().fold(last, EntryId::advance);
+                    return Ok(Some(entries));
+                }
+            }
+            Ok(None)
+        };
+        let chunks = std::iter::from_fn(move || next().transpose());
+        let entries = chunks.flat_map(|chunk| match chunk {
+            Ok(entries) => entries.into_iter().map(Ok).collect(),
+            Err(error) => vec![Err(error)],
+        });
+        Ok(RestoreSource {
+            checkpoint: start,
+            prev_entry: before,
+            last_index: self.metadata.last_index,
+            entries: Box::new(entries),
+        })
+    }
+}
+
+/// Opens a reader at the start of the file.
+fn read(mut file: &File) -> Result<BackupFileReader<BufReader<&File>>, BackupFileError> {
+    file.rewind().map_err(|source| BackupFileError::Io { at: 0, source })?;
+    BackupFileReader::open(BufReader::with_capacity(BUFFER_BYTES, file))
+}
+
+/// The verified data directory of a broker that has outlived the rest of its cluster. It is locked, so no broker can
+/// start on it while this value exists.
+#[derive(Debug)]
+pub struct SurvivingDataDir {
+    dir: PathBuf,
+    inspection: InspectionReport,
+    checkpoint: CoreStartupState,
+    has_lost_tail: bool,
+    _disk: ReadOnlyDisk,
+}
+
+impl SurvivingDataDir {
+    /// Reads and verifies a data directory. Its broker must not be running.
+    ///
+    /// # Errors
+    /// Returns [`RestoreSourceError::DataDir`] if the directory is missing, in use, empty or corrupt, or has no usable
+    /// checkpoint.
+    pub fn open(dir: &Path) -> Result<Self, RestoreSourceError> {
+        Self::read(dir)
+            .map_err(|source| RestoreSourceError::DataDir { dir: dir.to_path_buf(), source: source.into() })
+    }
+
+    fn read(dir: &Path) -> Result<Self, SurvivingDataDirError> {
+        if dir.is_file() {
+            return Err(SurvivingDataDirError::File);
+        }
+        let disk = ReadOnlyDisk::open(dir).map_err(|error| match error {
+            OpenDirError::NotFound { .. } => SurvivingDataDirError::Absent,
+            OpenDirError::InUse { .. } => SurvivingDataDirError::InUse,
+            error => SurvivingDataDirError::Directory(error),
+        })?;
+        if let Some((id, _)) =
+            ClusterDir::find(dir).ok().flatten().and_then(|found| found.brokers().first().cloned())
+        {
+            return Err(SurvivingDataDirError::Cluster { data: data_dir_path(dir, id) });
+        }
+        check_finished(dir)?;
+        if snapshot_install::is_pending(&disk)? {
+            return Err(SurvivingDataDirError::SnapshotInstallPending);
+        }
+        let inspection = inspect(&disk)?;
+        if matches!(BrokerIdentity::load(&disk), Err(IdentityFileError::NotInitialised)) {
+            return Err(SurvivingDataDirError::NoIdentity);
+        }
+        // Only corrupt segments matter here: the old vote is not needed, and the checkpoint is read below.
+        if let Some(damage) = inspection.corrupt_segments().next() {
+            return Err(SurvivingDataDirError::Corrupt { damage: damage.clone() });
+        }
+        let (last, checkpoints) = (inspection.last().index, Checkpoint::list(&disk)?);
+        if last == 0 {
+            return Err(SurvivingDataDirError::Empty);
+        }
+        let has_lost_tail =
+            inspection.lost_end().is_some() || checkpoints.first().is_some_and(|newest| *newest > last);
+        let mut usable = checkpoints.into_iter().filter(|index| *index <= last);
+        let start = usable
+            .find_map(|index| CoreStartupState::from_checkpoint(&Checkpoint::load(&disk, index).ok()??).ok());
+        let start = start.ok_or(SurvivingDataDirError::NoCheckpoint)?;
+        Ok(Self { dir: dir.to_path_buf(), inspection, checkpoint: start, has_lost_tail, _disk: disk })
+    }
+
+    /// Returns whether the newest log segments are missing. The remaining log can still be restored.
+    #[must_use]
+    pub fn has_lost_tail(&self) -> bool {
+        self.has_lost_tail
+    }
+
+    fn corrupt(&self, damage: CorruptionDetails) -> RestoreSourceError {
+        RestoreSourceError::DataDir {
+            dir: self.dir.clone(),
+            source: SurvivingDataDirError::Corrupt { damage }.into(),
+        }
+    }
+
+    /// Returns the checkpoint and the log of the directory, as the input for a restore.
+    ///
+    /// # Errors
+    /// Returns [`RestoreSourceError::DataDir`] if the start of the log is corrupt. Later corruption is reported during
+    /// the restore.
+    pub fn restore_source(&self) -> Result<RestoreSource<'_>, RestoreSourceError> {
+        let mut before = self.checkpoint.position();
+        for item in self.inspection.iter_raw(0) {
+            match item.map_err(|damage| self.corrupt(damage))? {
+                RawLogItem::Block(block) => before = block.previous,
+                RawLogItem::Entry(walked) if walked.hidden => {
+                    let Entry { index, term, .. } = walked.entry;
+                    before = EntryId { index, term, chain: walked.chain };
+                }
+                RawLogItem::Entry(_) => break,
+                RawLogItem::Fault(_) => {}
+            }
+        }
+        let entries = self.inspection.iter_raw(0).filter_map(move |item| match item {
+            Ok(RawLogItem::Entry(walked)) => (!walked.hidden).then_some(Ok(walked.entry)),
+            Ok(RawLogItem::Block(_) | RawLogItem::Fault(_)) => None,
+            Err(damage) => Some(Err(self.corrupt(damage))),
+        });
+        let last = self.inspection.last().index;
+        Ok(RestoreSource {
+            checkpoint: self.checkpoint.clone(),
+            prev_entry: before,
+            last_index: last,
+            entries: Box::new(entries),
+        })
+    }
+}

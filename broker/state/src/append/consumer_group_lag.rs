@@ -1,0 +1,436 @@
+//! Tracks the lag of consumer groups: how many records each group still has to process.
+//!
+//! Clients coordinate the groups, and store each group in a key (`client/protocol/src/consumer_group_state.rs`). The
+//! state machine decodes these keys when they are written, and counts the records that match each filter when they are
+//! appended. It therefore knows a group's lag without reading the log, even if no consumer is running or the records
+//! are trimmed.
+//!
+//! ```text
+//!   an append  ──► the filter set ──► the counter of each filter that matches
+//!   a commit   ──► the group reports how many records it has processed
+//!   its lag     =  the counter of its filter - the records that it has processed
+//! ```
+//!
+//! An append costs nothing for filters that match none of its records. Groups with the same filter share one counter.
+//! An append updates a group only if it adds the group's first unprocessed record, or a record that the group skips.
+
+use std::{
+    ops::{Bound, Range},
+    sync::Arc,
+};
+
+use bytes::Bytes;
+use imbl::{OrdMap, OrdSet};
+use sequor_protocol::{
+    BACKLOG_COUNT_PREFIX, ConsumerGroupState, FilterSet, GROUP_OFFSET_PREFIX, GroupLag, InitialBacklogCount,
+    KeyRange, Offset, RecordFilter, Rejection, Revision, Rpc as _, SubscribeRequest, batch::Batch,
+};
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    cpu_cost,
+    keys::{
+        evaluated_txn::Commit,
+        kv::{KeyWrite, KvView},
+    },
+    state_hash::StateHash,
+};
+
+/// Maximum size in bytes of an encoded group, so that it fits into one list page together with its filter.
+const GROUP_BYTES_MAX: usize = 72 << 10;
+
+/// All consumer groups, with the record counters from which their lag is computed. A clone is O(1).
+///
+/// Invariants:
+/// 1. `counters` has exactly the filters of the groups, and `filter_set` has them in the same order.
+/// 2. A counter's `caught_up` has the groups with its filter whose `first_unprocessed` is `None`.
+/// 3. `state_hash` is the sum of the hashes of the groups and the counters.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct ConsumerGroupTable {
+    /// The groups, indexed by the key that stores them.
+    groups: OrdMap<Bytes, TrackedGroup>,
+    counters: OrdMap<Arc<RecordFilter>, FilterCounter>,
+    filter_set: Arc<(FilterSet, Vec<Arc<RecordFilter>>)>,
+    state_hash: StateHash,
+}
+
+/// Counts the records that have matched a filter since the first group with that filter was registered.
+#[derive(Clone, Debug, Default)]
+struct FilterCounter {
+    records: u64,
+    /// The offset after the last matching record.
+    end: Offset,
+    /// Number of groups with this filter.
+    groups: usize,
+    /// The keys of the groups that have processed all counted records.
+    caught_up: OrdSet<Bytes>,
+    /// The hash of the filter.
+    filter_hash: StateHash,
+}
+
+/// A consumer group and its progress.
+#[derive(Clone, Debug)]
+struct TrackedGroup {
+    group: Arc<ConsumerGroupState>,
+    /// The hash of `group`.
+    group_hash: StateHash,
+    progress: GroupProgress,
+}
+
+/// The progress of a group through the records that match its filter.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) struct GroupProgress {
+    /// The revision at which the group was created or its offset was last reset. `since` is the log's end offset at
+    /// that time.
+    placed: Revision,
+    since: Offset,
+    /// The number of matching records that were already in the log at the last reset, once a client has counted them.
+    earlier: Option<InitialBacklogCount>,
+    /// Number of records in the filter's counter that the group has processed or skips.
+    processed: u64,
+    /// A lower bound for the offset of the remaining counted records, or `None` if there are none.
+    first_unprocessed: Option<Offset>,
+    /// Log time in milliseconds when the group last processed a record, or when a record arrived while it was caught
+    /// up.
+    lagging_since_ms: u64,
+}
+
+/// The groups and the filter counters, as stored in a checkpoint.
+pub(crate) type GroupsCheckpoint =
+    (Vec<(ConsumerGroupState, GroupProgress)>, Vec<(RecordFilter, u64, Offset)>);
+
+fn hash_of(value: &impl Serialize) -> StateHash {
+    StateHash::of_bytes(&postcard::to_extend(value, Vec::new()).expect("the value is serializable"))
+}
+
+impl FilterCounter {
+    fn state_hash(&self) -> StateHash {
+        StateHash::of([self.filter_hash.0, self.records, self.end.0])
+    }
+}
+
+impl TrackedGroup {
+    fn new(group: ConsumerGroupState, progress: GroupProgress) -> Self {
+        Self { group_hash: hash_of(&group), group: Arc::new(group), progress }
+    }
+
+    fn state_hash(&self) -> StateHash {
+        StateHash::of([self.group_hash.0, hash_of(&self.progress).0])
+    }
+
+    /// Returns how many records that were already in the log at the last offset reset are still unprocessed, or an
+    /// upper bound if no client has counted them.
+    fn earlier_backlog(&self) -> u64 {
+        let upper_bound = self.progress.since.0.saturating_sub(self.group.position.0);
+        let left =
+            |counted: InitialBacklogCount| counted.records.saturating_sub(self.group.processed.earlier);
+        self.progress.earlier.map_or(upper_bound, left).min(upper_bound)
+    }
+}
+
+impl ConsumerGroupTable {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.groups.is_empty()
+    }
+
+    /// Returns the hash of all groups, or 0 if there are none.
+    pub(crate) fn state_hash(&self) -> StateHash {
+        self.state_hash
+    }
+
+    pub(crate) fn to_checkpoint(&self) -> GroupsCheckpoint {
+        let groups = self.groups.values().map(|tracked| ((*tracked.group).clone(), tracked.progress));
+        let counters = self.counters.iter().map(|(filter, it)| ((**filter).clone(), it.records, it.end));
+        (groups.collect(), counters.collect())
+    }
+
+    pub(crate) fn from_checkpoint((all, counters): GroupsCheckpoint) -> Self {
+        let mut groups = Self::default();
+        for (group, progress) in all {
+            groups.put(group.key(), TrackedGroup::new(group, progress));
+        }
+        for (filter, records, end) in counters {
+            groups.update_counter(&filter, |counter| (counter.records, counter.end) = (records, end));
+        }
+        groups.rebuild_filter_set();
+        groups
+    }
+
+    /// Applies `change` to the counter of a filter, if it exists, and updates the hash.
+    fn update_counter<T>(
+        &mut self,
+        filter: &RecordFilter,
+        change: impl FnOnce(&mut FilterCounter) -> T,
+    ) -> Option<T> {
+        let counter = self.counters.get_mut(filter)?;
+        self.state_hash -= counter.state_hash();
+        let changed = change(counter);
+        self.state_hash += counter.state_hash();
+        Some(changed)
+    }
+
+    /// Adds a group, or replaces one with the same filter.
+    fn put(&mut self, key: Bytes, tracked: TrackedGroup) {
+        cpu_cost::spend(8);
+        let (group, is_caught_up) =
+            (Arc::clone(&tracked.group), tracked.progress.first_unprocessed.is_none());
+        if !self.counters.contains_key(&group.filter) {
+            let counter = FilterCounter { filter_hash: hash_of(&group.filter), ..FilterCounter::default() };
+            self.state_hash += counter.state_hash();
+            self.counters.insert(Arc::new(group.filter.clone()), counter);
+        }
+        self.state_hash += tracked.state_hash();
+        let before = self.groups.insert(key.clone(), tracked);
+        self.state_hash -= before.as_ref().map(TrackedGroup::state_hash).unwrap_or_default();
+        self.update_counter(&group.filter, |counter| {
+            counter.groups += usize::from(before.is_none());
+            if is_caught_up { counter.caught_up.insert(key) } else { counter.caught_up.remove(&key) }
+        });
+    }
+
+    fn remove(&mut self, key: &Bytes) {
+        let Some(tracked) = self.groups.remove(key) else { return };
+        self.state_hash -= tracked.state_hash();
+        let filter = &tracked.group.filter;
+        let left = self.update_counter(filter, |counter| {
+            counter.caught_up.remove(key);
+            counter.groups -= 1;
+            counter.groups
+        });
+        if left == Some(0) {
+            self.state_hash -=
+                self.counters.remove(filter).as_ref().map(FilterCounter::state_hash).unwrap_or_default();
+        }
+    }
+
+    fn rebuild_filter_set(&mut self) {
+        let filters: Vec<_> = self.counters.keys().cloned().collect();
+        filters.iter().for_each(|filter| cpu_cost::spend_bytes(filter.keys.as_ref().map_or(0, Bytes::len)));
+        self.filter_set = Arc::new((FilterSet::new(filters.iter().map(|filter| &**filter)), filters));
+    }
+
+    fn groups_in_range<'a>(
+        &'a self,
+        keys: &KeyRange,
+    ) -> impl Iterator<Item = (&'a Bytes, &'a TrackedGroup)> + use<'a> {
+        self.groups.range::<_, Bytes>(match keys.clone() {
+            KeyRange::One(key) => (Bound::Included(key.clone()), Bound::Included(key)),
+            KeyRange::Between { from, until } => {
+                let until = until.map(|until| until.max(from.clone()));
+                (Bound::Included(from), until.map_or(Bound::Unbounded, Bound::Excluded))
+            }
+        })
+    }
+
+    /// Applies a transaction's writes to the keys of groups. `end` is the end offset before the transaction's records.
+    pub(crate) fn apply_commit(&mut self, commit: &Commit, end: Offset, now_ms: u64) {
+        let (mut values, mut filters_changed) = (&commit.values[..], false);
+        for written in &commit.written {
+            match written {
+                KeyWrite::Put { key, bytes, version, lease, .. } => {
+                    let value;
+                    (value, values) = values.split_at(*bytes as usize);
+                    if key.starts_with(GROUP_OFFSET_PREFIX) {
+                        let group = decode_group(key, value).filter(|_| lease.is_none());
+                        let before = self.groups.get(key).map(|before| &before.group.filter);
+                        if before != group.as_ref().map(|group| &group.filter) {
+                            self.remove(key);
+                            filters_changed = true;
+                        }
+                        let placed = commit.at.plus(1);
+                        group
+                            .into_iter()
+                            .for_each(|it| self.apply_group_write(it, *version == 1, placed, end, now_ms));
+                    } else if let Some(name) = key.strip_prefix(BACKLOG_COUNT_PREFIX) {
+                        self.apply_backlog_count([GROUP_OFFSET_PREFIX, name].concat().into(), value);
+                    }
+                }
+                KeyWrite::Delete { keys, .. } => {
+                    let deleted: Vec<_> = self.groups_in_range(keys).map(|(key, _)| key.clone()).collect();
+                    deleted.iter().for_each(|key| self.remove(key));
+                    filters_changed |= !deleted.is_empty();
+                }
+            }
+        }
+        if filters_changed {
+            self.rebuild_filter_set();
+        }
+    }
+
+    fn apply_group_write(
+        &mut self,
+        group: ConsumerGroupState,
+        is_new: bool,
+        placed: Revision,
+        since: Offset,
+        now_ms: u64,
+    ) {
+        let key = group.key();
+        let (records, end) =
+            self.counters.get(&group.filter).map(|it| (it.records, it.end)).unwrap_or_default();
+        let before =
+            self.groups.get(&key).filter(|it| !group.is_reset && it.group.position <= group.position);
+        let progress = if let Some(TrackedGroup { group: before, progress, .. }) = before {
+            let passed = group.processed.later.saturating_sub(before.processed.later);
+            let done = if group.position >= end {
+                records
+            } else {
+                progress.processed.saturating_add(passed).min(records)
+            };
+            let waits_from_ms =
+                if group.processed == before.processed { progress.lagging_since_ms } else { now_ms };
+            GroupProgress {
+                processed: done,
+                first_unprocessed: progress.first_unprocessed.filter(|_| done < records),
+                lagging_since_ms: waits_from_ms,
+                ..*progress
+            }
+        } else {
+            // A new group has not appended any output records yet, so it has none to skip.
+            let all = InitialBacklogCount {
+                reset_revision: placed,
+                records: since.0.saturating_sub(group.position.0),
+                first_unprocessed: group.position,
+            };
+            let earlier = (is_new && group.filter.matches_all()).then_some(all);
+            GroupProgress {
+                placed,
+                since,
+                earlier,
+                processed: records,
+                first_unprocessed: None,
+                lagging_since_ms: now_ms,
+            }
+        };
+        self.put(key, TrackedGroup::new(group, progress));
+    }
+
+    fn apply_backlog_count(&mut self, key: Bytes, value: &[u8]) {
+        if let Ok(counted) = postcard::from_bytes::<InitialBacklogCount>(value)
+            && let Some(mut tracked) = self.groups.get(&key).cloned()
+            && tracked.progress.placed == counted.reset_revision
+        {
+            tracked.progress.earlier = Some(counted);
+            self.put(key, tracked);
+        }
+    }
+
+    /// Counts the records of a batch that starts at the offset `first`.
+    pub(crate) fn apply_append(&mut self, producer: &str, batch: &Batch, first: Offset, now_ms: u64) {
+        let filter_set = Arc::clone(&self.filter_set);
+        for (filter_index, matched) in filter_set.0.match_batch(producer, batch, first) {
+            let filter = &*filter_set.1[filter_index];
+            cpu_cost::spend(matched.offsets.len() as u64 / 4);
+            let caught_up = self.update_counter(filter, |counter| {
+                counter.records += matched.offsets.len() as u64;
+                counter.end = matched.offsets.last().map_or(counter.end, |last| last.plus(1));
+                counter.caught_up.clone()
+            });
+            for (family, skipped) in &matched.skipped {
+                let number = filter.partition.map(|partition| format!("/{}", partition.number));
+                let key: Bytes = [GROUP_OFFSET_PREFIX, family, number.unwrap_or_default().as_bytes(), b"\0"]
+                    .concat()
+                    .into();
+                let is_target = |it: &&TrackedGroup| {
+                    it.group.filter == *filter && it.group.base_name().as_bytes() == family
+                };
+                if let Some(mut tracked) = self.groups.get(&key).filter(is_target).cloned() {
+                    tracked.progress.processed += skipped.len() as u64;
+                    self.put(key, tracked);
+                }
+            }
+            for key in caught_up.unwrap_or_default() {
+                let mut tracked = self.groups[&key].clone();
+                tracked.progress.first_unprocessed =
+                    matched.offsets_for_group(tracked.group.base_name()).next();
+                if tracked.progress.first_unprocessed.is_some() {
+                    if tracked.earlier_backlog() == 0 {
+                        tracked.progress.lagging_since_ms = now_ms;
+                    }
+                    self.put(key, tracked);
+                }
+            }
+        }
+    }
+
+    /// Returns the lag at `now_ms` of each group whose state key is in `keys`. `log` is the range of readable offsets.
+    pub(crate) fn lags(
+        &self,
+        keys: &KeyRange,
+        kv: &KvView,
+        log: Range<Offset>,
+        now_ms: u64,
+    ) -> impl Iterator<Item = GroupLag> {
+        self.groups_in_range(keys).map(move |(_, tracked)| self.lag(tracked, kv, log.clone(), now_ms))
+    }
+
+    fn lag(&self, tracked: &TrackedGroup, kv: &KvView, log: Range<Offset>, log_time_ms: u64) -> GroupLag {
+        let TrackedGroup { group, progress, .. } = tracked;
+        let counter = &self.counters[&group.filter];
+        let (earlier, later) =
+            (tracked.earlier_backlog(), counter.records.saturating_sub(progress.processed));
+        let open = match earlier {
+            0 => progress.first_unprocessed.unwrap_or(log.end),
+            _ => progress.earlier.map_or(group.position, |counted| counted.first_unprocessed),
+        };
+        let count = |kind: &str, name: &str| {
+            let (from, until) = (format!("\0{kind}\0{name}\0"), format!("\0{kind}\0{name}\x01"));
+            kv.count(from.as_bytes(), Some(until.as_bytes())) as u64
+        };
+        GroupLag {
+            group: (**group).clone(),
+            records: earlier + later,
+            is_exact: earlier == 0 || progress.earlier.is_some(),
+            first_unprocessed: open.max(group.position),
+            until: if later > 0 { counter.end } else { progress.since },
+            first: log.start,
+            waiting_ms: if earlier + later > 0 {
+                log_time_ms.saturating_sub(progress.lagging_since_ms)
+            } else {
+                0
+            },
+            members: count("lock", &format!("consumer/{}", group.base_name())),
+            dead_letters: count("set-aside", &group.name),
+            reset_revision: progress.placed,
+            since: progress.since,
+        }
+    }
+
+    /// Checks that every group that filters by the producer `name` has processed all of that producer's records, which
+    /// end at `end_offset`.
+    ///
+    /// # Errors
+    /// Returns [`Rejection::ProducerInUse`] with the first such group.
+    pub(crate) fn check_processed(
+        &self,
+        name: &str,
+        end_offset: Offset,
+        kv: &KvView,
+        log: Range<Offset>,
+    ) -> Result<(), Rejection> {
+        let reads =
+            |it: &&TrackedGroup| it.group.filter.producer.is_some() && it.group.filter.matches_producer(name);
+        for GroupLag { group, records, first_unprocessed: open, until, .. } in
+            self.groups.values().filter(reads).map(|it| self.lag(it, kv, log.clone(), 0))
+        {
+            // A group skips the output records that it appended itself.
+            let offset = open.max(log.start);
+            if records > 0 && offset < end_offset.min(until) && group.producer_name() != name {
+                return Err(Rejection::ProducerInUse {
+                    group: group.base_name().to_owned(),
+                    producer: name.to_string(),
+                    offset,
+                });
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Decodes the group that is stored in a key. Returns `None` for a partitioned group or an invalid value.
+fn decode_group(key: &Bytes, value: &[u8]) -> Option<ConsumerGroupState> {
+    let group: ConsumerGroupState =
+        (value.len() <= GROUP_BYTES_MAX).then(|| postcard::from_bytes(value).ok())??;
+    let can_read = SubscribeRequest { from: group.position, filter: group.filter.clone() }.check().is_ok();
+    (can_read && group.partitions.is_none() && group.key() == key).then_some(group)
+}

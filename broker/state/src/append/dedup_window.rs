@@ -1,0 +1,168 @@
+//! The deduplication window: the newest batches of a producer, against which retries are compared.
+//!
+//! New batches are added at one end, and old ones are evicted at the other. The window rarely holds more than the
+//! batches in flight: a few dozen, and at most 4,096. It is therefore a single copy-on-write buffer.
+//!
+//! A leader copies the deduplication window once per event-loop iteration, because its draft state starts as a clone of
+//! the head state. After that copy, and always on a follower, adding a batch costs only a few memory writes. A
+//! persistent map would avoid the copy, but would cost more per batch.
+
+use std::{collections::VecDeque, sync::Arc};
+
+use sequor_protocol::{Epoch, Offset, Sequence};
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    keys::evaluated_txn::TxnOutcome,
+    state_hash::{StateHash, split_u128},
+};
+
+/// Number of extra slots that each copy reserves for new batches.
+const SPARE_CAPACITY: usize = 16;
+
+/// The metadata of one batch or transaction in the window.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct DedupWindowEntry {
+    pub(crate) first: Sequence,
+    pub(crate) count: u32,
+    pub(crate) offset: Offset,
+    /// The epoch that wrote the batch.
+    pub(crate) epoch: Epoch,
+    /// The outcome, if this is a transaction. A transaction's records are the next entry in the window.
+    pub(crate) outcome: Option<TxnOutcome>,
+    pub(crate) digest: [u8; 16],
+}
+
+impl DedupWindowEntry {
+    /// Returns the sequence number after the last one of the batch.
+    pub(crate) fn end(&self) -> Sequence {
+        self.first.plus(self.count.into())
+    }
+
+    fn state_hash(&self) -> StateHash {
+        let [low, high] = split_u128(self.digest);
+        let outcome = self.outcome.map_or(0, |outcome| outcome.state_hash().0);
+        StateHash::of([self.first.0, self.count.into(), self.offset.0, self.epoch.0, outcome, low, high])
+    }
+}
+
+/// The newest batches of a producer, in sequence order, for detecting duplicates.
+///
+/// Invariants: the sequence ranges of the slots ascend and do not overlap; `state_hash` is the sum of the hashes of the
+/// slots.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct DedupWindow {
+    slots: Arc<VecDeque<DedupWindowEntry>>,
+    state_hash: StateHash,
+}
+
+impl DedupWindow {
+    pub(crate) fn len(&self) -> usize {
+        self.slots.len()
+    }
+
+    /// Returns the hash of all batches.
+    pub(crate) fn state_hash(&self) -> StateHash {
+        self.state_hash
+    }
+
+    /// Iterates over all batches, oldest first.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &DedupWindowEntry> {
+        self.slots.iter()
+    }
+
+    /// Returns the batch that contains this sequence number, or else the last batch before it.
+    pub(crate) fn find_batch(&self, sequence: Sequence) -> Option<&DedupWindowEntry> {
+        self.slots.get(self.first_after(sequence).checked_sub(1)?)
+    }
+
+    /// Iterates over the batches, starting with the one at `sequence`.
+    pub(crate) fn iter_from(&self, sequence: Sequence) -> impl Iterator<Item = &DedupWindowEntry> {
+        self.slots.range(self.first_after(sequence).saturating_sub(1)..)
+    }
+
+    /// Returns the index of the first batch that starts above this sequence number.
+    fn first_after(&self, sequence: Sequence) -> usize {
+        self.slots.partition_point(|slot| slot.first <= sequence)
+    }
+
+    /// Adds a batch at the end.
+    pub(crate) fn push(&mut self, slot: DedupWindowEntry) {
+        debug_assert!(
+            self.slots.back().is_none_or(|last| last.end() <= slot.first),
+            "sequence numbers increase"
+        );
+        self.state_hash += slot.state_hash();
+        self.make_mut().push_back(slot);
+    }
+
+    /// Evicts the oldest batches while `is_old` returns true, but never the newest one. `is_old` receives the number of
+    /// batches and the oldest batch.
+    pub(crate) fn trim(&mut self, is_old: impl Fn(usize, &DedupWindowEntry) -> bool) {
+        while self.len() > 1 && self.slots.front().is_some_and(|oldest| is_old(self.len(), oldest)) {
+            if let Some(oldest) = self.make_mut().pop_front() {
+                self.state_hash -= oldest.state_hash();
+            }
+        }
+    }
+
+    fn make_mut(&mut self) -> &mut VecDeque<DedupWindowEntry> {
+        if Arc::get_mut(&mut self.slots).is_none() {
+            let mut copy = VecDeque::with_capacity(self.slots.len() + SPARE_CAPACITY);
+            copy.extend(self.slots.iter().copied());
+            self.slots = Arc::new(copy);
+        }
+        Arc::get_mut(&mut self.slots).expect("the buffer is not shared")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn slot(first: u64, count: u32) -> DedupWindowEntry {
+        let (first, offset) = (Sequence(first), Offset(100 + first));
+        DedupWindowEntry { first, count, offset, epoch: Epoch(1), outcome: None, digest: [0; 16] }
+    }
+
+    fn firsts(window: &DedupWindow) -> Vec<u64> {
+        window.iter().map(|slot| slot.first.0).collect()
+    }
+
+    #[test]
+    fn sequence_number_is_found_in_its_batch() {
+        let mut window = DedupWindow::default();
+        [slot(5, 2), slot(7, 1), slot(10, 3)].into_iter().for_each(|slot| window.push(slot));
+        let at = |sequence| window.find_batch(Sequence(sequence)).map(|slot| slot.first.0);
+        assert_eq!(
+            [4, 5, 6, 7, 9, 10, 99].map(at),
+            [None, Some(5), Some(5), Some(7), Some(7), Some(10), Some(10)]
+        );
+        let from =
+            |sequence| window.iter_from(Sequence(sequence)).map(|slot| slot.first.0).collect::<Vec<_>>();
+        assert_eq!(
+            [from(0), from(6), from(7), from(50)],
+            [vec![5, 7, 10], vec![5, 7, 10], vec![7, 10], vec![10]]
+        );
+    }
+
+    #[test]
+    fn clone_does_not_see_later_writes() {
+        let mut window = DedupWindow::default();
+        window.push(slot(0, 1));
+        let before = window.clone();
+        window.push(slot(1, 1));
+        window.trim(|_, oldest| oldest.first == Sequence(0));
+        assert_eq!((firsts(&before), firsts(&window)), (vec![0], vec![1]));
+    }
+
+    #[test]
+    fn trim_keeps_the_newest_batch() {
+        let mut window = DedupWindow::default();
+        (0..5).for_each(|first| window.push(slot(first, 1)));
+        window.trim(|len, _| len > 3);
+        assert_eq!(firsts(&window), [2, 3, 4]);
+        window.trim(|_, _| true);
+        assert_eq!(firsts(&window), [4]);
+    }
+}

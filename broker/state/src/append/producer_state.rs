@@ -1,0 +1,474 @@
+//! The state of one idempotent producer (compare KIP-98): its next sequence number, and the outcome of the earlier
+//! ones. `evaluate_append` detects duplicates.
+//!
+//! ```text
+//!   0                          window                         next
+//!   │  written, evicted     │ batch │ batch │ aborted │ batch │  unused
+//!   ▼                       ▼       ▼       ▼         ▼       ▼
+//!   ├──────────┬─aborted─┬──┼───────┼───────┼─────────┼───────┼─ ─ ─
+//! ```
+//!
+//! Every sequence number below `next` has one of two permanent outcomes: written or aborted. For the newest ones, the
+//! window also stores their offsets and digests. For older ones, only the outcome is known.
+//!
+//! A batch is checked in this order: whether the producer is retired, whether any sequence number is aborted, whether
+//! all are written (in *any* epoch), whether the epoch is current, whether some overlap written ones, and whether there
+//! is a gap. Sequence numbers are checked before the epoch, so that a fenced producer still learns the outcome of its
+//! batches.
+//!
+//! **Equal content does not prove a duplicate.** Two writers with the same name may each append the line `tick`. The
+//! window therefore stores the epoch of each batch, and compares it with the sender's:
+//!
+//! - If a later epoch wrote these sequence numbers, they hold different records even if the content is equal, and the
+//!   sender is fenced.
+//! - If an older epoch wrote them, the sender is deliberately resending those records, because the response to its open
+//!   request reported where its own sequence numbers start.
+
+use std::sync::Arc;
+
+use imbl::OrdMap;
+use sequor_protocol::{
+    self as wire, BatchMetadata, Epoch, Instance, Offset, OffsetSpan, ProducerId, Rejection, ResolveResponse,
+    Sequence,
+    batch::Batch,
+    limits::{
+        ABORT_SEQUENCES_MAX, ABORTED_RANGES_MAX, IN_FLIGHT_BATCHES_MAX, REPORTED_ABORTS_MAX,
+        REPORTED_BATCHES_MAX,
+    },
+};
+use serde::{Deserialize, Serialize};
+
+use super::dedup_window::{DedupWindow, DedupWindowEntry};
+use crate::{
+    keys::evaluated_txn::{Commit, TxnOutcome},
+    state_hash::{StateHash, split_u128},
+};
+
+/// The state of one named producer or one session. A session has an empty name.
+///
+/// Invariants:
+/// 1. `epoch` is at least 1, and increases by exactly 1 each time another instance opens the producer.
+/// 2. Every sequence number below `next` is either written or in `aborted`, never both. None from `next` on is either.
+/// 3. From the first batch of `window` on, the window and `aborted` cover every sequence number below `next`. Offsets
+///    increase with sequence numbers.
+/// 4. The newest batch stays in the window even if it will not be retried, so that a successor can compare its input
+///    with it.
+/// 5. The ranges in `aborted` neither overlap nor touch.
+/// 6. The current epoch wrote the written sequence numbers from `epoch_start` on. Older epochs wrote the earlier ones.
+/// 7. A retired producer has an empty window and no aborted ranges, because they are never looked up again.
+/// 8. `aborted_hash` is the sum of the hashes of `aborted`.
+#[derive(Clone, Debug)]
+pub(crate) struct ProducerEntry {
+    pub(crate) name: Arc<str>,
+    pub(crate) epoch: Epoch,
+    pub(crate) instance: Instance,
+    pub(crate) opened_at_offset: Offset,
+    /// The next sequence number at the time when the current epoch started. Only this epoch has written later sequence
+    /// numbers.
+    epoch_start: Sequence,
+    pub(crate) next: Sequence,
+    window: DedupWindow,
+    /// The aborted ranges of sequence numbers, from the start (inclusive) to the end (exclusive).
+    aborted: OrdMap<Sequence, Sequence>,
+    pub(crate) retired: bool,
+    pub(crate) annotation: Arc<str>,
+    /// The hash of the name and the annotation.
+    metadata_hash: StateHash,
+    aborted_hash: StateHash,
+}
+
+/// Whether a transaction is new or a duplicate, according to its sequence numbers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TxnDedupResult {
+    /// The transaction is new and has the next sequence numbers.
+    Next,
+    /// The transaction is already committed.
+    Duplicate {
+        /// The outcome of the original transaction.
+        outcome: TxnOutcome,
+        /// The end offset when the original transaction was evaluated.
+        end: Offset,
+    },
+}
+
+/// The sequence numbers that a client wants to write, and its epoch.
+#[derive(Clone, Copy, Debug)]
+struct SequenceRange {
+    epoch: Epoch,
+    first: Sequence,
+    end: Sequence,
+}
+
+/// Whether a batch is new or a duplicate, according to its sequence numbers.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum AppendDedupResult {
+    /// The batch is new and has the next sequence numbers.
+    Next,
+    /// The same batch is already written, with the same boundaries and digest.
+    Duplicate(OffsetSpan),
+    /// The sequence numbers are written, but in batches with different boundaries. The content must be compared with
+    /// the log.
+    Rebatched {
+        /// The offsets at which these sequence numbers are stored, in order.
+        spans: Vec<OffsetSpan>,
+    },
+}
+
+impl ProducerEntry {
+    pub(crate) fn new(name: Arc<str>, end: Offset) -> Self {
+        Self {
+            metadata_hash: hash_metadata(&name, ""),
+            annotation: "".into(),
+            aborted_hash: StateHash::default(),
+            name,
+            epoch: Epoch(0),
+            instance: Instance::default(),
+            opened_at_offset: end,
+            epoch_start: Sequence(0),
+            next: Sequence(0),
+            window: DedupWindow::default(),
+            aborted: OrdMap::new(),
+            retired: false,
+        }
+    }
+
+    /// Classifies a batch as new or as a duplicate, or rejects it. The module documentation lists the order of the
+    /// checks.
+    pub(crate) fn evaluate_append(&self, batch: &Batch) -> Result<AppendDedupResult, Rejection> {
+        let range =
+            SequenceRange { epoch: batch.epoch(), first: batch.first_sequence(), end: batch.end_sequence() };
+        if self.is_next(range)? { Ok(AppendDedupResult::Next) } else { self.evaluate_duplicate(range, batch) }
+    }
+
+    /// Classifies a transaction with the sequence numbers `first..end` as new or as a duplicate, or rejects it.
+    pub(crate) fn evaluate_commit(
+        &self,
+        epoch: Epoch,
+        (first, end): (Sequence, Sequence),
+        digest: [u8; 16],
+    ) -> Result<TxnDedupResult, Rejection> {
+        let range = SequenceRange { epoch, first, end };
+        if self.is_next(range)? {
+            return Ok(TxnDedupResult::Next);
+        }
+        if self.is_written_by_later_epoch(range) {
+            return Err(self.fenced());
+        }
+        match self.window.find_batch(first) {
+            None => Err(Rejection::AlreadyCommitted { next: self.next }),
+            Some(&DedupWindowEntry {
+                first: begin, digest: known, outcome: Some(outcome), offset, ..
+            }) if begin == first && known == digest => Ok(TxnDedupResult::Duplicate { outcome, end: offset }),
+            Some(slot) => Err(Rejection::SequenceReused { first, offset: slot.offset }),
+        }
+    }
+
+    /// Returns `true` if these are the next sequence numbers, and `false` if all of them are already written. Rejects
+    /// every other case.
+    fn is_next(&self, SequenceRange { epoch, first, end }: SequenceRange) -> Result<bool, Rejection> {
+        self.check_retired()?;
+        if let Some((first, end)) = self.aborted_within(first, end) {
+            return Err(Rejection::Aborted { first, end });
+        }
+        if end <= self.next {
+            return Ok(false);
+        }
+        self.check_epoch(epoch)?;
+        if first < self.next {
+            return Err(Rejection::PartlyCommitted { up_to: self.next });
+        }
+        if first > self.next {
+            return Err(Rejection::SequenceGap { expected: self.next, found: first });
+        }
+        Ok(true)
+    }
+
+    /// Returns an offset above all of the producer's records, or `None` if it is retired and no longer tracks them.
+    pub(crate) fn end_offset(&self) -> Option<Offset> {
+        let end = |slot: &DedupWindowEntry| {
+            slot.offset.plus(if slot.outcome.is_none() { slot.count.into() } else { 0 })
+        };
+        (!self.retired).then(|| self.window.iter().last().map(end).unwrap_or_default())
+    }
+
+    pub(crate) fn check_retired(&self) -> Result<(), Rejection> {
+        if self.retired { Err(Rejection::Retired) } else { Ok(()) }
+    }
+
+    pub(crate) fn check_epoch(&self, epoch: Epoch) -> Result<(), Rejection> {
+        if epoch == self.epoch { Ok(()) } else { Err(self.fenced()) }
+    }
+
+    pub(crate) fn fenced(&self) -> Rejection {
+        Rejection::Fenced { by: self.epoch, at: self.opened_at_offset, next: self.next }
+    }
+
+    /// Returns the first aborted range that overlaps `first..end`.
+    fn aborted_within(&self, first: Sequence, end: Sequence) -> Option<(Sequence, Sequence)> {
+        if self.aborted.is_empty() {
+            return None;
+        }
+        let before = self.aborted.get_prev(&first).filter(|&(_, &aborted_end)| aborted_end > first);
+        let (&from, &to) =
+            before.or_else(|| self.aborted.get_next(&first).filter(|&(&from, _)| from < end))?;
+        Some((from, to))
+    }
+
+    /// Evaluates a batch whose sequence numbers are all written.
+    fn evaluate_duplicate(
+        &self,
+        range: SequenceRange,
+        batch: &Batch,
+    ) -> Result<AppendDedupResult, Rejection> {
+        let SequenceRange { first, end, .. } = range;
+        if self.is_written_by_later_epoch(range) {
+            return Err(self.fenced());
+        }
+        let Some(slot) = self.window.find_batch(first) else {
+            return Err(Rejection::AlreadyCommitted { next: self.next });
+        };
+        let mut written = self.window.iter_from(first).take_while(|slot| slot.first < end);
+        if let Some(commit) = written.find(|slot| slot.outcome.is_some()) {
+            return Err(Rejection::SequenceReused { first: commit.first.max(first), offset: commit.offset });
+        }
+        if slot.first != first || slot.count != batch.count() {
+            return Ok(AppendDedupResult::Rebatched { spans: self.spans(first, end) });
+        }
+        if slot.digest != batch.digest() {
+            return Err(Rejection::SequenceReused { first, offset: slot.offset });
+        }
+        Ok(AppendDedupResult::Duplicate(OffsetSpan {
+            offset: slot.offset,
+            count: slot.count,
+            epoch: slot.epoch,
+        }))
+    }
+
+    /// Returns whether an epoch later than the sender's has written any of these sequence numbers.
+    fn is_written_by_later_epoch(&self, SequenceRange { epoch, first, end }: SequenceRange) -> bool {
+        let mut written = self.window.iter_from(first).take_while(|slot| slot.first < end);
+        !sequor_wal::injected_bugs::is_injected("equal-is-mine")
+            && epoch < self.epoch
+            && (end > self.epoch_start || written.any(|slot| slot.epoch > epoch))
+    }
+
+    /// Returns the offsets of the sequence numbers `first..end`, and the epochs that wrote them.
+    fn spans(&self, first: Sequence, end: Sequence) -> Vec<OffsetSpan> {
+        let mut spans: Vec<OffsetSpan> = Vec::new();
+        for slot in self.window.iter_from(first).take_while(|slot| slot.first < end) {
+            let skipped = first.0.saturating_sub(slot.first.0);
+            let taken = end.min(slot.end()).0 - slot.first.0 - skipped;
+            let count = u32::try_from(taken).expect("no more than the batch's count, which is a u32");
+            let span = OffsetSpan { offset: slot.offset.plus(skipped), count, epoch: slot.epoch };
+            match spans.last_mut() {
+                Some(last) if last.is_followed_by(&span) => last.count += count,
+                _ => spans.push(span),
+            }
+        }
+        debug_assert_eq!(spans.iter().map(|span| u64::from(span.count)).sum::<u64>(), end.0 - first.0);
+        spans
+    }
+
+    /// Evaluates a request to abort all unwritten sequence numbers up to and including `sequence`. Returns
+    /// `Ok(Err(outcome))` if `sequence` is already committed or aborted, and otherwise `Ok(Ok(first))` with the first
+    /// sequence number to abort. Rejects the request if the producer is retired, the epoch is not current, `sequence`
+    /// is too far ahead, or there are too many aborted ranges.
+    pub(crate) fn evaluate_abort(
+        &self,
+        epoch: Epoch,
+        sequence: Sequence,
+    ) -> Result<Result<Sequence, ResolveResponse>, Rejection> {
+        match self.resolve(sequence)? {
+            ResolveResponse::Unwritten => {}
+            known @ (ResolveResponse::Committed { .. } | ResolveResponse::Aborted) => return Ok(Err(known)),
+        }
+        self.check_epoch(epoch)?;
+        if sequence.0 - self.next.0 >= ABORT_SEQUENCES_MAX {
+            return Err(Rejection::SequenceGap { expected: self.next, found: sequence });
+        }
+        if self.aborted.len() >= ABORTED_RANGES_MAX && !self.ends_with_abort() {
+            return Err(Rejection::TooManyAborts { limit: ABORTED_RANGES_MAX as u64 });
+        }
+        Ok(Ok(self.next))
+    }
+
+    /// Evaluates a request to retire the producer. Returns `Ok(Some(…))` if it is already retired.
+    pub(crate) fn evaluate_retire(&self, epoch: Epoch) -> Result<Option<wire::RetireResponse>, Rejection> {
+        if self.retired {
+            return Ok(Some(wire::RetireResponse { next: self.next }));
+        }
+        self.check_epoch(epoch).map(|()| None)
+    }
+
+    /// Returns whether the sequence number before `next` is aborted.
+    fn ends_with_abort(&self) -> bool {
+        self.aborted.get_max().is_some_and(|(_, end)| *end == self.next)
+    }
+
+    /// Returns the outcome of one sequence number.
+    pub(crate) fn resolve(&self, sequence: Sequence) -> Result<ResolveResponse, Rejection> {
+        self.check_retired()?;
+        if sequence >= self.next {
+            return Ok(ResolveResponse::Unwritten);
+        }
+        if self.aborted_within(sequence, sequence.plus(1)).is_some() {
+            return Ok(ResolveResponse::Aborted);
+        }
+        let slot = self.window.find_batch(sequence);
+        Ok(ResolveResponse::Committed {
+            offset: slot
+                .filter(|slot| slot.outcome.is_none())
+                .map(|slot| slot.offset.plus(sequence.0 - slot.first.0)),
+            epoch: slot.map(|slot| slot.epoch).or((sequence >= self.epoch_start).then_some(self.epoch)),
+        })
+    }
+
+    pub(crate) fn apply_open(&mut self, instance: Instance, epoch: Epoch, end: Offset) {
+        debug_assert_eq!(self.epoch.plus(1), epoch, "opening a producer increments its epoch");
+        self.epoch = epoch;
+        self.instance = instance;
+        self.opened_at_offset = end;
+        self.epoch_start = self.next;
+    }
+
+    pub(crate) fn apply_append(&mut self, batch: &Batch, settled: Sequence, offset: Offset) {
+        let (first, count) = (batch.first_sequence(), batch.count());
+        debug_assert_eq!(first, self.next, "an applied batch starts at the next sequence number");
+        let (epoch, digest) = (batch.epoch(), batch.digest());
+        self.push_batch(DedupWindowEntry { first, count, offset, epoch, outcome: None, digest }, settled);
+    }
+
+    pub(crate) fn apply_commit(&mut self, commit: &Commit, offset: Offset) {
+        let Commit { first, count, epoch, digest, settled, .. } = *commit;
+        let outcome = Some(commit.outcome());
+        self.push_batch(
+            DedupWindowEntry { first, count, offset, epoch, outcome, digest },
+            settled.min(first),
+        );
+    }
+
+    fn push_batch(&mut self, slot: DedupWindowEntry, settled: Sequence) {
+        self.next = slot.end();
+        self.window.push(slot);
+        // Evict the batches that the client will not retry, and any beyond the in-flight limit.
+        self.window.trim(|len, oldest| len > IN_FLIGHT_BATCHES_MAX || oldest.end() <= settled);
+    }
+
+    pub(crate) fn apply_abort(&mut self, first: Sequence, end: Sequence) {
+        debug_assert_eq!(first, self.next, "an abort starts at the next sequence number");
+        let touching = self.aborted.get_max().filter(|(_, before)| *before == first);
+        let first = touching.map_or(first, |(before, _)| *before);
+        self.insert_aborted(first, end);
+        self.next = end;
+    }
+
+    pub(crate) fn apply_annotation(&mut self, note: &str) {
+        self.annotation = note.into();
+        self.metadata_hash = hash_metadata(&self.name, note);
+    }
+
+    pub(crate) fn apply_retire(&mut self) {
+        self.retired = true;
+        self.window = DedupWindow::default();
+        self.aborted = OrdMap::new();
+        self.aborted_hash = StateHash::default();
+    }
+
+    pub(crate) fn describe(&self, id: ProducerId) -> wire::ProducerInfo {
+        let batches = || self.window.iter().filter(|slot| slot.outcome.is_none());
+        let omitted = batches().count().saturating_sub(REPORTED_BATCHES_MAX);
+        let batches = batches().skip(omitted).map(|slot| BatchMetadata {
+            first: slot.first,
+            count: slot.count,
+            offset: slot.offset,
+            epoch: slot.epoch,
+            digest: slot.digest,
+        });
+        let omitted = self.aborted.len().saturating_sub(REPORTED_ABORTS_MAX);
+        let aborted = self.aborted.iter().skip(omitted).map(|(&first, &end)| (first, end));
+        wire::ProducerInfo {
+            name: self.name.to_string(),
+            id,
+            epoch: self.epoch,
+            instance: self.instance,
+            next: self.next,
+            batches: batches.collect(),
+            aborted: aborted.collect(),
+            aborted_count: self.aborted.iter().map(|(first, end)| end.0 - first.0).sum(),
+            retired: self.retired,
+            note: self.annotation.to_string(),
+        }
+    }
+
+    /// Returns the hash of the producer's whole state.
+    pub(crate) fn state_hash(&self, id: ProducerId) -> StateHash {
+        let [low, high] = split_u128(self.instance.0);
+        let [text, window, aborted] =
+            [self.metadata_hash, self.window.state_hash(), self.aborted_hash].map(|StateHash(sum)| sum);
+        let numbers =
+            [self.epoch.0, self.opened_at_offset.0, self.epoch_start.0, self.next.0, self.retired.into()];
+        let [epoch, opened_at, epoch_start, next, retired] = numbers;
+        StateHash::of([id.0, text, epoch, opened_at, epoch_start, next, retired, low, high, window, aborted])
+    }
+
+    /// Converts the producer to its checkpoint form.
+    pub(crate) fn to_checkpoint(&self, id: ProducerId) -> ProducerCheckpoint {
+        let slots = self.window.iter().copied().collect();
+        let aborted = self.aborted.iter().map(|(&first, &end)| (first, end)).collect();
+        let Self { epoch, instance, opened_at_offset: opened_at, epoch_start, next, retired, .. } = *self;
+        let (name, note) = (self.name.to_string(), self.annotation.to_string());
+        ProducerCheckpoint {
+            id,
+            name,
+            epoch,
+            instance,
+            opened_at,
+            epoch_start,
+            next,
+            slots,
+            aborted,
+            retired,
+            note,
+        }
+    }
+
+    /// Restores a producer from a checkpoint.
+    pub(crate) fn from_checkpoint(checkpoint: ProducerCheckpoint) -> Self {
+        let mut producer = Self::new(checkpoint.name.into(), checkpoint.opened_at);
+        let ProducerCheckpoint { epoch, instance, epoch_start, next, retired, .. } = checkpoint;
+        producer.epoch = epoch;
+        producer.apply_annotation(&checkpoint.note);
+        (producer.instance, producer.epoch_start, producer.next, producer.retired) =
+            (instance, epoch_start, next, retired);
+        checkpoint.slots.into_iter().for_each(|slot| producer.window.push(slot));
+        checkpoint.aborted.into_iter().for_each(|(first, end)| producer.insert_aborted(first, end));
+        producer
+    }
+
+    fn insert_aborted(&mut self, first: Sequence, end: Sequence) {
+        self.aborted_hash += StateHash::of([first.0, end.0]);
+        if let Some(before) = self.aborted.insert(first, end) {
+            self.aborted_hash -= StateHash::of([first.0, before.0]);
+        }
+    }
+}
+
+fn hash_metadata(name: &str, note: &str) -> StateHash {
+    StateHash::of([name, note].map(|text| StateHash::of_bytes(text.as_bytes()).0))
+}
+
+/// A producer as stored in a checkpoint.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct ProducerCheckpoint {
+    pub(crate) id: ProducerId,
+    pub(crate) name: String,
+    epoch: Epoch,
+    instance: Instance,
+    opened_at: Offset,
+    epoch_start: Sequence,
+    next: Sequence,
+    slots: Vec<DedupWindowEntry>,
+    aborted: Vec<(Sequence, Sequence)>,
+    retired: bool,
+    note: String,
+}

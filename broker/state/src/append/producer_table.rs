@@ -1,0 +1,275 @@
+//! The producer table: the epoch and next sequence number of each producer, and the outcome of its earlier ones.
+//!
+//! The producer table prevents the following causes of duplicates in other logs:
+//!
+//! * *Producer state expires.* Other logs evict a producer after some time or when there are too many, so a late retry
+//!   looks new. Here a name is deleted only on request, and its id is never reused, so a late retry is rejected. A
+//!   retired name stays in the table, closed.
+//! * *The sequence restarts.* If a new incarnation counts from 0 again, a late retry of the old one can hit a free
+//!   sequence number. Here the sequence continues across epochs, so each (name, sequence number) is written at most
+//!   once.
+//! * *Two copies in flight pass the same check.* Here the leader checks against its speculative head state, which
+//!   includes every effect that it has proposed. Every broker checks again when it applies the entry.
+//! * *A restart loses the state.* Here the table is in every checkpoint (`checkpoint.rs`), and a broker replays all
+//!   later entries before it evaluates anything.
+//!
+//! `producer_state.rs` evaluates the requests of a single producer.
+
+use std::{ops::Bound, sync::Arc};
+
+use imbl::OrdMap;
+use sequor_protocol::{
+    self as wire, Epoch, Instance, Offset, ProducerId, Rejection, RetireResponse, Sequence, batch::Batch,
+    encoding::size_of,
+};
+use serde::{Deserialize, Serialize};
+
+pub use super::producer_state::{AppendDedupResult, TxnDedupResult};
+use super::producer_state::{ProducerCheckpoint, ProducerEntry};
+use crate::{keys::evaluated_txn::Commit, pagination::take_page, state_hash::StateHash};
+
+/// The table of all producers and sessions. A clone is O(1), through structural sharing.
+///
+/// Invariants:
+/// 1. `by_name` holds the named producers of `by_id`. The others are sessions.
+/// 2. No id is above the id counter.
+/// 3. `state_hash` is the sum of the hashes of `by_id`.
+#[derive(Clone, Debug, Default)]
+pub struct ProducerTable {
+    by_name: OrdMap<Arc<str>, ProducerId>,
+    by_id: OrdMap<ProducerId, ProducerEntry>,
+    state_hash: StateHash,
+}
+
+/// The result of evaluating a request to open a producer.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum OpenProducerDecision {
+    /// The name is new. It gets the first epoch, and an id that the caller allocates.
+    Create,
+    /// The name keeps this id and gets this new epoch.
+    BumpEpoch(ProducerId, Epoch),
+    /// The same instance has already opened the name. Nothing changes.
+    AlreadyOpen(wire::ProducerInfo),
+}
+
+/// The id and epoch that the leader assigns when a producer is opened.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AssignedProducerEpoch {
+    /// The id that represents the producer's name.
+    pub id: ProducerId,
+    /// The new epoch.
+    pub epoch: Epoch,
+}
+
+impl ProducerTable {
+    /// Evaluates a request by `instance` to open the producer `name`.
+    ///
+    /// # Errors
+    /// Returns [`Rejection::Retired`] if the producer is retired, and [`Rejection::Fenced`] if its epoch is not
+    /// `expected`.
+    pub fn evaluate_open(
+        &self,
+        name: &str,
+        instance: Instance,
+        expected: Epoch,
+    ) -> Result<OpenProducerDecision, Rejection> {
+        let Some((&id, producer)) = self.by_name.get(name).and_then(|id| Some((id, self.by_id.get(id)?)))
+        else {
+            return if expected == Epoch(0) {
+                Ok(OpenProducerDecision::Create)
+            } else {
+                Err(Rejection::Fenced { by: Epoch(0), at: Offset(0), next: Sequence(0) })
+            };
+        };
+        producer.check_retired()?;
+        if producer.instance == instance {
+            return Ok(OpenProducerDecision::AlreadyOpen(producer.describe(id)));
+        }
+        producer.check_epoch(expected)?;
+        Ok(OpenProducerDecision::BumpEpoch(
+            id,
+            producer.epoch.plus(u64::from(!sequor_wal::injected_bugs::is_injected("epoch-reused"))),
+        ))
+    }
+
+    /// Classifies a batch as new or as a duplicate.
+    ///
+    /// `id_counter` is the highest id allocated so far. An id at or below it that is not in the table belonged to a
+    /// session that has ended.
+    ///
+    /// # Errors
+    /// - [`Rejection::UnknownProducer`], [`Rejection::SessionExpired`] or [`Rejection::Retired`] if the producer cannot
+    ///   write.
+    /// - [`Rejection::Fenced`] if the batch has an old epoch and is not a duplicate.
+    /// - [`Rejection::Aborted`] if one of its sequence numbers is aborted.
+    /// - [`Rejection::SequenceGap`] or [`Rejection::PartlyCommitted`] if it skips sequence numbers, or only some of
+    ///   them are written.
+    /// - [`Rejection::SequenceReused`] if its sequence numbers were written with different content.
+    /// - [`Rejection::AlreadyCommitted`] if they are written, but too old to be compared.
+    pub fn evaluate_append(&self, batch: &Batch, id_counter: u64) -> Result<AppendDedupResult, Rejection> {
+        self.get(batch.producer(), id_counter)?.evaluate_append(batch)
+    }
+
+    /// Returns whether `first` is the producer's next sequence number and `epoch` is its current epoch.
+    pub(crate) fn expects(&self, id: ProducerId, epoch: Epoch, first: Sequence) -> bool {
+        let is_expected = |producer: &ProducerEntry| (producer.epoch, producer.next) == (epoch, first);
+        self.by_id.get(&id).is_some_and(|producer| !producer.retired && is_expected(producer))
+    }
+
+    /// Returns the description of the producer with this name, if it exists.
+    #[must_use]
+    pub fn describe(&self, name: &str) -> Option<wire::ProducerInfo> {
+        let id = *self.by_name.get(name)?;
+        Some(self.by_id.get(&id)?.describe(id))
+    }
+
+    /// Returns one page of at most `limit` producers in name order, starting at the name `from`.
+    #[must_use]
+    pub fn list(&self, from: &str, limit: u32) -> wire::ListProducersResponse {
+        let all = self.by_name.range::<_, str>((Bound::Included(from), Bound::Unbounded));
+        let all = all.filter_map(|(_, id)| self.describe_by_id(*id));
+        let (producers, next) = take_page(all, limit, size_of);
+        wire::ListProducersResponse { producers, next: next.map(|next| next.name) }
+    }
+
+    /// Returns the description of the named producer or session with this id, if it exists.
+    #[must_use]
+    pub fn describe_by_id(&self, id: ProducerId) -> Option<wire::ProducerInfo> {
+        Some(self.by_id.get(&id)?.describe(id))
+    }
+
+    /// Returns the name of the producer with this id, or `None` for a session or an unknown id.
+    #[must_use]
+    pub fn name(&self, id: ProducerId) -> Option<&Arc<str>> {
+        Some(&self.by_id.get(&id)?.name).filter(|name| !name.is_empty())
+    }
+
+    /// Returns the number of names in the table, including retired ones.
+    #[must_use]
+    pub fn len(&self) -> usize {
+        self.by_name.len()
+    }
+
+    /// Returns whether the table has no names.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.by_name.is_empty()
+    }
+
+    /// Returns the hash of all producers.
+    pub(crate) fn state_hash(&self) -> StateHash {
+        self.state_hash
+    }
+
+    /// Returns all producers in id order, in their checkpoint form.
+    pub(crate) fn to_checkpoint(&self) -> Vec<ProducerCheckpoint> {
+        self.by_id.iter().map(|(id, producer)| producer.to_checkpoint(*id)).collect()
+    }
+
+    /// Restores the table from a checkpoint.
+    pub(crate) fn from_checkpoint(images: Vec<ProducerCheckpoint>) -> Self {
+        let mut producers = Self::default();
+        for checkpoint in images {
+            let (id, producer) = (checkpoint.id, ProducerEntry::from_checkpoint(checkpoint));
+            if !producer.name.is_empty() {
+                producers.by_name.insert(Arc::clone(&producer.name), id);
+            }
+            producers.add(id, producer);
+        }
+        producers
+    }
+
+    pub(crate) fn apply_open(
+        &mut self,
+        name: &str,
+        instance: Instance,
+        granted: AssignedProducerEpoch,
+        end: Offset,
+    ) {
+        let AssignedProducerEpoch { id, epoch } = granted;
+        if !self.by_id.contains_key(&id) {
+            let producer = ProducerEntry::new(name.into(), end);
+            self.by_name.insert(Arc::clone(&producer.name), id);
+            self.add(id, producer);
+        }
+        self.update_producer(id, |producer| producer.apply_open(instance, epoch, end));
+    }
+
+    /// Adds a session: an anonymous producer in its first and only epoch.
+    pub(crate) fn apply_open_session(&mut self, id: ProducerId, instance: Instance, end: Offset) {
+        let mut producer = ProducerEntry::new("".into(), end);
+        producer.apply_open(instance, Epoch(1), end);
+        self.add(id, producer);
+    }
+
+    /// Deletes a session that has ended. Later requests with its id get `SessionExpired`, because the id is not above
+    /// the id counter.
+    pub(crate) fn apply_expiry(&mut self, id: ProducerId) {
+        if let Some(producer) = self.by_id.remove(&id) {
+            self.state_hash -= producer.state_hash(id);
+        }
+    }
+
+    /// Deletes a named producer. Later requests with its id are rejected like those of an expired session.
+    pub(crate) fn apply_delete(&mut self, id: ProducerId) {
+        if let Some(name) = self.name(id).cloned() {
+            self.by_name.remove(&name);
+        }
+        self.apply_expiry(id);
+    }
+
+    pub(crate) fn apply_append(&mut self, batch: &Batch, settled: Sequence, offset: Offset) {
+        self.update_producer(batch.producer(), |producer| producer.apply_append(batch, settled, offset));
+    }
+
+    pub(crate) fn apply_commit(&mut self, commit: &Commit, offset: Offset) {
+        self.update_producer(commit.producer, |producer| producer.apply_commit(commit, offset));
+    }
+
+    /// Aborts the sequence numbers in `first..end`.
+    pub(crate) fn apply_abort(&mut self, id: ProducerId, first: Sequence, end: Sequence) {
+        self.update_producer(id, |producer| producer.apply_abort(first, end));
+    }
+
+    /// Retires a producer permanently. Returns its final next sequence number.
+    pub(crate) fn apply_retire(&mut self, id: ProducerId) -> RetireResponse {
+        self.update_producer(id, |producer| {
+            producer.apply_retire();
+            RetireResponse { next: producer.next }
+        })
+    }
+
+    fn add(&mut self, id: ProducerId, producer: ProducerEntry) {
+        self.state_hash += producer.state_hash(id);
+        self.by_id.insert(id, producer);
+    }
+
+    /// Applies `change` to a producer, and updates the hash.
+    pub(crate) fn update_producer<T>(
+        &mut self,
+        id: ProducerId,
+        change: impl FnOnce(&mut ProducerEntry) -> T,
+    ) -> T {
+        let producer = self.by_id.get_mut(&id).expect("an effect is applied only after it was evaluated");
+        self.state_hash -= producer.state_hash(id);
+        let changed = change(producer);
+        self.state_hash += producer.state_hash(id);
+        changed
+    }
+
+    /// Returns the producer with this id.
+    ///
+    /// # Errors
+    /// Returns [`Rejection::SessionExpired`] if the id was granted earlier, and [`Rejection::UnknownProducer`]
+    /// otherwise.
+    pub(crate) fn get(&self, id: ProducerId, id_counter: u64) -> Result<&ProducerEntry, Rejection> {
+        self.by_id.get(&id).ok_or_else(|| self.unknown_producer_error(id, id_counter))
+    }
+
+    /// Returns the rejection for an id that is not in the table. An id that was granted earlier belonged to a session
+    /// that has ended.
+    pub(crate) fn unknown_producer_error(&self, id: ProducerId, id_counter: u64) -> Rejection {
+        let was_granted = id.0 != 0 && id.0 <= id_counter && !self.by_id.contains_key(&id);
+        if was_granted { Rejection::SessionExpired } else { Rejection::UnknownProducer }
+    }
+}

@@ -1,0 +1,281 @@
+//! Authorization: checks requests against the ACL rules of their principal.
+//!
+//! ```text
+//!   certificate ──► principal ──► its ACL rules (stored as keys) ──► do they allow the whole request?
+//! ```
+//!
+//! A gateway acts on behalf of other principals. Its certificate then needs the rule `impersonate` for their names, and
+//! their rules apply. It can never impersonate an administrator.
+//!
+//! A request requires access to each key, producer and session that it touches. This module lists the requirements of
+//! every operation in exhaustive matches, so a new operation does not compile without them. Anything that no rule
+//! allows is rejected.
+//!
+//! The leader checks the ACL rules against the same state in which it evaluates the request, so a rule change takes
+//! effect between two requests. Reads and deliveries are checked against the state that they return.
+//!
+//! A session belongs to the certificate that opened it. Its instance id starts with a digest of the certificate's name.
+
+use sequor_protocol::{
+    AclPermission, AclRule, Compare, FenceScope, Instance, KeyRange, Op, OpenSessionRequest, ProducerId,
+    Rejection, Request, ReservedKeyspace, SessionPurpose, TxnBranch, TxnRequest,
+};
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::acl::PrincipalGrants;
+pub use super::acl::{AclTable, Principal};
+use crate::{ops::Operation, state_machine::StateMachine};
+
+/// A permission that a request requires.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum RequiredPermission {
+    /// The principal must have at least one ACL rule, of any kind.
+    AnyRule {
+        /// The rule that the rejection suggests if the principal has none.
+        suggested: AclRule,
+    },
+    /// The principal must hold this grant.
+    Grant(AclPermission),
+    /// Permission to append records as this producer or session.
+    Append(ProducerId),
+    /// Permission to use the sequence numbers of this producer, or to use this session.
+    Producer(ProducerId),
+    /// Permission to end this session, which deletes its keys.
+    EndSession(ProducerId),
+}
+
+impl RequiredPermission {
+    /// Permission to read all records.
+    pub const READ_LOG: Self = Self::Grant(AclPermission::ReadLog);
+    const READ_STATE: Self = Self::Grant(AclPermission::ReadState);
+    const EVERYTHING: Self = Self::Grant(AclPermission::Everything);
+
+    /// Returns the requirement to read these keys.
+    #[must_use]
+    pub fn read(keys: &KeyRange) -> Self {
+        Self::Grant(AclPermission::Keys { keys: keys.clone(), write: false })
+    }
+
+    fn write(keys: KeyRange) -> Self {
+        Self::Grant(AclPermission::Keys { keys, write: true })
+    }
+
+    fn producer_name(name: &str) -> Self {
+        Self::Grant(AclPermission::Producers(name.into()))
+    }
+
+    fn any_rule(suggested: AclRule) -> Self {
+        Self::AnyRule { suggested }
+    }
+}
+
+impl Operation {
+    /// Returns the permissions that the operation requires.
+    #[must_use]
+    pub fn required_access(&self) -> Vec<RequiredPermission> {
+        let mut needs = self.resource_access();
+        // Every write adds a log entry, so it requires at least one rule. The exception is a client that ends its own
+        // session.
+        if !matches!(self, Self::Revoke(_)) {
+            needs.push(RequiredPermission::any_rule(AclRule::AppendLog));
+        }
+        needs
+    }
+
+    fn resource_access(&self) -> Vec<RequiredPermission> {
+        vec![match self {
+            Self::Append(write) => RequiredPermission::Append(write.batch.producer()),
+            Self::Txn(transaction) => return transaction_access(&transaction.request),
+            Self::OpenProducer(open) => RequiredPermission::producer_name(&open.name),
+            Self::Resolve(request) => RequiredPermission::Producer(request.producer),
+            Self::Annotate(request) => RequiredPermission::Producer(request.producer),
+            Self::Retire(request) => RequiredPermission::Producer(request.producer),
+            Self::Revoke(request) => RequiredPermission::EndSession(request.session),
+            Self::KeepAlive(request) => {
+                return request.sessions.iter().copied().map(RequiredPermission::Producer).collect();
+            }
+            Self::OpenSession(request) => RequiredPermission::any_rule(match request.purpose {
+                SessionPurpose::Writer => AclRule::AppendLog,
+                SessionPurpose::Lock => AclRule::Use(ReservedKeyspace::Lock, "*".into()),
+                SessionPurpose::Lease => AclRule::Write(String::new()),
+            }),
+            Self::Retain(_) | Self::Trim(_) | Self::ChangeMember(_) => RequiredPermission::EVERYTHING,
+            // Clients cannot send these operations.
+            Self::EndSession(_)
+            | Self::RaiseFeatureLevel(_)
+            | Self::Commit(_)
+            | Self::RelocateValues(_)
+            | Self::LeaveJoint(_) => RequiredPermission::EVERYTHING,
+        }]
+    }
+}
+
+/// Returns the permissions that a read-only request requires.
+#[must_use]
+pub fn required_read_access(request: &Request) -> Vec<RequiredPermission> {
+    vec![match request {
+        // No permission is needed: the brokers send their status and members to every client that connects.
+        Request::GetStatus(_) | Request::ListMembers(_) => return Vec::new(),
+        Request::GetEnd(_) => RequiredPermission::any_rule(AclRule::ReadLog),
+        Request::ListFences(_) | Request::Retain(_) => RequiredPermission::any_rule(AclRule::ReadState),
+        // A client looks up a producer's next sequence number before it opens the producer.
+        Request::ListProducers(request) if request.limit == 1 => {
+            RequiredPermission::producer_name(&request.from)
+        }
+        Request::Subscribe(_) => RequiredPermission::READ_LOG,
+        Request::Range(request) => RequiredPermission::read(&request.query.keys),
+        Request::Watch(request) => RequiredPermission::read(&request.keys),
+        Request::ListGroups(request) => RequiredPermission::read(&request.keys),
+        Request::Resolve(request) => RequiredPermission::Producer(request.producer),
+        // Any principal with an ACL rule may query the time to live of one lease. Listing its keys needs more
+        // permissions.
+        Request::ListLeases(request) if (request.limit, request.keys) == (1, 0) => {
+            RequiredPermission::any_rule(AclRule::ReadState)
+        }
+        Request::ListProducers(_) | Request::ListLeases(_) => RequiredPermission::READ_STATE,
+        Request::BackupChunk(_) => RequiredPermission::EVERYTHING,
+        // Write requests are authorized as operations, not here.
+        Request::OpenProducer(_)
+        | Request::Append(_)
+        | Request::Annotate(_)
+        | Request::Retire(_)
+        | Request::OpenSession(_)
+        | Request::KeepAlive(_)
+        | Request::Revoke(_)
+        | Request::Txn(_)
+        | Request::Trim(_)
+        | Request::ChangeMember(_) => RequiredPermission::EVERYTHING,
+    }]
+}
+
+fn transaction_access(request: &TxnRequest) -> Vec<RequiredPermission> {
+    let of_scope = |scope: &FenceScope| match scope {
+        FenceScope::Prefix(prefix) => RequiredPermission::write(KeyRange::prefix(prefix.clone())),
+        FenceScope::Producer(name) => RequiredPermission::producer_name(name),
+        FenceScope::Log => RequiredPermission::EVERYTHING,
+    };
+    // A transaction with an idempotency key has no producer.
+    let mut needs = Vec::new();
+    if request.idempotency_key.is_none() {
+        needs.push(RequiredPermission::Producer(request.producer));
+    }
+    needs.extend(request.when.iter().filter_map(Compare::keys).map(RequiredPermission::read));
+    for TxnBranch { ops: steps, batch } in [&request.then, &request.otherwise] {
+        needs.extend(batch.iter().map(|_| RequiredPermission::Append(request.producer)));
+        for step in steps {
+            match step {
+                Op::Get(query) => needs.push(RequiredPermission::read(&query.keys)),
+                Op::Put { key, lease, .. } => {
+                    needs.push(RequiredPermission::write(KeyRange::One(key.clone())));
+                    needs.extend(lease.map(RequiredPermission::Producer));
+                }
+                Op::Add { key, .. } => {
+                    let key = KeyRange::One(key.clone());
+                    needs.extend([RequiredPermission::read(&key), RequiredPermission::write(key)]);
+                }
+                Op::Delete { keys, .. } => needs.push(RequiredPermission::write(keys.clone())),
+                Op::Fence { scope, lease } => {
+                    needs.extend([of_scope(scope), RequiredPermission::Producer(*lease)]);
+                }
+                Op::Unfence(scope) => needs.push(of_scope(scope)),
+            }
+        }
+    }
+    needs
+}
+
+impl StateMachine {
+    /// Checks that the principal has all the required permissions.
+    ///
+    /// # Errors
+    /// Returns [`Rejection::PermissionDenied`] with the first missing rule, and [`Rejection::CannotImpersonateAdmin`]
+    /// if a gateway impersonates an administrator.
+    pub fn check_access(&self, principal: &Principal, needs: &[RequiredPermission]) -> Result<(), Rejection> {
+        let access = self.kv.acl();
+        let denied = |client: &str, rule: &AclRule| {
+            Err(Rejection::PermissionDenied { client: client.to_owned(), missing_rule: rule.to_string() })
+        };
+        let is_administrator = access.is_administrator(&principal.name);
+        match principal.gateway() {
+            None if is_administrator => return Ok(()),
+            None => {}
+            // The request needs no permission.
+            Some(_) if needs.is_empty() => {}
+            Some(_) if is_administrator => {
+                return Err(Rejection::CannotImpersonateAdmin { client: principal.name.clone() });
+            }
+            Some(gateway) if !access.may_impersonate(gateway, &principal.name) => {
+                return denied(gateway, &AclRule::Impersonate((&*principal.name).into()));
+            }
+            Some(_) => {}
+        }
+        let grants = access.grants_of(&principal.name);
+        match needs.iter().find_map(|need| self.missing_rule(principal, grants, need)) {
+            Some(missing) => denied(&principal.name, &missing),
+            None => Ok(()),
+        }
+    }
+
+    /// Returns the ACL rule that the principal is missing for this requirement, if any.
+    fn missing_rule(
+        &self,
+        principal: &Principal,
+        grants: &PrincipalGrants,
+        need: &RequiredPermission,
+    ) -> Option<AclRule> {
+        let missing_grant =
+            |wanted: &AclPermission| (!grants.allows(wanted)).then(|| AclRule::for_permission(wanted));
+        match need {
+            RequiredPermission::AnyRule { suggested } => grants.is_empty().then(|| suggested.clone()),
+            RequiredPermission::Grant(wanted) => missing_grant(wanted),
+            RequiredPermission::EndSession(session) => {
+                self.missing_rule(principal, grants, &RequiredPermission::Producer(*session)).or_else(|| {
+                    // Sessions opened through a gateway, and leases with client-chosen ids, have no single owner.
+                    // Ending one therefore requires write access to each of its keys.
+                    let is_shared = principal.gateway().is_some()
+                        || OpenSessionRequest::CLIENT_CHOSEN_IDS.contains(session);
+                    let mut keys = self.kv.lease_keys(*session, &[]).take_while(|_| is_shared);
+                    keys.find_map(|key| {
+                        missing_grant(&AclPermission::Keys { keys: KeyRange::One(key), write: true })
+                    })
+                })
+            }
+            // A lease with a client-chosen id may have been imported from another system, and has no owner.
+            RequiredPermission::Producer(lease) if OpenSessionRequest::CLIENT_CHOSEN_IDS.contains(lease) => {
+                None
+            }
+            RequiredPermission::Append(producer) | RequiredPermission::Producer(producer) => match self
+                .producers
+                .name(*producer)
+            {
+                Some(name) => missing_grant(&AclPermission::Producers((&**name).into())),
+                // Only live sessions are protected: any client may learn that a session has ended.
+                None if self.sessions.instance(*producer).is_some_and(|it| !is_owned_by(it, principal)) => {
+                    Some(AclRule::Admin)
+                }
+                None if matches!(need, RequiredPermission::Append(_)) => {
+                    missing_grant(&AclPermission::AppendLog)
+                }
+                None => None,
+            },
+        }
+    }
+}
+
+/// Binds a request to open a session to the principal's certificate, so that the same instance id from different
+/// certificates opens different sessions.
+pub fn bind_to_principal(principal: &Principal, mut request: Request) -> Request {
+    if let Request::OpenSession(OpenSessionRequest { instance: Instance(bytes), .. }) = &mut request {
+        bytes[..8].copy_from_slice(&certificate_digest(principal));
+    }
+    request
+}
+
+pub(crate) fn is_owned_by(Instance(bytes): Instance, principal: &Principal) -> bool {
+    bytes[..8] == certificate_digest(principal)
+}
+
+/// Returns the digest of the certificate's name, which prefixes the instance ids of the sessions that it opens.
+pub fn certificate_digest(principal: &Principal) -> [u8; 8] {
+    xxh3_64(principal.certificate().as_bytes()).to_le_bytes()
+}

@@ -1,0 +1,350 @@
+//! The initial members and settings of a cluster (its *initial configuration*): the state before the first log entry.
+//!
+//! `certs init` writes this configuration into every data directory, as the checkpoint at index 0. All copies are
+//! byte-identical. The configuration holds every setting that can change the result of applying an entry. If such a
+//! setting were in each broker's own configuration, a typo could make two brokers diverge.
+//!
+//! ```text
+//! section        content (postcard)
+//! 1  members     Vec<Member>: id, address, SHA-256 of the certificate
+//! 2  settings    ClusterWideSettings: feature level, maximum number of producer names
+//! ```
+//!
+//! Later checkpoints have more sections (`checkpoint.rs`). Each section starts with a version byte. A broker rejects a
+//! section that it does not know, because skipping it would ignore part of the state and make the broker diverge from
+//! its peers.
+
+use bytes::Bytes;
+use sequor_protocol::{
+    BrokerId, ClusterId, byte_array_serde,
+    limits::{ADDRESS_BYTES_MAX, MEMBERS_MAX},
+};
+use sequor_wal::{Checkpoint, EntryId, FileSection};
+use serde::{Deserialize, Serialize};
+use thiserror::Error;
+
+use crate::entry_effects::FEATURE_LEVEL;
+
+/// Id of the section that lists the members.
+pub const MEMBERS: u32 = 1;
+/// Id of the section with the settings that all brokers share.
+pub const SETTINGS: u32 = 2;
+
+/// First byte of every section that this version writes.
+const SECTION_VERSION: u8 = 1;
+
+/// The initial state of a cluster: its first members and its settings.
+///
+/// Invariants, checked by [`InitialClusterConfig::new`]:
+/// - there is at least one member, and at most [`MEMBERS_MAX`];
+/// - members are sorted by id, and no id is 0 (which Raft reserves for "none");
+/// - no two members share an address or a certificate.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct InitialClusterConfig {
+    members: Vec<Member>,
+    settings: ClusterWideSettings,
+}
+
+/// A broker of the cluster. The initial members are voters from the first entry on.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Member {
+    /// The broker's id. It is never 0, and never reused for another data directory.
+    pub id: BrokerId,
+    /// The address for peers and clients: `host:port`.
+    pub address: String,
+    /// SHA-256 of the broker's first certificate in DER form. Brokers no longer check it, because certificates can be
+    /// renewed.
+    #[serde(with = "byte_array_serde")]
+    pub certificate: [u8; 32],
+}
+
+/// The default of [`ClusterWideSettings::producers_max`].
+const PRODUCERS_MAX: u64 = 1_000_000;
+
+/// Settings that must be equal on every broker of the cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClusterWideSettings {
+    /// Feature level at which the cluster starts.
+    pub level: u16,
+    /// Maximum number of names in the producer table. The table never evicts a name: when it is full, it rejects new
+    /// names.
+    pub producers_max: u64,
+}
+
+impl Default for ClusterWideSettings {
+    fn default() -> Self {
+        Self { level: FEATURE_LEVEL, producers_max: PRODUCERS_MAX }
+    }
+}
+
+/// An error from validating or decoding the initial state of a cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+#[non_exhaustive]
+pub enum InitialConfigError {
+    /// The initial member list is empty.
+    #[error("a cluster needs at least one member")]
+    NoMembers,
+    /// There are more members than the protocol can list.
+    #[error("the cluster would have {found} members, but the limit is {MEMBERS_MAX}")]
+    TooManyMembers {
+        /// Number of members.
+        found: usize,
+    },
+    /// A member has the id 0, which Raft reserves for "none".
+    #[error("a member has the id 0, which is reserved")]
+    ReservedId,
+    /// An address is empty or too long.
+    #[error("the address of member {id} is {bytes} bytes long; it must have 1 to {ADDRESS_BYTES_MAX}")]
+    BadAddress {
+        /// The member that has the address.
+        id: BrokerId,
+        /// Length of the address in bytes.
+        bytes: usize,
+    },
+    /// Two members share a value that must be unique.
+    #[error("members {first} and {second} have the same {what}")]
+    Duplicate {
+        /// The kind of value: `id`, `address` or `certificate`.
+        what: &'static str,
+        /// The first of the two members.
+        first: BrokerId,
+        /// The second of the two members.
+        second: BrokerId,
+    },
+    /// A required checkpoint section is missing.
+    #[error("section {id} is missing from the cluster's initial state")]
+    Missing {
+        /// The section's id.
+        id: u32,
+    },
+    /// A checkpoint section is unknown to this version of sequor.
+    #[error("section {id} of the cluster's initial state is not known to this version: run a newer broker")]
+    Unknown {
+        /// The section's id.
+        id: u32,
+    },
+    /// A newer version of sequor wrote the checkpoint section.
+    #[error(
+        "section {id} of the cluster's initial state has version {found}, but this broker reads \
+         {SECTION_VERSION}: run a newer broker"
+    )]
+    Version {
+        /// The section's id.
+        id: u32,
+        /// The version in the section, or 0 if the section is empty.
+        found: u8,
+    },
+    /// The bytes of a section cannot be decoded.
+    #[error("section {id} of the cluster's initial state is malformed")]
+    Malformed {
+        /// The section's id.
+        id: u32,
+    },
+}
+
+impl InitialClusterConfig {
+    /// Validates the members and creates the initial cluster state, with the members sorted by id.
+    ///
+    /// # Errors
+    /// Returns [`InitialConfigError`] if there are no members or more than [`MEMBERS_MAX`], if an id is 0, if an
+    /// address is empty or too long, or if two members share an id, address or certificate.
+    pub fn new(mut members: Vec<Member>, settings: ClusterWideSettings) -> Result<Self, InitialConfigError> {
+        if members.is_empty() {
+            return Err(InitialConfigError::NoMembers);
+        }
+        if members.len() > MEMBERS_MAX {
+            return Err(InitialConfigError::TooManyMembers { found: members.len() });
+        }
+        members.sort_by_key(|member| member.id);
+        for (at, member) in members.iter().enumerate() {
+            if member.id == BrokerId(0) {
+                return Err(InitialConfigError::ReservedId);
+            }
+            if !(1..=ADDRESS_BYTES_MAX).contains(&member.address.len()) {
+                return Err(InitialConfigError::BadAddress { id: member.id, bytes: member.address.len() });
+            }
+            if let Some(shared) = members[..at].iter().find_map(|earlier| find_duplicate(earlier, member)) {
+                return Err(shared);
+            }
+        }
+        Ok(Self { members, settings })
+    }
+
+    /// Returns the members, in ascending order of id.
+    #[must_use]
+    pub fn members(&self) -> &[Member] {
+        &self.members
+    }
+
+    /// Returns the member with this id, if there is one.
+    #[must_use]
+    pub fn member(&self, id: BrokerId) -> Option<&Member> {
+        self.members.iter().find(|member| member.id == id)
+    }
+
+    /// Returns the settings that all brokers share.
+    #[must_use]
+    pub fn settings(&self) -> &ClusterWideSettings {
+        &self.settings
+    }
+
+    /// Encodes the initial cluster state as the ids and contents of checkpoint sections.
+    #[must_use]
+    pub fn encode(&self) -> Vec<(u32, Bytes)> {
+        vec![(MEMBERS, encode_section(&self.members)), (SETTINGS, encode_section(&self.settings))]
+    }
+
+    /// Returns the initial cluster state as the checkpoint at index 0.
+    #[must_use]
+    pub fn checkpoint(&self, cluster: ClusterId) -> Checkpoint {
+        let sections = self.encode().into_iter().map(|(id, content)| FileSection::new(id, content)).collect();
+        let EntryId { index, term, chain } = EntryId::start(&cluster.0);
+        Checkpoint { index, term, chain, sections }
+    }
+
+    /// Decodes the sections that [`encode`](Self::encode) wrote.
+    ///
+    /// # Errors
+    /// Returns [`InitialConfigError`] if a section is missing, unknown, malformed or of a newer version, or if
+    /// [`InitialClusterConfig::new`] rejects the members.
+    pub fn decode(sections: impl IntoIterator<Item = (u32, Bytes)>) -> Result<Self, InitialConfigError> {
+        let (mut members, mut settings) = (None, None);
+        for (id, content) in sections {
+            match id {
+                MEMBERS => members = Some(decode_section(id, &content)?),
+                SETTINGS => settings = Some(decode_section(id, &content)?),
+                _ => return Err(InitialConfigError::Unknown { id }),
+            }
+        }
+        Self::new(
+            members.ok_or(InitialConfigError::Missing { id: MEMBERS })?,
+            settings.ok_or(InitialConfigError::Missing { id: SETTINGS })?,
+        )
+    }
+}
+
+/// Finds a value that two members share although it must be unique.
+fn find_duplicate(a: &Member, b: &Member) -> Option<InitialConfigError> {
+    let what = if a.id == b.id {
+        "id"
+    } else if a.address == b.address {
+        "address"
+    } else if a.certificate == b.certificate {
+        "certificate"
+    } else {
+        return None;
+    };
+    Some(InitialConfigError::Duplicate { what, first: a.id, second: b.id })
+}
+
+/// Encodes the content of a section: a version byte, followed by postcard.
+pub fn encode_section(content: &impl Serialize) -> Bytes {
+    let bytes = postcard::to_extend(content, vec![SECTION_VERSION]);
+    Bytes::from(bytes.expect("these types are serializable"))
+}
+
+/// Decodes a section that [`encode_section`] encoded. Fails if the version is unsupported, or if the content is
+/// malformed or has trailing bytes.
+pub fn decode_section<T: for<'de> Deserialize<'de>>(
+    id: u32,
+    content: &[u8],
+) -> Result<T, InitialConfigError> {
+    match decode_section_prefix(id, content)? {
+        (value, []) => Ok(value),
+        _ => Err(InitialConfigError::Malformed { id }),
+    }
+}
+
+/// Like [`decode_section`], but allows trailing bytes and returns them.
+pub(crate) fn decode_section_prefix<T: for<'de> Deserialize<'de>>(
+    id: u32,
+    content: &[u8],
+) -> Result<(T, &[u8]), InitialConfigError> {
+    let Some((&version, body)) = content.split_first() else {
+        return Err(InitialConfigError::Version { id, found: 0 });
+    };
+    if version != SECTION_VERSION {
+        return Err(InitialConfigError::Version { id, found: version });
+    }
+    postcard::take_from_bytes(body).map_err(|_| InitialConfigError::Malformed { id })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn member(id: u64) -> Member {
+        let certificate = [u8::try_from(id).unwrap(); 32];
+        Member { id: BrokerId(id), address: format!("127.0.0.1:{}", 7400 + id), certificate }
+    }
+
+    fn decode(sections: &[(u32, Bytes)]) -> Result<InitialClusterConfig, InitialConfigError> {
+        InitialClusterConfig::decode(sections.iter().cloned())
+    }
+
+    #[test]
+    fn genesis_round_trips_with_sorted_members() {
+        let genesis =
+            InitialClusterConfig::new(vec![member(3), member(1), member(2)], ClusterWideSettings::default())
+                .unwrap();
+        assert_eq!(genesis.members().iter().map(|m| m.id.0).collect::<Vec<_>>(), [1, 2, 3]);
+        assert_eq!(decode(&genesis.encode()), Ok(genesis.clone()));
+        assert_eq!(genesis.member(BrokerId(2)), Some(&member(2)));
+        assert_eq!(genesis.member(BrokerId(4)), None);
+    }
+
+    /// Pins the on-disk encoding of the initial cluster state. Only a new section version may change these bytes.
+    #[test]
+    fn golden_bytes() {
+        let genesis = InitialClusterConfig::new(vec![member(1)], ClusterWideSettings::default()).unwrap();
+        let sections = genesis.encode();
+        let mut members = vec![1, 1, 1, 14];
+        members.extend_from_slice(b"127.0.0.1:7401");
+        members.extend_from_slice(&[1; 32]);
+        assert_eq!(sections[0], (MEMBERS, Bytes::from(members)));
+        assert_eq!(
+            sections[1],
+            (SETTINGS, Bytes::copy_from_slice(&[1, FEATURE_LEVEL.to_le_bytes()[0], 0xc0, 0x84, 0x3d]))
+        );
+    }
+
+    #[test]
+    fn new_rejects_invalid_members() {
+        let new = |members| InitialClusterConfig::new(members, ClusterWideSettings::default()).unwrap_err();
+        assert_eq!(new(vec![]), InitialConfigError::NoMembers);
+        assert_eq!(new(vec![member(0)]), InitialConfigError::ReservedId);
+        assert_eq!(new((1..=65).map(member).collect()), InitialConfigError::TooManyMembers { found: 65 });
+        let same_certificate = Member { certificate: [1; 32], ..member(2) };
+        let (first, second) = (BrokerId(1), BrokerId(2));
+        assert_eq!(
+            new(vec![member(1), same_certificate]),
+            InitialConfigError::Duplicate { what: "certificate", first, second }
+        );
+        let nowhere = Member { address: String::new(), ..member(2) };
+        assert_eq!(new(vec![nowhere]), InitialConfigError::BadAddress { id: second, bytes: 0 });
+    }
+
+    #[test]
+    fn decode_rejects_missing_unknown_newer_and_malformed_sections() {
+        let sections =
+            InitialClusterConfig::new(vec![member(1)], ClusterWideSettings::default()).unwrap().encode();
+        assert_eq!(decode(&sections[..1]), Err(InitialConfigError::Missing { id: SETTINGS }));
+
+        let mut unknown = sections.clone();
+        unknown.push((9, Bytes::new()));
+        assert_eq!(decode(&unknown), Err(InitialConfigError::Unknown { id: 9 }));
+
+        let mut newer = sections.clone();
+        newer[1].1 = Bytes::from_static(&[2, 1, 1]);
+        assert_eq!(decode(&newer), Err(InitialConfigError::Version { id: SETTINGS, found: 2 }));
+
+        for cut in 1..sections[0].1.len() {
+            let mut short = sections.clone();
+            short[0].1.truncate(cut);
+            assert_eq!(decode(&short), Err(InitialConfigError::Malformed { id: MEMBERS }), "cut at {cut}");
+        }
+        let mut long = sections;
+        long[1].1 = [&long[1].1[..], &[0]].concat().into();
+        assert_eq!(decode(&long), Err(InitialConfigError::Malformed { id: SETTINGS }));
+    }
+}

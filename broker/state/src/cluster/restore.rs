@@ -1,0 +1,78 @@
+//! Turns the state of a cluster into the initial state of a new cluster, as in a restore from a backup.
+//!
+//! The old cluster may have kept running after the backup. Sessions, fencing tokens and ids that it issued since then
+//! must not be valid in the new cluster:
+//!
+//! | issued by the old cluster | in the new cluster |
+//! |---|---|
+//! | sessions and leases | all have ended, and their keys are deleted |
+//! | fencing tokens, which are revisions | revisions continue far higher: see `revision_bump` |
+//! | session and producer ids | ids continue far higher too |
+
+use super::initial_state::{ClusterWideSettings, InitialClusterConfig, InitialConfigError, Member};
+use crate::{
+    ops::{EndSession, EntryEffect, LoggedOp},
+    state_machine::StateMachine,
+};
+
+/// Minimum increase of revisions and ids on a restore. An old cluster that wrote a million transactions per second
+/// would need twelve days to catch up.
+const BUMP_MIN: u64 = 1 << 40;
+/// Additional increase per second of wall-clock time, so that a later restore of the same backup never reissues a
+/// fencing token that an earlier restore has issued.
+const BUMP_PER_SECOND: u64 = 1 << 23;
+/// 2020-01-01, in seconds since the Unix epoch. Counting from then, revisions and ids stay below 2^53, the limit of
+/// exact JSON numbers, for 34 years.
+const BUMP_EPOCH_S: u64 = 1_577_836_800;
+
+/// Returns the amount by which a restore at `now_s` increases revisions and ids.
+fn revision_bump(revision: u64, now_s: u64) -> u64 {
+    (now_s.saturating_sub(BUMP_EPOCH_S) * BUMP_PER_SECOND).saturating_sub(revision).max(BUMP_MIN)
+}
+
+impl StateMachine {
+    /// Returns the initial members and settings of a new cluster that continues from this state.
+    ///
+    /// # Errors
+    /// Returns [`InitialConfigError`] if [`InitialClusterConfig::new`] rejects the members.
+    pub fn initial_config_for(
+        &self,
+        members: Vec<Member>,
+    ) -> Result<InitialClusterConfig, InitialConfigError> {
+        let settings = ClusterWideSettings { level: self.level, ..*self.initial_config.settings() };
+        InitialClusterConfig::new(members, settings)
+    }
+
+    /// Turns this state into the initial state of a new cluster with this configuration: ends all sessions, and
+    /// increases revisions and ids. `now_s` is the current time in seconds since the Unix epoch.
+    pub fn reset_for_new_cluster(&mut self, initial_config: &InitialClusterConfig, now_s: u64) {
+        let sessions: Vec<_> =
+            self.sessions.to_checkpoint().into_iter().map(|(session, _)| session).collect();
+        for session in sessions {
+            let op: EndSession = self.end_session_op(session, true);
+            self.apply_unchecked(&EntryEffect::EndSession(LoggedOp { op, assignment: () }));
+        }
+        let bump = revision_bump(self.kv.revision().0, now_s);
+        self.id_counter = self.id_counter.plus(bump);
+        self.kv.bump_revision(bump);
+        let first = Self::new(initial_config);
+        (self.initial_config, self.initial_config_hash) = (first.initial_config, first.initial_config_hash);
+        (self.members, self.members_hash) = (first.members, first.members_hash);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn later_restore_starts_above_the_revisions_of_an_earlier_restore() {
+        let (backup, now_s) = (1_000, BUMP_EPOCH_S + 200_000_000);
+        let first = backup + revision_bump(backup, now_s);
+        let second = backup + revision_bump(backup, now_s + 60);
+        assert!(second - first >= 60 * 1_000_000, "more than any cluster can write in a minute");
+        assert_eq!(revision_bump(first, now_s), BUMP_MIN, "the minimum applies if the clock stands still");
+        assert_eq!(revision_bump(backup, 0), BUMP_MIN, "the minimum applies if the clock is wrong");
+        assert!(second < 1 << 53);
+    }
+}

@@ -1,0 +1,110 @@
+//! The logged result of a transaction. No client sends a `Commit`: the leader builds it from a `TxnRequest`
+//! (`ops/txn.rs`).
+
+use bytes::Bytes;
+use sequor_protocol::{Epoch, FenceScope, IdempotencyKey, ProducerId, Revision, Sequence};
+use serde::{Deserialize, Serialize};
+
+use super::kv::KeyWrite;
+use crate::state_hash::StateHash;
+
+/// The writes of an evaluated transaction, as stored in the log.
+///
+/// The log holds only the transaction's result, not its compares, its reads or the branch that was not taken. The
+/// values come last, as plain bytes, so that the state can refer to each one by its offset in the entry.
+///
+/// If the transaction appended records, they follow as an ordinary batch in the same entry, so log readers need not
+/// know about transactions.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Commit {
+    /// The producer that sent the transaction.
+    pub producer: ProducerId,
+    /// The producer's epoch.
+    pub epoch: Epoch,
+    /// The transaction's first sequence number.
+    pub first: Sequence,
+    /// Number of sequence numbers that the transaction uses, excluding those of its records.
+    pub count: u32,
+    /// The lowest sequence number that the producer may still retry.
+    pub settled: Sequence,
+    /// The idempotency key of a transaction without a producer. The fields above are then 0.
+    pub idempotency_key: Option<IdempotencyKey>,
+    /// Digest of the whole request. A retry has the same digest.
+    pub digest: [u8; 16],
+    /// The revision at which the leader evaluated the transaction.
+    pub at: Revision,
+    /// Zero-based index of the compare that failed, if any.
+    pub failed_compare: Option<u32>,
+    /// The result of the first delete or add op: the number of deleted keys, or the new sum.
+    pub numeric_result: u64,
+    /// The writes to keys, in the order of the ops.
+    pub written: Vec<KeyWrite>,
+    /// The scopes that the transaction fences, each with the holder's lease; `None` removes the fence. The fencing
+    /// token is the revision that the transaction creates.
+    pub fences: Vec<(FenceScope, Option<ProducerId>)>,
+    /// The written values, concatenated.
+    #[serde(skip)]
+    pub values: Bytes,
+    /// Byte offset of the values in the entry's data.
+    #[serde(skip)]
+    pub values_at: usize,
+}
+
+/// A summary of a committed transaction, from which the leader can respond to a duplicate even if the keys that it read
+/// are no longer readable. The fields are those of [`Commit`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TxnOutcome {
+    pub(crate) at: Revision,
+    pub(crate) failed_compare: Option<u32>,
+    /// Whether the transaction created a new revision.
+    pub(crate) writes: bool,
+    pub(crate) numeric_result: u64,
+}
+
+impl TxnOutcome {
+    /// Returns the outcome's contribution to the state hash.
+    pub(crate) fn state_hash(self) -> StateHash {
+        let failed_compare = self.failed_compare.map_or(0, |failed_compare| u64::from(failed_compare) + 1);
+        StateHash::of([self.at.0, failed_compare, self.writes.into(), self.numeric_result])
+    }
+}
+
+impl Commit {
+    /// The id of this effect type in the log.
+    pub(crate) const OPCODE: u16 = 0x4002;
+
+    /// Creates a commit that no client requested, such as an audit record or a key imported from another system.
+    pub fn internal(at: Revision, written: Vec<KeyWrite>, values: Bytes) -> Self {
+        Self {
+            producer: ProducerId(0),
+            epoch: Epoch(0),
+            first: Sequence(0),
+            count: 0,
+            settled: Sequence(0),
+            idempotency_key: None,
+            digest: [0; 16],
+            at,
+            failed_compare: None,
+            numeric_result: 0,
+            written,
+            fences: Vec::new(),
+            values,
+            values_at: 0,
+        }
+    }
+
+    /// Returns the summary that the state keeps for deduplication.
+    pub(crate) fn outcome(&self) -> TxnOutcome {
+        TxnOutcome {
+            at: self.at,
+            failed_compare: self.failed_compare,
+            writes: !self.written.is_empty(),
+            numeric_result: self.numeric_result,
+        }
+    }
+
+    /// Returns whether the leader created this commit itself, without a client request, as for an audit record.
+    pub fn is_internal(&self) -> bool {
+        self.producer == ProducerId(0) && self.idempotency_key.is_none()
+    }
+}

@@ -1,0 +1,240 @@
+//! Fences: a fenced scope accepts only writes that carry the current fencing token (Kleppmann, "Designing
+//! Data-Intensive Applications", chapter 8).
+//!
+//! A transaction can fence a scope for a lease. The fencing token is the revision of that transaction. The leader then
+//! rejects every write in the scope that does not carry the token. This also stops a holder that was paused and does
+//! not know that its lease has expired.
+//!
+//! The scope stays fenced when the lease ends. No client may then write there until a transaction fences the scope
+//! again or removes the fence. While the lease is alive, only a client with the token can fence the scope for another
+//! lease.
+
+use std::{collections::BTreeSet, ops::Bound};
+
+use bytes::Bytes;
+use imbl::OrdMap;
+use sequor_protocol::{
+    self as wire, FenceScope, FenceStatus, KeyRange, LimitedResourceKind, ProducerId, Rejection, Revision,
+    Token, limits::FENCES_MAX,
+};
+use serde::{Deserialize, Serialize};
+
+use super::{evaluated_txn::Commit, key_ranges::KeyRanges, kv::KeyWrite};
+use crate::{cpu_cost, leases::sessions::SessionTable, pagination::take_page, state_hash::StateHash};
+
+/// The fencing token and lease of a fenced scope's holder.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct FenceHolder {
+    pub(super) token: Token,
+    pub(super) lease: ProducerId,
+}
+
+/// All fences. A clone is O(1).
+///
+/// Invariant: no two scopes overlap.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct FenceTable {
+    by_scope: OrdMap<FenceScope, FenceHolder>,
+    state_hash: StateHash,
+}
+
+impl FenceTable {
+    /// Checks that one transaction may fence all these scopes.
+    ///
+    /// # Errors
+    /// Returns [`Rejection::FenceOverlaps`] if a scope overlaps a different fenced scope or occurs twice, and
+    /// [`Rejection::TooMany`] if the limit on fences would be exceeded.
+    pub(crate) fn validate(&self, scopes: &[&FenceScope]) -> Result<(), Rejection> {
+        // The existing scopes, plus the new ones checked so far.
+        let (mut all, mut seen) = (self.by_scope.clone(), BTreeSet::new());
+        for &scope in scopes {
+            cpu_cost::spend_bytes(scope.name_bytes());
+            let is_new = !all.contains_key(scope);
+            let is_repeated = !seen.insert(scope);
+            let by = if is_new { overlapping(&all, scope) } else { is_repeated.then_some(scope) };
+            if let Some(by) = by {
+                return Err(Rejection::FenceOverlaps { scope: scope.clone(), by: by.clone() });
+            }
+            if is_new && all.len() >= FENCES_MAX {
+                return Err(Rejection::TooMany { of: LimitedResourceKind::Fences, limit: FENCES_MAX as u64 });
+            }
+            if is_new {
+                all.insert(scope.clone(), FenceHolder { token: Token(0), lease: ProducerId(0) });
+            }
+        }
+        Ok(())
+    }
+
+    /// Fences a scope for this lease, or removes the fence if `lease` is `None`.
+    pub(crate) fn apply(&mut self, scope: &FenceScope, lease: Option<ProducerId>, token: Token) {
+        let before = match lease {
+            Some(lease) => self.by_scope.insert(scope.clone(), FenceHolder { token, lease }),
+            None => self.by_scope.remove(scope),
+        };
+        if let Some(before) = before {
+            self.state_hash -= hash_of(scope, before);
+        }
+        if let Some(now) = self.by_scope.get(scope) {
+            self.state_hash += hash_of(scope, *now);
+        }
+    }
+
+    /// Returns the fenced prefix that covers a key.
+    fn scope_for_key(&self, key: &[u8]) -> Option<&FenceScope> {
+        if key.first() == Some(&0) {
+            return None;
+        }
+        // Fences do not overlap, so only the last one at or below the key can cover it.
+        let up_to = ..=FenceScope::Prefix(Bytes::copy_from_slice(key));
+        let last = self.by_scope.range(up_to).next_back().map(|(scope, _)| scope);
+        last.filter(|scope| matches!(scope, FenceScope::Prefix(prefix) if key.starts_with(prefix)))
+    }
+
+    /// Returns the fenced scopes that cover any key in these ranges.
+    fn scopes_for_ranges(&self, ranges: &[KeyRange]) -> Vec<&FenceScope> {
+        let mut deleted = KeyRanges::default();
+        ranges.iter().for_each(|keys| deleted.add_keys(keys));
+        let mut fences: Vec<_> = self.whole_log_scope().into_iter().collect();
+        for (from, until) in deleted.iter() {
+            let later =
+                self.by_scope.range((Bound::Excluded(FenceScope::Prefix(from.clone())), Bound::Unbounded));
+            let inside = later.map(|(scope, _)| scope).take_while(
+                |scope| matches!(scope, FenceScope::Prefix(prefix) if until.is_none_or(|until| prefix < until)),
+            );
+            fences.extend(self.scope_for_key(from).into_iter().chain(inside));
+        }
+        cpu_cost::spend(fences.len() as u64);
+        fences
+    }
+
+    pub(super) fn scope_for_producer(&self, name: &str) -> Option<&FenceScope> {
+        self.by_scope.get_key_value(&FenceScope::Producer(name.to_owned())).map(|(scope, _)| scope)
+    }
+
+    pub(super) fn whole_log_scope(&self) -> Option<&FenceScope> {
+        self.by_scope.get_key_value(&FenceScope::Log).map(|(scope, _)| scope)
+    }
+
+    /// Returns all fenced scopes that cover a key that the commit writes.
+    pub(super) fn scopes_for_commit(&self, commit: &Commit) -> Vec<&FenceScope> {
+        let (mut fences, mut ranges) = (Vec::new(), Vec::new());
+        for written in &commit.written {
+            match written {
+                KeyWrite::Put { key, .. } | KeyWrite::Delete { keys: KeyRange::One(key), .. } => {
+                    let is_reserved = key.first() == Some(&0);
+                    fences.extend(
+                        self.scope_for_key(key).or_else(|| self.whole_log_scope().filter(|_| !is_reserved)),
+                    );
+                }
+                // Reserved keys cannot be fenced.
+                KeyWrite::Delete { keys, .. } => ranges.extend(keys.intersection(&KeyRange::all())),
+            }
+        }
+        if !ranges.is_empty() {
+            fences.extend(self.scopes_for_ranges(&ranges));
+        }
+        fences
+    }
+
+    /// Returns the holder of a scope, if the scope is fenced.
+    pub(super) fn holder(&self, scope: &FenceScope) -> Option<FenceHolder> {
+        self.by_scope.get(scope).copied()
+    }
+
+    /// Returns one page of fences, starting at the scope `from` or the next fenced scope after it.
+    pub(crate) fn list(
+        &self,
+        from: Option<&FenceScope>,
+        limit: u32,
+        sessions: &SessionTable,
+    ) -> wire::ListFencesResponse {
+        let from = from.map_or(Bound::Unbounded, Bound::Included);
+        let (items, next) =
+            take_page(self.by_scope.range::<_, FenceScope>((from, Bound::Unbounded)), limit, |(scope, _)| {
+                scope.name_bytes()
+            });
+        let describe = |(scope, holder): (&FenceScope, &FenceHolder)| {
+            let is_held = sessions.is_alive(holder.lease);
+            FenceStatus { scope: scope.clone(), token: holder.token, lease: holder.lease, is_held }
+        };
+        wire::ListFencesResponse {
+            fences: items.into_iter().map(describe).collect(),
+            next: next.map(|(scope, _)| scope.clone()),
+        }
+    }
+
+    /// Returns the number of fences.
+    pub(crate) fn len(&self) -> usize {
+        self.by_scope.len()
+    }
+
+    /// Returns the hash of all fences.
+    pub(crate) fn state_hash(&self) -> StateHash {
+        self.state_hash
+    }
+
+    /// Returns all fences in their checkpoint form.
+    pub(crate) fn to_checkpoint(&self) -> Vec<(FenceScope, FenceHolder)> {
+        self.by_scope.iter().map(|(scope, holder)| (scope.clone(), *holder)).collect()
+    }
+
+    /// Restores the fences from a checkpoint.
+    pub(crate) fn from_checkpoint(images: Vec<(FenceScope, FenceHolder)>) -> Self {
+        let mut fences = Self::default();
+        images
+            .into_iter()
+            .for_each(|(scope, FenceHolder { token, lease })| fences.apply(&scope, Some(lease), token));
+        fences
+    }
+}
+
+/// Returns the scope in `all` that overlaps `scope`. The scopes in `all` are disjoint, so only the neighbours of
+/// `scope` are candidates. A scope that covers the whole log is always the only one in `all`.
+fn overlapping<'a>(all: &'a OrdMap<FenceScope, FenceHolder>, scope: &FenceScope) -> Option<&'a FenceScope> {
+    let neighbours = all.get_prev(scope).into_iter().chain(all.get_next(scope));
+    neighbours.map(|(other, _)| other).find(|other| other.overlaps(scope))
+}
+
+/// Returns the fencing token for a transaction evaluated at revision `at`: the revision that it creates.
+pub(crate) fn next_fencing_token(at: Revision) -> Token {
+    let at = if sequor_wal::injected_bugs::is_injected("token-reused") { Revision(at.0 & !31) } else { at };
+    Token(at.plus(1).0)
+}
+
+fn hash_of(scope: &FenceScope, FenceHolder { token, lease }: FenceHolder) -> StateHash {
+    let scope = postcard::to_stdvec(scope).expect("a decoded scope is serializable");
+    StateHash::of([StateHash::of_bytes(&scope).0, token.0, lease.0])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn finds_the_fence_that_covers_a_key() {
+        let mut fences = FenceTable::default();
+        let prefix = |prefix: &'static str| FenceScope::Prefix(prefix.into());
+        for scope in [prefix("a/"), prefix("c"), FenceScope::Producer("p".into())] {
+            fences.validate(&[&scope]).unwrap();
+            fences.apply(&scope, Some(ProducerId(1)), Token(7));
+        }
+        for (key, fence) in [("a/", "a/"), ("a/b", "a/"), ("c", "c"), ("cc", "c")] {
+            assert_eq!(fences.scope_for_key(key.as_bytes()), Some(&prefix(fence)), "{key}");
+        }
+        for key in ["", "a", "a0", "b", "d", "\0a/"] {
+            assert_eq!(fences.scope_for_key(key.as_bytes()), None, "{key}");
+        }
+        let between = |from: &'static str, until: &'static str| {
+            fences.scopes_for_ranges(&[KeyRange::between(from, until)])
+        };
+        assert_eq!(between("a/x", "b"), [&prefix("a/")], "a range within the fenced prefix");
+        assert!(between("b", "c").is_empty());
+        assert_eq!(between("", "d"), [&prefix("a/"), &prefix("c")]);
+        for overlapping in [prefix("a/b"), prefix(""), FenceScope::Log] {
+            assert!(fences.validate(&[&overlapping]).is_err(), "{overlapping}");
+        }
+        assert!(fences.validate(&[&prefix("c")]).is_ok(), "a new holder may fence the same scope");
+        fences.apply(&prefix("c"), None, Token(8));
+        assert_eq!(fences.scope_for_key(b"c"), None);
+    }
+}

@@ -1,0 +1,109 @@
+//! Checks the fencing tokens of writes to fenced scopes (`fences.rs`).
+//!
+//! Only the leader checks tokens, when it admits a request. The log holds only what the leader has admitted.
+
+use std::collections::BTreeSet;
+
+use sequor_protocol::{FenceScope, ProducerId, Rejection, Token};
+
+use super::{fences::FenceHolder, kv::KeyWrite};
+use crate::{
+    ops::{EntryEffect, LoggedOp},
+    state_machine::StateMachine,
+};
+
+impl StateMachine {
+    /// Checks that a client with these fencing tokens may write all of `effects`.
+    ///
+    /// # Errors
+    /// Returns [`Rejection::FencingTokenRequired`] if an effect writes to a fenced scope without its current token or
+    /// after its lease has ended, or takes over a held fence without its token.
+    pub fn check_fencing_tokens(&self, effects: &[EntryEffect], tokens: &[Token]) -> Result<(), Rejection> {
+        if self.fences.len() == 0 || sequor_wal::injected_bugs::is_injected("tokens-ignored") {
+            return Ok(());
+        }
+        let granted = effects.iter().flat_map(|effect| match effect {
+            EntryEffect::Commit(done) => &done.op.fences[..],
+            _ => &[],
+        });
+        let granted: Vec<_> = granted.collect();
+        for (scope, lease) in &granted {
+            let holder =
+                self.fences.holder(scope).filter(|holder| lease.is_some_and(|it| it != holder.lease));
+            if let Some(FenceHolder { token, lease }) = holder
+                && self.sessions.is_alive(lease)
+                && !tokens.contains(&token)
+            {
+                return Err(Rejection::FencingTokenRequired { scope: scope.clone(), token, is_held: true });
+            }
+        }
+        let granted: BTreeSet<_> = granted.into_iter().map(|(scope, _)| scope).collect();
+        for scope in effects.iter().flat_map(|effect| self.fenced_scopes_written_by(effect)) {
+            let FenceHolder { token, lease } = self.fences.holder(scope).expect("the scope is fenced");
+            let is_held = self.sessions.is_alive(lease);
+            let is_granted = granted.contains(scope);
+            let is_fence_lost = sequor_wal::injected_bugs::is_injected("guard-lost-with-lease") && !is_held;
+            let may_write = is_granted || is_held && tokens.contains(&token) || is_fence_lost;
+            if !may_write {
+                return Err(Rejection::FencingTokenRequired { scope: scope.clone(), token, is_held });
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that no effect relies on a lease whose TTL has passed, but whose expiry the leader has failed to write.
+    ///
+    /// # Errors
+    /// Returns [`Rejection::FencingTokenRequired`] for a write to a scope that such a lease has fenced, and
+    /// [`Rejection::NoSuchLease`] for a key or a fence that would be attached to it.
+    pub fn check_not_expired(
+        &self,
+        effects: &[EntryEffect],
+        is_expired: impl Fn(ProducerId) -> bool,
+    ) -> Result<(), Rejection> {
+        for effect in effects {
+            for scope in self.fenced_scopes_written_by(effect) {
+                if let Some(FenceHolder { token, .. }) =
+                    self.fences.holder(scope).filter(|it| is_expired(it.lease))
+                {
+                    return Err(Rejection::FencingTokenRequired {
+                        scope: scope.clone(),
+                        token,
+                        is_held: false,
+                    });
+                }
+            }
+            let EntryEffect::Commit(LoggedOp { op: commit, .. }) = effect else { continue };
+            let of_keys = commit.written.iter().filter_map(|written| match written {
+                KeyWrite::Put { lease, .. } => *lease,
+                KeyWrite::Delete { .. } => None,
+            });
+            let mut leases = of_keys.chain(commit.fences.iter().filter_map(|(_, lease)| *lease));
+            if let Some(lease) = leases.find(|lease| is_expired(*lease)) {
+                return Err(Rejection::NoSuchLease { lease });
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the fenced scopes that an effect writes to.
+    fn fenced_scopes_written_by(&self, effect: &EntryEffect) -> Vec<&FenceScope> {
+        let producer = |name: &str| {
+            self.fences.scope_for_producer(name).into_iter().chain(self.fences.whole_log_scope()).collect()
+        };
+        let named = |id| self.producers.name(id).map(|name| producer(name));
+        match effect {
+            EntryEffect::Append(done) => named(done.op.batch.producer())
+                .unwrap_or_else(|| self.fences.whole_log_scope().into_iter().collect()),
+            EntryEffect::OpenProducer(done) => producer(&done.op.name),
+            EntryEffect::Resolve(done) => named(done.op.producer).unwrap_or_default(),
+            EntryEffect::Retire(done) => named(done.op.producer).unwrap_or_default(),
+            EntryEffect::Commit(done) => {
+                let name = self.producers.name(done.op.producer);
+                let of_name = name.and_then(|name| self.fences.scope_for_producer(name));
+                of_name.into_iter().chain(self.fences.scopes_for_commit(&done.op)).collect()
+            }
+            _ => Vec::new(),
+        }
+    }
+}

@@ -1,0 +1,155 @@
+//! An append-only list of small items with ids from 1. Items are added at the end, and trimmed from the front.
+//!
+//! Items are stored length-prefixed in blocks of [`BLOCK_ITEMS`], which clones share. Adding an item costs about as
+//! much as copying it, even shortly after a clone.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use imbl::Vector;
+
+use crate::cpu_cost;
+
+/// Number of items per block.
+const BLOCK_ITEMS: u64 = 64;
+
+/// An append-only list of small byte strings that can be trimmed from the front. A clone is O(1).
+///
+/// Invariant: `blocks` holds the items from `first` up to, but not including, `next`. The first block may start with
+/// trimmed items. All blocks but the last are full.
+#[derive(Clone, Debug)]
+pub(super) struct PackedList {
+    blocks: Vector<Arc<Vec<u8>>>,
+    first: u64,
+    next: u64,
+}
+
+impl Default for PackedList {
+    fn default() -> Self {
+        Self { blocks: Vector::new(), first: 1, next: 1 }
+    }
+}
+
+/// Returns the block number of an item, and its index in that block.
+fn locate(id: u64) -> (usize, usize) {
+    let to_usize = |id| usize::try_from(id).expect("the items fit into memory");
+    (to_usize((id - 1) / BLOCK_ITEMS), to_usize((id - 1) % BLOCK_ITEMS))
+}
+
+impl PackedList {
+    /// Returns the number of items.
+    pub(super) fn len(&self) -> usize {
+        usize::try_from(self.next - self.first).expect("the items fit into memory")
+    }
+
+    /// Returns the id that the next item will get.
+    pub(super) fn next_id(&self) -> u64 {
+        self.next
+    }
+
+    /// Appends an item and returns its id.
+    pub(super) fn push(&mut self, item: &[u8]) -> u64 {
+        if locate(self.next).1 == 0 {
+            if let Some(full) = self.blocks.back_mut() {
+                Arc::make_mut(full).shrink_to_fit();
+            }
+            self.blocks.push_back(Arc::default());
+        }
+        let block = Arc::make_mut(self.blocks.back_mut().expect("the last block exists"));
+        let length = u16::try_from(item.len()).expect("keys are bounded, and values stay in the log");
+        block.extend_from_slice(&length.to_le_bytes());
+        block.extend_from_slice(item);
+        self.next += 1;
+        self.next - 1
+    }
+
+    /// Returns the item with this id, unless it has been trimmed.
+    pub(super) fn get(&self, id: u64) -> Option<&[u8]> {
+        if !(self.first..self.next).contains(&id) {
+            return None;
+        }
+        cpu_cost::spend(1);
+        let (block, at) = locate(id);
+        items(&self.blocks[block - locate(self.first).0]).nth(at)
+    }
+
+    /// Iterates over all items with their ids.
+    pub(super) fn iter(&self) -> impl Iterator<Item = (u64, &[u8])> {
+        let items = self.blocks.iter().flat_map(|block| items(block)).skip(locate(self.first).1);
+        (self.first..).zip(items.inspect(|_| cpu_cost::spend(1)))
+    }
+
+    /// Drops the items whose id is below `before`.
+    pub(super) fn trim_before(&mut self, before: u64) {
+        (locate(self.first).0..locate(before).0).for_each(|_| _ = self.blocks.pop_front());
+        self.first = before;
+    }
+
+    /// Returns the blocks for a checkpoint, without copying them.
+    pub(super) fn blocks(&self) -> impl Iterator<Item = Bytes> {
+        struct SharedBlockBytes(Arc<Vec<u8>>);
+        impl AsRef<[u8]> for SharedBlockBytes {
+            fn as_ref(&self) -> &[u8] {
+                &self.0
+            }
+        }
+        self.blocks.iter().map(|block| Bytes::from_owner(SharedBlockBytes(Arc::clone(block))))
+    }
+
+    /// Returns the id of the first item and of the next one.
+    pub(super) fn id_range(&self) -> [u64; 2] {
+        [self.first, self.next]
+    }
+
+    /// Restores the list from a checkpoint.
+    pub(super) fn from_blocks(blocks: impl IntoIterator<Item = Bytes>, [first, next]: [u64; 2]) -> Self {
+        let blocks = blocks.into_iter().map(|block| Arc::new(block.into()));
+        Self { blocks: blocks.collect(), first, next }
+    }
+}
+
+/// Iterates over the items of a block.
+fn items(mut block: &[u8]) -> impl Iterator<Item = &[u8]> {
+    std::iter::from_fn(move || {
+        let (length, rest) = block.split_first_chunk()?;
+        let item;
+        (item, block) = rest.split_at(u16::from_le_bytes(*length).into());
+        Some(item)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn items_keep_their_ids_across_pushes_trims_and_checkpoints(
+            steps in prop::collection::vec((0..90u8, 0..100u64), 1..40),
+        ) {
+            let mut list = PackedList::default();
+            let mut model = std::collections::BTreeMap::new();
+            for (length, share) in steps {
+                for length in 0..length {
+                    let item = vec![length; length.into()];
+                    prop_assert_eq!(list.next_id(), list.push(&item));
+                    model.insert(list.next_id() - 1, item);
+                }
+                let first = list.next_id() - (list.len() as u64 * share / 100);
+                list.trim_before(first);
+                model.retain(|id, _| *id >= first);
+                let restored = PackedList::from_blocks(list.blocks(), list.id_range());
+                for list in [&list, &restored] {
+                    prop_assert_eq!(list.len(), model.len());
+                    for id in first.saturating_sub(70)..list.next_id() + 70 {
+                        prop_assert_eq!(list.get(id), model.get(&id).map(|item| &item[..]));
+                    }
+                    let all = list.iter().map(|(id, item)| (id, item.to_vec()));
+                    prop_assert!(all.eq(model.iter().map(|(id, item)| (*id, item.clone()))));
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,109 @@
+//! Tracks the bytes stored in the key ranges that clients with a `limit keys:…` quota may write.
+//!
+//! ```text
+//!   client a    [invoices/ ........................ )
+//!   client b               [invoices/eu/ .. )
+//!   parts       [ 5 MB     | 2 MB           | 1 MB   ) none        a has 8 MB, and b has 2 MB
+//! ```
+//!
+//! The key space is split into disjoint intervals (*parts*) at the bounds of the writable ranges, so a write updates
+//! one counter, however many clients may write the key. The sizes are derived from the keys and the ACLs. They are
+//! recomputed when a checkpoint is loaded, and for the parts that an ACL change creates.
+
+use std::ops::Bound;
+
+use bytes::Bytes;
+use imbl::OrdMap;
+
+use super::{compact_ordered_map::PackedMap, version_encoding::KeyVersion};
+use crate::keys::key_ranges::KeyRanges;
+
+/// The total size of the keys and values in each interval of the key space, for key size quotas. An interval extends
+/// from its first key to the first key of the next one. `None` marks an interval that no client with a quota may write.
+/// A clone is O(1).
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct QuotaUsage(OrdMap<Bytes, Option<u64>>);
+
+/// Returns the total size in bytes of the keys in `from..until` and their values.
+fn range_size(keys: &PackedMap, from: &[u8], until: Option<&[u8]>) -> u64 {
+    let sizes = keys
+        .range(from, until)
+        .map(|entry| entry_size(entry.key_bytes(), &KeyVersion::decode(entry.content)));
+    sizes.sum()
+}
+
+/// Returns the size of a key and its value in bytes.
+fn entry_size(key_bytes: usize, version: &KeyVersion<'_>) -> u64 {
+    (key_bytes + version.value.bytes()) as u64
+}
+
+impl QuotaUsage {
+    /// Computes the usage for clients that may write the given key ranges. Reuses the sizes of the parts that `before`
+    /// already has.
+    pub(super) fn compute<'a>(
+        clients: impl Iterator<Item = &'a KeyRanges> + Clone,
+        live: &PackedMap,
+        before: &Self,
+    ) -> Self {
+        let mut counted = KeyRanges::default();
+        let mut sizes = Self::default();
+        for (from, until) in clients.flat_map(KeyRanges::iter) {
+            counted.add(from, until);
+            sizes.0.extend([from].into_iter().chain(until).map(|bound| (bound.clone(), None)));
+        }
+        let bounds: Vec<_> = sizes.0.keys().cloned().collect();
+        for (at, from) in bounds.iter().enumerate().filter(|(_, from)| counted.contains(from)) {
+            let until = bounds.get(at + 1);
+            let cached = before.0.get(from).copied().flatten().filter(|_| before.part_end(from) == until);
+            sizes.0.insert(
+                from.clone(),
+                cached.or_else(|| Some(range_size(live, from, until.map(|until| &until[..])))),
+            );
+        }
+        sizes
+    }
+
+    /// Returns the exclusive end of the key interval that starts at `from`.
+    fn part_end(&self, from: &Bytes) -> Option<&Bytes> {
+        self.0.range::<_, Bytes>((Bound::Excluded(from), Bound::Unbounded)).next().map(|(until, _)| until)
+    }
+
+    fn part_size_mut(&mut self, key: &[u8]) -> Option<&mut u64> {
+        // Fast path: every write calls this, and most clusters have no quota on keys.
+        if self.0.is_empty() {
+            return None;
+        }
+        self.0.get_prev_mut(key).and_then(|(_, size)| size.as_mut())
+    }
+
+    pub(super) fn add(&mut self, key: &[u8], version: &KeyVersion<'_>) {
+        if let Some(size) = self.part_size_mut(key) {
+            *size += entry_size(key.len(), version);
+        }
+    }
+
+    pub(super) fn subtract(&mut self, key: &[u8], version: &KeyVersion<'_>) {
+        if let Some(size) = self.part_size_mut(key) {
+            *size -= entry_size(key.len(), version);
+        }
+    }
+
+    /// Subtracts the sizes of all `keys`.
+    pub(super) fn subtract_all(&mut self, keys: &PackedMap) {
+        let parts: Vec<_> =
+            self.0.iter().filter(|(_, size)| size.is_some()).map(|(from, _)| from.clone()).collect();
+        for from in parts {
+            let removed = range_size(keys, &from, self.part_end(&from).map(|until| &until[..]));
+            *self.part_size_mut(&from).expect("the part has a size") -= removed;
+        }
+    }
+
+    /// Returns the bytes stored in `ranges`, which must be the ranges of a client with a quota.
+    pub(super) fn bytes_in(&self, ranges: &KeyRanges) -> u64 {
+        let parts = ranges.iter().flat_map(|(from, until)| {
+            let until = until.map_or(Bound::Unbounded, Bound::Excluded);
+            self.0.range::<_, Bytes>((Bound::Included(from), until))
+        });
+        parts.filter_map(|(_, size)| *size).sum()
+    }
+}

@@ -1,0 +1,275 @@
+//! The history of keys: replaced and deleted versions, in the order in which they were added.
+//!
+//! ```text
+//!   version of `a`  <----------------  version of `a`  <---  `a`, current version
+//!                       version of `b`  <--------------------------------------  `b`, deleted
+//!   id 1                2              3
+//! ```
+//!
+//! Each version links to its predecessor, which forms the key's version chain ([`VersionChain`]). Storing a version is
+//! therefore an append, however many keys there are, and compaction trims the front. A read at an old revision follows
+//! the chain. Each version also has a jump pointer to a much older one, so any of a million versions is about 50 hops
+//! away: see E. W. Myers, "An applicative random-access stack" (1983).
+
+use sequor_protocol::Revision;
+use serde::{Deserialize, Serialize};
+
+use super::{
+    append_only_list::PackedList,
+    compact_ordered_map::PackedMap,
+    version_encoding::{ENCODED_BYTES, KeyVersion, VersionChain},
+};
+use crate::state_hash::StateHash;
+
+/// Every `STRIDE`-th version of a key, starting with the first, is a *milestone*: a node of the skip list over the
+/// key's versions. Only milestones are targets of jump pointers, because computing their own jump pointers is more
+/// expensive.
+const STRIDE: u64 = 4;
+
+/// Returns how many milestones (targets of jump pointers) a new jump pointer skips, given `older` older milestones. The
+/// milestones form groups of 1, 3, 7, 15, … from the oldest on, as in a skew-binary list, and each jump skips one
+/// group.
+fn jump_distance(older: u64) -> u64 {
+    let mut left = older + 1;
+    loop {
+        let group = (1 << (left + 1).ilog2()) - 1;
+        if group == left {
+            return group;
+        }
+        left -= group;
+    }
+}
+
+/// A version of a key that was replaced or deleted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct OldVersion<'a> {
+    pub(super) version: KeyVersion<'a>,
+    /// The revision that replaced or deleted the version.
+    pub(super) end_revision: Revision,
+    end_reason: VersionEndReason<'a>,
+}
+
+/// Whether a version of a key was replaced or deleted. Also identifies the key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+enum VersionEndReason<'a> {
+    /// A newer version replaced it. Holds the hash of the key.
+    Replaced([u8; 8]),
+    /// The key was deleted.
+    Deleted(#[serde(borrow)] &'a [u8]),
+}
+
+impl<'a> OldVersion<'a> {
+    fn encode(&self) -> Vec<u8> {
+        let out = Vec::with_capacity(ENCODED_BYTES + 16);
+        let out = postcard::to_extend(&(self.end_revision.0, self.end_reason), out);
+        self.version.encode_into(out.expect("the version is serializable"))
+    }
+
+    fn decode(content: &'a [u8]) -> Self {
+        let ((until, end_reason), version) =
+            postcard::take_from_bytes(content).expect("the history holds only encoded versions");
+        Self { version: KeyVersion::decode(version), end_revision: Revision(until), end_reason }
+    }
+
+    /// Returns whether the version ended because its key was deleted.
+    pub(super) fn is_deleted(&self) -> bool {
+        matches!(self.end_reason, VersionEndReason::Deleted(_))
+    }
+
+    fn state_hash(&self) -> StateHash {
+        let key = match self.end_reason {
+            VersionEndReason::Replaced(hash) => StateHash(u64::from_le_bytes(hash)),
+            VersionEndReason::Deleted(key) => StateHash::of_bytes(key),
+        };
+        StateHash::of([
+            self.version.state_hash_with_key(key).0,
+            self.end_revision.0,
+            self.is_deleted().into(),
+        ])
+    }
+}
+
+/// The old versions of all keys, and an index of the deleted keys. A clone is O(1).
+///
+/// Invariants: `deleted` has the version chain of each deleted key whose last version is still stored. `state_hash` is
+/// the sum of the hashes of the items in `versions` and `deleted`.
+#[derive(Clone, Debug, Default)]
+pub(super) struct VersionHistory {
+    versions: PackedList,
+    deleted: PackedMap,
+    state_hash: StateHash,
+}
+
+impl VersionHistory {
+    /// Returns the number of versions.
+    pub(super) fn len(&self) -> usize {
+        self.versions.len()
+    }
+
+    pub(super) fn state_hash(&self) -> StateHash {
+        StateHash::of([self.state_hash.0, self.versions.next_id()])
+    }
+
+    /// Adds the last version of a deleted key.
+    pub(super) fn push_deleted(&mut self, (key, version): (&[u8], KeyVersion<'_>), until: Revision) {
+        let chain = self.push((key, version), until, true);
+        self.state_hash += hash_deleted_key(key, chain);
+        self.deleted.insert(key, &chain.encode_into(Vec::new()));
+    }
+
+    /// Adds a version that has ended, and returns the version chain for the key's next version. `is_deleted` is set if
+    /// the version ended with a deletion.
+    pub(super) fn push(
+        &mut self,
+        (key, version): (&[u8], KeyVersion<'_>),
+        until: Revision,
+        is_deleted: bool,
+    ) -> VersionChain {
+        let end_reason = match is_deleted {
+            true => VersionEndReason::Deleted(key),
+            false => VersionEndReason::Replaced(StateHash::of_bytes(key).0.to_le_bytes()),
+        };
+        let old = OldVersion { version, end_revision: until, end_reason };
+        self.state_hash += old.state_hash();
+        let (len, last) = (version.chain.len + 1, self.versions.push(&old.encode()));
+        let milestone = if version.chain.len.is_multiple_of(STRIDE) { last } else { version.chain.jump };
+        let jump_of = |id| self.get(id).map(|older| older.version.chain.jump).filter(|jump| *jump > 0);
+        let jump = match len.is_multiple_of(STRIDE) && jump_distance(len / STRIDE) > 1 {
+            // Two milestone groups of the same size merge, so the new jump pointer skips both.
+            true => jump_of(milestone).and_then(jump_of).unwrap_or(milestone),
+            false => milestone,
+        };
+        VersionChain { len, last, jump }
+    }
+
+    /// Removes a key from the deleted keys because it is being re-created, and returns its version chain.
+    pub(super) fn take_deleted_chain(&mut self, key: &[u8]) -> VersionChain {
+        let Some(chain) = self.deleted_chain(key) else { return VersionChain::default() };
+        self.state_hash -= hash_deleted_key(key, chain);
+        self.deleted.remove(key);
+        chain
+    }
+
+    /// Returns the version chain of a deleted key.
+    pub(super) fn deleted_chain(&self, key: &[u8]) -> Option<VersionChain> {
+        self.deleted.get(key).map(|chain| VersionChain::decode(chain).0)
+    }
+
+    /// Iterates over the deleted keys from `from` up to, but not including, `until`, in ascending order.
+    pub(super) fn deleted<'a>(
+        &'a self,
+        from: &[u8],
+        until: Option<&[u8]>,
+    ) -> impl DoubleEndedIterator<Item = (Vec<u8>, VersionChain)> + use<'a> {
+        self.deleted.range(from, until).map(|entry| (entry.key(), VersionChain::decode(entry.content).0))
+    }
+
+    fn get(&self, id: u64) -> Option<OldVersion<'_>> {
+        self.versions.get(id).map(OldVersion::decode)
+    }
+
+    /// Follows a version chain backwards while `is_later` holds. Returns the oldest such version, and the rest of the
+    /// chain.
+    pub(super) fn seek(
+        &self,
+        mut chain: VersionChain,
+        is_later: impl Fn(&OldVersion<'_>) -> bool,
+    ) -> (Option<OldVersion<'_>>, VersionChain) {
+        let mut last = None;
+        let next = |chain: VersionChain| {
+            let mut nearer = [chain.jump, chain.last].into_iter().filter_map(|id| self.get(id));
+            nearer.find(|old| is_later(old))
+        };
+        while let Some(old) = next(chain) {
+            chain = old.version.chain;
+            last = Some(old);
+        }
+        (last, chain)
+    }
+
+    /// Iterates over all versions of a chain, newest first.
+    pub(super) fn iter_chain(&self, chain: VersionChain) -> impl Iterator<Item = OldVersion<'_>> {
+        std::iter::successors(self.get(chain.last), |old| self.get(old.version.chain.last))
+    }
+
+    /// Iterates over all versions.
+    pub(super) fn iter(&self) -> impl Iterator<Item = OldVersion<'_>> {
+        self.versions.iter().map(|(_, content)| OldVersion::decode(content))
+    }
+
+    /// Frees at most `max_versions` of the versions that ended before the revision `oldest`.
+    pub(super) fn compact(&mut self, oldest: Revision, max_versions: usize) {
+        let versions = self.versions.iter().take(max_versions);
+        let versions = versions.map(|(id, content)| (id, OldVersion::decode(content)));
+        let compacted = versions.take_while(|(_, old)| old.end_revision < oldest).map(|(id, old)| {
+            let key =
+                if let VersionEndReason::Deleted(key) = old.end_reason { Some(key.to_vec()) } else { None };
+            (id, old.state_hash(), key)
+        });
+        for (id, state_hash, key) in compacted.collect::<Vec<_>>() {
+            self.state_hash -= state_hash;
+            self.versions.trim_before(id + 1);
+            if let Some(key) = key.filter(|key| self.deleted_chain(key).is_some_and(|chain| chain.last == id))
+            {
+                self.take_deleted_chain(&key);
+            }
+        }
+    }
+
+    /// Drops all versions. Ids are not reused.
+    pub(super) fn clear(&mut self) {
+        self.versions.trim_before(self.versions.next_id());
+        *self = Self { versions: self.versions.clone(), ..Self::default() };
+    }
+
+    /// Returns a copy whose hash is recomputed from all items.
+    pub(super) fn recompute_hash(&self) -> Self {
+        let mut state_hash = StateHash::default();
+        self.iter().for_each(|old| state_hash += old.state_hash());
+        self.deleted(&[], None).for_each(|(key, chain)| state_hash += hash_deleted_key(&key, chain));
+        Self { state_hash, ..self.clone() }
+    }
+
+    /// Returns the parts that a checkpoint stores.
+    pub(super) fn parts(&self) -> (&PackedList, &PackedMap) {
+        (&self.versions, &self.deleted)
+    }
+
+    pub(super) fn from_parts(versions: PackedList, deleted: PackedMap) -> Self {
+        Self { versions, deleted, state_hash: StateHash::default() }.recompute_hash()
+    }
+}
+
+fn hash_deleted_key(key: &[u8], chain: VersionChain) -> StateHash {
+    StateHash::of([StateHash::of_bytes(key).0, chain.len, chain.last, chain.jump])
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use sequor_protocol::Revision;
+
+    use super::*;
+    use crate::keys::kv::version_encoding::StoredValueRef;
+
+    #[test]
+    fn finding_an_old_version_takes_logarithmic_time() {
+        let (mut history, mut chain, newest) = (VersionHistory::default(), VersionChain::default(), 5000);
+        for revision in 1..newest {
+            let (created, modified, value) = (Revision(1), Revision(revision), StoredValueRef::Inline(b""));
+            let version = KeyVersion { created, modified, version: revision, value, lease: None, chain };
+            chain = history.push((b"key", version), Revision(revision + 1), false);
+        }
+        for at in 1..newest {
+            let visits = Cell::new(0);
+            let is_later = |old: &OldVersion<'_>| {
+                visits.set(visits.get() + 1);
+                old.end_revision > Revision(at)
+            };
+            let (found, _) = history.seek(chain, is_later);
+            assert_eq!(found.unwrap().version.modified, Revision(at));
+            assert!(visits.get() <= 60, "{} versions visited for revision {at}", visits.get());
+        }
+    }
+}

@@ -1,0 +1,201 @@
+//! Deduplicates transactions that have no producer, however often and however late they are retried.
+//!
+//! The client generates an id, and sets the log time until which the transaction may be applied. The state machine
+//! keeps the id until then. A program that writes once therefore needs no session, and its write takes a single log
+//! entry. Records are deduplicated in `append/producer_state.rs`.
+//!
+//! ```text
+//! log time ──► first attempt is applied, retries get its response │ until │ all attempts are rejected ──►
+//! ```
+
+use imbl::OrdMap;
+use sequor_protocol::{
+    IdempotencyKey, InvalidRequestPart, LimitedResourceKind, Offset, Rejection, Sequence,
+    limits::DEADLINE_MS_MAX,
+};
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    append::producer_table::TxnDedupResult,
+    cpu_cost,
+    keys::evaluated_txn::TxnOutcome,
+    state_hash::{StateHash, split_u128},
+};
+
+/// Maximum number of idempotency keys in the state machine.
+pub const IDEMPOTENCY_KEYS_MAX: usize = 1 << 17;
+/// Maximum time in milliseconds by which the deadline of an idempotency key may be ahead of the log time.
+const DEADLINE_AHEAD_MS_MAX: u64 = 2 * DEADLINE_MS_MAX as u64;
+
+/// The digest and outcome of a committed transaction, kept to deduplicate its retries.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct CommittedTxn {
+    /// Digest of the whole request.
+    pub(crate) digest: [u8; 16],
+    pub(crate) outcome: TxnOutcome,
+    /// The end offset of the log when the transaction was evaluated.
+    pub(crate) end: Offset,
+}
+
+/// The unexpired idempotency keys and the outcomes of their transactions.
+///
+/// Invariant: `hash` is the sum of the hashes of `committed`.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct IdempotencyKeys {
+    /// Keyed by `until_ms` and id, so the keys that expire first come first, and new keys are adjacent.
+    committed: OrdMap<(u64, [u8; 16]), CommittedTxn>,
+    hash: StateHash,
+}
+
+fn entry_hash(
+    IdempotencyKey { id, until_ms }: IdempotencyKey,
+    CommittedTxn { digest, outcome, end }: CommittedTxn,
+) -> StateHash {
+    let ([a, b], [c, d]) = (split_u128(id), split_u128(digest));
+    StateHash::of([a, b, c, d, until_ms, outcome.state_hash().0, end.0])
+}
+
+impl IdempotencyKeys {
+    /// Checks whether a transaction is new or a duplicate at the given log time.
+    ///
+    /// # Errors
+    /// Fails if the deadline has passed or is too far ahead, if a different transaction used the same id, or if the
+    /// table is full.
+    pub(crate) fn validate(
+        &self,
+        key: IdempotencyKey,
+        digest: [u8; 16],
+        log_time_ms: u64,
+    ) -> Result<TxnDedupResult, Rejection> {
+        let IdempotencyKey { id, until_ms } = key;
+        if let Some(CommittedTxn { digest: stored_digest, outcome, end }) =
+            self.committed.get(&(until_ms, id))
+        {
+            let is_same = *stored_digest == digest;
+            let (outcome, end) = (*outcome, *end);
+            let reused = Rejection::SequenceReused { first: Sequence(0), offset: end };
+            return if is_same { Ok(TxnDedupResult::Duplicate { outcome, end }) } else { Err(reused) };
+        }
+        if until_ms <= log_time_ms {
+            return Err(Rejection::DeadlinePassed { log_time_ms });
+        }
+        let ahead_ms = until_ms.saturating_sub(log_time_ms);
+        if ahead_ms > DEADLINE_AHEAD_MS_MAX {
+            return Err(Rejection::TooLarge {
+                what: InvalidRequestPart::Deadline,
+                found: ahead_ms,
+                limit: DEADLINE_AHEAD_MS_MAX,
+            });
+        }
+        if self.committed.len() >= IDEMPOTENCY_KEYS_MAX {
+            return Err(Rejection::TooMany {
+                of: LimitedResourceKind::IdempotencyKeys,
+                limit: IDEMPOTENCY_KEYS_MAX as u64,
+            });
+        }
+        Ok(TxnDedupResult::Next)
+    }
+
+    /// Returns whether a new transaction with this key can be applied at the given log time.
+    pub(crate) fn accepts(&self, key: IdempotencyKey, log_time_ms: u64) -> bool {
+        self.validate(key, [0; 16], log_time_ms) == Ok(TxnDedupResult::Next)
+    }
+
+    /// Records a committed transaction.
+    pub(crate) fn insert(&mut self, key: IdempotencyKey, txn: CommittedTxn) {
+        if sequor_wal::injected_bugs::is_injected("once-forgotten") {
+            return;
+        }
+        self.hash += entry_hash(key, txn);
+        self.committed.insert((key.until_ms, key.id), txn);
+    }
+
+    /// Removes the keys whose deadlines have passed at the given log time.
+    pub(crate) fn expire(&mut self, log_time_ms: u64) {
+        while let Some(&((until_ms, id), known)) = self.committed.get_min()
+            && until_ms <= log_time_ms
+        {
+            cpu_cost::spend(2);
+            self.committed.remove(&(until_ms, id));
+            self.hash -= entry_hash(IdempotencyKey { id, until_ms }, known);
+        }
+    }
+
+    /// Returns the number of stored keys.
+    pub(crate) fn len(&self) -> usize {
+        self.committed.len()
+    }
+
+    pub(crate) fn state_hash(&self) -> StateHash {
+        self.hash
+    }
+
+    /// Returns all keys, for a checkpoint.
+    pub(crate) fn to_checkpoint(&self) -> Vec<(IdempotencyKey, CommittedTxn)> {
+        let image = |(&(until_ms, id), known): (&(u64, [u8; 16]), &CommittedTxn)| {
+            (IdempotencyKey { id, until_ms }, *known)
+        };
+        self.committed.iter().map(image).collect()
+    }
+
+    pub(crate) fn from_checkpoint(images: Vec<(IdempotencyKey, CommittedTxn)>) -> Self {
+        let mut keys = Self::default();
+        images.into_iter().for_each(|(key, known)| keys.insert(key, known));
+        keys
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use sequor_protocol::Revision;
+
+    use super::*;
+
+    #[test]
+    fn retries_are_deduplicated_until_the_key_expires() {
+        let (key, mut done) = (IdempotencyKey { id: [1; 16], until_ms: 500 }, IdempotencyKeys::default());
+        let outcome = TxnOutcome { at: Revision(7), failed_compare: None, writes: true, numeric_result: 0 };
+        let known = CommittedTxn { digest: [2; 16], outcome, end: Offset(3) };
+        assert_eq!(done.validate(key, known.digest, 100), Ok(TxnDedupResult::Next));
+        done.insert(key, known);
+        let again = Ok(TxnDedupResult::Duplicate { outcome, end: known.end });
+        assert_eq!(done.validate(key, known.digest, 499), again);
+        let reused = Rejection::SequenceReused { first: Sequence(0), offset: known.end };
+        assert_eq!(done.validate(key, [3; 16], 499), Err(reused), "a different transaction reuses the id");
+        done.expire(499);
+        assert_eq!((done.len(), done.validate(key, known.digest, 499)), (1, again));
+        done.expire(500);
+        assert_eq!(
+            done.validate(key, known.digest, 500),
+            Err(Rejection::DeadlinePassed { log_time_ms: 500 })
+        );
+        assert_eq!((done.len(), done.state_hash()), (0, StateHash::default()));
+    }
+
+    #[test]
+    fn at_the_limit_only_new_transactions_are_rejected() {
+        let key = |number: usize| IdempotencyKey { id: (number as u128).to_be_bytes(), until_ms: 500 };
+        let outcome = TxnOutcome { at: Revision(7), failed_compare: None, writes: true, numeric_result: 0 };
+        let mut done = IdempotencyKeys::default();
+        for number in 0..IDEMPOTENCY_KEYS_MAX {
+            assert!(done.accepts(key(number), 0));
+            done.insert(key(number), CommittedTxn { digest: [2; 16], outcome, end: Offset(3) });
+        }
+        let full = Rejection::TooMany {
+            of: LimitedResourceKind::IdempotencyKeys,
+            limit: IDEMPOTENCY_KEYS_MAX as u64,
+        };
+        assert_eq!(done.validate(key(IDEMPOTENCY_KEYS_MAX), [2; 16], 0), Err(full));
+        assert!(matches!(done.validate(key(0), [2; 16], 0), Ok(TxnDedupResult::Duplicate { .. })));
+    }
+
+    #[test]
+    fn deadline_too_far_ahead_is_rejected() {
+        let far = IdempotencyKey { id: [1; 16], until_ms: 100 + DEADLINE_AHEAD_MS_MAX + 1 };
+        let rejected = IdempotencyKeys::default().validate(far, [0; 16], 100).unwrap_err();
+        assert!(
+            matches!(rejected, Rejection::TooLarge { what: InvalidRequestPart::Deadline, .. }),
+            "{rejected}"
+        );
+    }
+}

@@ -1,0 +1,63 @@
+//! Validates and applies a `Commit`, the result of a transaction (`keys/evaluated_txn.rs`), on every broker.
+
+use bytes::Bytes;
+use sequor_protocol::{Epoch, ProducerId, Rejection, Response};
+
+use super::{WriteEvaluation, WriteOp};
+use crate::{
+    keys::{evaluated_txn::Commit, kv::KeyWrite},
+    state_machine::StateMachine,
+};
+
+impl WriteOp for Commit {
+    type Assignment = ();
+
+    fn epoch(&self) -> Option<Epoch> {
+        Some(self.epoch)
+    }
+
+    fn evaluate(&self, state: &StateMachine) -> Result<WriteEvaluation<()>, Rejection> {
+        let is_in_sequence = match self.idempotency_key {
+            Some(once) => state.idempotency_keys.accepts(once, state.log_time_ms),
+            None if self.is_internal() => true,
+            None => state.producers.expects(self.producer, self.epoch, self.first),
+        };
+        let is_alive = |lease: &Option<ProducerId>| lease.is_none_or(|lease| state.sessions.is_alive(lease));
+        let is_valid = |written: &KeyWrite| match written {
+            KeyWrite::Put { key, created, version, lease, .. } => {
+                is_alive(lease) && state.kv.next_version(key) == (*created, *version)
+            }
+            KeyWrite::Delete { .. } => true,
+        };
+        let holders_live = self.fences.iter().all(|(_, lease)| is_alive(lease));
+        if is_in_sequence
+            && holders_live
+            && self.at == state.kv.revision()
+            && self.written.iter().all(is_valid)
+        {
+            return Ok(WriteEvaluation::Write(()));
+        }
+        Err(Rejection::OutcomeUnknown)
+    }
+
+    fn apply(&self, (): (), state: &mut StateMachine) -> Response {
+        state.apply_commit(self);
+        state.kv.apply(&self.written, &self.values, state.index, self.values_at);
+        // This response is unused. `txn.rs` has already built the response for the client.
+        Response::Rejected(Rejection::OutcomeUnknown)
+    }
+
+    fn payload(&self) -> &[u8] {
+        &self.values
+    }
+
+    fn set_payload(&mut self, tail: Bytes, at: usize) -> bool {
+        let bytes = self.written.iter().map(|written| match written {
+            KeyWrite::Put { bytes, .. } => u64::from(*bytes),
+            KeyWrite::Delete { .. } => 0,
+        });
+        let is_valid = bytes.sum::<u64>() == tail.len() as u64;
+        (self.values, self.values_at) = (tail, at);
+        is_valid
+    }
+}

@@ -1,0 +1,40 @@
+//! `RetainRequest` sets or reads the retention of old key versions.
+
+use sequor_protocol::{Rejection, Response, RetainRequest, RetainResponse};
+
+use super::{ReadContext, ReadOp, WriteEvaluation, WriteOp};
+use crate::state_machine::StateMachine;
+
+impl WriteOp for RetainRequest {
+    type Assignment = ();
+
+    fn evaluate(&self, state: &StateMachine) -> Result<WriteEvaluation<()>, Rejection> {
+        let newest = state.kv.revision();
+        if let Some(requested) = self.oldest.filter(|requested| *requested > newest) {
+            return Err(Rejection::FutureRevision { requested, newest });
+        }
+        // Write an entry even if there is nothing to compact. The oldest revision in the response already includes the
+        // time-based compaction that this entry triggers, so it is correct only if the entry is logged.
+        Ok(WriteEvaluation::Write(()))
+    }
+
+    fn apply(&self, (): (), state: &mut StateMachine) -> Response {
+        if let Some(oldest) = self.oldest {
+            state.kv.compact(oldest);
+        }
+        if let Some(history_ms) = self.history_ms {
+            state.kv.set_history_ms(history_ms);
+        }
+        Response::Retain(retention(state))
+    }
+}
+
+impl ReadOp for RetainRequest {
+    fn execute(&self, view: ReadContext<'_>) -> Result<RetainResponse, Rejection> {
+        Ok(retention(view.state))
+    }
+}
+
+fn retention(state: &StateMachine) -> RetainResponse {
+    RetainResponse { oldest: state.kv.oldest(), history_ms: state.kv.history_ms() }
+}

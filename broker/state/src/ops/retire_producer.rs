@@ -1,0 +1,51 @@
+//! `RetireRequest` closes a producer name permanently, or deletes it from the producer table.
+//!
+//! A deleted name can be reused. Late requests under its old id are rejected forever, as for an ended session: the id
+//! is at most the id counter, and not in the table.
+//!
+//! Readers filter records by the current name of their producer, so a name cannot be deleted while a consumer group
+//! needs it.
+
+use sequor_protocol::{Epoch, Rejection, Response, RetireRequest, RetireResponse, Sequence};
+
+use super::{WriteEvaluation, WriteOp};
+use crate::state_machine::StateMachine;
+
+impl WriteOp for RetireRequest {
+    type Assignment = ();
+
+    fn epoch(&self) -> Option<Epoch> {
+        Some(self.epoch)
+    }
+
+    fn evaluate(&self, state: &StateMachine) -> Result<WriteEvaluation<()>, Rejection> {
+        if state.sessions.is_alive(self.producer) {
+            // A session has no name, and ending it may have to delete keys. `RevokeRequest` handles that.
+            return Err(Rejection::UnknownProducer);
+        }
+        match state.producer(self.producer).and_then(|producer| producer.evaluate_retire(self.epoch)) {
+            Ok(Some(retired)) if !self.delete => {
+                Ok(WriteEvaluation::AlreadyApplied(Response::Retire(retired)))
+            }
+            Err(Rejection::SessionExpired) if self.delete => {
+                Ok(WriteEvaluation::AlreadyApplied(Response::Retire(RetireResponse { next: Sequence(0) })))
+            }
+            Ok(_) if self.delete => {
+                if let Some(name) = state.producers.name(self.producer) {
+                    let reach = state.producer(self.producer)?.end_offset().unwrap_or(state.end);
+                    state.groups.check_processed(name, reach, &state.kv, state.first..state.end)?;
+                }
+                Ok(WriteEvaluation::Write(()))
+            }
+            validated => validated.map(|_| WriteEvaluation::Write(())),
+        }
+    }
+
+    fn apply(&self, (): (), state: &mut StateMachine) -> Response {
+        let retired = state.producers.apply_retire(self.producer);
+        if self.delete {
+            state.producers.apply_delete(self.producer);
+        }
+        Response::Retire(retired)
+    }
+}

@@ -1,0 +1,103 @@
+//! `RelocateValues` rewrites the values of some keys at the end of the log. No client sends it. The leader proposes it
+//! when only a few live values prevent the brokers from deleting the oldest segments (`retention.rs`).
+//!
+//! Each key keeps its value, revision and version. The state machine only records the new location of the value.
+//!
+//! Without keys, the operation is a no-op entry. It advances the applied index, so that each broker can write another
+//! checkpoint.
+
+use bytes::Bytes;
+use sequor_protocol::{Rejection, Response, Revision};
+use serde::{Deserialize, Serialize};
+
+use super::{WriteEvaluation, WriteOp};
+use crate::state_machine::StateMachine;
+
+/// A key whose value is rewritten at the end of the log.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RelocatedKey {
+    /// The key.
+    pub key: Bytes,
+    /// The revision that wrote the value.
+    pub modified: Revision,
+    /// Length of the value in bytes.
+    pub bytes: u32,
+}
+
+/// Rewrites live values at the end of the log, so that the brokers can delete the segments that held them.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RelocateValues {
+    /// The keys, in ascending order.
+    pub keys: Vec<RelocatedKey>,
+    /// Whether the brokers should delete the trimmed segments immediately, because all live values in them are now
+    /// relocated.
+    pub frees_space: bool,
+    /// The concatenated values of the keys.
+    #[serde(skip)]
+    pub values: Bytes,
+    /// Byte offset of the values in the entry's data.
+    #[serde(skip)]
+    pub values_at: usize,
+}
+
+impl RelocateValues {
+    /// Creates a relocation of no values: a no-op entry that only advances the applied index.
+    pub fn empty(frees: bool) -> Self {
+        Self { keys: Vec::new(), frees_space: frees, values: Bytes::new(), values_at: 0 }
+    }
+
+    /// The opcode in the log.
+    pub(super) const OPCODE: u16 = 0x4003;
+
+    /// Requests that the trimmed segments be deleted, if `frees_space` is set.
+    pub(crate) fn request_reclaim(&self, state: &mut StateMachine) {
+        if self.frees_space {
+            (state.last_reclaim_index, state.is_reclaim_urgent) = (state.index, true);
+        }
+    }
+
+    /// Returns each key with its value and the byte offset of that value in the entry's data.
+    fn with_values(&self) -> impl Iterator<Item = (&RelocatedKey, &[u8], usize)> {
+        let mut start = 0;
+        self.keys.iter().map(move |relocated| {
+            let value = start..start + relocated.bytes as usize;
+            start = value.end;
+            (relocated, &self.values[value.clone()], self.values_at + value.start)
+        })
+    }
+}
+
+impl WriteOp for RelocateValues {
+    type Assignment = ();
+
+    fn evaluate(&self, state: &StateMachine) -> Result<WriteEvaluation<()>, Rejection> {
+        let is_valid = |(relocated, value, _): (&RelocatedKey, &[u8], _)| {
+            state.kv.has_value_in_log(&relocated.key, relocated.modified, value)
+        };
+        if self.with_values().all(is_valid) {
+            Ok(WriteEvaluation::Write(()))
+        } else {
+            Err(Rejection::Unavailable)
+        }
+    }
+
+    fn apply(&self, (): (), state: &mut StateMachine) -> Response {
+        for (RelocatedKey { key, .. }, value, at) in self.with_values() {
+            state.kv.relocate_value(key, value, state.index, at);
+        }
+        self.request_reclaim(state);
+        // No client waits for this response.
+        Response::Rejected(Rejection::Unavailable)
+    }
+
+    fn payload(&self) -> &[u8] {
+        &self.values
+    }
+
+    fn set_payload(&mut self, tail: Bytes, at: usize) -> bool {
+        let is_valid =
+            self.keys.iter().map(|relocated| u64::from(relocated.bytes)).sum::<u64>() == tail.len() as u64;
+        (self.values, self.values_at) = (tail, at);
+        is_valid
+    }
+}

@@ -1,0 +1,395 @@
+//! The state machine that a broker builds by applying the log. `ops/` defines what each operation does to it.
+//!
+//! [`StateMachine::evaluate`] evaluates every operation twice:
+//!
+//! 1. At *admission*, the leader evaluates a client's request against its speculative head state. The resulting effect
+//!    goes into the log with its assignment: the values that the leader assigned, such as an offset or an id.
+//! 2. At *apply*, every broker evaluates the logged operation again, against its applied state, and must get the same
+//!    assignment.
+//!
+//! If a broker gets a different assignment, its state has diverged from the leader's, and it stops before it sends any
+//! response.
+
+use std::sync::Arc;
+
+use sequor_protocol::{
+    AppendResponse, CAPTURE_PROGRESS_PREFIX, CdcProgress, GroupLag, KeyRange, LimitedResourceKind, Offset,
+    OffsetSpan, OpenSessionRequest, ProducerId, Rejection, ResolveResponse, ResourceUsage, Response,
+    Revision, Sequence, SessionPurpose, Token, batch::Batch, limits::FENCES_MAX,
+};
+use sequor_wal::Index;
+use thiserror::Error;
+
+pub use super::ops::{EntryEffect, EvaluationResult, Operation};
+use super::state_hash::StateHash;
+use crate::{
+    append::{
+        consumer_group_lag::ConsumerGroupTable,
+        producer_state::ProducerEntry,
+        producer_table::{AppendDedupResult, ProducerTable},
+    },
+    cluster::{initial_state::InitialClusterConfig, members::ClusterMembership},
+    keys::{
+        evaluated_txn::Commit,
+        fences::{FenceTable, next_fencing_token},
+        kv::{KvView, version_encoding::StoredValueRef},
+    },
+    leases::{
+        sessions::SessionTable,
+        txn_deduplication::{CommittedTxn, IDEMPOTENCY_KEYS_MAX, IdempotencyKeys},
+    },
+};
+
+/// The replicated state after an entry of the log: producers, sessions, keys, fences, groups and members. A clone is
+/// O(1).
+///
+/// Invariants:
+/// 1. `end` is the number of records in all applied entries, because offsets have no gaps. `first` never decreases, and
+///    is not above `end`.
+/// 2. `id_counter` never decreases. Each new producer or session id is allocated by incrementing it.
+/// 3. `log_time_ms` is that of the last applied entry, and never decreases.
+/// 4. The anonymous producers are exactly those in `sessions`.
+/// 5. `producers` holds at most as many names as the settings allow. When it is full, it rejects new names and evicts
+///    none.
+#[derive(Clone, Debug)]
+pub struct StateMachine {
+    /// The initial members, and the settings that all brokers share.
+    pub(crate) initial_config: Arc<InitialClusterConfig>,
+    pub(crate) initial_config_hash: StateHash,
+    pub(crate) members: Arc<ClusterMembership>,
+    pub(crate) members_hash: StateHash,
+    /// Feature level of the cluster, which every broker supports.
+    pub(crate) level: u16,
+    pub(crate) log_time_ms: u64,
+    /// The first offset that clients can read.
+    pub(crate) first: Offset,
+    pub(crate) end: Offset,
+    pub(crate) id_counter: Token,
+    pub(crate) producers: ProducerTable,
+    pub(crate) sessions: SessionTable,
+    pub(crate) kv: KvView,
+    pub(crate) fences: FenceTable,
+    pub(crate) groups: ConsumerGroupTable,
+    pub(crate) idempotency_keys: IdempotencyKeys,
+    /// Raft index of the last trim or value rewrite, which made old segments deletable. 0 if that entry is in the
+    /// checkpoint that this broker started from.
+    pub(crate) last_reclaim_index: Index,
+    /// Whether the last trim or rewrite asked for its disk space to be reclaimed immediately.
+    pub(crate) is_reclaim_urgent: bool,
+    /// Raft index of the entry that is being applied, or was applied last.
+    pub(crate) index: Index,
+}
+
+/// The state of this broker has diverged from the leader's: evaluating a committed operation gave a different result.
+#[derive(Debug, Error)]
+#[error(
+    "this broker's state has diverged from the leader's: the entry has {logged:?}, but local evaluation gives \
+     {evaluated:?}"
+)]
+pub struct DivergenceError {
+    /// The effect that the leader wrote to the log.
+    pub logged: Box<EntryEffect>,
+    /// The result of evaluating the same operation on this broker.
+    pub evaluated: Box<EvaluationResult>,
+}
+
+impl StateMachine {
+    /// Creates the state before the first entry of a cluster.
+    #[must_use]
+    pub fn new(initial_config: &InitialClusterConfig) -> Self {
+        let (first, members) =
+            (initial_config.encode().swap_remove(0).1, ClusterMembership::initial(initial_config));
+        Self {
+            initial_config_hash: StateHash::of([
+                StateHash::of_bytes(&first).0,
+                initial_config.settings().producers_max,
+            ]),
+            level: initial_config.settings().level,
+            initial_config: Arc::new(initial_config.clone()),
+            members_hash: members.state_hash(),
+            members: Arc::new(members),
+            log_time_ms: 0,
+            first: Offset(0),
+            end: Offset(0),
+            id_counter: Token(0),
+            producers: ProducerTable::default(),
+            sessions: SessionTable::default(),
+            kv: KvView::default(),
+            fences: FenceTable::default(),
+            groups: ConsumerGroupTable::default(),
+            idempotency_keys: IdempotencyKeys::default(),
+            last_reclaim_index: 0,
+            is_reclaim_urgent: false,
+            index: 0,
+        }
+    }
+
+    /// Returns the initial members and settings of the cluster.
+    #[must_use]
+    pub fn initial_config(&self) -> &InitialClusterConfig {
+        &self.initial_config
+    }
+
+    /// Returns the members of the cluster, in ascending order of id.
+    #[must_use]
+    pub fn members(&self) -> &Arc<ClusterMembership> {
+        &self.members
+    }
+
+    pub(crate) fn set_members(&mut self, members: ClusterMembership) {
+        self.members_hash = members.state_hash();
+        self.members = Arc::new(members);
+    }
+
+    /// Returns the feature level of the cluster, which every broker supports.
+    #[must_use]
+    pub fn level(&self) -> u16 {
+        self.level
+    }
+
+    /// Returns the log time of the last applied entry, in milliseconds.
+    #[must_use]
+    pub fn log_time_ms(&self) -> u64 {
+        self.log_time_ms
+    }
+
+    /// Starts applying the entry at `index`, and advances the log time. Returns `false` if `log_time_ms` is earlier
+    /// than the log time of the previous entry.
+    #[must_use]
+    pub fn begin_entry(&mut self, index: Index, log_time_ms: u64) -> bool {
+        let follows = log_time_ms >= self.log_time_ms;
+        self.log_time_ms = self.log_time_ms.max(log_time_ms);
+        self.index = index;
+        self.kv.advance_time(self.log_time_ms);
+        self.idempotency_keys.expire(self.log_time_ms);
+        follows
+    }
+
+    /// Returns the offset of the first record that clients can read.
+    #[must_use]
+    pub fn first(&self) -> Offset {
+        self.first
+    }
+
+    /// Returns the end offset: the offset that the next record will get.
+    #[must_use]
+    pub fn end(&self) -> Offset {
+        self.end
+    }
+
+    /// Clears the producer table. Only an injected bug calls this.
+    #[cfg(sequor_bugs)]
+    pub fn clear_producers(&mut self) {
+        self.producers = ProducerTable::default();
+    }
+
+    /// Returns the producer table.
+    #[must_use]
+    pub fn producers(&self) -> &ProducerTable {
+        &self.producers
+    }
+
+    /// Returns the producer or session with this id, or a rejection if it is unknown or has expired.
+    pub(crate) fn producer(&self, id: ProducerId) -> Result<&ProducerEntry, Rejection> {
+        self.producers.get(id, self.id_counter.0)
+    }
+
+    /// Returns the key-value view.
+    #[must_use]
+    pub fn kv(&self) -> &KvView {
+        &self.kv
+    }
+
+    /// Installs the key-value view that the leader computed at admission. Call this after
+    /// [`StateMachine::apply_except_keys`].
+    pub fn set_keys(&mut self, keys: KvView) {
+        self.kv = keys;
+    }
+
+    /// Sets the revision of the key-value view and drops its history. Used to import keys from another system.
+    pub fn set_initial_revision(&mut self, revision: Revision) {
+        self.kv.set_initial_revision(revision);
+    }
+
+    /// Returns the Raft index of the entry that is being applied, or was applied last.
+    #[must_use]
+    pub fn index(&self) -> Index {
+        self.index
+    }
+
+    /// Returns the Raft index of the last trim or value rewrite, which made old segments deletable.
+    #[must_use]
+    pub fn last_reclaim_index(&self) -> Index {
+        self.last_reclaim_index
+    }
+
+    /// Returns whether the last trim or rewrite asked for its disk space to be reclaimed immediately.
+    #[must_use]
+    pub fn is_reclaim_urgent(&self) -> bool {
+        self.is_reclaim_urgent
+    }
+
+    /// Returns the name and the last recorded status of each change data capture.
+    #[must_use]
+    pub fn captures(&self) -> Vec<(String, CdcProgress)> {
+        let all = self.kv.select(&KeyRange::prefix(CAPTURE_PROGRESS_PREFIX), self.kv.revision(), false);
+        all.filter_map(|(key, version)| {
+            let StoredValueRef::Inline(value) = version?.value else { return None };
+            CdcProgress::decode(&key, value).map(|(name, note)| (name.to_owned(), note))
+        })
+        .collect()
+    }
+
+    /// Returns the live sessions.
+    #[must_use]
+    pub fn sessions(&self) -> &SessionTable {
+        &self.sessions
+    }
+
+    /// Returns the lag at `log_time_ms` of each consumer group whose state key is in `keys`.
+    pub fn lags(&self, keys: &KeyRange, log_time_ms: u64) -> impl Iterator<Item = GroupLag> {
+        self.groups.lags(keys, &self.kv, self.first..self.end, log_time_ms)
+    }
+
+    /// Returns the current usage of each cluster limit, and of each principal's key size quota.
+    #[must_use]
+    pub fn usage(&self) -> Vec<ResourceUsage> {
+        let usage = |of, count, limit| ResourceUsage { of, client: None, count, limit };
+        let sessions = SessionPurpose::ALL
+            .map(|it| usage(it.resource_kind(), self.sessions.count(it) as u64, it.limit() as u64));
+        let names_max = self.initial_config.settings().producers_max;
+        let names = usage(LimitedResourceKind::Names, self.producers.len() as u64, names_max);
+        let fences = usage(LimitedResourceKind::Fences, self.fences.len() as u64, FENCES_MAX as u64);
+        let once = usage(
+            LimitedResourceKind::IdempotencyKeys,
+            self.idempotency_keys.len() as u64,
+            IDEMPOTENCY_KEYS_MAX as u64,
+        );
+        let keys = self.kv.acl().key_quotas().map(|(client, keys, limit)| {
+            let client = Some(client.to_owned());
+            ResourceUsage {
+                of: LimitedResourceKind::KeyBytes,
+                client,
+                count: self.kv.quota_bytes_used(keys),
+                limit,
+            }
+        });
+        sessions.into_iter().chain([names, fences, once]).chain(keys).collect()
+    }
+
+    /// Returns the outcome of one sequence number of a producer.
+    ///
+    /// # Errors
+    /// Returns [`Rejection::UnknownProducer`] or [`Rejection::SessionExpired`] if the producer does not exist, and
+    /// [`Rejection::Retired`] if it is retired.
+    pub fn resolve(&self, id: ProducerId, sequence: Sequence) -> Result<ResolveResponse, Rejection> {
+        self.producer(id)?.resolve(sequence)
+    }
+
+    /// Evaluates `operation` against this state without changing it. A transaction that needs to read values from the
+    /// log is rejected.
+    #[must_use]
+    pub fn evaluate(&self, operation: &Operation) -> EvaluationResult {
+        operation.evaluate(self, &())
+    }
+
+    /// Checks the epoch and sequence numbers of a batch against the producer table, to classify it as new or as a
+    /// duplicate.
+    ///
+    /// # Errors
+    /// Returns a rejection in the same cases as [`ProducerTable::evaluate_append`].
+    pub fn evaluate_append(&self, batch: &Batch) -> Result<AppendDedupResult, Rejection> {
+        self.producers.evaluate_append(batch, self.id_counter.0)
+    }
+
+    /// Returns whether `batch` is a re-batched retry that can no longer be compared with the original records, because
+    /// the first of them has been trimmed.
+    pub fn is_original_trimmed(&self, batch: &Batch) -> bool {
+        match self.evaluate_append(batch) {
+            Ok(AppendDedupResult::Rebatched { spans }) => spans[0].offset < self.first,
+            _ => false,
+        }
+    }
+
+    /// Returns the sessions that have expired by this log time, the longest overdue first.
+    pub fn expired_sessions(&self, log_time_ms: u64) -> impl Iterator<Item = ProducerId> {
+        self.sessions.expired(log_time_ms)
+    }
+
+    /// Ends a session and deletes its state. Its id is still recognised as expired, because it is at or below the id
+    /// counter but not in the producer table.
+    pub(crate) fn end_session(&mut self, id: ProducerId) {
+        self.sessions.apply_expiry(id);
+        self.producers.apply_expiry(id);
+    }
+
+    /// Returns whether a producer or session ever had this id. Always true for ids that clients can choose, because
+    /// their use is not tracked.
+    pub(crate) fn was_granted(&self, id: ProducerId) -> bool {
+        id.0 != 0 && id.0 <= self.id_counter.0 || OpenSessionRequest::CLIENT_CHOSEN_IDS.contains(&id)
+    }
+
+    /// Applies everything that a transaction does, except its writes to keys.
+    pub(crate) fn apply_commit(&mut self, commit: &Commit) {
+        match commit.idempotency_key {
+            Some(once) => {
+                let recorded =
+                    CommittedTxn { digest: commit.digest, outcome: commit.outcome(), end: self.end };
+                self.idempotency_keys.insert(once, recorded);
+            }
+            None if commit.is_internal() => {}
+            None => self.producers.apply_commit(commit, self.end),
+        }
+        self.groups.apply_commit(commit, self.end, self.log_time_ms);
+        let token = next_fencing_token(commit.at);
+        commit.fences.iter().for_each(|(scope, lease)| self.fences.apply(scope, *lease, token));
+    }
+
+    /// Builds the response to an append. `start` is the first contiguous offset range of the records, and `rest` holds
+    /// any further ranges.
+    pub fn append_response(
+        &self,
+        start: OffsetSpan,
+        duplicate: bool,
+        rest: Vec<OffsetSpan>,
+    ) -> AppendResponse {
+        let OffsetSpan { offset: first, count, epoch } = start;
+        let count = count + rest.iter().map(|span| span.count).sum::<u32>();
+        AppendResponse { first, count, epoch, duplicate, end: self.end, rest }
+    }
+
+    /// Applies an effect that [`StateMachine::evaluate`] has just returned for this state, without evaluating it again.
+    /// Returns the response for the client.
+    pub fn apply_unchecked(&mut self, effect: &EntryEffect) -> Response {
+        effect.apply(self)
+    }
+
+    /// Applies a committed effect, after evaluating its operation again and comparing the result. Returns the response
+    /// for the client.
+    ///
+    /// # Errors
+    /// Returns [`DivergenceError`] if the result differs from the leader's. The broker must stop.
+    pub fn apply(&mut self, effect: &EntryEffect) -> Result<Response, DivergenceError> {
+        if !effect.matches_evaluation(self) {
+            let evaluated = self.evaluate(&effect.operation());
+            return Err(DivergenceError { logged: Box::new(effect.clone()), evaluated: Box::new(evaluated) });
+        }
+        Ok(self.apply_unchecked(effect))
+    }
+
+    /// Applies an effect to everything except the keys. The leader has already computed the new keys at admission, and
+    /// installs them itself.
+    ///
+    /// # Errors
+    /// Returns [`DivergenceError`] if the result differs from the leader's. The broker must stop.
+    pub fn apply_except_keys(&mut self, effect: &EntryEffect) -> Result<(), DivergenceError> {
+        match effect {
+            EntryEffect::Commit(done) => self.apply_commit(&done.op),
+            EntryEffect::EndSession(done) => self.end_session(done.op.session),
+            EntryEffect::RelocateValues(done) => done.op.request_reclaim(self),
+            EntryEffect::Retain(_) => {}
+            other => _ = self.apply(other)?,
+        }
+        Ok(())
+    }
+}

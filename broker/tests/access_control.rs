@@ -1,0 +1,452 @@
+//! Access control: every operation, with and without the ACL rule that it requires.
+
+use bytes::Bytes;
+use sequor_broker::core::ClientId;
+use sequor_client::protocol::{
+    ACL_PREFIX, AUDIT_ENTRIES_MAX, AUDIT_PREFIX, AclRule, AnnotateRequest, AuditEntry, BackupChunkRequest,
+    BrokerId, ChangeMemberRequest, Compare, CompareOp, Epoch, FenceScope, GetEndRequest, GetStatusRequest,
+    IdempotencyKey, Instance, InvalidRequestPart, KeepAliveRequest, KeyRange, ListFencesRequest,
+    ListGroupsRequest, ListLeasesRequest, ListMembersRequest, ListProducersRequest, MemberChange, OPERATIONS,
+    Offset, Op, OpenSessionRequest, ProducerId, RangeQuery, RangeRequest, Rejection, Request, ResolveRequest,
+    Response, RetainRequest, RetireRequest, Revision, RevokeRequest, Sequence, SessionPurpose,
+    SubscribeRequest, TrimRequest, TxnBranch, TxnRequest, WatchRequest,
+};
+
+use crate::manual_cluster::*;
+
+/// The principal whose ACL rules change.
+const CLIENT: &str = "billing";
+
+/// Returns a transaction with an idempotency key. Each transaction needs a different `number`.
+pub(crate) fn transact(number: u8, ops: Vec<Op>) -> Request {
+    Request::Txn(TxnRequest {
+        producer: ProducerId(0),
+        epoch: Epoch(0),
+        first: Sequence(0),
+        count: 1,
+        first_unacked: Sequence(0),
+        idempotency_key: Some(IdempotencyKey { id: [number; 16], until_ms: 60_000 }),
+        when: Vec::<Compare>::new(),
+        then: TxnBranch { ops, batch: None },
+        otherwise: TxnBranch::default(),
+    })
+}
+
+fn session(instance: u8) -> Request {
+    let instance = Instance([instance; 16]);
+    Request::OpenSession(OpenSessionRequest {
+        instance,
+        ttl_ms: 60_000,
+        purpose: SessionPurpose::Writer,
+        requested_id: None,
+    })
+}
+
+/// Returns every operation, with an ACL rule that allows it. `producer` has the name `billing/eu`.
+fn operations(producer: ProducerId) -> Vec<(Request, &'static str)> {
+    let (epoch, sequence) = (Epoch(1), Sequence(0));
+    let keys = || KeyRange::prefix("invoices/");
+    let change = ChangeMemberRequest { member: BrokerId(9), change: MemberChange::TransferLeadership };
+    vec![
+        (open("billing/eu"), "append producer:billing/eu"),
+        (append(producer, 0, "x"), "append producer:billing/*"),
+        (ResolveRequest { producer, epoch, sequence, abort: false }.into(), "append producer:billing/*"),
+        (AnnotateRequest { producer, note: "note".into() }.into(), "append producer:billing/*"),
+        (RetireRequest { producer, epoch: Epoch(7), delete: false }.into(), "append producer:billing/*"),
+        (ListProducersRequest { from: String::new(), limit: 9 }.into(), "read state"),
+        (session(1), "read log"),
+        (KeepAliveRequest { sessions: vec![producer] }.into(), "append producer:billing/*"),
+        (RevokeRequest { session: producer }.into(), "append producer:billing/*"),
+        (
+            ListLeasesRequest { from: ProducerId(0), limit: 9, keys_from: Bytes::new(), keys: 9 }.into(),
+            "read state",
+        ),
+        (transact(1, vec![Op::put("invoices/1", "x")]), "write keys:invoices/"),
+        (RangeRequest { query: RangeQuery::new(keys()), history: false }.into(), "read keys:invoices/"),
+        (WatchRequest::new(keys()).into(), "read keys:"),
+        (RetainRequest { oldest: None, history_ms: Some(1000) }.into(), "admin"),
+        (ListFencesRequest { from: None, limit: 9 }.into(), "read log"),
+        (SubscribeRequest::all(Offset(0)).into(), "read log"),
+        (GetEndRequest::now().into(), "read log"),
+        (TrimRequest { before: Offset(0), reclaim_now: false }.into(), "admin"),
+        (GetStatusRequest.into(), "read log"),
+        (ListMembersRequest.into(), "read log"),
+        (change.into(), "admin"),
+        (BackupChunkRequest::Checkpoint { index: None, at: 0 }.into(), "admin"),
+        (ListGroupsRequest { keys: KeyRange::one("\0position\0billing\0") }.into(), "group billing"),
+    ]
+}
+
+/// Sends a request and returns its response, or `None` if the response needs a disk read, as a backup chunk does.
+fn response_to(cluster: &mut ManualCluster, client: ClientId, request: Request) -> Option<Response> {
+    let request_id = cluster.send_as(client, request);
+    cluster.run_until_idle();
+    let responses: Vec<_> = std::iter::from_fn(|| cluster.poll_response()).collect();
+    responses.into_iter().find_map(|(id, response)| (id == request_id).then_some(response))
+}
+
+fn is_rejected(response: &Option<Response>) -> bool {
+    matches!(response, Some(Response::Rejected(Rejection::PermissionDenied { .. })))
+}
+
+#[test]
+fn every_operation_requires_an_acl_rule_except_for_the_administrator() {
+    let mut cluster = ManualCluster::with_leader();
+    let producer = cluster.open("billing/eu");
+    // Test a direct connection, and one through a gateway.
+    let clients = [None, Some(CLIENT)].map(|impersonates| {
+        cluster
+            .core(1)
+            .register_client(if impersonates.is_some() { "admin" } else { CLIENT }, impersonates)
+            .unwrap()
+    });
+    let names: Vec<_> = operations(producer).iter().map(|(request, _)| request.name()).collect();
+    let all: Vec<_> = OPERATIONS.iter().map(|(name, _)| *name).collect();
+    assert_eq!(names, all, "this test must cover every operation");
+    let mut number = 100;
+    let mut change = |cluster: &mut ManualCluster, op| {
+        number += 1;
+        let changed = response_to(cluster, ClientId::default(), transact(number, vec![op]));
+        assert!(matches!(changed, Some(Response::Txn(_))), "{changed:?}");
+    };
+    // `unrestricted` requests are allowed for every client; `need_any_rule` requests require at least one ACL rule.
+    let (unrestricted, need_any_rule) =
+        (["GetStatus", "ListMembers"], ["OpenSession", "ListFences", "GetEnd"]);
+    let cases =
+        clients.into_iter().flat_map(|client| operations(producer).into_iter().map(move |one| (client, one)));
+    for (client, (request, rule)) in cases {
+        let name = request.name();
+        let rule: AclRule = rule.parse().unwrap();
+        let send_as = |cluster: &mut ManualCluster, client| response_to(cluster, client, request.clone());
+        let is_unrestricted = unrestricted.contains(&name);
+        assert_eq!(is_rejected(&send_as(&mut cluster, client)), !is_unrestricted, "{name} without a rule");
+        let other: AclRule = "read keys:other/".parse().unwrap();
+        change(&mut cluster, Op::put(other.key(CLIENT), ""));
+        let is_allowed = is_unrestricted || need_any_rule.contains(&name);
+        assert_eq!(is_rejected(&send_as(&mut cluster, client)), !is_allowed, "{name} with another rule");
+        change(&mut cluster, Op::put(rule.key(CLIENT), ""));
+        let allowed = send_as(&mut cluster, client);
+        assert!(!is_rejected(&allowed), "{name} with `{rule}`: {allowed:?}");
+        let is_unknown = matches!(allowed, Some(Response::Rejected(Rejection::Unsupported { .. })));
+        assert!(!is_unknown, "{name}: no part of the broker handles the request");
+        change(&mut cluster, Op::delete(KeyRange::prefix(ACL_PREFIX)));
+        assert_eq!(
+            is_rejected(&send_as(&mut cluster, client)),
+            !is_unrestricted,
+            "{name} when its rule is gone"
+        );
+        assert!(!is_rejected(&send_as(&mut cluster, ClientId::default())), "{name} by the administrator");
+    }
+}
+
+/// Grants an ACL rule to `CLIENT`.
+fn allow(cluster: &mut ManualCluster, number: u8, rule: &str) {
+    let key = rule.parse::<AclRule>().unwrap().key(CLIENT);
+    cluster.call(transact(number, vec![Op::put(key, "")]));
+}
+
+#[test]
+fn client_without_rules_cannot_write_entries_or_renew_leases() {
+    let mut cluster = ManualCluster::with_leader();
+    let client = cluster.core(1).register_client(CLIENT, None).unwrap();
+    let rejected = cluster.call_as(client, transact(1, Vec::new()));
+    assert!(is_rejected(&Some(rejected.clone())), "a transaction that touches nothing: {rejected:?}");
+    allow(&mut cluster, 2, "lock deploy");
+    let Response::OpenSession(own) = cluster.call_as(client, session(1)) else {
+        panic!("the client has a rule")
+    };
+    let keep_alive = || Request::from(KeepAliveRequest { sessions: vec![own.id] });
+    assert!(!is_rejected(&Some(cluster.call_as(client, keep_alive()))));
+    cluster.call(transact(3, vec![Op::delete(KeyRange::prefix(ACL_PREFIX))]));
+    assert!(
+        is_rejected(&Some(cluster.call_as(client, keep_alive()))),
+        "a revoked client cannot keep its lock"
+    );
+    assert!(
+        !is_rejected(&Some(cluster.call_as(client, RevokeRequest { session: own.id }.into()))),
+        "the client may still revoke its own session"
+    );
+}
+
+#[test]
+fn read_only_client_cannot_write_reserved_note_keys() {
+    let mut cluster = ManualCluster::with_leader();
+    let client = cluster.core(1).register_client(CLIENT, None).unwrap();
+    let note = |number| transact(number, vec![Op::put(&b"\0late\0x"[..], "a note")]);
+    allow(&mut cluster, 1, "read log");
+    assert!(is_rejected(&Some(cluster.call_as(client, note(2)))));
+    allow(&mut cluster, 3, "lock deploy");
+    assert!(!is_rejected(&Some(cluster.call_as(client, note(4)))));
+}
+
+#[test]
+fn forbidden_keys_cannot_be_read_or_changed_indirectly() {
+    let mut cluster = ManualCluster::with_leader();
+    let Response::OpenSession(foreign) = cluster.call(session(1)) else {
+        panic!("the administrator may open a session")
+    };
+    cluster.call(transact(1, vec![Op::put("secret", "x"), Op::put("own/1", "x")]));
+    allow(&mut cluster, 2, "write keys:own/");
+    let client = cluster.core(1).register_client(CLIENT, None).unwrap();
+    let secret = || KeyRange::one("secret");
+    let all = || KeyRange::between("own/4", "z");
+    let own = || Op::put("own/2", "x");
+    let compares = [
+        Compare::Value(secret(), CompareOp::Less, "y".into()),
+        Compare::Version(all(), CompareOp::Equal, 1),
+        Compare::Lease(secret(), CompareOp::Equal, ProducerId(0)),
+    ];
+    let comparing = compares.into_iter().map(|compare| match transact(3, vec![own()]) {
+        Request::Txn(txn) => TxnRequest { when: vec![compare], ..txn }.into(),
+        other => other,
+    });
+    let rule = "admin".parse::<AclRule>().unwrap().key(CLIENT);
+    let ops = [
+        Op::get(RangeQuery::new(all()).keys_only().with_count()),
+        Op::delete(all()).with_previous(),
+        Op::put("secret", "y").with_previous(),
+        own().with_lease(foreign.id),
+        Op::put(rule, ""),
+        Op::delete(KeyRange::between(&b"\0"[..], &b"\x01"[..])),
+        Op::Unfence(FenceScope::Prefix("secret".into())),
+        Op::Fence { scope: FenceScope::Prefix("own/".into()), lease: foreign.id },
+    ];
+    let ops = ops.into_iter().map(|op| transact(4, vec![Op::put("own/3", "x"), op]));
+    let reads = [
+        RangeRequest { query: RangeQuery::new(secret()).at(Revision(1)), history: false }.into(),
+        RangeRequest { query: RangeQuery::new(secret()), history: true }.into(),
+        WatchRequest::new(all()).into(),
+        SubscribeRequest::all(Offset(0)).into(),
+    ];
+    for request in comparing.chain(ops).chain(reads) {
+        let response = response_to(&mut cluster, client, request.clone());
+        let is_rejected = is_rejected(&response)
+            || matches!(
+                response,
+                Some(Response::Rejected(Rejection::Malformed { what: InvalidRequestPart::Audit }))
+            );
+        assert!(is_rejected, "{request:?}: {response:?}");
+    }
+    assert!(!is_rejected(&response_to(&mut cluster, client, transact(5, vec![own()]))));
+}
+
+#[test]
+fn client_without_rules_has_a_connection_limit() {
+    let mut cluster = ManualCluster::with_leader();
+    for _ in 0..16 {
+        cluster.core(1).register_client(CLIENT, None).unwrap();
+    }
+    assert!(matches!(cluster.core(1).register_client(CLIENT, None), Err(Rejection::QuotaExceeded { .. })));
+    allow(&mut cluster, 1, "read log");
+    cluster.core(1).register_client(CLIENT, None).unwrap();
+}
+
+#[test]
+fn rule_revocation_takes_effect_within_one_event_loop_iteration() {
+    let mut cluster = ManualCluster::with_leader();
+    let client = cluster.core(1).register_client(CLIENT, None).unwrap();
+    let rule: AclRule = "write keys:a".parse().unwrap();
+    cluster.call(transact(1, vec![Op::put(rule.key(CLIENT), "")]));
+    let write = |number| transact(number, vec![Op::put("a", "x")]);
+    let request_ids = [
+        cluster.send_as(client, write(2)),
+        cluster.send(transact(3, vec![Op::delete(KeyRange::one(rule.key(CLIENT)))])),
+        cluster.send_as(client, write(4)),
+    ];
+    cluster.run_until_idle();
+    let mut responses: Vec<_> = std::iter::from_fn(|| cluster.poll_response()).collect();
+    responses.sort_by_key(|(id, _)| *id);
+    let rejected: Vec<_> =
+        responses.iter().map(|(id, response)| (*id, is_rejected(&Some(response.clone())))).collect();
+    assert_eq!(rejected, [(request_ids[0], false), (request_ids[1], false), (request_ids[2], true)]);
+}
+
+#[test]
+fn gateway_impersonates_only_the_principals_granted_to_it() {
+    let mut cluster = ManualCluster::with_leader();
+    let mut number = 0;
+    let mut change = |cluster: &mut ManualCluster, rule: &str, client: &str, is_granted: bool| {
+        number += 1;
+        let rule: AclRule = rule.parse().unwrap();
+        let key = rule.key(client);
+        let op = if is_granted { Op::put(key, "") } else { Op::delete(KeyRange::one(key)) };
+        cluster.call(transact(number, vec![op]));
+    };
+    let read = |cluster: &mut ManualCluster, client: &str| {
+        let client = cluster.core(1).register_client("gateway", Some(client)).unwrap();
+        match cluster.call_as(
+            client,
+            RangeRequest { query: RangeQuery::new(KeyRange::one("a")), history: false }.into(),
+        ) {
+            Response::Rejected(rejection) => rejection.to_string(),
+            _ => "done".to_owned(),
+        }
+    };
+    for client in ["shop-eu", "billing", "ops"] {
+        change(&mut cluster, "read keys:a", client, true);
+    }
+    assert!(read(&mut cluster, "shop-eu").contains("grant gateway 'impersonate shop-eu'"));
+    change(&mut cluster, "impersonate shop-*", "gateway", true);
+    assert_eq!(read(&mut cluster, "shop-eu"), "done");
+    assert!(
+        read(&mut cluster, "shop-us").contains("grant shop-us 'read keys:a'"),
+        "the rules of the impersonated principal apply"
+    );
+    assert!(read(&mut cluster, "billing").contains("grant gateway 'impersonate billing'"));
+    // Not even a gateway with the `admin` rule may impersonate an administrator.
+    change(&mut cluster, "admin", "gateway", true);
+    assert_eq!(
+        (read(&mut cluster, "billing"), read(&mut cluster, "ops")),
+        ("done".to_owned(), "done".to_owned())
+    );
+    change(&mut cluster, "admin", "ops", true);
+    for client in ["ops", "admin", "gateway"] {
+        assert!(read(&mut cluster, client).contains("is an administrator"), "{client}");
+    }
+    change(&mut cluster, "admin", "gateway", false);
+    change(&mut cluster, "impersonate shop-*", "gateway", false);
+    assert!(read(&mut cluster, "shop-eu").contains("grant gateway"), "the rule is gone");
+}
+
+#[test]
+fn requests_of_a_disconnected_client_are_rejected() {
+    let mut cluster = ManualCluster::with_leader();
+    let rule: AclRule = "read keys:a".parse().unwrap();
+    cluster.call(transact(1, vec![Op::put(rule.key(CLIENT), "")]));
+    let client = cluster.core(1).register_client(CLIENT, None).unwrap();
+    let read = || Request::from(RangeRequest { query: RangeQuery::new(KeyRange::one("a")), history: false });
+    assert!(!is_rejected(&Some(cluster.call_as(client, read()))));
+    cluster.core(1).unregister_client(client);
+    assert!(is_rejected(&Some(cluster.call_as(client, read()))));
+}
+
+#[test]
+fn a_session_belongs_to_the_certificate_that_opened_it() {
+    let mut cluster = ManualCluster::with_leader();
+    let [one, other] = ["billing", "shipping"].map(|name| {
+        let rule: AclRule = "append log".parse().unwrap();
+        cluster.call(transact(name.len() as u8, vec![Op::put(rule.key(name), "")]));
+        cluster.core(1).register_client(name, None).unwrap()
+    });
+    let mut open_session = |client| match cluster.call_as(client, session(5)) {
+        Response::OpenSession(producer) => producer.id,
+        rejected => panic!("{rejected:?}"),
+    };
+    let (own, foreign) = (open_session(one), open_session(other));
+    assert_ne!(own, foreign, "the same instance id gives two clients two sessions");
+    assert_eq!(open_session(one), own);
+    for request in [
+        append(own, 0, "x"),
+        KeepAliveRequest { sessions: vec![own] }.into(),
+        RevokeRequest { session: own }.into(),
+    ] {
+        assert!(is_rejected(&Some(cluster.call_as(other, request.clone()))), "{}", request.name());
+        assert!(!is_rejected(&Some(cluster.call_as(one, request))));
+    }
+    // All clients of one gateway may renew the sessions that it has opened, because readers extend the life of a
+    // stream.
+    let [one, other] =
+        ["billing", "shipping"].map(|name| cluster.core(1).register_client("admin", Some(name)).unwrap());
+    let shared = match cluster.call_as(one, session(6)) {
+        Response::OpenSession(producer) => producer.id,
+        rejected => panic!("{rejected:?}"),
+    };
+    assert!(!is_rejected(&Some(cluster.call_as(other, KeepAliveRequest { sessions: vec![shared] }.into()))));
+}
+
+/// Returns the audit log as principal, action and object.
+fn audit(cluster: &mut ManualCluster) -> Vec<[String; 3]> {
+    let (mut all, mut next) = (Vec::new(), Some(RangeQuery::new(KeyRange::prefix(AUDIT_PREFIX))));
+    while let Some(query) = next {
+        let request = RangeRequest { query: query.clone(), history: false };
+        let Response::Range(page) = cluster.call(request.into()) else {
+            panic!("the administrator may read")
+        };
+        next = query.next_page(&page);
+        all.extend(page.page.items);
+    }
+    let audited = |value: &[u8]| AuditEntry::decode(value).unwrap();
+    let all = all.iter().map(|item| audited(item.value.as_ref().unwrap()));
+    let principal = |client, gateway: Option<String>| match gateway {
+        Some(gateway) => format!("{client} through {gateway}"),
+        None => client,
+    };
+    all.map(|AuditEntry { client, change, target: of, gateway, .. }| [principal(client, gateway), change, of])
+        .collect()
+}
+
+#[test]
+fn audit_log_records_each_change_once() {
+    let mut cluster = ManualCluster::with_leader();
+    let (billing, producer) =
+        (cluster.core(1).register_client("billing", None).unwrap(), cluster.open("billing/eu"));
+    let rule = |rule: &str| rule.parse::<AclRule>().unwrap().key("billing");
+    let schedule = b"\0cron\0\0schedule\0nightly";
+    let grant = transact(1, vec![Op::put(rule("admin"), ""), Op::put("an ordinary key", "")]);
+    // A duplicate gets a response, but writes nothing.
+    cluster.call(grant.clone());
+    cluster.call(grant);
+    cluster.call(transact(2, vec![Op::put(rule("admin"), "")]));
+    cluster.call_as(billing, append(producer, 0, "x"));
+    for _ in 0..2 {
+        cluster.call_as(billing, TrimRequest { before: Offset(1), reclaim_now: true }.into());
+        cluster.call_as(billing, RetireRequest { producer, epoch: Epoch(1), delete: false }.into());
+    }
+    let change = MemberChange::Add { address: "new:7400".into(), certificate: [9; 32], replaces: None };
+    cluster.call_as(billing, ChangeMemberRequest { member: BrokerId(4), change }.into());
+    cluster.call_as(billing, transact(3, vec![Op::put(&schedule[..], "a command")]));
+    cluster.call_as(billing, transact(4, vec![Op::delete(KeyRange::prefix("\0cron\0"))]));
+    for owner in [billing, ClientId::default()] {
+        let Response::OpenSession(opened) = cluster.call_as(owner, session(7)) else {
+            panic!("the client may open a session")
+        };
+        cluster.call_as(billing, RevokeRequest { session: opened.id }.into());
+    }
+    cluster.call(transact(5, vec![Op::put("cron".parse::<AclRule>().unwrap().key("shop"), "")]));
+    let through_gateway = cluster.core(1).register_client("admin", Some("shop")).unwrap();
+    cluster.call_as(through_gateway, transact(6, vec![Op::put(&schedule[..], "a command")]));
+    cluster.call(transact(7, vec![Op::delete(KeyRange::prefix(ACL_PREFIX))]));
+    let rejected = cluster.call_as(billing, TrimRequest { before: Offset(1), reclaim_now: true }.into());
+    assert!(is_rejected(&Some(rejected)));
+
+    let found = audit(&mut cluster);
+    let lease = found[6][2].clone();
+    let expected = [
+        ["admin", "rule given", "billing: admin"],
+        ["billing", "log trimmed", "before offset 1"],
+        ["billing", "producer retired", "billing/eu"],
+        ["billing", "broker added", "4 at new:7400"],
+        ["billing", "schedule added", "nightly"],
+        ["billing", "schedule removed", "nightly"],
+        ["billing", "lease revoked", &lease],
+        ["admin", "rule given", "shop: cron"],
+        ["shop through admin", "schedule added", "nightly"],
+        ["admin", "rule taken", "billing: admin"],
+        ["admin", "rule taken", "shop: cron"],
+    ];
+    assert_eq!(found, expected);
+    cluster.advance_ticks(10);
+    let hashes = [1, 2, 3].map(|id| cluster.core(id).state().hash());
+    assert_eq!(hashes, [hashes[0]; 3], "all brokers have the same audit log");
+}
+
+#[test]
+fn audit_log_is_bounded_and_read_only() {
+    let mut cluster = ManualCluster::with_leader();
+    for number in 0..=AUDIT_ENTRIES_MAX / 50 {
+        let schedules = (0..50).map(|at| format!("\0cron\0\0schedule\0{number}/{at}"));
+        let id = IdempotencyKey { id: (number as u128 + 1).to_le_bytes(), until_ms: 60_000 };
+        let Request::Txn(txn) = transact(0, schedules.map(|key| Op::put(key, "")).collect()) else {
+            unreachable!("`transact` returns a transaction")
+        };
+        cluster.call(TxnRequest { idempotency_key: Some(id), ..txn }.into());
+    }
+    let found = audit(&mut cluster);
+    assert_eq!((found.len(), &*found[0][2]), (AUDIT_ENTRIES_MAX, "1/0"), "the oldest ones are gone");
+    for op in
+        [Op::put([AUDIT_PREFIX, b"x"].concat(), ""), Op::delete(KeyRange::between(&b"\0"[..], &b"\x01"[..]))]
+    {
+        let rejected = cluster.call_immediate(transact(1, vec![op]));
+        assert_eq!(rejected, Response::Rejected(Rejection::Malformed { what: InvalidRequestPart::Audit }));
+    }
+}

@@ -1,0 +1,52 @@
+//! A well-behaved client that checks the broker's health between invalid inputs.
+
+use sequor_broker::testing::Cluster;
+use sequor_client::{Client, Producer, Record, Tail, protocol::Offset};
+
+/// A well-behaved client with a producer and a tail. `end` is the expected end offset.
+pub(crate) struct Canary {
+    pub(crate) client: Client,
+    pub(crate) producer: Producer,
+    tail: Tail,
+    pub(crate) end: u64,
+}
+
+impl Canary {
+    pub(crate) async fn new(cluster: &Cluster) -> Self {
+        let client = Client::connect(&cluster.client_config()).await.unwrap();
+        let producer = client.producer("good").open().await.unwrap();
+        let tail = client.tail(Offset(0)).await.unwrap();
+        Self { client, producer, tail, end: 0 }
+    }
+
+    /// Connects a new client and reads one record.
+    pub(crate) async fn assert_new_client_can_read(cluster: &Cluster) {
+        let client = Client::connect(&cluster.client_config()).await.unwrap();
+        client.tail(Offset(0)).await.unwrap().next().await.unwrap();
+    }
+
+    /// Appends one record, and asserts that it is read back at the expected offset.
+    pub(crate) async fn assert_served_after(&mut self, case: &str) {
+        let value = format!("after {case}");
+        let receipt = self.producer.append(Record::new(value.clone())).await;
+        let receipt = receipt.unwrap_or_else(|error| panic!("after {case}: {error:?}"));
+        assert_eq!(receipt.first_offset, Offset(self.end), "after {case}");
+        self.end += 1;
+        let read = self.tail.next().await.unwrap();
+        assert_eq!((read.offset, read.record.value), (receipt.first_offset, Some(value.into())));
+    }
+
+    /// Skips a record that another producer has written.
+    pub(crate) async fn skip_one(&mut self) {
+        self.tail.next().await.unwrap();
+    }
+
+    /// Reads the whole log again, and asserts that it has every record exactly once.
+    pub(crate) async fn assert_nothing_lost(&self) {
+        let mut tail = self.client.tail(Offset(0)).await.unwrap();
+        for offset in 0..self.end {
+            assert_eq!(tail.next().await.unwrap().offset, Offset(offset));
+        }
+        assert_eq!(self.client.end().await.unwrap().end, Offset(self.end));
+    }
+}

@@ -1,0 +1,128 @@
+//! Simulation tests of the client library's supporting features: shutdown, streams, batching, limits and statistics.
+
+use std::{sync::Arc, time::Duration};
+
+use futures_util::{StreamExt as _, TryStreamExt as _};
+use sequor_broker::testing::simulate;
+use sequor_client::{
+    Client, Config, KeyRange, Record, TailError, WatchEvent, WatchRequest, WriteOutcome, protocol::Offset,
+};
+use tokio::time::{sleep, timeout};
+
+use crate::record_helpers::{append, enqueue, numbered_values, open, read};
+
+const SECOND: Duration = Duration::from_secs(1);
+
+#[test]
+fn lock_is_free_immediately_after_release_or_client_close() {
+    simulate(1, 1, |cluster| async move {
+        let (first, second) = (cluster.client().await.unwrap(), cluster.client().await.unwrap());
+        let take = |client: &Client, name| client.lock(name).ttl(600 * SECOND).wait(SECOND).acquire();
+        let (shared, held) = (Arc::new(take(&first, "a").await.unwrap()), take(&first, "b").await.unwrap());
+        for _ in 0..2 {
+            shared.release().await.unwrap();
+        }
+        assert!(shared.validity().remaining().is_zero());
+        let next = take(&second, "a").await.unwrap();
+        drop(shared);
+        first.close().await;
+        timeout(Duration::ZERO, held.lost()).await.expect("the holder's tasks are notified");
+        take(&second, "b").await.unwrap();
+        assert!(
+            next.kv().transact(next.transaction()).await.unwrap().failed_compare.is_none(),
+            "the lock is still held"
+        );
+    });
+}
+
+#[test]
+fn records_can_be_read_in_batches_and_as_streams() {
+    simulate(1, 1, |cluster| async move {
+        let client = cluster.client().await.unwrap();
+        let watch =
+            client.kv().watch(WatchRequest::new(KeyRange::prefix("k")).with_snapshot()).await.unwrap();
+        assert!(matches!(watch.into_stream().next().await, Some(Ok(WatchEvent::Reset))));
+        let producer = client.producer("orders").open().await.unwrap();
+        let sent: Vec<_> =
+            (0..10).map(|number| producer.try_send(Record::new(format!("{number}"))).unwrap()).collect();
+        for (acknowledgement, offset) in sent.into_iter().zip(0..) {
+            assert_eq!(acknowledgement.await.unwrap().first_offset, Offset(offset));
+        }
+        let tail = client.tail(Offset(8)).await.unwrap().into_stream();
+        let last: Vec<_> = tail.take(2).try_collect().await.unwrap();
+        assert_eq!([last[0].text(), last[1].text()], [Some("8"), Some("9")]);
+
+        let mut group = client.consumer("g").join().await.unwrap();
+        assert_eq!(group.stream().take(2).count().await, 2);
+        sleep(SECOND).await;
+        for (max, count, position) in [(3, 3, 5), (100, 5, 10)] {
+            assert_eq!(group.next_batch(max).await.unwrap().len(), count);
+            group.commit([]).await.unwrap();
+            assert_eq!(group.group().position, Offset(position));
+        }
+        assert_eq!(client.stats().records_written, 10);
+    });
+}
+
+#[test]
+fn records_sent_while_a_batch_is_in_flight_share_the_next_batch() {
+    simulate(1, 1, |cluster| async move {
+        let client = cluster.client().await.unwrap();
+        let producer = open(&client).await;
+        for value in numbered_values(5_000) {
+            drop(enqueue(&producer, value).await);
+        }
+        producer.flush().await.unwrap();
+        assert_eq!(read(&client).await, numbered_values(5_000));
+        let batches = cluster.status(cluster.brokers()[0]).unwrap().counters.batches;
+        assert!((1..1_000).contains(&batches), "{batches} batches");
+    });
+}
+
+#[test]
+fn failed_tail_is_closed_and_its_client_keeps_working() {
+    simulate(1, 1, |cluster| async move {
+        let client = cluster.client().await.unwrap();
+        let mut beyond = client.tail(Offset(1)).await.unwrap();
+        assert!(matches!(beyond.next().await, Err(TailError::Failed(_))));
+        assert!(matches!(beyond.next().await, Err(TailError::Closed)));
+        append(&open(&client).await, "a").await;
+    });
+}
+
+#[test]
+fn a_watch_or_tail_beyond_the_limit_is_rejected_and_the_others_continue() {
+    simulate(1, 1, |cluster| async move {
+        let client = Client::connect(&Config { subscriptions: 2, ..cluster.client_config() }).await.unwrap();
+        let watch = async || client.kv().watch(WatchRequest::new(KeyRange::all())).await;
+        let (watcher, mut tail) = (watch().await.unwrap(), client.tail(Offset(0)).await.unwrap());
+        for error in
+            [watch().await.unwrap_err().to_string(), client.tail(Offset(0)).await.unwrap_err().to_string()]
+        {
+            assert!(error.contains("limit of 2 open watches and tails"), "{error}");
+        }
+        append(&open(&client).await, "a").await;
+        assert_eq!(tail.next().await.unwrap().text(), Some("a"));
+        drop(watcher);
+        watch().await.unwrap();
+    });
+}
+
+#[test]
+fn outage_is_counted_once_and_try_send_fails_without_capacity() {
+    simulate(1, 1, |cluster| async move {
+        let config =
+            Config { in_flight_bytes: 1 << 20, request_timeout: 30 * SECOND, ..cluster.client_config() };
+        let client = Client::connect(&config).await.unwrap();
+        let (producer, large) =
+            (client.producer("p").open().await.unwrap(), || Record::new(vec![0; 600_000]));
+        assert_eq!(client.stats().outages, 0);
+        cluster.pause(cluster.brokers()[0]).unwrap();
+        let sent = producer.try_send(large()).unwrap();
+        assert!(producer.try_send(large()).is_err());
+        assert_eq!(sent.await.unwrap_err().outcome(), WriteOutcome::Unknown);
+        assert_eq!(client.kv().get("k").await.unwrap_err().outcome(), WriteOutcome::NotDone);
+        let stats = client.stats();
+        assert!(stats.outages == 1 && stats.request_bytes > 600_000 && stats.connections == 1, "{stats:?}");
+    });
+}

@@ -1,0 +1,78 @@
+//! Mixed-version clusters: nothing is written in a newer format until all brokers are upgraded.
+
+use std::error::Error as _;
+
+use sequor_client::protocol::{Epoch, Instance, OpenProducerRequest, ProtocolFeature, Rejection, Response};
+use sequor_state::{
+    cluster::initial_state::{ClusterWideSettings, InitialClusterConfig},
+    entry_effects::FEATURE_LEVEL,
+};
+
+use crate::manual_cluster::*;
+
+/// Advances time, so that heartbeats exchange the supported feature levels.
+fn wait(cluster: &mut ManualCluster) {
+    for _ in 0..10 {
+        cluster.now = cluster.now + TICK_US;
+        let now = cluster.now;
+        cluster.core(1).handle_tick(now);
+        cluster.run_until_idle();
+    }
+}
+
+fn levels(cluster: &mut ManualCluster) -> [u16; 3] {
+    [1, 2, 3].map(|id| cluster.core(id).state().level())
+}
+
+/// Starts a cluster at feature level `level`, whose brokers support the levels in `supported`.
+fn start(level: u16, supported: [u16; 3]) -> (ManualCluster, InitialClusterConfig) {
+    let settings = ClusterWideSettings { level, ..ClusterWideSettings::default() };
+    let genesis = InitialClusterConfig::new(genesis().members().to_vec(), settings).unwrap();
+    let mut cluster = ManualCluster::start_with_levels(&genesis, supported);
+    cluster.elect_first();
+    wait(&mut cluster);
+    (cluster, genesis)
+}
+
+#[test]
+fn new_features_are_rejected_until_all_brokers_are_upgraded() {
+    // Treat the current feature level as the newer version, so that all of its writes count as new features.
+    let (mut cluster, genesis) = start(FEATURE_LEVEL - 1, [FEATURE_LEVEL, FEATURE_LEVEL, FEATURE_LEVEL - 1]);
+    let open =
+        OpenProducerRequest { name: "a".into(), instance: Instance([1; 16]), expected_epoch: Epoch(0) };
+    let rejected = Rejection::Unsupported { what: ProtocolFeature::Level(FEATURE_LEVEL) };
+    assert_eq!(cluster.call_immediate(open.clone().into()), Response::Rejected(rejected));
+    assert_eq!(levels(&mut cluster), [FEATURE_LEVEL - 1; 3]);
+
+    cluster.cores[2] = restart(&cluster.disks[2], 3, &genesis);
+    wait(&mut cluster);
+    assert_eq!(levels(&mut cluster), [FEATURE_LEVEL; 3]);
+    assert!(matches!(cluster.call(open.into()), Response::OpenProducer(_)));
+}
+
+#[test]
+fn broker_can_be_downgraded_until_all_brokers_are_upgraded() {
+    let newer = FEATURE_LEVEL + 1;
+    let (mut cluster, genesis) = start(FEATURE_LEVEL, [newer, newer, FEATURE_LEVEL]);
+    let producer = cluster.open("a");
+    offset_of(&cluster.call(append(producer, 0, "by two versions")));
+
+    cluster.cores[1] = restart(&cluster.disks[1], 2, &genesis);
+    offset_of(&cluster.call(append(producer, 1, "by a broker that went back")));
+    wait(&mut cluster);
+    assert_eq!([1, 2, 3].map(|id| cluster.core(id).state().end().0), [2; 3]);
+    assert_eq!(levels(&mut cluster), [FEATURE_LEVEL; 3]);
+
+    for id in [2, 3] {
+        cluster.cores[id - 1] = restart_with_level(&cluster.disks[id - 1], id as u64, &genesis, newer);
+    }
+    wait(&mut cluster);
+    offset_of(&cluster.call(append(producer, 2, "by the new version alone")));
+    wait(&mut cluster);
+    assert_eq!(levels(&mut cluster), [newer; 3]);
+    let mut late = restart(&cluster.disks[2], 3, &genesis);
+    late.run_iteration(cluster.now, 0);
+    let halt = late.halted().expect("the downgraded broker cannot decode its log");
+    let cause = halt.source().expect("the entry").to_string();
+    assert!(cause.contains("upgrade this broker"), "{cause}");
+}

@@ -1,0 +1,99 @@
+//! The stored state of a consumer group, in two keys. Clients write them. The brokers read them to compute the lag of
+//! each group.
+//!
+//! ```text
+//!   \0position\0GROUP\0   -> ConsumerGroupState
+//!   \0counted\0GROUP\0    -> InitialBacklogCount
+//!
+//!   the log   ───────┬──────────────────────────┬──────────────────────────┬──
+//!                 position                    since                       end
+//!                    │ earlier records:         │ later records:           │
+//!                    │ a client counts them     │ the brokers count them   │
+//! ```
+//!
+//! `since` is the end offset of the log when the group was created or its offset was last reset.
+
+use std::num::NonZeroU32;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use super::{HashPartition, Offset, RecordFilter, Revision};
+
+/// The prefix of the keys that hold a [`ConsumerGroupState`].
+pub const GROUP_OFFSET_PREFIX: &[u8] = b"\0position\0";
+/// The prefix of the keys that hold an [`InitialBacklogCount`].
+pub const BACKLOG_COUNT_PREFIX: &[u8] = b"\0counted\0";
+/// Name of the record header that names a consumer group that produced this record, or a record from which it was
+/// derived. Each group that is named skips the record, so it never consumes its own output.
+pub const GROUP_HEADER: &[u8] = b"sequor-group";
+
+/// The state of a consumer group, including its committed offset.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ConsumerGroupState {
+    /// The name of the group.
+    pub name: String,
+    /// The committed offset: the first record that the group has not processed.
+    pub position: Offset,
+    /// Selects the records that the group processes. It skips all others.
+    pub filter: RecordFilter,
+    /// Whether the offset was set explicitly and not reached by consuming. The brokers then restart their lag count.
+    pub is_reset: bool,
+    /// Number of records that the group has processed or dead-lettered since its offset was last set.
+    pub processed: ProcessedRecordCounts,
+    /// Number of partitions, if the group is partitioned. Each partition is then a separate group named `GROUP/0`,
+    /// `GROUP/1` and so on, and the offset of this group is unused.
+    pub partitions: Option<NonZeroU32>,
+    /// Number of failed attempts to process the record at the committed offset.
+    pub failures: u32,
+    /// Number of records that were dead-lettered since the last successfully processed record.
+    pub consecutive_dead_letters: u32,
+    /// The error of the member that last failed, if the group has processed no record since.
+    pub last_error: Option<String>,
+    /// When this state was written, in milliseconds since the Unix epoch.
+    pub updated_ms: i64,
+}
+
+/// How many records a consumer group has processed since its offset was last set, counted separately for the backlog at
+/// that time and for newer records.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ProcessedRecordCounts {
+    /// Number of processed records that were already in the log when the offset was set.
+    pub earlier: u64,
+    /// Number of processed records that were appended after the offset was set.
+    pub later: u64,
+}
+
+/// A client's count of the records that were already in the log when a group's offset was set.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct InitialBacklogCount {
+    /// The revision that set the group's offset.
+    pub reset_revision: Revision,
+    /// Number of backlog records that match the group's filter, including those that it has processed.
+    pub records: u64,
+    /// A lower bound for the offset of the first backlog record that the group has not processed.
+    pub first_unprocessed: Offset,
+}
+
+impl ConsumerGroupState {
+    /// Returns the key under which the group is stored.
+    #[must_use]
+    pub fn key(&self) -> Bytes {
+        [GROUP_OFFSET_PREFIX, self.name.as_bytes(), b"\0"].concat().into()
+    }
+
+    /// Returns the name of the parent group if this is a partition, and otherwise the group's own name.
+    #[must_use]
+    pub fn base_name(&self) -> &str {
+        let of_partition =
+            |partition: HashPartition| self.name.strip_suffix(&format!("/{}", partition.number));
+        self.filter.partition.and_then(of_partition).unwrap_or(&self.name)
+    }
+
+    /// Returns the producer name under which the group appends its output records. It is also the name of the lock that
+    /// the active member holds.
+    #[must_use]
+    pub fn producer_name(&self) -> String {
+        format!("consumer/{}", self.name)
+    }
+}

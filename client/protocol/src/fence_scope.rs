@@ -1,0 +1,70 @@
+//! The scope of a fence.
+
+use std::fmt;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use super::{
+    InvalidRequestPart, Rejection,
+    limits::{KV_KEY_BYTES_MAX, check_limit, check_name},
+};
+
+/// The keys or producers that a fence protects. Only requests with the current fencing token may write to them.
+///
+/// No scope includes the reserved keys, which start with a zero byte, so other clients can queue for a lock while it is
+/// held.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub enum FenceScope {
+    /// All keys with this prefix.
+    Prefix(Bytes),
+    /// The producer with this name. The fence restricts opening it and writing as it.
+    Producer(String),
+    /// All keys and all records.
+    Log,
+}
+
+impl FenceScope {
+    /// Returns whether the two scopes have a key or producer in common.
+    #[must_use]
+    pub fn overlaps(&self, other: &Self) -> bool {
+        match (self, other) {
+            (Self::Log, _) | (_, Self::Log) => true,
+            (Self::Prefix(a), Self::Prefix(b)) => a.starts_with(b) || b.starts_with(a),
+            (Self::Producer(a), Self::Producer(b)) => a == b,
+            (Self::Prefix(_), Self::Producer(_)) | (Self::Producer(_), Self::Prefix(_)) => false,
+        }
+    }
+
+    /// Returns the length of the scope's name or prefix in bytes.
+    #[must_use]
+    pub fn name_bytes(&self) -> usize {
+        match self {
+            Self::Prefix(prefix) => prefix.len(),
+            Self::Producer(name) => name.len(),
+            Self::Log => 0,
+        }
+    }
+
+    /// Validates the scope's name or prefix.
+    pub(super) fn check(&self) -> Result<(), Rejection> {
+        match self {
+            Self::Prefix(prefix) if prefix.first() == Some(&0) => {
+                Err(Rejection::Malformed { what: InvalidRequestPart::Scope })
+            }
+            Self::Prefix(prefix) => check_limit(InvalidRequestPart::Key, prefix.len(), KV_KEY_BYTES_MAX),
+            Self::Producer(name) => check_name(name),
+            Self::Log => Ok(()),
+        }
+    }
+}
+
+impl fmt::Display for FenceScope {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Prefix(prefix) => write!(f, "the keys {}*", String::from_utf8_lossy(prefix).escape_debug()),
+            Self::Producer(name) => write!(f, "the producer {}", name.escape_debug()),
+            Self::Log => f.write_str("the whole log"),
+        }
+    }
+}

@@ -1,0 +1,91 @@
+//! The kinds of resources in the cluster state that have a limit.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+/// A kind of resource in the cluster state that has a limit. The limits are separate, so exhausting one kind does not
+/// affect the others.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+#[non_exhaustive]
+pub enum LimitedResourceKind {
+    /// Leases granted by users.
+    Leases,
+    /// Lock holders and waiters.
+    Locks,
+    /// Sessions of anonymous producers.
+    Writers,
+    /// Producer names, including retired ones.
+    Names,
+    /// Fenced scopes.
+    Fences,
+    /// Idempotency keys of transactions that may still be retried.
+    IdempotencyKeys,
+    /// The total size of the keys and values that a client may write, if it has a
+    /// [`QuotaKind::Keys`](super::QuotaKind::Keys) quota.
+    KeyBytes,
+    /// Pending bulk deletions, whose deleted keys the brokers have not yet moved to the MVCC history.
+    BulkDeletions,
+}
+
+impl LimitedResourceKind {
+    /// Returns advice on how to free resources of this kind.
+    #[must_use]
+    pub fn advice(self) -> &'static str {
+        match self {
+            Self::Leases => {
+                "`sequor lease list` shows them, and `sequor lease revoke --unused --yes` revokes those without keys"
+            }
+            Self::Locks => {
+                "`sequor lease list --all` shows their leases, and `sequor lease revoke` revokes a lease"
+            }
+            Self::Writers => {
+                "they end when their clients exit. `sequor lease list --all` shows them, and `sequor lease \
+                 revoke` revokes a session"
+            }
+            Self::Names => {
+                "`sequor producer list` shows them, and `sequor producer retire --delete` removes one"
+            }
+            Self::Fences => {
+                "`sequor fence list` shows them, and `sequor fence remove` removes one. `sequor consumer delete` \
+                 removes a consumer group with its fence"
+            }
+            Self::IdempotencyKeys => "they expire shortly after their deadlines",
+            Self::KeyBytes => {
+                "delete keys, or raise the client's `limit keys` quota with `sequor access grant`"
+            }
+            Self::BulkDeletions => {
+                "the brokers finish them in the background, and the client retries until its timeout"
+            }
+        }
+    }
+}
+
+impl fmt::Display for LimitedResourceKind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Leases => "leases",
+            Self::Locks => "lock holders and waiters",
+            Self::Writers => "anonymous producer sessions",
+            Self::Names => "producer names",
+            Self::Fences => "fenced scopes",
+            Self::IdempotencyKeys => "idempotency keys",
+            Self::KeyBytes => "bytes of keys and values",
+            Self::BulkDeletions => "pending deletions of more than 1024 keys",
+        })
+    }
+}
+
+/// The current usage of a limited resource.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ResourceUsage {
+    /// The kind of resource.
+    pub of: LimitedResourceKind,
+    /// The client whose quota this is, or `None` for a cluster-wide limit.
+    pub client: Option<String>,
+    /// The amount in use.
+    pub count: u64,
+    /// The maximum amount.
+    pub limit: u64,
+}

@@ -1,0 +1,81 @@
+//! Reading a backup in chunks: a checkpoint, and the log entries that follow it.
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use super::{LogBounds, Rpc};
+use crate::{Rejection, StreamKind};
+
+/// Requests one chunk of a backup.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum BackupChunkRequest {
+    /// A chunk of a checkpoint. The broker uses the oldest checkpoint on its disk for which it still has all later log
+    /// entries.
+    Checkpoint {
+        /// The last index that the checkpoint includes. `None` requests the first chunk and lets the broker choose the
+        /// checkpoint.
+        index: Option<u64>,
+        /// Byte offset of the chunk in the checkpoint.
+        at: u64,
+    },
+    /// A chunk of raw log entries.
+    Log {
+        /// Index of the first entry.
+        from: u64,
+        /// Index of the last entry to return.
+        until: u64,
+    },
+}
+
+impl Rpc for BackupChunkRequest {
+    const STREAM: StreamKind = StreamKind::Requests;
+
+    fn is_write(&self) -> bool {
+        false
+    }
+
+    fn check(&self) -> Result<(), Rejection> {
+        Ok(())
+    }
+}
+
+/// One chunk of a backup.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum BackupChunkResponse {
+    /// The response to [`BackupChunkRequest::Checkpoint`].
+    Checkpoint(CheckpointChunk),
+    /// The response to [`BackupChunkRequest::Log`].
+    Log(LogChunk),
+}
+
+/// A chunk of a checkpoint. Its content is opaque to clients.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CheckpointChunk {
+    /// Index of the last entry that the checkpoint includes.
+    pub index: u64,
+    /// Index of the first log entry that a backup with this checkpoint must contain.
+    pub first_needed_index: u64,
+    /// Size of the whole checkpoint in bytes. 0 if the broker no longer has it.
+    pub total: u64,
+    /// The data of the chunk.
+    pub bytes: Bytes,
+}
+
+/// A chunk of log entries. Their content is opaque to clients.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LogChunk {
+    /// The first index that the broker still has. If it is greater than the requested index, the chunk is empty.
+    pub first: u64,
+    /// The commit index when the broker responded.
+    pub last: u64,
+    /// The offset range and revision of the log at the commit index `last`.
+    pub log_end: LogBounds,
+    /// The index at which the next chunk starts.
+    pub next: u64,
+    /// Term of the entry before this chunk.
+    pub term: u64,
+    /// The chained checksum of the entry before this chunk.
+    pub chain: u32,
+    /// The raw log entries.
+    pub entries: Bytes,
+}

@@ -1,0 +1,63 @@
+//! Reading the end offset of the log, now or at an earlier point.
+
+use serde::{Deserialize, Serialize};
+
+use super::Rpc;
+use crate::{Offset, Rejection, Revision, StreamKind, Timeline};
+
+/// Requests the end offset of the log at a given point.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GetEndRequest {
+    /// The point in the history of the log.
+    pub at: OffsetSpec,
+}
+
+/// A point in the history of the log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum OffsetSpec {
+    /// The present. The response includes every write that was acknowledged before the request.
+    Now,
+    /// A wall-clock time in milliseconds since the Unix epoch. The result is the offset of the first record written at
+    /// or after that time, or the current end offset if there is none.
+    ///
+    /// The lookup uses the cluster time at which each record was written. If the clocks were set back, these times are
+    /// not monotonic. The result is then any offset at which they cross the requested time: the record before it was
+    /// written earlier, or is trimmed.
+    Time(u64),
+    /// The point at which the record at this offset was written, including the key writes of its own transaction. The
+    /// end offset stands for the present.
+    Offset(Offset),
+}
+
+impl GetEndRequest {
+    /// Requests the current end offset.
+    #[must_use]
+    pub fn now() -> Self {
+        Self { at: OffsetSpec::Now }
+    }
+}
+
+impl Rpc for GetEndRequest {
+    const STREAM: StreamKind = StreamKind::Requests;
+
+    fn is_write(&self) -> bool {
+        false
+    }
+
+    fn check(&self) -> Result<(), Rejection> {
+        Ok(())
+    }
+}
+
+/// The committed offset range and revision of the log at one point.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LogBounds {
+    /// The first offset that is currently readable.
+    pub first: Offset,
+    /// The end offset (exclusive) at that point.
+    pub end: Offset,
+    /// The revision of the key-value view at that point.
+    pub revision: Revision,
+    /// The timeline of these offsets and this revision.
+    pub timeline: Timeline,
+}

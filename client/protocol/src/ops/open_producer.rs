@@ -1,0 +1,73 @@
+//! Opening a named producer.
+
+use serde::{Deserialize, Serialize};
+
+use super::Rpc;
+use crate::{
+    Epoch, Instance, Offset, ProducerId, Rejection, Sequence, StreamKind, byte_array_serde,
+    limits::check_name,
+};
+
+/// Opens a named producer with a new epoch, which fences the previous writer (as in Kafka's KIP-98).
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OpenProducerRequest {
+    /// The producer's name: 1 to 255 bytes of UTF-8. Names that start with a zero byte are reserved.
+    pub name: String,
+    /// Identifies the opening client. A retry with the same instance is idempotent.
+    pub instance: Instance,
+    /// The epoch that the caller expects to be current, or 0 for a new name.
+    pub expected_epoch: Epoch,
+}
+
+impl Rpc for OpenProducerRequest {
+    const STREAM: StreamKind = StreamKind::Requests;
+
+    fn is_write(&self) -> bool {
+        true
+    }
+
+    fn check(&self) -> Result<(), Rejection> {
+        check_name(&self.name)
+    }
+}
+
+/// The state of a producer, as reported to clients.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ProducerInfo {
+    /// The name of the producer. Empty for a session.
+    pub name: String,
+    /// The id that identifies the producer in batches.
+    pub id: ProducerId,
+    /// The current epoch.
+    pub epoch: Epoch,
+    /// The instance that opened the current epoch.
+    pub instance: Instance,
+    /// The next sequence number.
+    pub next: Sequence,
+    /// The most recent batches, oldest first.
+    pub batches: Vec<BatchMetadata>,
+    /// The most recent half-open ranges of aborted sequence numbers, oldest first.
+    pub aborted: Vec<(Sequence, Sequence)>,
+    /// Total number of aborted sequence numbers.
+    pub aborted_count: u64,
+    /// Whether the name is retired, so that it accepts no more writes.
+    pub retired: bool,
+    /// The annotation of the name. Empty if there is none.
+    pub note: String,
+}
+
+/// The metadata that a broker keeps about a batch to deduplicate retries.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BatchMetadata {
+    /// The sequence number of the first record.
+    pub first: Sequence,
+    /// Number of records.
+    pub count: u32,
+    /// The offset of the first record.
+    pub offset: Offset,
+    /// The epoch that wrote the batch.
+    pub epoch: Epoch,
+    /// The digest of the records.
+    #[serde(with = "byte_array_serde")]
+    pub digest: [u8; 16],
+}

@@ -1,0 +1,199 @@
+//! Converts the client's errors to the exceptions of `pysequor.errors`.
+
+use std::{error::Error, iter};
+
+use pyo3::{exceptions::PyValueError, prelude::*};
+use sequor_client::{
+    AppendError, AppendOnceError, CallError, ConsumerError, KvError, LockError, TailError, WriteOutcome,
+    core::NotAppliedError, durable_jobs::RunOnceError, protocol::Rejection,
+};
+
+/// The exception class. Each variant except `Value` has the name of its class in `pysequor.errors`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ExceptionKind {
+    Error,
+    NotWritten,
+    PartlyWritten,
+    Unknown,
+    Conflict,
+    Superseded,
+    ConnectError,
+    Forked,
+    Closed,
+    LockHeld,
+    LockLost,
+    Timeout,
+    /// Python's own `ValueError`.
+    Value,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct BindingError {
+    pub(crate) kind: ExceptionKind,
+    pub(crate) text: String,
+    /// For [`ExceptionKind::PartlyWritten`]: the number of records that are known to be written.
+    pub(crate) written: Option<usize>,
+}
+
+impl BindingError {
+    pub(crate) fn new(kind: ExceptionKind, text: impl Into<String>) -> Self {
+        Self { kind, text: text.into(), written: None }
+    }
+
+    /// Creates an error whose message includes the whole source chain of `error`.
+    pub(crate) fn from_error(kind: ExceptionKind, error: &(dyn Error + 'static)) -> Self {
+        if let Some(rejection @ Rejection::TtlOutOfRange { .. }) = rejection(error) {
+            return Self::new(ExceptionKind::Value, rejection.to_string());
+        }
+        let causes = iter::successors(Some(error), |&error| error.source());
+        Self::new(kind, causes.map(ToString::to_string).collect::<Vec<_>>().join(": "))
+    }
+
+    pub(crate) fn closed() -> Self {
+        Self::new(ExceptionKind::Closed, "the client is closed")
+    }
+
+    pub(crate) fn from_write(outcome: WriteOutcome, error: &(dyn Error + 'static)) -> Self {
+        let kind = match outcome {
+            WriteOutcome::NotDone => ExceptionKind::NotWritten,
+            WriteOutcome::Partly => ExceptionKind::PartlyWritten,
+            WriteOutcome::Unknown => ExceptionKind::Unknown,
+            // Not expected: calls in this package that resend sequence numbers handle this outcome themselves.
+            WriteOutcome::Done => ExceptionKind::Error,
+        };
+        Self::from_error(kind, error)
+    }
+
+    pub(crate) fn from_read(error: impl Into<KvError>) -> Self {
+        match error.into() {
+            KvError::Read(CallError::Closed) => Self::closed(),
+            error => Self::from_error(
+                if error.is_outage() { ExceptionKind::Timeout } else { ExceptionKind::Error },
+                &error,
+            ),
+        }
+    }
+
+    pub(crate) fn from_append_once(name: &str, error: &AppendOnceError) -> Self {
+        match (error, rejection(error)) {
+            (AppendOnceError::TooFewRecords { .. }, _) => Self::from_error(ExceptionKind::Conflict, error),
+            (_, Some(Rejection::SequenceReused { first, offset })) => Self::new(
+                ExceptionKind::Conflict,
+                format!(
+                    "{name} has a different record at index {first} (offset {offset}): pass the same records in \
+                     the same order, and new ones at the end"
+                ),
+            ),
+            _ => {
+                let error = Self::from_write(error.outcome(), error);
+                Self {
+                    text: format!("not all records of {name} are written: call it again. {}", error.text),
+                    ..error
+                }
+            }
+        }
+    }
+
+    /// Converts an error from waiting for a lock. None of the caller's data was written.
+    pub(crate) fn from_lock_wait(error: LockError) -> Self {
+        match error {
+            LockError::Held { .. } | LockError::TimedOut => Self::from_error(ExceptionKind::LockHeld, &error),
+            LockError::Call(CallError::Closed) | LockError::Watch(TailError::Closed) => Self::closed(),
+            _ => Self::from_error(
+                if error.is_outage() { ExceptionKind::Timeout } else { ExceptionKind::Error },
+                &error,
+            ),
+        }
+    }
+}
+
+impl From<BindingError> for PyErr {
+    fn from(BindingError { kind, text, written }: BindingError) -> Self {
+        if kind == ExceptionKind::Value {
+            return PyValueError::new_err(text);
+        }
+        Python::attach(|py| {
+            let error = py.import("pysequor.errors")?.getattr(format!("{kind:?}"))?.call1((text,))?;
+            if let Some(written) = written {
+                error.setattr("written", written)?;
+            }
+            Ok(Self::from_value(error))
+        })
+        .unwrap_or_else(|error| error)
+    }
+}
+
+impl From<KvError> for BindingError {
+    fn from(error: KvError) -> Self {
+        Self::from_write(error.outcome(), &error)
+    }
+}
+
+impl From<AppendError> for BindingError {
+    fn from(error: AppendError) -> Self {
+        match error {
+            AppendError::Fenced { .. }
+            | AppendError::Failed(NotAppliedError::Rejected(Rejection::Fenced { .. })) => {
+                Self::from_error(ExceptionKind::Superseded, &error)
+            }
+            _ => Self::from_write(error.outcome(), &error),
+        }
+    }
+}
+
+/// Returns whether another process has opened the producer name and fenced this one.
+pub(crate) fn is_fenced(error: &AppendOnceError) -> bool {
+    matches!(error, AppendOnceError::Append(AppendError::Fenced { .. }))
+        || matches!(rejection(error), Some(Rejection::Fenced { .. }))
+}
+
+fn rejection<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a Rejection> {
+    iter::successors(Some(error), |&error| error.source()).find_map(<dyn Error>::downcast_ref)
+}
+
+impl From<LockError> for BindingError {
+    fn from(error: LockError) -> Self {
+        match error {
+            LockError::Lost => Self::from_error(ExceptionKind::LockLost, &error),
+            _ => Self::from_write(error.outcome(), &error),
+        }
+    }
+}
+
+impl From<RunOnceError> for BindingError {
+    fn from(error: RunOnceError) -> Self {
+        match error {
+            RunOnceError::Lock(error) => Self::from_lock_wait(error),
+            RunOnceError::WorkMismatch(_) => Self::from_error(ExceptionKind::Conflict, &error),
+            _ => Self::from_error(ExceptionKind::Error, &error),
+        }
+    }
+}
+
+impl From<TailError> for BindingError {
+    fn from(error: TailError) -> Self {
+        match error {
+            TailError::Closed => Self::closed(),
+            TailError::Failed(_) | TailError::TooManySubscriptions(_) => {
+                Self::from_error(ExceptionKind::Error, &error)
+            }
+        }
+    }
+}
+
+impl From<ConsumerError> for BindingError {
+    fn from(error: ConsumerError) -> Self {
+        match error {
+            ConsumerError::Superseded => Self::from_error(ExceptionKind::Superseded, &error),
+            ConsumerError::Tail(error) => error.into(),
+            ConsumerError::Lock(error) => Self::from_lock_wait(error),
+            ConsumerError::Write(_) | ConsumerError::TooLarge { .. } | ConsumerError::Record(_) => {
+                Self::from_write(error.outcome(), &error)
+            }
+            _ => Self::from_error(
+                if error.is_outage() { ExceptionKind::Timeout } else { ExceptionKind::Error },
+                &error,
+            ),
+        }
+    }
+}

@@ -1,0 +1,111 @@
+//! Aborts sequence numbers, so that a reported failure is definite.
+//!
+//! A rejection applies to one attempt, and another attempt of the same batch may still be in flight. If the application
+//! saw a failure and resent the records with new sequence numbers, the old attempt could still arrive and duplicate
+//! them. So a producer *aborts* the sequence numbers of a batch before it reports a failure. One log entry moves the
+//! producer's next sequence number past them. From then on no attempt of the batch can be written, and later batches
+//! can.
+//!
+//! ```text
+//!   permanently rejected, or close to its deadline
+//!        │
+//!        ▼                ┌─► Aborted       the batch has definitely failed
+//!   Resolve(abort) ───────┼─► Committed     the batch was written after all
+//!                         └─► no response   unknown outcome; the producer is broken
+//! ```
+//!
+//! The library never aborts a sequence number that has an external meaning, such as a line number of a file. If such a
+//! write times out, its outcome is *unknown*, and the next client that opens the producer can resolve it.
+
+use super::{
+    MonotonicInstant, NotAppliedError,
+    in_flight_batch::InFlightWrite,
+    pending_call::CallOutcome,
+    producer::{Producer, ProducerOutput},
+};
+use crate::protocol::{Rejection, Request, ResolveRequest, ResolveResponse, Response, Sequence};
+
+impl Producer {
+    /// Stops retrying a batch. Its sequence numbers are aborted, if that is allowed, before the failure is reported.
+    pub(super) fn mark_failing(&mut self, at: usize, reason: NotAppliedError) {
+        self.window[at].pending_failure = Some(reason);
+        self.has_pending_failures = true;
+        if self.window[at].abort_at == MonotonicInstant::NEVER {
+            self.mark_broken_at(at);
+        }
+    }
+
+    /// Returns whether the producer can abort sequence numbers: it is neither fenced nor broken.
+    pub(super) fn can_abort(&self) -> bool {
+        self.fenced.is_none() && self.broken_at.is_none()
+    }
+
+    /// Returns the next abort request to send, if any, and its deadline.
+    pub(super) fn next_abort(&mut self) -> Option<(Request, MonotonicInstant)> {
+        if !self.has_pending_failures || self.aborting_through.is_some() || !self.can_abort() {
+            return None;
+        }
+        let (through, deadline) = self.next_batch_to_abort()?;
+        self.aborting_through = Some(through);
+        let abort = ResolveRequest { producer: self.id, epoch: self.epoch, sequence: through, abort: true };
+        Some((abort.into(), deadline))
+    }
+
+    /// Returns the last sequence number and the deadline of the oldest batch to abort. A rejected batch waits for the
+    /// batches before it, which may still be written.
+    fn next_batch_to_abort(&self) -> Option<(Sequence, MonotonicInstant)> {
+        let mut waiting = self.window.iter().filter(|batch| !batch.done);
+        let is_first = |batch: &InFlightWrite| {
+            self.window.iter().find(|b| !b.done).map(|b| b.first) == Some(batch.first)
+        };
+        let failing = waiting.find(|batch| match &batch.pending_failure {
+            Some(NotAppliedError::TimedOut { .. }) => true,
+            Some(_) => is_first(batch),
+            None => false,
+        })?;
+        Some((Sequence(failing.end().0 - 1), failing.attempts.deadline()))
+    }
+
+    /// Handles the outcome of an abort request.
+    pub(super) fn on_abort_finished(&mut self, outcome: CallOutcome, output: &mut ProducerOutput) {
+        // `aborting_through` is `None` if the producer was fenced or broken in the meantime.
+        let Some(through) = self.aborting_through.take() else { return };
+        match outcome {
+            CallOutcome::Success(Response::Resolve(resolved)) => self.on_resolved(through, resolved, output),
+            CallOutcome::Rejected(rejection @ Rejection::Fenced { .. }) => {
+                // Resend the failing batches to learn their outcomes. No attempt of them can be written from now on.
+                self.window.iter_mut().for_each(|batch| batch.pending_failure = None);
+                self.fence(rejection);
+            }
+            CallOutcome::Success(_) | CallOutcome::Rejected(_) | CallOutcome::TimedOut => {
+                if let Some(at) = self.window.iter().position(|batch| batch.end().0 == through.0 + 1) {
+                    self.mark_broken_at(at);
+                }
+            }
+        }
+        self.advance_window(output);
+    }
+
+    /// Handles the response to an abort. It reports the outcome of `through`, the last sequence number of the batch,
+    /// which is also the outcome of the whole batch.
+    fn on_resolved(&mut self, through: Sequence, resolved: ResolveResponse, output: &mut ProducerOutput) {
+        self.unsent = 0;
+        let Some(at) = self.window.iter().position(|batch| !batch.done && batch.end().0 == through.0 + 1)
+        else {
+            return;
+        };
+        match (resolved, self.window[at].pending_failure.take()) {
+            (ResolveResponse::Aborted, Some(reason)) => self.finish_failed(at, reason, output),
+            // The sequence numbers are committed, by this batch or by a newer writer. Only the digest can tell, so
+            // resend the batch and let the broker compare it.
+            (
+                ResolveResponse::Committed { .. } | ResolveResponse::Aborted | ResolveResponse::Unwritten,
+                _,
+            ) => {
+                self.window[at].abort_at = MonotonicInstant::NEVER;
+                self.window[at].attempts.reset_backoff();
+            }
+        }
+        self.resume_after_gap(0);
+    }
+}

@@ -1,0 +1,620 @@
+//! The entry point of the client core. It combines routing, producers, subscriptions and calls, and assigns request
+//! ids.
+//!
+//! The driver runs a short loop: it reports what happened, performs every I/O action, delivers every event, and sleeps
+//! until `next_timeout`. The methods take the current time, which must never decrease.
+
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    time::Duration,
+};
+
+use rand::{RngExt, SeedableRng};
+use rand_chacha::ChaCha8Rng;
+
+use super::{
+    CallId, ClientCoreEvent, EnqueueError, IoAction, LocalProducerId, LocalSubscriptionId, MonotonicInstant,
+    NotAppliedError, ProducerOptions, SequenceMode, Transaction,
+    fencing_tokens::FencingTokens,
+    in_flight_requests::{InFlightRequests, RequestOwner},
+    keep_alive::KeepAliveSchedule,
+    open_producer::PendingProducerOpen,
+    pending_call::{CallOrigin, PendingCall, TargetBroker},
+    producer::{Producer, ProducerOutput},
+    ready_queues::{RequestLane, RequestScheduler},
+    request_attempts::RequestAttempts,
+    routing::{BrokerRouter, ExponentialBackoff},
+    subscription::Subscription,
+};
+use crate::protocol::{
+    BrokerId, ClusterId, FenceScope, IdempotencyKey, Instance, InvalidRequestPart, LastSeenLogPosition,
+    Member, Offset, ProtocolFeature, RecordFilter, Rejection, Request, RequestId, Response, Sequence,
+    ServerHello, Timeline, Token, VERSION, WatchRequest, batch::BatchBuilder, limits::DEADLINE_MS_MAX,
+};
+
+/// How much longer the brokers keep an idempotency key than the client retries its transaction.
+const IDEMPOTENCY_MARGIN: Duration = Duration::from_secs(1);
+/// The maximum request timeout. It also caps the lifetime of an idempotency key.
+const TIMEOUT_MAX: Duration = Duration::from_millis(DEADLINE_MS_MAX as u64);
+
+/// The configuration of the client core.
+#[derive(Clone, Debug)]
+pub struct Config {
+    /// The id of the cluster.
+    pub cluster: ClusterId,
+    /// The bootstrap brokers, at least one. The client discovers the others from them.
+    pub brokers: Vec<Member>,
+    /// The timeout for connecting, including the hellos. It is doubled before the client's first success.
+    pub connect_timeout: Duration,
+    /// The minimum time to wait for a response before retrying, preferably at another broker. It grows with the average
+    /// latency and with consecutive timeouts. A good value is slightly longer than an election.
+    pub attempt_timeout: Duration,
+    /// The initial retry backoff. It doubles with each retry.
+    pub backoff_min: Duration,
+    /// The maximum retry backoff.
+    pub backoff_max: Duration,
+}
+
+impl Config {
+    /// Creates a configuration with the default timeouts.
+    #[must_use]
+    pub fn new(cluster: ClusterId, brokers: Vec<Member>) -> Self {
+        Self {
+            cluster,
+            brokers,
+            connect_timeout: Duration::from_secs(2),
+            attempt_timeout: Duration::from_millis(350),
+            backoff_min: Duration::from_millis(10),
+            backoff_max: Duration::from_millis(500),
+        }
+    }
+}
+
+/// The sans-io state machine of one client of a cluster.
+///
+/// Calls, producers and subscriptions are identified by *handles* from one counter (`last_handle`). Fencing tokens draw
+/// from the same counter, which orders them relative to requests.
+///
+/// Invariants:
+/// - each id in `in_flight` is an attempt whose response its owner still needs;
+/// - every command that returns a handle gets exactly one final event (one per part, if a batch is split), unless the
+///   caller closes the handle first;
+/// - `scheduler` has an item for each entry of `calls`, `producers` and `subscriptions`.
+#[derive(Debug)]
+pub struct ClientCore {
+    pub(super) config: Config,
+    pub(super) rng: ChaCha8Rng,
+    pub(super) routing: BrokerRouter,
+    pub(super) timeline: Option<Timeline>,
+    pub(super) last_seen: Option<LastSeenLogPosition>,
+    /// The last log time in milliseconds that a broker reported, and when it was received.
+    pub(super) log_time_ms: (u64, MonotonicInstant),
+    pub(super) tokens: FencingTokens,
+    pub(super) pending_opens: BTreeMap<LocalProducerId, PendingProducerOpen>,
+    pub(super) producers: BTreeMap<LocalProducerId, Producer>,
+    pub(super) keep_alives: KeepAliveSchedule,
+    /// The pending calls. They are boxed, because each removal from the map moves the neighbouring entries.
+    pub(super) calls: BTreeMap<CallId, Box<PendingCall>>,
+    /// The calls that open a producer or abort its sequence numbers.
+    pub(super) calls_of_producers: BTreeSet<(LocalProducerId, CallId)>,
+    pub(super) subscriptions: BTreeMap<LocalSubscriptionId, Subscription>,
+    pub(super) in_flight: InFlightRequests,
+    pub(super) scheduler: RequestScheduler,
+    /// The routing generation at the last flush, and whether its target was confirmed as the leader.
+    pub(super) last_flush_route: (u64, bool),
+    /// The handle of the producer at which the round-robin resumes when there is capacity again.
+    pub(super) next_producer: u64,
+    pub(super) last_request_id: u64,
+    pub(super) last_handle: u64,
+    pub(super) wake_at: MonotonicInstant,
+    /// The time of the last input that has not been flushed yet.
+    dirty_at: Option<MonotonicInstant>,
+    pub(super) transmits: VecDeque<IoAction>,
+    pub(super) events: VecDeque<ClientCoreEvent>,
+}
+
+impl ClientCore {
+    /// Creates a client core, which immediately requests its first connection. All randomness is derived from `seed`.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the configuration has no brokers.
+    #[must_use]
+    pub fn new(config: Config, seed: u64, now: MonotonicInstant) -> Self {
+        let mut rng = ChaCha8Rng::seed_from_u64(seed);
+        let backoff = ExponentialBackoff { min: config.backoff_min, max: config.backoff_max };
+        let routing_rng = ChaCha8Rng::from_rng(&mut rng);
+        let routing = BrokerRouter::new(&config.brokers, backoff, config.connect_timeout, routing_rng);
+        let mut core = Self {
+            config,
+            rng,
+            routing,
+            timeline: None,
+            last_seen: None,
+            log_time_ms: (0, now),
+            tokens: FencingTokens::default(),
+            pending_opens: BTreeMap::new(),
+            producers: BTreeMap::new(),
+            keep_alives: KeepAliveSchedule::default(),
+            calls: BTreeMap::new(),
+            calls_of_producers: BTreeSet::new(),
+            subscriptions: BTreeMap::new(),
+            in_flight: InFlightRequests::default(),
+            scheduler: RequestScheduler::default(),
+            last_flush_route: (0, false),
+            next_producer: 0,
+            last_request_id: 0,
+            last_handle: 0,
+            wake_at: now,
+            dirty_at: None,
+            transmits: VecDeque::new(),
+            events: VecDeque::new(),
+        };
+        core.mark_dirty(now);
+        core
+    }
+
+    /// Opens a named producer. It starts at the producer's next sequence number or at an earlier one, in which case the
+    /// committed records are compared and deduplicated. Ends with [`ClientCoreEvent::Opened`] or
+    /// [`ClientCoreEvent::OpenFailed`].
+    pub fn open_producer(
+        &mut self,
+        now: MonotonicInstant,
+        name: &str,
+        options: ProducerOptions,
+        deadline: MonotonicInstant,
+    ) -> LocalProducerId {
+        let key = LocalProducerId(self.next_handle());
+        let instance = Instance(self.rng.random());
+        self.start_open(now, key, PendingProducerOpen::new(name.to_owned(), instance, options), deadline);
+        key
+    }
+
+    /// Opens an anonymous producer with a session of the given TTL. The client renews the session until the producer is
+    /// closed. Its sequence numbers start at 0 and have no external meaning. Ends with [`ClientCoreEvent::Opened`] or
+    /// [`ClientCoreEvent::OpenFailed`].
+    pub fn open_session(
+        &mut self,
+        now: MonotonicInstant,
+        ttl: Duration,
+        options: ProducerOptions,
+        deadline: MonotonicInstant,
+    ) -> LocalProducerId {
+        let key = LocalProducerId(self.next_handle());
+        let instance = Instance(self.rng.random());
+        let ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
+        let options = ProducerOptions { from: None, sequence_mode: SequenceMode::Internal, ..options };
+        self.start_open(now, key, PendingProducerOpen::session(instance, ttl_ms, options), deadline);
+        key
+    }
+
+    fn start_open(
+        &mut self,
+        now: MonotonicInstant,
+        key: LocalProducerId,
+        opening: PendingProducerOpen,
+        deadline: MonotonicInstant,
+    ) {
+        self.start_call(
+            CallOrigin::Opening(key),
+            TargetBroker::Leader,
+            opening.request(),
+            RequestAttempts::new(deadline),
+        );
+        self.pending_opens.insert(key, opening);
+        self.mark_dirty(now);
+    }
+
+    /// Assigns the producer's next sequence numbers to a batch, and queues it. Returns the first sequence number, which
+    /// identifies the batch in events. The queue is unbounded, so the caller must apply backpressure.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`EnqueueError`] if the batch is empty, or if the producer is not open, is fenced or is broken. The
+    /// batch is then dropped.
+    pub fn append(
+        &mut self,
+        now: MonotonicInstant,
+        producer: LocalProducerId,
+        batch: BatchBuilder,
+        deadline: MonotonicInstant,
+    ) -> Result<Sequence, EnqueueError> {
+        if batch.is_empty() {
+            return Err(EnqueueError::Empty);
+        }
+        let open = self.producers.get_mut(&producer).ok_or(EnqueueError::NotOpen)?;
+        let first = open.append(now, self.last_handle, batch, deadline)?;
+        self.reschedule(now, producer.0);
+        self.mark_dirty(now);
+        Ok(first)
+    }
+
+    /// Assigns the producer's next sequence numbers to a transaction, and queues it after all earlier writes. Returns
+    /// the first sequence number, which identifies the transaction in events.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`EnqueueError`] if the producer is not open, is fenced or is broken. The transaction is then dropped.
+    pub fn transact(
+        &mut self,
+        now: MonotonicInstant,
+        producer: LocalProducerId,
+        transaction: Transaction,
+        deadline: MonotonicInstant,
+    ) -> Result<Sequence, EnqueueError> {
+        let token_cutoff = self.token_cutoff(&transaction);
+        let open = self.producers.get_mut(&producer).ok_or(EnqueueError::NotOpen)?;
+        let first = open.transact(now, token_cutoff, transaction, deadline)?;
+        self.reschedule(now, producer.0);
+        self.mark_dirty(now);
+        Ok(first)
+    }
+
+    /// Sends a transaction with an idempotency key instead of a producer, so that it is applied at most once. It must
+    /// not append records, and the client must have connected before. Ends as [`ClientCore::call`] does.
+    pub fn transact_once(
+        &mut self,
+        now: MonotonicInstant,
+        transaction: Transaction,
+        deadline: MonotonicInstant,
+    ) -> CallId {
+        let (idempotency_key, token_cutoff) =
+            (self.idempotency_key(now, deadline), self.token_cutoff(&transaction));
+        let call = self.call(now, transaction.into_idempotent_request(idempotency_key), deadline);
+        self.calls.entry(call).and_modify(|pending| pending.token_cutoff = token_cutoff);
+        call
+    }
+
+    /// Returns the cutoff for a transaction's fencing tokens, as a value of the handle counter. Tokens added after it
+    /// are not sent. The cutoff can be in the past, because the transaction may have been queued before it reached the
+    /// core.
+    fn token_cutoff(&self, transaction: &Transaction) -> u64 {
+        let before = transaction.newest_token.and_then(|newest| self.tokens.cutoff_excluding_newer(newest));
+        before.unwrap_or(self.last_handle)
+    }
+
+    /// Creates an idempotency key that stays valid until the deadline.
+    pub(super) fn idempotency_key(
+        &mut self,
+        now: MonotonicInstant,
+        deadline: MonotonicInstant,
+    ) -> IdempotencyKey {
+        let (reported_ms, reported_at) = self.log_time_ms;
+        // The margin covers clock drift between the broker and this machine.
+        let ahead = reported_at.until(now) + now.until(deadline).min(TIMEOUT_MAX) + IDEMPOTENCY_MARGIN;
+        let until_ms = reported_ms + u64::try_from(ahead.as_millis()).unwrap_or(u64::MAX);
+        IdempotencyKey { id: self.rng.random(), until_ms }
+    }
+
+    /// Closes a producer and abandons its in-flight writes. It gets no further events.
+    pub fn close_producer(&mut self, producer: LocalProducerId) {
+        self.pending_opens.remove(&producer);
+        self.scheduler.remove(producer.0);
+        self.cancel_calls_of(producer);
+        let open = self.producers.remove(&producer);
+        self.cancel_attempts(open.into_iter().flat_map(|open| open.request_ids()));
+    }
+
+    /// Sends a request to the leader. Ends with [`ClientCoreEvent::CallSucceeded`], [`ClientCoreEvent::CallFailed`] or,
+    /// for a write, [`ClientCoreEvent::CallUnknown`].
+    pub fn call(
+        &mut self,
+        now: MonotonicInstant,
+        request: impl Into<Request>,
+        deadline: MonotonicInstant,
+    ) -> CallId {
+        self.call_to(now, TargetBroker::Leader, request, deadline)
+    }
+
+    /// Sends a read to the given target. A write always goes to the leader. Ends as [`ClientCore::call`] does.
+    pub fn call_to(
+        &mut self,
+        now: MonotonicInstant,
+        target: TargetBroker,
+        request: impl Into<Request>,
+        deadline: MonotonicInstant,
+    ) -> CallId {
+        self.mark_dirty(now);
+        let request = request.into();
+        let to = if request.is_write() { TargetBroker::Leader } else { target };
+        let call = self.start_call(CallOrigin::Caller, to, request, RequestAttempts::new(deadline));
+        if let Some(broker) = target.broker().filter(|broker| !self.routing.knows(*broker)) {
+            self.remove_call(call);
+            self.events.push_back(ClientCoreEvent::CallFailed {
+                call,
+                reason: NotAppliedError::NoSuchBroker { broker },
+            });
+        }
+        call
+    }
+
+    /// Sets additional fencing tokens for one call.
+    pub fn set_call_tokens(&mut self, call: CallId, tokens: Vec<Token>) {
+        if let Some(pending) = self.calls.get_mut(&call) {
+            pending.tokens = tokens;
+        }
+    }
+
+    /// Adds a fencing token to all later writes to these scopes. With no scopes, adds it to every write that a fence
+    /// can cover. Does nothing if the client already has the token.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Rejection::TooLarge`] if `scopes` is empty and the client already has
+    /// [`UNSCOPED_TOKENS_MAX`](crate::protocol::limits::UNSCOPED_TOKENS_MAX) unscoped tokens.
+    pub fn add_token(&mut self, token: Token, scopes: Vec<FenceScope>) -> Result<(), Rejection> {
+        let key = self.next_handle();
+        self.tokens.insert(token, scopes, key)
+    }
+
+    /// Returns the fencing tokens that may belong to a scope: those for this scope, and the unscoped ones.
+    pub fn tokens(&self, scope: &FenceScope) -> impl Iterator<Item = Token> {
+        self.tokens.candidates(scope)
+    }
+
+    /// Stops sending a fencing token.
+    pub fn remove_token(&mut self, token: Token) {
+        self.tokens.remove(token);
+    }
+
+    /// Subscribes to the log from an offset. Emits [`ClientCoreEvent::Records`] until the caller unsubscribes, or
+    /// [`ClientCoreEvent::SubscriptionEnded`] on failure.
+    pub fn subscribe(&mut self, now: MonotonicInstant, from: Offset) -> LocalSubscriptionId {
+        self.subscribe_filtered(now, from, RecordFilter::default())
+    }
+
+    /// Like [`ClientCore::subscribe`], but skips batches in which no record matches the filter.
+    pub fn subscribe_filtered(
+        &mut self,
+        now: MonotonicInstant,
+        from: Offset,
+        filter: RecordFilter,
+    ) -> LocalSubscriptionId {
+        self.add_subscription(now, Subscription::filtered(from, filter))
+    }
+
+    /// Watches keys. Emits [`ClientCoreEvent::Changes`] until the caller unsubscribes, or
+    /// [`ClientCoreEvent::SubscriptionEnded`] on failure.
+    pub fn watch(&mut self, now: MonotonicInstant, watch: WatchRequest) -> LocalSubscriptionId {
+        self.add_subscription(now, Subscription::for_watch(watch))
+    }
+
+    fn add_subscription(&mut self, now: MonotonicInstant, state: Subscription) -> LocalSubscriptionId {
+        let key = LocalSubscriptionId(self.next_handle());
+        self.subscriptions.insert(key, state);
+        self.scheduler.insert(key.0, RequestLane::Subscriptions, MonotonicInstant::NEVER);
+        self.mark_dirty(now);
+        key
+    }
+
+    /// Cancels a subscription. It gets no further events.
+    pub fn unsubscribe(&mut self, subscription: LocalSubscriptionId) {
+        self.scheduler.remove(subscription.0);
+        let stream = self.subscriptions.remove(&subscription).and_then(|state| state.stream());
+        if let Some((id, broker)) = stream {
+            self.in_flight.remove(id);
+            self.transmits.push_back(IoAction::Unsubscribe { broker, id });
+        }
+    }
+
+    /// Reports that a requested connection is established, and passes the broker's hello.
+    pub fn handle_connected(&mut self, now: MonotonicInstant, broker: BrokerId, hello: &ServerHello) {
+        if let Err(reason) = self.check_hello(broker, hello) {
+            self.transmits.push_back(IoAction::Disconnect { broker });
+            self.events.push_back(ClientCoreEvent::HandshakeFailed { broker, reason });
+            return self.handle_disconnected(now, broker);
+        }
+        if self.routing.on_connected(now, broker, &hello.members, hello.leader) {
+            self.timeline = Some(hello.timeline);
+            self.log_time_ms = (hello.log_time_ms, now);
+            self.events.push_back(ClientCoreEvent::Connected { broker });
+        }
+        self.mark_dirty(now);
+    }
+
+    fn check_hello(&self, broker: BrokerId, hello: &ServerHello) -> Result<(), Rejection> {
+        if hello.version != VERSION {
+            return Err(Rejection::Unsupported { what: ProtocolFeature::Version(hello.version) });
+        }
+        if hello.cluster != self.config.cluster || hello.broker != broker {
+            return Err(Rejection::Malformed { what: InvalidRequestPart::Hello });
+        }
+        match self.timeline {
+            Some(expected) if expected != hello.timeline => {
+                Err(Rejection::TimelineMismatch { expected, found: hello.timeline })
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Reports that a connection was lost or could not be established.
+    pub fn handle_disconnected(&mut self, now: MonotonicInstant, broker: BrokerId) {
+        self.routing.on_disconnected(now, broker);
+        self.fail_in_flight(now, broker);
+        self.mark_dirty(now);
+    }
+
+    /// Closes a connection that the router no longer uses.
+    pub(super) fn drop_connection(&mut self, now: MonotonicInstant, broker: BrokerId) {
+        self.transmits.push_back(IoAction::Disconnect { broker });
+        self.fail_in_flight(now, broker);
+    }
+
+    /// Marks all attempts that were sent to this broker as lost.
+    fn fail_in_flight(&mut self, now: MonotonicInstant, broker: BrokerId) {
+        // Return early if nothing was in flight. A broker that is down fails every reconnect, which must not trigger a
+        // scan of all calls, producers and subscriptions.
+        if !self.in_flight.remove_broker(broker) {
+            return;
+        }
+        let mut output = ProducerOutput::default();
+        self.producers.values_mut().for_each(|producer| producer.on_disconnected(broker, &mut output));
+        self.calls.values_mut().for_each(|pending| pending.attempts.on_disconnected(broker));
+        for state in self.subscriptions.values_mut() {
+            if state.on_disconnected(broker) {
+                let pause = self.routing.reconnect_delay(state.attempts.retries());
+                state.attempts.back_off(now, pause);
+            }
+        }
+        self.publish(output);
+        self.reschedule_all(now);
+    }
+
+    /// Handles a response, a frame of a subscription, or an unsolicited message from a broker.
+    pub fn handle_response(
+        &mut self,
+        now: MonotonicInstant,
+        broker: BrokerId,
+        id: RequestId,
+        response: Response,
+    ) {
+        // A delivery may have been buffered for a long time, so it does not prove that the broker is alive.
+        if !matches!(response, Response::Delivery(_) | Response::Changes(_)) {
+            self.routing.mark_alive(broker);
+        }
+        if let Response::LeaderChanged(changed) = response {
+            if self.routing.on_leader_changed(now, broker, changed) {
+                self.drop_connection(now, changed.leader);
+            }
+            return self.mark_dirty(now);
+        }
+        if let Response::MembersChanged(members) = &response {
+            self.routing.update_members(members);
+            return self.mark_dirty(now);
+        }
+        self.dispatch_response(now, broker, id, response);
+    }
+
+    /// Fails a request that could not be encoded, with the rejection that any broker would send.
+    pub fn handle_unsendable(
+        &mut self,
+        now: MonotonicInstant,
+        broker: BrokerId,
+        id: RequestId,
+        rejection: Rejection,
+    ) {
+        self.dispatch_response(now, broker, id, Response::Rejected(rejection));
+    }
+
+    fn dispatch_response(
+        &mut self,
+        now: MonotonicInstant,
+        broker: BrokerId,
+        id: RequestId,
+        response: Response,
+    ) {
+        let Some(attempt) = self.in_flight.get(id).filter(|attempt| attempt.broker == broker) else {
+            return;
+        };
+        self.on_response(now, id, attempt, response);
+        self.mark_dirty(now);
+    }
+
+    /// Reports that a subscription's stream was closed without a final response.
+    pub fn handle_stream_closed(&mut self, now: MonotonicInstant, broker: BrokerId, id: RequestId) {
+        let Some(attempt) = self.in_flight.get(id).filter(|attempt| attempt.broker == broker) else {
+            return;
+        };
+        if let RequestOwner::Subscription(key) = attempt.owner {
+            self.on_subscription_closed(now, key, id);
+            self.mark_dirty(now);
+        }
+    }
+
+    /// Processes the timers that have expired at `now`.
+    pub fn handle_timeout(&mut self, now: MonotonicInstant) {
+        for broker in self.routing.expire_connects(now) {
+            self.drop_connection(now, broker);
+        }
+        let mut output = ProducerOutput::default();
+        let mut slow = Vec::new();
+        let expired = self.scheduler.expired(now);
+        for &key in &expired {
+            if let Some(producer) = self.producers.get_mut(&LocalProducerId(key)) {
+                slow.extend(producer.handle_timeouts(now, &mut output));
+            }
+            slow.extend(
+                self.calls.get_mut(&CallId(key)).and_then(|pending| pending.attempts.expire_current(now)),
+            );
+        }
+        self.publish(output);
+        slow.into_iter().for_each(|generation| self.routing.on_timeout(now, generation));
+        for key in expired {
+            self.expire_call(now, CallId(key));
+            self.reschedule(now, key);
+        }
+        self.mark_dirty(now);
+    }
+
+    /// Returns the next I/O action, if any. Requests to one broker must be sent in this order.
+    pub fn poll_transmit(&mut self) -> Option<IoAction> {
+        if let Some(now) = self.dirty_at.take() {
+            self.flush(now);
+        }
+        self.transmits.pop_front()
+    }
+
+    /// Returns the next event, if any.
+    pub fn poll_event(&mut self) -> Option<ClientCoreEvent> {
+        self.events.pop_front()
+    }
+
+    /// Returns the latest time at which to call [`ClientCore::handle_timeout`], or [`MonotonicInstant::NEVER`] if no
+    /// timer is set. Call this after [`ClientCore::poll_transmit`] has returned `None`. The result is then later than
+    /// the last `now` passed to any method.
+    #[must_use]
+    pub fn next_timeout(&self) -> MonotonicInstant {
+        self.wake_at
+    }
+
+    /// Returns the known brokers of the cluster, ordered by id.
+    pub fn brokers(&self) -> impl Iterator<Item = Member> {
+        self.routing.members()
+    }
+
+    /// Returns the leader, or `None` if it is unknown or not connected.
+    #[must_use]
+    pub fn leader(&self) -> Option<BrokerId> {
+        self.routing.leader()
+    }
+
+    /// Returns the subscription that owns the stream with this request id.
+    #[must_use]
+    pub fn subscription(&self, id: RequestId) -> Option<LocalSubscriptionId> {
+        match self.in_flight.get(id)?.owner {
+            RequestOwner::Subscription(key) => Some(key),
+            RequestOwner::Call(_) | RequestOwner::Batch(..) => None,
+        }
+    }
+
+    /// Returns whether all batches of a producer have an outcome.
+    #[must_use]
+    pub fn is_idle(&self, producer: LocalProducerId) -> bool {
+        self.producers.get(&producer).is_none_or(Producer::is_idle)
+    }
+
+    /// Returns the first offset that a subscription has not delivered yet.
+    #[must_use]
+    pub fn position(&self, subscription: LocalSubscriptionId) -> Option<Offset> {
+        self.subscriptions.get(&subscription).map(Subscription::position)
+    }
+
+    pub(super) fn publish(&mut self, output: ProducerOutput) {
+        self.events.extend(output.events);
+        self.cancel_attempts(output.cancelled);
+    }
+
+    pub(super) fn cancel_attempts(&mut self, ids: impl IntoIterator<Item = RequestId>) {
+        ids.into_iter().for_each(|id| self.in_flight.remove(id));
+    }
+
+    /// Schedules a flush. It runs once, in the next `poll_transmit`, after all inputs are handled.
+    fn mark_dirty(&mut self, now: MonotonicInstant) {
+        self.dirty_at = Some(now);
+    }
+
+    pub(super) fn next_handle(&mut self) -> u64 {
+        self.last_handle += 1;
+        self.last_handle
+    }
+}

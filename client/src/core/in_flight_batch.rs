@@ -1,0 +1,88 @@
+//! A batch or transaction in a producer's window: its content, attempts and status.
+
+use bytes::Bytes;
+
+use super::{MonotonicInstant, NotAppliedError, request_attempts::RequestAttempts};
+use crate::protocol::{
+    Epoch, ProducerId, Sequence, TxnRequest,
+    batch::{Batch, BatchBuilder},
+};
+
+/// A batch or transaction that has sequence numbers and is in a producer's window.
+#[derive(Debug)]
+pub(super) struct InFlightWrite {
+    pub(super) first: Sequence,
+    pub(super) count: u32,
+    pub(super) payload: WritePayload,
+    /// The value of the core's handle counter when the write was enqueued. Fencing tokens that were added later are not
+    /// sent with the write.
+    pub(super) token_cutoff: u64,
+    pub(super) done: bool,
+    /// Whether a leader has reported the batch as stored on its own disk, and the event was emitted.
+    pub(super) accepted: bool,
+    /// The failure to report if no attempt turns out to be written. Once it is set, the batch is not resent.
+    pub(super) pending_failure: Option<NotAppliedError>,
+    /// When to stop retrying, early enough to abort the batch before its deadline. `MonotonicInstant::NEVER` if it must
+    /// not be aborted.
+    pub(super) abort_at: MonotonicInstant,
+    pub(super) attempts: RequestAttempts,
+}
+
+/// The content of an in-flight write.
+#[derive(Clone, Debug)]
+pub(super) enum WritePayload {
+    Batch(Bytes),
+    Transaction(Box<TxnRequest>),
+}
+
+impl InFlightWrite {
+    pub(super) fn new(
+        first: Sequence,
+        count: u32,
+        payload: WritePayload,
+        key: u64,
+        (abort_at, deadline): (MonotonicInstant, MonotonicInstant),
+    ) -> Self {
+        let attempts = RequestAttempts::new(deadline);
+        Self {
+            first,
+            count,
+            payload,
+            token_cutoff: key,
+            done: false,
+            accepted: false,
+            pending_failure: None,
+            abort_at,
+            attempts,
+        }
+    }
+
+    pub(super) fn end(&self) -> Sequence {
+        self.first.plus(self.count.into())
+    }
+
+    /// Splits a batch at the `bounds` that are inside it. The parts keep its deadline. Returns `None` if no bound is
+    /// inside it, or if this is a transaction.
+    pub(super) fn split(&self, bounds: &[Sequence], id: ProducerId, epoch: Epoch) -> Option<Vec<Self>> {
+        bounds.iter().find(|bound| self.first < **bound && **bound < self.end())?;
+        let WritePayload::Batch(bytes) = &self.payload else { return None };
+        let batch = Batch::parse_trusted(bytes.clone()).and_then(|batch| batch.decompressed());
+        let batch = batch.expect("this producer built the batch");
+        let mut parts = vec![(self.first, BatchBuilder::new())];
+        for (sequence, record) in (self.first.0..).zip(batch.records()) {
+            if sequence > self.first.0 && bounds.contains(&Sequence(sequence)) {
+                parts.push((Sequence(sequence), BatchBuilder::new()));
+            }
+            let (_, part) = parts.last_mut().expect("`parts` is never empty");
+            part.push(&record.expect("this producer built the batch"))
+                .expect("a part is no larger than its batch");
+        }
+        let deadline = self.attempts.deadline();
+        let part = |(first, builder): (Sequence, BatchBuilder)| {
+            let count = builder.count() as u32;
+            let payload = WritePayload::Batch(builder.seal(id, epoch, first));
+            Self::new(first, count, payload, self.token_cutoff, (self.abort_at, deadline))
+        };
+        Some(parts.into_iter().map(part).collect())
+    }
+}

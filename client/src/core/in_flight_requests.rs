@@ -1,0 +1,78 @@
+//! The attempts that wait for a response, and the limits on their number.
+//!
+//! At a limit, further requests wait in the client until a response arrives or their deadline passes. This backpressure
+//! keeps a burst from overflowing the connection's queue, and from delaying lease renewals in the broker. An attempt
+//! that has timed out still counts, so retries do not pile up at a slow broker.
+
+use std::collections::BTreeMap;
+
+use super::{CallId, LocalProducerId, LocalSubscriptionId, MonotonicInstant, ready_queues::RequestLane};
+use crate::protocol::{BrokerId, RequestId, Sequence, limits::IN_FLIGHT_BATCHES_MAX};
+
+/// Maximum number of calls in flight from one client to one broker. Lease renewals, and reads that need not go to the
+/// leader, are counted separately.
+pub const CALLS_IN_FLIGHT_MAX: usize = 1024;
+/// Maximum number of batches and transactions in flight from all producers of one client to one broker.
+pub const WRITES_IN_FLIGHT_MAX: usize = 2 * IN_FLIGHT_BATCHES_MAX;
+
+/// The call, batch or subscription that an attempt belongs to.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum RequestOwner {
+    Call(CallId),
+    Batch(LocalProducerId, Sequence),
+    Subscription(LocalSubscriptionId),
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct SentRequest {
+    pub(super) owner: RequestOwner,
+    pub(super) lane: RequestLane,
+    pub(super) broker: BrokerId,
+    /// The routing generation, or 0 if the request was sent directly to a broker instead of being routed to the leader.
+    pub(super) generation: u64,
+    pub(super) sent_at: MonotonicInstant,
+}
+
+/// The attempts that await a response, by request id.
+///
+/// Invariant: `counts` has the number of entries of `by_id` for each broker and lane.
+#[derive(Debug, Default)]
+pub(super) struct InFlightRequests {
+    by_id: BTreeMap<RequestId, SentRequest>,
+    counts: BTreeMap<(BrokerId, RequestLane), usize>,
+}
+
+impl InFlightRequests {
+    pub(super) fn get(&self, id: RequestId) -> Option<SentRequest> {
+        self.by_id.get(&id).copied()
+    }
+
+    pub(super) fn insert(&mut self, id: RequestId, request: SentRequest) {
+        *self.counts.entry((request.broker, request.lane)).or_default() += 1;
+        self.by_id.insert(id, request);
+    }
+
+    pub(super) fn remove(&mut self, id: RequestId) {
+        if let Some(request) = self.by_id.remove(&id) {
+            self.counts.entry((request.broker, request.lane)).and_modify(|count| *count -= 1);
+        }
+    }
+
+    /// Removes all attempts that were sent to a broker. Returns whether there were any.
+    pub(super) fn remove_broker(&mut self, broker: BrokerId) -> bool {
+        let before = self.by_id.len();
+        self.by_id.retain(|_, request| request.broker != broker);
+        self.counts.retain(|(at, _), _| *at != broker);
+        self.by_id.len() < before
+    }
+
+    /// Returns whether this class of requests has reached its in-flight limit at this broker.
+    pub(super) fn is_full(&self, broker: BrokerId, lane: RequestLane) -> bool {
+        let limit = match lane {
+            RequestLane::Renewals | RequestLane::Calls(_) => CALLS_IN_FLIGHT_MAX,
+            RequestLane::Producers => WRITES_IN_FLIGHT_MAX,
+            RequestLane::Subscriptions => usize::MAX,
+        };
+        self.counts.get(&(broker, lane)).is_some_and(|count| *count >= limit)
+    }
+}

@@ -1,0 +1,267 @@
+//! Calls: requests that are retried until they get a response.
+//!
+//! Application requests, the requests that open a producer, keep-alives and aborts share this path. Each is sent to the
+//! leader, is resent after a timeout or a leader change, and backs off if the broker asks for that. Only batches, which
+//! are ordered, and subscriptions, which have their own streams, are handled separately.
+
+use super::{
+    CallId, ClientCoreEvent, IoAction, LocalProducerId, MonotonicInstant, NotAppliedError,
+    client_core::ClientCore,
+    in_flight_requests::RequestOwner,
+    open_producer::OpenProducerAction,
+    pending_call::{CallOrigin, CallOutcome, PendingCall, TargetBroker},
+    producer::ProducerOutput,
+    ready_queues::RequestLane,
+    request_attempts::RequestAttempts,
+    routing::Route,
+};
+use crate::protocol::{FenceScope, InvalidRequestPart, Rejection, Request, RequestId, Response, TxnRequest};
+
+impl ClientCore {
+    /// Starts a call that is retried until it gets a response.
+    pub(super) fn start_call(
+        &mut self,
+        origin: CallOrigin,
+        target: TargetBroker,
+        request: Request,
+        attempts: RequestAttempts,
+    ) -> CallId {
+        let call = CallId(self.next_handle());
+        let is_renewal = matches!(request, Request::KeepAlive(_));
+        let lane = if is_renewal { RequestLane::Renewals } else { RequestLane::Calls(target) };
+        self.scheduler.insert(call.0, lane, attempts.deadline());
+        self.calls_of_producers.extend(origin.producer().map(|producer| (producer, call)));
+        let pending =
+            PendingCall { origin, target, request, tokens: Vec::new(), token_cutoff: call.0, attempts };
+        self.calls.insert(call, pending.into());
+        call
+    }
+
+    /// Starts the renewals of sessions that are due.
+    pub(super) fn start_renewals(&mut self, now: MonotonicInstant) {
+        while self.keep_alives.next_due() <= now {
+            let (request, ttl) = self.keep_alives.start_renewal(now, CallId(self.last_handle + 1));
+            self.start_call(
+                CallOrigin::KeepAlive(ttl),
+                TargetBroker::Leader,
+                request.into(),
+                RequestAttempts::new(MonotonicInstant::NEVER),
+            );
+        }
+    }
+
+    /// Sends the due calls of one queue (`lane`), oldest first, until one must wait for a connection or for capacity.
+    /// Calls that do not go to the leader have their own routes, with generation 0.
+    pub(super) fn flush_calls(&mut self, now: MonotonicInstant, lane: RequestLane, to_leader: Option<Route>) {
+        while let Some(call) = self.scheduler.first_ready(lane, 0).map(CallId) {
+            let pending = &self.calls[&call];
+            if pending.attempts.is_due(now, to_leader.map_or(0, |route| route.generation)) {
+                let route = match pending.target {
+                    TargetBroker::Leader => to_leader,
+                    TargetBroker::Broker(broker) => {
+                        let is_up = self.routing.ensure_connected(now, broker, &mut self.transmits);
+                        is_up.then_some(Route { broker, generation: 0 })
+                    }
+                    TargetBroker::Any { .. } => {
+                        let connected = self.routing.pick_read_broker(pending.attempts.unsuccessful_count());
+                        connected.map(|broker| Route { broker, generation: 0 })
+                    }
+                };
+                let Some(route) = route.filter(|route| !self.in_flight.is_full(route.broker, lane)) else {
+                    return;
+                };
+                self.send_call(now, route, lane, call);
+            }
+            self.scheduler.set_timer(call.0, self.calls[&call].attempts.next_wake(now));
+            self.scheduler.set_ready(call.0, lane, false);
+        }
+    }
+
+    fn send_call(&mut self, now: MonotonicInstant, route: Route, lane: RequestLane, call: CallId) {
+        let pending = &self.calls[&call];
+        // The deadline of this attempt. A keep-alive has none of its own, but is useless after the session's TTL.
+        let until = if let CallOrigin::KeepAlive(ttl) = pending.origin {
+            now.after(ttl)
+        } else {
+            pending.attempts.deadline()
+        };
+        let producer = pending.origin.producer().and_then(|key| self.producers.get(&key)?.scope.as_ref());
+        let (request, mut context) = (pending.request.clone(), self.request_metadata(now, until));
+        context.reads = pending.target.read_consistency();
+        context.tokens = self.tokens.required_for(&request, producer, pending.token_cutoff);
+        context.tokens.extend_from_slice(&pending.tokens);
+        let (id, timeout_at) =
+            (self.register_attempt(now, route, lane, RequestOwner::Call(call)), self.attempt_deadline(now));
+        self.transmits.push_back(IoAction::Request { broker: route.broker, id, context, request });
+        if let Some(pending) = self.calls.get_mut(&call) {
+            pending.attempts.record_sent(id, route, timeout_at);
+        }
+    }
+
+    pub(super) fn on_call_response(
+        &mut self,
+        now: MonotonicInstant,
+        call: CallId,
+        id: RequestId,
+        response: Response,
+    ) {
+        self.in_flight.remove(id);
+        let Some(pending) = self.calls.get_mut(&call) else { return };
+        // A call such as `RetireRequest` has only the id of its producer. The client learns the producer name from the
+        // rejection, and retries if it already held the fencing token for that name when the call started.
+        if let Response::Rejected(Rejection::FencingTokenRequired { scope, token, is_held: true }) = &response
+            && matches!(scope, FenceScope::Producer(_))
+            && self.tokens.newest_for_scope(scope, pending.token_cutoff) == Some(*token)
+            && !pending.tokens.contains(token)
+        {
+            pending.tokens.push(*token);
+            return pending.attempts.close(id);
+        }
+        let routing = &mut self.routing;
+        let expired_at = match (&response, &pending.request) {
+            (Response::Rejected(Rejection::DeadlinePassed { log_time_ms }), _) => Some(*log_time_ms),
+            // The idempotency key expires too far in the future: log time stood still during an outage, while this
+            // client's estimate kept advancing. Derive the actual log time from the rejection.
+            (
+                Response::Rejected(Rejection::TooLarge { what: InvalidRequestPart::Deadline, found, .. }),
+                Request::Txn(TxnRequest { idempotency_key: Some(idempotency_key), .. }),
+            ) => Some(idempotency_key.until_ms.saturating_sub(*found)),
+            _ => None,
+        };
+        let response = expired_at
+            .map_or(response, |log_time_ms| Response::Rejected(Rejection::DeadlinePassed { log_time_ms }));
+        if let Some(outcome) = pending.on_response(now, id, response, |pauses| routing.retry_delay(pauses)) {
+            return self.end_call(now, call, outcome);
+        }
+        if let Some(log_time_ms) = expired_at {
+            self.log_time_ms = (log_time_ms, now);
+            self.renew_idempotency_key(now, call);
+        }
+    }
+
+    /// Handles a transaction whose idempotency key was rejected as expired before the call's deadline. The client's
+    /// estimate of log time was wrong, for example because a broker without a leader reported an old one. Retries with
+    /// a new idempotency key, or ends the call with an unknown outcome if an earlier attempt may have been applied.
+    fn renew_idempotency_key(&mut self, now: MonotonicInstant, call: CallId) {
+        let Some(PendingCall {
+            request: Request::Txn(TxnRequest { idempotency_key: Some(_), .. }),
+            attempts,
+            ..
+        }) = self.calls.get(&call).map(|pending| &**pending)
+        else {
+            return;
+        };
+        if attempts.is_in_doubt() {
+            if !attempts.is_waiting() {
+                self.end_call(now, call, CallOutcome::TimedOut);
+            }
+            return;
+        }
+        let new_key = self.idempotency_key(now, attempts.deadline());
+        if let Some(PendingCall { request: Request::Txn(TxnRequest { idempotency_key, .. }), .. }) =
+            self.calls.get_mut(&call).map(|pending| &mut **pending)
+        {
+            *idempotency_key = Some(new_key);
+        }
+    }
+
+    /// Ends a call if its deadline has passed.
+    pub(super) fn expire_call(&mut self, now: MonotonicInstant, call: CallId) {
+        if self.calls.get(&call).is_some_and(|pending| pending.attempts.deadline() <= now) {
+            self.end_call(now, call, CallOutcome::TimedOut);
+        }
+    }
+
+    /// Removes a call without an event. Late responses to it are ignored.
+    pub(super) fn remove_call(&mut self, call: CallId) -> Option<Box<PendingCall>> {
+        let pending = self.calls.remove(&call)?;
+        self.scheduler.remove(call.0);
+        if let Some(producer) = pending.origin.producer() {
+            self.calls_of_producers.remove(&(producer, call));
+        }
+        self.cancel_attempts(pending.attempts.request_ids());
+        Some(pending)
+    }
+
+    fn end_call(&mut self, now: MonotonicInstant, call: CallId, outcome: CallOutcome) {
+        let Some(mut pending) = self.remove_call(call) else { return };
+        match pending.origin {
+            CallOrigin::Caller => self.events.push_back(outcome_event(call, &pending, outcome)),
+            CallOrigin::Opening(key) => self.continue_opening(now, key, &mut pending.attempts, outcome),
+            CallOrigin::KeepAlive(_) => match outcome {
+                CallOutcome::Success(Response::KeepAlive(alive)) => {
+                    self.keep_alives.finish_renewal(now, call, &alive.ttls_ms);
+                }
+                _ => self.keep_alives.finish_renewal(now, call, &[]),
+            },
+            CallOrigin::Abort(key) => {
+                let mut output = ProducerOutput::default();
+                if let Some(producer) = self.producers.get_mut(&key) {
+                    producer.on_abort_finished(outcome, &mut output);
+                }
+                self.publish(output);
+                self.reschedule(now, key.0);
+            }
+        }
+    }
+
+    fn continue_opening(
+        &mut self,
+        now: MonotonicInstant,
+        key: LocalProducerId,
+        previous_attempts: &mut RequestAttempts,
+        outcome: CallOutcome,
+    ) {
+        let Some(opening) = self.pending_opens.get_mut(&key) else { return };
+        match opening.advance(outcome, previous_attempts) {
+            OpenProducerAction::Send { request, backs_off: pauses } => {
+                let mut attempts = previous_attempts.for_next_request();
+                if pauses {
+                    let pause = self.routing.retry_delay(attempts.retries());
+                    attempts.back_off(now, pause);
+                }
+                let call = self.start_call(CallOrigin::Opening(key), TargetBroker::Leader, request, attempts);
+                self.reschedule(now, call.0);
+            }
+            OpenProducerAction::Opened(state) => self.on_opened(now, key, state),
+            OpenProducerAction::Failed(reason) => {
+                self.pending_opens.remove(&key);
+                self.events.push_back(ClientCoreEvent::OpenFailed { producer: key, reason });
+            }
+        }
+    }
+
+    /// Cancels all calls of a producer.
+    pub(super) fn cancel_calls_of(&mut self, producer: LocalProducerId) {
+        let own = self.calls_of_producers.range((producer, CallId(0))..=(producer, CallId(u64::MAX)));
+        let calls: Vec<_> = own.map(|(_, call)| *call).chain(self.keep_alives.remove(producer)).collect();
+        calls.into_iter().for_each(|call| _ = self.remove_call(call));
+    }
+}
+
+/// Converts the outcome of a call into an event. A rejection applies to one attempt, so an earlier attempt may still
+/// have been applied.
+fn outcome_event(call: CallId, pending: &PendingCall, outcome: CallOutcome) -> ClientCoreEvent {
+    let may_be_applied = pending.request.is_write() && pending.attempts.is_in_doubt();
+    match outcome {
+        CallOutcome::Success(response) => ClientCoreEvent::CallSucceeded { call, response },
+        // Unlike other rejections, `AlreadyCommitted` proves that the producer's sequence numbers were written.
+        CallOutcome::Rejected(rejection @ Rejection::AlreadyCommitted { .. }) => {
+            ClientCoreEvent::CallFailed { call, reason: NotAppliedError::Rejected(rejection) }
+        }
+        CallOutcome::Rejected(rejection) if may_be_applied => {
+            ClientCoreEvent::CallUnknown { call, last: Some(rejection) }
+        }
+        CallOutcome::Rejected(rejection) => {
+            ClientCoreEvent::CallFailed { call, reason: NotAppliedError::Rejected(rejection) }
+        }
+        CallOutcome::TimedOut => {
+            let last = pending.attempts.last_rejection().cloned();
+            if may_be_applied {
+                ClientCoreEvent::CallUnknown { call, last }
+            } else {
+                ClientCoreEvent::CallFailed { call, reason: NotAppliedError::TimedOut { last } }
+            }
+        }
+    }
+}

@@ -1,0 +1,214 @@
+//! Handles a response: updates the router, and passes the response to the owner of the request.
+//!
+//! ```text
+//!   response ─► the routing: the leader, broker liveness, the read watermark
+//!            └► its owner:   a call (`request_retry.rs`), a batch or a subscription
+//! ```
+
+use super::{
+    ClientCoreEvent, IoAction, LocalProducerId, LocalSubscriptionId, MonotonicInstant, SubscriptionFailure,
+    client_core::ClientCore,
+    in_flight_requests::{RequestOwner, SentRequest},
+    producer::{Producer, ProducerOutput},
+    ready_queues::RequestLane,
+};
+use crate::protocol::{
+    self, LastSeenLogPosition, Offset, Rejection, RequestId, Response, RetryClass, Revision, Sequence,
+    SubscriptionBatches, WatchBatch,
+};
+
+impl ClientCore {
+    /// Handles the response to an attempt, or a frame of a subscription.
+    pub(super) fn on_response(
+        &mut self,
+        now: MonotonicInstant,
+        id: RequestId,
+        attempt: SentRequest,
+        response: Response,
+    ) {
+        self.update_routing(now, attempt, &response);
+        if !matches!(attempt.owner, RequestOwner::Subscription(_)) {
+            self.routing.record_latency(attempt.sent_at.until(now));
+        }
+        match attempt.owner {
+            RequestOwner::Batch(key, first) => self.on_batch_response(now, (key, first), id, response),
+            RequestOwner::Call(call) => {
+                self.on_call_response(now, call, id, response);
+                self.reschedule(now, call.0);
+            }
+            RequestOwner::Subscription(key) => self.on_subscription_response(now, key, attempt, id, response),
+        }
+    }
+
+    fn on_batch_response(
+        &mut self,
+        now: MonotonicInstant,
+        (key, first): (LocalProducerId, Sequence),
+        id: RequestId,
+        response: Response,
+    ) {
+        if response.is_final() {
+            self.in_flight.remove(id);
+        }
+        let mut output = ProducerOutput::default();
+        if let Some(producer) = self.producers.get_mut(&key) {
+            let routing = &mut self.routing;
+            producer.on_response(now, first, id, response, |pauses| routing.retry_delay(pauses), &mut output);
+        }
+        self.publish(output);
+        self.reschedule(now, key.0);
+    }
+
+    /// Updates the router, and the last seen log position (for monotonic reads), from a response.
+    fn update_routing(&mut self, now: MonotonicInstant, attempt: SentRequest, response: &Response) {
+        match response {
+            Response::Rejected(Rejection::NotLeader { leader }) => {
+                self.routing.redirect(now, attempt.generation, *leader);
+            }
+            Response::Rejected(rejection) => match rejection.class() {
+                RetryClass::OtherBroker | RetryClass::Unknown => {
+                    self.routing.redirect(now, attempt.generation, None);
+                }
+                RetryClass::Backoff => {}
+                RetryClass::Permanent => self.routing.confirm(attempt.generation),
+            },
+            Response::Append(appended) => self.advance_last_seen(attempt, appended.end, Revision(0)),
+            Response::Txn(done) => self.advance_last_seen(attempt, done.end, done.revision),
+            Response::Range(read) => self.advance_last_seen(attempt, read.end, read.revision),
+            Response::GetEnd(end) | Response::Subscribe(end) => {
+                self.advance_last_seen(attempt, end.end, end.revision);
+            }
+            Response::Delivery(delivery) => self.advance_last_seen(attempt, delivery.next, Revision(0)),
+            Response::Changes(changes) => {
+                let last = changes.items.iter().map(|changed| changed.current.modified).max();
+                self.advance_last_seen(attempt, Offset(0), changes.until.or(last).unwrap_or_default());
+            }
+            _ => self.record_success(attempt),
+        }
+    }
+
+    /// Records a successful response. A request that was sent directly to a broker (generation 0) says nothing about
+    /// the leader.
+    fn record_success(&mut self, attempt: SentRequest) {
+        match attempt.generation {
+            0 => self.routing.mark_alive(attempt.broker),
+            _ => self.routing.record_success(attempt.broker),
+        }
+    }
+
+    fn advance_last_seen(&mut self, attempt: SentRequest, end: Offset, revision: Revision) {
+        self.record_success(attempt);
+        let Some(timeline) = self.timeline else { return };
+        let seen =
+            self.last_seen.get_or_insert(LastSeenLogPosition { timeline, ..LastSeenLogPosition::default() });
+        seen.end = seen.end.max(end);
+        seen.revision = seen.revision.max(revision);
+    }
+
+    /// Completes the opening of a named producer or a session.
+    pub(super) fn on_opened(
+        &mut self,
+        now: MonotonicInstant,
+        key: LocalProducerId,
+        state: protocol::ProducerInfo,
+    ) {
+        let Some(opening) = self.pending_opens.remove(&key) else { return };
+        if let Some(ttl) = opening.ttl() {
+            self.keep_alives.insert(now, key, state.id, ttl);
+        }
+        self.producers.insert(key, Producer::new(key, &state, opening.options));
+        self.scheduler.insert(key.0, RequestLane::Producers, MonotonicInstant::NEVER);
+        self.events.push_back(ClientCoreEvent::Opened { producer: key, state });
+    }
+
+    fn on_subscription_response(
+        &mut self,
+        now: MonotonicInstant,
+        subscription: LocalSubscriptionId,
+        attempt: SentRequest,
+        id: RequestId,
+        response: Response,
+    ) {
+        let Some(consumer) = self.subscriptions.get_mut(&subscription) else { return };
+        match response {
+            Response::Delivery(delivery) => {
+                let (batches, validity) = consumer.on_delivery(&delivery);
+                let (SubscriptionBatches { names, end, .. }, next) = (delivery, consumer.position());
+                let retry = validity.err().map(|error| consumer.on_invalid_delivery(attempt.broker, error));
+                if retry.is_none() || !batches.is_empty() {
+                    self.events.push_back(ClientCoreEvent::Records {
+                        subscription,
+                        batches,
+                        names,
+                        next,
+                        end,
+                    });
+                }
+                match retry {
+                    None => {}
+                    Some(Ok(())) => {
+                        self.routing.on_disconnected(now, attempt.broker);
+                        self.drop_connection(now, attempt.broker);
+                    }
+                    Some(Err(reason)) => {
+                        self.transmits.push_back(IoAction::Unsubscribe { broker: attempt.broker, id });
+                        self.end_subscription(subscription, id, reason);
+                    }
+                }
+            }
+            Response::Rejected(rejection) if rejection.class() == RetryClass::Permanent => {
+                self.end_subscription(subscription, id, SubscriptionFailure::Rejected(rejection));
+            }
+            Response::Subscribe(_) => {} // The subscription is accepted, and deliveries follow.
+            Response::Watch(response) => {
+                if let Some(watching) = &mut consumer.watch {
+                    watching.on_started(response);
+                }
+            }
+            Response::Changes(changes) => {
+                let deduplicated = consumer.watch.as_mut().and_then(|watching| watching.accept(changes));
+                consumer.attempts.reset_backoff();
+                match deduplicated {
+                    Some(changes) if changes == WatchBatch::default() => {}
+                    Some(changes) => {
+                        self.events.push_back(ClientCoreEvent::Changes { subscription, changes });
+                    }
+                    // Only a faulty broker repeats or omits a change.
+                    None => {
+                        self.routing.on_disconnected(now, attempt.broker);
+                        self.drop_connection(now, attempt.broker);
+                    }
+                }
+            }
+            _ => self.on_subscription_closed(now, subscription, id),
+        }
+    }
+
+    fn end_subscription(
+        &mut self,
+        subscription: LocalSubscriptionId,
+        id: RequestId,
+        reason: SubscriptionFailure,
+    ) {
+        self.in_flight.remove(id);
+        self.subscriptions.remove(&subscription);
+        self.scheduler.remove(subscription.0);
+        self.events.push_back(ClientCoreEvent::SubscriptionEnded { subscription, reason });
+    }
+
+    pub(super) fn on_subscription_closed(
+        &mut self,
+        now: MonotonicInstant,
+        subscription: LocalSubscriptionId,
+        id: RequestId,
+    ) {
+        self.in_flight.remove(id);
+        if let Some(consumer) = self.subscriptions.get_mut(&subscription)
+            && consumer.on_stream_closed(id)
+        {
+            let pause = self.routing.reconnect_delay(consumer.attempts.retries());
+            consumer.attempts.back_off(now, pause);
+            self.reschedule(now, subscription.0);
+        }
+    }
+}

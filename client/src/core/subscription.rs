@@ -1,0 +1,316 @@
+//! The position of a subscription in the log, and the validation of the batches that advance it.
+//!
+//! A broker delivers whole batches, so the first batch may start before the requested offset. Those records are
+//! skipped. Each later batch must start exactly where the previous one ended. With a filter it may start later, because
+//! the broker skips batches.
+//!
+//! The client verifies all offsets and checksums. An invalid batch ends the stream, after the batches before it are
+//! delivered. One stream cannot show whether the connection or the log is at fault, so the client subscribes again at
+//! the same position over another connection, without gaps or duplicates. If that fails at the same position, the
+//! subscription ends with a [`SubscriptionFailure`] instead of retrying forever.
+
+use super::{
+    DeliveredBatch, MonotonicInstant, SubscriptionFailure, request_attempts::RequestAttempts,
+    watch_cursor::WatchCursor,
+};
+use crate::protocol::{
+    self, BrokerId, Offset, RecordFilter, Rejection, Request, RequestId, SubscribeRequest,
+    SubscriptionBatches, WatchRequest, batch::Batch,
+};
+
+/// The reason why the rest of a delivery is invalid.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum DeliveryError {
+    /// The batch at this offset cannot be decoded.
+    Unreadable(Offset, Rejection),
+    /// The batch at this offset neither starts at nor contains the expected offset.
+    UnexpectedOffset(Offset),
+}
+
+/// The client-side state of a tail or a watch.
+///
+/// Invariants: `position` is the offset after the last delivered record, and never decreases. At most one stream is
+/// active, identified by `stream`. `failed_at` is at most `position`.
+#[derive(Debug)]
+pub(super) struct Subscription {
+    position: Offset,
+    /// The broker may skip batches that do not match this filter.
+    filter: RecordFilter,
+    /// The position of the watch, if this subscription watches keys. `position` is then unused.
+    pub(super) watch: Option<WatchCursor>,
+    stream: Option<(RequestId, BrokerId)>,
+    /// The position at which an earlier stream delivered invalid data.
+    failed_at: Option<Offset>,
+    /// Tracks the backoff between two streams.
+    pub(super) attempts: RequestAttempts,
+}
+
+impl Subscription {
+    pub(super) fn new(from: Offset) -> Self {
+        let attempts = RequestAttempts::new(MonotonicInstant::NEVER);
+        Self {
+            position: from,
+            filter: RecordFilter::default(),
+            watch: None,
+            stream: None,
+            failed_at: None,
+            attempts,
+        }
+    }
+
+    /// Creates a subscription for which the broker may skip batches that do not match the filter.
+    pub(super) fn filtered(from: Offset, filter: RecordFilter) -> Self {
+        Self { filter, ..Self::new(from) }
+    }
+
+    /// Creates a subscription that watches keys.
+    pub(super) fn for_watch(watch: WatchRequest) -> Self {
+        Self { watch: Some(WatchCursor::new(watch)), ..Self::new(Offset(0)) }
+    }
+
+    /// Returns the request that resumes the subscription on a new stream.
+    pub(super) fn request(&mut self) -> Request {
+        match &mut self.watch {
+            Some(watching) => watching.request().into(),
+            None => SubscribeRequest { from: self.position, filter: self.filter.clone() }.into(),
+        }
+    }
+
+    /// Returns the first offset that has not been delivered.
+    pub(super) fn position(&self) -> Offset {
+        self.position
+    }
+
+    /// Whether a stream should be opened now.
+    pub(super) fn wants_stream(&self, now: MonotonicInstant, generation: u64) -> bool {
+        self.stream.is_none() && self.attempts.is_due(now, generation)
+    }
+
+    /// Records that a stream was opened.
+    pub(super) fn on_stream_opened(&mut self, id: RequestId, broker: BrokerId) {
+        self.stream = Some((id, broker));
+    }
+
+    /// Returns the active stream.
+    pub(super) fn stream(&self) -> Option<(RequestId, BrokerId)> {
+        self.stream
+    }
+
+    /// Records that a stream was closed. Returns whether it was the active stream.
+    pub(super) fn on_stream_closed(&mut self, id: RequestId) -> bool {
+        self.stream.take_if(|(stream, _)| *stream == id).is_some()
+    }
+
+    /// Records that a connection was lost. Returns whether the active stream was on it.
+    pub(super) fn on_disconnected(&mut self, broker: BrokerId) -> bool {
+        self.stream.take_if(|(_, at)| *at == broker).is_some()
+    }
+
+    /// Validates a delivery. Returns the batches before the first invalid one, and the error, if any.
+    pub(super) fn on_delivery(
+        &mut self,
+        delivery: &SubscriptionBatches,
+    ) -> (Vec<DeliveredBatch>, Result<(), DeliveryError>) {
+        let before = self.position;
+        let mut batches = Vec::new();
+        let mut validity = Ok(());
+        for stored in delivery.batches() {
+            let stored = stored.map_err(|reason| DeliveryError::Unreadable(self.position, reason));
+            match stored.and_then(|stored| self.accept_batch(stored, batches.is_empty())) {
+                Ok(stored) => batches.push(stored),
+                Err(error) => {
+                    validity = Err(error);
+                    break;
+                }
+            }
+        }
+        if validity.is_ok() && !self.filter.matches_all() && delivery.next >= self.position {
+            // The broker filtered out all other records before `delivery.next`.
+            self.position = delivery.next;
+        } else if validity.is_ok() && !batches.is_empty() && delivery.next != self.position {
+            validity = Err(DeliveryError::UnexpectedOffset(delivery.next));
+        }
+        assert!(self.position >= before, "a position only grows");
+        if self.position > before {
+            self.attempts.reset_backoff();
+        }
+        (batches, validity)
+    }
+
+    /// Validates the next batch of a delivery, and advances the position past it.
+    fn accept_batch(
+        &mut self,
+        protocol::StoredBatch { offset, batch, .. }: protocol::StoredBatch,
+        is_first: bool,
+    ) -> Result<DeliveredBatch, DeliveryError> {
+        let batch = decode_batch(batch).map_err(|reason| DeliveryError::Unreadable(offset, reason))?;
+        let unexpected = DeliveryError::UnexpectedOffset(offset);
+        let Some(end) = offset.0.checked_add(batch.count().into()) else { return Err(unexpected) };
+        let skip = match self.position.0.checked_sub(offset.0) {
+            Some(skip) => skip,
+            None if !self.filter.matches_all() => 0,
+            None => return Err(unexpected),
+        };
+        // Only the first batch of a delivery may start before the subscription's position, and every batch must advance
+        // the position.
+        if end <= self.position.0 || (skip > 0 && !is_first) {
+            return Err(unexpected);
+        }
+        self.position = Offset(end);
+        let skip = u32::try_from(skip).expect("less than the batch's count, which is a u32");
+        Ok(DeliveredBatch { offset, skip, batch })
+    }
+
+    /// Handles invalid data from `broker` at the current position. Returns `Ok` the first time, so that the caller
+    /// resubscribes, and the failure the second time.
+    pub(super) fn on_invalid_delivery(
+        &mut self,
+        broker: BrokerId,
+        error: DeliveryError,
+    ) -> Result<(), SubscriptionFailure> {
+        if self.failed_at.replace(self.position) != Some(self.position) {
+            return Ok(());
+        }
+        Err(match error {
+            DeliveryError::Unreadable(offset, found) => {
+                SubscriptionFailure::Unreadable { offset, broker, found }
+            }
+            DeliveryError::UnexpectedOffset(found) => {
+                SubscriptionFailure::UnexpectedOffset { expected: self.position, broker, found }
+            }
+        })
+    }
+}
+
+/// Parses, decompresses and validates a batch.
+fn decode_batch(batch: bytes::Bytes) -> Result<Batch, Rejection> {
+    let batch = Batch::parse(batch)?.decompressed()?;
+    batch.check_records()?;
+    Ok(batch)
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+
+    use super::*;
+    use crate::protocol::{Epoch, InvalidRequestPart, ProducerId, Sequence, batch::BatchBuilder};
+
+    fn batch(count: usize) -> Bytes {
+        let mut builder = BatchBuilder::new();
+        (0..count).for_each(|at| builder.push_value(None, &[at as u8], 0).unwrap());
+        builder.seal(ProducerId(1), Epoch(1), Sequence(0))
+    }
+
+    fn delivery(batches: &[(u64, usize)]) -> SubscriptionBatches {
+        let end = batches.last().map_or(0, |(offset, count)| offset + *count as u64);
+        let stored = |(offset, count): &(u64, usize)| {
+            let (offset, settled) = (Offset(*offset), Sequence(0));
+            protocol::StoredBatch { offset, first_unacked: settled, batch: batch(*count) }.to_bytes()
+        };
+        let chunks = batches.iter().map(stored).collect();
+        SubscriptionBatches { next: Offset(end), end: Offset(end), names: Vec::new(), chunks }
+    }
+
+    #[test]
+    fn first_batch_is_trimmed_to_the_requested_offset() {
+        let mut consumer = Subscription::new(Offset(12));
+        let (batches, validity) = consumer.on_delivery(&delivery(&[(10, 5), (15, 1)]));
+        assert_eq!(validity, Ok(()));
+        assert_eq!(batches.iter().map(|batch| batch.skip).collect::<Vec<_>>(), [2, 0]);
+        assert_eq!(consumer.position(), Offset(16));
+    }
+
+    /// Delivers the batches to a subscription at offset 10. Returns the number of accepted batches, the new position
+    /// and the error.
+    fn deliver(delivery: &SubscriptionBatches) -> (usize, u64, Result<(), DeliveryError>) {
+        let mut consumer = Subscription::new(Offset(10));
+        let (batches, validity) = consumer.on_delivery(delivery);
+        (batches.len(), consumer.position().0, validity)
+    }
+
+    #[test]
+    fn gap_is_rejected() {
+        let unexpected = |offset| Err(DeliveryError::UnexpectedOffset(Offset(offset)));
+        assert_eq!(deliver(&delivery(&[(11, 1)])), (0, 10, unexpected(11)));
+        assert_eq!(
+            deliver(&delivery(&[(10, 1), (12, 1)])),
+            (1, 11, unexpected(12)),
+            "the batches before the gap are accepted"
+        );
+        let ahead = SubscriptionBatches { next: Offset(13), ..delivery(&[(10, 1)]) };
+        assert_eq!(deliver(&ahead), (1, 11, unexpected(13)), "the next delivery would start after a gap");
+    }
+
+    #[test]
+    fn filter_allows_gaps_but_not_duplicates() {
+        let filter = RecordFilter { producer: Some("p".into()), ..RecordFilter::default() };
+        let mut consumer = Subscription::filtered(Offset(10), filter.clone());
+        assert_eq!(consumer.request(), SubscribeRequest { from: Offset(10), filter }.into());
+        let some = SubscriptionBatches { next: Offset(20), ..delivery(&[(11, 1), (14, 2)]) };
+        let (batches, validity) = consumer.on_delivery(&some);
+        assert_eq!((batches.len(), validity, consumer.position()), (2, Ok(()), Offset(20)));
+        let none = SubscriptionBatches { next: Offset(30), ..delivery(&[]) };
+        assert_eq!(consumer.on_delivery(&none), (vec![], Ok(())));
+        assert_eq!(consumer.position(), Offset(30));
+        assert_eq!(
+            consumer.on_delivery(&delivery(&[(28, 1)])).1,
+            Err(DeliveryError::UnexpectedOffset(Offset(28)))
+        );
+        let back = SubscriptionBatches { next: Offset(29), ..delivery(&[]) };
+        assert_eq!((consumer.on_delivery(&back).1, consumer.position()), (Ok(()), Offset(30)));
+    }
+
+    #[test]
+    fn duplicate_batch_is_rejected() {
+        let unexpected = |offset| Err(DeliveryError::UnexpectedOffset(Offset(offset)));
+        assert_eq!(deliver(&delivery(&[(8, 2)])), (0, 10, unexpected(8)));
+        assert_eq!(deliver(&delivery(&[(10, 2), (11, 2)])), (1, 12, unexpected(11)));
+        assert_eq!(deliver(&delivery(&[(10, 2), (10, 2)])), (1, 12, unexpected(10)));
+    }
+
+    #[test]
+    fn batch_with_a_flipped_bit_is_rejected() {
+        let mut delivery = delivery(&[(10, 3), (13, 3), (16, 1)]);
+        let mut bytes = delivery.chunks[1].to_vec();
+        *bytes.last_mut().unwrap() ^= 1;
+        delivery.chunks[1] = bytes.into();
+        let (count, position, validity) = deliver(&delivery);
+        assert_eq!((count, position), (1, 13), "the batches before the corrupt one are accepted");
+        assert!(
+            matches!(validity, Err(DeliveryError::Unreadable(Offset(13), Rejection::BadChecksum { .. }))),
+            "{validity:?}"
+        );
+    }
+
+    #[test]
+    fn truncated_chunk_is_rejected() {
+        let mut delivery = delivery(&[(10, 3), (13, 3), (16, 1)]);
+        delivery.chunks[1].truncate(80);
+        let malformed = Rejection::Malformed { what: InvalidRequestPart::Batch };
+        assert_eq!(deliver(&delivery), (1, 13, Err(DeliveryError::Unreadable(Offset(13), malformed))));
+    }
+
+    #[test]
+    fn invalid_delivery_is_retried_once_per_position() {
+        let mut consumer = Subscription::new(Offset(10));
+        let fail = |consumer: &mut Subscription| {
+            consumer.on_invalid_delivery(BrokerId(1), DeliveryError::UnexpectedOffset(Offset(99)))
+        };
+        assert_eq!(fail(&mut consumer), Ok(()));
+        assert_eq!(consumer.on_delivery(&delivery(&[(10, 1)])).1, Ok(()));
+        assert_eq!(fail(&mut consumer), Ok(()), "the position has advanced");
+        let (expected, found) = (Offset(11), Offset(99));
+        let failure = SubscriptionFailure::UnexpectedOffset { expected, broker: BrokerId(1), found };
+        assert_eq!(fail(&mut consumer), Err(failure));
+    }
+
+    #[test]
+    fn empty_delivery_does_not_advance_the_position() {
+        let mut consumer = Subscription::new(Offset(7));
+        let delivery =
+            SubscriptionBatches { next: Offset(7), end: Offset(7), names: Vec::new(), chunks: Vec::new() };
+        assert_eq!(consumer.on_delivery(&delivery), (Vec::new(), Ok(())));
+        assert_eq!(consumer.position(), Offset(7));
+    }
+}

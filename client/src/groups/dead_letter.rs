@@ -1,0 +1,227 @@
+//! Dead letters: records that a consumer group skipped because it could not process them. The group keeps a copy of
+//! each, which survives a trim of the log.
+//!
+//! A record can fill an entire request, so its copy may not fit into one. A large record is therefore split over two
+//! keys and two transactions: first the overflow key, which is ignored on its own, and then the main key together with
+//! the group's position.
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    client::Client,
+    core::Transaction,
+    keys::kv::{Kv, KvError},
+    protocol::{
+        Compare, CompareOp, Epoch, KeyRange, KeyValue, Offset, Op, ProducerId, RangeQuery,
+        batch::{Batch, BatchBuilder, BatchPushError},
+    },
+    records::tail::TailRecord,
+    reserved_keys::reserved_prefix,
+};
+
+/// Maximum number of bytes of the record that the main key holds.
+const MAIN_KEY_BYTES_MAX: usize = 512 << 10;
+/// The kinds of keys that a dead letter can have: main, overflow and retry marker.
+const DEAD_LETTER_KEY_KINDS: [&str; 3] = ["set-aside", "set-aside-rest", "retry"];
+
+/// A record that a consumer group skipped because it could not process it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DeadLetter {
+    /// A copy of the record that could not be processed.
+    pub record: TailRecord,
+    /// Why the record could not be processed.
+    pub reason: String,
+    /// When the record became a dead letter, in milliseconds since the Unix epoch.
+    pub at_ms: i64,
+    /// Whether the record is queued for retry: see [`Client::retry_dead_letter`].
+    pub is_retry_pending: bool,
+}
+
+/// The value of a dead letter's main key.
+#[derive(Serialize, Deserialize)]
+struct StoredDeadLetter {
+    reason: String,
+    at_ms: i64,
+    producer: String,
+    /// The record encoded as a single-record batch, or the start of that batch.
+    batch: Bytes,
+    /// Whether the overflow key holds the rest of the batch.
+    has_rest: bool,
+}
+
+/// Returns the key of the given kind (one of [`DEAD_LETTER_KEY_KINDS`]) for the dead letter at `offset`.
+fn key(kind: &str, group: &str, offset: Offset) -> Bytes {
+    [&reserved_prefix(kind, group)[..], format!("{:020}", offset.0).as_bytes()].concat().into()
+}
+
+fn offset(key: &[u8]) -> Option<Offset> {
+    std::str::from_utf8(key.get(key.len().checked_sub(20)?..)?).ok()?.parse().ok().map(Offset)
+}
+
+impl DeadLetter {
+    /// Reads the dead letter whose main key is `item`. Returns `None` if it was deleted in the meantime.
+    async fn read(kv: &Kv, group: &str, item: &KeyValue) -> Result<Option<Self>, KvError> {
+        let unreadable = || KvError::Unreadable { key: item.key.clone() };
+        let stored = postcard::from_bytes::<StoredDeadLetter>(item.value.as_deref().unwrap_or_default()).ok();
+        let (mut stored, offset) = stored.zip(offset(&item.key)).ok_or_else(unreadable)?;
+        if stored.has_rest {
+            let Some(rest) = kv.get(key("set-aside-rest", group, offset)).await? else { return Ok(None) };
+            stored.batch = [stored.batch, rest.value.unwrap_or_default()].concat().into();
+        }
+        Self::from_stored(stored, offset).map(Some).ok_or_else(unreadable)
+    }
+
+    fn from_stored(
+        StoredDeadLetter { reason, at_ms, producer, batch, .. }: StoredDeadLetter,
+        offset: Offset,
+    ) -> Option<Self> {
+        let batch = Batch::parse(batch).ok()?;
+        let (sequence, record) = (batch.first_sequence(), batch.records().next()?.ok()?);
+        let record = TailRecord { offset, producer: producer.into(), sequence, record };
+        Some(Self { record, reason, at_ms, is_retry_pending: false })
+    }
+
+    /// Returns the op that writes the overflow key (for a large record), and the ops that write the main key and clear
+    /// the retry marker.
+    pub(crate) fn into_ops(self, group: &str) -> Result<(Option<Op>, [Op; 2]), BatchPushError> {
+        let TailRecord { offset, producer, sequence, record } = self.record;
+        let mut batch = BatchBuilder::new();
+        batch.push(&record)?;
+        let mut batch = batch.seal(ProducerId(0), Epoch(0), sequence);
+        let rest = batch.split_off(batch.len().min(MAIN_KEY_BYTES_MAX));
+        let has_rest = !rest.is_empty();
+        let stored = StoredDeadLetter {
+            reason: self.reason,
+            at_ms: self.at_ms,
+            producer: producer.to_string(),
+            batch,
+            has_rest,
+        };
+        let stored = postcard::to_stdvec(&stored).expect("a dead letter serializes with postcard");
+        let retry = Op::delete(KeyRange::One(key("retry", group, offset)));
+        let rest = has_rest.then(|| Op::put(key("set-aside-rest", group, offset), rest));
+        Ok((rest, [Op::put(key("set-aside", group, offset), stored), retry]))
+    }
+}
+
+/// Returns the range of a group's keys of one kind, starting at `offset`.
+fn keys_from(kind: &str, group: &str, offset: Offset) -> KeyRange {
+    KeyRange::between(key(kind, group, offset), [&reserved_prefix(kind, group)[..], b"~"].concat())
+}
+
+/// Returns the ops that delete a group's dead letters from `offset` on.
+pub(crate) fn delete_dead_letters_from(group: &str, offset: Offset) -> [Op; 3] {
+    DEAD_LETTER_KEY_KINDS.map(|kind| Op::delete(keys_from(kind, group, offset)))
+}
+
+/// Returns the op that deletes orphaned overflow keys: those at or after the group's position, where no dead letter can
+/// exist.
+pub(crate) fn delete_orphaned_overflow(group: &str, position: Offset) -> Op {
+    Op::delete(keys_from("set-aside-rest", group, position))
+}
+
+/// Returns the ops that delete one dead letter.
+pub(crate) fn delete_dead_letter_ops(group: &str, offset: Offset) -> [Op; 3] {
+    DEAD_LETTER_KEY_KINDS.map(|kind| Op::delete(KeyRange::One(key(kind, group, offset))))
+}
+
+/// Returns the first dead letter at or after `from` that is queued for retry.
+pub(crate) async fn first_retry(kv: &Kv, group: &str, from: Offset) -> Result<Option<TailRecord>, KvError> {
+    loop {
+        let first = RangeQuery::new(keys_from("retry", group, from)).limit(1);
+        let Some(first) = kv.range(first).await?.page.items.pop() else { return Ok(None) };
+        let dead_letter = match offset(&first.key) {
+            Some(offset) => kv.get(key("set-aside", group, offset)).await?,
+            None => None,
+        };
+        if let Some(item) = &dead_letter
+            && let Some(dead_letter) = DeadLetter::read(kv, group, item).await?
+        {
+            return Ok(Some(dead_letter.record));
+        }
+        // The dead letter was deleted; remove its retry marker.
+        kv.delete(KeyRange::One(first.key)).await?;
+    }
+}
+
+impl Client {
+    /// Returns one page of a group's dead letters, starting at the offset `from`. The result is empty after the last
+    /// dead letter.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`KvError::Read`] if a read is rejected or times out, or if the client is closed. Returns
+    /// [`KvError::Unreadable`] if a dead letter cannot be decoded.
+    pub async fn dead_letters(&self, group: &str, from: Offset) -> Result<Vec<DeadLetter>, KvError> {
+        let kv = self.kv();
+        let retried = kv.all(RangeQuery::new(keys_from("retry", group, from)).keys_only()).await?.page.items;
+        let is_retried = |record: &TailRecord| {
+            let key = key("retry", group, record.offset);
+            retried.binary_search_by(|item| item.key.cmp(&key)).is_ok()
+        };
+        let mut query = RangeQuery::new(keys_from("set-aside", group, from));
+        loop {
+            let page = kv.range(query.clone()).await?;
+            let mut all = Vec::new();
+            for item in &page.page.items {
+                let letter = DeadLetter::read(&kv, group, item).await?;
+                all.extend(
+                    letter
+                        .map(|letter| DeadLetter { is_retry_pending: is_retried(&letter.record), ..letter }),
+                );
+            }
+            match query.next_page(&page) {
+                Some(next) if all.is_empty() => query = next,
+                _ => return Ok(all),
+            }
+        }
+    }
+
+    /// Queues a dead letter for retry. The group's active member picks it up within a few seconds; if there is none,
+    /// the next member does. Returns `false` if the group has no dead letter at this offset.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`KvError`] if the write is rejected or times out, or if the client is closed. [`KvError::outcome`]
+    /// reports whether the write may have been applied.
+    pub async fn retry_dead_letter(&self, group: &str, offset: Offset) -> Result<bool, KvError> {
+        let exists = KeyRange::One(key("set-aside", group, offset));
+        let exists = Compare::Version(exists, CompareOp::Greater, 0);
+        let retry = Transaction::new().when(exists).then(Op::put(key("retry", group, offset), ""));
+        Ok(self.kv().transact(retry).await?.failed_compare.is_none())
+    }
+
+    /// Deletes a dead letter. Returns `false` if the group has no dead letter at this offset.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`KvError`] if the write is rejected or times out, or if the client is closed. [`KvError::outcome`]
+    /// reports whether the write may have been applied.
+    pub async fn delete_dead_letter(&self, group: &str, offset: Offset) -> Result<bool, KvError> {
+        let exists = KeyRange::One(key("set-aside", group, offset));
+        let exists = Compare::Version(exists, CompareOp::Greater, 0);
+        let drop = delete_dead_letter_ops(group, offset)
+            .into_iter()
+            .fold(Transaction::new().when(exists), Transaction::then);
+        Ok(self.kv().transact(drop).await?.failed_compare.is_none())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::protocol::{Sequence, batch::Record};
+
+    #[test]
+    fn dead_letter_round_trips() {
+        let record = Record::new("order").with_key("eu").with_header("by", "me").with_timestamp(5);
+        let record = TailRecord { offset: Offset(7), producer: "p".into(), sequence: Sequence(3), record };
+        let letter =
+            DeadLetter { record, reason: "exit code 1".to_owned(), at_ms: 9, is_retry_pending: false };
+        let (None, [Op::Put { value, .. }, _]) = letter.clone().into_ops("g").unwrap() else {
+            panic!("expected a put")
+        };
+        assert_eq!(DeadLetter::from_stored(postcard::from_bytes(&value).unwrap(), Offset(7)), Some(letter));
+    }
+}

@@ -1,0 +1,107 @@
+//! Provenance: the consumer groups that took part in producing a record.
+//!
+//! Each result record has a header that names the group that wrote it, and inherits the provenance headers of its input
+//! record. A group skips records whose headers name it, so groups that consume each other's results cannot loop
+//! forever, whatever the length of the cycle.
+//!
+//! A result derived from several input records inherits only the groups that *all* inputs name, because the result may
+//! contain new information for the other groups.
+
+use std::collections::{BTreeSet, VecDeque};
+
+use bytes::Bytes;
+
+use crate::{
+    Header,
+    protocol::{GROUP_HEADER, Offset, batch::Record},
+};
+
+/// A set of group names.
+pub(crate) type GroupNames = BTreeSet<Bytes>;
+
+/// Returns the consumer groups named in a record's provenance headers.
+pub(crate) fn groups(record: &Record) -> GroupNames {
+    record
+        .headers
+        .iter()
+        .filter(|header| header.name == GROUP_HEADER)
+        .map(|header| header.value.clone())
+        .collect()
+}
+
+/// Replaces the provenance headers of a result with exactly these groups.
+pub(crate) fn with_groups(mut result: Record, groups: &GroupNames) -> Record {
+    result.headers.retain(|header| header.name != GROUP_HEADER);
+    let header = |group: &Bytes| Header { name: Bytes::from_static(GROUP_HEADER), value: group.clone() };
+    result.headers.extend(groups.iter().map(header));
+    result
+}
+
+/// Tracks the provenance of a member's uncommitted records.
+#[derive(Debug, Default)]
+pub(crate) struct ProvenanceTracker {
+    /// Runs of consecutive records with the same provenance: first offset, last offset and groups.
+    runs: VecDeque<(Offset, Offset, GroupNames)>,
+}
+
+impl ProvenanceTracker {
+    /// Adds a record that the member has received.
+    pub(crate) fn push(&mut self, offset: Offset, groups: GroupNames) {
+        match self.runs.back_mut() {
+            Some((_, last, same)) if *same == groups => *last = offset,
+            _ => self.runs.push_back((offset, offset, groups)),
+        }
+    }
+
+    /// Returns the consumer groups that appear in the provenance of every record in `from..end`.
+    pub(crate) fn common(&self, from: Offset, end: Offset) -> GroupNames {
+        let runs = self.runs.iter().skip_while(|(_, last, _)| *last < from);
+        let mut runs = runs.take_while(|(first, ..)| *first < end).map(|(.., groups)| groups);
+        let Some(first) = runs.next() else { return GroupNames::new() };
+        runs.fold(first.clone(), |common, groups| &common & groups)
+    }
+
+    /// Returns whether the member has no uncommitted records.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.runs.is_empty()
+    }
+
+    /// Discards the records before `end`.
+    pub(crate) fn discard_before(&mut self, end: Offset) {
+        while self.runs.front().is_some_and(|(_, last, _)| *last < end) {
+            self.runs.pop_front();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn named(names: &[&'static str]) -> GroupNames {
+        names.iter().map(|name| Bytes::from_static(name.as_bytes())).collect()
+    }
+
+    #[test]
+    fn provenance_headers_are_replaced() {
+        let copied = with_groups(Record::new("a").with_header("by", "me"), &named(&["audit"]));
+        let result = with_groups(copied, &named(&["audit", "stats"]));
+        assert_eq!(groups(&result), named(&["audit", "stats"]));
+        assert_eq!(result.headers.len(), 3, "{result:?}");
+    }
+
+    #[test]
+    fn provenance_of_several_records_is_their_intersection() {
+        let mut descent = ProvenanceTracker::default();
+        for (offset, names) in [(1, &["a", "b"][..]), (2, &["a", "b"]), (4, &["b"]), (7, &[]), (9, &["c"])] {
+            descent.push(Offset(offset), named(names));
+        }
+        let common = |from, end| descent.common(Offset(from), Offset(end));
+        assert_eq!(common(0, 2), named(&["a", "b"]));
+        assert_eq!(common(2, 6), named(&["b"]), "of 2 and 4");
+        assert_eq!(common(5, 7), named(&[]), "there is none");
+        assert_eq!(common(6, 10), named(&[]), "of 7 and 9");
+        descent.discard_before(Offset(9));
+        assert_eq!(descent.runs, [(Offset(9), Offset(9), named(&["c"]))]);
+    }
+}

@@ -1,0 +1,48 @@
+//! Listing and removing fences. The leader enforces them: see `broker/state/src/keys/fencing_tokens.rs`.
+
+use crate::{
+    client::Client,
+    core::Transaction,
+    error::CallError,
+    locks::lock::LockError,
+    protocol::{FenceScope, FenceStatus, ListFencesRequest, Op},
+    reserved_keys::reserved_prefix,
+};
+
+impl Client {
+    /// Returns all fences, ordered by scope.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`CallError::TimedOut`] if the request times out, [`CallError::Rejected`] if a broker rejects it, and
+    /// [`CallError::Closed`] if the client is closed.
+    pub async fn fences(&self) -> Result<Vec<FenceStatus>, CallError> {
+        let (mut all, mut request) = (Vec::new(), ListFencesRequest { from: None, limit: u32::MAX });
+        loop {
+            let page = self.call(request).await?;
+            all.extend(page.fences);
+            match page.next {
+                next @ Some(_) => request = ListFencesRequest { from: next, limit: u32::MAX },
+                None => return Ok(all),
+            }
+        }
+    }
+
+    /// Removes a fence, so that writes to its scope no longer need a fencing token. Returns `false` if there is no such
+    /// fence.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`LockError::Call`] if looking up the fence is rejected or times out, and [`LockError::Kv`] if the
+    /// removal is. After a timeout, the fence may have been removed.
+    pub async fn remove_fence(&self, scope: FenceScope) -> Result<bool, LockError> {
+        let first = self.call(ListFencesRequest { from: Some(scope.clone()), limit: 1 }).await?.fences;
+        if first.first().is_none_or(|fence| fence.scope != scope) {
+            return Ok(false);
+        }
+        // A transaction that removes a fence must write a key. This key records the most recently removed fence.
+        let note = Op::put(reserved_prefix("unguarded", ""), scope.to_string());
+        self.kv().transact(Transaction::new().then(note).then(Op::Unfence(scope))).await?;
+        Ok(true)
+    }
+}

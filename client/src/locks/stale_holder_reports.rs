@@ -1,0 +1,120 @@
+//! Reports of stale lock holders: clients that tried to write after losing their lock. The brokers reject such writes,
+//! and each report is kept for an hour.
+//!
+//! ```text
+//!   \0late\0TOKEN -> RejectedWriteReport        deleted when the session that wrote it expires
+//! ```
+//!
+//! The rejected client writes the report itself, once per fencing token.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use tokio::time::timeout;
+
+use crate::{
+    client::{Client, REVOKE_TIMEOUT},
+    core::{NotAppliedError, Transaction},
+    error::{AppendError, CallError},
+    keys::kv::KvError,
+    locks::lock::LockQueueEntry,
+    network::driver_commands::DriverCommand,
+    protocol::{Compare, FenceScope, KeyRange, KeyValue, Op, RangeQuery, Rejection, Revision, Token},
+};
+
+/// How long the report of a stale lock holder is kept. A report is usable only while the key history still shows who
+/// held the lock: see [`Kv::set_retention`](crate::Kv::set_retention).
+const REPORT_TTL: Duration = Duration::from_secs(3600);
+const PREFIX: &[u8] = b"\0late\0";
+
+/// The stored report of a rejected write.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct RejectedWriteReport {
+    scope: FenceScope,
+    /// The fencing token that the write needed.
+    needed: Token,
+    at_ms: i64,
+}
+
+/// A former lock holder that still tried to write. Returned by [`Client::stale_holders`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StaleLockHolder {
+    /// The former holder, with its fencing token.
+    pub entry: LockQueueEntry,
+    /// The fenced scope of the write.
+    pub scope: FenceScope,
+    /// When the first write was rejected, in milliseconds since the Unix epoch, by the former holder's clock.
+    pub at_ms: i64,
+}
+
+impl Client {
+    /// Returns the former holders of a lock whose writes to its fenced scope were rejected in the last hour. A former
+    /// holder is missing if it lost its connection before it could report the rejection.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`KvError::Read`] if a read is rejected or times out, or if the client is closed.
+    pub async fn stale_holders(&self, lock: &str) -> Result<Vec<StaleLockHolder>, KvError> {
+        let reports = self.kv().all(RangeQuery::new(KeyRange::prefix(PREFIX))).await?;
+        let mut all = Vec::new();
+        for (token, RejectedWriteReport { scope, needed, at_ms }) in
+            reports.page.items.iter().filter_map(decode_report)
+        {
+            // A client that does not know the scopes of a token may report it for any rejected write. Count the report
+            // for this lock only if this lock also issued the token that the write needed.
+            if self.holder_of_token(lock, needed).await?.is_some()
+                && let Some(entry) = self.holder_of_token(lock, token).await?
+            {
+                all.push(StaleLockHolder { entry, scope, at_ms });
+            }
+        }
+        Ok(all)
+    }
+
+    /// Returns the holder that acquired the lock with this fencing token, unless that revision is compacted.
+    async fn holder_of_token(&self, lock: &str, token: Token) -> Result<Option<LockQueueEntry>, KvError> {
+        match self.lock_entries_at(lock, Some(Revision(token.0))).await {
+            Err(KvError::Read(CallError::Rejected(Rejection::Compacted { .. }))) => Ok(None),
+            known => Ok(known?.into_iter().find(|entry| entry.token == Some(token))),
+        }
+    }
+
+    /// Writes a report if a write was rejected because its fencing token is stale.
+    pub(crate) async fn report_if_fenced(&self, error: &AppendError) {
+        if let AppendError::Failed(NotAppliedError::Rejected(Rejection::FencingTokenRequired {
+            scope,
+            token,
+            ..
+        })) = error
+        {
+            let at_ms = self.config().wall_clock_ms();
+            let attempt = RejectedWriteReport { scope: scope.clone(), needed: *token, at_ms };
+            // The report is best effort: the write is rejected either way.
+            let _best_effort = timeout(REVOKE_TIMEOUT, self.write_stale_report(&attempt)).await;
+        }
+    }
+
+    async fn write_stale_report(&self, attempt: &RejectedWriteReport) -> Result<(), KvError> {
+        let scope = attempt.scope.clone();
+        let tokens =
+            self.command(|reply| DriverCommand::GetTokens { scope, reply }).await.ok_or(CallError::Closed)?;
+        for token in tokens.into_iter().filter(|token| *token <= attempt.needed) {
+            let key: Bytes = [PREFIX, format!("{:016x}", token.0).as_bytes()].concat().into();
+            if self.kv().get(key.clone()).await?.is_some() {
+                continue;
+            }
+            let session = self.session(REPORT_TTL).open().await?;
+            let value = postcard::to_stdvec(attempt).expect("an attempt serializes with postcard");
+            let report = Op::put(key.clone(), value).with_lease(session.initial_state().id);
+            session.transact(Transaction::new().when(Compare::absent(key)).then(report)).await?;
+        }
+        Ok(())
+    }
+}
+
+fn decode_report(report: &KeyValue) -> Option<(Token, RejectedWriteReport)> {
+    let token = std::str::from_utf8(report.key.get(PREFIX.len()..)?).ok()?;
+    let attempt = postcard::from_bytes(report.value.as_ref()?).ok()?;
+    Some((Token(u64::from_str_radix(token, 16).ok()?), attempt))
+}

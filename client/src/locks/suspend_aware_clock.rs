@@ -1,0 +1,47 @@
+//! Measures elapsed time, including time during which the machine was suspended.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::config::Config;
+
+/// A stopwatch that also counts time during which the machine is suspended. [`Instant`] stops during a suspend, but the
+/// clocks of other machines keep running.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Stopwatch {
+    started: Instant,
+    /// The start time on the boot-time clock, which keeps running during a system suspend. `None` in simulated time.
+    started_since_boot: Option<Duration>,
+}
+
+impl Stopwatch {
+    pub(crate) fn start(config: &Config) -> Self {
+        let is_real = !config.is_virtual();
+        Self { started: Instant::now(), started_since_boot: is_real.then(time_since_boot) }
+    }
+
+    pub(crate) fn elapsed(&self) -> Duration {
+        let by_boot =
+            self.started_since_boot.map_or(Duration::ZERO, |begin| time_since_boot().saturating_sub(begin));
+        self.started.elapsed().max(by_boot)
+    }
+
+    /// Returns how much of the elapsed time the machine was suspended.
+    pub(crate) fn suspended(&self) -> Duration {
+        self.elapsed().saturating_sub(self.started.elapsed())
+    }
+}
+
+#[cfg(target_os = "linux")]
+fn time_since_boot() -> Duration {
+    let now = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
+    Duration::try_from(now).unwrap_or_default()
+}
+
+/// Fallback for systems without a boot-time clock: uses the wall clock. If the wall clock is set forward, a lease
+/// appears to expire early, which is harmless.
+#[cfg(not(target_os = "linux"))]
+fn time_since_boot() -> Duration {
+    std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default()
+}

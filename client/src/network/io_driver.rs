@@ -1,0 +1,657 @@
+//! The background task of a client. It owns the client core and the connections, and passes data, time and events
+//! between them.
+//!
+//! ```text
+//!   handles ── commands ──►             ── transmits ──► connections
+//!                           ClientCore
+//!   callers ◄── events ────             ◄─── events ──── connections
+//! ```
+//!
+//! All decisions are made by the [`ClientCore`]. Each iteration of the event loop drains the inputs, performs the I/O
+//! that the core requests, and sleeps until the next input or timer.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    pin::{Pin, pin},
+    sync::Arc,
+    time::Duration,
+};
+
+use sequor_transport::quic::IDLE_TIMEOUT;
+use tokio::{
+    sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch},
+    task::AbortHandle,
+    time::{Instant, Sleep, sleep_until, timeout},
+};
+
+use crate::{
+    config::Config,
+    core::{
+        self, CallId, ClientCore, ClientCoreEvent, IoAction, LocalProducerId, LocalSubscriptionId,
+        MonotonicInstant, NotAppliedError, OpenProducerFailure,
+    },
+    error::{CallError, OpenProducerError},
+    health::ConnectionHealth,
+    locks::suspend_aware_clock::Stopwatch,
+    network::{
+        connection::{
+            ClientTransport, ConnectionEvent, ConnectionHandle, ConnectionTask, FRAMES_MAX, SubscriptionTask,
+        },
+        connection_error::BrokerConnectionError,
+        driver_commands::{
+            DriverCommand, DroppedHandle, OpenProducerResult, ProducerIdentity, ReplySender,
+            SubscriptionSink, TailDelivery, WatchDelivery,
+        },
+    },
+    protocol::{
+        self, BrokerId, ClientHello, Request, RequestId, RequestMetadata, Response, StreamKind, VERSION,
+        frame::encode_request,
+    },
+    records::{
+        append_result::AppendAck,
+        record_accumulator::{BatchLimits, RecordAccumulator},
+    },
+    stats::ClientStats,
+};
+
+/// Capacity of the queue of connection events. While it is full, the connections are not read.
+const CONNECTION_EVENTS_MAX: usize = 4096;
+/// Maximum number of messages taken from each queue in one event-loop iteration.
+const MESSAGES_PER_ITERATION: usize = 256;
+/// How long a closing client waits for its last datagrams to be sent, which tell the brokers that it is closing. Every
+/// CLI command waits this long on exit, so the timeout must be short.
+const CLOSE_FLUSH_TIMEOUT: Duration = Duration::from_millis(1);
+/// How long the client may be without a leader before it logs a warning.
+const WARN_AFTER: Duration = Duration::from_secs(1);
+
+/// Tracks a period without a leader: when it started, and whether a warning was logged.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum LeaderOutage {
+    None,
+    Since(MonotonicInstant),
+    Reported,
+}
+
+/// A connection or a connection attempt. Dropping it closes the connection.
+#[derive(Debug)]
+struct BrokerLink {
+    connection_id: u64,
+    address: String,
+    handle: Option<ConnectionHandle>,
+    task: AbortHandle,
+    streams: BTreeMap<RequestId, AbortHandle>,
+}
+
+impl Drop for BrokerLink {
+    fn drop(&mut self) {
+        self.streams.values().for_each(AbortHandle::abort);
+        if let Some(handle) = &self.handle {
+            handle.close();
+        }
+        self.task.abort();
+    }
+}
+
+#[derive(Debug)]
+struct ActiveSubscription {
+    permits: Arc<Semaphore>,
+    sink: SubscriptionSink,
+}
+
+/// Spawns the background task of a client.
+pub(crate) fn start(
+    config: &Config,
+    network: ClientTransport,
+    commands: mpsc::Receiver<DriverCommand>,
+    dropped: mpsc::UnboundedReceiver<DroppedHandle>,
+    health: watch::Sender<ConnectionHealth>,
+) {
+    let start = Instant::now();
+    let settings = core::Config::new(config.cluster, config.brokers.clone());
+    let (events_tx, connection_events) = mpsc::channel(CONNECTION_EVENTS_MAX);
+    let driver = ClientDriver {
+        core: ClientCore::new(settings, config.seed(), MonotonicInstant(0)),
+        config: config.clone(),
+        start,
+        suspend_stopwatch: Stopwatch::start(config),
+        transport: Arc::new(network),
+        hello: ClientHello {
+            version_min: VERSION,
+            version_max: VERSION,
+            cluster: config.cluster,
+            timeline: None,
+            software: concat!("sequor-client ", env!("CARGO_PKG_VERSION")).into(),
+            impersonates: config.impersonates.clone(),
+        },
+        links: BTreeMap::new(),
+        last_connection_id: 0,
+        events_tx,
+        health,
+        pending_opens: BTreeMap::new(),
+        accumulators: BTreeMap::new(),
+        active_producers: BTreeSet::new(),
+        calls: BTreeMap::new(),
+        subscriptions: BTreeMap::new(),
+        close_reply: None,
+        outage: LeaderOutage::Since(MonotonicInstant(0)),
+        stats: ClientStats::default(),
+    };
+    config.spawn(driver.run(commands, dropped, connection_events));
+}
+
+/// The state of the client's background task.
+///
+/// Invariants: `links` has an entry for each broker that the core considers connecting or connected. Each entry of
+/// `pending_opens`, `calls` and `subscriptions` belongs to a producer, call or subscription whose final event is still
+/// pending.
+struct ClientDriver {
+    core: ClientCore,
+    config: Config,
+    start: Instant,
+    /// Detects system suspends. It is restarted after each suspend that was handled.
+    suspend_stopwatch: Stopwatch,
+    transport: Arc<ClientTransport>,
+    hello: ClientHello,
+    links: BTreeMap<BrokerId, BrokerLink>,
+    last_connection_id: u64,
+    events_tx: mpsc::Sender<ConnectionEvent>,
+    health: watch::Sender<ConnectionHealth>,
+    pending_opens: BTreeMap<LocalProducerId, (BatchLimits, ReplySender<OpenProducerResult>)>,
+    accumulators: BTreeMap<LocalProducerId, RecordAccumulator>,
+    /// The producers whose record accumulators changed since the last event-loop iteration or have an open batch. An
+    /// iteration skips all other producers.
+    active_producers: BTreeSet<LocalProducerId>,
+    calls: BTreeMap<CallId, ReplySender<Result<Response, CallError>>>,
+    subscriptions: BTreeMap<LocalSubscriptionId, ActiveSubscription>,
+    close_reply: Option<ReplySender<()>>,
+    outage: LeaderOutage,
+    stats: ClientStats,
+}
+
+impl ClientDriver {
+    async fn run(
+        mut self,
+        mut commands: mpsc::Receiver<DriverCommand>,
+        mut dropped: mpsc::UnboundedReceiver<DroppedHandle>,
+        mut connection_events: mpsc::Receiver<ConnectionEvent>,
+    ) {
+        let mut timer = pin!(sleep_until(self.start));
+        let mut orphaned = false;
+        while self.close_reply.is_none() && !(orphaned && self.accumulators.is_empty()) {
+            self.drive_core();
+            self.reset_timer(timer.as_mut());
+            // Poll in a fixed order, so that a simulated client is deterministic. No queue starves, because each is
+            // drained again below.
+            tokio::select! {
+                biased;
+                Some(event) = connection_events.recv() => self.handle_connection_event(event),
+                command = commands.recv(), if !orphaned => match command {
+                    Some(command) => self.handle_command(command),
+                    None => orphaned = true,
+                },
+                Some(dropped) = dropped.recv() => self.on_handle_dropped(&dropped),
+                () = &mut timer => {}
+            }
+            (1..MESSAGES_PER_ITERATION)
+                .map_while(|_| connection_events.try_recv().ok())
+                .for_each(|event| self.handle_connection_event(event));
+            (1..MESSAGES_PER_ITERATION)
+                .map_while(|_| commands.try_recv().ok())
+                .for_each(|command| self.handle_command(command));
+            (1..MESSAGES_PER_ITERATION)
+                .map_while(|_| dropped.try_recv().ok())
+                .for_each(|gone| self.on_handle_dropped(&gone));
+            let now = self.now();
+            if self.core.next_timeout() <= now {
+                self.core.handle_timeout(now);
+            }
+        }
+        self.close().await;
+    }
+
+    fn now(&self) -> MonotonicInstant {
+        MonotonicInstant(0).after(self.start.elapsed())
+    }
+
+    fn to_monotonic(&self, at: Instant) -> MonotonicInstant {
+        MonotonicInstant(0).after(at.saturating_duration_since(self.start))
+    }
+
+    fn reset_timer(&self, timer: Pin<&mut Sleep>) {
+        // Capping the timeout at an hour is harmless, because the timer is reset in each iteration.
+        let at = self.core.next_timeout().min(self.now().after(Duration::from_secs(3600)));
+        let at =
+            if let LeaderOutage::Since(since) = self.outage { at.min(since.after(WARN_AFTER)) } else { at };
+        let at = self.start + Duration::from_micros(at.0);
+        if timer.deadline() != at || timer.is_elapsed() {
+            timer.reset(at);
+        }
+    }
+
+    async fn close(mut self) {
+        self.links.clear();
+        for endpoint in self.transport.endpoints() {
+            // Without the timeout, this would wait for QUIC's whole draining period.
+            let _timed_out = timeout(CLOSE_FLUSH_TIMEOUT, endpoint.wait_idle()).await;
+        }
+        if let Some(reply) = self.close_reply.take() {
+            let _gone = reply.send(());
+        }
+    }
+
+    fn handle_command(&mut self, command: DriverCommand) {
+        let now = self.now();
+        match command {
+            DriverCommand::Open { identity, options, deadline, limits, reply } => {
+                let deadline = self.to_monotonic(deadline);
+                let key = match identity {
+                    ProducerIdentity::Name(name) => self.core.open_producer(now, &name, options, deadline),
+                    ProducerIdentity::Session(ttl) => self.core.open_session(now, ttl, options, deadline),
+                };
+                self.pending_opens.insert(key, (limits, reply));
+            }
+            DriverCommand::Write { producer, content, deadline, caller } => {
+                let deadline = self.to_monotonic(deadline);
+                if let Some(accumulator) = self.accumulators.get_mut(&producer) {
+                    accumulator.submit(&mut self.core, now, content, deadline, caller);
+                    self.active_producers.insert(producer);
+                }
+            }
+            DriverCommand::Flush { producer, reply } => {
+                if let Some(accumulator) = self.accumulators.get_mut(&producer) {
+                    accumulator.flush(&mut self.core, now, reply);
+                    self.active_producers.insert(producer);
+                }
+            }
+            DriverCommand::TakeLost { producer, reply } => {
+                if let Some(accumulator) = self.accumulators.get_mut(&producer) {
+                    let _gone = reply.send(accumulator.waiters.take_lost());
+                }
+            }
+            DriverCommand::Call { request, target, tokens, deadline, reply } => {
+                let call = self.core.call_to(now, target, request, self.to_monotonic(deadline));
+                self.core.set_call_tokens(call, tokens);
+                self.calls.insert(call, reply);
+            }
+            DriverCommand::IdempotentTxn { transaction, deadline, reply } => {
+                self.drop_links_after_suspend();
+                let call = self.core.transact_once(now, transaction, self.to_monotonic(deadline));
+                self.calls.insert(call, reply);
+            }
+            DriverCommand::Tail { from, filter, permits, sink, reply } => {
+                let key = self.core.subscribe_filtered(now, from, filter);
+                self.register_subscription(key, ActiveSubscription { permits, sink }, reply);
+            }
+            DriverCommand::Watch { watch, permits, sink, reply } => {
+                let key = self.core.watch(now, watch);
+                self.register_subscription(key, ActiveSubscription { permits, sink }, reply);
+            }
+            DriverCommand::AddToken { token, scopes, reply } => {
+                // The token applies only to later writes, so send the accumulated records first.
+                self.for_each_active(|accumulator, core| accumulator.send_open_batch(core, now));
+                let _gone = reply.send(self.core.add_token(token, scopes));
+            }
+            DriverCommand::GetTokens { scope, reply } => _ = reply.send(self.core.tokens(&scope).collect()),
+            DriverCommand::Brokers(reply) => _ = reply.send(self.core.brokers().collect()),
+            DriverCommand::Close(reply) => self.close_reply = Some(reply),
+        }
+    }
+
+    fn register_subscription(
+        &mut self,
+        key: LocalSubscriptionId,
+        subscription_state: ActiveSubscription,
+        reply: ReplySender<LocalSubscriptionId>,
+    ) {
+        self.subscriptions.insert(key, subscription_state);
+        if reply.send(key).is_err() {
+            self.on_handle_dropped(&DroppedHandle::Tail(key));
+        }
+    }
+
+    fn on_handle_dropped(&mut self, dropped: &DroppedHandle) {
+        match dropped {
+            DroppedHandle::Producer(key) => {
+                let now = self.now();
+                if let Some(accumulator) = self.accumulators.get_mut(key) {
+                    accumulator.release(&mut self.core, now);
+                    self.active_producers.insert(*key);
+                }
+            }
+            DroppedHandle::Tail(key) => {
+                self.core.unsubscribe(*key);
+                self.subscriptions.remove(key);
+            }
+            DroppedHandle::Token(token) => self.core.remove_token(*token),
+        }
+    }
+
+    /// Handles a connection event, unless the connection has been closed in the meantime.
+    fn handle_connection_event(&mut self, event: ConnectionEvent) {
+        let now = self.now();
+        match event {
+            ConnectionEvent::Connected { broker, connection_id: link, hello, handle } => {
+                let Some(link) = self.link(broker, link) else { return };
+                link.handle = Some(handle);
+                self.core.handle_connected(now, broker, &hello);
+            }
+            ConnectionEvent::Response { broker, connection_id: link, id, response, mut permit } => {
+                if self.link(broker, link).is_some() {
+                    self.stats.rejections += u64::from(matches!(response, Response::Rejected(_)));
+                    self.health.send_if_modified(|health| health.on_response(&response));
+                    self.core.handle_response(now, broker, id, response);
+                    self.dispatch_events(&mut permit);
+                }
+            }
+            ConnectionEvent::StreamClosed { broker, connection_id: link, id } => {
+                let Some(link) = self.link(broker, link) else { return };
+                link.streams.remove(&id);
+                self.core.handle_stream_closed(now, broker, id);
+            }
+            ConnectionEvent::Lost { broker, connection_id: link, error: reason } => {
+                if self.link(broker, link).is_some() {
+                    tracing::debug!(%broker, error = &reason as &dyn std::error::Error, "connection lost");
+                    self.drop_connection(broker, reason);
+                }
+            }
+        }
+    }
+
+    fn link(&mut self, broker: BrokerId, number: u64) -> Option<&mut BrokerLink> {
+        self.links.get_mut(&broker).filter(|link| link.connection_id == number)
+    }
+
+    fn drop_connection(&mut self, broker: BrokerId, reason: BrokerConnectionError) {
+        self.links.remove(&broker);
+        self.record_link_error(broker, reason);
+        self.core.handle_disconnected(self.now(), broker);
+    }
+
+    /// Drops all connections after a system suspend. The brokers have closed them, but QUIC does not know, because its
+    /// clock was suspended too. A write on such a connection would have an unknown outcome.
+    fn drop_links_after_suspend(&mut self) {
+        if self.suspend_stopwatch.suspended() > IDLE_TIMEOUT {
+            self.suspend_stopwatch = Stopwatch::start(&self.config);
+            let brokers: Vec<_> = self.links.keys().copied().collect();
+            brokers.into_iter().for_each(|broker| self.drop_connection(broker, BrokerConnectionError::Ended));
+        }
+    }
+
+    fn record_link_error(&mut self, broker: BrokerId, reason: BrokerConnectionError) {
+        self.health.send_modify(|health| _ = health.link_errors.insert(broker, Arc::new(reason)));
+    }
+
+    /// Delivers the client core's events and performs the I/O that it requests, until none is left.
+    fn drive_core(&mut self) {
+        loop {
+            self.dispatch_events(&mut None);
+            let now = self.now();
+            self.for_each_active(|accumulator, core| accumulator.pump(core, now));
+            let mut done = true;
+            while let Some(transmit) = self.core.poll_transmit() {
+                self.execute_io_action(transmit);
+                done = false;
+            }
+            if done {
+                break;
+            }
+        }
+        let leader = self.core.leader();
+        self.track_outage(leader);
+        self.health.send_if_modified(|health| {
+            health.stats = self.stats;
+            health.set_leader(leader)
+        });
+        self.active_producers.retain(|key| {
+            if self.accumulators.get(key).is_some_and(RecordAccumulator::is_finished) {
+                self.accumulators.remove(key);
+                self.core.close_producer(*key);
+            }
+            self.accumulators.get(key).is_some_and(RecordAccumulator::has_open_batch)
+        });
+    }
+
+    fn for_each_active(&mut self, mut visit: impl FnMut(&mut RecordAccumulator, &mut ClientCore)) {
+        for key in &self.active_producers {
+            if let Some(accumulator) = self.accumulators.get_mut(key) {
+                visit(accumulator, &mut self.core);
+            }
+        }
+    }
+
+    /// Logs one warning for each prolonged period without a leader.
+    fn track_outage(&mut self, leader: Option<BrokerId>) {
+        let now = self.now();
+        self.outage = match (self.outage, leader) {
+            (outage, Some(leader)) => {
+                if outage == LeaderOutage::Reported {
+                    tracing::info!(target: "sequor_client::outage", %leader, "the cluster is reachable again");
+                }
+                LeaderOutage::None
+            }
+            (LeaderOutage::None, None) => LeaderOutage::Since(now),
+            (LeaderOutage::Since(since), None) if now >= since.after(WARN_AFTER) => {
+                let cause = self.health.borrow().link_error().map(|link_error| link_error.to_string());
+                tracing::warn!(target: "sequor_client::outage", cause, "cannot reach a leader");
+                self.stats.outages += 1;
+                LeaderOutage::Reported
+            }
+            (outage, None) => outage,
+        };
+    }
+
+    fn execute_io_action(&mut self, transmit: IoAction) {
+        match transmit {
+            IoAction::Connect { broker, address } => self.connect(broker, address),
+            IoAction::Disconnect { broker } => {
+                // Either a connection attempt timed out, or an established connection is no longer usable.
+                let timed_out = self.links.remove(&broker).filter(|link| link.handle.is_none());
+                if let Some(link) = timed_out {
+                    self.record_link_error(
+                        broker,
+                        BrokerConnectionError::NoResponse { address: link.address.clone() },
+                    );
+                }
+            }
+            IoAction::Request { broker, id, context, request } => self.send(broker, id, &context, &request),
+            IoAction::Subscribe { broker, id, context, request } => {
+                self.open_subscription_stream(broker, id, &context, &request);
+            }
+            IoAction::Unsubscribe { broker, id } => {
+                let stream = self.links.get_mut(&broker).and_then(|link| link.streams.remove(&id));
+                stream.into_iter().for_each(|stream| stream.abort());
+            }
+        }
+    }
+
+    fn connect(&mut self, broker: BrokerId, address: String) {
+        self.last_connection_id += 1;
+        let number = self.last_connection_id;
+        let (network, hello, events) =
+            (Arc::clone(&self.transport), self.hello.clone(), self.events_tx.clone());
+        let dial = ConnectionTask {
+            broker,
+            connection_id: number,
+            address: address.clone(),
+            transport: network,
+            hello,
+            events,
+        };
+        let task = self.config.spawn(dial.run()).abort_handle();
+        self.links.insert(
+            broker,
+            BrokerLink { connection_id: number, address, handle: None, task, streams: BTreeMap::new() },
+        );
+    }
+
+    fn send(&mut self, broker: BrokerId, id: RequestId, context: &RequestMetadata, request: &Request) {
+        let now = self.now();
+        let frame = match encode_request(id, context, request) {
+            Ok(frame) => frame,
+            // Reject locally what a broker would reject as invalid.
+            Err(rejection) => {
+                return self.core.handle_unsendable(now, broker, id, rejection);
+            }
+        };
+        let Some(handle) = self.links.get(&broker).and_then(|link| link.handle.as_ref()) else { return };
+        self.stats.requests += 1;
+        self.stats.request_bytes += frame.len() as u64;
+        let is_urgent = request.stream() == StreamKind::Control;
+        if !handle.send(frame, is_urgent) {
+            tracing::debug!(%broker, "the send queue of {FRAMES_MAX} frames is full, or the connection has just ended");
+            self.drop_connection(broker, BrokerConnectionError::Ended);
+        }
+    }
+
+    fn open_subscription_stream(
+        &mut self,
+        broker: BrokerId,
+        id: RequestId,
+        context: &RequestMetadata,
+        subscribe: &Request,
+    ) {
+        let frame = match encode_request(id, context, subscribe) {
+            Ok(frame) => frame,
+            Err(rejection) => {
+                return self.core.handle_unsendable(self.now(), broker, id, rejection);
+            }
+        };
+        let subscription_state = self.core.subscription(id).and_then(|key| self.subscriptions.get(&key));
+        let Some(permits) =
+            subscription_state.map(|subscription_state| Arc::clone(&subscription_state.permits))
+        else {
+            return;
+        };
+        let Some(link) = self.links.get_mut(&broker) else { return };
+        let Some(handle) = &link.handle else { return };
+        let (source, events) = (handle.stream_source(), self.events_tx.clone());
+        let task = SubscriptionTask {
+            broker,
+            connection_id: link.connection_id,
+            id,
+            subscribe: frame,
+            source,
+            permits,
+            events,
+        };
+        link.streams.insert(id, self.config.spawn(task.run()).abort_handle());
+    }
+
+    /// Dispatches the client core's events to their receivers. The flow-control `permit` is moved into the tail or
+    /// watch delivery, if there is one.
+    fn dispatch_events(&mut self, permit: &mut Option<OwnedSemaphorePermit>) {
+        while let Some(event) = self.core.poll_event() {
+            self.dispatch_event(event, permit);
+        }
+    }
+
+    fn dispatch_event(&mut self, event: ClientCoreEvent, permit: &mut Option<OwnedSemaphorePermit>) {
+        let link_error = || self.health.borrow().link_error();
+        match event {
+            ClientCoreEvent::Connected { broker } => {
+                tracing::debug!(%broker, "connected");
+                self.stats.connections += 1;
+                self.health.send_modify(|health| {
+                    health.connected = true;
+                    health.link_errors.remove(&broker);
+                });
+            }
+            ClientCoreEvent::HandshakeFailed { broker, reason } => {
+                tracing::warn!(%broker, error = &reason as &dyn std::error::Error, "the broker is incompatible with \
+                    this client");
+                self.record_link_error(broker, BrokerConnectionError::Hello(reason));
+            }
+            ClientCoreEvent::Opened { producer, state } => self.on_opened(producer, state),
+            ClientCoreEvent::OpenFailed { producer, reason } => self.on_open_failed(producer, reason),
+            ClientCoreEvent::Accepted { producer, first, response } => {
+                if let Some(accumulator) = self.accumulators.get_mut(&producer) {
+                    accumulator.waiters.handle_leader_ack(&AppendAck {
+                        provisional: true,
+                        ..AppendAck::from_response(first, response)
+                    });
+                }
+            }
+            ClientCoreEvent::WriteFinished { producer, first, count, outcome } => {
+                if let core::BatchOutcome::Written(written) = &outcome {
+                    self.stats.records_written += u64::from(written.count);
+                }
+                if let Some(accumulator) = self.accumulators.get_mut(&producer) {
+                    accumulator.waiters.handle_outcome(first, count, outcome, link_error);
+                    self.active_producers.insert(producer);
+                }
+            }
+            ClientCoreEvent::Records { subscription, batches, names, next, end } => {
+                if let Some(ActiveSubscription { sink: SubscriptionSink::Log(tail), .. }) =
+                    self.subscriptions.get(&subscription)
+                {
+                    let delivered = TailDelivery { batches, names, next, end, permit: permit.take() };
+                    // A tail that was just dropped is released in a later iteration.
+                    let _gone = tail.send(Ok(delivered));
+                }
+            }
+            ClientCoreEvent::Changes { subscription, changes } => {
+                if let Some(ActiveSubscription { sink: SubscriptionSink::Keys(watcher), .. }) =
+                    self.subscriptions.get(&subscription)
+                {
+                    let _gone = watcher.send(Ok(WatchDelivery { changes, permit: permit.take() }));
+                }
+            }
+            ClientCoreEvent::SubscriptionEnded { subscription, reason } => {
+                match self
+                    .subscriptions
+                    .remove(&subscription)
+                    .map(|subscription_state| subscription_state.sink)
+                {
+                    Some(SubscriptionSink::Log(tail)) => _ = tail.send(Err(reason.into())),
+                    Some(SubscriptionSink::Keys(watcher)) => _ = watcher.send(Err(reason.into())),
+                    None => {}
+                }
+            }
+            ClientCoreEvent::CallSucceeded { call, response } => self.complete_call(call, Ok(response)),
+            ClientCoreEvent::CallUnknown { call, last } => {
+                self.complete_call(call, Err(CallError::Unknown { last, source: link_error() }));
+            }
+            ClientCoreEvent::CallFailed { call, reason } => {
+                self.complete_call(call, Err(self.call_error(reason)));
+            }
+        }
+    }
+
+    fn on_opened(&mut self, producer: LocalProducerId, state: protocol::ProducerInfo) {
+        let Some((limits, reply)) = self.pending_opens.remove(&producer) else { return };
+        let (mut accumulator, now) = (RecordAccumulator::new(producer, limits), self.now());
+        if reply.send(Ok((producer, state))).is_err() {
+            accumulator.release(&mut self.core, now);
+        }
+        self.accumulators.insert(producer, accumulator);
+        self.active_producers.insert(producer);
+    }
+
+    fn on_open_failed(&mut self, producer: LocalProducerId, reason: OpenProducerFailure) {
+        let Some((_, reply)) = self.pending_opens.remove(&producer) else { return };
+        let _gone = reply.send(Err(match reason {
+            OpenProducerFailure::TimedOut { last } => {
+                OpenProducerError::TimedOut { last, source: self.health.borrow().link_error() }
+            }
+            reason => OpenProducerError::Failed(reason),
+        }));
+    }
+
+    fn complete_call(&mut self, call: CallId, response: Result<Response, CallError>) {
+        if let Some(reply) = self.calls.remove(&call) {
+            // The caller may have dropped its future.
+            let _gone = reply.send(response);
+        }
+    }
+
+    fn call_error(&self, failure: NotAppliedError) -> CallError {
+        match failure {
+            NotAppliedError::Rejected(rejection) => CallError::Rejected(rejection),
+            NotAppliedError::NoSuchBroker { broker } => CallError::NoSuchBroker { broker },
+            NotAppliedError::TimedOut { last } => {
+                CallError::TimedOut { last, source: self.health.borrow().link_error() }
+            }
+            NotAppliedError::EarlierBatchFailed => CallError::TimedOut { last: None, source: None },
+        }
+    }
+}

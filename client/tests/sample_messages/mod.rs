@@ -1,0 +1,630 @@
+//! One example of every message, with a distinguishable value in every field.
+
+use std::num::NonZeroU32;
+
+use bytes::Bytes;
+use sequor_client::{
+    core::Transaction,
+    protocol::{
+        Acks, AnnotateRequest, AppendRequest, AppendResponse, BackupChunkRequest, BackupChunkResponse,
+        BatchMetadata, BrokerActivityStats, BrokerCounters, BrokerHealth, BrokerId, BrokerReadiness,
+        BrokerStatus, CertificateExpiry, CertificateKind, ChangeMemberRequest, CheckpointChunk, ClientHello,
+        ClockStatus, ClusterId, Compare, CompareOp, CompressionCodec, ConnectionRejectReason,
+        ConnectionStats, ConsumerGroupState, DiskSpace, EncodedInitialConfig, Epoch, FailedCompare,
+        FenceScope, FenceStatus, GetEndRequest, GetStatusRequest, GetStatusResponse, GroupLag, HashPartition,
+        IdempotencyKey, Incarnation, Instance, InvalidRequestPart, KeepAliveRequest, KeepAliveResponse,
+        KeyChange, KeyPage, KeyRange, KeyValue, LastSeenLogPosition, LatencySummary, LeaderChanged,
+        LeaseInfo, LimitedResourceKind, ListFencesRequest, ListFencesResponse, ListGroupsRequest,
+        ListGroupsResponse, ListLeasesRequest, ListLeasesResponse, ListMembersRequest, ListMembersResponse,
+        ListProducersRequest, ListProducersResponse, LogBounds, LogChunk, Member, MemberChange, MemberInfo,
+        MemberRole, MembershipError, Offset, OffsetSpan, OffsetSpec, Op, OpResult, OpenProducerRequest,
+        OpenSessionRequest, OperationPanicCount, ProcessedRecordCounts, ProducerId, ProducerInfo,
+        ProtocolFeature, RaftRole, RangeQuery, RangeRequest, RangeResponse, ReadConsistency, RecordFilter,
+        RejectedClientStats, RejectedPeer, Rejection, Request, RequestMetadata, ResolveRequest,
+        ResolveResponse, ResourceUsage, Response, RetainRequest, RetainResponse, RetireRequest,
+        RetireResponse, Revision, RevokeRequest, SegmentResourceKind, SegmentRetentionReason, Sequence,
+        ServerHello, SessionPurpose, StateHash, StoredBatch, SubscribeRequest, SubscriptionBatches, Timeline,
+        Token, TrimRequest, TrimResponse, TxnBranch, TxnRequest, TxnResponse, WatchBatch, WatchRequest,
+        WatchResponse,
+        batch::{BatchBuilder, Record},
+    },
+};
+
+/// Returns a batch with two timestamps and three records: one with all fields, a tombstone and an empty value.
+pub(crate) fn batch() -> Bytes {
+    let mut builder = BatchBuilder::new();
+    let full =
+        Record::new("value").with_key("key").with_header("name", "content").with_timestamp(1_700_000_000_000);
+    builder.push(&full).expect("a few small records fit");
+    builder
+        .push(&Record::tombstone("gone").with_timestamp(1_700_000_000_000))
+        .expect("a few small records fit");
+    builder.push(&Record::new("").with_timestamp(1_700_000_000_250)).expect("a few small records fit");
+    builder.seal(ProducerId(0x0102), Epoch(3), Sequence(0x0405))
+}
+
+/// Returns a minimal batch: one record, no key and no timestamp column.
+pub(crate) fn small_batch() -> Bytes {
+    let mut builder = BatchBuilder::new();
+    builder.push(&Record::new("x")).expect("a few small records fit");
+    builder.seal(ProducerId(1), Epoch(1), Sequence(0))
+}
+
+/// Returns a batch that LZ4 compresses.
+pub(crate) fn compressed_batch() -> Bytes {
+    let mut builder = BatchBuilder::new().with_codec(CompressionCodec::Lz4);
+    for _ in 0..4 {
+        builder.push(&Record::new("the same value again and again")).expect("a few small records fit");
+    }
+    builder.seal(ProducerId(1), Epoch(1), Sequence(0))
+}
+
+pub(crate) fn client_hello() -> ClientHello {
+    ClientHello {
+        version_min: 1,
+        version_max: 1,
+        cluster: ClusterId([0xc1; 16]),
+        timeline: Some(Timeline([0x11; 16])),
+        software: "sequor-client 0.1.0".into(),
+        impersonates: Some("shop".into()),
+    }
+}
+
+pub(crate) fn server_hello() -> ServerHello {
+    ServerHello {
+        version: 1,
+        cluster: ClusterId([0xc1; 16]),
+        timeline: Timeline([0x11; 16]),
+        broker: BrokerId(2),
+        incarnation: Incarnation([0x1c; 16]),
+        level: 1,
+        batch_bytes_max: 983_040,
+        in_flight_batches_max: 4096,
+        leader: Some(BrokerId(3)),
+        log_time_ms: 60_000,
+        members: vec![
+            Member { id: BrokerId(2), address: "127.0.0.1:7401".into() },
+            Member { id: BrokerId(3), address: "127.0.0.1:7402".into() },
+        ],
+    }
+}
+
+pub(crate) fn requests() -> Vec<(&'static str, RequestMetadata, Request)> {
+    let plain = RequestMetadata { timeout_ms: 5_000, ..RequestMetadata::default() };
+    let full = RequestMetadata {
+        timeout_ms: 30_000,
+        tokens: vec![Token(300), Token(301)],
+        seen: Some(LastSeenLogPosition {
+            timeline: Timeline([0x11; 16]),
+            end: Offset(1_000),
+            revision: Revision(9),
+        }),
+        reads: ReadConsistency::Stale,
+    };
+    let open = OpenProducerRequest {
+        name: "migrations/db7".into(),
+        instance: Instance([0x15; 16]),
+        expected_epoch: Epoch(2),
+    };
+    let append = AppendRequest { acks: Acks::Quorum, first_unacked: Sequence(512), batch: batch() };
+    let resolve = ResolveRequest {
+        producer: ProducerId(0x0102),
+        epoch: Epoch(3),
+        sequence: Sequence(513),
+        abort: true,
+    };
+    let open_session = OpenSessionRequest {
+        instance: Instance([0x15; 16]),
+        ttl_ms: 10_000,
+        purpose: SessionPurpose::Writer,
+        requested_id: None,
+    };
+    let retire = RetireRequest { producer: ProducerId(0x0102), epoch: Epoch(3), delete: false };
+    let annotate = AnnotateRequest { producer: ProducerId(0x0102), note: "ask somebody".into() };
+    let producer = Some("migrations/db7".into());
+    let partition = Some(HashPartition { number: 3, of: NonZeroU32::new(8).unwrap() });
+    let filter = RecordFilter { producer, keys: Some("orders/".into()), partition };
+    let subscribe = SubscribeRequest { from: Offset(70_000), filter };
+    let list_producers = ListProducersRequest { from: "migrations/db6".into(), limit: 100 };
+    let history = RangeQuery::new(KeyRange::one("config/mode")).at(Revision(8)).limit(10);
+    let end_at = |at| Request::GetEnd(GetEndRequest { at });
+    let watch = WatchRequest {
+        keys: KeyRange::prefix("config/"),
+        from: Some(Revision(8)),
+        snapshot: false,
+        previous: true,
+        replay_from_log: false,
+    };
+    vec![
+        ("open", plain.clone(), Request::OpenProducer(open)),
+        ("append", full.clone(), Request::Append(append)),
+        ("resolve", plain.clone(), Request::Resolve(resolve)),
+        ("retire", plain.clone(), Request::Retire(retire)),
+        ("list-producers", plain.clone(), Request::ListProducers(list_producers)),
+        ("end", full, Request::GetEnd(GetEndRequest::now())),
+        ("status", plain.clone(), Request::GetStatus(GetStatusRequest)),
+        ("subscribe", plain.clone(), Request::Subscribe(subscribe)),
+        ("open-session", plain.clone(), Request::OpenSession(open_session)),
+        ("annotate", plain.clone(), Request::Annotate(annotate)),
+        ("txn", plain.clone(), Request::Txn(transact())),
+        ("txn-idempotent", plain.clone(), Request::Txn(transact_once())),
+        ("range", plain.clone(), Request::Range(RangeRequest { query: query(), history: false })),
+        ("history", plain.clone(), Request::Range(RangeRequest { query: history, history: true })),
+        ("trim", plain.clone(), Request::Trim(TrimRequest { before: Offset(70_000), reclaim_now: true })),
+        (
+            "retain",
+            plain.clone(),
+            Request::Retain(RetainRequest { oldest: Some(Revision(7)), history_ms: Some(86_400_000) }),
+        ),
+        ("revoke", plain.clone(), Request::Revoke(RevokeRequest { session: ProducerId(300) })),
+        ("list-members", plain.clone(), Request::ListMembers(ListMembersRequest)),
+        ("add-member", plain.clone(), Request::ChangeMember(change_member())),
+        (
+            "backup-state",
+            plain.clone(),
+            Request::BackupChunk(BackupChunkRequest::Checkpoint { index: Some(1_000), at: 1 << 20 }),
+        ),
+        (
+            "backup-log",
+            plain.clone(),
+            Request::BackupChunk(BackupChunkRequest::Log { from: 901, until: 1_100 }),
+        ),
+        (
+            "list-leases",
+            plain.clone(),
+            Request::ListLeases(ListLeasesRequest {
+                from: ProducerId(300),
+                limit: 100,
+                keys_from: "b".into(),
+                keys: 10,
+            }),
+        ),
+        (
+            "list-fences",
+            plain.clone(),
+            Request::ListFences(ListFencesRequest { from: Some(FenceScope::Log), limit: 100 }),
+        ),
+        (
+            "list-groups",
+            plain.clone(),
+            Request::ListGroups(ListGroupsRequest { keys: KeyRange::prefix("\0position\0") }),
+        ),
+        ("end-at-offset", plain.clone(), end_at(OffsetSpec::Offset(Offset(1_000)))),
+        ("end-at-time", plain.clone(), end_at(OffsetSpec::Time(1_700_000_000_000))),
+        ("watch", plain.clone(), Request::Watch(watch)),
+        (
+            "keep-alive",
+            plain,
+            Request::KeepAlive(KeepAliveRequest { sessions: vec![ProducerId(300), ProducerId(301)] }),
+        ),
+    ]
+}
+
+fn change_member() -> ChangeMemberRequest {
+    let (address, certificate) = ("127.0.0.1:7403".into(), [0xce; 32]);
+    let change = MemberChange::Add { address, certificate, replaces: Some(BrokerId(3)) };
+    ChangeMemberRequest { member: BrokerId(4), change }
+}
+
+fn members() -> ListMembersResponse {
+    let learner = MemberInfo {
+        id: BrokerId(4),
+        address: "127.0.0.1:7403".into(),
+        role: MemberRole::Learner,
+        replaces: Some(BrokerId(3)),
+        lag: Some(17),
+    };
+    let genesis = EncodedInitialConfig {
+        timeline: Timeline([0x11; 16]),
+        sections: vec![(1, "members".into()), (2, "settings".into())],
+    };
+    ListMembersResponse { members: vec![learner], newest: BrokerId(4), leader: Some(BrokerId(2)), genesis }
+}
+
+fn query() -> RangeQuery {
+    RangeQuery::new(KeyRange::between("a", "c"))
+        .at(Revision(7))
+        .limit(10)
+        .descending()
+        .keys_only()
+        .with_count()
+}
+
+/// Returns a transaction with every kind of compare and op.
+fn transact() -> TxnRequest {
+    let key = || KeyRange::one("config/mode");
+    let when = vec![
+        Compare::Value(key(), CompareOp::Equal, "fast".into()),
+        Compare::Version(KeyRange::all(), CompareOp::NotEqual, 0),
+        Compare::Created(key(), CompareOp::Less, Revision(7)),
+        Compare::Modified(key(), CompareOp::Greater, Revision(6)),
+        Compare::Lease(key(), CompareOp::Equal, ProducerId(300)),
+        Compare::End(CompareOp::Equal, Offset(908)),
+    ];
+    let steps = vec![
+        Op::put("config/mode", "safe").with_previous().with_lease(ProducerId(300)),
+        Op::delete(KeyRange::prefix("jobs/")),
+        Op::get(RangeQuery::new(key())),
+        Op::Fence { scope: FenceScope::Prefix("jobs/".into()), lease: ProducerId(300) },
+        Op::Unfence(FenceScope::Log),
+        Op::add("visits", -2),
+    ];
+    TxnRequest {
+        producer: ProducerId(0x0102),
+        epoch: Epoch(3),
+        first: Sequence(0x0404),
+        count: 4,
+        first_unacked: Sequence(512),
+        idempotency_key: None,
+        when,
+        then: TxnBranch { ops: steps, batch: Some(batch()) },
+        otherwise: TxnBranch::default(),
+    }
+}
+
+fn transact_once() -> TxnRequest {
+    let once = IdempotencyKey { id: [0x0c; 16], until_ms: 61_000 };
+    Transaction::new().then(Op::put("config/mode", "safe")).into_idempotent_request(once)
+}
+
+fn key_value() -> KeyValue {
+    let (created, modified) = (Revision(5), Revision(7));
+    let lease = Some(ProducerId(300));
+    KeyValue { key: "config/mode".into(), value: Some("fast".into()), created, modified, version: 2, lease }
+}
+
+fn ranged() -> RangeResponse {
+    let selection = KeyPage { items: vec![key_value()], rest: Some(KeyRange::prefix("l")), count: Some(3) };
+    RangeResponse { page: selection, revision: Revision(9), end: Offset(908) }
+}
+
+fn producer() -> ProducerInfo {
+    ProducerInfo {
+        name: "migrations/db7".into(),
+        id: ProducerId(0x0102),
+        epoch: Epoch(3),
+        instance: Instance([0x15; 16]),
+        next: Sequence(520),
+        batches: vec![BatchMetadata {
+            first: Sequence(512),
+            count: 8,
+            offset: Offset(900),
+            epoch: Epoch(2),
+            digest: [0xd1; 16],
+        }],
+        aborted: vec![(Sequence(100), Sequence(110))],
+        aborted_count: 10,
+        retired: false,
+        note: "ask somebody".into(),
+    }
+}
+
+pub(crate) fn responses() -> Vec<(&'static str, Response)> {
+    let appended = AppendResponse {
+        first: Offset(900),
+        count: 8,
+        epoch: Epoch(3),
+        duplicate: true,
+        end: Offset(908),
+        rest: vec![OffsetSpan { offset: Offset(905), count: 3, epoch: Epoch(2) }],
+    };
+    let lease = LeaseInfo {
+        session: ProducerId(300),
+        ttl_ms: 10_000,
+        remaining_ms: 7_000,
+        purpose: SessionPurpose::Lock,
+        keys: vec!["alive/a".into(), "alive/b".into()],
+        next: Some("alive/c".into()),
+    };
+    let scope = FenceScope::Producer("migrations/db7".into());
+    let guard = FenceStatus { scope, token: Token(7), lease: ProducerId(300), is_held: true };
+    let end = LogBounds {
+        first: Offset(10),
+        end: Offset(908),
+        revision: Revision(9),
+        timeline: Timeline([0x11; 16]),
+    };
+    let log_piece = LogChunk {
+        first: 900,
+        last: 1_100,
+        log_end: end,
+        next: 903,
+        term: 3,
+        chain: 0x1234_5678,
+        entries: "entries".into(),
+    };
+    let health = BrokerHealth {
+        panics: vec![OperationPanicCount { operation: "Transact".into(), count: 2 }],
+        checkpoint_error: Some("no space left".into()),
+        readiness: BrokerReadiness::Full(SegmentResourceKind::Disk),
+        disk_space: Some(DiskSpace { free: 1 << 20, size: 1 << 40 }),
+        certificates: vec![CertificateExpiry { kind: CertificateKind::ClientCa, expires: 1_800_000_000 }],
+        usage: vec![ResourceUsage {
+            of: LimitedResourceKind::Leases,
+            client: Some("billing".into()),
+            count: 7,
+            limit: 200_000,
+        }],
+        retention_reason: SegmentRetentionReason::Changes,
+        clock: ClockStatus { now_ms: 1_800_000_000_000, ahead_ms: -7 },
+        connections: ConnectionStats {
+            clients: 5,
+            clients_max: 4,
+            clients_rejected: vec![RejectedClientStats {
+                reason: ConnectionRejectReason::QuotaExceeded,
+                count: 3,
+                last: "shop".into(),
+            }],
+            peers_rejected: vec![RejectedPeer { peer: BrokerId(1), reason: "why".into() }],
+        },
+    };
+    let activity = BrokerActivityStats {
+        version: "0.1.0".into(),
+        uptime_ms: 61_000,
+        memory: Some(1 << 24),
+        writes: 17,
+        reads: 18,
+        fenced: 19,
+        syncs: LatencySummary { count: 20, sum_us: 2_100 },
+        commits: LatencySummary { count: 22, sum_us: 23_000 },
+    };
+    let hashes = vec![StateHash { index: 1000, hash: 0x0123 }];
+    let status = BrokerStatus {
+        id: BrokerId(2),
+        role: RaftRole::Leader,
+        term: 4,
+        leader: Some(BrokerId(2)),
+        last_index: 33,
+        commit: 32,
+        applied: 31,
+        end: Offset(908),
+        exhausted: None,
+        counters: BrokerCounters {
+            log_syncs: 1,
+            vote_syncs: 2,
+            blocks: 3,
+            block_bytes: 4,
+            proposals: 5,
+            batches: 6,
+            records: 7,
+            removed_bytes: 16,
+            duplicates: 8,
+            elections_won: 9,
+            sends: 10,
+            datagrams_sent: 11,
+            bytes_sent: 12,
+            receives: 13,
+            datagrams_received: 14,
+            bytes_received: 15,
+        },
+    };
+    let results = vec![
+        OpResult::Put { previous: Some(key_value()) },
+        OpResult::Deleted { count: 1, previous: vec![key_value()] },
+        OpResult::Get(ranged().page),
+        OpResult::Added { sum: 40 },
+        OpResult::Unavailable,
+    ];
+    let transacted = TxnResponse {
+        failed_compare: Some(FailedCompare { compare: 1, found: Some(key_value()) }),
+        results,
+        revision: Revision(9),
+        offset: Some(Offset(905)),
+        end: Offset(908),
+        duplicate: true,
+    };
+    let changed = KeyChange { current: key_value(), previous: Some(key_value()) };
+    let changes = WatchBatch { starts_snapshot: true, items: vec![changed], until: Some(Revision(9)) };
+    let delivery = SubscriptionBatches {
+        next: Offset(904),
+        end: Offset(908),
+        names: vec![(ProducerId(0x0102), "migrations/db7".into())],
+        chunks: vec![
+            [
+                StoredBatch { offset: Offset(900), first_unacked: Sequence(520), batch: batch() }.to_bytes(),
+                StoredBatch { offset: Offset(903), first_unacked: Sequence(523), batch: small_batch() }
+                    .to_bytes(),
+            ]
+            .concat()
+            .into(),
+        ],
+    };
+    vec![
+        ("opened", Response::OpenProducer(producer())),
+        ("accepted", Response::Accepted(appended.clone())),
+        ("appended", Response::Append(appended)),
+        (
+            "resolved-committed",
+            Response::Resolve(ResolveResponse::Committed {
+                offset: Some(Offset(901)),
+                epoch: Some(Epoch(3)),
+            }),
+        ),
+        ("resolved-aborted", Response::Resolve(ResolveResponse::Aborted)),
+        ("resolved-unwritten", Response::Resolve(ResolveResponse::Unwritten)),
+        ("keep-alive", Response::KeepAlive(KeepAliveResponse { ttls_ms: vec![10_000, 0] })),
+        ("retirement", Response::Retire(RetireResponse { next: Sequence(520) })),
+        (
+            "producers",
+            Response::ListProducers(ListProducersResponse {
+                producers: vec![producer()],
+                next: Some("migrations/db8".into()),
+            }),
+        ),
+        ("annotated", Response::Annotate(())),
+        ("txn", Response::Txn(transacted)),
+        ("range", Response::Range(ranged())),
+        ("trimmed", Response::Trim(TrimResponse { first: Offset(70_000) })),
+        ("retained", Response::Retain(RetainResponse { oldest: Revision(7), history_ms: 86_400_000 })),
+        ("revoked", Response::Revoke(())),
+        ("members", Response::ListMembers(members())),
+        ("member-changed", Response::ChangeMember(())),
+        (
+            "state-chunk",
+            Response::BackupChunk(BackupChunkResponse::Checkpoint(CheckpointChunk {
+                index: 1_000,
+                first_needed_index: 901,
+                total: 5,
+                bytes: "state".into(),
+            })),
+        ),
+        ("log-chunk", Response::BackupChunk(BackupChunkResponse::Log(log_piece))),
+        (
+            "leases",
+            Response::ListLeases(ListLeasesResponse { leases: vec![lease], next: Some(ProducerId(302)) }),
+        ),
+        (
+            "fences",
+            Response::ListFences(ListFencesResponse { fences: vec![guard], next: Some(FenceScope::Log) }),
+        ),
+        (
+            "groups",
+            Response::ListGroups(ListGroupsResponse {
+                lags: vec![lag()],
+                next: Some("\0position\0mails\0".into()),
+            }),
+        ),
+        ("watch", Response::Watch(WatchResponse { revision: Revision(9), oldest: Revision(7) })),
+        ("changes", Response::Changes(changes)),
+        ("session-opened", Response::OpenSession(producer())),
+        ("end", Response::GetEnd(end)),
+        ("subscribed", Response::Subscribe(end)),
+        ("status", Response::GetStatus(Box::new(GetStatusResponse { status, hashes, health, activity }))),
+        ("delivery", Response::Delivery(delivery)),
+        (
+            "members-changed",
+            Response::MembersChanged(vec![Member { id: BrokerId(4), address: "127.0.0.1:7403".into() }]),
+        ),
+        ("leader-changed", Response::LeaderChanged(LeaderChanged { term: 7, leader: BrokerId(3) })),
+    ]
+    .into_iter()
+    .chain(rejections().into_iter().map(|(name, rejection)| (name, Response::Rejected(rejection))))
+    .collect()
+}
+
+/// Returns one example of every rejection.
+pub(crate) fn rejections() -> Vec<(&'static str, Rejection)> {
+    let (expected, found) = (Timeline([0x11; 16]), Timeline([0x22; 16]));
+    vec![
+        ("not-leader", Rejection::NotLeader { leader: Some(BrokerId(3)) }),
+        ("unavailable", Rejection::Unavailable),
+        ("busy", Rejection::Busy { limit_bytes: 1 << 20 }),
+        ("outcome-unknown", Rejection::OutcomeUnknown),
+        ("deadline-passed", Rejection::DeadlinePassed { log_time_ms: 1_700_000_000_000 }),
+        ("fenced", Rejection::Fenced { by: Epoch(4), at: Offset(900), next: Sequence(520) }),
+        ("sequence-gap", Rejection::SequenceGap { expected: Sequence(520), found: Sequence(528) }),
+        ("sequence-reused", Rejection::SequenceReused { first: Sequence(512), offset: Offset(900) }),
+        ("already-committed", Rejection::AlreadyCommitted { next: Sequence(520) }),
+        ("partly-committed", Rejection::PartlyCommitted { up_to: Sequence(515) }),
+        ("aborted", Rejection::Aborted { first: Sequence(100), end: Sequence(110) }),
+        ("retired", Rejection::Retired),
+        ("session-expired", Rejection::SessionExpired),
+        ("unknown-producer", Rejection::UnknownProducer),
+        ("too-many", Rejection::TooMany { of: LimitedResourceKind::Names, limit: 1_000_000 }),
+        (
+            "offset-out-of-range",
+            Rejection::OffsetOutOfRange { requested: Offset(5), first: Offset(10), end: Offset(908) },
+        ),
+        ("too-large", Rejection::TooLarge { what: InvalidRequestPart::Key, found: 70_000, limit: 65_536 }),
+        ("bad-checksum", Rejection::BadChecksum { what: InvalidRequestPart::Batch, expected: 1, found: 2 }),
+        ("malformed", Rejection::Malformed { what: InvalidRequestPart::Digest }),
+        ("unsupported", Rejection::Unsupported { what: ProtocolFeature::Codec(1) }),
+        ("timeline-mismatch", Rejection::TimelineMismatch { expected, found }),
+        ("replica-behind", Rejection::ReplicaBehind),
+        ("response-too-large", Rejection::ResponseTooLarge { found: 100_000, limit: 98_304 }),
+        (
+            "resource-exhausted",
+            Rejection::ResourceExhausted { resource: SegmentResourceKind::Disk, segment_bytes: 64 << 20 },
+        ),
+        ("ttl-out-of-range", Rejection::TtlOutOfRange { found: 1, min: 500, max: 3_600_000 }),
+        ("too-many-aborts", Rejection::TooManyAborts { limit: 65_536 }),
+        ("log-unreadable", Rejection::LogUnreadable { at: Offset(900) }),
+        ("duplicate-key", Rejection::DuplicateKey { key: "config/mode".into() }),
+        ("no-such-lease", Rejection::NoSuchLease { lease: ProducerId(300) }),
+        (
+            "fencing-token-required",
+            Rejection::FencingTokenRequired {
+                scope: FenceScope::Prefix("config/".into()),
+                token: Token(7),
+                is_held: true,
+            },
+        ),
+        (
+            "fence-overlaps",
+            Rejection::FenceOverlaps {
+                scope: FenceScope::Log,
+                by: FenceScope::Producer("migrations/db7".into()),
+            },
+        ),
+        ("revision-compacted", Rejection::Compacted { requested: Revision(3), oldest: Revision(7) }),
+        (
+            "member",
+            Rejection::MembershipChange {
+                member: BrokerId(4),
+                reason: MembershipError::NoQuorum { reachable: 1, voters: 3 },
+            },
+        ),
+        ("future-revision", Rejection::FutureRevision { requested: Revision(10), newest: Revision(9) }),
+        (
+            "permission-denied",
+            Rejection::PermissionDenied {
+                client: "billing".into(),
+                missing_rule: "write keys:invoices/7".into(),
+            },
+        ),
+        ("cannot-impersonate-admin", Rejection::CannotImpersonateAdmin { client: "ops".into() }),
+        (
+            "quota-exceeded",
+            Rejection::QuotaExceeded {
+                client: "billing".into(),
+                limit: "limit requests:1000/s".into(),
+                retry_after_ms: 300,
+            },
+        ),
+        (
+            "storage-quota-exceeded",
+            Rejection::StorageQuotaExceeded {
+                client: "billing".into(),
+                limit: "limit keys:100MB".into(),
+                bytes: 100_000_007,
+            },
+        ),
+        ("invalid-counter", Rejection::InvalidCounter { key: "visits".into(), found: Some(1) }),
+        (
+            "producer-in-use",
+            Rejection::ProducerInUse {
+                group: "billing".into(),
+                producer: "orders".into(),
+                offset: Offset(7),
+            },
+        ),
+        ("lease-exists", Rejection::LeaseExists { lease: OpenSessionRequest::CLIENT_CHOSEN_IDS.start }),
+        ("internal", Rejection::Internal { operation: "Transact".into() }),
+    ]
+}
+
+fn lag() -> GroupLag {
+    let group = ConsumerGroupState {
+        name: "billing".into(),
+        position: Offset(7),
+        filter: RecordFilter { producer: Some("orders".into()), ..RecordFilter::default() },
+        processed: ProcessedRecordCounts { earlier: 2, later: 3 },
+        failures: 1,
+        last_error: Some("exit code 1".into()),
+        updated_ms: 1_700_000_000_000,
+        ..ConsumerGroupState::default()
+    };
+    GroupLag {
+        group,
+        records: 10,
+        is_exact: true,
+        first_unprocessed: Offset(9),
+        until: Offset(900),
+        first: Offset(5),
+        waiting_ms: 1500,
+        members: 2,
+        dead_letters: 1,
+        reset_revision: Revision(4),
+        since: Offset(3),
+    }
+}

@@ -1,0 +1,158 @@
+//! Writes the records and the replication position to the log in one atomic transaction, which makes delivery
+//! exactly-once.
+//!
+//! One transaction is in flight while the next one is buffered. Each commits only if this process still holds the
+//! capture's lock, and if no other process has changed the capture's stored state.
+
+use std::{future::pending, mem, sync::Arc};
+
+use sequor_cli_common::exit_codes::{CliError, CliExitCode, cannot};
+use sequor_client::{
+    AppendError, Lock, Producer, Record, Transaction,
+    protocol::{
+        CdcProgress, Revision, TxnResponse,
+        limits::{HEADERS_MAX, KEY_BYTES_MAX, KV_BYTES_MAX},
+    },
+};
+use sequor_jobs::{CdcState, SourceWalPosition};
+use tokio::task::JoinHandle;
+
+/// Maximum size in bytes of the records in one transaction, and thus of a single record. The rest of the transaction is
+/// reserved for the capture's state.
+const RECORDS_BYTES_MAX: usize = KV_BYTES_MAX - (32 << 10);
+
+/// Batches records, and commits each batch atomically with the capture's position.
+pub(super) struct CaptureWriter<'a> {
+    /// The capture's state after all records pushed so far.
+    pub(super) capture: CdcState,
+    /// A heartbeat to write with the next transaction.
+    pub(super) heartbeat: Option<CdcProgress>,
+    /// The LSN up to which the replication stream has been read. `sent_lsn` and `durable_lsn` trail it: up to those
+    /// LSNs, records have been sent to the brokers, and committed to the log. The slot may advance to `durable_lsn`.
+    ///
+    /// The stored position can be further ahead while the stream replays transactions that are already in the log.
+    pub(super) read_lsn: u64,
+    sent_lsn: u64,
+    pub(super) durable_lsn: u64,
+    lock: &'a Lock,
+    producer: Arc<Producer>,
+    revision: Revision,
+    buffered: Transaction,
+    in_flight: Option<JoinHandle<Result<TxnResponse, AppendError>>>,
+}
+
+/// Returns an upper bound for the encoded size of a record, in bytes.
+fn size_upper_bound(record: &Record) -> usize {
+    let parts = record.headers.iter().flat_map(|header| [&header.name, &header.value]);
+    32 + parts.chain(&record.key).chain(&record.value).map(|part| 4 + part.len()).sum::<usize>()
+}
+
+/// Returns a description of the limit that a record exceeds, if any.
+pub(super) fn exceeded_limit(record: &Record) -> Option<String> {
+    let (size, key) = (size_upper_bound(record), record.key.as_ref().map_or(0, bytes::Bytes::len));
+    if size > RECORDS_BYTES_MAX {
+        Some(format!("it has {size} bytes; the limit for a record is {RECORDS_BYTES_MAX}"))
+    } else if key > KEY_BYTES_MAX {
+        Some(format!("its key has {key} bytes; the limit is {KEY_BYTES_MAX}"))
+    } else {
+        (record.headers.len() > HEADERS_MAX).then(|| "it has too many unchanged TOASTed columns".to_owned())
+    }
+}
+
+impl<'a> CaptureWriter<'a> {
+    /// Creates a writer. The caller must read the capture's state only after opening `producer`, which fences all
+    /// previous capture processes.
+    pub(super) fn new(lock: &'a Lock, producer: Producer, (capture, revision): (CdcState, Revision)) -> Self {
+        let (producer, buffered) = (Arc::new(producer), lock.transaction());
+        Self {
+            capture,
+            heartbeat: None,
+            read_lsn: 0,
+            sent_lsn: 0,
+            durable_lsn: 0,
+            lock,
+            producer,
+            revision,
+            buffered,
+            in_flight: None,
+        }
+    }
+
+    pub(super) fn position(&mut self) -> &mut SourceWalPosition {
+        self.capture.position.get_or_insert_default()
+    }
+
+    /// Buffers a record that has passed [`exceeded_limit`]. The caller advances the position afterwards.
+    pub(super) async fn push(&mut self, record: &Record) -> Result<(), CliError> {
+        if self.buffered.bytes() + size_upper_bound(record) > RECORDS_BYTES_MAX {
+            self.wait_until_idle().await?;
+            self.send_buffered();
+        }
+        self.buffered = mem::take(&mut self.buffered).append(record).map_err(cannot("append a change"))?;
+        Ok(())
+    }
+
+    pub(super) fn has_records(&self) -> bool {
+        self.buffered.sequence_count() > 1
+    }
+
+    /// Returns whether the writer is still usable: every transaction so far has committed, or is in flight.
+    pub(super) fn is_usable(&self) -> bool {
+        self.revision != Revision(u64::MAX)
+    }
+
+    pub(super) fn is_idle(&self) -> bool {
+        self.in_flight.is_none()
+    }
+
+    /// Sends the buffered transaction. No other transaction may be in flight.
+    pub(super) fn send_buffered(&mut self) {
+        assert!(self.is_idle(), "each transaction needs the revision of the previous one");
+        let buffered = mem::replace(&mut self.buffered, self.lock.transaction());
+        let transaction = self.capture.write(self.revision, self.heartbeat.take(), buffered);
+        let producer = Arc::clone(&self.producer);
+        self.sent_lsn = self.read_lsn;
+        self.in_flight = Some(tokio::spawn(async move { producer.transact(transaction).await }));
+    }
+
+    /// Waits until the in-flight transaction is committed, or forever if there is none. Cancel safe.
+    ///
+    /// # Errors
+    /// After any error the writer is unusable, and the caller must read the capture again.
+    pub(super) async fn wait_for_commit(&mut self) -> Result<(), CliError> {
+        let Some(in_flight) = &mut self.in_flight else { return pending().await };
+        let done = in_flight.await;
+        self.in_flight = None;
+        // Poison the revision, so that no later transaction commits unless this one is known to have committed.
+        self.revision = Revision(u64::MAX);
+        match done.map_err(cannot("write to the log"))? {
+            Ok(TxnResponse { failed_compare: None, revision, .. }) => {
+                (self.revision, self.durable_lsn) = (revision, self.sent_lsn);
+            }
+            Ok(_) | Err(AppendError::Fenced { .. }) => {
+                return Err(CliExitCode::Unreachable.because("another process has taken over the capture"));
+            }
+            Err(error) => return Err(error.into()),
+        }
+        Ok(())
+    }
+
+    async fn wait_until_idle(&mut self) -> Result<(), CliError> {
+        if self.is_idle() { Ok(()) } else { self.wait_for_commit().await }
+    }
+
+    /// Sends the buffered transaction, and waits until it is committed.
+    pub(super) async fn flush(&mut self) -> Result<(), CliError> {
+        self.wait_until_idle().await?;
+        self.send_buffered();
+        self.wait_for_commit().await
+    }
+
+    /// Records that all database transactions that commit before the LSN `end` have been read, and that their records
+    /// were passed to [`CaptureWriter::push`].
+    pub(super) fn advance_to(&mut self, end: u64) {
+        self.read_lsn = self.read_lsn.max(end);
+        let position = self.position();
+        position.end = position.end.max(end);
+    }
+}

@@ -1,0 +1,526 @@
+//! `sequor capture run`: one process holds the capture's lock and reads, while the others wait as standbys.
+//!
+//! Each attempt starts from the state in the cluster, so it does not matter how the previous attempt ended:
+//!
+//! 1. Open the producer. This fences a previous capture process that is paused but still alive.
+//! 2. Read the stored position. The slot's position is only a hint: it can be older after a server crash.
+//! 3. Connect, and compare the histories (`database_log_divergence.rs`).
+//! 4. Read (`replication_reader.rs`) and write (`log_writer.rs`).
+
+use std::time::Duration;
+
+use sequor_cli_common::{
+    connection,
+    connection::with_client,
+    exit_codes::{CliError, CliExitCode, ErrorContext as _},
+    global_flags::{GlobalArgs, session_ttl},
+    process_lifecycle::print_progress,
+    signals::ShutdownSignalListener,
+};
+use sequor_client::{
+    Client, Lock, Record,
+    protocol::{CdcProgress, Revision},
+};
+use sequor_jobs::{BackfillProgress, CdcGap, CdcSource, CdcState, SourceWalPosition};
+use sequor_postgres::quote_literal;
+use tokio::time::{sleep, timeout};
+
+use super::{
+    DatabaseArgs, SourceArgs, StopReason, application_name, backfill, check_prerequisites,
+    connection::{Connection, PostgresError, SourceDatabase},
+    database_log_divergence::{self, ReplayDeduplicator, ServerTimelineHistory},
+    database_setup::{CaptureConfig, ReplicationSlot, TableRef, ensure_ready},
+    log_writer::CaptureWriter,
+    now_s, parse_capture_name,
+    pgoutput::Lsn,
+    record_mapping::RecordMapping,
+    replication_reader::ReplicationReader,
+    take_over_slot,
+};
+
+/// How long to wait for the capture's lock before reporting its holder, and the delay before retrying after an outage.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// The maximum backoff after a failure.
+const BACKOFF_MAX: Duration = Duration::from_secs(3);
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Creates a publication and a replication slot if they do not exist. From then on, the database retains its WAL \
+until the capture has read it, so keep the capture running, or delete it. Retries through outages of the database \
+and the cluster. Exits with code 3 if changes are missing, or if the database's history has diverged from the log.
+
+Examples:
+  sequor capture run orders --database postgres://shop@db/shop --outbox events
+  sequor capture run orders --database postgres://shop@db/shop --outbox events --key customer --value payload
+  sequor capture run orders --database postgres://shop@db/shop --messages
+  sequor capture run shop --database postgres://shop@db/shop --table orders --table customers")]
+#[command(mut_group("source", |group| group.required(true)))]
+pub(super) struct RunArgs {
+    /// The name of the capture. Its records are written by the producer capture/NAME.
+    #[arg(value_parser = parse_capture_name)]
+    name: String,
+    #[command(flatten)]
+    database: DatabaseArgs,
+    #[command(flatten)]
+    config: SourceArgs,
+
+    /// Resume after the capture stopped because of a diverged history or missing changes, and append a record that
+    /// marks the gap. Applies to one gap that occurred before this start. Do not leave this flag in a service
+    /// definition.
+    #[arg(long)]
+    accept_new_history: bool,
+
+    /// Allow a different --key or --value than before. Existing records are not changed.
+    #[arg(long)]
+    change_columns: bool,
+
+    /// If a change does not fit into a record, write a placeholder record and continue.
+    #[arg(long)]
+    skip_oversized: bool,
+
+    /// How long standbys wait if this machine or its connection dies: 500ms to 1h.
+    #[arg(long, value_name = "TIME", default_value = "10s", value_parser = session_ttl)]
+    ttl: Duration,
+}
+
+pub(super) async fn run(args: RunArgs, global: &GlobalArgs) -> Result<(), CliError> {
+    let mut stop = ShutdownSignalListener::listen()?;
+    let database = args.database.database();
+    let config = args.config.into_config(&args.name, args.skip_oversized).expect("clap requires a source");
+    with_client(global, async |client| {
+        let accepts_gap = args.accept_new_history;
+        let mut runner = CaptureRunner {
+            client,
+            name: &args.name,
+            database,
+            config,
+            accepts_gap,
+            changes_columns: args.change_columns,
+            last_reported: String::new(),
+            backoff: Duration::ZERO,
+        };
+        tokio::select! {
+            _ = stop.next() => Ok(()),
+            failure = Box::pin(runner.serve(args.ttl)) => failure,
+        }
+    })
+    .await
+}
+
+fn is_transient(failure: &CliError) -> bool {
+    matches!(failure, CliError::Message { exit: CliExitCode::Unreachable, .. })
+}
+
+/// Returns a gap for a new capture whose replication slot has already been read, because the changes read earlier are
+/// missing.
+async fn gap_if_slot_was_read(sql: &mut Connection, slot: &str) -> Result<Option<CdcGap>, PostgresError> {
+    let find = format!(
+        "SELECT 1 FROM pg_stat_replication_slots WHERE slot_name = {} AND total_txns > 0",
+        quote_literal(slot)
+    );
+    Ok(sql.query_opt::<1>(&find).await?.map(|_| {
+        database_log_divergence::gap(format!(
+            "the slot {slot} has been read before, by another cluster or by this one before it was restored from \
+             a backup. The log lacks the changes that were read then"
+        ))
+    }))
+}
+
+struct CaptureRunner<'a> {
+    client: &'a Client,
+    name: &'a str,
+    database: SourceDatabase,
+    config: CaptureConfig,
+    /// Whether to accept the next gap (`--accept-new-history`).
+    accepts_gap: bool,
+    changes_columns: bool,
+    /// The last progress message, to suppress repeats.
+    last_reported: String,
+    backoff: Duration,
+}
+
+impl CaptureRunner<'_> {
+    fn report_once(&mut self, message: String) {
+        if self.last_reported != message {
+            print_progress(&message);
+            self.last_reported = message;
+        }
+    }
+
+    /// Runs the capture until an error occurs that a retry cannot fix.
+    async fn serve(&mut self, ttl: Duration) -> Result<(), CliError> {
+        loop {
+            let lock = self.acquire_lock(ttl).await?;
+            let work = async {
+                loop {
+                    if let Some(failure) = self.attempt(&lock).await? {
+                        self.report_once(format!("retrying: {failure}"));
+                        self.backoff = (self.backoff * 2).clamp(Duration::from_millis(50), BACKOFF_MAX);
+                        sleep(self.backoff).await;
+                    }
+                }
+            };
+            tokio::select! {
+                () = lock.lost() => self.report_once("lost the lock; waiting for it again".to_owned()),
+                failure = work => return failure,
+            }
+        }
+    }
+
+    async fn acquire_lock(&mut self, ttl: Duration) -> Result<Lock, CliError> {
+        let (client, resource_name) = (self.client, CdcState::resource_name(self.name));
+        loop {
+            let mut acquire =
+                Box::pin(client.lock(&resource_name).ttl(ttl).value(connection::process_name()).acquire());
+            let result = match timeout(POLL_INTERVAL, &mut acquire).await {
+                Ok(result) => result,
+                Err(_) => {
+                    let report_holder = async {
+                        if let Some(holder) = client.holders(&resource_name).await.unwrap_or_default().first()
+                        {
+                            self.report_once(format!(
+                                "waiting to take over from {}. If that process is dead, its lock expires within \
+                                 its --ttl",
+                                holder.value.escape_ascii()
+                            ));
+                        }
+                        std::future::pending().await
+                    };
+                    tokio::select! { result = acquire => result, never = report_holder => never }
+                }
+            };
+            match result {
+                Err(error) if error.is_outage() => {
+                    self.report_once(format!("waiting for the cluster: {error}"));
+                }
+                result => return Ok(result?),
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Makes one attempt. Returns `Ok(Some(failure))` after a transient failure, for which the caller should back off.
+    async fn attempt(&mut self, lock: &Lock) -> Result<Option<CliError>, CliError> {
+        let retry_if_transient =
+            |failure| if is_transient(&failure) { Ok(Some(failure)) } else { Err(failure) };
+        let opened = async {
+            let producer = self.client.producer(CdcState::resource_name(self.name)).open().await?;
+            Ok::<_, CliError>((producer, CdcState::read(self.client, self.name).await?))
+        };
+        let mut writer = match opened.await {
+            Err(failure) => return retry_if_transient(failure),
+            Ok((producer, Some(stored))) => CaptureWriter::new(lock, producer, stored),
+            Ok((producer, None)) => {
+                // Do not retry failures when creating a new capture, because the user who starts it can read the error
+                // right away.
+                let capture = self.new_capture(producer.initial_state().next.0 > 0).await?;
+                let mut writer = CaptureWriter::new(lock, producer, (capture, Revision(0)));
+                // Store the capture before creating its slot, so that the slot can never be orphaned.
+                writer.heartbeat =
+                    Some(CdcProgress { at_s: now_s(self.client).await?, ..CdcProgress::default() });
+                writer
+            }
+        };
+        let stopped = match self.read(lock, &mut writer).await {
+            Ok(()) => None,
+            Err(StopReason::Gap(gap)) => {
+                writer.capture.gap = Some(gap.clone());
+                (!self.accepts_gap).then(|| self.gap_failure(&gap))
+            }
+            Err(StopReason::ConfigMismatch(reason)) => {
+                return Err(
+                    CliExitCode::Precondition.because(format!("the capture was not started: {reason}"))
+                );
+            }
+            Err(StopReason::Failure(failure)) => {
+                writer.capture.last_error = Some(failure.to_string().chars().take(1000).collect());
+                Some(failure)
+            }
+        };
+        // Write the records that were already read, together with the reason for stopping.
+        let written = if writer.is_usable() { writer.flush().await } else { Ok(()) };
+        written.err().or(stopped).map_or(Ok(None), retry_if_transient)
+    }
+
+    fn gap_failure(&self, gap: &CdcGap) -> CliError {
+        let from = if gap.needs_new_slot { "from now on" } else { "from the database's current state" };
+        CliExitCode::Precondition.because(format!(
+            "the capture {} stopped: {}. To continue {from}, start it once with --accept-new-history, which \
+             appends a record that marks the gap",
+            self.name, gap.description
+        ))
+    }
+
+    /// Opens one connection for replication and one for SQL.
+    ///
+    /// The replication connection also accepts SQL, but the server would cache the catalog entries that it read, and
+    /// use them to decode earlier changes: see `findings/postgres-stream-after-sql.sh`.
+    async fn connect(&self, app_name: &str) -> Result<(Connection, Connection), CliError> {
+        let connect = async |replicates| {
+            let mut connection = self.database.connect(app_name, replicates).await?;
+            let [started] = connection.query_one("SELECT pg_postmaster_start_time()").await?;
+            Ok::<_, PostgresError>((connection, started))
+        };
+        let both = tokio::try_join!(connect(true), connect(false));
+        let ((stream, one), (sql, other)) =
+            both.context(|| format!("cannot connect to {}", self.database.display_name))?;
+        match one == other {
+            true => Ok((stream, sql)),
+            false => Err(CliExitCode::Unreachable.because(
+                "the replication connection and the SQL connection have reached different servers at the \
+                 same database address",
+            )),
+        }
+    }
+
+    /// Checks the database's prerequisites, and returns the state of a new capture.
+    async fn new_capture(&self, existed_before: bool) -> Result<CdcState, CliError> {
+        let CaptureConfig {
+            source,
+            mapping: RecordMapping { key, value },
+            slot,
+            publication,
+            backfill: old_rows,
+            ..
+        } = self.config.clone();
+        let (issues, sql) = check_prerequisites(&self.database, Some(&self.config)).await?;
+        ensure_ready(&issues)?;
+        let mut sql = sql.expect("a missing replication connection is an unmet prerequisite");
+        let system = ServerTimelineHistory::query(&mut sql).await?.system;
+        // Ignore errors: a principal that may run one capture need not have access to the others.
+        let others = CdcState::statuses(self.client).await.unwrap_or_default();
+        if let Some(other) = others.iter().find(|it| it.capture.system == system && it.capture.slot == slot) {
+            let other = &other.capture.name;
+            return Err(CliExitCode::Precondition.because(format!(
+                "the capture {other} already reads the slot {slot}: pass a different --slot"
+            )));
+        }
+        let tables = self.config.tables(&mut sql).await?;
+        for TableRef { quoted, .. } in tables.iter().filter(|_| existed_before && old_rows) {
+            if sql.query_opt::<1>(&format!("SELECT 1 FROM {quoted} LIMIT 1")).await?.is_some() {
+                return Err(CliExitCode::Precondition.because(format!(
+                    "the capture was not started: a capture {} existed before, so the log may already contain the \
+                     rows that are in {quoted}. Pass --from-now to skip those rows, or choose another capture name \
+                     to append them",
+                    self.name
+                )));
+            }
+        }
+        if ReplicationSlot::find(&mut sql, &slot).await?.is_some()
+            && self.config.publication_fingerprint(&mut sql, &tables).await?.is_empty()
+        {
+            return Err(CliExitCode::Precondition.because(format!(
+                "the slot {slot} exists, but the publication {publication} does not. A slot cannot decode changes \
+                 from before its publication was created: pass --publication with an existing one, or a different \
+                 --slot"
+            )));
+        }
+        let gap = gap_if_slot_was_read(&mut sql, &slot).await?;
+        if let Some(gap) = gap.as_ref().filter(|_| !self.accepts_gap) {
+            return Err(self.gap_failure(gap));
+        }
+        let old_rows = if old_rows { BackfillProgress::Pending } else { BackfillProgress::Done };
+        let (name, database) = (self.name.to_owned(), self.database.display_name.clone());
+        Ok(CdcState {
+            name,
+            source,
+            key,
+            value,
+            database,
+            slot,
+            publication,
+            system,
+            backfill: old_rows,
+            gap,
+            ..CdcState::default()
+        })
+    }
+
+    /// Connects to the database, checks that its history has not diverged from the log, and reads the replication
+    /// stream. Returns `Ok` only after the backfill of an outbox.
+    async fn read(&mut self, lock: &Lock, writer: &mut CaptureWriter<'_>) -> Result<(), StopReason> {
+        let app_name = application_name(self.client, lock);
+        let (mut stream, mut sql) = self.connect(&app_name).await?;
+        let mut server = ServerTimelineHistory::query(&mut stream).await?;
+        let (hosts, capture) = (self.database.host_count(), &writer.capture);
+        let is_former = capture.system == server.system
+            && capture.position.as_ref().is_some_and(|it| server.timeline < it.timeline);
+        if is_former && hosts > 1 && (!self.accepts_gap || self.database.skipped_hosts < hosts) {
+            self.database.skipped_hosts += 1;
+            let reason = "this host is a former primary; another host may be the current one. If none is, pass \
+                 --accept-new-history";
+            return Err(CliExitCode::Unreachable.because(reason).into());
+        }
+        if let Some(gap) = writer.capture.gap.clone().filter(|_| !self.accepts_gap) {
+            return Err(gap.into());
+        }
+        let tables = self.config.tables(&mut sql).await?;
+        self.check_config_matches(&mut writer.capture, &server, &tables)?;
+        take_over_slot(&mut sql, &self.config.slot, &app_name).await?;
+        if writer.capture.position.is_none() || writer.capture.gap.is_some() {
+            self.initialize(&mut sql, &server, &tables, writer).await?;
+            server = ServerTimelineHistory::query(&mut stream).await?;
+        }
+        let position = server.resume_position(writer.position())?;
+        let CaptureConfig { slot, publication, mapping: record_mapping, .. } = &self.config;
+        let slot = database_log_divergence::check_slot(
+            ReplicationSlot::find(&mut sql, slot).await?,
+            slot,
+            &position,
+        )?;
+        database_log_divergence::check_publication(
+            &self.config.publication_fingerprint(&mut sql, &tables).await?,
+            publication,
+            &position,
+        )?;
+        let replay = ReplayDeduplicator::new(self.client, self.name, &position, &slot).await?;
+        writer.capture.position = Some(position);
+        (writer.capture.key, writer.capture.value) =
+            (record_mapping.key.clone(), record_mapping.value.clone());
+        (writer.capture.source, writer.capture.database) =
+            (self.config.source.clone(), self.database.display_name.clone());
+        if writer.capture.backfill == BackfillProgress::Pending {
+            writer.capture.backfill = if self.config.backfill {
+                backfill::write_to_wal(&mut sql, &tables).await?
+            } else {
+                BackfillProgress::Done
+            };
+            writer.flush().await?;
+        }
+        let (config, record_mapping, resource_name) =
+            (self.config.clone(), record_mapping.clone(), CdcState::resource_name(self.name));
+        let mut reader =
+            ReplicationReader::start(self.client, &config, tables, (stream, sql), writer).await?;
+        self.report_once(format!(
+            "capturing {} from {}. `sequor tail -f --producer {resource_name}` prints the records",
+            config.source, self.database.display_name
+        ));
+        if reader.writer.capture.backfill != BackfillProgress::Done {
+            return backfill::append(&mut reader, &record_mapping).await;
+        }
+        let mut has_caught_up = false;
+        let ended = reader.run(replay, server.wal_end, &mut has_caught_up).await;
+        if has_caught_up {
+            (self.accepts_gap, self.backoff) = (false, Duration::ZERO);
+        }
+        ended
+    }
+
+    /// Rejects command-line flags that do not match the stored capture, as a likely user mistake. The mismatch is not
+    /// recorded as a gap unless the user accepts one, because the next process may have the right flags.
+    fn check_config_matches(
+        &self,
+        capture: &mut CdcState,
+        server: &ServerTimelineHistory,
+        tables: &[TableRef],
+    ) -> Result<(), StopReason> {
+        let CaptureConfig { source, mapping: record_mapping, slot, publication, .. } = &self.config;
+        // Compare table IDs, because a table may have been renamed.
+        let has_same_tables = capture
+            .position
+            .as_ref()
+            .is_some_and(|it| it.tables.iter().eq(tables.iter().map(|table| &table.id)));
+        let is_same_source = capture.source == *source
+            || matches!(
+                (&capture.source, source),
+                (CdcSource::Outbox(_), CdcSource::Outbox(_)) | (CdcSource::Tables(_), CdcSource::Tables(_))
+            ) && has_same_tables;
+        if (&capture.slot, &capture.publication) != (slot, publication) {
+            let CdcState { name, slot, publication, .. } = capture;
+            return Err(StopReason::ConfigMismatch(format!(
+                "the capture {name} needs --slot {slot} --publication {publication}"
+            )));
+        }
+        if !is_same_source {
+            return Err(StopReason::ConfigMismatch(format!(
+                "the capture was created with `{}`, but was now started with `{source}`. To capture a different \
+                 source, use another name, or delete this capture first",
+                capture.source
+            )));
+        }
+        if (&capture.key, &capture.value) != (&record_mapping.key, &record_mapping.value)
+            && !self.changes_columns
+        {
+            return Err(StopReason::ConfigMismatch(format!(
+                "the capture has so far run with `{}`. A different --key or --value changes the records that its \
+                 consumers get. If that is intended, pass --change-columns",
+                capture.to_flags()
+            )));
+        }
+        if capture.system == server.system {
+            return Ok(());
+        }
+        let what = format!(
+            "the server at {} is not the one that the capture read at {}: its system identifier is {}, not {}",
+            self.database.display_name, capture.database, server.system, capture.system
+        );
+        if !self.accepts_gap {
+            return Err(StopReason::ConfigMismatch(format!(
+                "{what}. If the database has moved there, pass --accept-new-history"
+            )));
+        }
+        capture.gap.get_or_insert(database_log_divergence::gap(what));
+        Ok(())
+    }
+
+    /// Creates the publication and the slot if they are missing, and sets the position to the slot's. After a gap,
+    /// appends a record that marks it.
+    async fn initialize(
+        &mut self,
+        sql: &mut Connection,
+        server: &ServerTimelineHistory,
+        tables: &[TableRef],
+        writer: &mut CaptureWriter<'_>,
+    ) -> Result<(), StopReason> {
+        if writer.heartbeat.is_some() {
+            writer.flush().await?;
+        }
+        let old_rows = self.config.backfill && writer.capture.backfill == BackfillProgress::Pending;
+        let (config, gap) =
+            (CaptureConfig { backfill: old_rows, ..self.config.clone() }, writer.capture.gap.clone());
+        config.publish(sql, tables).await?;
+        let slot = match ReplicationSlot::find(sql, &config.slot).await? {
+            Some(slot) if slot.is_lost || gap.as_ref().is_some_and(|gap| gap.needs_new_slot) => {
+                ReplicationSlot::drop(sql, &config.slot).await?;
+                ReplicationSlot::create(sql, &config.slot).await?
+            }
+            Some(slot) => {
+                print_progress(&format!(
+                    "using the existing slot {}, starting at {}",
+                    config.slot,
+                    Lsn(slot.confirmed_lsn)
+                ));
+                slot
+            }
+            None => ReplicationSlot::create(sql, &config.slot).await?,
+        };
+        let before = writer.capture.position.as_ref().filter(|_| writer.capture.system == server.system);
+        let uncertain_until = before
+            .map_or(0, |it| it.end.max(it.uncertain_until).max(it.last.map_or(0, |last| last.commit + 1)));
+        let fingerprint = config.publication_fingerprint(sql, tables).await?;
+        if let Some(CdcGap { description: what, .. }) = gap {
+            let value =
+                serde_json::json!({ "new-history": what, "from": Lsn(slot.confirmed_lsn).to_string() });
+            let record = Record::new(value.to_string()).with_header("op", "new-history");
+            writer.push(&record.with_timestamp(self.client.wall_clock_ms())).await?;
+            print_progress(&format!(
+                "resuming at {}, and appending a record that marks the gap: {what}",
+                Lsn(slot.confirmed_lsn)
+            ));
+            self.accepts_gap = false;
+        }
+        let tables = tables.iter().map(|table| table.id).collect();
+        let position = SourceWalPosition {
+            timeline: server.timeline,
+            tables,
+            publication_fingerprint: fingerprint,
+            end: slot.confirmed_lsn,
+            last: None,
+            uncertain_until,
+        };
+        let capture = &mut writer.capture;
+        (capture.position, capture.gap, capture.system, capture.source) =
+            (Some(position), None, server.system.clone(), config.source);
+        Ok(writer.flush().await?)
+    }
+}

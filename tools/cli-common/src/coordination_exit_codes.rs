@@ -1,0 +1,119 @@
+//! Exit codes for the errors of locks, consumer groups, id generators, jobs and backups. The exit codes for other
+//! request errors are in `connection.rs`.
+
+use sequor_client::{
+    ConsumerError, IdAllocationError, LockError, RebootLockError, backup::BackupError,
+    durable_jobs::RunOnceError,
+};
+use sequor_jobs::{CronExprError, MigratorError, ScheduleError};
+
+use crate::exit_codes::{CliExitCode, HasExitCode};
+
+impl HasExitCode for ConsumerError {
+    fn exit_code(&self) -> CliExitCode {
+        match self {
+            Self::Superseded
+            | Self::Reconfigured
+            | Self::FilterMismatch(_)
+            | Self::PartitionCountMismatch(_)
+            | Self::NameTaken(_) => CliExitCode::Precondition,
+            Self::TooManyPartitions => CliExitCode::Usage,
+            Self::Lock(error) => error.exit_code(),
+            Self::Open(error) => error.exit_code(),
+            Self::Kv(error) => error.exit_code(),
+            Self::Call(error) => error.exit_code(),
+            Self::Tail(error) => error.exit_code(),
+            Self::Write(error) => error.exit_code(),
+            Self::TooLarge { .. } | Self::Record(_) | Self::Trimmed { .. } => CliExitCode::Error,
+        }
+    }
+}
+
+impl HasExitCode for CronExprError {
+    fn exit_code(&self) -> CliExitCode {
+        CliExitCode::Usage
+    }
+}
+
+impl HasExitCode for ScheduleError {
+    fn exit_code(&self) -> CliExitCode {
+        match self {
+            Self::InvalidName | Self::CronExpr(_) | Self::TooLong => CliExitCode::Usage,
+            Self::NotFound(_) | Self::Exists(_) | Self::Running { .. } => CliExitCode::Precondition,
+            Self::SchedulerTimeout(_) => CliExitCode::Unreachable,
+            Self::Lock(error) => error.exit_code(),
+            Self::Kv(error) => error.exit_code(),
+        }
+    }
+}
+
+impl HasExitCode for IdAllocationError {
+    fn exit_code(&self) -> CliExitCode {
+        match self {
+            Self::NotReserved => CliExitCode::Precondition,
+            Self::AllocatedTwice { .. } => CliExitCode::Error,
+            Self::Range => CliExitCode::Usage,
+            Self::Call(error) => error.exit_code(),
+            Self::Kv(error) => error.exit_code(),
+        }
+    }
+}
+
+impl HasExitCode for MigratorError {
+    fn exit_code(&self) -> CliExitCode {
+        match self {
+            Self::InvalidName | Self::TooLong { .. } => CliExitCode::Usage,
+            Self::Changed { .. }
+            | Self::OldVersionRunning { .. }
+            | Self::TooOld { .. }
+            | Self::Republished => CliExitCode::Precondition,
+            Self::Lock(error) => error.exit_code(),
+            Self::Call(error) => error.exit_code(),
+            Self::Kv(error) => error.exit_code(),
+        }
+    }
+}
+
+impl HasExitCode for RunOnceError {
+    fn exit_code(&self) -> CliExitCode {
+        match self {
+            Self::InvalidName => CliExitCode::Usage,
+            Self::WorkMismatch(_) | Self::Interrupted(_) => CliExitCode::Precondition,
+            Self::Failed(never) => match *never {},
+            Self::Lock(error) => error.exit_code(),
+        }
+    }
+}
+
+impl HasExitCode for LockError {
+    fn exit_code(&self) -> CliExitCode {
+        match self {
+            Self::Held { .. } | Self::Lost | Self::TimedOut => CliExitCode::Precondition,
+            Self::InvalidName | Self::SlotsMismatch { .. } => CliExitCode::Usage,
+            Self::Call(error) => error.exit_code(),
+            Self::Kv(error) => error.exit_code(),
+            Self::Watch(error) => error.exit_code(),
+        }
+    }
+}
+
+impl HasExitCode for RebootLockError {
+    fn exit_code(&self) -> CliExitCode {
+        match self {
+            Self::Full { .. } | Self::DuplicateName { .. } => CliExitCode::Precondition,
+            Self::Lock(error) => error.exit_code(),
+            Self::Call(error) => error.exit_code(),
+            Self::Kv(error) => error.exit_code(),
+            Self::Watch(error) => error.exit_code(),
+        }
+    }
+}
+
+impl HasExitCode for BackupError {
+    fn exit_code(&self) -> CliExitCode {
+        match self {
+            Self::Call(error) => error.exit_code(),
+            Self::SourceUnavailable => CliExitCode::Error,
+        }
+    }
+}

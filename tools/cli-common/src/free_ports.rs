@@ -1,0 +1,103 @@
+//! Allocates free ports on 127.0.0.1 for brokers that are stopped and restarted.
+//!
+//! Ephemeral ports do not work for this: while a broker is down, the OS may give its port to a client. This module
+//! picks ports below the ephemeral range. It reserves each one until the process exits, by binding the same port on
+//! 127.0.0.2. Other processes that use this module see that socket and pick other ports.
+
+use std::{
+    fs,
+    io::{self, ErrorKind},
+    net::{Ipv4Addr, SocketAddr, TcpListener},
+    ops::Range,
+    sync::Mutex,
+};
+
+use rand::RngExt as _;
+
+use crate::exit_codes::{CliError, ErrorContext as _};
+
+/// The range from which ports are allocated. Linux's ephemeral range starts at 32768, and ports below 10000 are often
+/// used by well-known services.
+const PORTS: Range<u16> = 10_000..32_000;
+/// The address on which ports are reserved.
+const RESERVATION_IP: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 2);
+/// Maximum number of ports in one allocation.
+const PORTS_PER_CALL_MAX: u16 = 1000;
+/// Number of random port ranges to try before giving up.
+const ATTEMPTS: usize = 1000;
+
+static RESERVED: Mutex<Vec<TcpListener>> = Mutex::new(Vec::new());
+
+/// Reserves `count` consecutive ports that are free for both UDP and TCP, and returns their addresses.
+///
+/// # Errors
+/// Fails if no such range is found.
+pub fn free_addresses(count: usize) -> Result<Vec<SocketAddr>, CliError> {
+    reserve(count).context(|| format!("cannot find {count} consecutive free ports on 127.0.0.1"))
+}
+
+fn reserve(count: usize) -> io::Result<Vec<SocketAddr>> {
+    let count = u16::try_from(count)
+        .ok()
+        .filter(|count| *count <= PORTS_PER_CALL_MAX)
+        .ok_or(ErrorKind::InvalidInput)?;
+    for _ in 0..ATTEMPTS {
+        let first = rand::rng().random_range(PORTS.start..PORTS.end - count);
+        let ports = first..first + count;
+        if ports_in_use()?.iter().any(|port| ports.contains(port)) {
+            continue;
+        }
+        let reserved: io::Result<Vec<_>> =
+            ports.clone().map(|port| TcpListener::bind((RESERVATION_IP, port))).collect();
+        match reserved {
+            Ok(reserved) => {
+                RESERVED.lock().expect("the lock is not poisoned").extend(reserved);
+                return Ok(ports.map(|port| (Ipv4Addr::LOCALHOST, port).into()).collect());
+            }
+            // Another process reserved the port first.
+            Err(source) if source.kind() == ErrorKind::AddrInUse => {}
+            Err(source) => return Err(source),
+        }
+    }
+    Err(ErrorKind::AddrInUse.into())
+}
+
+/// Returns the ports that are in use, as listed in `/proc/net`. Probing with `bind` would be racy: a process spawned
+/// concurrently by another thread inherits the socket, and briefly holds the port after it is closed here.
+fn ports_in_use() -> io::Result<Vec<u16>> {
+    let mut ports = Vec::new();
+    for table in ["/proc/net/udp", "/proc/net/tcp"] {
+        let table = fs::read_to_string(table)?;
+        let addresses = table.lines().skip(1).filter_map(|line| line.split_whitespace().nth(1));
+        ports.extend(
+            addresses.filter_map(|address| u16::from_str_radix(address.rsplit(':').next()?, 16).ok()),
+        );
+    }
+    Ok(ports)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::UdpSocket;
+
+    use super::*;
+
+    #[test]
+    fn allocated_ports_are_unique_and_bindable() {
+        let mut given: Vec<_> = (0..100).flat_map(|_| free_addresses(3).unwrap()).collect();
+        for address in &given {
+            drop((UdpSocket::bind(address).unwrap(), TcpListener::bind(address).unwrap()));
+        }
+        given.sort_unstable();
+        given.dedup();
+        assert_eq!(given.len(), 300);
+    }
+
+    #[test]
+    fn bound_ports_are_reported_as_in_use() {
+        let (udp, tcp) = (UdpSocket::bind("127.0.0.1:0").unwrap(), TcpListener::bind("127.0.0.1:0").unwrap());
+        let in_use = ports_in_use().unwrap();
+        assert!(in_use.contains(&udp.local_addr().unwrap().port()));
+        assert!(in_use.contains(&tcp.local_addr().unwrap().port()));
+    }
+}

@@ -1,0 +1,31 @@
+//! Raises this process's limit of open files.
+//!
+//! A broker keeps the file of each log segment open for as long as it runs. With the usual soft limit of 1,024 files,
+//! its log could not grow beyond 64 GiB. The soft limit exists for programs that use `select`, and a process can raise
+//! it up to its hard limit. If the hard limit is too low, the operator raises it in the service's unit file
+//! (`LimitNOFILE=`).
+
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+
+/// Raises the soft limit to the hard limit. Errors are ignored: the operation that needs more files reports them.
+pub(crate) fn raise_limit() {
+    let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
+    if current != maximum && setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).is_err() {
+        tracing::debug!(?current, ?maximum, "the limit of open files cannot be raised");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn soft_limit_is_raised_to_the_hard_limit() {
+        let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
+        // Keep the lowered limit high enough for the other tests in this process.
+        let lowered = maximum.map_or(4096, |most| most / 2);
+        setrlimit(Resource::Nofile, Rlimit { current: Some(lowered), maximum }).unwrap();
+        raise_limit();
+        assert_eq!(getrlimit(Resource::Nofile), Rlimit { current: maximum, maximum });
+    }
+}

@@ -1,0 +1,80 @@
+//! Scheduled runs that have no outcome yet, and the reason why each is still pending.
+
+use sequor_client::Client;
+use sequor_jobs::{DeclinedRunNotice, ScheduleClient, ScheduledRun};
+use serde::Serialize;
+
+use super::run_outcome::at_capacity_message;
+use crate::exit_codes::CliError;
+
+/// The JSON output for a scheduled run that has no outcome yet.
+#[derive(Debug, Serialize)]
+pub struct PendingRunJson {
+    /// The fire time, in milliseconds since 1970.
+    pub fire_time_ms: i64,
+    /// The run's state as text: which worker executes it, or what it is waiting for.
+    pub state: String,
+}
+
+/// The scheduled runs that have no outcome yet, and the data needed to explain why.
+#[derive(Debug)]
+pub struct PendingRuns {
+    runs: Vec<ScheduledRun>,
+    rejections: Vec<DeclinedRunNotice>,
+    /// Whether any worker is running. Without one, no runs are scheduled.
+    pub has_worker: bool,
+}
+
+impl PendingRuns {
+    /// Reads the pending runs of all schedules.
+    ///
+    /// # Errors
+    /// Fails if the cluster is unreachable, or the client may not read the schedules.
+    pub async fn load(client: &Client) -> Result<Self, CliError> {
+        let schedules = ScheduleClient::new(client);
+        let (open, rejections) = (schedules.pending_runs().await?, schedules.rejections().await?);
+        Ok(Self { runs: open, rejections, has_worker: has_worker(client).await? })
+    }
+
+    /// Returns the pending runs of a schedule with their states, oldest first.
+    pub fn of_schedule(&self, name: &str) -> Vec<PendingRunJson> {
+        let open = self.runs.iter().filter(|due| due.name == name);
+        open.map(|due| PendingRunJson { fire_time_ms: due.fire_time_ms, state: self.state(due) }).collect()
+    }
+
+    /// Returns the state of a schedule's oldest pending run, or a warning if no worker is running.
+    pub fn current_state(&self, name: &str) -> Option<String> {
+        let first = self.of_schedule(name).into_iter().next().map(|first| first.state);
+        first.or_else(|| (!self.has_worker).then(|| NO_WORKER.to_owned()))
+    }
+
+    fn state(&self, due: &ScheduledRun) -> String {
+        let of_due =
+            self.rejections.iter().filter(|it| it.name == due.name && it.fire_time_ms == due.fire_time_ms);
+        let workers = |is_full| -> Vec<_> {
+            of_due.clone().filter(|it| it.at_capacity == is_full).map(|it| it.worker.clone()).collect()
+        };
+        let (full, rejected) = (workers(true), workers(false));
+        match &due.worker {
+            Some(worker) => format!("running on {worker}"),
+            None if !self.has_worker => NO_WORKER.to_owned(),
+            None if !full.is_empty() => format!("blocked: {}", at_capacity_message(&full)),
+            None if rejected.is_empty() => {
+                let is_earlier =
+                    |other: &ScheduledRun| other.name == due.name && other.fire_time_ms < due.fire_time_ms;
+                let waits_for =
+                    if self.runs.iter().any(is_earlier) { "the previous run" } else { "a worker" };
+                format!("waiting for {waits_for}")
+            }
+            None => format!("blocked: the command is not allowed on {}", rejected.join("; ")),
+        }
+    }
+}
+
+/// Returns whether any worker is running.
+pub async fn has_worker(client: &Client) -> Result<bool, CliError> {
+    Ok(!client.holders("cron").await?.is_empty())
+}
+
+/// The state of every schedule while no worker is running.
+const NO_WORKER: &str = "blocked: no worker (`sequor cron run`) is running";

@@ -1,0 +1,120 @@
+//! Human-readable formatting of numbers and times: `34,924 records`, `1 batch`, `312 ms`.
+
+use std::time::{Duration, UNIX_EPOCH};
+
+use sequor_client::protocol::ClockStatus;
+
+/// Formats a number with thousands separators: 34,924.
+pub fn format_thousands(number: u64) -> String {
+    let digits = number.to_string();
+    let mut text = String::with_capacity(digits.len() * 4 / 3 + 1);
+    for (at, digit) in digits.chars().enumerate() {
+        if at > 0 && (digits.len() - at).is_multiple_of(3) {
+            text.push(',');
+        }
+        text.push(digit);
+    }
+    text
+}
+
+/// Formats a count with a pluralized noun: 1 record, 34,924 records.
+pub fn format_count(number: u64, noun: &str) -> String {
+    format!("{} {}", format_thousands(number), pluralize(number, noun))
+}
+
+/// Formats a count without thousands separators, for output that scripts may parse: 34924 records.
+pub fn plain_count(number: u64, noun: &str) -> String {
+    format!("{number} {}", pluralize(number, noun))
+}
+
+/// Returns the singular or the plural of a noun.
+fn pluralize(number: u64, noun: &str) -> String {
+    let ending = match number {
+        1 => "",
+        _ if noun.ends_with("ch") => "es",
+        _ => "s",
+    };
+    format!("{noun}{ending}")
+}
+
+/// Formats a size in binary units: 12 B, 1.50 MiB.
+pub fn bytes(bytes: u64) -> String {
+    indicatif::BinaryBytes(bytes).to_string()
+}
+
+/// Formats a duration: 312 ms, 1.24 s.
+pub fn time(time: Duration) -> String {
+    if time < Duration::from_secs(1) {
+        return format!("{} ms", time.as_millis());
+    }
+    format!("{:.2} s", time.as_secs_f64())
+}
+
+/// Formats milliseconds in the largest unit that gives a value of at least two: 119 s, 2 min, 47 h, 2 d.
+pub fn format_coarse_ms(ms: u64) -> String {
+    let seconds = ms / 1000;
+    let units = [(86_400, "d"), (3600, "h"), (60, "min")];
+    let (unit, name) = units.into_iter().find(|(unit, _)| seconds >= 2 * unit).unwrap_or((1, "s"));
+    format!("{} {name}", seconds / unit)
+}
+
+/// Formats a size for a narrow column, in the largest of TiB, GiB and MiB that gives a value of at least ten: 9 MiB,
+/// 9216 MiB, 10 GiB.
+pub fn format_coarse_size(bytes: u64) -> String {
+    let units = [(40, "TiB"), (30, "GiB")];
+    let (shift, name) = units.into_iter().find(|(shift, _)| bytes >> shift >= 10).unwrap_or((20, "MiB"));
+    format!("{} {name}", bytes >> shift)
+}
+
+/// Formats milliseconds since the Unix epoch as an RFC 3339 timestamp in UTC.
+pub fn format_timestamp(at_ms: i64) -> String {
+    let at = UNIX_EPOCH + Duration::from_millis(u64::try_from(at_ms).unwrap_or(0));
+    humantime::format_rfc3339_seconds(at).to_string()
+}
+
+/// Describes a clock's offset from the brokers' clock, such as `10days ahead of` or `2m 5s behind`. Returns `None` if
+/// the offset is within tolerance.
+pub fn describe_clock_skew(ahead_ms: i64) -> Option<String> {
+    let by = Duration::from_secs(ahead_ms.unsigned_abs() / 1000);
+    let how = if ahead_ms < 0 { "behind" } else { "ahead of" };
+    (ahead_ms.unsigned_abs() >= ClockStatus::SKEW_THRESHOLD_MS)
+        .then(|| format!("{} {how}", humantime::format_duration(by)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn thousands_are_separated_by_commas() {
+        let formatted: Vec<_> = [0, 7, 999, 1000, 34_924, 1_234_567].map(format_thousands).to_vec();
+        assert_eq!(formatted, ["0", "7", "999", "1,000", "34,924", "1,234,567"]);
+    }
+
+    #[test]
+    fn nouns_are_pluralized_except_for_one() {
+        assert_eq!(format_count(0, "line"), "0 lines");
+        assert_eq!(format_count(1, "batch"), "1 batch");
+        assert_eq!(format_count(350, "batch"), "350 batches");
+        assert_eq!(format_count(34_924, "record"), "34,924 records");
+        assert_eq!(plain_count(34_924, "record"), "34924 records");
+    }
+
+    #[test]
+    fn durations_and_sizes_use_readable_units() {
+        assert_eq!(time(Duration::from_micros(312_700)), "312 ms");
+        assert_eq!(time(Duration::from_millis(1236)), "1.24 s");
+        assert_eq!(
+            [119_999, 120_000, 172_799_000, 172_800_000].map(format_coarse_ms),
+            ["119 s", "2 min", "47 h", "2 d"]
+        );
+        assert_eq!([9 << 20, 9 << 30, 10 << 30].map(format_coarse_size), ["9 MiB", "9216 MiB", "10 GiB"]);
+    }
+
+    #[test]
+    fn clock_skew_is_described_only_beyond_the_tolerance() {
+        assert_eq!(describe_clock_skew(4999), None);
+        assert_eq!(describe_clock_skew(864_000_900).as_deref(), Some("10days ahead of"));
+        assert_eq!(describe_clock_skew(-125_000).as_deref(), Some("2m 5s behind"));
+    }
+}

@@ -1,0 +1,273 @@
+//! etcd's Lock and Election services. Both use a queue of keys `NAME/LEASE`, in which the oldest key is the holder.
+//!
+//! etcd's Go client implements the same algorithm on the client side, so its locks and the locks of these services are
+//! mutually exclusive. `sequor lock` uses different keys.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use sequor_client::{
+    Compare, CompareOp, KeyRange, Op, Transaction, WatchEvent, WatchRequest, Watcher,
+    protocol::{self, Revision},
+};
+use tokio::sync::OwnedSemaphorePermit;
+use tonic::{Code, Status};
+
+use super::{
+    CallContext,
+    codec::EtcdMessageStream,
+    errors::{Result, StatusResultExt as _},
+    lease,
+    messages::{
+        CampaignResponse, DeleteRangeRequest, Header, HeaderResponse, KeyValue, LeaderKey, LeaderResponse,
+        LeaseGrantRequest, LockResponse, ProclaimRequest, PutRequest, QueueRequest, RangeRequest,
+        RangeResponse, UnlockRequest,
+    },
+    range::{self, ASCEND, CREATE, DESCEND},
+    txn::{self, EtcdOp},
+};
+
+/// TTL in seconds of the lease that is granted if the request names none. This lease is never renewed.
+const DEFAULT_LEASE_TTL_S: i64 = 60;
+
+/// Maps a status to `Unknown`, which etcd's Lock and Election services return where its other services return a
+/// specific code.
+fn to_unknown_status(status: Status) -> Status {
+    if matches!(status.code(), Code::NotFound | Code::InvalidArgument) {
+        Status::unknown(status.message())
+    } else {
+        status
+    }
+}
+
+/// Returns a request for the oldest or the newest key of a queue, depending on `sort_order`.
+fn queue_range_request(name: &[u8], sort_order: i32) -> RangeRequest {
+    let (key, range_end) = ([name, b"/"].concat().into(), [name, b"0"].concat().into());
+    RangeRequest { key, range_end, sort_order, sort_target: CREATE, limit: 1, ..RangeRequest::default() }
+}
+
+fn created_at_compare(key: &Bytes, created: i64) -> Compare {
+    Compare::Created(range::keys(key, &Bytes::new()), CompareOp::Equal, Revision(created.cast_unsigned()))
+}
+
+/// A caller's key in a lock or election queue. If the call is cancelled while it is still waiting, the key is deleted.
+struct LockWaiterKey {
+    ctx: CallContext,
+    leader: LeaderKey,
+    is_waiting: bool,
+}
+
+impl Drop for LockWaiterKey {
+    fn drop(&mut self) {
+        if self.is_waiting {
+            let (kv, LeaderKey { key, rev, .. }) = (self.ctx.kv.clone(), &self.leader);
+            let leave = Transaction::new()
+                .when(created_at_compare(key, *rev))
+                .then(Op::delete(KeyRange::One(key.clone())));
+            // If the delete fails, the key is removed when its lease expires.
+            tokio::spawn(async move { kv.transact(leave).await });
+        }
+    }
+}
+
+/// Joins a lock or election queue, or finds the key that the lease already has in it. Only an election candidate
+/// updates the value of an existing key.
+async fn join(
+    ctx: CallContext,
+    QueueRequest { name, mut lease, value }: QueueRequest,
+    is_candidate: bool,
+) -> Result<LockWaiterKey> {
+    if lease == 0 {
+        lease = lease::grant(ctx.clone(), LeaseGrantRequest { ttl: DEFAULT_LEASE_TTL_S, id: 0 }).await?.id;
+    }
+    let key: Bytes = [&name[..], format!("/{lease:x}").as_bytes()].concat().into();
+    let put =
+        EtcdOp::put(PutRequest { key: key.clone(), value: value.clone(), lease, ..PutRequest::default() })?;
+    let own = EtcdOp::range(RangeRequest { key: key.clone(), ..RangeRequest::default() })?;
+    let same = match is_candidate {
+        true => Compare::Value(KeyRange::One(key.clone()), CompareOp::Equal, value),
+        false => Compare::Version(KeyRange::One(key.clone()), CompareOp::Greater, 0),
+    };
+    let mut response = txn::transact(&ctx, vec![same], vec![own.clone()], vec![put, own]).await?;
+    let own = response.responses.pop().and_then(|read| read.response_range?.kvs.pop());
+    let rev = own.expect("the transaction either read the key or created it").create_revision;
+    Ok(LockWaiterKey { ctx, leader: LeaderKey { name, key, rev, lease }, is_waiting: true })
+}
+
+/// Joins a queue and waits until the caller's key is the oldest.
+async fn wait(
+    ctx: CallContext,
+    request: QueueRequest,
+    is_candidate: bool,
+) -> Result<(Option<Header>, LeaderKey)> {
+    // Join in a separate task, which runs to completion even if the call is cancelled. Dropping its result then deletes
+    // the caller's key from the queue.
+    let joined = tokio::spawn(join(ctx.clone(), request, is_candidate)).await;
+    let mut entry =
+        joined.map_err(|error| Status::internal(error.to_string()))?.map_err(to_unknown_status)?;
+    let LeaderKey { name, key, rev, .. } = &entry.leader;
+    let mut permit = None;
+    loop {
+        // Read the caller's key and its predecessor.
+        let last = RangeRequest {
+            max_create_revision: *rev,
+            limit: 2,
+            keys_only: true,
+            ..queue_range_request(name, DESCEND)
+        };
+        let RangeResponse { header, kvs, .. } = range::range(ctx.clone(), last).await?;
+        if kvs.iter().all(|own| (&own.key, own.create_revision) != (key, *rev)) {
+            return Err(Status::unknown("mutex: session is expired"));
+        }
+        let Some(before) = kvs.into_iter().find(|other| other.create_revision < *rev) else {
+            entry.is_waiting = false;
+            return Ok((header, entry.leader.clone()));
+        };
+        // Only a waiter needs a watch permit. It keeps the permit as the queue advances, so that it never loses its
+        // position by hitting the watch limit.
+        if permit.is_none() {
+            permit = Some(ctx.watches.acquire()?);
+        }
+        let next = Revision(header.unwrap_or_default().revision.cast_unsigned() + 1);
+        let mut watcher =
+            ctx.kv.watch(WatchRequest::new(KeyRange::One(before.key)).since(next)).await.or_status()?;
+        loop {
+            match watcher.next().await.or_status()? {
+                WatchEvent::Changed(changed) if changed.current.version > 0 => {}
+                WatchEvent::Progress(_) => {}
+                WatchEvent::Changed(_) | WatchEvent::Reset => break,
+            }
+        }
+    }
+}
+
+pub(super) async fn lock(ctx: CallContext, request: QueueRequest) -> Result<LockResponse> {
+    let (header, LeaderKey { key, .. }) = wait(ctx, request, false).await?;
+    Ok(LockResponse { header, key })
+}
+
+pub(super) async fn unlock(ctx: CallContext, UnlockRequest { key }: UnlockRequest) -> Result<HeaderResponse> {
+    let deleted = txn::delete(ctx, DeleteRangeRequest { key, ..DeleteRangeRequest::default() })
+        .await
+        .map_err(to_unknown_status)?;
+    Ok(HeaderResponse { header: deleted.header })
+}
+
+pub(super) async fn campaign(ctx: CallContext, request: QueueRequest) -> Result<CampaignResponse> {
+    let (header, leader) = wait(ctx, request, true).await?;
+    Ok(CampaignResponse { header, leader: Some(leader) })
+}
+
+fn required_leader_key(leader: Option<LeaderKey>) -> Result<LeaderKey> {
+    leader.ok_or_else(|| Status::unknown("\"leader\" field must be provided"))
+}
+
+pub(super) async fn proclaim(
+    ctx: CallContext,
+    ProclaimRequest { leader, value }: ProclaimRequest,
+) -> Result<HeaderResponse> {
+    let LeaderKey { key, rev, lease, .. } = required_leader_key(leader)?;
+    let (own, put) = (
+        created_at_compare(&key, rev),
+        EtcdOp::put(PutRequest { key, value, lease, ..PutRequest::default() }).map_err(to_unknown_status)?,
+    );
+    let response = txn::transact(&ctx, vec![own], vec![put], Vec::new()).await.map_err(to_unknown_status)?;
+    if response.succeeded {
+        Ok(HeaderResponse { header: response.header })
+    } else {
+        Err(Status::unknown("election: not leader"))
+    }
+}
+
+pub(super) async fn resign(
+    ctx: CallContext,
+    ProclaimRequest { leader, .. }: ProclaimRequest,
+) -> Result<HeaderResponse> {
+    let LeaderKey { key, rev, .. } = required_leader_key(leader)?;
+    let delete = EtcdOp::Delete(range::required_keys(&key, &Bytes::new()).map_err(to_unknown_status)?, false);
+    Ok(HeaderResponse {
+        header: txn::transact(&ctx, vec![created_at_compare(&key, rev)], vec![delete], Vec::new())
+            .await?
+            .header,
+    })
+}
+
+pub(super) async fn leader(ctx: CallContext, request: QueueRequest) -> Result<LeaderResponse> {
+    let RangeResponse { header, mut kvs, .. } =
+        range::range(ctx, queue_range_request(&request.name, ASCEND)).await?;
+    let kv = kvs.pop().ok_or_else(|| Status::unknown("election: no leader"))?;
+    Ok(LeaderResponse { header, kv: Some(kv) })
+}
+
+/// Implements `Election/Observe`: streams each new leader, and each new value of the leader.
+pub(super) fn observe(ctx: CallContext, request: QueueRequest) -> EtcdMessageStream<LeaderResponse> {
+    let observed = async move {
+        let _permit = ctx.watches.acquire()?;
+        let RangeRequest { key, range_end, .. } = queue_range_request(&request.name, ASCEND);
+        let watcher = ctx
+            .kv
+            .watch(WatchRequest::new(range::keys(&key, &range_end)).with_snapshot())
+            .await
+            .or_status()?;
+        let observer = ElectionObserver {
+            ctx,
+            watcher,
+            _permit,
+            queue: BTreeMap::new(),
+            last_change: None,
+            last_sent: Revision(0),
+        };
+        let next = async |mut observer: ElectionObserver| Ok(Some((observer.next().await?, observer)));
+        Ok::<_, Status>(stream::try_unfold(observer, next))
+    };
+    stream::once(observed).try_flatten().boxed()
+}
+
+struct ElectionObserver {
+    ctx: CallContext,
+    watcher: Watcher,
+    _permit: OwnedSemaphorePermit,
+    queue: BTreeMap<Bytes, protocol::KeyValue>,
+    /// The revision of the last change. `None` while a snapshot is being received.
+    last_change: Option<Revision>,
+    /// The revision of the value that was last sent to the client.
+    last_sent: Revision,
+}
+
+impl ElectionObserver {
+    async fn next(&mut self) -> Result<LeaderResponse> {
+        loop {
+            let event = self.watcher.next().await.or_status()?;
+            // The queue is consistent only at revision boundaries.
+            let complete_revision = match &event {
+                WatchEvent::Progress(until) => Some(*until),
+                WatchEvent::Changed(changed) => {
+                    self.last_change.filter(|last| *last < changed.current.modified)
+                }
+                WatchEvent::Reset => None,
+            };
+            let first = self.queue.values().min_by_key(|item| item.created);
+            let update =
+                complete_revision.zip(first.filter(|first| first.modified != self.last_sent).cloned());
+            match event {
+                WatchEvent::Reset => (self.queue, self.last_change) = Default::default(),
+                WatchEvent::Progress(until) => self.last_change = Some(until),
+                WatchEvent::Changed(changed) => {
+                    self.last_change = self.last_change.map(|_| changed.current.modified);
+                    match changed.current.version {
+                        0 => self.queue.remove(&changed.current.key),
+                        _ => self.queue.insert(changed.current.key.clone(), changed.current),
+                    };
+                }
+            }
+            if let Some((revision, leader)) = update {
+                self.last_sent = leader.modified;
+                return Ok(LeaderResponse {
+                    header: self.ctx.header(revision),
+                    kv: Some(KeyValue::from(leader)),
+                });
+            }
+        }
+    }
+}

@@ -1,0 +1,370 @@
+//! Authentication of HTTP requests, and the CORS policy.
+//!
+//! | the gateway listens | allowed clients |
+//! |---|---|
+//! | on loopback, without bearer tokens | programs on this machine, and web pages served from it |
+//! | anywhere, with TLS and bearer tokens | clients with one of the tokens |
+//!
+//! Each token belongs to a principal, whose ACL applies: see `per_principal_clients.rs`.
+//!
+//! A browser lets any web page send requests to the loopback address. The gateway detects such requests by their
+//! headers: `Origin` names the page, `Sec-Fetch-Site` marks the request as cross-site, and `Host` has the name under
+//! which the page reached this machine.
+
+use std::{
+    fs, io,
+    net::IpAddr,
+    path::Path,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+};
+
+use axum::{
+    extract::Request,
+    http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header},
+    response::{IntoResponse as _, Response},
+};
+use ring::digest::{SHA256, digest};
+use sequor_client::protocol::{ADMINISTRATOR, limits::CLIENT_NAME_BYTES_MAX};
+use subtle::ConstantTimeEq as _;
+
+use crate::{
+    server::{
+        error_response::{HttpError, MissingPermission},
+        per_principal_clients::AuthenticatedUser,
+    },
+    web_ui,
+};
+
+/// Minimum length of a bearer token, in characters.
+const TOKEN_CHARACTERS_MIN: usize = 16;
+/// Maximum total size of a request's headers, in bytes.
+const HEADER_BYTES_MAX: usize = 32 << 10;
+/// The request headers that a web page may send.
+const CORS_ALLOWED_HEADERS: &str = "authorization, content-type, if-none-match, producer-id, producer-epoch, \
+                     producer-seq, stream-seq, stream-ttl, stream-expires-at, stream-closed, stream-forked-from, \
+                     stream-fork-offset, stream-fork-sub-offset, fencing-token, record-key, record-key-field";
+/// The response headers that a web page may read.
+const CORS_EXPOSED_HEADERS: &str = "etag, location, producer-epoch, producer-seq, producer-expected-seq, \
+                     producer-received-seq, stream-next-offset, stream-up-to-date, stream-cursor, stream-closed, \
+                     stream-ttl, stream-expires-at, stream-sse-data-encoding";
+
+/// The fetch metadata header in which a browser states whether a request is cross-site.
+const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
+const SEC_FETCH_DEST: HeaderName = HeaderName::from_static("sec-fetch-dest");
+
+/// Authenticates requests. Cheap to clone.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Authenticator {
+    /// `None` if the gateway has no bearer tokens, and serves only this machine.
+    tokens: Option<Arc<Vec<BearerToken>>>,
+}
+
+/// A bearer token and its principal. Only the token's digest is kept.
+#[derive(Debug)]
+struct BearerToken {
+    name: Arc<str>,
+    digest: [u8; 32],
+}
+
+/// Records whether a connection has authenticated. Shared by all requests of the connection.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct ConnectionAuth(Arc<AtomicBool>);
+
+impl ConnectionAuth {
+    /// Records that the client has authenticated, or does not need to, so that its connection may stay open.
+    pub(crate) fn mark_authenticated(&self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn is_authenticated(&self) -> bool {
+        self.0.load(Ordering::Relaxed)
+    }
+}
+
+impl Authenticator {
+    /// Loads a file with a name and a token on each line. Empty lines and lines that start with `#` are ignored.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be read, if a line is invalid, or if the file has no tokens.
+    pub(crate) fn with_tokens(path: &Path) -> io::Result<Self> {
+        let mut tokens: Vec<BearerToken> = Vec::new();
+        let with_path =
+            |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", path.display()));
+        for (number, line) in fs::read_to_string(path).map_err(with_path)?.lines().enumerate() {
+            let invalid = |what: &str| {
+                let text = format!("{}, line {}: {what}", path.display(), number + 1);
+                io::Error::new(io::ErrorKind::InvalidData, text)
+            };
+            match line.split_whitespace().collect::<Vec<_>>()[..] {
+                [] => {}
+                [first, ..] if first.starts_with('#') => {}
+                [_, token] if token.len() < TOKEN_CHARACTERS_MIN => {
+                    return Err(invalid(&format!(
+                        "a token must have at least {TOKEN_CHARACTERS_MIN} characters"
+                    )));
+                }
+                [ADMINISTRATOR, _] => {
+                    return Err(invalid(
+                        "a gateway cannot act as the administrator: give the program its own name",
+                    ));
+                }
+                [name, _] if name.len() > CLIENT_NAME_BYTES_MAX || name.contains(char::is_control) => {
+                    return Err(invalid(&format!(
+                        "a name must have at most {CLIENT_NAME_BYTES_MAX} bytes, and no control characters"
+                    )));
+                }
+                [name, token] => {
+                    let digest = digest_of(token);
+                    if tokens.iter().any(|known| known.digest == digest && *known.name != *name) {
+                        return Err(invalid("another name has this token"));
+                    }
+                    tokens.push(BearerToken { name: name.into(), digest });
+                }
+                _ => return Err(invalid("expected a name and a token")),
+            }
+        }
+        if tokens.is_empty() {
+            return Err(io::Error::new(
+                io::ErrorKind::InvalidData,
+                format!("{} has no token", path.display()),
+            ));
+        }
+        Ok(Self { tokens: Some(Arc::new(tokens)) })
+    }
+
+    /// Authenticates a request by its headers. Returns `None` for a local request to a gateway without tokens.
+    fn authenticate(&self, headers: &HeaderMap) -> Result<Option<AuthenticatedUser>, HttpError> {
+        let bytes: usize = headers.iter().map(|(name, value)| name.as_str().len() + value.len()).sum();
+        if bytes > HEADER_BYTES_MAX {
+            return Err(HttpError::new(
+                431,
+                format!("the request headers exceed the limit of {HEADER_BYTES_MAX} bytes"),
+            ));
+        }
+        if !self.has_tokens() {
+            return self.check_local_request(headers).map(|()| None);
+        }
+        let rejected = |text| Err(HttpError::new(401, text).with_header("www-authenticate", "Bearer"));
+        let given = headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok());
+        let Some((scheme, token)) = given.and_then(|value| value.split_once(' ')) else {
+            return rejected("this gateway requires a bearer token: `Authorization: Bearer TOKEN`");
+        };
+        match self.find_principal(token) {
+            Some(caller) if scheme.eq_ignore_ascii_case("bearer") => Ok(Some(caller)),
+            _ => rejected("unknown bearer token"),
+        }
+    }
+
+    pub(crate) fn has_tokens(&self) -> bool {
+        self.tokens.is_some()
+    }
+
+    /// Returns the principal that `token` belongs to, if any.
+    pub(crate) fn find_principal(&self, token: &str) -> Option<AuthenticatedUser> {
+        let digest = digest_of(token.trim());
+        // Compare all tokens in constant time, so that the timing reveals nothing.
+        let mut caller = None;
+        for known in self.tokens.iter().flat_map(|tokens| tokens.iter()) {
+            if bool::from(known.digest.ct_eq(&digest)) {
+                caller = Some(AuthenticatedUser(Arc::clone(&known.name)));
+            }
+        }
+        caller
+    }
+
+    /// Rejects requests from foreign web pages if the gateway has no bearer tokens.
+    pub(crate) fn check_origin(&self, request: &mut Request) -> Result<(), HttpError> {
+        ensure_host_header(request);
+        if self.has_tokens() { Ok(()) } else { self.check_local_request(request.headers()) }
+    }
+
+    fn check_local_request(&self, headers: &HeaderMap) -> Result<(), HttpError> {
+        let text = |name: HeaderName| headers.get(name).map(|value| value.to_str().unwrap_or_default());
+        if let Some(host) = text(header::HOST)
+            && !is_loopback(host)
+        {
+            return Err(HttpError::new(
+                421,
+                format!(
+                    "without bearer tokens, this gateway serves only its own machine, not {}",
+                    host.escape_debug()
+                ),
+            ));
+        }
+        let is_foreign = match text(header::ORIGIN) {
+            Some(origin) => !is_local_origin(origin),
+            // Requests for images and scripts have no `Origin`. Top-level navigation, such as following a link, is
+            // allowed.
+            None => {
+                text(SEC_FETCH_SITE).is_some_and(|site| site == "cross-site")
+                    && text(SEC_FETCH_DEST).is_none_or(|purpose| purpose != "document")
+            }
+        };
+        if is_foreign {
+            let text = "without bearer tokens, this gateway serves only web pages from its own machine";
+            return Err(HttpError::new(403, text));
+        }
+        Ok(())
+    }
+
+    /// Returns whether a web page from `origin` may read responses. With bearer tokens any origin may, because a page
+    /// without a token has no access.
+    fn allows_origin(&self, origin: &HeaderValue) -> bool {
+        self.tokens.is_some() || origin.to_str().is_ok_and(is_local_origin)
+    }
+
+    /// Returns whether a path is exempt from bearer tokens. The web UI's files are, because a browser loads them before
+    /// the user can enter a token.
+    fn needs_no_token(&self, path: &str) -> bool {
+        has_own_token(path) || self.has_tokens() && web_ui::is_file(path)
+    }
+
+    /// Authenticates a request, passes it to the handler if it is allowed, and adds the security and CORS headers to
+    /// the response.
+    pub(crate) async fn intercept(
+        &self,
+        connection: &ConnectionAuth,
+        mut request: Request,
+        handler: impl AsyncFnOnce(Request, Option<AuthenticatedUser>) -> Response,
+    ) -> Response {
+        ensure_host_header(&mut request);
+        let origin = request.headers().get(header::ORIGIN).cloned();
+        // A CORS preflight carries no token. Its response is the same for all paths.
+        let is_preflight = request.method() == Method::OPTIONS;
+        let has_producer_id = request.headers().contains_key("producer-id");
+        let caller = self.authenticate(request.headers());
+        let name = caller.as_ref().ok().cloned().flatten();
+        let mut response = match caller {
+            _ if is_preflight => StatusCode::NO_CONTENT.into_response(),
+            Err(rejection) if !self.needs_no_token(request.uri().path()) => rejection.into_response(),
+            caller => {
+                if caller.is_ok() {
+                    connection.mark_authenticated();
+                }
+                if let Some(caller) = &name {
+                    tracing::debug!("{} {} by {}", request.method(), request.uri().path(), caller.0);
+                }
+                handler(request, name.clone()).await
+            }
+        };
+        // The ACL rejection of a caller is changed from 424 to 403 below, except for producer requests: the official
+        // producer clients treat 403 as a stale epoch, and would keep bumping their epoch.
+        let missing = response.extensions().get::<MissingPermission>().filter(|_| !has_producer_id);
+        if missing.zip(name).is_some_and(|(missing, AuthenticatedUser(name))| missing.client == *name) {
+            *response.status_mut() = StatusCode::FORBIDDEN;
+        }
+        let headers = response.headers_mut();
+        // Sandbox stream content: it may be a page with scripts, and its reader may have more permissions than its
+        // writer. Only the web UI sets its own policy.
+        let sandbox = HeaderValue::from_static("default-src 'none'; sandbox");
+        headers.entry(header::CONTENT_SECURITY_POLICY).or_insert(sandbox);
+        let mut add = |name, value: &'static str| headers.insert(name, HeaderValue::from_static(value));
+        add(header::X_CONTENT_TYPE_OPTIONS, "nosniff");
+        add(HeaderName::from_static("cross-origin-resource-policy"), "cross-origin");
+        if is_preflight {
+            add(header::ACCESS_CONTROL_ALLOW_METHODS, "GET, HEAD, PUT, POST, DELETE");
+            add(header::ACCESS_CONTROL_ALLOW_HEADERS, CORS_ALLOWED_HEADERS);
+            add(header::ACCESS_CONTROL_MAX_AGE, "600");
+        }
+        if let Some(origin) = origin.filter(|origin| self.allows_origin(origin)) {
+            headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
+            headers.insert(
+                header::ACCESS_CONTROL_EXPOSE_HEADERS,
+                HeaderValue::from_static(CORS_EXPOSED_HEADERS),
+            );
+            headers.append(header::VARY, HeaderValue::from_static("origin"));
+        }
+        response
+    }
+}
+
+/// Copies the HTTP/2 `:authority` into the `Host` header, if that is missing.
+fn ensure_host_header(request: &mut Request) {
+    let authority = request.uri().authority().and_then(|host| HeaderValue::from_str(host.as_str()).ok());
+    if let Some(host) = authority.filter(|_| !request.headers().contains_key(header::HOST)) {
+        request.headers_mut().insert(header::HOST, host);
+    }
+}
+
+/// Returns whether a path needs no bearer token: it is public, or it is for subscription workers, which authenticate
+/// with the token from their wake-up notification. These requests run with the gateway's own permissions, so the whole
+/// path must match.
+fn has_own_token(path: &str) -> bool {
+    let path = path.strip_prefix("/v1/stream/__ds/").unwrap_or_default();
+    matches!(
+        path.split('/').collect::<Vec<_>>()[..],
+        ["jwks.json"] | ["subscriptions", _, "callback" | "ack" | "release"]
+    )
+}
+
+fn digest_of(token: &str) -> [u8; 32] {
+    digest(&SHA256, token.as_bytes()).as_ref().try_into().expect("SHA-256 has 32 bytes")
+}
+
+fn is_local_origin(origin: &str) -> bool {
+    origin.split_once("://").is_some_and(|(_, host)| is_loopback(host))
+}
+
+/// Whether a host, with or without a port, is this machine.
+fn is_loopback(host: &str) -> bool {
+    let name = match host.strip_prefix('[') {
+        Some(rest) => rest.split(']').next().unwrap_or_default(),
+        None => host.split(':').next().unwrap_or_default(),
+    };
+    let is_local_name =
+        name.eq_ignore_ascii_case("localhost") || name.to_ascii_lowercase().ends_with(".localhost");
+    is_local_name || name.parse::<IpAddr>().is_ok_and(|address| address.is_loopback())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_loopback_hosts_count_as_local() {
+        for own in
+            ["localhost", "LOCALHOST:4437", "127.0.0.1:80", "[::1]:4437", "127.8.8.8", "app.localhost:3000"]
+        {
+            assert!(is_loopback(own), "{own}");
+        }
+        for other in
+            ["", "example.com", "localhost.example.com:4437", "10.0.0.1", "127.0.0.1.nip.io", "[::2]"]
+        {
+            assert!(!is_loopback(other), "{other}");
+        }
+        assert!(
+            is_local_origin("http://localhost:3000")
+                && !is_local_origin("null")
+                && !is_local_origin("https://evil.example")
+        );
+    }
+
+    #[test]
+    fn bearer_token_authenticates_its_principal() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        fs::write(&file, "# who\nshop 0123456789abcdef\n\nweb fedcba9876543210\n").unwrap();
+        let auth = Authenticator::with_tokens(file.path()).unwrap();
+        let authenticate = |value: &str| {
+            let mut headers = HeaderMap::new();
+            headers.insert(header::AUTHORIZATION, value.parse().unwrap());
+            auth.authenticate(&headers)
+                .map(|caller| caller.unwrap().0.to_string())
+                .map_err(|rejection| rejection.status())
+        };
+        assert_eq!(authenticate("Bearer fedcba9876543210"), Ok("web".to_owned()));
+        assert_eq!(authenticate("bearer 0123456789abcdef"), Ok("shop".to_owned()));
+        for bad in ["Bearer fedcba987654321", "Basic fedcba9876543210", "fedcba9876543210", "Bearer "] {
+            assert_eq!(authenticate(bad), Err(401), "{bad}");
+        }
+        for (bad, message) in [
+            ("shop short", "line 1"),
+            ("shop 0123456789abcdef\nweb 0123456789abcdef", "line 2: another name has this token"),
+        ] {
+            fs::write(&file, bad).unwrap();
+            assert!(Authenticator::with_tokens(file.path()).unwrap_err().to_string().contains(message));
+        }
+    }
+}

@@ -1,0 +1,101 @@
+//! The web UI's view of the latest records.
+//!
+//! A log can grow by a million records per second, far more than a user can read. The view therefore does not tail the
+//! log: each refresh reads only the current end of the log.
+
+use std::collections::VecDeque;
+
+use futures_util::{FutureExt as _, future::BoxFuture};
+use sequor_cli_common::{cluster_monitor::excerpt, exit_codes::CliError};
+use sequor_client::{
+    Client, TailBatch,
+    protocol::{LogBounds, Offset, RecordFilter},
+};
+use serde::Serialize;
+
+use super::live_view::{WebUiView, format_value};
+
+/// Maximum number of records shown.
+const ROWS_MAX: usize = 50;
+/// Maximum number of records that one refresh scans when filtering by producer.
+const SCAN_MAX: u64 = 10_000;
+
+/// The latest records, as sent to the web UI.
+#[derive(Debug, Default, Serialize)]
+pub(super) struct RecordsView {
+    /// The records to show, oldest first.
+    records: VecDeque<RecordRow>,
+    /// Records before this offset may not have been scanned. `None` if the whole log was scanned.
+    searched_from: Option<u64>,
+    /// The offset at which the last refresh stopped.
+    #[serde(skip)]
+    next: Offset,
+}
+
+#[derive(Debug, Serialize)]
+struct RecordRow {
+    offset: u64,
+    producer: String,
+    key: Option<String>,
+    /// The record's value, or `None` for a tombstone.
+    value: Option<String>,
+}
+
+impl WebUiView for RecordsView {
+    const NAME: &str = "log";
+    /// The producer name prefix by which records are filtered.
+    type Selection = String;
+
+    async fn refresh(
+        &mut self,
+        client: &Client,
+        producers: &String,
+    ) -> Result<BoxFuture<'static, ()>, CliError> {
+        let producer = (!producers.is_empty()).then(|| format!("{producers}*"));
+        let filter = RecordFilter { producer, ..RecordFilter::default() };
+        let LogBounds { first, end, .. } = client.end().await?;
+        self.records.retain(|record| record.offset >= first.0);
+        self.searched_from.take_if(|from| *from <= first.0);
+        let scan_limit = if filter.matches_all() { ROWS_MAX as u64 } else { SCAN_MAX };
+        let (wanted, from) = (self.next.max(first), Offset(end.0.saturating_sub(scan_limit)));
+        if from > wanted {
+            self.searched_from = Some(from.0);
+        }
+        let from = from.max(wanted);
+        if from >= end {
+            // Check the permission to read the log even when there is nothing to read.
+            client.offset_at(i64::MAX).await?;
+        }
+        let (mut tail, mut batches) = (client.tail_filtered(from, filter).await?, VecDeque::new());
+        while tail.position() < end
+            && let Some(batch) = tail.next_batch_before(end).await?
+        {
+            batches.push_back(batch);
+            // Each batch has at least one record, so older batches cannot be shown.
+            batches.drain(..batches.len().saturating_sub(ROWS_MAX));
+        }
+        self.next = tail.position();
+        let mut found: Vec<_> = batches.iter().rev().flat_map(last_rows).take(ROWS_MAX).collect();
+        found.reverse();
+        self.records.extend(found);
+        self.records.drain(..self.records.len().saturating_sub(ROWS_MAX));
+        // The result does not matter: the next refresh reads any new records.
+        Ok(async move { drop(tail.next_batch().await) }.boxed())
+    }
+}
+
+/// Returns the last records of a batch, newest first.
+fn last_rows(batch: &TailBatch) -> Vec<RecordRow> {
+    let count = usize::try_from(batch.end_offset().0 - batch.first_offset.0).unwrap_or(usize::MAX);
+    let last = (batch.first_offset.0..).zip(batch.borrowed_records()).skip(count.saturating_sub(ROWS_MAX));
+    let mut rows: Vec<_> = last
+        .map(|(offset, record)| RecordRow {
+            offset,
+            producer: excerpt(batch.producer.as_bytes()),
+            key: record.key.map(excerpt),
+            value: record.value.map(format_value),
+        })
+        .collect();
+    rows.reverse();
+    rows
+}

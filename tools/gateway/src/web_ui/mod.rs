@@ -1,0 +1,124 @@
+//! The web UI: a live view of the cluster, served at the gateway's address. `docs/monitoring.md` describes what it
+//! shows.
+//!
+//! | path | response | file |
+//! |---|---|---|
+//! | `/`, `/page/…` | the static files in `web/`. They hold no cluster data and need no token | `static_files.rs` |
+//! | `GET /page/live` | an endless NDJSON stream: an overview every second, | `cluster_status_feed.rs` |
+//! | | and the selected records and keys whenever they change | `live_view.rs`, `latest_records.rs`, `key_browser.rs` |
+//! | `POST /page/press` | under `sequor dev` only: forwards a button press to it | `demo_actions.rs` |
+//!
+//! Each line is a full snapshot, so a slow browser simply skips some. All browser tabs of one user share the same reads
+//! (`shared_feeds.rs`), which use that user's permissions. Nothing is read while no tab is open.
+
+mod cluster_status_feed;
+mod demo_actions;
+mod key_browser;
+mod latest_records;
+mod live_view;
+mod shared_feeds;
+mod static_files;
+
+use std::{convert::Infallible, path::PathBuf, sync::Arc};
+
+use axum::{
+    body::Body,
+    extract::Request,
+    http::{Method, StatusCode},
+    response::Response,
+};
+use bytes::Bytes;
+use futures_util::{Stream, StreamExt as _, stream};
+use percent_encoding::percent_decode_str;
+use sequor_client::protocol::limits::{KEY_BYTES_MAX, NAME_BYTES_MAX};
+use tokio::sync::{Notify, watch};
+
+pub(crate) use self::static_files::{file, is_file};
+use self::{
+    key_browser::KeysView, latest_records::RecordsView, live_view::publish_view, shared_feeds::SharedFeeds,
+};
+use crate::{
+    server::{error_response::HttpError, response::ResponseBuilder},
+    streams::routes::GatewayState,
+};
+
+/// URL path of the web UI's live update stream.
+pub(crate) const LIVE_PATH: &str = "/page/live";
+/// URL path to which the web UI posts button presses.
+pub(crate) const BUTTON_PATH: &str = "/page/press";
+
+/// The state that all open web UI tabs share.
+#[derive(Debug)]
+pub(crate) struct WebUi {
+    /// The directory of the `sequor dev` process that started this gateway.
+    dev_dir: Option<PathBuf>,
+    /// Signals that a button was pressed, so that the overview is refreshed immediately.
+    button_pressed: Arc<Notify>,
+    /// Overview feeds, by user.
+    overviews: SharedFeeds<Option<Arc<str>>>,
+    /// Record feeds, by user and producer name prefix.
+    records: SharedFeeds<(Option<Arc<str>>, String)>,
+    keys: SharedFeeds<(Option<Arc<str>>, key_browser::KeyFilter)>,
+}
+
+impl WebUi {
+    pub(crate) fn new(dev: Option<PathBuf>) -> Self {
+        let (pressed, overviews, records, keys) = Default::default();
+        Self { dev_dir: dev, button_pressed: pressed, overviews, records, keys }
+    }
+
+    /// Serves the live update stream of one browser tab.
+    pub(crate) fn live(&self, gateway: &GatewayState, request: &Request) -> Result<Response, HttpError> {
+        if request.method() != Method::GET {
+            return Err(
+                HttpError::new(405, "the live update stream supports only GET").with_header("allow", "GET")
+            );
+        }
+        let query = request.uri().query().unwrap_or_default();
+        let producers = parameter(query, "producer", NAME_BYTES_MAX - 1)?;
+        let key = parameter(query, "key", 2 * KEY_BYTES_MAX)?;
+        let keys = key_browser::KeyFilter::new(parameter(query, "prefix", KEY_BYTES_MAX)?, &key)?;
+        let (name, client) = (gateway.streams.caller().cloned(), &gateway.streams.shared.client);
+        let feed_key = (name.clone(), producers.clone());
+        let records = self
+            .records
+            .subscribe(feed_key, |sender| publish_view::<RecordsView>(client.clone(), producers, sender))?;
+        let feed_key = (name.clone(), keys.clone());
+        let keys =
+            self.keys.subscribe(feed_key, |sender| publish_view::<KeysView>(client.clone(), keys, sender))?;
+        let (dev, pressed) = (self.dev_dir.clone(), Arc::clone(&self.button_pressed));
+        let overviews = self.overviews.subscribe(name, |sender| {
+            cluster_status_feed::publish_overviews(client.clone(), dev, pressed, sender)
+        })?;
+        let lines = stream::select(lines(overviews), stream::select(lines(records), lines(keys)))
+            .map(Ok::<_, Infallible>);
+        let response =
+            ResponseBuilder::new(StatusCode::OK).with_header("content-type", "application/x-ndjson");
+        Ok(response
+            .with_header("cache-control", "no-store")
+            .with_header("x-accel-buffering", "no")
+            .build(Body::from_stream(lines)))
+    }
+}
+
+/// Returns the value of a query parameter, or an empty string if it is absent.
+fn parameter(query: &str, name: &str, bytes_max: usize) -> Result<String, HttpError> {
+    let given = query.split('&').find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='));
+    let given = percent_decode_str(given.unwrap_or_default()).decode_utf8_lossy().into_owned();
+    match given.len() <= bytes_max {
+        true => Ok(given),
+        false => Err(HttpError::malformed(format!("`{name}` must be at most {bytes_max} bytes long"))),
+    }
+}
+
+/// Yields the feed's latest line, if any, and then each update.
+fn lines(mut receiver: watch::Receiver<Bytes>) -> impl Stream<Item = Bytes> {
+    if !receiver.borrow().is_empty() {
+        receiver.mark_changed();
+    }
+    stream::unfold(receiver, |mut receiver| async move {
+        receiver.changed().await.ok()?;
+        let line = receiver.borrow_and_update().clone();
+        Some((line, receiver))
+    })
+}

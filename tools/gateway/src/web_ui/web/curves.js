@@ -1,0 +1,140 @@
+// Charts of throughput, latency and lag since the UI was opened, drawn by uPlot. The legends show the latest values.
+
+import { byId, element, fill, set } from "./dom.js";
+import { formatTime, formatNumber, formatMs } from "./words.js";
+
+/** At this many points, each pair is merged into its maximum, so that peaks survive downsampling. */
+const POINTS_MAX = 1200;
+/** Minimum span of the time axis, in seconds. */
+const SECONDS_MIN = 30;
+/** A series has a gap if two polls are more than this many seconds apart. */
+const GAP_S = 5;
+const HEIGHT = 150;
+/** Maximum number of consumer groups in the lag chart. Those with the largest lag are shown. */
+const GROUPS_MAX = 5;
+
+const short = new Intl.NumberFormat("en-US", { notation: "compact", maximumSignificantDigits: 3 });
+const formatTick = (seconds) => formatTime(1000 * seconds);
+const colour = (name) => getComputedStyle(document.documentElement).getPropertyValue(`--${name}`);
+
+class Chart {
+  #times = [];
+  /** The values of each series, by name. */
+  #values = new Map();
+  #plot = null;
+  #isVisible = false;
+
+  constructor(id, format, emptyText) {
+    Object.assign(this, { format, legend: element("p", "legend"), canvas: element("div", "plot") });
+    this.placeholder = element("p", "empty", emptyText);
+    this.canvas.ariaHidden = "true";
+    byId(id).append(this.legend, this.canvas, this.placeholder);
+    new IntersectionObserver((changes) => {
+      this.#isVisible = changes.at(-1).isIntersecting;
+      this.#draw();
+    }).observe(this.canvas);
+    new ResizeObserver(() => this.#plot?.setSize(this.#size())).observe(this.canvas);
+    matchMedia("(prefers-color-scheme: dark)").addEventListener("change", () => this.#rebuild());
+  }
+
+  has(name) {
+    return this.#values.has(name);
+  }
+
+  /** Adds one poll as `[name, value]` pairs. Series that are not listed are removed. */
+  add(atMs, named) {
+    const [time, last, now] = [atMs / 1000, this.#times.at(-1), new Map(named)];
+    if (time <= last) return;
+    const isSame = now.size === this.#values.size && named.every(([name]) => this.has(name));
+    if (!isSame) {
+      this.#values = new Map(named.map(([name]) => [name, this.#values.get(name) ?? this.#times.map(() => null)]));
+    }
+    if (time - last > GAP_S) this.#push(last + 1, new Map());
+    this.#push(time, now);
+    const entry = (name, at) =>
+      element("span", "", element("i", `swatch curve-${at}`), element("b", "", this.format(now.get(name))), ` ${name}`);
+    fill(this.legend, [...this.#values.keys()].map(entry));
+    set(this.placeholder, { hidden: now.size > 0 });
+    set(this.canvas, { hidden: now.size === 0 });
+    if (isSame) this.#draw();
+    else this.#rebuild();
+  }
+
+  #push(time, now) {
+    this.#times.push(time);
+    for (const [name, values] of this.#values) values.push(now.get(name) ?? null);
+    if (this.#times.length < POINTS_MAX) return;
+    const higher = (one, other) => (one === null || other > one ? other : one);
+    this.#times = this.#times.filter((_, at) => at % 2 === 1);
+    for (const [name, values] of this.#values) {
+      this.#values.set(name, this.#times.map((_, at) => higher(values[2 * at], values[2 * at + 1])));
+    }
+  }
+
+  #size() {
+    return { width: this.canvas.clientWidth, height: HEIGHT };
+  }
+
+  #rebuild() {
+    this.#plot?.destroy();
+    this.#plot = null;
+    this.#draw();
+  }
+
+  #draw() {
+    if (!this.#isVisible || document.hidden || this.#values.size === 0) return;
+    const data = [this.#times, ...this.#values.values()];
+    if (this.#plot) this.#plot.setData(data);
+    else this.#plot = new uPlot(this.#options(), data, this.canvas);
+  }
+
+  #options() {
+    const axis = { stroke: colour("faint"), font: "11px system-ui, sans-serif", ticks: { show: false } };
+    const curve = (_, at) => {
+      const stroke = colour(`curve-${at}`);
+      // A value between two gaps has no line, so it is drawn as a point.
+      const ifAlone = (value, at, all) => (value !== null && (all[at - 1] ?? all[at + 1]) == null ? at : []);
+      const alone = (plot, series) => plot.data[series].flatMap(ifAlone);
+      return { stroke, width: 2, points: { show: false, filter: alone, size: 5, fill: stroke } };
+    };
+    return {
+      ...this.#size(),
+      legend: { show: false },
+      cursor: { show: false },
+      padding: [8, 26, 0, 0],
+      scales: {
+        x: { range: (_, from, until) => [Math.min(from, until - SECONDS_MIN), until] },
+        y: { range: (_, __, max) => [0, Math.max(1, 1.15 * max)] },
+      },
+      axes: [
+        { ...axis, grid: { show: false }, size: 28, space: 80, values: (_, all) => all.map(formatTick) },
+        { ...axis, grid: { stroke: colour("line"), width: 1 }, size: 42, values: (_, all) => all.map(short.format) },
+      ],
+      series: [{}, ...[...this.#values.keys()].map(curve)],
+    };
+  }
+}
+
+const throughput = new Chart("throughput", formatNumber);
+const latency = new Chart("latency", formatMs);
+const lag = new Chart("lag", formatNumber, "There are no consumer groups to chart.");
+
+export function showCharts({ at_ms, leader, brokers, groups }) {
+  const all = (name) =>
+    brokers.map((it) => (it.reachable ? it.metrics[name] : null)).filter((value) => value !== null);
+  const sum = (name) => (all(name).length > 0 ? all(name).reduce((sum, value) => sum + value) : null);
+  const max = (name) => (all(name).length > 0 ? Math.max(...all(name)) : null);
+  throughput.add(at_ms, [
+    ["records/s", sum("records_per_s")],
+    ["write requests/s", sum("writes_per_s")],
+    ["read requests/s", sum("reads_per_s")],
+  ]);
+  latency.add(at_ms, [
+    ["commit", max("commit_ms")],
+    ["fsync", max("sync_ms")],
+  ]);
+  // Hysteresis: a group stays in the chart until another group has twice its lag.
+  const weight = (group) => (lag.has(group.name) ? 2 * group.lag + 1 : group.lag);
+  const worst = groups.rows.toSorted((one, other) => weight(other) - weight(one)).slice(0, GROUPS_MAX);
+  lag.add(at_ms, worst.map((group) => [group.name, leader === null ? null : group.lag]));
+}

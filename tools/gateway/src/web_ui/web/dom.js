@@ -1,0 +1,39 @@
+// DOM helpers. Data from the cluster always becomes a text node, and is never parsed as markup.
+//
+// The UI can stay open for days, so unchanged elements are not touched. An idle cluster then costs the browser little,
+// and a text selection or a screen reader keeps its position.
+
+export const byId = (id) => document.getElementById(id);
+
+/** Creates an element with classes and children. Children that are false or null are skipped. */
+export function element(tag, classes, ...children) {
+  const created = document.createElement(tag);
+  if (classes) created.className = classes;
+  created.append(...children.flat().filter((child) => child !== false && child != null));
+  return created;
+}
+
+/** Sets properties, such as `textContent` or `hidden`, where they differ. */
+export function set(target, properties) {
+  for (const [name, value] of Object.entries(properties)) {
+    if (target[name] !== value) target[name] = value;
+  }
+}
+
+const rendered = new WeakMap();
+
+/** Replaces the children of `parent`, unless it already has equal ones. */
+export function fill(parent, ...children) {
+  const fresh = element("div", "", ...children);
+  if (rendered.get(parent)?.isEqualNode(fresh)) return;
+  rendered.set(parent, fresh.cloneNode(true));
+  parent.replaceChildren(...fresh.childNodes);
+}
+
+/** Creates a table. A column is `[name, classes]`, and a row is `[classes, ...cells]`. */
+export function table(columns, rows) {
+  const head = columns.map(([name, classes]) => element("th", classes, name));
+  const cell = (content, at) => element("td", columns[at][1], content);
+  const body = rows.map(([classes, ...cells]) => element("tr", classes, cells.map(cell)));
+  return element("table", "", element("thead", "", element("tr", "", head)), element("tbody", "", body));
+}

@@ -1,0 +1,95 @@
+// The entry point: passes each line from the gateway to its views, and shows the cluster's status in the header.
+
+import { showBrokers } from "./brokers.js";
+import { showPanel } from "./buttons.js";
+import { showCharts } from "./curves.js";
+import { byId, set } from "./dom.js";
+import { onKey, showKeys } from "./keys.js";
+import { showLists } from "./lists.js";
+import { Live } from "./live.js";
+import { showLog } from "./log.js";
+import { showEvents } from "./story.js";
+import { formatTime } from "./words.js";
+
+/** Debounce delay between a keystroke and sending the filter. */
+const DEBOUNCE_MS = 300;
+
+const main = document.querySelector("main");
+const loginForm = byId("login");
+let lastUpdateMs = null;
+
+function showStatus(kind, text) {
+  set(byId("state"), { className: kind, textContent: text });
+}
+
+/** Returns the cluster's status: a CSS class, and a short description. */
+function clusterStatus({ leader, brokers }) {
+  const unreachable = brokers.filter((broker) => !broker.reachable).map((broker) => broker.id);
+  const voters = brokers.filter((broker) => broker.voter);
+  const reachable = voters.filter((broker) => broker.reachable).length;
+  const quorum = (voters.length >> 1) + 1;
+  if (leader !== null) {
+    const condition = brokers.find((broker) => broker.id === leader).metrics.condition;
+    if (condition) return ["bad", `Broker ${leader} is the leader, but is not ready: ${condition}.`];
+    if (unreachable.length === 0) return ["good", `Broker ${leader} is the leader. All brokers are reachable.`];
+    const subject = unreachable.length === 1 ? `Broker ${unreachable} is` : `Brokers ${unreachable.join(", ")} are`;
+    return ["warning", `Broker ${leader} is the leader. ${subject} unreachable. The cluster is still available.`];
+  }
+  if (unreachable.length === brokers.length) {
+    return ["bad", "The cluster is unreachable. Showing the last known state."];
+  }
+  if (reachable >= quorum) return ["bad", "No leader: an election is in progress."];
+  return ["bad", `No leader: a quorum needs ${quorum} of the ${voters.length} brokers. Writes are waiting.`];
+}
+
+const live = new Live({
+  line({ overview, panel, log, keys }) {
+    if (log) showLog(log);
+    if (keys) showKeys(keys);
+    if (log || keys) byId(log ? "records" : "keys").classList.remove("loading");
+    if (!overview) return;
+    lastUpdateMs = Date.now();
+    set(loginForm, { hidden: true });
+    set(main, { hidden: false, className: "" });
+    showStatus(...clusterStatus(overview));
+    showPanel(panel, overview);
+    showBrokers(overview, panel);
+    showEvents(overview.events);
+    showLists(overview);
+    showCharts(overview);
+  },
+  disconnected(reason) {
+    set(main, { className: "stale" });
+    const stale = lastUpdateMs ? `Showing the state at ${formatTime(lastUpdateMs)}. ` : "";
+    showStatus("bad", `${reason} ${stale}Reconnecting…`);
+  },
+  unauthorized(hadToken) {
+    set(main, { hidden: true });
+    set(loginForm, { hidden: false });
+    showStatus("", "A bearer token is required.");
+    byId("login-error").textContent = hadToken ? "The gateway rejected this token." : "";
+    loginForm.elements.token.focus();
+  },
+});
+
+loginForm.addEventListener("submit", (event) => {
+  event.preventDefault();
+  live.useToken(loginForm.elements.token.value.trim());
+  loginForm.reset();
+});
+
+/** Hides the results of the previous filter until the next response, which can take seconds during an outage. */
+function onFilterInput(id, results, toFilters) {
+  let timer;
+  byId(id).addEventListener("input", ({ target }) => {
+    clearTimeout(timer);
+    timer = setTimeout(() => {
+      byId(results).classList.add("loading");
+      live.setFilters(toFilters(target.value.trim()));
+    }, DEBOUNCE_MS);
+  });
+}
+
+onFilterInput("producer", "records", (producer) => ({ producer }));
+onFilterInput("prefix", "keys", (prefix) => ({ prefix, key: "" }));
+onKey((key) => live.setFilters({ key }));

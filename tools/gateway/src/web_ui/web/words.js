@@ -1,0 +1,32 @@
+// Formats numbers, durations and times as the command line does.
+
+const integer = new Intl.NumberFormat("en-US", { maximumFractionDigits: 0 });
+const timeOfDay = new Intl.DateTimeFormat("en-GB", { timeStyle: "medium" });
+
+export const formatNumber = (number) => (number == null ? "–" : integer.format(number));
+
+export const formatCount = (number, one, many = `${one}s`) =>
+  `${formatNumber(number)} ${number === 1 ? one : many}`;
+
+export const formatTime = (ms) => timeOfDay.format(ms);
+
+export const formatMs = (ms) => (ms == null ? "–" : `${ms < 10 ? ms.toFixed(1) : formatNumber(ms)} ms`);
+
+/** Formats milliseconds in the largest unit that gives at least 2. */
+export function formatDuration(ms) {
+  const units = [[86_400_000, "d"], [3_600_000, "h"], [60_000, "min"]];
+  const [unit, name] = units.find(([unit]) => ms >= 2 * unit) ?? [1000, "s"];
+  return `${Math.floor(ms / unit)} ${name}`;
+}
+
+/** Formats bytes in the largest unit that gives at least 10. */
+export function formatBytes(bytes) {
+  if (bytes == null) return "–";
+  const units = [[2 ** 40, "TiB"], [2 ** 30, "GiB"]];
+  const [unit, name] = units.find(([unit]) => bytes >= 10 * unit) ?? [2 ** 20, "MiB"];
+  return `${Math.floor(bytes / unit)} ${name}`;
+}
+
+/** Formats a timestamp relative to now. */
+export const fromNow = (ms, nowMs) =>
+  ms > nowMs ? `in ${formatDuration(ms - nowMs)}` : `${formatDuration(nowMs - ms)} ago`;

@@ -1,0 +1,252 @@
+//! The cluster-side state of captures. A capture copies the changes of a database into the log (change data capture,
+//! CDC). The program that connects to PostgreSQL is in `tools/capture/src`.
+//!
+//! ```text
+//!   \0capture\0NAME\0    -> CdcState      written in each transaction that appends its records
+//!   \0captured\0NAME\0   -> CdcProgress   its lag, every few seconds
+//!   the lock and the producer `capture/NAME`
+//! ```
+//!
+//! An *LSN* (log sequence number) is a byte position in PostgreSQL's write-ahead log (WAL).
+
+use std::fmt;
+
+use bytes::Bytes;
+use sequor_client::{
+    Client, Compare, CompareOp, KeyRange, KeyValue, KvError, Op, RangeQuery, Transaction,
+    protocol::{CAPTURE_PROGRESS_PREFIX, CdcProgress, Revision},
+    reserved_keys::reserved_prefix,
+};
+use serde::{Deserialize, Serialize};
+
+/// The source of a capture's changes: outbox tables, whole tables, or logical messages.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum CdcSource {
+    /// The rows that are inserted into these tables.
+    Outbox(Vec<String>),
+    /// Every change of these tables.
+    Tables(Vec<String>),
+    /// The `pg_logical_emit_message` messages whose prefix starts with this string.
+    Messages(String),
+}
+
+/// The configuration and progress of a capture, which copies the changes of a PostgreSQL database into the log.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CdcState {
+    /// The name of the capture.
+    pub name: String,
+    /// The tables or messages that the capture reads.
+    pub source: CdcSource,
+    /// The column that becomes the record key, if any.
+    pub key: Option<String>,
+    /// The column that becomes the record value, if any.
+    pub value: Option<String>,
+    /// The host and name of the database, for display.
+    pub database: String,
+    /// The name of the capture's replication slot.
+    pub slot: String,
+    /// The name of the capture's publication.
+    pub publication: String,
+    /// The system identifier of the server, which its standbys and backups share.
+    pub system: String,
+    /// The replication position. `None` until the slot and the publication exist.
+    pub position: Option<SourceWalPosition>,
+    /// The progress of copying the rows that were in the outbox before the slot was created.
+    pub backfill: BackfillProgress,
+    /// The last error, if the capture has not read successfully since.
+    pub last_error: Option<String>,
+    /// The gap that stops the capture until an operator resumes it.
+    pub gap: Option<CdcGap>,
+}
+
+/// The position in a database's WAL up to which the log contains its changes.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SourceWalPosition {
+    /// The server's timeline. Each failover starts a new one.
+    pub timeline: u32,
+    /// The object IDs (OIDs) of the tables.
+    pub tables: Vec<u32>,
+    /// A fingerprint of the publication. Changes whenever the publication is altered in a way that could omit changes.
+    pub publication_fingerprint: String,
+    /// The log contains all transactions that commit before this LSN. The slot never advances past it.
+    pub end: u64,
+    /// The last transaction that has records in the log.
+    pub last: Option<LastCapturedTransaction>,
+    /// After a gap, a transaction before this LSN may or may not be in the log, so the capture checks the log itself.
+    pub uncertain_until: u64,
+}
+
+/// The last database transaction that has records in the log: see [`SourceWalPosition::last`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LastCapturedTransaction {
+    /// The LSN of the commit.
+    pub commit: u64,
+    /// The commit time, as Unix time in microseconds.
+    pub time_us: i64,
+    /// The number of the transaction's last record in the log. A large transaction is appended in several parts.
+    pub records: u64,
+}
+
+/// The progress of a capture's backfill: copying the rows that were in the outbox before the slot was created.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum BackfillProgress {
+    /// The rows have not been read yet.
+    Pending,
+    /// One transaction has written all rows of the outbox into the WAL.
+    InWal {
+        /// The ID of that transaction.
+        xid: u32,
+        /// The transaction's snapshot, as returned by `pg_current_snapshot`.
+        snapshot: String,
+        /// The transaction committed before this LSN.
+        until: u64,
+        /// Number of backfilled rows that are in the log.
+        records: u64,
+    },
+    /// The rows are in the log, or no backfill was requested.
+    #[default]
+    Done,
+}
+
+/// A break in a capture: the histories of the database and the log have diverged, or changes are missing.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CdcGap {
+    /// A description of what happened and which changes are missing.
+    pub description: String,
+    /// Whether the capture can only resume with a new replication slot.
+    pub needs_new_slot: bool,
+}
+
+/// The status of a capture, as shown by `sequor capture list` and `sequor check`.
+#[derive(Clone, Debug)]
+pub struct CdcStatus {
+    /// The capture's configuration and progress.
+    pub capture: CdcState,
+    /// The capture's last heartbeat, which reports its lag.
+    pub heartbeat: CdcProgress,
+    /// The age of the last heartbeat in seconds.
+    pub heartbeat_age_s: u64,
+    /// The name of the process that currently runs the capture, if any.
+    pub runner: Option<String>,
+}
+
+impl Default for CdcSource {
+    /// Returns the source that captures all logical messages.
+    fn default() -> Self {
+        Self::Messages(String::new())
+    }
+}
+
+impl CdcSource {
+    /// Returns the table names as the user specified them.
+    #[must_use]
+    pub fn tables(&self) -> &[String] {
+        match self {
+            Self::Outbox(tables) | Self::Tables(tables) => tables,
+            Self::Messages(_) => &[],
+        }
+    }
+}
+
+/// Formats the source as command-line flags.
+impl fmt::Display for CdcSource {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Outbox(tables) => write!(f, "--outbox {}", tables.join(" --outbox ")),
+            Self::Tables(tables) => write!(f, "--table {}", tables.join(" --table ")),
+            Self::Messages(prefix) if prefix.is_empty() => f.write_str("--messages"),
+            Self::Messages(prefix) => write!(f, "--messages --prefix {prefix}"),
+        }
+    }
+}
+
+impl CdcState {
+    /// Returns the name of the lock and of the producer that belong to the capture `name`.
+    #[must_use]
+    pub fn resource_name(name: &str) -> String {
+        format!("capture/{name}")
+    }
+
+    /// Formats the source and the key and value columns as command-line flags.
+    #[must_use]
+    pub fn to_flags(&self) -> String {
+        let option = |name, column: &Option<String>| {
+            column.as_ref().map(|it| format!(" --{name} {it}")).unwrap_or_default()
+        };
+        format!("{}{}{}", self.source, option("key", &self.key), option("value", &self.value))
+    }
+
+    /// Reads the capture `name` and the revision of its last modification. Returns `None` if it does not exist.
+    ///
+    /// # Errors
+    /// Returns [`KvError::Read`] if the cluster does not respond, and [`KvError::Unreadable`] if the stored value
+    /// cannot be decoded.
+    pub async fn read(client: &Client, name: &str) -> Result<Option<(Self, Revision)>, KvError> {
+        client.kv().get(reserved_prefix("capture", name)).await?.map(Self::decode).transpose()
+    }
+
+    fn decode(item: KeyValue) -> Result<(Self, Revision), KvError> {
+        let capture = postcard::from_bytes(&item.value.unwrap_or_default());
+        Ok((capture.map_err(|_| KvError::Unreadable { key: item.key })?, item.modified))
+    }
+
+    /// Extends `transaction` to store this capture and an optional heartbeat, on the condition that the capture was
+    /// last modified at revision `since`. Pass 0 for a new capture.
+    #[must_use]
+    pub fn write(
+        &self,
+        since: Revision,
+        heartbeat: Option<CdcProgress>,
+        transaction: Transaction,
+    ) -> Transaction {
+        let (key, value) = (reserved_prefix("capture", &self.name), postcard::to_stdvec(self));
+        let transaction = transaction
+            .when(Compare::Modified(KeyRange::One(key.clone()), CompareOp::Equal, since))
+            .then(Op::put(key, value.expect("a capture is serializable")));
+        match heartbeat {
+            Some(heartbeat) => {
+                transaction.then(Op::put(reserved_prefix("captured", &self.name), heartbeat.encode()))
+            }
+            None => transaction,
+        }
+    }
+
+    /// Extends `transaction` to delete this capture. Its records stay in the log.
+    #[must_use]
+    pub fn delete(&self, transaction: Transaction) -> Transaction {
+        let keys = ["capture", "captured"].map(|kind| KeyRange::One(reserved_prefix(kind, &self.name)));
+        keys.into_iter().map(Op::delete).fold(transaction, Transaction::then)
+    }
+
+    /// Returns the status of every capture, sorted by name.
+    ///
+    /// # Errors
+    /// Returns [`KvError::Read`] if the cluster does not respond, and [`KvError::Unreadable`] if a stored capture
+    /// cannot be decoded.
+    pub async fn statuses(client: &Client) -> Result<Vec<CdcStatus>, KvError> {
+        let kv = client.kv();
+        let all = async |prefix: &'static [u8]| {
+            kv.all(RangeQuery::new(KeyRange::prefix(Bytes::from_static(prefix))))
+                .await
+                .map(|all| all.page.items)
+        };
+        let captures = all(b"\0capture\0").await?;
+        if captures.is_empty() {
+            return Ok(Vec::new());
+        }
+        let (heartbeats, locks) =
+            (all(CAPTURE_PROGRESS_PREFIX).await?, client.held_locks(&Self::resource_name("")).await?);
+        let now_ms = client.time_ms().await?;
+        let status = |item| {
+            let (capture, _) = Self::decode(item)?;
+            let mut heartbeats = heartbeats
+                .iter()
+                .filter_map(|heartbeat| CdcProgress::decode(&heartbeat.key, heartbeat.value.as_ref()?));
+            let heartbeat = heartbeats.find(|(name, _)| *name == capture.name).unwrap_or_default().1;
+            let holder = locks.iter().find(|(lock, _)| *lock == Self::resource_name(&capture.name));
+            let runner = holder.map(|(_, holder)| String::from_utf8_lossy(&holder.value).into_owned());
+            Ok(CdcStatus { capture, heartbeat, heartbeat_age_s: heartbeat.age_s(now_ms), runner })
+        };
+        captures.into_iter().map(status).collect()
+    }
+}

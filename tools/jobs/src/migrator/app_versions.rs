@@ -1,0 +1,104 @@
+//! Tracks the application versions that are running, and the minimum version that may start.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use sequor_client::{
+    Compare, CompareOp, KeyRange, KeyValue, Kv, KvError, Lease, Op, RangeQuery, Transaction,
+    protocol::SessionPurpose,
+    reserved_keys::{is_valid_name, reserved_prefix},
+};
+
+use super::{Migrator, MigratorError, RegisteredDatabase, parse_decimal};
+
+impl Migrator {
+    /// Registers a running instance of application version `version` for the lifetime of the returned lease. Scripts
+    /// that require a newer version wait until the lease ends.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`MigratorError::TooOld`] if a script has removed something that this version needs. The application
+    /// instance must then not start.
+    pub async fn instance(&self, version: u64, ttl: Duration) -> Result<Lease, MigratorError> {
+        if !is_valid_name(&self.name) {
+            return Err(MigratorError::InvalidName);
+        }
+        let (kv, lease) = (self.client.kv(), self.client.lease_for(SessionPurpose::Lock, ttl).await?);
+        loop {
+            let (min_version, unchanged) = self.min_version(&kv).await?;
+            if version < min_version {
+                return Err(MigratorError::TooOld { version, min_version });
+            }
+            let live = self.version_key(&format!("live\0{version:020}\0{:016x}", lease.id().0));
+            let live = Op::put(live, "").with_lease(lease.id());
+            if kv.transact(Transaction::new().when(unchanged).then(live)).await?.failed_compare.is_none() {
+                return Ok(lease);
+            }
+        }
+    }
+
+    /// Returns the running versions, oldest first, each with its number of instances.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`KvError::Read`] if the cluster does not respond or rejects the read.
+    pub async fn versions(&self) -> Result<Vec<(u64, usize)>, KvError> {
+        let prefix = self.version_key("live\0");
+        let live =
+            self.client.kv().all(RangeQuery::new(KeyRange::prefix(prefix.clone())).keys_only()).await?;
+        let mut versions: Vec<(u64, usize)> = Vec::new();
+        for item in &live.page.items {
+            let version = item.key.get(prefix.len()..prefix.len() + 20).and_then(parse_decimal).unwrap_or(0);
+            match versions.last_mut().filter(|last| last.0 == version) {
+                Some(last) => last.1 += 1,
+                None => versions.push((version, 1)),
+            }
+        }
+        Ok(versions)
+    }
+
+    /// Returns the minimum version that may start, and a compare that succeeds unless the minimum has been raised
+    /// since.
+    async fn min_version(&self, kv: &Kv) -> Result<(u64, Compare), KvError> {
+        let keys = KeyRange::prefix(self.version_key("least\0"));
+        let (all, mut min_version) = (kv.all(RangeQuery::new(keys.clone())).await?, 0);
+        for item in all.page.items {
+            min_version = min_version.max(parse_value(&item).ok_or(KvError::Unreadable { key: item.key })?);
+        }
+        Ok((min_version, Compare::Modified(keys, CompareOp::Less, all.revision.plus(1))))
+    }
+
+    /// Returns the key that stores the minimum version that a script requires in `database`.
+    pub(super) fn min_version_key(&self, rank: u64, database: &RegisteredDatabase) -> Bytes {
+        self.version_key(&format!("least\0{}\0{rank:020}", database.hex_id()))
+    }
+
+    /// Reads the counter in `key` (0 if absent), and returns it with a compare that succeeds unless the key has been
+    /// written since.
+    pub(super) async fn read_counter(&self, kv: &Kv, key: Bytes) -> Result<(u64, Compare), KvError> {
+        Ok(match kv.get(key.clone()).await? {
+            Some(found) => {
+                let unchanged = Compare::Modified(KeyRange::One(key), CompareOp::Equal, found.modified);
+                (parse_value(&found).ok_or(KvError::Unreadable { key: found.key })?, unchanged)
+            }
+            None => (0, Compare::absent(key)),
+        })
+    }
+
+    /// Returns a compare that succeeds if no version older than `min_version` is running.
+    pub(super) fn no_version_below(&self, min_version: u64) -> Compare {
+        let older = KeyRange::between(
+            self.version_key("live\0"),
+            self.version_key(&format!("live\0{min_version:020}")),
+        );
+        Compare::Version(older, CompareOp::Equal, 0)
+    }
+
+    pub(super) fn version_key(&self, rest: &str) -> Bytes {
+        [&reserved_prefix("version", &self.name)[..], rest.as_bytes()].concat().into()
+    }
+}
+
+fn parse_value(item: &KeyValue) -> Option<u64> {
+    parse_decimal(item.value.as_ref()?)
+}

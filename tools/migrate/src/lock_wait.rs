@@ -1,0 +1,75 @@
+//! Waits for the migration lock, and reports slow operations.
+//!
+//! After a command acquires the lock, it must re-read any state that it read before, because other runners may have
+//! changed it.
+
+use std::{convert::Infallible, time::Duration};
+
+use sequor_cli_common::{
+    connection,
+    exit_codes::{CliExitCode, HasExitCode as _},
+    process_lifecycle::print_progress,
+};
+use sequor_jobs::{MigrationRunner, Migrator, MigratorError};
+use tokio::time::sleep;
+
+use crate::progress_messages::format_event;
+
+/// The interval for polling the progress of another runner, and for checking whether old application instances have
+/// exited.
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Returns whether the cluster was unreachable, or this process's lease expired.
+pub(crate) fn is_outage(error: &MigratorError) -> bool {
+    matches!(error, MigratorError::Lock(error) if error.is_outage())
+        || error.exit_code() == CliExitCode::Unreachable
+}
+
+/// Acquires the migration lock, retrying through outages. While waiting, prints the progress of the current runner.
+///
+/// # Errors
+/// Fails if the cluster rejects the request.
+pub(crate) async fn acquire_runner(
+    migrator: &Migrator,
+    ttl: Duration,
+) -> Result<MigrationRunner, MigratorError> {
+    let acquire = async {
+        loop {
+            match migrator.acquire(connection::process_name(), ttl).await {
+                Err(error) if is_outage(&error) => sleep(POLL_INTERVAL).await,
+                result => return result,
+            }
+        }
+    };
+    tokio::select! {
+        run = acquire => run,
+        never = report_other_runners(migrator) => match never {},
+    }
+}
+
+/// Prints the progress of other runners. This is only informational, so errors never end the wait.
+async fn report_other_runners(migrator: &Migrator) -> Infallible {
+    let (mut reader, mut reported_runner, mut is_unreachable) =
+        (migrator.event_reader().await.ok(), None, false);
+    loop {
+        sleep(POLL_INTERVAL).await;
+        let runner = migrator.runner().await;
+        match &runner {
+            Ok(Some(runner))
+                if reported_runner.as_ref() != Some(runner) && *runner != connection::process_name() =>
+            {
+                print_progress(&format!("waiting for {runner}"));
+                reported_runner = Some(runner.clone());
+            }
+            Err(error) if !is_unreachable => print_progress(&format!("waiting for the cluster: {error}")),
+            _ => {}
+        }
+        is_unreachable = runner.is_err();
+        match &mut reader {
+            Some(reader) => {
+                reader.read().await.iter().flatten().for_each(|event| print_progress(&format_event(event)));
+            }
+            None => reader = migrator.event_reader().await.ok(),
+        }
+    }
+}

@@ -1,0 +1,313 @@
+//! Classifies statements for MariaDB and MySQL. Most DDL statements commit implicitly, so they run standalone (outside
+//! a transaction). After a crash, their outcome is determined from the definitions of the tables that they name.
+//!
+//! A runner that resumes after a crash has a new connection, so it replays the script's session settings. A script is
+//! rejected if its later statements need other session state: a temporary table, or a variable that holds data.
+
+use super::{Dialect, OutcomeCheck, SqlError, Token, statements, word};
+
+/// A database object that has a definition, such as a table or a trigger.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct SchemaObject {
+    pub(crate) kind: ObjectKind,
+    /// `None` for the connection's default database.
+    pub(crate) schema: Option<String>,
+    /// The object's name, in lowercase.
+    pub(crate) name: String,
+}
+
+/// The kind of a database object, which determines where its definition is looked up.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ObjectKind {
+    /// A table or a view.
+    Table,
+    Routine,
+    Trigger,
+    Event,
+    Database,
+}
+
+/// Returns the outcome check for a statement that commits implicitly, or `None` if it can run in a transaction.
+pub(super) fn outcome_check(tokens: &[Token]) -> Option<OutcomeCheck> {
+    let words: Vec<&str> = tokens.iter().map(word).collect();
+    let at = |number: usize| words.get(number).copied().unwrap_or("");
+    match at(0) {
+        "SET" if at(1) == "PASSWORD" || (at(1) == "DEFAULT" && at(2) == "ROLE") => {
+            Some(OutcomeCheck::Idempotent)
+        }
+        // SET STATEMENT … FOR wraps another statement.
+        "SET" if at(1) == "STATEMENT" => Some(OutcomeCheck::Unverifiable),
+        "SELECT" | "INSERT" | "UPDATE" | "DELETE" | "REPLACE" | "WITH" | "VALUES" | "SET" | "USE" | "DO"
+        | "SHOW" | "DESC" | "DESCRIBE" | "EXPLAIN" | "PREPARE" | "DEALLOCATE" | "SAVEPOINT" | "RELEASE"
+        | "ROLLBACK" | "LOAD" => None,
+        "" if tokens[0] == Token::Symbol(b'(') => None,
+        "CREATE" | "DROP" if at(1) == "TEMPORARY" => None,
+        "CREATE" => Some(check_for_create(tokens, &words)),
+        "DROP" => Some(kind(&words).map_or(OutcomeCheck::NonAtomic, |(at, kind)| match words[at] {
+            "INDEX" => tables_after(tokens, "ON", false),
+            _ => check_for_objects(kind, parse_names(&tokens[at + 1..])),
+        })),
+        "ALTER" => Some(check_for_alter(tokens, &words)),
+        "RENAME" if at(1) == "TABLE" => Some(tables_after(tokens, at(1), true)),
+        "ANALYZE" | "OPTIMIZE" | "CHECK" | "REPAIR" | "FLUSH" | "GRANT" => Some(OutcomeCheck::Idempotent),
+        // CALL and REVOKE are not atomic: changes made before an error are kept.
+        "CALL" | "REVOKE" => Some(OutcomeCheck::NonAtomic),
+        // Other statements cannot be verified or safely repeated. For example, repeating TRUNCATE could delete rows
+        // that were written in the meantime.
+        _ => Some(OutcomeCheck::Unverifiable),
+    }
+}
+
+/// Returns whether a statement controls when other statements commit, or would lock the runner out of its history
+/// table.
+pub(super) fn controls_transactions(tokens: &[Token]) -> bool {
+    let has = |wanted| tokens.iter().any(|token| word(token) == wanted);
+    matches!(word(&tokens[0]), "LOCK" | "UNLOCK" | "XA") || (word(&tokens[0]) == "SET" && has("AUTOCOMMIT"))
+}
+
+/// Returns the position and the kind of the first object keyword in a statement.
+fn kind(words: &[&str]) -> Option<(usize, ObjectKind)> {
+    words.iter().enumerate().find_map(|(at, word)| {
+        let kind = match *word {
+            "TABLE" | "VIEW" | "INDEX" | "SEQUENCE" => ObjectKind::Table,
+            "PROCEDURE" | "FUNCTION" => ObjectKind::Routine,
+            "TRIGGER" => ObjectKind::Trigger,
+            "EVENT" => ObjectKind::Event,
+            "DATABASE" | "SCHEMA" => ObjectKind::Database,
+            _ => return None,
+        };
+        Some((at, kind))
+    })
+}
+
+fn check_for_create(tokens: &[Token], words: &[&str]) -> OutcomeCheck {
+    // Without a known object keyword, the statement may be partly applied. For example, CREATE USER can create several
+    // users at once.
+    let Some((at, kind)) = kind(words) else { return OutcomeCheck::NonAtomic };
+    match words[at] {
+        "INDEX" => tables_after(tokens, "ON", false),
+        // CREATE OR REPLACE is idempotent for a definition, but a table loses its rows.
+        "TABLE" | "SEQUENCE" if words[1] == "OR" => OutcomeCheck::Unverifiable,
+        _ if words[1] == "OR" => OutcomeCheck::Idempotent,
+        _ => check_for_objects(kind, parse_names(&tokens[at + 1..]).into_iter().take(1).collect()),
+    }
+}
+
+fn check_for_alter(tokens: &[Token], words: &[&str]) -> OutcomeCheck {
+    let has = |word| words.contains(&word);
+    match kind(words) {
+        Some((at, ObjectKind::Table)) if words[at] == "TABLE" => {
+            // These clauses change rows without changing the table's definition, so the definition cannot show whether
+            // they were applied.
+            if ["EXCHANGE", "TRUNCATE", "IMPORT", "DISCARD"].into_iter().any(has) {
+                return OutcomeCheck::Unverifiable;
+            }
+            let mut all: Vec<_> = parse_names(&tokens[at + 1..]).into_iter().take(1).collect();
+            let renamed = words.iter().position(|word| *word == "RENAME").map(|at| at + 1);
+            if let Some(to) =
+                renamed.filter(|to| !matches!(words.get(*to), Some(&("COLUMN" | "INDEX" | "KEY"))))
+            {
+                all.extend(parse_names(&tokens[to..]).into_iter().take(1));
+            }
+            check_for_objects(ObjectKind::Table, all)
+        }
+        Some(_) if !has("RENAME") && !has("SEQUENCE") => OutcomeCheck::Idempotent,
+        _ => OutcomeCheck::Unverifiable,
+    }
+}
+
+fn tables_after(tokens: &[Token], word: &str, is_list: bool) -> OutcomeCheck {
+    let at =
+        tokens.iter().position(|token| *token == Token::Word(word.into())).map_or(tokens.len(), |at| at + 1);
+    let all = parse_names(&tokens[at..]).into_iter();
+    check_for_objects(ObjectKind::Table, all.take(if is_list { usize::MAX } else { 1 }).collect())
+}
+
+fn check_for_objects(kind: ObjectKind, names: Vec<(Option<String>, String)>) -> OutcomeCheck {
+    match names.is_empty() {
+        true => OutcomeCheck::Unverifiable,
+        false => OutcomeCheck::Definitions(
+            names.into_iter().map(|(schema, name)| SchemaObject { kind, schema, name }).collect(),
+        ),
+    }
+}
+
+/// Parses the leading list of object names, separated by commas or TO.
+fn parse_names(tokens: &[Token]) -> Vec<(Option<String>, String)> {
+    let is_skipped = |token: &&Token| matches!(word(token), "IF" | "NOT" | "EXISTS" | "TO" | "AS");
+    let mut rest = tokens.iter().skip_while(is_skipped).peekable();
+    let name = |token: Option<&Token>| match token {
+        Some(Token::Word(name) | Token::Quoted(name)) => Some(name.to_lowercase()),
+        _ => None,
+    };
+    let mut all = Vec::new();
+    while let Some(first) = name(rest.next()) {
+        all.push(match rest.next_if_eq(&&Token::Symbol(b'.')) {
+            Some(_) => (Some(first), name(rest.next()).unwrap_or_default()),
+            None => (None, first),
+        });
+        if rest.next_if(|token| **token == Token::Symbol(b',') || word(token) == "TO").is_none() {
+            break;
+        }
+    }
+    all
+}
+
+/// The session state that a script has created: each name, with the part of the script that created it.
+#[derive(Debug, Default)]
+pub(super) struct SessionState(Vec<(String, usize)>);
+
+impl SessionState {
+    /// Records the session state that the script's next statement creates, and checks the state that it uses.
+    ///
+    /// # Errors
+    /// Fails if the statement uses session state that a runner would lack if it resumed at this part.
+    pub(super) fn track(&mut self, tokens: &[Token], part: usize, line: usize) -> Result<(), SqlError> {
+        let mentioned: Vec<String> = (0..tokens.len()).filter_map(|at| name_at(tokens, at)).collect();
+        let lost = self.0.iter().find(|(name, since)| *since != part && mentioned.contains(name));
+        if let Some((name, _)) = lost {
+            return Err(SqlError::SessionStateLost { line, name: name.to_lowercase() });
+        }
+        let has = |word: &str| mentioned.iter().any(|name| name == word);
+        let reads = (has("SELECT") && !has("INFORMATION_SCHEMA"))
+            || ["LAST_INSERT_ID", "ROW_COUNT", "UUID", "RAND", "NOW"].into_iter().any(has);
+        match word(&tokens[0]) {
+            "CREATE" if has("TEMPORARY") => {
+                let at =
+                    tokens.iter().position(|token| word(token) == "TABLE").map_or(tokens.len(), |at| at + 1);
+                self.0.extend(
+                    parse_names(&tokens[at..])
+                        .into_iter()
+                        .take(1)
+                        .map(|(_, name)| (name.to_uppercase(), part)),
+                );
+            }
+            "INSERT" => {
+                let id = ("LAST_INSERT_ID".to_owned(), part);
+                // Skip duplicates: a dump has thousands of INSERTs.
+                if self.0.last() != Some(&id) {
+                    self.0.push(id);
+                }
+            }
+            // A SET that reads no data needs no tracking, because a resuming runner replays it.
+            "SET" if !reads => {}
+            "SELECT" | "WITH" if !has("INTO") && !tokens.contains(&Token::Symbol(b':')) => {}
+            "SET" | "SELECT" | "WITH" => {
+                let variables = mentioned.into_iter().filter(|name| name.starts_with('@'));
+                self.0.extend(variables.map(|name| (name, part)));
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+}
+
+/// Returns the name at token `at` in uppercase, with a leading `@` for a user variable.
+fn name_at(tokens: &[Token], at: usize) -> Option<String> {
+    let (Token::Word(name) | Token::Quoted(name)) = &tokens[at] else { return None };
+    let is_sign = |back: usize| at >= back && tokens[at - back] == Token::Symbol(b'@');
+    let mark = if is_sign(1) && !is_sign(2) { "@" } else { "" };
+    Some(format!("{mark}{}", name.to_uppercase()))
+}
+
+/// Returns whether this statement changes a session setting, which a runner must replay when it resumes on a new
+/// connection.
+pub(super) fn is_setting(tokens: &[Token]) -> bool {
+    matches!(word(&tokens[0]), "SET" | "USE" | "PREPARE" | "DEALLOCATE")
+}
+
+/// Returns all names and keywords in `sql`, in uppercase, and the number of statements.
+pub(crate) fn words(sql: &str) -> (Vec<String>, usize) {
+    let all = statements(sql, Dialect::Mariadb).unwrap_or_default();
+    let words = |tokens: &[Token]| (0..tokens.len()).filter_map(|at| name_at(tokens, at)).collect::<Vec<_>>();
+    (all.iter().flat_map(|statement| words(&statement.tokens)).collect(), all.len())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::sql_splitter::{ScriptPart, settings, split_script};
+
+    fn of(script: &str) -> Result<Vec<ScriptPart>, SqlError> {
+        split_script(script, false, Dialect::Mariadb)
+    }
+
+    /// Describes the outcome check of a standalone statement: its object names, or the variant name.
+    fn describe_check(script: &str) -> String {
+        match &of(script).unwrap()[..] {
+            [ScriptPart::Standalone(_, OutcomeCheck::Definitions(all))] => {
+                let name = |object: &SchemaObject| {
+                    object
+                        .schema
+                        .iter()
+                        .chain([&object.name])
+                        .map(String::as_str)
+                        .collect::<Vec<_>>()
+                        .join(".")
+                };
+                all.iter().map(name).collect::<Vec<_>>().join(" ")
+            }
+            [ScriptPart::Standalone(_, trace)] => format!("{trace:?}"),
+            other => panic!("{script}: {other:?}"),
+        }
+    }
+
+    #[test]
+    fn implicit_commit_statement_is_standalone_and_names_its_objects() {
+        assert_eq!(describe_check("CREATE TABLE IF NOT EXISTS `Orders` (id int)"), "orders");
+        assert_eq!(
+            describe_check("ALTER TABLE shop.orders ADD COLUMN a int, RENAME INDEX a TO b"),
+            "shop.orders"
+        );
+        assert_eq!(describe_check("ALTER TABLE a ADD b int, RENAME TO c"), "a c");
+        assert_eq!(describe_check("CREATE UNIQUE INDEX i ON t (a)"), "t");
+        assert_eq!(describe_check("DROP TABLE IF EXISTS a, s.b"), "a s.b");
+        assert_eq!(describe_check("RENAME TABLE a TO b, c TO d"), "a b c d");
+        assert_eq!(describe_check("CREATE OR REPLACE VIEW v AS SELECT 1"), "Idempotent");
+        assert_eq!(describe_check("TRUNCATE TABLE t"), "Unverifiable");
+        assert_eq!(describe_check("ALTER TABLE t EXCHANGE PARTITION p WITH TABLE u"), "Unverifiable");
+        assert_eq!(
+            (&*describe_check("CALL p()"), &*describe_check("CREATE USER a, b")),
+            ("NonAtomic", "NonAtomic")
+        );
+        assert_eq!(describe_check("a_word_of_the_next_version"), "Unverifiable");
+    }
+
+    #[test]
+    fn dml_between_implicit_commits_runs_in_transactions() {
+        let script = "INSERT INTO a VALUES ('it\\'s; # 5'); UPDATE a SET b = 5--3; # a comment;\nCREATE TABLE c (d int); \
+             DELETE FROM a";
+        let all = of(script).unwrap();
+        assert_eq!(all.len(), 3, "{all:?}");
+        assert_eq!(all[2], ScriptPart::Transactional("DELETE FROM a".into()));
+        assert!(of("LOCK TABLES a WRITE").is_err() && of("SET autocommit = 0").is_err());
+        assert!(of("DELIMITER //\nSELECT 1 //").unwrap_err().to_string().contains("DELIMITER"));
+    }
+
+    #[test]
+    fn end_of_a_routine_body_is_detected_despite_nested_blocks() {
+        let body = "CREATE DEFINER=`root`@`localhost` PROCEDURE p() BEGIN IF 1 THEN SELECT 1; END IF; \
+                    CASE 1 WHEN 1 THEN SELECT CASE 1 WHEN 1 THEN 2 END; END CASE; END";
+        assert_eq!(of(&format!("{body}; SELECT 1")).unwrap().len(), 2);
+        assert_eq!(describe_check(body), "p");
+    }
+
+    #[test]
+    fn settings_are_replayed_and_other_session_state_is_rejected() {
+        let dump =
+            "/*!40101 SET @old = @@sql_mode, sql_mode = '' */; CREATE TABLE a (b int); SET sql_mode = @old;";
+        let all = of(dump).unwrap();
+        assert_eq!(
+            settings(&all[..1], Dialect::Mariadb),
+            ["/*!40101 SET @old = @@sql_mode, sql_mode = '' */"]
+        );
+        for lost in [
+            "SELECT max(id) INTO @x FROM a; CREATE TABLE c (d int); INSERT INTO c VALUES (@x)",
+            "CREATE TEMPORARY TABLE t (a int); DROP TABLE b; SELECT * FROM t",
+            "INSERT INTO a VALUES (1); DROP TABLE b; INSERT INTO c VALUES (LAST_INSERT_ID())",
+        ] {
+            assert!(matches!(of(lost), Err(SqlError::SessionStateLost { line: 1, .. })), "{lost}");
+            assert!(of(&lost.replace("CREATE TABLE c (d int);", "").replace("DROP TABLE b;", "")).is_ok());
+        }
+    }
+}

@@ -1,0 +1,510 @@
+//! Splits a script into statements, and finds those that cannot run in a transaction.
+//!
+//! A database accepts a whole script at once, so the runner does not parse SQL fully. It only detects two kinds of
+//! statement. Transaction control statements cause the script to be rejected, because a script that commits on its own
+//! cannot be rolled back. *Standalone* statements must run outside a transaction, and their outcome is looked up in the
+//! database if the runner did not see them finish.
+
+pub(crate) mod mariadb;
+mod postgres;
+
+/// The history table, in which the runner records applied scripts. Scripts must not reference it.
+pub(crate) const HISTORY_TABLE: &str = "sequor_migrations";
+
+/// A part of a script that is applied and recorded as a unit.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum ScriptPart {
+    /// Statements that run in one transaction.
+    Transactional(String),
+    /// A statement that the database does not allow in a transaction.
+    Standalone(String, OutcomeCheck),
+}
+
+/// How to determine after a crash whether a standalone statement was applied.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum OutcomeCheck {
+    /// The statement creates this index. If interrupted, it leaves an invalid index.
+    IndexCreated {
+        /// The index name, without a schema: an index is in the schema of its table.
+        name: String,
+        /// The table that the index is created on.
+        table: String,
+    },
+    /// The statement drops this index.
+    IndexDropped(String),
+    /// The statement creates this database.
+    DatabaseCreated(String),
+    /// The statement drops this database.
+    DatabaseDropped(String),
+    /// The statement changes the definitions of these objects (MariaDB).
+    Definitions(Vec<mariadb::SchemaObject>),
+    /// The statement is idempotent, so it can simply run again.
+    Idempotent,
+    /// The outcome cannot be determined.
+    Unverifiable,
+    /// The outcome cannot be determined, and the statement may be partly applied even if the database returned an
+    /// error.
+    NonAtomic,
+}
+
+/// The reason why a script cannot be run as written.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum SqlError {
+    /// The script contains transaction control statements.
+    #[error(
+        "line {line} has {word}, but the migration runner manages transactions. Remove that statement; if the script \
+         needs several transactions, add `-- sequor: no transaction`"
+    )]
+    TransactionControl {
+        /// The 1-based line number.
+        line: usize,
+        /// The keyword, such as `COMMIT`.
+        word: String,
+    },
+    /// The script uses a feature of the `psql` client.
+    #[error("line {line} is a psql command, or reads from psql's input: rewrite it as plain SQL")]
+    Psql {
+        /// The 1-based line number.
+        line: usize,
+    },
+    /// The script uses the `DELIMITER` command of the `mysql` client.
+    #[error(
+        "line {line} has DELIMITER, which only the mysql client supports: remove it, and end each statement with a \
+         semicolon; the runner detects the end of a routine body"
+    )]
+    Delimiter {
+        /// The 1-based line number.
+        line: usize,
+    },
+    /// The script references the runner's history table.
+    #[error(
+        "line {line} references {HISTORY_TABLE}, the runner's history table: remove the statement. A database \
+         dump includes this table along with the others"
+    )]
+    HistoryTable {
+        /// The 1-based line number.
+        line: usize,
+    },
+    /// An earlier session setting would not apply to a standalone statement.
+    #[error(
+        "the statement on line {line} cannot run in a transaction, so the earlier setting {name} does not apply to \
+         it: remove the setting, and qualify each name with its schema"
+    )]
+    SettingNotApplied {
+        /// The 1-based line number.
+        line: usize,
+        /// The name of the setting.
+        name: String,
+    },
+    /// A statement depends on session state that would be lost if another runner resumed after a crash.
+    #[error(
+        "line {line} uses {name}, which is session state from an earlier statement. A statement between them \
+         commits the transaction, so after a crash the next runner would resume without that state. Move both \
+         statements before or after the one that commits"
+    )]
+    SessionStateLost {
+        /// The 1-based line number.
+        line: usize,
+        /// The name of the temporary table, variable or other session state.
+        name: String,
+    },
+    /// A block comment is not terminated, and would hide the rest of the script.
+    #[error("the comment that starts on line {line} is not terminated")]
+    UnterminatedComment {
+        /// The 1-based line number.
+        line: usize,
+    },
+}
+
+/// The SQL dialect, which determines the rules for comments, strings and transactions.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Dialect {
+    /// PostgreSQL, where block comments nest.
+    Postgres,
+    /// SQLite, where block comments do not nest.
+    Sqlite,
+    /// MariaDB and MySQL, where some comments are executable and most DDL statements commit implicitly.
+    Mariadb,
+}
+
+/// A lexical token of a statement.
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Token {
+    /// An unquoted word, in uppercase.
+    Word(String),
+    /// A quoted identifier, with its case preserved.
+    Quoted(String),
+    /// A string or a number.
+    Value,
+    /// Any other character.
+    Symbol(u8),
+}
+
+/// Returns the text of an unquoted word, or an empty string for any other token.
+fn word(token: &Token) -> &str {
+    match token {
+        Token::Word(word) => word,
+        _ => "",
+    }
+}
+
+/// A statement with its line number and its tokens.
+struct Statement<'a> {
+    text: &'a str,
+    line: usize,
+    tokens: Vec<Token>,
+}
+
+/// Splits a script into parts. With `no_transaction`, each statement is a part of its own.
+///
+/// # Errors
+/// Returns [`SqlError`] if the script cannot be run as written.
+pub(crate) fn split_script(
+    script: &str,
+    no_transaction: bool,
+    dialect: Dialect,
+) -> Result<Vec<ScriptPart>, SqlError> {
+    let mut parts = Vec::new();
+    let (mut mariadb_session, mut postgres_session) =
+        (mariadb::SessionState::default(), postgres::SessionState::default());
+    for Statement { text, line, tokens } in statements(script, dialect)? {
+        let word = |at: usize| tokens.get(at).map_or("", word);
+        // In PostgreSQL, ABORT and END are synonyms of ROLLBACK and COMMIT. ROLLBACK TO a savepoint is allowed.
+        let is_txn_control = matches!(word(0), "BEGIN" | "COMMIT" | "ABORT" | "END")
+            || (word(0), word(1)) == ("START", "TRANSACTION")
+            || (word(0) == "ROLLBACK" && !tokens.contains(&Token::Word("TO".into())));
+        if is_txn_control || (dialect == Dialect::Mariadb && mariadb::controls_transactions(&tokens)) {
+            return Err(SqlError::TransactionControl { line, word: word(0).to_owned() });
+        }
+        let reads_stdin = word(0) == "COPY" && tokens.contains(&Token::Word("STDIN".into()));
+        if reads_stdin || tokens[0] == Token::Symbol(b'\\') {
+            return Err(SqlError::Psql { line });
+        }
+        if word(0) == "DELIMITER" {
+            return Err(SqlError::Delimiter { line });
+        }
+        let is_history_table = |token: &Token| match token {
+            Token::Word(name) | Token::Quoted(name) => name.eq_ignore_ascii_case(HISTORY_TABLE),
+            Token::Value | Token::Symbol(_) => false,
+        };
+        if tokens.iter().any(is_history_table) {
+            return Err(SqlError::HistoryTable { line });
+        }
+        let standalone = match dialect {
+            Dialect::Postgres => postgres::outcome_check(&tokens, no_transaction),
+            Dialect::Mariadb => mariadb::outcome_check(&tokens),
+            Dialect::Sqlite => (word(0) == "VACUUM" || (no_transaction && word(0) == "PRAGMA"))
+                .then_some(OutcomeCheck::Idempotent),
+        };
+        let is_standalone = standalone.is_some();
+        match (standalone, parts.last_mut()) {
+            (Some(check), _) => parts.push(ScriptPart::Standalone(text.to_owned(), check)),
+            (None, Some(ScriptPart::Transactional(last))) if !no_transaction => {
+                // Put the semicolon on its own line, because the statement's last line may end with a comment.
+                last.push_str("\n;\n");
+                last.push_str(text);
+            }
+            (None, _) => parts.push(ScriptPart::Transactional(text.to_owned())),
+        }
+        match dialect {
+            Dialect::Mariadb => mariadb_session.track(&tokens, parts.len(), line)?,
+            Dialect::Postgres => postgres_session.track(&tokens, is_standalone, parts.len(), line)?,
+            Dialect::Sqlite => {}
+        }
+    }
+    Ok(parts)
+}
+
+/// Returns the statements in `parts` that change session settings. A runner that resumes after these parts must replay
+/// them first.
+pub(crate) fn settings(parts: &[ScriptPart], dialect: Dialect) -> Vec<String> {
+    let mut all = Vec::new();
+    for part in parts {
+        let ScriptPart::Transactional(sql) = part else { continue };
+        let is_setting = |statement: &Statement<'_>| match dialect {
+            Dialect::Mariadb => mariadb::is_setting(&statement.tokens),
+            Dialect::Postgres => postgres::is_setting(&statement.tokens),
+            Dialect::Sqlite => false,
+        };
+        let found = statements(sql, dialect).unwrap_or_default();
+        all.extend(found.into_iter().filter(is_setting).map(|statement| statement.text.to_owned()));
+    }
+    all
+}
+
+/// Splits a script into statements, without their semicolons.
+fn statements(script: &str, dialect: Dialect) -> Result<Vec<Statement<'_>>, SqlError> {
+    let (bytes, mut at) = (script.as_bytes(), 0);
+    let (mut all, mut tokens, mut begin) = (Vec::new(), Vec::new(), 0);
+    // Count lines incrementally: recounting from the start for each statement would take minutes for a long script.
+    let (mut line, mut counted) = (1, 0);
+    // The open BEGIN and CASE blocks in a trigger or function body, in which a semicolon does not end the statement.
+    let mut open: Vec<&str> = Vec::new();
+    while at < bytes.len() {
+        let (end, token) = next_token(script, at, dialect)?;
+        if let Some(token) = token {
+            if tokens.is_empty() {
+                begin = at;
+                line += script[counted..begin].matches('\n').count();
+                counted = begin;
+            }
+            let has_body = || {
+                let kind = ["TRIGGER", "FUNCTION", "PROCEDURE", "EVENT"].map(|word| Token::Word(word.into()));
+                // In MariaDB, a DEFINER clause can precede the keyword.
+                let begin = if dialect == Dialect::Mariadb { 12 } else { 6 };
+                tokens.iter().take(begin).any(|token| kind.contains(token))
+            };
+            // `END IF` and similar keywords close kinds of block that `open` does not track.
+            let ends_other = || {
+                let next = script[end..].trim_start().split(|ch: char| !ch.is_alphanumeric()).next();
+                let next = next.unwrap_or_default().to_ascii_uppercase();
+                dialect == Dialect::Mariadb && matches!(&*next, "IF" | "LOOP" | "WHILE" | "REPEAT" | "FOR")
+            };
+            match &token {
+                Token::Word(word) if word == "BEGIN" && !tokens.is_empty() && has_body() => {
+                    open.push("BEGIN");
+                }
+                Token::Word(word)
+                    if word == "CASE"
+                        && !open.is_empty()
+                        && tokens.last() != Some(&Token::Word("END".into())) =>
+                {
+                    open.push("CASE");
+                }
+                // A column can be named END too, so END closes a body only at the start of a statement.
+                Token::Word(word)
+                    if word == "END"
+                        && !ends_other()
+                        && (open.last() == Some(&"CASE") || tokens.last() == Some(&Token::Symbol(b';'))) =>
+                {
+                    open.pop();
+                }
+                _ => {}
+            }
+            if token == Token::Symbol(b';') && open.is_empty() {
+                push(&mut all, &script[begin..at], line, &mut tokens);
+            } else {
+                tokens.push(token);
+            }
+        }
+        at = end;
+    }
+    push(&mut all, &script[begin..], line, &mut tokens);
+    Ok(all)
+}
+
+fn push<'a>(all: &mut Vec<Statement<'a>>, text: &'a str, line: usize, tokens: &mut Vec<Token>) {
+    let mut tokens = std::mem::take(tokens);
+    // Drop the marker of an executable comment: it is not part of the statement.
+    if tokens.first() == Some(&Token::Symbol(b'!')) {
+        tokens.remove(0);
+    }
+    if !tokens.is_empty() && tokens != [Token::Symbol(b';')] {
+        all.push(Statement { text: text.trim_end(), line, tokens });
+    }
+}
+
+/// Returns the 1-based line number of the byte offset `at`.
+fn line_of(script: &str, at: usize) -> usize {
+    script[..at].matches('\n').count() + 1
+}
+
+/// Scans the token at the byte offset `at`. Returns its end offset, and `None` for whitespace and comments.
+fn next_token(script: &str, at: usize, dialect: Dialect) -> Result<(usize, Option<Token>), SqlError> {
+    let (bytes, rest) = (script.as_bytes(), &script[at..]);
+    let until = |what: &str, from: usize| {
+        script[from..].find(what).map_or(bytes.len(), |found| from + found + what.len())
+    };
+    let is_mariadb = dialect == Dialect::Mariadb;
+    let is_blank = |ahead: usize| bytes.get(at + ahead).is_none_or(u8::is_ascii_whitespace);
+    Ok(match bytes[at] {
+        byte if byte.is_ascii_whitespace() => (at + 1, None),
+        b'-' if rest.starts_with("--") && (!is_mariadb || is_blank(2)) => (until("\n", at), None),
+        b'#' if is_mariadb => (until("\n", at), None),
+        // Skip `\restrict` and `\unrestrict` lines. `pg_dump` emits them for psql only, to keep a dump from running
+        // shell commands.
+        b'\\' if dialect == Dialect::Postgres && is_psql_restrict(script, at) => (until("\n", at), None),
+        b'/' if is_mariadb
+            && !is_never_executed(rest)
+            && (rest.starts_with("/*!") || rest.starts_with("/*M!")) =>
+        {
+            // Skip the version number before the comment's text.
+            let text = rest.split_once('!').map_or("", |(_, text)| text);
+            let text = text.trim_start_matches(|ch: char| ch.is_ascii_digit());
+            (script.len() - text.len(), Some(Token::Symbol(b'!')))
+        }
+        b'*' if is_mariadb && rest.starts_with("*/") => (at + 2, None),
+        b'/' if rest.starts_with("/*") => {
+            let end = end_of_comment(bytes, at, dialect);
+            (end.ok_or_else(|| SqlError::UnterminatedComment { line: line_of(script, at) })?, None)
+        }
+        b'\'' => {
+            // Only `E'…'` strings have backslash escapes, except in MariaDB, where all strings do.
+            let escapes = is_mariadb
+                || (at > 0 && matches!(bytes[at - 1], b'e' | b'E') && (at < 2 || !is_in_word(bytes[at - 2])));
+            (end_of_quote(bytes, at, escapes), Some(Token::Value))
+        }
+        b'"' if is_mariadb => (end_of_quote(bytes, at, true), Some(Token::Value)),
+        quote @ (b'"' | b'`') => {
+            let end = end_of_quote(bytes, at, false);
+            let name = script.get(at + 1..end - 1).unwrap_or_default();
+            let double = [quote, quote].map(char::from);
+            let name = name.replace(&double.iter().collect::<String>(), &char::from(quote).to_string());
+            (end, Some(Token::Quoted(name)))
+        }
+        b'$' if !is_mariadb => match dollar_quote_tag(rest) {
+            Some(tag) => (until(tag, at + tag.len()), Some(Token::Value)),
+            None => (at + 1, Some(Token::Symbol(b'$'))),
+        },
+        byte if is_in_word(byte) => {
+            let length = bytes[at..].iter().position(|byte| !is_in_word(*byte)).unwrap_or(bytes.len() - at);
+            let word = &rest[..length];
+            let token = if byte.is_ascii_digit() { Token::Value } else { Token::Word(word.to_uppercase()) };
+            (at + length, Some(token))
+        }
+        byte => (at + 1, Some(Token::Symbol(byte))),
+    })
+}
+
+/// Returns whether a psql `\restrict` or `\unrestrict` line starts at `at`. Such lines are skipped.
+fn is_psql_restrict(script: &str, at: usize) -> bool {
+    let word = script[at..].split_ascii_whitespace().next();
+    (at == 0 || script.as_bytes()[at - 1] == b'\n') && matches!(word, Some("\\restrict" | "\\unrestrict"))
+}
+
+/// Returns whether a MariaDB executable comment requires server version 999999, so that it never runs. `mariadb-dump`
+/// starts its output with such a comment, which is meant for the client.
+fn is_never_executed(comment: &str) -> bool {
+    comment.starts_with("/*!999999") || comment.starts_with("/*M!999999")
+}
+
+fn is_in_word(byte: u8) -> bool {
+    byte.is_ascii_alphanumeric() || byte == b'_' || byte >= 0x80
+}
+
+/// Returns the opening tag of a dollar-quoted string: `$$` or `$body$`.
+fn dollar_quote_tag(rest: &str) -> Option<&str> {
+    let end = rest[1..].find('$')? + 2;
+    let tag = &rest[1..end - 1];
+    let is_tag = tag.bytes().all(is_in_word) && !tag.starts_with(|first: char| first.is_ascii_digit());
+    is_tag.then_some(&rest[..end])
+}
+
+/// Returns the offset after the closing quote. A doubled quote is an escaped quote.
+fn end_of_quote(bytes: &[u8], at: usize, escapes: bool) -> usize {
+    let (quote, mut at) = (bytes[at], at + 1);
+    while at < bytes.len() {
+        match bytes[at] {
+            b'\\' if escapes => at += 2,
+            byte if byte == quote && bytes.get(at + 1) == Some(&quote) => at += 2,
+            byte if byte == quote => return at + 1,
+            _ => at += 1,
+        }
+    }
+    bytes.len()
+}
+
+/// Returns the offset after a block comment, or `None` if it is unterminated.
+fn end_of_comment(bytes: &[u8], mut at: usize, dialect: Dialect) -> Option<usize> {
+    let mut depth = 0;
+    while at < bytes.len() {
+        match bytes.get(at..at + 2) {
+            Some(b"/*") if depth == 0 || dialect == Dialect::Postgres => (depth, at) = (depth + 1, at + 2),
+            Some(b"*/") if depth == 1 => return Some(at + 2),
+            Some(b"*/") => (depth, at) = (depth - 1, at + 2),
+            _ => at += 1,
+        }
+    }
+    None
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parts(script: &str, no_transaction: bool) -> Result<Vec<ScriptPart>, SqlError> {
+        super::split_script(script, no_transaction, Dialect::Postgres)
+    }
+
+    fn transactional(text: &str) -> ScriptPart {
+        ScriptPart::Transactional(text.into())
+    }
+
+    #[test]
+    fn transactional_statements_form_one_part() {
+        let script = "-- a comment; with a semicolon\nCREATE TABLE a (b text DEFAULT ';');\nINSERT INTO a VALUES ('it''s');";
+        let text = "CREATE TABLE a (b text DEFAULT ';')\n;\nINSERT INTO a VALUES ('it''s')";
+        assert_eq!(parts(script, false).unwrap(), [transactional(text)]);
+        assert_eq!(parts(script, true).unwrap().len(), 2);
+        assert_eq!(parts(" ;; -- nothing\n", false).unwrap(), []);
+    }
+
+    #[test]
+    fn non_transactional_statement_is_standalone_with_an_outcome_check() {
+        let of = |script: &str| match &parts(script, false).unwrap()[..] {
+            [ScriptPart::Standalone(_, check)] => check.clone(),
+            other => panic!("{script}: {other:?}"),
+        };
+        let index =
+            |name: &str, table: &str| OutcomeCheck::IndexCreated { name: name.into(), table: table.into() };
+        assert_eq!(of("create index concurrently if not exists A_b on t (c)"), index("a_b", "t"));
+        assert_eq!(of("CREATE UNIQUE INDEX CONCURRENTLY \"A b\" ON ONLY s.t (c)"), index("\"A b\"", "s.t"));
+        assert_eq!(of("CREATE INDEX CONCURRENTLY ON t (c)"), OutcomeCheck::Unverifiable);
+        assert_eq!(
+            of("DROP INDEX CONCURRENTLY IF EXISTS s.\"i\""),
+            OutcomeCheck::IndexDropped("s.\"i\"".into())
+        );
+        assert_eq!(of("VACUUM ANALYZE t"), OutcomeCheck::Idempotent);
+        let mixed = parts("SELECT 1; VACUUM; SELECT 2; SELECT 3", false).unwrap();
+        assert_eq!(mixed[0], transactional("SELECT 1"));
+        assert_eq!(mixed[2], transactional("SELECT 2\n;\nSELECT 3"));
+    }
+
+    #[test]
+    fn transaction_control_statements_are_rejected() {
+        for script in
+            ["SELECT 1;\nCOMMIT", "BEGIN; SELECT 1", "START TRANSACTION", "rollback", "SELECT 1; end"]
+        {
+            assert!(parts(script, false).is_err(), "{script}");
+        }
+        let message = parts("SELECT 1;\n\nCOMMIT;", false).unwrap_err().to_string();
+        assert!(message.starts_with("line 3 has COMMIT"), "{message}");
+        assert!(parts("SAVEPOINT a; ROLLBACK TO a", false).is_ok());
+    }
+
+    #[test]
+    fn unterminated_comments_and_psql_commands_are_rejected() {
+        let nested = "/* from schema/*.sql */ SELECT 1;";
+        assert_eq!(parts(nested, false), Err(SqlError::UnterminatedComment { line: 1 }));
+        assert_eq!(super::split_script(nested, false, Dialect::Sqlite).unwrap(), [transactional("SELECT 1")]);
+        assert_eq!(parts("SELECT 1;\n\\connect other", false), Err(SqlError::Psql { line: 2 }));
+        for own in ["DROP TABLE IF EXISTS sequor_migrations", "DELETE FROM public.\"sequor_migrations\""] {
+            assert_eq!(parts(&format!("SELECT 1;\n{own};"), false), Err(SqlError::HistoryTable { line: 2 }));
+        }
+        assert!(parts("COPY a FROM stdin;", false).is_err());
+        let dump = "--\n\n\\restrict dGhlIGtleQ\n\nSELECT 1;\n\n\\unrestrict dGhlIGtleQ\n\n";
+        assert_eq!(parts(dump, false).unwrap(), [transactional("SELECT 1")]);
+        let dump = "/*M!999999\\- enable the sandbox mode */ \n-- MariaDB dump\nSELECT 1;";
+        assert_eq!(super::split_script(dump, false, Dialect::Mariadb).unwrap(), [transactional("SELECT 1")]);
+        let trigger = "CREATE TRIGGER t AFTER INSERT ON e BEGIN UPDATE e SET end = new.end; END";
+        assert_eq!(super::split_script(trigger, false, Dialect::Sqlite).unwrap(), [transactional(trigger)]);
+    }
+
+    #[test]
+    fn trigger_and_function_bodies_are_not_split() {
+        for script in [
+            "CREATE TRIGGER t AFTER INSERT ON a BEGIN UPDATE a SET b = CASE WHEN 1 THEN 2 END; DELETE FROM c; END;",
+            "CREATE FUNCTION f() RETURNS void LANGUAGE plpgsql AS $x$ BEGIN PERFORM 1; COMMIT; END $x$;",
+            "CREATE OR REPLACE FUNCTION f() RETURNS int BEGIN ATOMIC SELECT 1; END;",
+            "DO $$ BEGIN NULL; END $$;",
+            "SELECT E'a\\';COMMIT;', 'b\\';",
+            "SELECT 1 /* a /* b */; COMMIT; */;",
+        ] {
+            assert_eq!(
+                parts(script, false).unwrap(),
+                [transactional(script.trim_end_matches(';'))],
+                "{script}"
+            );
+        }
+    }
+}

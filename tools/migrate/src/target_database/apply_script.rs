@@ -1,0 +1,215 @@
+//! Applies or reverts a script part by part, resuming where the previous runner stopped.
+
+use sequor_jobs::MigrationScript;
+
+use super::{ApplyScriptError, REVERT_PREFIX, ScriptState, TargetDatabase};
+use crate::{
+    database::DatabaseConnection,
+    migration_files::ScriptDirectives,
+    sql_splitter::{Dialect, ScriptPart, SqlError, settings, split_script},
+};
+
+/// The parts of an up script or a down script, ready to execute.
+#[derive(Debug)]
+pub(super) struct ScriptPlan<'a> {
+    pub(super) script: &'a str,
+    /// The digest of the up script, or an empty string for a down script.
+    digest: String,
+    parts: Vec<ScriptPart>,
+}
+
+impl ScriptPlan<'_> {
+    fn is_revert(&self) -> bool {
+        self.digest.is_empty()
+    }
+}
+
+/// Returns the digest of the parts that a runner has started. The rest of the script may still change.
+fn digest(parts: &[ScriptPart]) -> String {
+    let text = |part: &ScriptPart| match part {
+        ScriptPart::Transactional(sql) | ScriptPart::Standalone(sql, _) => sql.clone(),
+    };
+    let up = parts.iter().map(text).collect::<Vec<_>>().join("\n;\n");
+    MigrationScript { name: String::new(), up, down: None }.digest()
+}
+
+impl TargetDatabase {
+    fn dialect(&self) -> Dialect {
+        match self.database {
+            DatabaseConnection::Postgres(_) => Dialect::Postgres,
+            DatabaseConnection::Sqlite(_) => Dialect::Sqlite,
+            DatabaseConnection::Mariadb(_) => Dialect::Mariadb,
+        }
+    }
+
+    /// Splits a script into parts for this database's dialect.
+    pub(super) fn parts(&self, script: &str) -> Result<Vec<ScriptPart>, SqlError> {
+        split_script(script, ScriptDirectives::parse(script).no_transaction, self.dialect())
+    }
+
+    /// Returns whether the recorded `state` matches this version of the script. If the script is not fully applied,
+    /// only its started parts must match.
+    pub(crate) fn matches_state(&self, script: &MigrationScript, state: &ScriptState) -> bool {
+        let started = state.parts + usize::from(state.is_in_doubt);
+        state.digest == script.digest()
+            || (!state.is_done
+                && self.parts(&script.up).is_ok_and(|parts| {
+                    started == 0 || parts.get(..started).is_some_and(|parts| state.digest == digest(parts))
+                }))
+    }
+
+    /// Returns the number of parts of a script, if it has several and the database commits each one implicitly
+    /// (MariaDB).
+    pub(crate) fn non_atomic_part_count(&self, script: &MigrationScript) -> Option<usize> {
+        let is_mariadb = matches!(self.database, DatabaseConnection::Mariadb(_));
+        let count = self.parts(&script.up).ok()?.len();
+        (is_mariadb && count > 1).then_some(count)
+    }
+
+    /// Applies the remaining parts of a script. Returns a description if the outcome of an in-doubt statement was
+    /// resolved.
+    ///
+    /// # Errors
+    /// Returns [`ApplyScriptError`] if the script is invalid or conflicts with its recorded state, if a statement
+    /// fails, or if this runner was superseded. The open transaction is rolled back.
+    pub(crate) async fn apply(
+        &mut self,
+        script: &MigrationScript,
+        state: Option<&ScriptState>,
+    ) -> Result<Option<String>, ApplyScriptError> {
+        let parts = self.parts(&script.up)?;
+        if state.is_some_and(|state| state.is_reverting) {
+            return Err(ApplyScriptError::PartiallyReverted);
+        }
+        if state.is_some_and(|state| !self.matches_state(script, state)) {
+            return Err(ApplyScriptError::AppliedPartChanged);
+        }
+        let plan = ScriptPlan { script: &script.name, digest: script.digest(), parts };
+        let first = state.map_or(0, |state| state.parts);
+        self.execute_plan(&plan, first, state.filter(|state| state.is_in_doubt).map(|state| &*state.evidence))
+            .await
+    }
+
+    /// Reverts a script, resuming where the previous runner stopped.
+    ///
+    /// # Errors
+    /// Returns [`ApplyScriptError`] if the down script is invalid, if a statement fails, or if this runner was
+    /// superseded.
+    pub(crate) async fn revert_script(
+        &mut self,
+        name: &str,
+        down: &str,
+        state: &ScriptState,
+    ) -> Result<(), ApplyScriptError> {
+        let plan = ScriptPlan { script: name, digest: String::new(), parts: self.parts(down)? };
+        let evidence_before = (state.is_reverting && state.is_in_doubt).then_some(&*state.evidence);
+        self.execute_plan(&plan, state.reverted_parts, evidence_before).await.map(drop)
+    }
+
+    /// Executes a script's parts, starting at part `first`. If that part is in doubt, `evidence_before` is the state
+    /// that was recorded before it started.
+    async fn execute_plan(
+        &mut self,
+        plan: &ScriptPlan<'_>,
+        first: usize,
+        mut evidence_before: Option<&str>,
+    ) -> Result<Option<String>, ApplyScriptError> {
+        self.reset_session().await?;
+        if let DatabaseConnection::Mariadb(_) = self.database {
+            for setting in settings(plan.parts.get(..first).unwrap_or_default(), Dialect::Mariadb) {
+                self.database.run(&setting).await?;
+            }
+        }
+        // Only PostgreSQL needs the settings replayed in each transaction. MariaDB keeps them in the session.
+        let dialect = self.dialect();
+        let settings_to_replay =
+            |parts| if dialect == Dialect::Postgres { settings(parts, dialect) } else { Vec::new() };
+        let (mut replayed, mut resolution) =
+            (settings_to_replay(plan.parts.get(..first).unwrap_or_default()), None);
+        for (at, part) in plan.parts.iter().enumerate().skip(first) {
+            let done = self.progress_sql(plan, at + 1, None);
+            match self.as_standalone(part, evidence_before.is_some()).await? {
+                Some(statement) => {
+                    let found = self.apply_standalone(statement, (plan, at), evidence_before.take()).await?;
+                    resolution = found.or(resolution);
+                    self.run_fenced("", &done).await?;
+                }
+                None => {
+                    let (ScriptPart::Transactional(sql) | ScriptPart::Standalone(sql, _)) = part;
+                    let all: Vec<_> = replayed.iter().chain([sql]).map(String::as_str).collect();
+                    self.run_fenced(&all.join("\n;\n"), &done).await?;
+                }
+            }
+            replayed.extend(settings_to_replay(&plan.parts[at..=at]));
+        }
+        if first >= plan.parts.len() {
+            self.run_fenced("", &self.progress_sql(plan, plan.parts.len(), None)).await?;
+        }
+        Ok(resolution)
+    }
+
+    /// Records that a script was already applied by other means.
+    ///
+    /// # Errors
+    /// Returns [`ApplyScriptError`] if the write fails, or if this runner was superseded.
+    pub(crate) async fn adopt(&mut self, script: &MigrationScript) -> Result<(), ApplyScriptError> {
+        // Another tool may have applied a script that this runner would reject.
+        let parts = self.parts(&script.up).unwrap_or_default();
+        let plan = ScriptPlan { script: &script.name, digest: script.digest(), parts };
+        self.run_fenced("", &self.progress_sql(&plan, plan.parts.len(), None)).await
+    }
+
+    /// Records an operator's resolution of an in-doubt standalone statement.
+    ///
+    /// # Errors
+    /// Returns [`ApplyScriptError`] if the script is invalid, if the write fails, or if this runner was superseded.
+    pub(crate) async fn record_resolution(
+        &mut self,
+        script: &MigrationScript,
+        state: &ScriptState,
+        is_done: bool,
+    ) -> Result<(), ApplyScriptError> {
+        let (text, digest, before) = match state.is_reverting {
+            true => (script.down.as_deref().unwrap_or_default(), String::new(), state.reverted_parts),
+            false => (&*script.up, script.digest(), state.parts),
+        };
+        let plan = ScriptPlan { script: &script.name, digest, parts: self.parts(text)? };
+        self.run_fenced("", &self.progress_sql(&plan, before + usize::from(is_done), None)).await
+    }
+
+    /// Returns the SQL that records `parts` applied parts in the history table. If `evidence_before` is given, also
+    /// marks the next part as in doubt, and stores that state for a later outcome check.
+    pub(super) fn progress_sql(
+        &self,
+        plan: &ScriptPlan<'_>,
+        parts: usize,
+        evidence_before: Option<&str>,
+    ) -> String {
+        let (table, token) = (&self.table, self.tag.token);
+        let [name, script] = [&self.tag.name, plan.script].map(|text| self.database.literal(text));
+        let own = format!("name = {name} AND script = {script}");
+        let is_done = evidence_before.is_none() && parts >= plan.parts.len();
+        if plan.is_revert() {
+            if is_done {
+                return format!("DELETE FROM {table} WHERE {own}");
+            }
+            let evidence = evidence_before.map_or("NULL".to_owned(), |evidence_before| {
+                self.database.literal(&format!("{REVERT_PREFIX}{evidence_before}"))
+            });
+            return format!(
+                "UPDATE {table} SET alone = -{parts}, evidence = {evidence}, done_at = NULL WHERE {own}"
+            );
+        }
+        let started = plan.parts.get(..parts + usize::from(evidence_before.is_some())).unwrap_or(&plan.parts);
+        let digest = self.database.literal(&if is_done { plan.digest.clone() } else { digest(started) });
+        let evidence = evidence_before
+            .map_or("NULL".to_owned(), |evidence_before| self.database.literal(evidence_before));
+        let (alone, done_at) =
+            (u8::from(evidence_before.is_some()), if is_done { "CONCAT(CURRENT_TIMESTAMP)" } else { "NULL" });
+        format!(
+            "DELETE FROM {table} WHERE {own}; \
+             INSERT INTO {table} (name, script, digest, token, parts, alone, evidence, done_at) \
+             VALUES ({name}, {script}, {digest}, {token}, {parts}, {alone}, {evidence}, {done_at})"
+        )
+    }
+}

@@ -1,0 +1,182 @@
+//! Tests of commands that wait: for the migration lock, for old instances, or for a blocking connection.
+
+use std::{
+    fs,
+    io::{BufRead as _, BufReader},
+    process::{Child, Command, Stdio},
+};
+
+use rustix::process::{Pid, Signal, kill_process};
+
+use super::{FIRST, SECOND, TTL, TestEnv, cluster::wait_for, combined_output, expect_success, ok};
+
+const SECOND_DOWN: (&str, &str) = ("0002_more.down.sql", "DELETE FROM notes WHERE note = 'second';");
+const COUNT: &str = "SELECT count(*) FROM notes;";
+
+fn start(command: &mut Command) -> Child {
+    command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()
+}
+
+/// Waits until a command prints a line that contains `expected` to stderr, and returns that line.
+pub(crate) fn wait_for_output(command: &mut Child, expected: &str) -> String {
+    let mut before = Vec::new();
+    for line in BufReader::new(command.stderr.as_mut().unwrap()).lines().map(Result::unwrap) {
+        if line.contains(expected) {
+            return line;
+        }
+        before.push(line);
+    }
+    panic!("the command exited without printing {expected:?}: {before:?}");
+}
+
+/// Starts `commands` so that they queue for the migration lock in this order, runs `meanwhile`, and then releases the
+/// lock.
+fn queue_for_lock<const N: usize>(
+    env: &TestEnv,
+    commands: [Command; N],
+    meanwhile: impl FnOnce(),
+) -> [Child; N] {
+    let migrator = env.migrator();
+    let (run, mut count) = (env.runtime.block_on(migrator.acquire("the test", TTL)).unwrap(), 0);
+    let started = commands.map(|mut command| {
+        let started = start(&mut command);
+        count += 1;
+        wait_for("the command to wait for the lock", || {
+            (env.runtime.block_on(migrator.waiter_count()).unwrap() == count).then_some(())
+        });
+        started
+    });
+    meanwhile();
+    env.runtime.block_on(run.release()).unwrap();
+    started
+}
+
+#[test]
+fn waiting_command_accounts_for_changes_made_by_other_runners() {
+    let (env, old) = (TestEnv::new(&[FIRST, SECOND, SECOND_DOWN]), tempfile::tempdir().unwrap());
+    fs::write(old.path().join(FIRST.0), FIRST.1).unwrap();
+    // A command with no pending scripts would not wait, so use a new database each time.
+    let with_old = |command, database: &str| {
+        let mut with_old = env.migrate(command, &(env.url("sqlite") + database));
+        with_old.arg(old.path());
+        with_old
+    };
+    let publish = || _ = ok(env.migrate("publish", "").arg(env.dir.path()));
+    queue_for_lock(&env, [env.up("sqlite"), with_old("up", "1")], || ()).into_iter().for_each(expect_success);
+    assert_eq!(env.query("sqlite", COUNT), "2", "an old directory ran after the new one");
+
+    ok(&mut env.migrate("down", "sqlite"));
+    queue_for_lock(&env, [with_old("up", "2"), env.migrate("up", "sqlite")], || ())
+        .into_iter()
+        .for_each(expect_success);
+    assert_eq!(env.query("sqlite", COUNT), "2", "a script that a waiting runner needs is not withdrawn");
+
+    ok(&mut env.migrate("down", "sqlite"));
+    let [withdraws, up] = queue_for_lock(&env, [with_old("publish", ""), env.migrate("up", "sqlite")], || ());
+    expect_success(withdraws);
+    let up = up.wait_with_output().unwrap();
+    assert!(
+        up.status.code() == Some(3) && combined_output(&up).contains("0002_more was withdrawn"),
+        "{}",
+        combined_output(&up)
+    );
+
+    for (first, count) in [(env.up("sqlite"), "2"), (env.migrate("down", "sqlite"), "1")] {
+        let [first, down] = queue_for_lock(&env, [first, env.migrate("down", "sqlite")], publish);
+        expect_success(first);
+        let down = down.wait_with_output().unwrap();
+        assert!(
+            down.status.code() == Some(3)
+                && combined_output(&down).contains("while this command waited. Check"),
+            "{}",
+            combined_output(&down)
+        );
+        assert_eq!(env.query("sqlite", COUNT), count, "`down` reverts only the intended script");
+    }
+    env.shutdown();
+}
+
+#[test]
+fn waiting_for_old_instances_survives_a_freeze_and_blocks_no_old_version() {
+    let drop = ("0002_drop.sql", "-- requires: no instance below 42\nDELETE FROM notes;");
+    let (env, old) = (TestEnv::new(&[FIRST, drop]), tempfile::tempdir().unwrap());
+    fs::write(old.path().join(FIRST.0), FIRST.1).unwrap();
+    let up_old = || combined_output(&env.migrate("up", "sqlite").arg(old.path()).output().unwrap());
+    let migrator = env.migrator();
+    let instance = env.runtime.block_on(migrator.instance(41, TTL)).unwrap();
+    let mut new = start(&mut env.up("sqlite"));
+    wait_for_output(&mut new, "is waiting for instances below version 42");
+    assert_eq!(up_old(), "nothing to do\n");
+
+    kill_process(Pid::from_child(&new), Signal::STOP).unwrap();
+    wait_for("the runner's lock to expire", || {
+        env.runtime.block_on(migrator.runner()).unwrap().is_none().then_some(())
+    });
+    assert!(up_old().contains("withdrew 0002_drop"));
+    kill_process(Pid::from_child(&new), Signal::CONT).unwrap();
+    wait_for_output(&mut new, "lost the lock");
+    env.runtime.block_on(instance.revoke()).unwrap();
+    expect_success(new);
+    assert_eq!(env.query("sqlite", COUNT), "0");
+    env.shutdown();
+}
+
+/// Builds a `migrate up` for PostgreSQL as `user`, with one address for each entry of `options`.
+fn up_as(env: &TestEnv, user: &str, options: &[String]) -> Command {
+    let url = env.url("postgres").replace("postgres@", &format!("{user}@"));
+    let all: Vec<_> = options.iter().map(|options| format!("{url}?{options}")).collect();
+    env.up(&all.join(" "))
+}
+
+#[test]
+fn frozen_runner_is_found_regardless_of_its_user_and_role() {
+    let Some(env) = TestEnv::with_postgres(&[(
+        "0001_a.sql",
+        "CREATE TABLE a (i int); SELECT pg_sleep(pause) FROM pause;",
+    )]) else {
+        return;
+    };
+    env.query(
+        "postgres",
+        "CREATE ROLE owner; GRANT ALL ON SCHEMA public TO owner; CREATE ROLE one LOGIN IN ROLE owner;
+         CREATE ROLE two LOGIN IN ROLE owner; ALTER ROLE one SET role owner; ALTER ROLE two SET role owner;
+         SET ROLE owner; CREATE TABLE pause AS SELECT 600 AS pause;",
+    );
+    let up = |user| up_as(&env, user, &[String::new()]);
+    let mut frozen = start(&mut up("one"));
+    let sleeps = "SELECT pid FROM pg_stat_activity WHERE wait_event = 'PgSleep';";
+    let pid =
+        wait_for("the script to run", || Some(env.query("postgres", sleeps)).filter(|it| !it.is_empty()));
+    kill_process(Pid::from_child(&frozen), Signal::STOP).unwrap();
+    env.query("postgres", "UPDATE pause SET pause = 0;");
+
+    // A different user may not terminate the backend, and reports its PID. The same user may terminate it.
+    let mut other = start(&mut up("two"));
+    assert!(wait_for_output(&mut other, "pg_terminate_backend").contains(&format!("connection {pid} ")));
+    kill_process(Pid::from_child(&other), Signal::TERM).unwrap();
+    other.wait().unwrap();
+    assert!(ok(&mut up("one")).starts_with("0001_a"));
+    frozen.kill().unwrap();
+    frozen.wait().unwrap();
+    env.shutdown();
+}
+
+#[test]
+fn many_tenants_need_few_connections_and_leave_none_idle() {
+    let slow = "SELECT pg_sleep(1.1) WHERE current_schema() = 't0';";
+    let Some(env) =
+        TestEnv::with_postgres(&[FIRST, ("0002_slow.sql", slow), ("0003_last.sql", "DELETE FROM notes;")])
+    else {
+        return;
+    };
+    let schemas: String = (0..6).map(|at| format!("CREATE SCHEMA t{at} AUTHORIZATION shop;")).collect();
+    let user = "CREATE ROLE shop LOGIN CONNECTION LIMIT 4; ALTER ROLE shop SET statement_timeout = '1s';";
+    env.query("postgres", &format!("{user} {schemas}"));
+    let tenants = |more: &str| (0..6).map(|at| format!("schema=t{at}{more}")).collect::<Vec<_>>();
+    let stopped = combined_output(&up_as(&env, "shop", &tenants("")).output().unwrap());
+    let advice = "options=-c%20statement_timeout%3D0";
+    assert!(stopped.contains("(57014)") && stopped.contains(advice), "{stopped}");
+    let done = ok(&mut up_as(&env, "shop", &tenants(&format!("&{advice}"))));
+    assert_eq!(done.matches("0003_last").count(), 6, "{done}");
+    env.shutdown();
+}

@@ -1,0 +1,336 @@
+//! `sequor access`: manages ACL rules and quotas. `client/protocol/src/acl.rs` documents the rules.
+
+mod required_acl_rule;
+
+use std::ffi::OsString;
+
+use sequor_cli_common::{
+    connection,
+    exit_codes::{CliError, CliExitCode},
+    global_flags::{GlobalArgs, OutputFormat},
+    terminal::{
+        buffered_stdout::{self, BufferedStdout},
+        cluster_wait_notice::{self, WaitNoticeDelay},
+        humanize,
+        sanitize::{sanitize, sanitize_lines},
+        table::{RowStyle, Table},
+    },
+};
+use sequor_client::{
+    Client,
+    protocol::{ADMINISTRATOR, AclPermission, AclRule, AuditEntry},
+};
+use serde::Serialize;
+
+use crate::command_line::time_arg::{TimeArg, parse_time_arg};
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+A client is identified by the name in its certificate (its principal): `sequor certs add-client prod billing` \
+creates one for `billing`. Every request that no ACL rule allows is rejected. Only `admin`, whose certificate \
+`sequor certs init` creates, needs no rule.
+
+Rules:
+  admin                         do everything
+  read state                    see everything that `sequor status`, `check` and the lists show
+  read log                      read all records
+  append log                    append records without a producer name
+  append producer:billing/*     append as these producers
+  read keys:invoices/           read and watch the keys with this prefix
+  write keys:invoices/          read, write and delete the keys with this prefix
+  lock deploy                   acquire this lock, or take part in this election
+  group billing                 join this consumer group, and read the log
+  ids orders                    allocate unique IDs
+  job nightly                   run this job
+  migrate shop                  publish and run these schema migrations
+  capture orders                run this capture
+  reboot-lock fleet             reboot machines of this fleet
+  cron                          change schedules, and run a cron worker
+  read stream:orders            read this stream of `sequor gateway`
+  write stream:orders           create, read, write and delete this stream
+  impersonate shop-*            send requests on behalf of these principals, as a gateway does
+
+A name that ends with * matches all names with that prefix.
+
+Quotas grant no access. Each broker counts requests, bytes and connections separately:
+  limit requests:1000/s         maximum request rate
+  limit bytes:10MB/s            maximum rate of bytes sent
+  limit connections:20          maximum number of connections
+  limit leases:100              maximum number of leases, locks and anonymous producers
+  limit keys:100MB              maximum total size of the keys that it may write, including values
+
+Examples:
+  sequor access grant billing 'append producer:billing/*, write keys:invoices/, group billing'
+  sequor access explain billing 'write keys:invoices/7'
+  sequor access grant billing 'limit requests:100/s'
+  sequor access revoke billing 'read log'")]
+pub(crate) struct AccessArgs {
+    #[command(subcommand)]
+    command: AccessCommand,
+}
+
+#[derive(Debug, clap::Subcommand)]
+enum AccessCommand {
+    /// Grant rules to a client, in addition to its existing ones.
+    #[command(after_help = "\
+Examples:
+  sequor access grant billing 'append producer:billing/*, read log'
+  sequor access grant ops admin")]
+    Grant {
+        /// The name in the client's certificate.
+        client: String,
+        /// The rules, separated by commas.
+        #[arg(required = true, value_delimiter = ',', value_parser = parse_rule)]
+        rules: Vec<AclRule>,
+    },
+    /// Revoke rules from a client, effective from its next request.
+    #[command(after_help = "\
+Examples:
+  sequor access revoke billing 'read log'
+  sequor access revoke billing --all")]
+    Revoke {
+        /// The name in the client's certificate.
+        client: String,
+        /// The rules, separated by commas, as `sequor access list` shows them.
+        #[arg(required_unless_present = "all", value_delimiter = ',', value_parser = parse_rule)]
+        rules: Vec<AclRule>,
+        /// Revoke all rules, leaving the client without any access.
+        #[arg(long, conflicts_with = "rules")]
+        all: bool,
+    },
+    /// List the rules of all clients, or of one.
+    #[command(after_help = "\
+Examples:
+  sequor access list
+  sequor access list billing -o json")]
+    List {
+        /// The name in the client's certificate.
+        client: Option<String>,
+        /// Output format: a table, or one JSON object per line.
+        #[arg(short, long, default_value = "table")]
+        output: OutputFormat,
+    },
+    /// Check whether a client is allowed to do something, and by which rule.
+    #[command(after_help = "\
+Exit code 6: the client may not do it.
+
+Examples:
+  sequor access explain billing -- kv put invoices/7 open
+  sequor access explain billing 'write keys:invoices/7'
+  sequor access explain billing 'append producer:billing/eu'")]
+    Explain {
+        /// The name in the client's certificate.
+        client: String,
+        /// The operation to check, written as a rule.
+        #[arg(value_parser = parse_rule, required_unless_present = "command", conflicts_with = "command")]
+        rule: Option<AclRule>,
+        /// The operation to check, written as a sequor command. It is not run.
+        #[arg(last = true)]
+        command: Vec<OsString>,
+    },
+    /// Show the audit log: changes to rules, members and schedules, and permanent deletions.
+    #[command(after_help = "\
+The brokers record each audit entry atomically with its change, and keep the newest 10,000. No client can modify the \
+audit log.
+
+Examples:
+  sequor access history
+  sequor access history --since 24h -o json")]
+    History {
+        /// Show the newest N changes.
+        #[arg(long, value_name = "N", default_value = "20", value_parser = clap::value_parser!(u32).range(1..))]
+        limit: u32,
+        /// Show all changes since this time: a duration ago, such as 24h, or a timestamp, such as 2026-12-20T12:00:00Z.
+        #[arg(long, value_name = "TIME", value_parser = parse_time_arg, conflicts_with = "limit")]
+        since: Option<TimeArg>,
+        /// Output format: a table, or one JSON object per line.
+        #[arg(short, long, default_value = "table")]
+        output: OutputFormat,
+    },
+}
+
+/// The JSON output for one ACL rule of a client.
+#[derive(Debug, Serialize)]
+struct AclRuleJson<'a> {
+    client: &'a str,
+    rule: String,
+}
+
+fn parse_rule(text: &str) -> Result<AclRule, String> {
+    text.trim().parse().map_err(|error: sequor_client::protocol::ParseAclRuleError| error.to_string())
+}
+
+pub(crate) async fn run(
+    args: AccessArgs,
+    global: &GlobalArgs,
+    program: clap::Command,
+) -> Result<(), CliError> {
+    let connected = connection::connect(global).await?;
+    let work = async {
+        match args.command {
+            AccessCommand::Grant { client, rules } => grant(&connected, &client, &rules).await,
+            AccessCommand::Revoke { client, rules, all } => revoke(&connected, &client, rules, all).await,
+            AccessCommand::List { client, output } => list(&connected, client.as_deref(), output).await,
+            AccessCommand::Explain { client, rule, command } => {
+                let rule = rule.map_or_else(|| required_acl_rule::required_rule(program, &command), Ok)?;
+                explain(&connected, &client, &rule).await
+            }
+            AccessCommand::History { limit, since, output } => {
+                history(&connected, limit, since, output).await
+            }
+        }
+    };
+    cluster_wait_notice::with_outage_notices(&connected, WaitNoticeDelay::Interactive, work).await?;
+    connected.close().await;
+    Ok(())
+}
+
+async fn grant(connected: &Client, client: &str, rules: &[AclRule]) -> Result<(), CliError> {
+    if client == ADMINISTRATOR {
+        return Err(
+            CliExitCode::Usage.because(format!("{ADMINISTRATOR} may do everything, and needs no rule"))
+        );
+    }
+    if client.is_empty() || client.trim() != client || client.contains(char::is_control) {
+        return Err(CliExitCode::Usage.because(
+            "invalid client name: it must not be empty, start or end with \
+            whitespace, or contain control characters",
+        ));
+    }
+    for rule in rules {
+        if let AclRule::Read(prefix) | AclRule::Write(prefix) = rule
+            && prefix.ends_with('*')
+        {
+            let text = rule.to_string();
+            let suggestion = text.trim_end_matches('*');
+            return Err(CliExitCode::Usage.because(format!(
+                "`{rule}` would match only keys that contain a literal `*`. Key rules always match by prefix: write \
+                 `{suggestion}`"
+            )));
+        }
+    }
+    for (at, rule) in rules.iter().enumerate() {
+        if let AclRule::Limit(quota, limit) = rule
+            && let Some(other) = rules[..at]
+                .iter()
+                .find(|other| matches!(other, AclRule::Limit(same, other) if same == quota && other != limit))
+        {
+            return Err(CliExitCode::Usage
+                .because(format!("`{other}` and `{rule}` set the same quota: give only one of them")));
+        }
+    }
+    Ok(connected.allow(client, rules).await?)
+}
+
+async fn revoke(connected: &Client, client: &str, rules: Vec<AclRule>, all: bool) -> Result<(), CliError> {
+    if client == ADMINISTRATOR {
+        return Err(CliExitCode::Usage.because(format!(
+            "the access of {ADMINISTRATOR} cannot be revoked. If its key was stolen, see `sequor certs rotate-ca \
+             --help`"
+        )));
+    }
+    let granted = connected.rules().await?.remove(client).unwrap_or_default();
+    if granted.is_empty() {
+        return Err(CliExitCode::Precondition
+            .because(format!("nothing was revoked: {client} has no rules. See `sequor access list`")));
+    }
+    if let Some(other) = rules.iter().find(|rule| !granted.contains(rule)) {
+        return Err(
+            CliExitCode::Precondition.because(format!("nothing was revoked: {client} has no rule `{other}`"))
+        );
+    }
+    let revoked = if all { &granted } else { &rules };
+    connected.disallow(client, revoked).await?;
+    let remaining: Vec<_> = granted.iter().filter(|rule| !revoked.contains(rule)).cloned().collect();
+    for rule in revoked.iter().filter(|rule| !matches!(rule, AclRule::Limit(..))) {
+        if let Some(by) = covering_rules(&remaining, rule) {
+            let text = format!("{client} still has `{rule}` through {by}");
+            buffered_stdout::notice("sequor access", &sanitize(&text));
+        }
+    }
+    Ok(())
+}
+
+/// Returns the rules that together allow everything that `wanted` allows, as text. Returns `None` if they do not cover
+/// it.
+fn covering_rules(rules: &[AclRule], wanted: &AclRule) -> Option<String> {
+    let by = |wanted: &AclPermission| {
+        rules.iter().find(|rule| rule.permissions().iter().any(|grant| grant.covers(wanted)))
+    };
+    let mut by: Vec<_> = wanted.permissions().iter().map(by).collect::<Option<_>>()?;
+    by.dedup();
+    Some(by.into_iter().map(|rule| format!("`{rule}`")).collect::<Vec<_>>().join(" and "))
+}
+
+async fn list(connected: &Client, only: Option<&str>, format: OutputFormat) -> Result<(), CliError> {
+    let mut output = BufferedStdout::new();
+    let mut table = Table::new(["client", "rule"]);
+    let rules = connected.rules().await?;
+    for (client, rules) in rules.iter().filter(|(client, _)| only.is_none_or(|only| only == **client)) {
+        for rule in rules.iter().map(ToString::to_string) {
+            match format {
+                OutputFormat::Json => output.push_json(&AclRuleJson { client, rule }),
+                OutputFormat::Table => table.row(RowStyle::Plain, [sanitize(client), sanitize(&rule)]),
+            }
+        }
+    }
+    if format == OutputFormat::Table {
+        output.buffer().extend_from_slice(table.text(2..2).as_bytes());
+    }
+    output.flush().await
+}
+
+async fn history(
+    connected: &Client,
+    limit: u32,
+    since: Option<TimeArg>,
+    format: OutputFormat,
+) -> Result<(), CliError> {
+    let (mut output, mut table) = (BufferedStdout::new(), Table::new(["time", "client", "change", "target"]));
+    let changes = match since {
+        None => connected.audit(limit).await?,
+        Some(since) => {
+            let since_ms = since.time_ms(connected.time_ms().await?);
+            let all = connected.audit(u32::MAX).await?;
+            all.into_iter().filter(|audited| audited.at_ms >= since_ms).collect()
+        }
+    };
+    for audited in changes {
+        match format {
+            OutputFormat::Json => output.push_json(&audited),
+            OutputFormat::Table => {
+                let AuditEntry { at_ms, client, change, target: of, gateway } = audited;
+                let client = gateway.map_or(client.clone(), |gateway| format!("{client} through {gateway}"));
+                table.row(
+                    RowStyle::Plain,
+                    [humanize::format_timestamp(at_ms), sanitize(&client), sanitize(&change), sanitize(&of)],
+                );
+            }
+        }
+    }
+    if format == OutputFormat::Table {
+        output.buffer().extend_from_slice(table.text(..0).as_bytes());
+    }
+    output.flush().await
+}
+
+async fn explain(connected: &Client, client: &str, wanted: &AclRule) -> Result<(), CliError> {
+    if let AclRule::Limit(..) = wanted {
+        return Err(CliExitCode::Usage.because(
+            "cannot explain access for a quota: a quota grants no access. `sequor access list` shows the \
+             quotas of a client",
+        ));
+    }
+    if client == ADMINISTRATOR {
+        return buffered_stdout::print(&format!("yes: {ADMINISTRATOR} may do everything\n"));
+    }
+    let rules = connected.rules().await?.remove(client).unwrap_or_default();
+    match covering_rules(&rules, wanted) {
+        Some(by) => {
+            buffered_stdout::print(&sanitize_lines(&format!("yes: {client} has `{wanted}` through {by}\n")))
+        }
+        None => Err(CliExitCode::NotAllowed.because(format!(
+            "no: {client} lacks the rule `{wanted}`. Grant it with `sequor access grant {client} '{wanted}'`"
+        ))),
+    }
+}

@@ -1,0 +1,298 @@
+//! `sequor backup`: copies all data of a running cluster into one file.
+//!
+//! The backup is written to a temporary file, fsynced and then renamed, so an interrupted backup never replaces a good
+//! one.
+
+use std::{
+    fs::{self, File, OpenOptions, TryLockError},
+    io::{self, Write as _},
+    os::{
+        fd::AsFd,
+        unix::fs::{MetadataExt as _, OpenOptionsExt as _},
+    },
+    path::{Path, PathBuf},
+};
+
+use indicatif::{ProgressBar, ProgressFinish};
+use rustix::{
+    fs::{OFlags, fcntl_getfl, fstat},
+    process::geteuid,
+};
+use sequor_cli_common::{
+    connection,
+    exit_codes::{CliError, CliExitCode},
+    global_flags::{GlobalArgs, OutputFormat},
+    terminal::{
+        buffered_stdout::{self, BufferedStdout},
+        cluster_wait_notice::{self, WaitNoticeDelay},
+        humanize::{format_count, format_thousands, format_timestamp},
+        sanitize::sanitize_path,
+        shell_quoting,
+    },
+};
+use sequor_client::{
+    Client,
+    backup::{BackupError, BackupMetadata, BackupStream},
+};
+use serde::Serialize;
+
+use crate::local_cluster::bench::progress_bar;
+
+/// Maximum number of attempts. A backup restarts if the cluster trims its log in the meantime.
+const ATTEMPTS_MAX: u32 = 3;
+/// Suffix of the temporary file.
+const PARTIAL_SUFFIX: &str = ".partial";
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+The backup contains the records, producers, keys and consumer group positions: everything that was acknowledged \
+before it started. A follower sends it, and the cluster stays available.
+
+An existing FILE is replaced only once the new backup is complete. `sequor restore` creates a new cluster from it. \
+The file is not encrypted: it exposes all data, but contains no private keys.
+
+Exit code 4: the cluster is unreachable.
+
+Examples:
+  sequor backup /backups/monday.sequor
+  sequor backup - | gzip > monday.sequor.gz
+  sequor backup monday.sequor -o json | jq .end_offset")]
+pub(crate) struct BackupArgs {
+    /// File to write. `-` writes to standard output.
+    file: PathBuf,
+
+    /// Output format of the summary.
+    #[arg(short, long, default_value = "table")]
+    output: OutputFormat,
+}
+
+/// The JSON output that summarizes a backup.
+#[derive(Debug, Serialize)]
+struct BackupJson {
+    file: PathBuf,
+    bytes: u64,
+    cluster: String,
+    timeline: String,
+    started_ms: u64,
+    first_offset: u64,
+    end_offset: u64,
+    revision: u64,
+}
+
+pub(crate) async fn run(args: BackupArgs, global: &GlobalArgs) -> Result<(), CliError> {
+    let client = connection::connect(global).await?;
+    let work = async {
+        if args.file == Path::new("-") {
+            return to_stdout(client.backup().await?).await;
+        }
+        let (metadata, bytes) = to_file(&client, &args.file).await?;
+        buffered_stdout::print(&describe(&args, &metadata, bytes))
+    };
+    cluster_wait_notice::with_outage_notices(&client, WaitNoticeDelay::Interactive, work).await?;
+    client.close().await;
+    Ok(())
+}
+
+async fn to_stdout(mut backup: BackupStream) -> Result<(), CliError> {
+    if is_closed(io::stdout())? {
+        return Err(CliExitCode::Usage.because("no backup was written: standard output is closed"));
+    }
+    let mut output = BufferedStdout::new();
+    let copied = async {
+        while let Some(bytes) = backup.next().await? {
+            output.buffer().extend_from_slice(&bytes);
+            output.flush_if_full().await?;
+        }
+        output.flush().await
+    };
+    // A truncated backup is useless, so a closed pipe is an error here.
+    copied.await.map_err(|failure| match failure {
+        CliError::BrokenPipe => {
+            CliExitCode::Error.because("the backup is incomplete: the reader closed the pipe")
+        }
+        other => other,
+    })
+}
+
+/// Returns whether a standard stream was closed when the program started. The Rust runtime then opens `/dev/null`
+/// read-write in its place.
+fn is_closed(stream: impl AsFd) -> io::Result<bool> {
+    let null = fs::metadata("/dev/null")?.rdev();
+    Ok(fcntl_getfl(&stream)? & OFlags::RWMODE == OFlags::RDWR && fstat(&stream)?.st_rdev == null)
+}
+
+async fn to_file(client: &Client, path: &Path) -> Result<(BackupMetadata, u64), CliError> {
+    // If the path is a symlink, replace its target and not the link itself.
+    let path = &fs::canonicalize(path).unwrap_or_else(|_| path.to_path_buf());
+    if fs::metadata(path).is_ok_and(|existing| !existing.is_file()) {
+        let written = async { copy(client, &mut OpenOptions::new().write(true).open(path)?).await }.await;
+        return written.map_err(|failed| failed.into_failure(path));
+    }
+    let mut partial = path.as_os_str().to_owned();
+    partial.push(PARTIAL_SUFFIX);
+    let partial = PathBuf::from(partial);
+    let mut attempt = 1;
+    let written = loop {
+        match write(client, &partial, path).await {
+            Err(WriteBackupError::Backup(BackupError::SourceUnavailable)) if attempt < ATTEMPTS_MAX => {
+                attempt += 1;
+            }
+            written => break written,
+        }
+    };
+    written.map_err(|failed| {
+        if !matches!(failed, WriteBackupError::Busy | WriteBackupError::UnsafePath(_)) {
+            // Remove the incomplete backup file.
+            let _best_effort = fs::remove_file(&partial);
+        }
+        failed.into_failure(path)
+    })
+}
+
+#[derive(Debug)]
+enum WriteBackupError {
+    Backup(BackupError),
+    File(io::Error),
+    /// Another process is writing a backup to the same file.
+    Busy,
+    /// The path of the temporary file is a link, or belongs to another user.
+    UnsafePath(PathBuf),
+}
+
+impl WriteBackupError {
+    fn into_failure(self, path: &Path) -> CliError {
+        let path = sanitize_path(path);
+        match self {
+            Self::Backup(error) => error.into(),
+            Self::File(error) => {
+                CliExitCode::Error.because(format!("cannot write the backup to {path}")).caused_by(&error)
+            }
+            Self::Busy => CliExitCode::Precondition.because(format!(
+                "another `sequor backup` is writing to {path}: wait for it, or choose another file"
+            )),
+            Self::UnsafePath(existing) => CliExitCode::Precondition.because(format!(
+                "{} is a link, or belongs to another user: remove it, or write to a directory that only you can \
+                 modify",
+                sanitize_path(&existing)
+            )),
+        }
+    }
+}
+
+impl From<BackupError> for WriteBackupError {
+    fn from(error: BackupError) -> Self {
+        Self::Backup(error)
+    }
+}
+
+impl From<io::Error> for WriteBackupError {
+    fn from(error: io::Error) -> Self {
+        Self::File(error)
+    }
+}
+
+async fn write(
+    client: &Client,
+    partial: &Path,
+    path: &Path,
+) -> Result<(BackupMetadata, u64), WriteBackupError> {
+    let mut file = open_partial(partial)?;
+    let (metadata, bytes) = copy(client, &mut file).await?;
+    file.sync_all()?;
+    fs::rename(partial, path)?;
+    let parent_dir =
+        path.parent().filter(|parent_dir| *parent_dir != Path::new("")).unwrap_or(Path::new("."));
+    File::open(parent_dir)?.sync_all()?;
+    Ok((metadata, bytes))
+}
+
+/// Opens and locks the temporary file. Reuses a file that a killed backup left behind.
+fn open_partial(partial: &Path) -> Result<File, WriteBackupError> {
+    let mut options = OpenOptions::new();
+    let created = options.write(true).create_new(true).mode(0o600).open(partial);
+    let file = match created {
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => reopen_partial(partial)?,
+        created => created?,
+    };
+    match file.try_lock() {
+        Ok(()) => {}
+        Err(TryLockError::WouldBlock) => return Err(WriteBackupError::Busy),
+        Err(TryLockError::Error(error)) => return Err(error.into()),
+    }
+    // Another backup may have finished and renamed the file between the open and the lock.
+    match fs::metadata(partial) {
+        Ok(existing) if existing.ino() == file.metadata()?.ino() => {}
+        _ => return Err(WriteBackupError::Busy),
+    }
+    file.set_len(0)?;
+    Ok(file)
+}
+
+/// Opens an existing temporary file, if it is a regular file that this user owns. If another user owned it, that user
+/// could read the backup. A link could redirect the write to another file.
+fn reopen_partial(partial: &Path) -> Result<File, WriteBackupError> {
+    let is_own = |existing: &fs::Metadata| {
+        existing.is_file() && existing.uid() == geteuid().as_raw() && existing.nlink() <= 1
+    };
+    let flags = (OFlags::NOFOLLOW | OFlags::NONBLOCK).bits().cast_signed();
+    let own = || -> io::Result<Option<File>> {
+        if !is_own(&fs::symlink_metadata(partial)?) {
+            return Ok(None);
+        }
+        let file = OpenOptions::new().write(true).custom_flags(flags).open(partial)?;
+        Ok(is_own(&file.metadata()?).then_some(file))
+    };
+    match own() {
+        Ok(file) => file.ok_or_else(|| WriteBackupError::UnsafePath(partial.into())),
+        // Another backup finished and renamed the file in the meantime.
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Err(WriteBackupError::Busy),
+        Err(error) => Err(error.into()),
+    }
+}
+
+async fn copy(client: &Client, file: &mut File) -> Result<(BackupMetadata, u64), WriteBackupError> {
+    let mut backup = client.backup().await?;
+    let (mut bytes, progress) = (0, progress("copied"));
+    while let Some(chunk) = backup.next().await? {
+        file.write_all(&chunk)?;
+        bytes += chunk.len() as u64;
+        let (copied, all) = backup.progress();
+        progress.set_length(all);
+        progress.set_position(copied);
+    }
+    Ok((*backup.metadata(), bytes))
+}
+
+fn describe(args: &BackupArgs, metadata: &BackupMetadata, bytes: u64) -> String {
+    let contents = &metadata.extent;
+    if args.output == OutputFormat::Json {
+        let summary = BackupJson {
+            file: args.file.clone(),
+            bytes,
+            cluster: metadata.cluster.to_string(),
+            timeline: contents.timeline.to_string(),
+            started_ms: metadata.started_ms,
+            first_offset: contents.first.0,
+            end_offset: contents.end.0,
+            revision: contents.revision.0,
+        };
+        return serde_json::to_string(&summary).expect("numbers and text have a JSON form") + "\n";
+    }
+    let records = format_count(contents.end.0 - contents.first.0, "record");
+    format!(
+        "{records} up to offset {}, and the keys at revision {}, as of {}\n{} bytes in {}\n\nTo create a new cluster \
+         from it:\n\n  sequor restore {} DIR\n",
+        contents.end,
+        contents.revision,
+        format_timestamp(i64::try_from(metadata.started_ms).unwrap_or(i64::MAX)),
+        format_thousands(bytes),
+        sanitize_path(&args.file),
+        shell_quoting::quote(&args.file),
+    )
+}
+
+/// Returns a progress bar with an ETA, shown only on a terminal. It is cleared on drop.
+pub(crate) fn progress(verb: &str) -> ProgressBar {
+    let template = format!("{verb} {{bar:40}} {{percent}} %, {{elapsed}}, {{eta}} to go");
+    progress_bar(&template).with_finish(ProgressFinish::AndClear)
+}

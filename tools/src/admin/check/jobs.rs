@@ -1,0 +1,194 @@
+//! The job checks of `sequor check`: schedules whose commands fail or do not run, and stalled runs.
+
+use sequor_cli_common::{
+    exit_codes::CliError,
+    schedules::{
+        pending_runs::{PendingRunJson, PendingRuns},
+        run_outcome::RunOutcomeJson,
+    },
+    terminal::humanize::{format_timestamp, plain_count},
+};
+use sequor_client::{
+    Client,
+    durable_jobs::{JobRunSummary, ONCE_PREFIX, runs},
+};
+use sequor_jobs::{PauseReason, ScheduleClient, ScheduleStatus, ScheduledRunOutcome};
+
+use super::finding::{Finding, Severity};
+use crate::job::{describe_run, run_once::is_interrupted};
+
+/// Checks all jobs and schedules of the cluster.
+pub(super) async fn check(client: &Client) -> Result<Vec<Finding>, CliError> {
+    let mut findings: Vec<_> = runs(client, None).await?.iter().filter_map(check_run).collect();
+    let statuses = ScheduleClient::new(client).statuses().await?;
+    if statuses.is_empty() {
+        return Ok(findings);
+    }
+    let waiting = PendingRuns::load(client).await?;
+    let schedule_findings =
+        statuses.iter().flat_map(|status| check_schedule(status, &waiting.of_schedule(&status.name)));
+    findings.extend(check_workers(&statuses, waiting.has_worker).into_iter().chain(schedule_findings));
+    Ok(findings)
+}
+
+/// Reports a job run that is stalled or interrupted, and needs an operator.
+fn check_run(run: &JobRunSummary) -> Option<Finding> {
+    let (job, id) = (&run.job, &run.id);
+    if let Some(name) = job.strip_prefix(ONCE_PREFIX) {
+        let message = format!("the command of `once {name}` was interrupted on {}", run.last_worker);
+        let advice = format!(
+            "check whether it completed, and run it again with --resolve. `sequor run cancel {job} {id}` only clears \
+             this warning"
+        );
+        return is_interrupted(run).then(|| warn(message, advice));
+    }
+    let advice = format!(
+        "see `sequor run why {job} {id}`; run it again, or abandon it with `sequor run cancel {job} {id}`"
+    );
+    run.is_stalled().then(|| warn(format!("the run {id} of {job} is {}", describe_run(run)), advice))
+}
+
+fn warn(message: String, advice: impl Into<String>) -> Finding {
+    Finding::new(Severity::Warning, message, advice)
+}
+
+/// Reports schedules that have no worker, or that a restore has paused.
+fn check_workers(statuses: &[ScheduleStatus], has_worker: bool) -> Vec<Finding> {
+    let count_with_pause = |pause| {
+        let matching = statuses.iter().filter(|status| status.schedule.pause == pause).count();
+        (matching > 0).then(|| plain_count(matching as u64, "schedule"))
+    };
+    let without_worker = count_with_pause(None).filter(|_| !has_worker).map(|schedules| {
+        let advice = "start `sequor cron run` on each machine that may run their commands";
+        warn(format!("no worker is running for {schedules}"), advice)
+    });
+    let restored = count_with_pause(Some(PauseReason::Restored)).map(|schedules| {
+        let advice = "`sequor cron list` shows them, and `sequor cron resume --restored` resumes them";
+        warn(format!("the restore has paused {schedules}"), advice)
+    });
+    without_worker.into_iter().chain(restored).collect()
+}
+
+fn check_schedule(status: &ScheduleStatus, open: &[PendingRunJson]) -> Vec<Finding> {
+    let ScheduleStatus { name, schedule, recent, .. } = status;
+    let mut findings = Vec::new();
+    if let Some(last) = recent.iter().rfind(|past| past.outcome.is_failure()) {
+        let (times, last) = (plain_count(status.failures() as u64, "time"), RunOutcomeJson::new(last));
+        let line = last.last_line.as_ref().map(|line| format!(": {line}")).unwrap_or_default();
+        let (at, description) = (format_timestamp(last.fire_time_ms), last.describe());
+        let message = format!(
+            "the schedule {name} has failed {times} since its last success; at {at}: {description}{line}"
+        );
+        let advice = format!(
+            "see `sequor cron history {name}`. `sequor cron delete-history {name}` clears this warning"
+        );
+        findings.push(warn(message, advice));
+    }
+    if schedule.pause.is_some() {
+        return findings;
+    }
+    let skipped: Vec<_> = status.skipped().collect();
+    // Tolerate a single run that was skipped because of an overlap: some commands occasionally take longer than their
+    // interval.
+    if let Some(last) = skipped.last()
+        && (skipped.len() > 1 || last.outcome != ScheduledRunOutcome::Overlapped)
+    {
+        let (times, last) = (plain_count(skipped.len() as u64, "run"), RunOutcomeJson::new(last));
+        let message = format!(
+            "{times} of the schedule {name} did not start since its last success: {}",
+            last.describe()
+        );
+        findings.push(warn(message, format!("see `sequor cron history {name}`")));
+    }
+    if let Some(PendingRunJson { fire_time_ms: due_ms, state }) =
+        open.iter().find(|open| open.state.contains("not allowed"))
+    {
+        let message = format!("the run of {name} scheduled for {} is {state}", format_timestamp(*due_ms));
+        let advice = "add it to the `sequor cron run --allow` file of one of those workers, or change it with \
+             `sequor cron add --replace`";
+        findings.push(warn(message, advice));
+    }
+    if let Some(PendingRunJson { fire_time_ms: due_ms, state }) =
+        open.iter().find(|open| open.state.contains("--max-commands"))
+    {
+        let advice = "`sequor cron list` shows what is running, and `sequor cron cancel` stops a command that hangs. \
+             Or start another worker";
+        findings.push(warn(
+            format!("the run of {name} scheduled for {} is {state}", format_timestamp(*due_ms)),
+            advice,
+        ));
+    }
+    // A schedule that queues overlapping runs builds a backlog instead of skipping them.
+    let waiting: Vec<_> = open.iter().filter(|open| open.state.starts_with("waiting for")).collect();
+    if let [first, _, ..] = &waiting[..] {
+        let (times, since) = (plain_count(waiting.len() as u64, "run"), format_timestamp(first.fire_time_ms));
+        let message = format!("the schedule {name} is behind: {times} are waiting, the oldest since {since}");
+        let advice =
+            format!("see `sequor cron list`. If its command hangs, `sequor cron cancel {name}` stops it");
+        findings.push(warn(message, advice));
+    }
+    findings
+}
+
+#[cfg(test)]
+mod tests {
+    use sequor_jobs::{Schedule, ScheduleHistoryEntry};
+
+    use super::*;
+
+    fn status(outcomes: &[ScheduledRunOutcome]) -> ScheduleStatus {
+        let schedule = Schedule::new("* * * * *", ["true"]);
+        let recent = outcomes
+            .iter()
+            .map(|outcome| ScheduleHistoryEntry { fire_time_ms: 0, outcome: outcome.clone() })
+            .collect();
+        ScheduleStatus { name: "report".to_owned(), schedule, success_ms: None, recent }
+    }
+
+    fn ran(code: i32) -> ScheduledRunOutcome {
+        let last_line = if code == 0 { "" } else { "no disk" }.to_owned();
+        ScheduledRunOutcome::Ran { worker: "w".to_owned(), code, took_ms: 1, last_line, interruptions: 0 }
+    }
+
+    fn messages(standing: &ScheduleStatus) -> Vec<String> {
+        check_schedule(standing, &[]).into_iter().map(|finding| finding.message).collect()
+    }
+
+    #[test]
+    fn failure_is_reported_with_its_last_line_even_when_paused() {
+        assert_eq!(messages(&status(&[ran(0)])), [""; 0]);
+        let mut failing = status(&[ran(0), ran(3), ran(3)]);
+        let reported = messages(&failing);
+        let expected = "the schedule report has failed 2 times since its last success; at 1970-01-01T00:00:00Z: ran, exit \
+                        code 3: no disk";
+        assert_eq!(reported, [expected]);
+        failing.schedule.pause = Some(PauseReason::Manual);
+        assert_eq!(messages(&failing), [expected], "pausing a schedule does not fix it");
+    }
+
+    #[test]
+    fn skipped_runs_are_reported_except_for_a_single_overlap() {
+        assert_eq!(messages(&status(&[ScheduledRunOutcome::Overlapped])), [""; 0]);
+        let twice = messages(&status(&[ScheduledRunOutcome::Overlapped, ScheduledRunOutcome::Overlapped]));
+        assert!(twice[0].starts_with("2 runs of the schedule report did not start"), "{twice:?}");
+        assert_eq!(messages(&status(&[ScheduledRunOutcome::Late])).len(), 1);
+        assert_eq!(messages(&status(&[ScheduledRunOutcome::Paused])), [""; 0]);
+    }
+
+    #[test]
+    fn schedule_that_falls_behind_is_reported() {
+        let open = ["running on w", "waiting for the previous run", "waiting for the previous run"];
+        let open = open.map(|state| PendingRunJson { fire_time_ms: 0, state: state.to_owned() });
+        assert!(check_schedule(&status(&[]), &open[..2]).is_empty());
+        assert!(check_schedule(&status(&[]), &open)[0].message.contains("is behind: 2 runs are waiting"));
+    }
+
+    #[test]
+    fn schedule_without_a_worker_is_reported() {
+        let mut statuses = [status(&[])];
+        assert!(check_workers(&statuses, true).is_empty());
+        assert_eq!(check_workers(&statuses, false)[0].message, "no worker is running for 1 schedule");
+        statuses[0].schedule.pause = Some(PauseReason::Restored);
+        assert_eq!(check_workers(&statuses, true)[0].message, "the restore has paused 1 schedule");
+    }
+}

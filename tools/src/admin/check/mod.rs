@@ -1,0 +1,593 @@
+//! `sequor check`: health checks for monitoring systems, which read the exit code and the first line.
+//!
+//! The exit codes follow the Nagios plugin convention, and so differ from those of the other commands: 0 is OK, 1
+//! warning, 2 critical and 3 unknown.
+//!
+//! Every finding includes advice. A transient finding, such as an election, disappears by the next check.
+
+mod cdc_captures;
+mod connections;
+mod finding;
+mod groups;
+mod jobs;
+
+use std::{
+    collections::BTreeMap,
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
+
+use rustls::pki_types::{CertificateDer, pem::PemObject as _};
+use sequor_broker::io::tls::certificate::expiry_time;
+use sequor_cli_common::{
+    cluster_status::{self, BrokerStatusRow, KnownBrokers, STATUS_TIMEOUT},
+    connection,
+    exit_codes::{CliError, CliExitCode},
+    global_flags::{GlobalArgs, OutputFormat, duration},
+    terminal::{
+        buffered_stdout,
+        humanize::{describe_clock_skew, plain_count},
+        output_queue,
+        sanitize::{sanitize, sanitize_lines},
+    },
+};
+use sequor_client::{
+    BrokerConnectionError, Client, Config, ConnectError,
+    protocol::{
+        BrokerHealth, BrokerId, BrokerReadiness, CertificateKind, Member, OperationPanicCount, ResourceUsage,
+    },
+};
+use serde::Serialize;
+use tokio::{task::JoinSet, time::sleep};
+
+use self::finding::{Finding, Severity, usage_severity};
+
+/// The Nagios exit code for a check that could not determine the status.
+pub(crate) const UNKNOWN: u8 = 3;
+/// A broker counts as lagging if it has not applied a committed entry after this long.
+const APPLY_LAG_MAX: Duration = Duration::from_secs(1);
+pub(crate) const DAY_S: u64 = 86_400;
+/// A certificate is due for renewal this many days before it expires.
+pub(crate) const EXPIRY_WARNING_DAYS: u64 = 30;
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Exit codes, following the Nagios convention (the other commands use different ones):
+  0 ok    1 warning    2 critical    3 unknown
+
+The first line is a summary. Each further line is a finding, with advice.
+
+Examples:
+  sequor --context demo/context.toml check
+  sequor check --expiry-days 60 --disk-free 20
+  sequor check -o json | jq -r '.findings[].message'")]
+pub(crate) struct CheckArgs {
+    /// Warn if a certificate expires within this many days.
+    #[arg(long, value_name = "DAYS", default_value_t = EXPIRY_WARNING_DAYS)]
+    expiry_days: u64,
+
+    /// Warn if a broker's disk has less than this percentage free.
+    #[arg(long, value_name = "PERCENT", default_value_t = 10, value_parser = clap::value_parser!(u64).range(0..=100))]
+    disk_free: u64,
+
+    /// Warn if records have waited this long for a consumer group that has no members. For a group with members, the
+    /// threshold is at least 5min.
+    #[arg(long, value_name = "TIME", default_value = "0s", value_parser = duration)]
+    group_wait: Duration,
+
+    /// Output format.
+    #[arg(short, long, default_value = "table")]
+    output: OutputFormat,
+}
+
+/// The result of all checks. Also the JSON output.
+#[derive(Debug, Serialize)]
+struct CheckReport {
+    level: Severity,
+    summary: String,
+    findings: Vec<Finding>,
+}
+
+pub(crate) async fn run(args: CheckArgs, global: &GlobalArgs) -> Result<(), CliError> {
+    let report = match run_checks(&args, global).await {
+        Ok(report) => report,
+        Err(CliError::Message { text, causes, .. }) => {
+            let causes = causes.iter().map(|cause| format!("  because: {cause}\n")).collect::<String>();
+            buffered_stdout::print(&sanitize_lines(&format!("UNKNOWN: {text}\n{causes}")))?;
+            return Err(CliError::Code(UNKNOWN));
+        }
+        Err(other) => return Err(other),
+    };
+    let printed = buffered_stdout::print_best_effort(&match args.output {
+        OutputFormat::Table => report.text(),
+        OutputFormat::Json => serde_json::to_string(&report).expect("all map keys are strings") + "\n",
+    });
+    let printed = printed.and_then(|()| output_queue::finish_stdout());
+    if let Err(failure @ CliError::Message { .. }) = printed {
+        // Report the error, but do not use the usual exit code 1, which means "warning" to Nagios.
+        let _reported = failure.report("sequor");
+        return Err(CliError::Code(UNKNOWN));
+    }
+    match report.level {
+        Severity::Ok => Ok(()),
+        level => Err(CliError::Code(level as u8)),
+    }
+}
+
+async fn run_checks(args: &CheckArgs, global: &GlobalArgs) -> Result<CheckReport, CliError> {
+    let mut config = connection::config(global)?;
+    config.request_timeout = config.request_timeout.min(STATUS_TIMEOUT);
+    let mut findings = check_own_certificates(&config, args.expiry_days);
+    let summary = match Client::connect(&config).await {
+        Ok(client) => {
+            let members = KnownBrokers::discover(&client, config.request_timeout).await?;
+            let rows = members.fetch_rows(&client, config.request_timeout).await;
+            let healths = fetch_health(&client, &members.brokers, config.request_timeout).await;
+            findings.extend(check_brokers(&rows));
+            findings.extend(check_health_reports(&rows, &healths, client.wall_clock_ms(), args));
+            if let Some(commit_index) = leader_commit_index(&rows)
+                .filter(|commit_index| rows.iter().any(|row| has_not_applied(row, *commit_index)))
+            {
+                sleep(APPLY_LAG_MAX).await;
+                let mut later = members.fetch_rows(&client, config.request_timeout).await;
+                let rejected = connections::check_peers(&rows, &healths);
+                later.retain(|row| !rejected.contains_key(&row.id));
+                findings.extend(check_apply_lag(&later, commit_index));
+            }
+            // Jobs, groups and captures can only be read from a leader.
+            if cluster_status::leader(&rows).is_ok() {
+                match check_workloads(&client, args).await {
+                    Ok(found) => findings.extend(found),
+                    // The findings about the brokers already explain this error.
+                    Err(_) if !findings.is_empty() => {}
+                    Err(error) => return Err(error),
+                }
+            }
+            healthy_summary(&rows)
+        }
+        // Without valid credentials or a broker address, the cluster's status is unknown.
+        Err(error @ (ConnectError::Tls(_) | ConnectError::NoBroker | ConnectError::Socket(_))) => {
+            return Err(error.into());
+        }
+        Err(ConnectError::Unreachable { source: Some(cause), .. })
+            if matches!(*cause, BrokerConnectionError::Busy { .. }) =>
+        {
+            let message =
+                "the brokers have reached their connection limit and reject clients, including this one";
+            findings.push(Finding::new(Severity::Critical, message, connections::ADVICE_CONNECTION_LIMIT));
+            String::new()
+        }
+        Err(error) => {
+            let brokers = plain_count(config.brokers.len() as u64, "broker");
+            let message = format!("none of {brokers} responds ({})", CliError::from(error));
+            findings.push(Finding::new(Severity::Critical, message, ADVICE_UNREACHABLE));
+            String::new()
+        }
+    };
+    Ok(CheckReport::new(summary, findings))
+}
+
+/// Checks jobs, consumer groups and captures.
+async fn check_workloads(client: &Client, args: &CheckArgs) -> Result<Vec<Finding>, CliError> {
+    let groups = groups::check(client, args.group_wait);
+    match tokio::try_join!(jobs::check(client), groups, cdc_captures::check(client)) {
+        Ok((jobs, groups, captures)) => Ok([jobs, groups, captures].concat()),
+        // Replace the brokers' error, which names only the ACL rule that the first request lacks, with one that names
+        // the rule for the whole check.
+        Err(CliError::Message { exit: CliExitCode::NotAllowed, .. }) => Err(CliExitCode::NotAllowed.because(
+            "this client may not read the status of jobs and groups. An administrator can allow it with `sequor \
+             access grant NAME 'read state'`",
+        )),
+        Err(error) => Err(error),
+    }
+}
+
+const ADVICE_UNREACHABLE: &str = "on the broker's machine, check that `sequor serve` is running, whether its log \
+     shows a repair in progress, and that its UDP port is reachable from here";
+
+impl CheckReport {
+    fn new(summary: String, mut findings: Vec<Finding>) -> Self {
+        findings.sort_by_key(|finding| std::cmp::Reverse(finding.level));
+        let level = findings.first().map_or(Severity::Ok, |worst| worst.level);
+        let summary = match &*findings {
+            [] => summary,
+            [only] => only.message.clone(),
+            [worst, others @ ..] => format!("{}; and {} more", worst.message, others.len()),
+        };
+        Self { level, summary, findings }
+    }
+
+    fn text(&self) -> String {
+        // Nagios treats everything after a `|` as performance data.
+        let plain = |text: &str| sanitize(text).replace('|', "/");
+        let mut text = format!("{}: {}\n", self.level.label(), plain(&self.summary));
+        for Finding { level, message, advice } in &self.findings {
+            text += &format!("{} {}: {}\n", level.label(), plain(message), plain(advice));
+        }
+        text
+    }
+}
+
+/// Requests the health of all brokers concurrently. Brokers that do not respond are omitted.
+pub(crate) async fn fetch_health(
+    client: &Client,
+    brokers: &[Member],
+    timeout: Duration,
+) -> BTreeMap<u64, BrokerHealth> {
+    let mut requests = JoinSet::new();
+    for BrokerId(id) in brokers.iter().map(|broker| broker.id) {
+        let client = client.clone();
+        requests.spawn(async move { Some((id, client.status(BrokerId(id), timeout).await.ok()?.health)) });
+    }
+    requests.join_all().await.into_iter().flatten().collect()
+}
+
+/// Returns the summary for a healthy cluster.
+fn healthy_summary(rows: &[BrokerStatusRow]) -> String {
+    let leader =
+        cluster_status::leader(rows).map_or_else(|_| "no broker".to_owned(), |id| format!("broker {id}"));
+    format!("{leader} is the leader, {}", plain_count(rows.len() as u64, "broker") + " in total")
+}
+
+/// Checks that there is a leader, that all brokers respond, and that their state hashes match.
+fn check_brokers(rows: &[BrokerStatusRow]) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    let unreachable: Vec<_> = rows.iter().filter(|row| !row.reachable).collect();
+    match cluster_status::leader(rows) {
+        Ok(_) => {}
+        Err(error @ CliError::Message { exit: CliExitCode::Unreachable, .. }) => {
+            findings.push(Finding::new(Severity::Critical, error.to_string(), ADVICE_UNREACHABLE));
+            return findings;
+        }
+        Err(error) => {
+            let voters = rows.iter().filter(|row| row.voter);
+            let (unreachable, all) = (voters.clone().filter(|row| !row.reachable).count(), voters.count());
+            let advice = match unreachable > (all - 1) / 2 {
+                true => "the cluster cannot accept writes: start brokers until a majority is running",
+                false => {
+                    "the cluster cannot accept writes, although a majority is running: check that the brokers can \
+                     reach each other over UDP"
+                }
+            };
+            findings.push(Finding::new(Severity::Critical, error.to_string(), advice));
+        }
+    }
+    for row in &unreachable {
+        let message = format!("broker {} is unreachable at {}", row.id, row.address);
+        findings.push(Finding::new(Severity::Warning, message, ADVICE_UNREACHABLE));
+    }
+    if let Err(error) = cluster_status::compare_state_hashes(rows) {
+        findings.push(Finding::new(Severity::Critical, error.to_string(), "see docs/operations.md"));
+    }
+    findings
+}
+
+/// Checks the health that each broker reports: connections, readiness, disk space, certificates, clocks and limits.
+fn check_health_reports(
+    rows: &[BrokerStatusRow],
+    healths: &BTreeMap<u64, BrokerHealth>,
+    own_ms: i64,
+    args: &CheckArgs,
+) -> Vec<Finding> {
+    let leader = cluster_status::leader(rows).ok();
+    let rejected = connections::check_peers(rows, healths);
+    let mut findings: Vec<_> = rejected.values().cloned().collect();
+    for (id, health) in healths {
+        findings.extend(connections::check_clients(*id, &health.connections));
+        findings.extend(check_failures(*id, health));
+        let severity_for_broker = if leader == Some(*id) { Severity::Critical } else { Severity::Warning };
+        // Skip brokers that are already reported as unreachable or as rejected by their peers.
+        if !rows.iter().any(|row| row.id == *id && !row.reachable) && !rejected.contains_key(id) {
+            findings.extend(check_readiness(*id, health.readiness, severity_for_broker, leader.is_some()));
+        }
+        if let Some(disk_space) = health.disk_space
+            && u128::from(disk_space.free) * 100 < u128::from(disk_space.size) * u128::from(args.disk_free)
+            && !matches!(health.readiness, BrokerReadiness::Full(_))
+        {
+            let free = u128::from(disk_space.free) * 100 / u128::from(disk_space.size.max(1));
+            let message =
+                format!("the disk of broker {id} has {free} % free ({} MiB)", disk_space.free >> 20);
+            let advice = "free space or enlarge the disk: a broker with a full disk accepts no writes";
+            findings.push(Finding::new(Severity::Warning, message, advice));
+        }
+        for certificate in &health.certificates {
+            let (subject, advice) = match certificate.kind {
+                CertificateKind::Broker => {
+                    (format!("the certificate of broker {id}"), "`sequor certs renew` issues a new one")
+                }
+                CertificateKind::PeerCa => {
+                    (format!("the broker CA that broker {id} trusts"), "see docs/access.md")
+                }
+                CertificateKind::ClientCa => {
+                    (format!("the client CA that broker {id} trusts"), "see docs/access.md")
+                }
+                CertificateKind::UnusableFiles => {
+                    let message =
+                        format!("broker {id} cannot load its certificate files, and would fail to restart");
+                    let advice = "each .pem needs its matching .key; see the broker's log for details";
+                    findings.push(Finding::new(Severity::Critical, message, advice));
+                    continue;
+                }
+            };
+            findings.extend(check_expiry(&subject, certificate.expires, now_s(), args.expiry_days, advice));
+        }
+    }
+    // All brokers have the same state, but the leader's is the most recent. The leader also defines the cluster's time.
+    let reference = leader.and_then(|id| healths.get(&id)).or_else(|| healths.values().next());
+    let own = reference.map(|health| ("this machine".to_owned(), own_ms - health.clock.now_ms));
+    let clocks = healths.iter().map(|(id, health)| (format!("broker {id}"), health.clock.ahead_ms));
+    findings.extend(clocks.chain(own).filter_map(|(subject, ahead_ms)| check_clock(&subject, ahead_ms)));
+    findings.extend(reference.into_iter().flat_map(|health| &health.usage).filter_map(check_usage));
+    findings
+}
+
+/// Reports the operations that panicked in a broker, and a failed checkpoint.
+fn check_failures(id: u64, health: &BrokerHealth) -> impl Iterator<Item = Finding> {
+    let panics = health.panics.iter().map(move |OperationPanicCount { operation, count }| {
+        let message = format!("the operation {operation} has caused {} in broker {id}", plain_count(*count, "panic"));
+        let advice = "this is a bug in sequor, and the operation changed nothing. Please report it with the details \
+             from the broker's log. Restarting the broker resets the count";
+        Finding::new(Severity::Critical, message, advice)
+    });
+    let checkpoint = health.checkpoint_error.iter().map(move |error| {
+        let advice = "until a checkpoint succeeds, the broker cannot free its log, and startup takes longer: see \
+             docs/limits.md";
+        Finding::new(Severity::Warning, format!("the last checkpoint of broker {id} failed: {error}"), advice)
+    });
+    panics.chain(checkpoint)
+}
+
+/// Reports a clock that is far from the cluster's time.
+fn check_clock(subject: &str, ahead_ms: i64) -> Option<Finding> {
+    let message = format!("the clock of {subject} is {} that of the brokers", describe_clock_skew(ahead_ms)?);
+    let advice = "synchronize it, preferably with NTP; it has no effect as long as the clocks of a majority of the \
+         brokers are correct";
+    Some(Finding::new(Severity::Warning, message, advice))
+}
+
+/// Reports a resource that is close to its limit or quota.
+fn check_usage(usage: &ResourceUsage) -> Option<Finding> {
+    let ResourceUsage { of, ref client, count, limit } = *usage;
+    let level = usage_severity(count, limit)?;
+    let subject =
+        client.as_ref().map_or_else(|| "the cluster".to_owned(), |client| format!("the client {client}"));
+    Some(Finding::new(level, format!("{subject} has {count} {of}; the limit is {limit}"), of.advice()))
+}
+
+fn check_readiness(
+    id: u64,
+    readiness: BrokerReadiness,
+    level: Severity,
+    has_leader: bool,
+) -> Option<Finding> {
+    let (message, advice) = match readiness {
+        BrokerReadiness::Ready => return None,
+        // The lack of a leader is already reported.
+        BrokerReadiness::NoLeader if !has_leader => return None,
+        BrokerReadiness::NoLeader => (
+            format!("broker {id} has no leader"),
+            "check that it can reach the other brokers over UDP".to_owned(),
+        ),
+        BrokerReadiness::CatchingUp => (
+            format!("broker {id} is catching up with the log"),
+            "wait, and do not restart another broker until it has caught up".to_owned(),
+        ),
+        BrokerReadiness::DiskStalled => {
+            (format!("the disk of broker {id} is not responding"), "check its disk".to_owned())
+        }
+        BrokerReadiness::Preparing => {
+            (format!("broker {id} is preallocating its first segments"), "wait; this takes seconds".to_owned())
+        }
+        BrokerReadiness::Full(lacking) => (
+            format!("the log of broker {id} cannot grow: {}", lacking.exhaustion_message()),
+            "while it is the leader, the cluster cannot accept writes. Free space with `sequor trim`, or see \
+             docs/operations.md".to_owned(),
+        ),
+    };
+    Some(Finding::new(level, message, advice))
+}
+
+fn leader_commit_index(rows: &[BrokerStatusRow]) -> Option<u64> {
+    let leader = cluster_status::leader(rows).ok()?;
+    rows.iter().find(|row| row.id == leader)?.commit
+}
+
+fn has_not_applied(row: &BrokerStatusRow, commit_index: u64) -> bool {
+    row.applied.is_some_and(|applied| applied < commit_index)
+}
+
+/// Reports the brokers that still have not applied `commit_index`, which was the leader's commit index
+/// [`APPLY_LAG_MAX`] ago.
+fn check_apply_lag(rows: &[BrokerStatusRow], commit_index: u64) -> Vec<Finding> {
+    let behind = rows.iter().filter(|row| has_not_applied(row, commit_index));
+    let finding = |row: &BrokerStatusRow| {
+        let applied = row.applied.unwrap_or_default();
+        let message =
+            format!("broker {} is behind: it is at entry {applied} of at least {commit_index}", row.id);
+        let advice = "compare its disk and network with those of the other brokers; do not restart another broker \
+             until it has caught up";
+        Finding::new(Severity::Warning, message, advice)
+    };
+    behind.map(finding).collect()
+}
+
+/// Checks the expiry of the certificates that this client uses.
+fn check_own_certificates(config: &Config, days: u64) -> Vec<Finding> {
+    let files = [
+        ("the certificate of this client", &config.tls.cert, "`sequor certs renew` issues a new one"),
+        ("the broker CA that this client trusts", &config.tls.ca, "see docs/access.md"),
+    ];
+    let check_file = |(subject, path, advice)| {
+        let certificates = CertificateDer::pem_file_iter(path).ok()?;
+        // During a CA rotation, the file contains both the old and the new CA.
+        let last = certificates.filter_map(|certificate| expiry_time(&certificate.ok()?)).max()?;
+        check_expiry(subject, last, now_s(), days, advice)
+    };
+    files.into_iter().filter_map(check_file).collect()
+}
+
+fn check_expiry(subject: &str, expires_s: u64, now_s: u64, days: u64, advice: &str) -> Option<Finding> {
+    match expires_s.checked_sub(now_s) {
+        None => Some(Finding::new(Severity::Critical, format!("{subject} has expired"), advice)),
+        Some(left_s) if left_s < days * DAY_S => {
+            let left = plain_count(left_s / DAY_S, "day");
+            Some(Finding::new(Severity::Warning, format!("{subject} expires in {left}"), advice))
+        }
+        Some(_) => None,
+    }
+}
+
+/// Returns the current time in seconds since the Unix epoch.
+pub(crate) fn now_s() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
+}
+
+#[cfg(test)]
+mod tests {
+    use sequor_client::protocol::{
+        CertificateExpiry, ClockStatus, ConnectionStats, DiskSpace, LimitedResourceKind, RaftRole,
+        SegmentResourceKind, SegmentRetentionReason,
+    };
+
+    use super::*;
+
+    const ARGS: CheckArgs =
+        CheckArgs { expiry_days: 30, disk_free: 10, group_wait: Duration::ZERO, output: OutputFormat::Table };
+
+    /// Returns the rows of three brokers, with broker 1 as the leader. The brokers in `unreachable` are unreachable.
+    fn rows(unreachable: &[u64]) -> Vec<BrokerStatusRow> {
+        let row = |id| {
+            let is_reachable = !unreachable.contains(&id);
+            BrokerStatusRow {
+                id,
+                address: format!("10.0.0.{id}:7400"),
+                version: None,
+                role: is_reachable.then_some(if id == 1 { RaftRole::Leader } else { RaftRole::Follower }),
+                term: is_reachable.then_some(4),
+                leader: is_reachable.then_some(1),
+                last_index: is_reachable.then_some(90),
+                commit: is_reachable.then_some(90),
+                applied: is_reachable.then_some(90),
+                end_offset: is_reachable.then_some(80),
+                exhausted: None,
+                reachable: is_reachable,
+                voter: true,
+                counters: None,
+                hashes: Vec::new(),
+            }
+        };
+        (1..=3).map(row).collect()
+    }
+
+    fn messages(findings: Vec<Finding>) -> Vec<String> {
+        findings.into_iter().map(|finding| format!("{} {}", finding.level.label(), finding.message)).collect()
+    }
+
+    #[test]
+    fn unreachable_broker_is_a_warning_and_no_leader_is_critical() {
+        assert_eq!(messages(check_brokers(&rows(&[]))), [""; 0]);
+        assert_eq!(
+            messages(check_brokers(&rows(&[3]))),
+            ["WARNING broker 3 is unreachable at 10.0.0.3:7400"]
+        );
+        let lost = check_brokers(&rows(&[2, 3]));
+        assert_eq!(lost[0].level, Severity::Critical);
+        assert!(lost[0].advice.contains("start brokers until a majority is running"), "{lost:?}");
+        assert_eq!(messages(check_brokers(&rows(&[1, 2, 3]))), ["CRITICAL none of 3 brokers responds"]);
+        let split = check_brokers(&rows(&[1]));
+        assert!(split[0].advice.contains("UDP"), "a majority runs: {split:?}");
+    }
+
+    #[test]
+    fn full_disk_on_the_leader_is_critical_and_low_space_is_a_warning() {
+        let health = |readiness, free| BrokerHealth {
+            readiness,
+            disk_space: Some(DiskSpace { free, size: 1000 << 20 }),
+            certificates: vec![CertificateExpiry {
+                kind: CertificateKind::Broker,
+                expires: now_s() + 10 * DAY_S + 60,
+            }],
+            usage: Vec::new(),
+            panics: Vec::new(),
+            checkpoint_error: None,
+            retention_reason: SegmentRetentionReason::Readers,
+            clock: ClockStatus { now_ms: 0, ahead_ms: 0 },
+            connections: ConnectionStats { clients_max: 1000, ..ConnectionStats::default() },
+        };
+        let full = BrokerReadiness::Full(SegmentResourceKind::Disk);
+        let healths = BTreeMap::from([
+            (1, health(full, 0)),
+            (2, health(full, 0)),
+            (3, health(BrokerReadiness::Ready, 99 << 20)),
+        ]);
+        let found = messages(check_health_reports(&rows(&[]), &healths, 0, &ARGS));
+        let expires = |id| format!("WARNING the certificate of broker {id} expires in 10 days");
+        assert_eq!(
+            found,
+            [
+                "CRITICAL the log of broker 1 cannot grow: its disk is full".to_owned(),
+                expires(1),
+                "WARNING the log of broker 2 cannot grow: its disk is full".to_owned(),
+                expires(2),
+                "WARNING the disk of broker 3 has 9 % free (99 MiB)".to_owned(),
+                expires(3),
+            ]
+        );
+    }
+
+    #[test]
+    fn clock_skew_warning_names_the_broker() {
+        let messages = |ahead_ms| check_clock("broker 3", ahead_ms).map(|finding| finding.message);
+        assert_eq!(
+            messages(864_000_000).unwrap(),
+            "the clock of broker 3 is 10days ahead of that of the brokers"
+        );
+        assert_eq!(messages(-900), None);
+    }
+
+    #[test]
+    fn usage_warns_at_80_percent_and_is_critical_at_the_limit() {
+        let check = |count| {
+            check_usage(&ResourceUsage { of: LimitedResourceKind::Leases, client: None, count, limit: 1000 })
+        };
+        assert_eq!(check(799), None);
+        let warned = check(800).unwrap();
+        assert_eq!(warned.message, "the cluster has 800 leases; the limit is 1000");
+        assert!(warned.advice.contains("sequor lease revoke"), "{warned:?}");
+        assert_eq!((warned.level, check(1000).unwrap().level), (Severity::Warning, Severity::Critical));
+
+        let client = Some("billing".to_owned());
+        let of_client =
+            check_usage(&ResourceUsage { of: LimitedResourceKind::KeyBytes, client, count: 99, limit: 100 })
+                .unwrap();
+        assert_eq!(of_client.message, "the client billing has 99 bytes of keys and values; the limit is 100");
+    }
+
+    #[test]
+    fn broker_that_has_not_applied_the_leaders_commit_is_behind() {
+        let mut rows = rows(&[3]);
+        assert!(check_apply_lag(&rows, 90).is_empty());
+        rows[1].applied = Some(40);
+        assert_eq!(
+            messages(check_apply_lag(&rows, 90)),
+            ["WARNING broker 2 is behind: it is at entry 40 of at least 90"]
+        );
+    }
+
+    #[test]
+    fn certificate_warns_before_it_expires() {
+        let check =
+            |expires_s| check_expiry("it", expires_s, 1_000_000_000, 30, "").map(|finding| finding.level);
+        assert_eq!(check(999_999_999), Some(Severity::Critical));
+        assert_eq!(check(1_000_000_000 + 30 * DAY_S - 1), Some(Severity::Warning));
+        assert_eq!(check(1_000_000_000 + 30 * DAY_S), None);
+    }
+
+    #[test]
+    fn summary_shows_the_worst_finding_and_escapes_pipes() {
+        let warning = Finding::new(Severity::Warning, "a | b", "c");
+        let critical = Finding::new(Severity::Critical, "d", "e");
+        let text = CheckReport::new(String::new(), vec![warning, critical]).text();
+        assert_eq!(text, "CRITICAL: d; and 1 more\nCRITICAL d: e\nWARNING a / b: c\n");
+        assert_eq!(CheckReport::new("well".to_owned(), Vec::new()).text(), "OK: well\n");
+    }
+}

@@ -1,0 +1,183 @@
+//! `sequor restore` and `sequor member recover`: create a new cluster from a backup or from a surviving broker.
+
+mod etcd;
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
+
+use sequor_broker::setup::{BackupFile, ClusterDir, RestoreSource, RestoreSummary, SurvivingDataDir};
+use sequor_cli_common::{
+    exit_codes::{CliError, CliExitCode, ErrorContext as _},
+    global_flags::number,
+    terminal::{
+        buffered_stdout,
+        humanize::{format_count, format_timestamp},
+    },
+};
+use sequor_client::protocol::Offset;
+
+use crate::{
+    admin::{
+        backup::progress,
+        certs::{NewClusterArgs, describe, validity::validity, warn_about_leftovers},
+    },
+    broker_errors::to_failure,
+};
+
+/// The warning for a data directory whose newest segments are missing.
+const MISSING_TAIL_WARNING: &str = "The newest segments of this broker's log are missing, along with their records. \
+     If another broker survives, recover from its directory instead.\n";
+
+/// The notice about schedules and jobs: the restored cluster does not know which commands ran after the backup.
+const JOBS_NOTICE: &str = "Any schedules are paused. `sequor cron list` shows them, and `sequor cron resume \
+     --restored` resumes them.\nThe cluster does not know what `sequor once` and `sequor run` have done since then: \
+     those commands run again if they are called.\n";
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Creates what `sequor certs init` creates, plus the data of the backup for each broker. Records, offsets, producers \
+and their sequence numbers, keys and consumer group positions are preserved. Sessions, leases and locks have \
+expired, and their fencing tokens are no longer valid. Schedules are paused until you resume them with `sequor cron \
+resume`.
+
+The new cluster has a new id and new certificates. Clients need the new context file.
+
+--until restores the state from before a mistake (point-in-time recovery): the log ends before that offset. Find the \
+offset with `sequor tail`.
+
+With --etcd, FILE comes from `etcdctl snapshot save`. Keys keep their revisions, versions and leases, and leases \
+keep their ids. Old revisions and users are not imported.
+
+Exit code 3: DIR is not empty, or the backup does not reach back to OFFSET.
+
+Examples:
+  sequor restore monday.sequor restored
+  sequor restore monday.sequor restored --listen 10.0.0.1:7400,10.0.0.2:7400,10.0.0.3:7400
+  sequor restore monday.sequor before --until 4711 --brokers 1
+  sequor restore --etcd snapshot.db new")]
+pub(crate) struct RestoreArgs {
+    /// Backup to read.
+    file: PathBuf,
+
+    /// Directory to create. If it exists, it must be empty.
+    dir: PathBuf,
+
+    /// Restore only the records before this offset.
+    #[arg(long, value_name = "OFFSET", value_parser = number)]
+    until: Option<u64>,
+
+    /// Import an etcd snapshot instead of a sequor backup.
+    #[arg(long, conflicts_with = "until")]
+    etcd: bool,
+
+    #[command(flatten)]
+    cluster_args: NewClusterArgs,
+}
+
+pub(crate) fn run(args: &RestoreArgs) -> Result<(), CliError> {
+    if args.etcd {
+        return from_etcd(args);
+    }
+    let backup = BackupFile::open(&args.file).map_err(to_failure)?;
+    let (cluster, restored) = restore_cluster(
+        &args.dir,
+        &args.cluster_args,
+        backup.restore_source().map_err(to_failure)?,
+        args.until,
+    )?;
+    let cut = match args.until {
+        Some(until) if restored.is_truncated_early => format!(
+            "The records from offset {} to {} are also omitted: they were written in the same request as the record \
+             at {until}.\n",
+            restored.end,
+            until - 1
+        ),
+        Some(until) if until > restored.end.0 => {
+            format!("Nothing was omitted: the backup has no record at or after offset {until}.\n")
+        }
+        _ => String::new(),
+    };
+    buffered_stdout::print(&format!("{}{cut}\n{}", describe_contents(&restored), describe(&cluster)))
+}
+
+fn from_etcd(RestoreArgs { file, dir, cluster_args, .. }: &RestoreArgs) -> Result<(), CliError> {
+    let (addresses, error_context) =
+        (cluster_args.addresses().map_err(to_failure)?, || format!("cannot import {}", file.display()));
+    let read = etcd::read(&fs::read(file).context(error_context)?.into());
+    let etcd::EtcdSnapshot { import, users } =
+        read.map_err(|reason| CliExitCode::Error.because(reason)).context(error_context)?;
+    warn_about_leftovers(dir);
+    let cluster =
+        ClusterDir::import(dir, &addresses, validity(cluster_args.days), &import, progress_callback())
+            .map_err(to_failure)
+            .context(error_context)?;
+    let (keys, leases) =
+        (format_count(import.keys.len() as u64, "key"), format_count(import.leases.len() as u64, "lease"));
+    let users = match users {
+        0 => String::new(),
+        users => format!(
+            "Not imported: {} of etcd. docs/etcd.md explains how to recreate them.\n",
+            format_count(users as u64, "user")
+        ),
+    };
+    buffered_stdout::print(&format!(
+        "{keys} and {leases}, at revision {}\n{users}\n{}",
+        import.revision,
+        describe(&cluster)
+    ))
+}
+
+/// Returns a callback that shows how many entries have been written, out of the total.
+fn progress_callback() -> impl FnMut(u64, u64) {
+    let progress = progress("restored");
+    move |done, all| {
+        progress.set_length(all);
+        progress.set_position(done);
+    }
+}
+
+/// Creates a new cluster from the data directory of one broker.
+pub(crate) fn recover(data: &Path, dir: &Path, cluster_args: &NewClusterArgs) -> Result<(), CliError> {
+    let survivor = SurvivingDataDir::open(data).map_err(to_failure)?;
+    let (cluster, restored) =
+        restore_cluster(dir, cluster_args, survivor.restore_source().map_err(to_failure)?, None)?;
+    let lost = if survivor.has_lost_tail() { MISSING_TAIL_WARNING } else { "" };
+    buffered_stdout::print(&format!(
+        "{}{lost}Data that only the lost brokers had is missing: the newest records, if this broker was down or \
+         lagging when they were written. Verify the result against your applications.\n\n{}",
+        describe_contents(&restored),
+        describe(&cluster)
+    ))
+}
+
+fn restore_cluster(
+    dir: &Path,
+    cluster_args: &NewClusterArgs,
+    source: RestoreSource<'_>,
+    until: Option<u64>,
+) -> Result<(ClusterDir, RestoreSummary), CliError> {
+    let addresses = cluster_args.addresses().map_err(to_failure)?;
+    warn_about_leftovers(dir);
+    ClusterDir::restore(
+        dir,
+        &addresses,
+        validity(cluster_args.days),
+        source,
+        until.map(Offset),
+        progress_callback(),
+    )
+    .map_err(to_failure)
+}
+
+fn describe_contents(restored: &RestoreSummary) -> String {
+    let RestoreSummary { first, end, last_entry_time_ms: newest_ms, .. } = restored;
+    let newest = newest_ms.map_or_else(String::new, |at| {
+        format!(
+            "; the newest entry was written at {}",
+            format_timestamp(i64::try_from(at).unwrap_or(i64::MAX))
+        )
+    });
+    format!("{} up to offset {end}{newest}\n{JOBS_NOTICE}", format_count(end.0 - first.0, "record"))
+}

@@ -1,0 +1,216 @@
+//! `sequor status`: the status that each broker reports.
+//!
+//! The command queries all brokers directly and concurrently, so it also works without a leader, when it is needed
+//! most.
+
+use sequor_cli_common::{
+    cluster_status::{
+        BrokerStatusRow, KnownBrokers, STATUS_TIMEOUT, compare_state_hashes, describe_resources, leader, role,
+    },
+    connection,
+    exit_codes::CliError,
+    global_flags::{GlobalArgs, OutputFormat},
+    terminal::{
+        buffered_stdout,
+        sanitize::sanitize,
+        table::{RowStyle, Table},
+    },
+};
+use sequor_client::{Client, ConnectError, protocol::RaftRole};
+use serde::Serialize;
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Exit code 4: no broker responds. 5: no leader has a quorum, or the states of two brokers differ.
+
+Examples:
+  sequor --context demo/context.toml status
+  sequor status -o json | jq '.brokers[] | select(.role == \"leader\")'")]
+pub(crate) struct StatusArgs {
+    /// Output format.
+    #[arg(short, long, default_value = "table")]
+    output: OutputFormat,
+}
+
+/// The JSON output of `sequor status`.
+#[derive(Debug, Serialize)]
+struct StatusJson<'a> {
+    brokers: &'a [BrokerStatusRow],
+}
+
+pub(crate) async fn run(args: StatusArgs, global: &GlobalArgs) -> Result<(), CliError> {
+    let mut config = connection::config(global)?;
+    config.request_timeout = config.request_timeout.min(STATUS_TIMEOUT);
+    let brokers = config.brokers.clone();
+    let (rows, connect_error) = match Client::connect(&config).await {
+        // Query the brokers in the context file, and any others that they know of.
+        Ok(client) => {
+            let members = KnownBrokers::discover(&client, config.request_timeout).await?;
+            (members.fetch_rows(&client, config.request_timeout).await, None)
+        }
+        Err(error @ (ConnectError::Tls(_) | ConnectError::NoBroker | ConnectError::Socket(_))) => {
+            return Err(error.into());
+        }
+        Err(error) => {
+            (brokers.iter().map(|broker| BrokerStatusRow::new(broker, None)).collect(), Some(error))
+        }
+    };
+    buffered_stdout::print(&match args.output {
+        OutputFormat::Table => render(&rows),
+        OutputFormat::Json => {
+            serde_json::to_string(&StatusJson { brokers: &rows }).expect("rows have string keys") + "\n"
+        }
+    })?;
+    match leader(&rows).and_then(|_| compare_state_hashes(&rows)) {
+        Ok(()) => Ok(()),
+        // If connecting failed, add that error as the cause.
+        Err(failure) => Err(connect_error.iter().fold(failure, |failure, cause| failure.caused_by(cause))),
+    }
+}
+
+fn render(rows: &[BrokerStatusRow]) -> String {
+    let mut table = Table::new([
+        "id",
+        "address",
+        "version",
+        "role",
+        "term",
+        "leader",
+        "last index",
+        "commit",
+        "applied",
+        "end offset",
+        "resources",
+    ]);
+    let number = |number: Option<u64>| number.map_or_else(|| "-".to_owned(), |number| number.to_string());
+    for row in rows {
+        let style = match row.role {
+            Some(RaftRole::Leader) => RowStyle::Good,
+            Some(_) => RowStyle::Plain,
+            None => RowStyle::Bad,
+        };
+        let cells = [
+            row.id.to_string(),
+            sanitize(&row.address),
+            sanitize(row.version.as_deref().unwrap_or("-")),
+            row.role.map_or("unreachable", role).to_owned(),
+            number(row.term),
+            number(row.leader),
+            number(row.last_index),
+            number(row.commit),
+            number(row.applied),
+            number(row.end_offset),
+            if row.reachable { describe_resources(row.exhausted) } else { "-" }.to_owned(),
+        ];
+        table.row(style, cells);
+    }
+    table.text(4..10)
+}
+
+#[cfg(test)]
+mod tests {
+    use sequor_cli_common::exit_codes::CliExitCode;
+    use sequor_client::protocol::{BrokerCounters, BrokerId, BrokerStatus, Member, Offset, StateHash};
+
+    use super::*;
+
+    fn broker(id: u64) -> Member {
+        Member { id: BrokerId(id), address: format!("127.0.0.1:740{id}") }
+    }
+
+    fn row(id: u64, role: RaftRole, term: u64, leader: Option<u64>) -> BrokerStatusRow {
+        let status = BrokerStatus {
+            id: BrokerId(id),
+            role,
+            term,
+            leader: leader.map(BrokerId),
+            last_index: 12,
+            commit: 11,
+            applied: 10,
+            end: Offset(9),
+            exhausted: None,
+            counters: BrokerCounters::default(),
+        };
+        BrokerStatusRow::new(&broker(id), Some(&status))
+    }
+
+    #[test]
+    fn state_hashes_are_compared_at_the_highest_common_index() {
+        let with = |id, hashes: &[(u64, u64)]| {
+            let hashes = hashes.iter().map(|&(index, hash)| StateHash { index, hash }).collect();
+            BrokerStatusRow { hashes, ..row(id, RaftRole::Follower, 1, Some(1)) }
+        };
+        let one = with(1, &[(1000, 5), (2000, 6), (3000, 7)]);
+        assert!(
+            compare_state_hashes(&[one.clone(), unreachable_row(2), with(3, &[(1000, 9), (2000, 6)])])
+                .is_ok()
+        );
+        assert!(compare_state_hashes(&[one.clone(), with(2, &[(4000, 1)])]).is_ok(), "nothing to compare");
+        let differs = compare_state_hashes(&[one, with(2, &[(2000, 6), (3000, 8)])]).unwrap_err();
+        assert!(differs.to_string().contains("brokers 1 and 2 differ after entry 3000"), "{differs}");
+    }
+
+    fn unreachable_row(id: u64) -> BrokerStatusRow {
+        BrokerStatusRow::new(&broker(id), None)
+    }
+
+    #[test]
+    fn leader_needs_a_quorum_of_followers_in_its_term() {
+        let (leads, follows) = (row(1, RaftRole::Leader, 2, Some(1)), row(2, RaftRole::Follower, 2, Some(1)));
+        let no_leader =
+            CliExitCode::Unhealthy.because("there is no leader that a majority of the 3 brokers follows");
+        let none = |rows: &[BrokerStatusRow]| leader(rows) == Err(no_leader.clone());
+        assert_eq!(leader(&[leads.clone(), follows.clone(), unreachable_row(3)]).unwrap(), 1);
+        let learner = BrokerStatusRow { voter: false, ..unreachable_row(4) };
+        assert_eq!(leader(&[leads.clone(), follows.clone(), unreachable_row(3), learner]).unwrap(), 1);
+        assert!(
+            none(&[leads.clone(), unreachable_row(2), unreachable_row(3)]),
+            "the leader has no followers"
+        );
+        assert!(none(&[unreachable_row(1), follows, unreachable_row(3)]), "the leader is unreachable");
+        let later = row(2, RaftRole::Follower, 3, Some(1));
+        assert!(none(&[leads, later, unreachable_row(3)]), "a leader of another term");
+        let unreachable = leader(&[unreachable_row(1), unreachable_row(2), unreachable_row(3)]);
+        assert_eq!(unreachable, Err(CliExitCode::Unreachable.because("none of 3 brokers responds")));
+    }
+
+    #[test]
+    fn json_has_the_documented_fields() {
+        let json = serde_json::to_value(StatusJson {
+            brokers: &[row(1, RaftRole::Leader, 2, Some(1)), unreachable_row(2)],
+        })
+        .unwrap();
+        let expected = serde_json::json!({ "brokers": [
+            { "id": 1, "address": "127.0.0.1:7401", "version": null,
+              "role": "leader", "term": 2, "leader": 1, "last_index": 12,
+              "commit": 11, "applied": 10, "end_offset": 9, "exhausted": null, "reachable": true, "voter": true,
+              "counters": {
+                  "log_syncs": 0, "vote_syncs": 0, "blocks": 0, "block_bytes": 0, "removed_bytes": 0,
+                  "proposals": 0, "batches": 0, "records": 0, "duplicates": 0, "elections_won": 0, "sends": 0, "datagrams_sent": 0, "bytes_sent": 0,
+                  "receives": 0, "datagrams_received": 0, "bytes_received": 0,
+              }, "hashes": [] },
+            { "id": 2, "address": "127.0.0.1:7402", "version": null,
+              "role": null, "term": null, "leader": null, "last_index": null,
+              "commit": null, "applied": null, "end_offset": null, "exhausted": null, "reachable": false, "voter": true,
+              "counters": null, "hashes": [] },
+        ]});
+        assert_eq!(json, expected);
+    }
+
+    #[test]
+    fn state_hash_is_serialized_as_a_hex_string() {
+        let row = BrokerStatusRow {
+            hashes: vec![StateHash { index: 1000, hash: u64::MAX - 1 }],
+            ..unreachable_row(1)
+        };
+        let expected = serde_json::json!([{ "index": 1000, "hash": "fffffffffffffffe" }]);
+        assert_eq!(serde_json::to_value(row).unwrap()["hashes"], expected);
+    }
+
+    #[test]
+    fn the_table_has_a_line_for_each_broker() {
+        let table = render(&[row(1, RaftRole::Leader, 2, Some(1)), unreachable_row(2)]);
+        assert_eq!(table.lines().count(), 3);
+        assert!(table.contains("leader") && table.contains("unreachable"), "{table}");
+    }
+}

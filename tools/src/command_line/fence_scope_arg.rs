@@ -1,0 +1,43 @@
+//! The command line syntax for the scope of a fence.
+
+use sequor_client::protocol::FenceScope;
+
+/// Parses a scope: `log`, `producer:NAME` or `keys:PREFIX`. Any other text is a key prefix.
+///
+/// # Errors
+/// Returns a message for the user if `text` is empty.
+pub(crate) fn scope(text: &str) -> Result<FenceScope, String> {
+    let prefix = |prefix: &str| FenceScope::Prefix(prefix.to_owned().into());
+    if text.is_empty() {
+        return Err("the scope is empty. Is a shell variable unset? Use `keys:` for all keys".to_owned());
+    }
+    Ok(match text.split_once(':') {
+        _ if text == "log" => FenceScope::Log,
+        Some(("producer", name)) => FenceScope::Producer(name.to_owned()),
+        Some(("keys", keys)) => prefix(keys),
+        _ => prefix(text),
+    })
+}
+
+/// Formats a scope in the command line syntax.
+pub(crate) fn format_scope(scope: &FenceScope) -> String {
+    match scope {
+        FenceScope::Log => "log".to_owned(),
+        FenceScope::Producer(name) => format!("producer:{name}"),
+        FenceScope::Prefix(prefix) => format!("keys:{}", String::from_utf8_lossy(prefix)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn scope_round_trips_through_its_text_form() {
+        for text in ["log", "producer:import/1", "keys:log", "keys:producer:x", "keys:"] {
+            assert_eq!(format_scope(&scope(text).unwrap()), text);
+        }
+        assert_eq!(scope("deploy/"), scope("keys:deploy/"));
+        assert!(scope("").unwrap_err().contains("variable"));
+    }
+}

@@ -1,0 +1,196 @@
+//! Parses the acknowledgements that a consumer command prints. Each one contains the offset of the last processed
+//! record, the result records and, optionally, the command's new state.
+
+use std::{collections::VecDeque, time::Duration};
+
+use bytes::Bytes;
+use sequor_cli_common::record_json::JsonInputRecord;
+use sequor_client::{Record, protocol::Offset};
+use serde::{Deserialize, Deserializer};
+use serde_json::value::RawValue;
+use tokio::{
+    io::{AsyncBufReadExt as _, BufReader},
+    process::ChildStdout,
+    time::timeout,
+};
+
+use super::command_error::CommandError;
+use crate::records::input_reader::wall_clock_ms;
+
+/// Maximum number of acknowledgement lines that are committed together.
+const LINES_MAX: usize = 1000;
+/// Maximum total size in bytes of the acknowledgement lines in one transaction. `TXN_RECORDS_MAX` limits the number of
+/// their results.
+const TXN_BYTES_MAX: usize = 256 << 10;
+const TXN_RECORDS_MAX: usize = 10_000;
+
+/// An acknowledgement: one line of the command's output.
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Acknowledgement {
+    /// The command has processed all records up to this offset.
+    ack: Offset,
+    #[serde(default)]
+    results: Vec<JsonInputRecord>,
+    /// The command's new state. `None` only if the field is absent; a JSON `null` is `Some`.
+    #[serde(default, deserialize_with = "deserialize_present")]
+    state: Option<Box<RawValue>>,
+}
+
+fn deserialize_present<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<Box<RawValue>>, D::Error> {
+    Box::deserialize(deserializer).map(Some)
+}
+
+/// The range of records that one acknowledgement covers, and their results.
+#[derive(Debug)]
+pub(super) struct AckedRange {
+    /// Offset of the first acknowledged record.
+    pub(super) first: Offset,
+    /// Offset of the last acknowledged record.
+    pub(super) last: Offset,
+    pub(super) results: Vec<Record>,
+    /// The new state, if the command set one.
+    pub(super) state: Option<Bytes>,
+    /// Length of the acknowledgement line in bytes.
+    bytes: usize,
+}
+
+/// Returns how many of the leading acknowledgements fit into one transaction. Returns at least 1, so an oversized
+/// acknowledgement gets its own transaction.
+pub(super) fn txn_batch_len(all: &[AckedRange]) -> usize {
+    let (mut bytes, mut records) = (0, 0);
+    let mut fits = |done: &&AckedRange| {
+        (bytes, records) = (bytes + done.bytes, records + done.results.len());
+        bytes <= TXN_BYTES_MAX && records <= TXN_RECORDS_MAX
+    };
+    all.iter().take_while(|done| fits(done)).count().max(1)
+}
+
+/// Tracks the records that were sent to the command and are not acknowledged yet.
+#[derive(Debug, Default)]
+pub(super) struct AckTracker {
+    pub(super) unacked: VecDeque<Offset>,
+    /// The highest acknowledged offset.
+    pub(super) last_acked: Option<Offset>,
+    /// Whether the group stores state (`--state`).
+    pub(super) is_state_enabled: bool,
+}
+
+impl AckTracker {
+    /// Parses and validates one acknowledgement, and marks its records as acknowledged.
+    fn acknowledge(&mut self, line: &[u8]) -> Result<AckedRange, CommandError> {
+        let text = || String::from_utf8_lossy(line).into_owned();
+        let parsed = serde_json::from_slice::<Acknowledgement>(line);
+        let Acknowledgement { ack, results, state } =
+            parsed.map_err(|source| CommandError::InvalidAck { line: text(), source })?;
+        if state.is_some() && !self.is_state_enabled {
+            return Err(CommandError::StateNotEnabled);
+        }
+        let (Ok(at), Some(first)) = (self.unacked.binary_search(&ack), self.unacked.front().copied()) else {
+            return Err(match self.last_acked.filter(|last| ack <= *last) {
+                Some(last) => CommandError::DuplicateAck { offset: ack, last },
+                None => CommandError::UnknownOffset(ack),
+            });
+        };
+        self.unacked.drain(..=at);
+        self.last_acked = Some(ack);
+        let now = wall_clock_ms();
+        let results = results.into_iter().map(|given| given.record.with_timestamp(now)).collect();
+        let state = state.map(|state| Bytes::from(state.get().to_owned()));
+        Ok(AckedRange { first, last: ack, results, state, bytes: line.len() })
+    }
+}
+
+/// Reads the command's stdout line by line.
+pub(super) struct AckReader {
+    stdout: BufReader<ChildStdout>,
+    /// The incomplete line read so far.
+    line: Vec<u8>,
+}
+
+impl AckReader {
+    pub(super) fn new(stdout: ChildStdout) -> Self {
+        Self { stdout: BufReader::new(stdout), line: Vec::new() }
+    }
+
+    /// Returns the next line, or `None` at the end of the output. Cancel safe.
+    pub(super) async fn next(&mut self) -> Option<Vec<u8>> {
+        let read = self.stdout.read_until(b'\n', &mut self.line).await;
+        let line = std::mem::take(&mut self.line);
+        (read.is_ok() && !line.is_empty()).then_some(line)
+    }
+
+    /// Parses the acknowledgement in `first` and all further lines that are available without waiting. If a line is
+    /// invalid, the acknowledgements before it are still returned.
+    pub(super) async fn read_batch(
+        &mut self,
+        first: &[u8],
+        tracker: &mut AckTracker,
+    ) -> (Vec<AckedRange>, Result<(), CommandError>) {
+        let mut all = Vec::new();
+        let mut line = first.to_vec();
+        loop {
+            match tracker.acknowledge(&line) {
+                Ok(done) => all.push(done),
+                Err(fault) => return (all, Err(fault)),
+            }
+            if all.len() >= LINES_MAX {
+                return (all, Ok(()));
+            }
+            match timeout(Duration::ZERO, self.next()).await {
+                Ok(Some(next)) => line = next,
+                _ => return (all, Ok(())),
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn tracker(open: impl IntoIterator<Item = u64>) -> AckTracker {
+        AckTracker {
+            unacked: open.into_iter().map(Offset).collect(),
+            is_state_enabled: true,
+            ..AckTracker::default()
+        }
+    }
+
+    #[test]
+    fn ack_covers_all_records_up_to_its_offset() {
+        let line = br#"{"ack":7,"results":["a",{"key":"k","value":"b"}]}"#;
+        let done = tracker([5, 7, 9]).acknowledge(line).unwrap();
+        assert_eq!((done.first, done.last, done.results.len()), (Offset(5), Offset(7), 2));
+        assert_eq!(done.results[1].key.as_deref(), Some(&b"k"[..]));
+        assert_eq!(done.state, None);
+        assert!(matches!(tracker([7]).acknowledge(br#"{"acked":7}"#), Err(CommandError::InvalidAck { .. })));
+    }
+
+    #[test]
+    fn state_is_preserved_verbatim() {
+        for state in ["null", "123456789012345678901234567890", r#"{"b":1.10,"a":[]}"#] {
+            let line = format!(r#"{{"ack":7,"state":{state}}}"#);
+            assert_eq!(
+                tracker([7]).acknowledge(line.as_bytes()).unwrap().state.as_deref(),
+                Some(state.as_bytes())
+            );
+        }
+        let mut without = AckTracker { is_state_enabled: false, ..tracker([7]) };
+        assert!(matches!(without.acknowledge(br#"{"ack":7,"state":1}"#), Err(CommandError::StateNotEnabled)));
+    }
+
+    #[test]
+    fn out_of_order_ack_reports_the_last_acknowledged_offset() {
+        let mut tracker = tracker([1, 2, 3, 4]);
+        tracker.acknowledge(br#"{"ack":3}"#).unwrap();
+        let fault = tracker.acknowledge(br#"{"ack":1}"#).unwrap_err();
+        assert!(
+            matches!(fault, CommandError::DuplicateAck { offset: Offset(1), last: Offset(3) }),
+            "{fault}"
+        );
+        assert!(matches!(tracker.acknowledge(br#"{"ack":9}"#), Err(CommandError::UnknownOffset(Offset(9)))));
+    }
+}

@@ -1,0 +1,372 @@
+//! Runs one process of a consumer command: sends it records and commits its acknowledgements.
+
+use std::{ffi::OsString, future::pending, io, process::Stdio, time::Duration};
+
+use bytes::{Buf as _, BytesMut};
+use sequor_cli_common::{
+    exit_codes::{CliError, CliExitCode, cannot},
+    record_json::RecordJson,
+};
+use sequor_client::{Consumer, ConsumerError, TailRecord, protocol::Offset};
+use serde_json::value::RawValue;
+use tokio::{
+    io::AsyncWriteExt as _,
+    net::unix::pipe::{Sender, pipe},
+    time::{Instant, sleep_until, timeout},
+};
+
+use super::{
+    ack_parser::{AckReader, AckTracker, AckedRange, txn_batch_len},
+    command_error::CommandError,
+    options::{ConsumeOptions, DeliveryMode, consumer_failure},
+};
+use crate::supervisor::{
+    self, CommandExit, CommandSlot, OUTPUT_DRAIN_TIMEOUT, SupervisedCommand, Supervisor, SupervisorStopReason,
+};
+
+/// Maximum number of bytes buffered for a command that is not reading its stdin.
+const UNWRITTEN_BYTES_MAX: usize = 1 << 20;
+/// The prefetch limit doubles if the command has reached it and then acknowledges nothing for this long.
+const PREFETCH_STALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long an idle command may take to exit after its partition has been revoked.
+const REVOKED_EXIT_TIMEOUT: Duration = Duration::from_secs(5);
+/// How often the member checks for a seek or a dead-letter retry. Each check also commits the position past the records
+/// that the group skips.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The records that one process of the command receives before its stdin is closed.
+#[derive(Debug)]
+pub(super) enum AttemptInput {
+    /// Up to this many records from the log.
+    Next(usize),
+    /// Dead letters that are being retried.
+    Retried(Vec<TailRecord>),
+}
+
+/// How one process of the command ended.
+#[derive(Debug)]
+pub(super) enum AttemptOutcome {
+    /// The command processed all of its input records, and the group has reached its end offset.
+    AtEnd,
+    /// The command processed all of its input records.
+    InputProcessed,
+    /// The command exited with code 0 after the member received a stop signal.
+    Stopped,
+    /// The command failed or violated the protocol.
+    Failed(AttemptFailure),
+}
+
+/// A failure of the command, and the record that may have caused it.
+#[derive(Debug)]
+pub(super) struct AttemptFailure {
+    pub(super) error: CommandError,
+    /// The last line of the command's stderr, if it was captured.
+    pub(super) last_line: Option<String>,
+    /// The first unacknowledged record, if there is one.
+    pub(super) record: Option<Offset>,
+    /// Whether `record` was the only unacknowledged record.
+    pub(super) is_only_record: bool,
+}
+
+impl AttemptFailure {
+    fn new(fault: CommandError, tracker: &AckTracker) -> Self {
+        let record = tracker.unacked.front().copied();
+        Self { error: fault, last_line: None, record, is_only_record: tracker.unacked.len() == 1 }
+    }
+}
+
+/// Commits the acknowledgements, batching as many into each transaction as fit.
+async fn commit(
+    consumer: &mut Consumer,
+    mut all: &[AckedRange],
+) -> Result<Result<(), AttemptFailure>, ConsumerError> {
+    let mut batch_max = usize::MAX;
+    while !all.is_empty() {
+        let (now, later) = all.split_at(txn_batch_len(all).min(batch_max));
+        if let Some(state) = now.iter().rev().find_map(|done| done.state.clone()) {
+            consumer.set_state(state);
+        }
+        let commits = now.iter().map(|done| (done.last.plus(1), done.results.iter().cloned()));
+        match consumer.commit_each(commits).await {
+            Ok(()) => all = later,
+            // The brokers add overhead to each result record, so the transaction can still be too large. Commit one
+            // acknowledgement at a time.
+            Err(ConsumerError::TooLarge { .. }) if now.len() > 1 => batch_max = 1,
+            Err(source @ (ConsumerError::TooLarge { .. } | ConsumerError::Record(_))) => {
+                let AckedRange { first, last, .. } = now[0];
+                let fault = CommandError::InvalidResults { offset: last, source };
+                return Ok(Err(AttemptFailure {
+                    error: fault,
+                    last_line: None,
+                    record: Some(first),
+                    is_only_record: first == last,
+                }));
+            }
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(Ok(()))
+}
+
+/// Returns the first input line for the command of a group that stores state.
+fn first_line(consumer: &Consumer, initial: &str) -> Result<String, CliError> {
+    let Some(state) = consumer.state() else { return Ok(format!("{{\"state\":{initial}}}\n")) };
+    let state: &RawValue = serde_json::from_slice(state).map_err(|error| {
+        CliExitCode::Error
+            .because("cannot pass the group's stored state to the command: the state is not JSON, so another program \
+             must have written it")
+            .caused_by(&error)
+    })?;
+    Ok(format!("{{\"state\":{state}}}\n"))
+}
+
+/// Starts the command, sends it its input, and commits its acknowledgements. If this returns `Ok`, the command has
+/// exited.
+pub(super) async fn attempt(
+    consumer: &mut Consumer,
+    (options, input): (&ConsumeOptions, AttemptInput),
+    (command, supervisor): (&[OsString], &Supervisor),
+) -> Result<AttemptOutcome, CliError> {
+    let first = options.initial_state.as_ref().map(|initial| first_line(consumer, initial)).transpose()?;
+    let (is_retried, left, records) = match input {
+        AttemptInput::Next(count) => (false, count, Vec::new()),
+        AttemptInput::Retried(records) => (true, 0, records),
+    };
+    let pipe = pipe().and_then(|(stdin, other_end)| Ok((stdin, other_end.into_blocking_fd()?)));
+    let ((stdin, other_end), mut slot) = (pipe.map_err(cannot("create a pipe"))?, supervisor.reserve_slot()?);
+    let command = SupervisedCommand::new(command).stdin(other_end).stdout(Stdio::piped());
+    let mut outputs = slot.start(command.pipe_stderr(options.dead_letter_policy.is_some() || is_retried))?;
+    let now = Instant::now();
+    let mut attempt = CommandAttempt {
+        consumer,
+        options,
+        supervisor,
+        slot,
+        stdin: Some(stdin),
+        unwritten: first.unwrap_or_default().as_bytes().into(),
+        ack_reader: outputs.stdout.take().map(AckReader::new),
+        tracker: AckTracker { is_state_enabled: options.initial_state.is_some(), ..AckTracker::default() },
+        records_remaining: left,
+        is_at_end: false,
+        prefetch: options.prefetch.records,
+        last_progress_at: now,
+        next_poll_at: (!is_retried).then_some(now + POLL_INTERVAL),
+        last_busy_at: now,
+    };
+    let last_line = supervisor::OutputForwarder::start(outputs);
+    for record in &records {
+        attempt.send_record(record).await?;
+    }
+    let ended = attempt.run().await?;
+    attempt.slot.kill();
+    attempt.slot.wait().await?;
+    let last_line = Some(last_line.last_line().await).filter(|line| !line.is_empty());
+    match ended {
+        // The member was asked to stop, so no record is at fault and nothing is retried.
+        AttemptOutcome::Failed(failed) if attempt.is_interrupted() => {
+            Err(failed.error.code().map_or_else(|| supervisor.failure(), CliError::Code))
+        }
+        AttemptOutcome::Failed(failed) => Ok(AttemptOutcome::Failed(AttemptFailure { last_line, ..failed })),
+        ended => Ok(ended),
+    }
+}
+
+/// An event in the loop that drives the command.
+enum AttemptEvent {
+    /// A line of stdout, or `None` if the command closed stdout. The command may still be running.
+    Line(Option<Vec<u8>>),
+    Written(io::Result<usize>),
+    Ended(Result<CommandExit, CliError>),
+    /// The command acknowledged nothing within `--timeout`.
+    AckTimeout,
+    Poll,
+    Record(Result<Option<TailRecord>, ConsumerError>),
+}
+
+struct CommandAttempt<'a> {
+    consumer: &'a mut Consumer,
+    options: &'a ConsumeOptions,
+    supervisor: &'a Supervisor,
+    slot: CommandSlot,
+    /// The command's stdin. `None` once it has been closed.
+    stdin: Option<Sender>,
+    unwritten: BytesMut,
+    ack_reader: Option<AckReader>,
+    tracker: AckTracker,
+    /// Number of records that remain to be sent to the command.
+    records_remaining: usize,
+    is_at_end: bool,
+    prefetch: usize,
+    /// When the command last acknowledged a record, or received one while it had none pending.
+    last_progress_at: Instant,
+    next_poll_at: Option<Instant>,
+    /// The start of `REVOKED_EXIT_TIMEOUT`. Each poll resets it until the partition is revoked, stdin is closed and all
+    /// records are acknowledged.
+    last_busy_at: Instant,
+}
+
+/// Awaits the future if there is one; otherwise never completes.
+async fn or_pending<T>(wait: Option<impl Future<Output = T>>) -> T {
+    match wait {
+        Some(wait) => wait.await,
+        None => pending().await,
+    }
+}
+
+impl CommandAttempt<'_> {
+    async fn run(&mut self) -> Result<AttemptOutcome, CliError> {
+        loop {
+            match self.next_event().await {
+                AttemptEvent::Line(Some(line)) => {
+                    if let Err(failed) = self.handle_acks(&line).await? {
+                        return Ok(AttemptOutcome::Failed(failed));
+                    }
+                }
+                AttemptEvent::Line(None) => self.ack_reader = None,
+                AttemptEvent::Written(Ok(written)) => self.unwritten.advance(written),
+                AttemptEvent::Written(Err(_closed)) => self.stdin = None,
+                AttemptEvent::Ended(end) => return self.handle_exit(end).await,
+                AttemptEvent::AckTimeout => {
+                    return Ok(
+                        self.failed(CommandError::AckTimeout(self.options.ack_timeout.unwrap_or_default()))
+                    );
+                }
+                AttemptEvent::Poll => self.poll_group().await?,
+                AttemptEvent::Record(Ok(Some(record))) => {
+                    self.records_remaining -= 1;
+                    self.send_record(&record).await?;
+                }
+                AttemptEvent::Record(Ok(None)) => self.is_at_end = true,
+                AttemptEvent::Record(Err(ConsumerError::Superseded)) if self.consumer.is_revoked() => {
+                    self.records_remaining = 0;
+                }
+                AttemptEvent::Record(Err(error)) => return Err(consumer_failure(error)),
+            }
+        }
+    }
+
+    async fn next_event(&mut self) -> AttemptEvent {
+        if self.is_input_complete() && self.unwritten.is_empty() {
+            // Close stdin, so that the command sees EOF and exits.
+            self.stdin = None;
+        }
+        let has_capacity = !self.is_input_complete()
+            && self.tracker.unacked.len() < self.prefetch
+            && self.unwritten.len() < UNWRITTEN_BYTES_MAX
+            && self.stdin.is_some();
+        let stdin = self.stdin.as_mut().filter(|_| !self.unwritten.is_empty());
+        let timeout = self.options.ack_timeout.filter(|_| !self.tracker.unacked.is_empty());
+        let end = self.options.end_offset.unwrap_or(Offset(u64::MAX));
+        tokio::select! {
+            biased;
+            line = or_pending(self.ack_reader.as_mut().map(AckReader::next)) => AttemptEvent::Line(line),
+            written = or_pending(stdin.map(|stdin| stdin.write(&self.unwritten))) => AttemptEvent::Written(written),
+            end = self.slot.wait() => AttemptEvent::Ended(end),
+            () = or_pending(timeout.map(|timeout| sleep_until(self.last_progress_at + timeout))) => AttemptEvent::AckTimeout,
+            () = or_pending(self.next_poll_at.map(sleep_until)) => AttemptEvent::Poll,
+            record = self.consumer.next_before(end), if has_capacity => AttemptEvent::Record(record),
+        }
+    }
+
+    fn is_input_complete(&self) -> bool {
+        self.is_at_end || self.records_remaining == 0
+    }
+
+    fn is_interrupted(&self) -> bool {
+        matches!(
+            self.supervisor.stop_reason(),
+            Some(SupervisorStopReason::Signal(_) | SupervisorStopReason::Forced(_))
+        )
+    }
+
+    fn failed(&self, fault: CommandError) -> AttemptOutcome {
+        AttemptOutcome::Failed(AttemptFailure::new(fault, &self.tracker))
+    }
+
+    async fn send_record(&mut self, record: &TailRecord) -> Result<(), ConsumerError> {
+        self.unwritten
+            .extend(serde_json::to_vec(&RecordJson::new(record)).expect("serializing to JSON cannot fail"));
+        self.unwritten.extend(b"\n");
+        match self.options.mode {
+            DeliveryMode::ExactlyOnce => self.tracker.unacked.push_back(record.offset),
+            DeliveryMode::AtMostOnce => self.consumer.commit([]).await?,
+        }
+        if self.tracker.unacked.len() == 1 {
+            self.last_progress_at = Instant::now();
+        }
+        Ok(())
+    }
+
+    /// Commits the acknowledgement in `line`, together with any others that are available without waiting.
+    async fn handle_acks(&mut self, line: &[u8]) -> Result<Result<(), AttemptFailure>, ConsumerError> {
+        let (Some(lines), DeliveryMode::ExactlyOnce) = (&mut self.ack_reader, self.options.mode) else {
+            return Ok(Ok(()));
+        };
+        let (done, all_read) = lines.read_batch(line, &mut self.tracker).await;
+        let committed = commit(self.consumer, &done).await?;
+        self.last_progress_at = Instant::now();
+        Ok(committed.and(all_read.map_err(|fault| AttemptFailure::new(fault, &self.tracker))))
+    }
+
+    /// Fails with `Superseded` if a seek has moved the group. Ends the command's input if its partition was revoked or
+    /// a dead letter awaits a retry. Also commits the position past the records that the group skips.
+    async fn poll_group(&mut self) -> Result<(), ConsumerError> {
+        let (consumer, is_idle) = (&mut *self.consumer, self.tracker.unacked.is_empty());
+        let is_stalled = self.tracker.unacked.len() >= self.prefetch
+            && self.last_progress_at.elapsed() > PREFETCH_STALL_TIMEOUT;
+        if is_stalled && !self.options.prefetch.is_fixed {
+            // The command may be waiting for a larger batch before it acknowledges.
+            (self.prefetch, self.last_progress_at) = (self.prefetch * 2, Instant::now());
+        }
+        if self.stdin.is_some() || !is_idle || !consumer.is_revoked() {
+            self.last_busy_at = Instant::now();
+        } else if self.last_busy_at.elapsed() > REVOKED_EXIT_TIMEOUT {
+            // The command has processed all of its input but ignores EOF, so stop it to hand over the revoked
+            // partition.
+            self.slot.cancel();
+        }
+        // Do not commit past the end offset: the partition count can be changed later only if all partitions stop at
+        // the same offset.
+        let read =
+            self.options.end_offset.map_or(consumer.read_position(), |end| end.min(consumer.read_position()));
+        if is_idle && consumer.group().position < read {
+            // Advance the position past the records that the group has skipped since the last commit.
+            consumer.commit_up_to(read, []).await?;
+        } else if !consumer.is_current().await? {
+            return Err(ConsumerError::Superseded);
+        }
+        if consumer.is_revoked() || consumer.has_retry().await? {
+            self.records_remaining = 0;
+        }
+        self.next_poll_at = Some(Instant::now() + POLL_INTERVAL);
+        Ok(())
+    }
+
+    /// Commits the remaining acknowledgements, and classifies the command's exit.
+    async fn handle_exit(&mut self, end: Result<CommandExit, CliError>) -> Result<AttemptOutcome, CliError> {
+        let mut ack_result = Ok(());
+        // The last acknowledgements may still be in the pipe.
+        while let Some(lines) = &mut self.ack_reader
+            && ack_result.is_ok()
+            && let Ok(Some(line)) = timeout(OUTPUT_DRAIN_TIMEOUT, lines.next()).await
+        {
+            ack_result = self.handle_acks(&line).await?;
+        }
+        let (is_idle, is_endless) = (self.tracker.unacked.is_empty(), self.options.end_offset.is_none());
+        let is_complete = self.is_input_complete() && self.unwritten.is_empty() && is_idle;
+        Ok(match (end?, ack_result) {
+            (_, Err(failed)) => AttemptOutcome::Failed(failed),
+            (CommandExit::Cancelled | CommandExit::TimedOut, _) => AttemptOutcome::InputProcessed,
+            (CommandExit::Code(0), _) if is_complete && self.is_at_end => AttemptOutcome::AtEnd,
+            (CommandExit::Code(0), _) if is_complete && !self.is_interrupted() => {
+                AttemptOutcome::InputProcessed
+            }
+            (CommandExit::Code(0), _) if is_endless && self.is_interrupted() => AttemptOutcome::Stopped,
+            (CommandExit::Code(0), _) if is_endless && !self.is_input_complete() && is_idle => {
+                self.failed(CommandError::UnexpectedExit)
+            }
+            (CommandExit::Code(0), _) => self.failed(CommandError::Unprocessed),
+            (CommandExit::Code(code), _) => self.failed(CommandError::Exited(code)),
+        })
+    }
+}

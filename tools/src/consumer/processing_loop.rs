@@ -1,0 +1,291 @@
+//! The main loop of an active group member: runs the command until the group reaches its end, and handles failures.
+//!
+//! With `--max-attempts N`, [`RestartBackoffState`] decides whether a failing record is retried or becomes a dead
+//! letter. Without it, the member exits when its command fails, and prints the group's position.
+
+use std::{
+    ffi::OsString,
+    sync::atomic::Ordering,
+    time::{Duration, Instant},
+};
+
+use sequor_cli_common::{
+    exit_codes::{CliError, CliExitCode, causes},
+    global_flags::GlobalArgs,
+    signals::ShutdownSignalListener,
+    terminal::{
+        cluster_wait_notice::notice,
+        humanize::{format_count, time},
+        sanitize::sanitize,
+        shell_quoting,
+    },
+};
+use sequor_client::{Client, Consumer, ConsumerError, protocol::Offset};
+use sequor_supervisor::restart_policy::{
+    CommandFailureCause, DeadLetterPolicy, RestartBackoffState, RestartDecision,
+};
+use tokio::time::{sleep, timeout};
+
+use super::{
+    command_process::{AttemptFailure, AttemptInput, AttemptOutcome, attempt},
+    options::ConsumeOptions,
+};
+use crate::supervisor::{FORWARD_SIGNALS, Supervisor, SupervisorStopReason, lock_lost};
+
+/// Timeout for reporting a failure of the command to the cluster.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum number of dead letters that one process of the command retries. `RETRIED_BYTES_MAX` limits their total size
+/// in bytes.
+const RETRIED_MAX: usize = 100;
+const RETRIED_BYTES_MAX: usize = 4 << 20;
+/// After retrying dead letters for this long, the member switches back to records from the log.
+const RETRY_TIME_SLICE: Duration = Duration::from_secs(5);
+
+/// Runs the command until it has processed all of its records, or fails.
+pub(super) async fn process(
+    client: &Client,
+    mut consumer: Consumer,
+    options: &ConsumeOptions,
+    (command, global): (&[OsString], &GlobalArgs),
+    interruptions: &mut ShutdownSignalListener,
+) -> Result<(), CliError> {
+    if options.initial_state.is_none() && consumer.state().is_some() {
+        return Err(CliExitCode::Precondition.because(format!(
+            "no record was processed: group {} stores state, but --state was not given, so the command would not \
+             receive that state. Pass --state, as in earlier runs",
+            sanitize(&consumer.group().name)
+        )));
+    }
+    let supervisor = Supervisor::new(consumer.lock().validity(), FORWARD_SIGNALS, global);
+    let mut active = ActiveMember {
+        log_restarts: RestartBackoffState::new(consumer.group().failures > 0),
+        retry_restarts: RestartBackoffState::new(false),
+        retried_since: None,
+        consumer: &mut consumer,
+        options,
+        command: (command, &supervisor),
+    };
+    let done = supervisor.supervise(interruptions, active.work(client)).await;
+    if done.is_ok() && consumer.is_revoked() {
+        supervisor.release_lease(consumer.leave()).await;
+    }
+    match done.map_err(|failure| if failure == lock_lost() { options.session_expired() } else { failure }) {
+        // A member that was asked to stop does not rejoin.
+        Err(failure)
+            if options.should_rejoin(&failure)
+                && !matches!(supervisor.stop_reason(), None | Some(SupervisorStopReason::Lost)) =>
+        {
+            Err(supervisor.failure())
+        }
+        done => done,
+    }
+}
+
+/// The active member of a group, or of a partition.
+struct ActiveMember<'a> {
+    consumer: &'a mut Consumer,
+    options: &'a ConsumeOptions,
+    command: (&'a [OsString], &'a Supervisor),
+    log_restarts: RestartBackoffState,
+    retry_restarts: RestartBackoffState,
+    /// When the member switched from log records to retried dead letters.
+    retried_since: Option<Instant>,
+}
+
+impl ActiveMember<'_> {
+    async fn work(&mut self, client: &Client) -> Result<(), CliError> {
+        loop {
+            let input = self.next_input().await?;
+            let is_retried = matches!(input, AttemptInput::Retried(_));
+            match attempt(self.consumer, (self.options, input), self.command).await? {
+                AttemptOutcome::AtEnd if self.consumer.has_retry().await? => {}
+                AttemptOutcome::Stopped | AttemptOutcome::AtEnd => {
+                    let Some(end) = self.options.end_offset else { return Ok(()) };
+                    return commit_past_skipped(client, self.consumer, end).await;
+                }
+                AttemptOutcome::InputProcessed if self.consumer.is_revoked() => return Ok(()),
+                AttemptOutcome::InputProcessed if is_retried => self.retry_restarts.on_success(),
+                AttemptOutcome::InputProcessed => self.log_restarts.on_success(),
+                AttemptOutcome::Failed(failure_info)
+                    if is_retried && failure_info.may_be_caused_by_record() =>
+                {
+                    self.handle_retry_failure(failure_info).await?;
+                }
+                AttemptOutcome::Failed(failure_info) => self.handle_failure(failure_info).await?,
+            }
+        }
+    }
+
+    /// Returns the input for the next process of the command.
+    async fn next_input(&mut self) -> Result<AttemptInput, ConsumerError> {
+        let (mut records, mut bytes) = (Vec::new(), 0);
+        let since = *self.retried_since.get_or_insert_with(Instant::now);
+        let records_max =
+            self.retry_restarts.record_limit().min(self.options.prefetch.records).min(RETRIED_MAX);
+        while since.elapsed() < RETRY_TIME_SLICE
+            && records.len() < records_max
+            && bytes < RETRIED_BYTES_MAX
+            && let Some(retried) = self.consumer.next_retry().await?
+        {
+            bytes += retried.record.value.as_ref().map_or(0, bytes::Bytes::len);
+            records.push(retried);
+        }
+        if records.is_empty() {
+            self.retried_since = None;
+            return Ok(AttemptInput::Next(self.log_restarts.record_limit()));
+        }
+        Ok(AttemptInput::Retried(records))
+    }
+
+    fn log(&self, message: &str) {
+        // Prefix the message with the partition's name, because a member can have several partitions.
+        match self.consumer.group().filter.partition {
+            Some(_) => notice(&format!("{}: {message}", sanitize(&self.consumer.group().name))),
+            None => notice(message),
+        }
+    }
+
+    /// Handles a failure of the command on retried dead letters.
+    async fn handle_retry_failure(&mut self, failure_info: AttemptFailure) -> Result<(), CliError> {
+        self.retry_restarts.limit_to_one_record();
+        if let Some(record) = failure_info.suspect() {
+            self.consumer.dead_letter(record, failure_info.reason()).await?;
+            self.log(&format!("{}: offset {record} is a dead letter again", failure_info.reason()));
+            self.options.dead_letter_count.fetch_add(1, Ordering::Relaxed);
+        }
+        Ok(self.consumer.rewind().await?)
+    }
+
+    /// Handles a failure of the command. Returns when the command should be restarted.
+    async fn handle_failure(&mut self, failure_info: AttemptFailure) -> Result<(), CliError> {
+        // Reporting the failure is best effort: without the report, `sequor check` still detects the unprocessed
+        // records.
+        let _best_effort =
+            timeout(REPORT_TIMEOUT, self.consumer.report_fault(failure_info.error.to_string())).await;
+        let Some(policy) = self.options.dead_letter_policy.filter(|_| !failure_info.error.is_permanent())
+        else {
+            return Err(self.exit_failure(&failure_info, None));
+        };
+        self.consumer.rewind().await?;
+        let consecutive_dead_letters = self.consumer.group().consecutive_dead_letters;
+        let suspect = match failure_info.suspect() {
+            Some(_) => CommandFailureCause::Record {
+                failures: self.consumer.record_failure().await?,
+                consecutive_dead_letters,
+            },
+            None if failure_info.error.is_external_kill() => CommandFailureCause::External,
+            None => CommandFailureCause::Records,
+        };
+        let (failure_info, outage) = match self.log_restarts.on_failure(suspect, policy) {
+            RestartDecision::Retry => (failure_info, None),
+            RestartDecision::Outage => (failure_info, Some(self.outage_hint())),
+            // Probe with empty input: a command that fails even then would fail on every record.
+            RestartDecision::DeadLetter => {
+                match attempt(self.consumer, (self.options, AttemptInput::Next(0)), self.command).await? {
+                    AttemptOutcome::Failed(broken) => (
+                        broken,
+                        Some(
+                            "The command also fails on empty input, so no record becomes a dead letter"
+                                .to_owned(),
+                        ),
+                    ),
+                    _ => return self.dead_letter(&failure_info, policy).await,
+                }
+            }
+        };
+        // With `--until-end`, fail instead of retrying forever.
+        if outage.is_some() && self.options.until_end {
+            return Err(self.exit_failure(&failure_info, outage));
+        }
+        let (pause, outage) = (
+            self.log_restarts.next_backoff(),
+            outage.map(|reason| format!(". {reason}")).unwrap_or_default(),
+        );
+        self.log(&format!("{}; retrying in {}{outage}", failure_info.reason(), time(pause)));
+        sleep(pause).await;
+        Ok(())
+    }
+
+    async fn dead_letter(
+        &mut self,
+        failure_info: &AttemptFailure,
+        policy: DeadLetterPolicy,
+    ) -> Result<(), CliError> {
+        self.log_restarts.reset_backoff();
+        let record = failure_info.suspect().expect("only a suspect record becomes a dead letter");
+        self.consumer.dead_letter(record, failure_info.reason()).await?;
+        self.consumer.rewind().await?;
+        let attempts = format_count(policy.max_attempts.into(), "attempt");
+        self.log(&format!("{}: offset {record} is a dead letter after {attempts}", failure_info.reason()));
+        self.options.dead_letter_count.fetch_add(1, Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// Returns a message that explains why the group is stuck at this record, and how to continue.
+    fn outage_hint(&self) -> String {
+        let group = self.consumer.group();
+        format!(
+            "Offset {} was not made a dead letter, because the command also failed on the {} before it. Once the \
+             command works again, `sequor consumer dead-letters {} --retry` retries those. If the records are at \
+             fault, raise --max-consecutive-dead-letters",
+            group.position,
+            format_count(group.consecutive_dead_letters.into(), "record"),
+            shell_quoting::quote(group.base_name().as_ref())
+        )
+    }
+
+    /// Returns the error with which the member exits. Its exit code is that of the command.
+    fn exit_failure(&self, failure_info: &AttemptFailure, hint: Option<String>) -> CliError {
+        let (group, fault) = (self.consumer.group(), &failure_info.error);
+        let hint =
+            hint.unwrap_or_else(|| fault.recovery_hint(&group.name, group.position, failure_info.record));
+        let failure = CliError::Message {
+            exit: CliExitCode::Error,
+            text: format!("{fault}. {hint}"),
+            causes: causes(fault),
+        };
+        let Some(code) = fault.code() else { return failure };
+        // Print the message here, because `CliError::Code` carries only the exit code.
+        let _reported = failure.report("sequor");
+        CliError::Code(code)
+    }
+}
+
+/// Advances the group's position past the newly written records that its filter skips (mostly its own results), up to
+/// the first record that it must process. All partitions stop at `end`, so that the partition count can be changed
+/// afterwards.
+async fn commit_past_skipped(client: &Client, consumer: &mut Consumer, end: Offset) -> Result<(), CliError> {
+    let end = match consumer.group().filter.partition {
+        Some(_) => end,
+        None => client.end().await?.end,
+    };
+    let next = match consumer.next_before(end).await {
+        // The partition's next owner advances the position.
+        Err(ConsumerError::Superseded) if consumer.is_revoked() => return Ok(()),
+        next => next?.map_or(end, |record| record.offset),
+    };
+    if next > consumer.group().position {
+        consumer.commit_up_to(next, []).await?;
+    }
+    Ok(())
+}
+
+impl AttemptFailure {
+    /// Returns the error message, followed by the last line of the command's stderr.
+    fn reason(&self) -> String {
+        let mut reason = self.error.to_string();
+        let causes = causes(&self.error);
+        causes.iter().chain(&self.last_line).for_each(|more| reason += &format!(": {more}"));
+        reason
+    }
+
+    /// Returns whether one of the unacknowledged records may have caused this failure.
+    fn may_be_caused_by_record(&self) -> bool {
+        self.record.is_some() && !self.error.is_external_kill() && !self.error.is_permanent()
+    }
+
+    /// Returns the record that caused the failure, if it has been isolated.
+    fn suspect(&self) -> Option<Offset> {
+        self.record.filter(|_| self.is_only_record && self.may_be_caused_by_record())
+    }
+}

@@ -1,0 +1,179 @@
+//! The job file format: the steps, their dependencies, and how an interrupted step is recovered.
+
+use std::{fs, path::Path, time::Duration};
+
+use sequor_cli_common::{
+    exit_codes::{CliError, CliExitCode},
+    global_flags::duration,
+};
+use serde::Deserialize;
+
+/// How to recover a step whose runner died before it recorded a result.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum StepRecoveryPolicy {
+    /// The `check` command determines whether the step completed.
+    Transactional,
+    /// The step runs again.
+    Idempotent,
+    /// An operator must resolve the step with `--resolve`.
+    #[default]
+    Manual,
+}
+
+/// One step of a job.
+#[derive(Clone, Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Step {
+    pub(super) name: String,
+    pub(super) command: Vec<String>,
+    #[serde(default)]
+    pub(super) needs: Vec<String>,
+    #[serde(default)]
+    pub(super) kind: StepRecoveryPolicy,
+    /// Command that exits with 0 if the step completed, and with 1 if it did not.
+    #[serde(default)]
+    pub(super) check: Vec<String>,
+    /// Number of retries after a failure.
+    #[serde(default)]
+    pub(super) retries: u32,
+    /// Delay before the first retry. It doubles with each retry.
+    #[serde(default = "default_backoff", deserialize_with = "deserialize_duration")]
+    pub(super) backoff: Duration,
+    /// Maximum run time of the step.
+    #[serde(default = "default_timeout", deserialize_with = "deserialize_duration")]
+    pub(super) timeout: Duration,
+}
+
+fn default_backoff() -> Duration {
+    Duration::from_secs(1)
+}
+
+fn default_timeout() -> Duration {
+    Duration::from_secs(3600)
+}
+
+fn deserialize_duration<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Duration, D::Error> {
+    duration(&String::deserialize(deserializer)?).map_err(serde::de::Error::custom)
+}
+
+/// A job, as read from its TOML file.
+#[derive(Clone, Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Job {
+    pub(super) name: String,
+    /// Topologically sorted: each step comes after the steps that it needs.
+    #[serde(rename = "step")]
+    pub(super) steps: Vec<Step>,
+}
+
+impl Job {
+    /// Returns the names and commands of the selected steps as text. The text identifies the job: if it changes, the
+    /// job counts as a different one.
+    pub(super) fn commands(&self, is_selected: impl Fn(&Step) -> bool) -> String {
+        let steps = self.steps.iter().filter(|step| is_selected(step));
+        steps.map(|step| format!("{:?}\n", (&step.name, &step.command))).collect()
+    }
+
+    /// Reads and validates a job file, and sorts its steps by their dependencies.
+    pub(super) fn read(path: &Path) -> Result<Self, CliError> {
+        let text = fs::read_to_string(path);
+        let path = path.display();
+        let invalid = |text: String, error: &(dyn std::error::Error + 'static)| {
+            CliExitCode::Usage.because(text).caused_by(error)
+        };
+        let text = text.map_err(|error| invalid(format!("cannot read {path}"), &error))?;
+        let job: Self = toml::from_str(&text)
+            .map_err(|error| invalid(format!("{path} is not a valid job file"), &error))?;
+        job.validate_and_sort()
+    }
+
+    /// Returns whether any step needs the result of `step`.
+    pub(super) fn is_needed(&self, step: &str) -> bool {
+        self.steps.iter().any(|other| other.needs.iter().any(|need| need == step))
+    }
+
+    fn validate_and_sort(mut self) -> Result<Self, CliError> {
+        let invalid = |step: &Step, problem: String| {
+            CliExitCode::Usage.because(format!("the step {:?} {problem}", step.name))
+        };
+        for (at, step) in self.steps.iter().enumerate() {
+            if step.name.is_empty() || step.name.contains('\0') {
+                return Err(invalid(step, "needs a name".into()));
+            }
+            if self.steps[..at].iter().any(|other| other.name == step.name) {
+                return Err(invalid(step, "is defined twice".into()));
+            }
+            if step.command.is_empty() {
+                return Err(invalid(step, "has no command".into()));
+            }
+            if (step.kind == StepRecoveryPolicy::Transactional) == step.check.is_empty() {
+                let problem = "must have a `check` if and only if it is transactional";
+                return Err(invalid(step, problem.into()));
+            }
+            if let Some(need) =
+                step.needs.iter().find(|need| self.steps.iter().all(|other| other.name != **need))
+            {
+                return Err(invalid(step, format!("needs {need:?}, which is not a step of this job")));
+            }
+            let mut variables: Vec<_> = step.needs.iter().map(|need| result_env_var(need)).collect();
+            variables.sort_unstable();
+            if let Some(both) = variables.windows(2).find(|both| both[0] == both[1]) {
+                return Err(invalid(
+                    step,
+                    format!("needs two steps whose results would both be in {}", both[0]),
+                ));
+            }
+        }
+        let (mut unsorted, mut steps) = (std::mem::take(&mut self.steps), Vec::<Step>::new());
+        while !unsorted.is_empty() {
+            let is_next =
+                |step: &Step| step.needs.iter().all(|need| steps.iter().any(|done| done.name == *need));
+            let next = unsorted.iter().position(is_next);
+            let next = next.ok_or_else(|| invalid(&unsorted[0], "is part of a dependency cycle".into()))?;
+            steps.push(unsorted.remove(next));
+        }
+        Ok(Self { steps, ..self })
+    }
+}
+
+/// Returns the environment variable that holds the path of a step's result file.
+pub(super) fn result_env_var(step: &str) -> String {
+    let letters = step.chars().map(|letter| if letter.is_ascii_alphanumeric() { letter } else { '_' });
+    format!("SEQUOR_RESULT_{}", letters.collect::<String>().to_uppercase())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn job(text: &str) -> Result<Vec<String>, String> {
+        let job: Job = toml::from_str(&format!("name = 'j'\n{text}")).map_err(|error| error.to_string())?;
+        let job = job.validate_and_sort().map_err(|error| error.to_string())?;
+        Ok(job.steps.into_iter().map(|step| step.name).collect())
+    }
+
+    #[test]
+    fn steps_are_sorted_after_their_dependencies() {
+        let text = "[[step]]\nname = 'b'\ncommand = ['x']\nneeds = ['c']\n[[step]]\nname = 'c'\ncommand = ['x']\n\
+             timeout = '5min'";
+        assert_eq!(job(text).unwrap(), ["c", "b"]);
+    }
+
+    #[test]
+    fn invalid_job_files_are_rejected() {
+        let step = |more: &str| format!("[[step]]\nname = 'a'\n{more}");
+        assert!(job(&step("command = []")).unwrap_err().contains("has no command"));
+        assert!(
+            job(&step("command = ['x']\nneeds = ['a']"))
+                .unwrap_err()
+                .contains("is part of a dependency cycle")
+        );
+        assert!(job(&step("command = ['x']\nneeds = ['b']")).unwrap_err().contains("not a step of this job"));
+        let alike = "[[step]]\nname = 'b-c'\ncommand = ['x']\n[[step]]\nname = 'b_c'\ncommand = ['x']\n";
+        let both = alike.to_owned() + &step("command = ['x']\nneeds = ['b-c', 'b_c']");
+        assert!(job(&both).unwrap_err().contains("both be in SEQUOR_RESULT_B_C"));
+        assert!(job(&step("command = ['x']\nkind = 'transactional'")).unwrap_err().contains("`check`"));
+        assert!(job(&step("command = ['x']\nretry = 3")).unwrap_err().contains("retry"));
+    }
+}

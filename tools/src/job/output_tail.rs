@@ -1,0 +1,85 @@
+//! Captures the tail of a command's output. All output is still read, so that the command never blocks on a full pipe.
+
+use rustix::io::{ioctl_fionread, read};
+use sequor_cli_common::exit_codes::CliError;
+use tokio::{io::AsyncReadExt as _, process::ChildStdout};
+
+use crate::supervisor::{CommandExit, CommandSlot};
+
+/// A buffer that keeps the last bytes of a command's stdout, and counts the bytes that it dropped.
+pub(super) struct OutputTail {
+    pub(super) bytes: Vec<u8>,
+    /// Number of bytes dropped from the start.
+    pub(super) dropped: u64,
+    /// Number of bytes to keep. The buffer may hold more until [`OutputTail::truncate_front`] is called.
+    max_bytes: usize,
+}
+
+impl OutputTail {
+    pub(super) fn new(max_bytes: usize) -> Self {
+        Self { bytes: Vec::new(), dropped: 0, max_bytes }
+    }
+
+    /// Drops all but the last `max_bytes` bytes.
+    pub(super) fn truncate_front(&mut self, max_bytes: usize) {
+        let before = self.bytes.len().saturating_sub(max_bytes);
+        self.bytes.drain(..before);
+        self.dropped += before as u64;
+    }
+
+    /// Reads the next chunk. Returns `None` at EOF. Cancel safe.
+    pub(super) async fn read(&mut self, stdout: &mut ChildStdout) -> Option<&[u8]> {
+        if self.bytes.len() > 2 * self.max_bytes {
+            self.truncate_front(self.max_bytes);
+        }
+        self.bytes.reserve(64 << 10);
+        let count = stdout.read_buf(&mut self.bytes).await.ok().filter(|count| *count > 0)?;
+        Some(&self.bytes[self.bytes.len() - count..])
+    }
+
+    /// Reads the output that an exited command left in the pipe. Never waits, so no timeout can truncate a result.
+    pub(super) fn drain_pipe(&mut self, stdout: &ChildStdout) -> &[u8] {
+        let before = self.bytes.len();
+        self.bytes.resize(before + ioctl_fionread(stdout).unwrap_or(0) as usize, 0);
+        let count = read(stdout, &mut self.bytes[before..]).unwrap_or(0);
+        self.bytes.truncate(before + count);
+        &self.bytes[before..]
+    }
+
+    /// Reads until the command exits, and returns how it ended.
+    pub(super) async fn read_to_end(
+        &mut self,
+        mut stdout: ChildStdout,
+        slot: &mut CommandSlot,
+    ) -> Result<CommandExit, CliError> {
+        let end = tokio::select! {
+            () = async { while self.read(&mut stdout).await.is_some() {} } => slot.wait().await,
+            end = slot.wait() => end,
+        };
+        self.drain_pipe(&stdout);
+        self.truncate_front(self.max_bytes);
+        end
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{
+        io::{Write as _, pipe},
+        os::fd::OwnedFd,
+    };
+
+    use super::*;
+
+    #[tokio::test]
+    async fn pipe_is_drained_while_another_process_holds_it_open() -> std::io::Result<()> {
+        let (reader, mut writer) = pipe()?;
+        let stdout = ChildStdout::from_std(OwnedFd::from(reader).into())?;
+        let mut kept = OutputTail::new(1 << 20);
+        assert_eq!(kept.drain_pipe(&stdout), b"");
+        (0..4).try_for_each(|_| writer.write_all(&[b'x'; 1000]))?;
+        assert_eq!(kept.drain_pipe(&stdout), [b'x'; 4000]);
+        assert_eq!(kept.bytes.len(), 4000);
+        Ok(())
+    }
+}

@@ -1,0 +1,499 @@
+//! `sequor dev`: a development cluster in one process.
+//!
+//! Each broker is the same as with `serve`, and runs in its own thread. The files are those of `certs init`. The data
+//! is durable, and the next `dev` reuses it. The cluster is in `./sequor-dev`, where every other command looks for a
+//! context, so `sequor append` and `sequor tail` find it without a flag.
+//!
+//! On Ctrl-C, SIGTERM or SIGHUP, the brokers fsync and stop, and the command exits with code 0, as `serve` does. A
+//! second signal makes it exit immediately. With `--detach` it runs in the background until `--stop`.
+//!
+//! If a gateway is installed, its web UI has demo controls: see `demo_controls.rs`.
+
+mod control_socket;
+mod daemonize;
+mod demo_controls;
+mod demo_writer;
+
+use std::{
+    ffi::OsString,
+    io::{self, IsTerminal as _},
+    net::{IpAddr, Ipv4Addr, SocketAddr},
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use indicatif::{ProgressBar, ProgressStyle};
+use sequor_broker::{
+    config::{self, PartialConfig},
+    io::{ServeError, process::signals},
+    setup::ClusterDir,
+    testing::{Cluster, ClusterError},
+};
+use sequor_cli_common::{
+    context_file,
+    exit_codes::{CliError, CliExitCode, HasExitCode, cannot},
+    flag_or_env::env_unless_empty,
+    global_flags::{GlobalArgs, OutputFormat},
+    signals::ShutdownSignalListener,
+    terminal::{buffered_stdout, humanize::plain_count, sanitize::sanitize_path, shell_quoting, stderr},
+};
+use sequor_client::{
+    Address,
+    protocol::{BrokerId, BrokerStatus, RaftRole},
+};
+use sequor_wal::disk::mmap::OpenDirError;
+use serde::Serialize;
+use tokio::time::timeout;
+
+use self::{control_socket::ControlSocket, demo_controls::DemoController};
+use crate::{
+    admin::serve, broker_errors::to_failure, gateway::DevGateway, local_cluster::cluster::PER_BROKER_KEYS,
+};
+
+/// Default address of the first broker.
+pub(crate) const DEFAULT_LISTEN: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 7400);
+/// Segment size in bytes. Kept small, because a new cluster preallocates nine segments before it accepts writes.
+const SEGMENT_BYTES: u64 = 8 << 20;
+/// Timeout for a cluster with a full disk to elect a leader that can serve reads.
+const READ_ONLY_LEADER_TIMEOUT: Duration = Duration::from_secs(3);
+/// Interval between frames of the spinner.
+const SPINNER_TICK: Duration = Duration::from_millis(100);
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+The brokers are threads of one process. Their data is as durable as with `serve`, and the next `sequor dev` reuses \
+it. Each broker reserves 24 MiB of disk, because its segments are smaller than those of `serve`; set segment_bytes \
+to change that. While `dev` is stopped, `serve` can run the same brokers from the same directory, one process each.
+
+If sequor-gateway is installed in the same directory as sequor, a cluster at the default address has a web UI at \
+http://127.0.0.1:4437/, with buttons that stop and start brokers. The gateway also serves streams over HTTP at \
+http://127.0.0.1:4437/v1/stream/NAME, and the etcd API at 127.0.0.1:2379. SEQUOR_GATEWAY_LISTEN sets other \
+addresses, for any cluster. The gateway is restarted if it exits.
+
+Examples:
+  sequor dev                                              three brokers, data in ./sequor-dev
+  seq 1000 | sequor append --producer numbers             in another terminal, same directory
+  sequor tail
+  sequor dev --brokers 1 --data /tmp/small --listen 127.0.0.1:9000
+  sequor dev --detach                                     for scripts: returns when it is ready
+  sequor dev --stop")]
+pub(crate) struct DevArgs {
+    /// Number of brokers, 1 or 3. Default: 3, or the number of brokers in the directory.
+    #[arg(long, value_name = "N", value_parser = parse_broker_count)]
+    brokers: Option<u64>,
+
+    /// Directory of the cluster. If it does not exist, it is created. If it holds a cluster, that cluster is started.
+    #[arg(long, value_name = "DIR", default_value = "./sequor-dev")]
+    data: PathBuf,
+
+    /// Address of the first broker; the others take the next ports. Default: 127.0.0.1:7400 for a new cluster. An
+    /// existing cluster keeps its addresses.
+    #[arg(long, value_name = "HOST:PORT")]
+    listen: Option<Address>,
+
+    /// TCP address on which the first broker serves /metrics, /livez and /readyz. The others use the next ports.
+    /// Default: off.
+    #[arg(long, env = env_unless_empty("SEQUOR_HTTP"), value_name = "IP:PORT")]
+    http: Option<SocketAddr>,
+
+    /// Set a configuration key of all brokers. It overrides their files and the environment. Can be repeated.
+    #[arg(long, value_name = "KEY=VALUE", value_parser = parse_shared_assignment)]
+    set: Vec<(String, String)>,
+
+    /// Run in the background, and return once the cluster is ready. The cluster logs to dev.log in its directory.
+    #[arg(long, conflicts_with = "stop")]
+    detach: bool,
+
+    /// Stop the cluster that runs in the directory, and wait for it to exit.
+    #[arg(long)]
+    stop: bool,
+
+    /// How to report readiness: text on stderr, or one line of JSON on stdout.
+    #[arg(short, long, default_value = "table", overrides_with = "output")]
+    output: OutputFormat,
+}
+
+/// Converts an error of the cluster in `dir` into a failure with a hint for the user.
+fn cluster_failure(dir: &Path, error: ClusterError) -> CliError {
+    let dir = dir.display();
+    let message = match &error {
+        ClusterError::Listen { address, .. } => Some(format!(
+            "cannot listen on {address}: stop the process that uses it, or choose other ports with --listen"
+        )),
+        ClusterError::Broker { id, source } => match &**source {
+            ServeError::Directory(OpenDirError::InUse { .. }) => Some(format!(
+                "{dir} is in use by another `sequor dev`, or by a `sequor serve` of one of its brokers"
+            )),
+            ServeError::Bind { address, .. } => Some(format!(
+                "cannot listen on {address}, the fixed address of broker {id} of the cluster in {dir}: stop the \
+                 process that uses it, or create another cluster with --data and --listen"
+            )),
+            _ => None,
+        },
+        _ => None,
+    };
+    match (message, to_failure(error)) {
+        (Some(text), CliError::Message { exit, causes, .. }) => CliError::Message { exit, text, causes },
+        (_, failure) => failure,
+    }
+}
+
+pub(crate) async fn run(args: DevArgs, global: &GlobalArgs) -> Result<(), CliError> {
+    let request_timeout = global.request_timeout.get()?;
+    if args.stop {
+        let was_running = daemonize::stop(&args.data, request_timeout).await?;
+        let what = if was_running { "stopped" } else { "`sequor dev` is not running" };
+        return buffered_stdout::print_best_effort(&format!("{}: {what}\n", sanitize_path(&args.data)));
+    }
+    if args.detach {
+        return detach(&args, global).await;
+    }
+    let mut stop = ShutdownSignalListener::listen()?;
+    let (cluster, leader) = tokio::select! {
+        biased;
+        _ = stop.next() => return Ok(()),
+        started = start(&args, request_timeout) => started?,
+    };
+    // Only the cluster at the default address gets a gateway at the default address. For other clusters, the gateway
+    // address must be set explicitly.
+    let is_default =
+        cluster.dir().brokers().first().is_some_and(|(_, address)| *address == DEFAULT_LISTEN.into());
+    let mut gateway = DevGateway::start(cluster.dir(), is_default, global).await?;
+    gateway
+        .iter()
+        .filter_map(DevGateway::warning)
+        .for_each(|warning| buffered_stdout::notice("sequor", &warning));
+    // Only warn if the control socket cannot be created: the cluster is still useful on a file system without Unix
+    // sockets.
+    let warn_no_controls = |error: &io::Error| {
+        let dir = sanitize_path(&args.data);
+        buffered_stdout::notice(
+            "sequor",
+            &format!("the web UI has no controls: cannot create a socket in {dir}: {error}"),
+        );
+    };
+    let socket = gateway
+        .as_ref()
+        .and_then(|_| ControlSocket::listen(cluster.dir().path()).inspect_err(warn_no_controls).ok());
+    let ready = json(cluster.dir(), leader, gateway.as_ref());
+    let written = daemonize::write_ready_file(cluster.dir().path(), &ready);
+    let _running = written.map_err(cannot("write dev.json in the cluster's directory"))?;
+    announce(&args, global, cluster.dir(), leader, &ready)?;
+    let failure = tokio::select! {
+        biased;
+        _ = stop.next() => None,
+        failure = cluster.failure() => Some(failure),
+        Some(never) = async { Some(gateway.as_mut()?.supervise(global).await) } => match never {},
+        Some(never) = async { Some(socket.as_ref()?.serve(&DemoController::new(&cluster)).await) } => match never {},
+    };
+    drop(socket);
+    let failed = |error| cluster_failure(&args.data, error);
+    match failure {
+        None => tokio::select! {
+            stopped = cluster.stop() => Ok(stopped.map_err(failed)?),
+            // Exit immediately on a second signal. The data on disk is crash-safe at any time.
+            again = stop.next_distinct() => signals::exit(again.exit_code() as i32),
+        },
+        // A broker has failed. Returning kills the remaining brokers, which is safe for their logs.
+        Some(failure) => Err(failed(failure)),
+    }
+}
+
+/// Starts the cluster in the background, and reports when it is ready.
+async fn detach(args: &DevArgs, global: &GlobalArgs) -> Result<(), CliError> {
+    let waiting = Spinner::start("starting the brokers");
+    let ready = daemonize::start(&args.data).await?;
+    let dir =
+        ClusterDir::find(&args.data).map_err(to_failure)?.expect("a cluster is running in the directory");
+    drop(waiting);
+    let leader = BrokerId(ready["leader"].as_u64().unwrap_or_default());
+    // Print the gateway's URLs. In the foreground, the gateway prints them itself.
+    if let Some(url) = ready["gateway"].as_str().filter(|_| args.output == OutputFormat::Table) {
+        buffered_stdout::notice("sequor gateway", &format!("streams are at {url}/v1/stream/NAME"));
+        let etcd = ready["etcd"].as_str().unwrap_or(url);
+        buffered_stdout::notice("sequor gateway", &format!("the etcd API is at {etcd}"));
+        buffered_stdout::notice("sequor gateway", &format!("the web UI is at {url}/"));
+    }
+    ready["gateway_warning"]
+        .as_str()
+        .into_iter()
+        .for_each(|warning| buffered_stdout::notice("sequor", warning));
+    announce(args, global, &dir, leader, &ready.to_string())
+}
+
+/// Creates or opens the cluster, starts it, and waits until it accepts writes.
+async fn start(args: &DevArgs, request_timeout: Duration) -> Result<(Cluster, BrokerId), CliError> {
+    let _waiting = Spinner::start("starting the brokers");
+    let failed = |error| cluster_failure(&args.data, error);
+    let existing = ClusterDir::find(&args.data).map_err(to_failure)?;
+    let defaults = PartialConfig { segment_bytes: Some(SEGMENT_BYTES), ..PartialConfig::default() };
+    let builder = Cluster::builder().data(&args.data).settings(settings(args)?).defaults(defaults);
+    let mut builder = builder.timeout(request_timeout);
+    if let Some(brokers) = args.brokers {
+        builder = builder.brokers(brokers);
+    }
+    if let Some(listen) = args.listen.clone().or(existing.is_none().then(|| DEFAULT_LISTEN.into())) {
+        builder = builder.listen(listen);
+    }
+    if let Some(http) = args.http {
+        builder = builder.http(http);
+    }
+    let cluster = builder.start().await.map_err(failed)?;
+    let leader = match cluster.ready().await {
+        // A script that waits for the JSON line expects to write, so only text mode accepts a read-only cluster.
+        Err(full @ ClusterError::Full { .. }) if existing.is_some() && args.output == OutputFormat::Table => {
+            wait_until_readable(&cluster, full).await.map_err(failed)?
+        }
+        ready => ready.map_err(failed)?,
+    };
+    Ok((cluster, leader))
+}
+
+/// Waits until a cluster with a full disk can serve reads. Writes resume automatically once there is space.
+async fn wait_until_readable(cluster: &Cluster, full: ClusterError) -> Result<BrokerId, ClusterError> {
+    // A leader that cannot commit the first entry of its term cannot serve reads.
+    let can_serve =
+        |broker: &BrokerStatus| broker.role == RaftRole::Leader && broker.commit == broker.last_index;
+    let has_leader =
+        cluster.wait_until("a leader that serves reads", |brokers| brokers.values().any(can_serve));
+    match timeout(READ_ONLY_LEADER_TIMEOUT, async { has_leader.await.and(cluster.leader().await) }).await {
+        Ok(Ok(leader)) => {
+            buffered_stdout::notice("sequor", &format!("{full}; existing data can be read"));
+            Ok(leader)
+        }
+        _ => Err(full),
+    }
+}
+
+/// Returns the settings for all brokers from the flags and the environment.
+fn settings(args: &DevArgs) -> Result<PartialConfig, CliError> {
+    let mut flags = PartialConfig::default();
+    for (key, value) in &args.set {
+        flags
+            .set(key, value)
+            .map_err(|reason| CliExitCode::Usage.because(format!("--set {key}: the value {reason}")))?;
+    }
+    let is_shared = |name: &OsString| !PER_BROKER_KEYS.iter().any(|key| *name == *config::variable(key));
+    let environment =
+        PartialConfig::from_environment(std::env::vars_os().filter(|(name, _)| is_shared(name)));
+    let invalid = |error| CliExitCode::Usage.because("cannot configure the brokers").caused_by(&error);
+    Ok(flags.with_fallback(environment.map_err(invalid)?))
+}
+
+fn parse_shared_assignment(text: &str) -> Result<(String, String), String> {
+    let (key, value) = serve::parse_assignment(text)?;
+    match PER_BROKER_KEYS.contains(&&*key) {
+        true => Err(format!("`{key}` differs between the brokers: set it in their configuration files")),
+        false => Ok((key, value)),
+    }
+}
+
+/// Prints that the cluster is ready.
+fn announce(
+    args: &DevArgs,
+    global: &GlobalArgs,
+    dir: &ClusterDir,
+    leader: BrokerId,
+    ready: &str,
+) -> Result<(), CliError> {
+    match args.output {
+        OutputFormat::Json => buffered_stdout::print_best_effort(&format!("{ready}\n")),
+        OutputFormat::Table if io::stderr().is_terminal() => {
+            let words = ReadyBanner {
+                dir: dir.path(),
+                context: &dir.context(),
+                brokers: dir.brokers(),
+                leader,
+                has_other_context: global.context.is_some(),
+                is_detached: args.detach,
+                program: &shell_quoting::program(),
+            };
+            stderr::write(words.text());
+            Ok(())
+        }
+        OutputFormat::Table => {
+            stderr::write(headline(dir.brokers().len(), dir.path(), leader));
+            Ok(())
+        }
+    }
+}
+
+/// Returns the first line of the text output.
+fn headline(brokers: usize, dir: &Path, leader: BrokerId) -> String {
+    format!(
+        "{} in {}; broker {leader} is the leader\n",
+        plain_count(brokers as u64, "broker"),
+        sanitize_path(dir)
+    )
+}
+
+/// The JSON output when the cluster is ready.
+#[derive(Serialize)]
+struct ReadyJson {
+    ready: bool,
+    cluster: String,
+    context: String,
+    leader: u64,
+    pid: u32,
+    brokers: Vec<BrokerJson>,
+    /// URL of the gateway.
+    gateway: Option<String>,
+    /// URL of the gateway's etcd API.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    etcd: Option<String>,
+    /// A warning if another program uses one of the gateway's default addresses.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    gateway_warning: Option<String>,
+}
+
+#[derive(Serialize)]
+struct BrokerJson {
+    id: u64,
+    address: String,
+}
+
+fn json(dir: &ClusterDir, leader: BrokerId, gateway: Option<&DevGateway>) -> String {
+    let to_json = |(id, address): &(BrokerId, Address)| BrokerJson { id: id.0, address: address.to_string() };
+    let ready = ReadyJson {
+        ready: true,
+        cluster: dir.cluster().to_string(),
+        context: dir.context().to_string_lossy().into_owned(),
+        leader: leader.0,
+        pid: std::process::id(),
+        brokers: dir.brokers().iter().map(to_json).collect(),
+        gateway: gateway.map(DevGateway::url),
+        etcd: gateway.map(DevGateway::etcd_url),
+        gateway_warning: gateway.and_then(DevGateway::warning),
+    };
+    serde_json::to_string(&ready).expect("all map keys are strings")
+}
+
+/// The text printed on a terminal when the cluster is ready: its addresses, and commands to try.
+struct ReadyBanner<'a> {
+    dir: &'a Path,
+    context: &'a Path,
+    brokers: &'a [(BrokerId, Address)],
+    leader: BrokerId,
+    /// Whether `--context` or `SEQUOR_CONTEXT` is set, so that commands would use another cluster.
+    has_other_context: bool,
+    /// Whether the cluster runs in the background.
+    is_detached: bool,
+    /// The name or path by which to invoke this program.
+    program: &'a str,
+}
+
+impl ReadyBanner<'_> {
+    fn text(&self) -> String {
+        let mut text = headline(self.brokers.len(), self.dir, self.leader) + "\n";
+        for (id, address) in self.brokers {
+            text += &format!("  broker {id}  {address}\n");
+        }
+        text + &self.commands()
+    }
+
+    fn commands(&self) -> String {
+        // Other commands find the cluster automatically if it is in the default directory.
+        let is_default = context_file::is_dev(self.context);
+        let again =
+            if is_default { String::new() } else { format!(" --data {}", shell_quoting::quote(self.dir)) };
+        let context = match is_default && !self.has_other_context {
+            true => String::new(),
+            false => format!(" --context {}", shell_quoting::quote(self.context)),
+        };
+        let program = self.program;
+        let (location, end) = match self.is_detached {
+            true => ("In this directory", format!("`{program} dev --stop{again}` stops it")),
+            false => ("In another terminal, in this directory", "Ctrl-C stops it".to_owned()),
+        };
+        format!(
+            "
+Ready. {location}:
+
+  seq 1000 | {program}{context} append --producer numbers
+  {program}{context} tail
+
+{end}. The data is kept. To start it again:
+
+  {program} dev{again}
+"
+        )
+    }
+}
+
+/// A spinner that runs until it is dropped. It is hidden unless stderr is a terminal.
+struct Spinner(ProgressBar);
+
+impl Spinner {
+    fn start(what: &'static str) -> Self {
+        let bar = stderr::bar(None).with_style(ProgressStyle::default_spinner()).with_message(what);
+        if !bar.is_hidden() {
+            bar.enable_steady_tick(SPINNER_TICK);
+        }
+        Self(bar)
+    }
+}
+
+impl Drop for Spinner {
+    fn drop(&mut self) {
+        self.0.finish_and_clear();
+    }
+}
+
+fn parse_broker_count(text: &str) -> Result<u64, String> {
+    match text {
+        "1" => Ok(1),
+        "3" => Ok(3),
+        _ => Err("expected 1 or 3; use `certs init` and `serve` for clusters of other sizes".to_owned()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the commands that are suggested for a cluster in `dir`.
+    fn commands(dir: &str, has_other_context: bool) -> Vec<String> {
+        let brokers = [(BrokerId(1), DEFAULT_LISTEN.into())];
+        let (dir, context) = (Path::new(dir), Path::new(dir).join("context.toml"));
+        let (context, leader, program) = (&*context, BrokerId(1), "sequor");
+        let is_detached = false;
+        let text =
+            ReadyBanner { dir, context, brokers: &brokers, leader, has_other_context, is_detached, program }
+                .text();
+        assert!(text.contains("\n  broker 1  127.0.0.1:7400\n"), "{text}");
+        let commands = text.lines().filter_map(|line| line.strip_prefix("  "));
+        commands.filter(|line| line.contains("sequor ")).map(str::to_owned).collect()
+    }
+
+    #[test]
+    fn default_directory_needs_no_flags_in_suggested_commands() {
+        let usual = ["seq 1000 | sequor append --producer numbers", "sequor tail", "sequor dev"];
+        assert_eq!(commands("./sequor-dev", false), usual);
+        assert_eq!(commands("sequor-dev", false), usual);
+    }
+
+    #[test]
+    fn other_directory_is_named_in_suggested_commands() {
+        let named = [
+            "seq 1000 | sequor --context 'my dev/context.toml' append --producer numbers",
+            "sequor --context 'my dev/context.toml' tail",
+            "sequor dev --data 'my dev'",
+        ];
+        assert_eq!(commands("my dev", false), named);
+        let hidden = commands("./sequor-dev", true);
+        assert_eq!(hidden[1..], ["sequor --context ./sequor-dev/context.toml tail", "sequor dev"]);
+    }
+
+    #[test]
+    fn ready_json_contains_the_context_and_addresses() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let created = ClusterDir::create(&temp_dir.path().join("made"), &[DEFAULT_LISTEN]).unwrap();
+        let message: serde_json::Value = serde_json::from_str(&json(&created, BrokerId(1), None)).unwrap();
+        let expected = serde_json::json!({
+            "ready": true, "cluster": created.cluster().to_string(), "context": created.context(), "leader": 1,
+            "pid": std::process::id(), "gateway": null,
+            "brokers": [{ "id": 1, "address": "127.0.0.1:7400" }],
+        });
+        assert_eq!(message, expected);
+    }
+}

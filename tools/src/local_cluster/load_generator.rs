@@ -1,0 +1,206 @@
+//! A closed-loop load generator: one producer keeps a fixed number of identical batches in flight, and reports each
+//! acknowledgement. Also summarizes one measurement as a table row.
+//!
+//! The batch is built before the clock starts. Each send only copies its bytes and computes its digest and checksum;
+//! nothing is allocated or encoded per record. A batch counts once it is committed, that is, once a quorum has it on
+//! stable storage.
+//!
+//! Sending and receiving are separate futures, so that backpressure on the producer delays the next batch but not the
+//! timestamps of acknowledgements.
+
+use std::time::{Duration, Instant};
+
+use rand_chacha::{
+    ChaCha8Rng,
+    rand_core::{Rng as _, SeedableRng as _},
+};
+use sequor_cli_common::{
+    exit_codes::{CliError, CliExitCode},
+    terminal::{
+        humanize::{format_count, format_thousands},
+        table::{RowStyle, Table},
+    },
+};
+use sequor_client::{
+    AppendError, Client, Producer,
+    protocol::{batch::BatchBuilder, limits::BATCH_BYTES_MAX},
+};
+use serde::Serialize;
+use tokio::sync::{Semaphore, mpsc};
+
+/// TTL of the load generator's session. Longer than any election.
+pub const SESSION_TTL: Duration = Duration::from_secs(30);
+/// Seed for the record contents, which are reproducible and incompressible.
+const CONTENT_SEED: u64 = 7;
+
+/// The parameters of one measurement.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct LoadParams {
+    /// Number of records per batch.
+    pub(crate) batch_records: u64,
+    /// Number of batches in flight.
+    pub(crate) in_flight: usize,
+    /// Size of a record's value in bytes.
+    pub(crate) record_bytes: u64,
+    /// Duration of the measurement.
+    pub(crate) duration: Duration,
+}
+
+/// The result of one measurement.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize)]
+pub(crate) struct BenchRow {
+    /// Number of records per batch.
+    pub(crate) batch: u64,
+    /// Number of batches in flight.
+    pub(crate) in_flight: usize,
+    /// Size of a record's value in bytes.
+    pub(crate) record_bytes: u64,
+    /// Number of committed records.
+    pub(crate) records: u64,
+    /// Seconds from sending the first batch to the acknowledgement of the last one.
+    pub(crate) seconds: f64,
+    /// Committed records per second.
+    pub(crate) records_per_second: f64,
+    /// Median latency of a batch in milliseconds, from sending to acknowledgement.
+    pub(crate) p50_ms: f64,
+    /// 99th percentile of the latency of a batch in milliseconds.
+    pub(crate) p99_ms: f64,
+}
+
+/// Runs one load against the cluster and measures it.
+///
+/// # Errors
+/// Fails if the producer cannot be opened, or if an append fails.
+pub(crate) async fn measure(client: &Client, load: LoadParams) -> Result<BenchRow, CliError> {
+    let LoadParams { batch_records: batch, in_flight, record_bytes, duration: time } = load;
+    let content = self::batch(batch, record_bytes)?;
+    let producer = client.session(SESSION_TTL).in_flight(in_flight).open().await?;
+    let (mut latencies, mut records) = (Vec::new(), 0);
+    let start = Instant::now();
+    let on_ack = |ack: BatchAck| {
+        latencies.push(ack.latency());
+        records += ack.records;
+    };
+    run(&producer, &content, in_flight, |now| now < start + time, on_ack).await?;
+    let seconds = start.elapsed().as_secs_f64();
+    let (p50_ms, p99_ms) = (1e3 * quantile(&mut latencies, 0.5), 1e3 * quantile(&mut latencies, 0.99));
+    let records_per_second = records as f64 / seconds;
+    Ok(BenchRow { batch, in_flight, record_bytes, records, seconds, records_per_second, p50_ms, p99_ms })
+}
+
+/// The timing of one acknowledged batch.
+#[derive(Clone, Copy, Debug)]
+pub struct BatchAck {
+    /// When the batch was sent. In an open-loop load, when it was scheduled to be sent.
+    pub sent_at: Instant,
+    /// When the batch was acknowledged.
+    pub acked_at: Instant,
+    /// Number of records in the batch.
+    pub records: u64,
+}
+
+impl BatchAck {
+    /// Returns the time from sending to acknowledgement.
+    pub fn latency(&self) -> Duration {
+        self.acked_at.saturating_duration_since(self.sent_at)
+    }
+}
+
+/// Sends `batch` repeatedly while `should_continue` returns true, with at most `in_flight` batches in flight. Waits for
+/// all acknowledgements.
+///
+/// # Errors
+/// Returns the error of the first append that fails.
+pub async fn run(
+    producer: &Producer,
+    batch: &BatchBuilder,
+    in_flight: usize,
+    should_continue: impl Fn(Instant) -> bool,
+    mut on_ack: impl FnMut(BatchAck),
+) -> Result<(), AppendError> {
+    let permits = &Semaphore::new(in_flight);
+    let (sent_tx, mut sent_rx) = mpsc::unbounded_channel();
+    let send = async move {
+        loop {
+            let permit = permits.acquire().await.expect("the semaphore is never closed");
+            let sent_at = Instant::now();
+            // If the channel is closed, the receiving future has failed and will return its error.
+            if !should_continue(sent_at)
+                || sent_tx.send((sent_at, producer.send_batch(batch.clone()).await?, permit)).is_err()
+            {
+                return Ok(());
+            }
+        }
+    };
+    let receive = async {
+        // Batches are acknowledged in order.
+        while let Some((sent_at, next, permit)) = sent_rx.recv().await {
+            next.await?;
+            drop(permit);
+            on_ack(BatchAck { sent_at, acked_at: Instant::now(), records: batch.count() as u64 });
+        }
+        Ok(())
+    };
+    tokio::try_join!(receive, send).map(drop)
+}
+
+/// Returns the given quantile of the latencies, in seconds.
+fn quantile(latencies: &mut [Duration], share: f64) -> f64 {
+    let at = (latencies.len() as f64 * share) as usize;
+    match latencies.len() {
+        0 => 0.0,
+        _ => latencies.select_nth_unstable(at).1.as_secs_f64(),
+    }
+}
+
+/// Builds a batch of `records` records, each with a value of `size` bytes.
+///
+/// # Errors
+/// Fails with a usage error if the batch does not fit into a request.
+pub fn batch(records: u64, size: u64) -> Result<BatchBuilder, CliError> {
+    let mut value = vec![0; usize::try_from(size).expect("the record size is bounded")];
+    ChaCha8Rng::seed_from_u64(CONTENT_SEED).fill_bytes(&mut value);
+    let mut builder = BatchBuilder::new();
+    for _ in 0..records {
+        builder.push_value(None, &value, 0).map_err(|_| {
+            let (records, bytes) = (format_count(records, "record"), format_count(size, "byte"));
+            CliExitCode::Usage.because(format!(
+                "{records} of {bytes} each do not fit one request: a batch is limited to {BATCH_BYTES_MAX} bytes"
+            ))
+        })?;
+    }
+    Ok(builder)
+}
+
+/// Renders the rows as a table.
+pub(crate) fn render(rows: &[BenchRow]) -> String {
+    let mut table = Table::new(["batch", "in flight", "records/s", "MB/s", "p50 ms", "p99 ms"]);
+    for row in rows {
+        let megabytes = row.records_per_second * row.record_bytes as f64 / 1e6;
+        table.row(
+            RowStyle::Plain,
+            [
+                format_thousands(row.batch),
+                format_thousands(row.in_flight as u64),
+                format_thousands(row.records_per_second as u64),
+                format!("{megabytes:.1}"),
+                format!("{:.2}", row.p50_ms),
+                format!("{:.2}", row.p99_ms),
+            ],
+        );
+    }
+    table.text(..)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn oversized_batch_is_rejected_with_its_size() {
+        assert_eq!(batch(1024, 256).unwrap().count(), 1024);
+        let error = batch(4096, 256).unwrap_err().to_string();
+        assert!(error.starts_with("4,096 records of 256 bytes each do not fit"), "{error}");
+        assert!(batch(1, 1 << 20).is_err());
+    }
+}

@@ -1,0 +1,283 @@
+//! `sequor append --missing`: finds the input records that a producer has not written, regardless of their position.
+//!
+//! ```text
+//! the log     1  3  3
+//! the input   1  2  3  3  3
+//! written        2        3      equal records are matched by count
+//! ```
+//!
+//! The log is the only source of truth, and it is read to its end after the producer has been opened. A rerun therefore
+//! writes no duplicates, even after a crash.
+//!
+//! Trimmed records cannot be compared, only counted. To allow that, a record that is written out of input order gets
+//! the header `late`, so a record without it follows all older records in the input. Suppose that N records were
+//! trimmed. Then exactly N input records must be absent from the log before the first match without that header, and
+//! they are taken to be the trimmed ones. Any other count means that this part of the input changed. One removed and
+//! one added record cancel out undetected.
+
+use std::collections::{HashMap, VecDeque};
+
+use sequor_cli_common::{
+    exit_codes::{CliError, CliExitCode},
+    terminal::humanize::plain_count,
+};
+use sequor_client::{Record, protocol::ProducerInfo};
+use tokio::io::AsyncBufRead;
+use xxhash_rust::xxh3::Xxh3Default;
+
+use crate::records::{
+    framing::is_partial_line, input_reader::InputReader, producer_history::ProducerRecordReader,
+};
+
+/// Maximum number of distinct records of a producer that are held in memory (about 1 GB).
+const RECORDS_MAX: usize = 25_000_000;
+
+/// Maximum number of input bytes that are searched for a record that the producer has already written.
+const LOOKAHEAD_BYTES_MAX: u64 = 8 << 20;
+
+/// The header that marks a record written out of order: in the input, it precedes records that were written earlier.
+const LATE_HEADER: (&[u8], &[u8]) = (b"late", b"true");
+
+/// A count of the producer's written records that have one particular key and value.
+#[derive(Clone, Copy, Debug, Default)]
+struct ContentCount {
+    /// Number of these records that have not been matched with an input record.
+    unmatched: u32,
+    /// Whether any of these records has the header [`LATE_HEADER`].
+    is_late: bool,
+}
+
+/// A multiset of the records that a producer has written. Each input record that matches removes one.
+#[derive(Debug, Default)]
+pub(super) struct WrittenRecords {
+    contents: HashMap<[u8; 16], ContentCount>,
+    /// Sequence number of the producer's oldest record that is still in the log.
+    oldest_sequence: Option<u64>,
+    /// Number of records read from the log.
+    records_read: u64,
+    /// Number of those records that have not been matched with an input record.
+    unmatched: u64,
+    /// Whether any record is complete, as opposed to a line that may have been truncated.
+    has_complete_record: bool,
+    /// Missing records that were read ahead while checking that the input matches the producer's earlier records.
+    read_ahead: VecDeque<Record>,
+}
+
+impl WrittenRecords {
+    /// Reads the producer's records that have not been read yet.
+    ///
+    /// # Errors
+    /// Fails if the log cannot be read, or if the producer has too many records.
+    pub(super) async fn read(
+        &mut self,
+        history: &mut ProducerRecordReader<'_>,
+        producer_info: &ProducerInfo,
+    ) -> Result<(), CliError> {
+        while let Some(written) = history.next(producer_info.id).await? {
+            if self.contents.len() >= RECORDS_MAX {
+                return Err(CliExitCode::Error.because(format!(
+                    "nothing was written: the producer has too many records for --missing, which compares up to \
+                     {RECORDS_MAX} records"
+                )));
+            }
+            self.oldest_sequence.get_or_insert(written.sequence.0);
+            self.add(&written.record);
+        }
+        Ok(())
+    }
+
+    fn add(&mut self, record: &Record) {
+        let entry = self.contents.entry(digest(record)).or_default();
+        entry.unmatched += 1;
+        self.has_complete_record |= !is_partial_line(record);
+        entry.is_late |= record.headers.iter().any(|header| header.name == LATE_HEADER.0);
+        (self.records_read, self.unmatched) = (self.records_read + 1, self.unmatched + 1);
+    }
+
+    /// Returns the number of records read from the log.
+    pub(super) fn count(&self) -> u64 {
+        self.records_read
+    }
+
+    /// Returns the number of the producer's records that have been trimmed.
+    pub(super) fn trimmed(&self, producer_info: &ProducerInfo) -> u64 {
+        let oldest = self.oldest_sequence.unwrap_or(producer_info.next.0);
+        let aborted =
+            producer_info.aborted.iter().map(|(first, end)| end.0.min(oldest).saturating_sub(first.0));
+        oldest - aborted.sum::<u64>()
+    }
+
+    /// Reads ahead in the input until it finds a record that the producer has written.
+    ///
+    /// # Errors
+    /// Fails if no input record matches a written record. That indicates a different input or a different framing, and
+    /// the whole input would be written again.
+    pub(super) async fn verify_same_input<R: AsyncBufRead + Unpin>(
+        &mut self,
+        input: &mut InputReader<R>,
+        producer: &str,
+    ) -> Result<(), CliError> {
+        if !self.has_complete_record {
+            return Ok(());
+        }
+        while input.bytes_read() < LOOKAHEAD_BYTES_MAX
+            && let Some(input_record) = input.next().await?
+        {
+            let Some(record) = self.record_to_append(input_record) else { return Ok(()) };
+            self.read_ahead.push_back(record);
+        }
+        Err(CliExitCode::Precondition.because(format!(
+            "nothing was written: producer {producer:?} has written none of the first {} of this input. Check that \
+             it is the same input, with the same line endings and the same flags. If all of it is new, use --continue",
+            plain_count(self.read_ahead.len() as u64, input.record_noun())
+        )))
+    }
+
+    /// Returns the next input record that the producer has not written. Cancel safe.
+    ///
+    /// # Errors
+    /// Fails if [`InputReader::next`] fails.
+    pub(super) async fn next_missing<R: AsyncBufRead + Unpin>(
+        &mut self,
+        input: &mut InputReader<R>,
+    ) -> Result<Option<Record>, CliError> {
+        if let Some(record) = self.read_ahead.pop_front() {
+            return Ok(Some(record));
+        }
+        while let Some(input_record) = input.next().await? {
+            if let Some(record) = self.record_to_append(input_record) {
+                return Ok(Some(record));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns the record to append for this input record, or `None` if the producer has already written it.
+    fn record_to_append(&mut self, input_record: Record) -> Option<Record> {
+        match self.take_match(&input_record) {
+            Some(_) => None,
+            None if self.unmatched > 0 => Some(input_record.with_header(LATE_HEADER.0, LATE_HEADER.1)),
+            None => Some(input_record),
+        }
+    }
+
+    /// Matches this input record with one unmatched written record, if there is one.
+    fn take_match(&mut self, input_record: &Record) -> Option<ContentCount> {
+        let entry = self.contents.get_mut(&digest(input_record)).filter(|entry| entry.unmatched > 0)?;
+        entry.unmatched -= 1;
+        self.unmatched -= 1;
+        Some(*entry)
+    }
+
+    /// Returns the number of written records that no input record has matched.
+    pub(super) fn unmatched(&self) -> u64 {
+        self.unmatched
+    }
+
+    /// Skips the input records that correspond to the `trimmed` oldest records of the producer, by counting them.
+    ///
+    /// # Errors
+    /// Fails if the count shows that the input has changed among those records.
+    pub(super) async fn skip_trimmed<R: AsyncBufRead + Unpin>(
+        &mut self,
+        input: &mut InputReader<R>,
+        trimmed: u64,
+        producer: &str,
+    ) -> Result<(), CliError> {
+        let mut left = trimmed;
+        loop {
+            let found = input.next().await?.map(|input_record| self.take_match(&input_record));
+            match (found, left) {
+                (None | Some(Some(ContentCount { is_late: false, .. })), 0) => return Ok(()),
+                (Some(Some(_)), _) => {}
+                (Some(None), 1..) => left -= 1,
+                _ => break,
+            }
+        }
+        Err(CliExitCode::Precondition.because(format!(
+            "nothing was written: the log no longer holds the first {} of producer {producer:?}, and the input \
+             has changed in or right after those records. {}",
+            plain_count(trimmed, "record"),
+            trimmed_input_hint(input.record_noun())
+        )))
+    }
+}
+
+/// Returns the advice for a user whose input cannot be compared, because the records were trimmed.
+pub(super) fn trimmed_input_hint(word: &str) -> String {
+    format!(
+        "It is no longer possible to tell which {word}s are missing. Remove all {word}s that were written from the \
+         input, and append the rest with a new producer"
+    )
+}
+
+/// Hashes the key and the value. A line has the same hash with and without its newline.
+fn digest(record: &Record) -> [u8; 16] {
+    let mut hasher = Xxh3Default::new();
+    for part in [&record.key, &record.value] {
+        hasher.update(&part.as_ref().map_or(u64::MAX, |bytes| bytes.len() as u64).to_le_bytes());
+        hasher.update(part.as_deref().unwrap_or_default());
+    }
+    hasher.digest128().to_le_bytes()
+}
+
+#[cfg(test)]
+mod tests {
+    use sequor_client::protocol::{batch::BatchBuilder, limits::KEY_BYTES_MAX};
+
+    use super::*;
+    use crate::records::{
+        framing::{RecordFraming, mark_partial_line},
+        input_reader::INPUT_RECORD_BYTES_MAX,
+    };
+
+    /// Returns the lines of `input` that would be appended, if the log holds `in_log` after `trimmed` trimmed records.
+    /// A star marks a late record.
+    async fn missing(trimmed: u64, in_log: &str, input: &str) -> Option<String> {
+        let mut written = WrittenRecords::default();
+        for value in in_log.split_whitespace() {
+            let record = Record::new(value.trim_end_matches('*').to_owned());
+            written.add(&if value.ends_with('*') {
+                record.with_header(LATE_HEADER.0, LATE_HEADER.1)
+            } else {
+                record
+            });
+        }
+        let input = input.replace(' ', "\n") + "\n";
+        let (mut input, mut missing) =
+            (InputReader::new(input.as_bytes(), RecordFraming::lines()), Vec::new());
+        if trimmed > 0 {
+            written.skip_trimmed(&mut input, trimmed, "p").await.ok()?;
+        }
+        while let Some(input_record) = input.next().await.unwrap() {
+            if let Some(record) = written.record_to_append(input_record) {
+                let star = if record.headers.is_empty() { "" } else { "*" };
+                missing.push(String::from_utf8(record.value.unwrap().to_vec()).unwrap() + star);
+            }
+        }
+        Some(missing.join(" "))
+    }
+
+    #[test]
+    fn largest_input_record_fits_a_batch_with_both_headers() {
+        let longest = Record::new(vec![b'x'; INPUT_RECORD_BYTES_MAX - KEY_BYTES_MAX])
+            .with_key(vec![b'k'; KEY_BYTES_MAX]);
+        BatchBuilder::new()
+            .push(&mark_partial_line(longest).with_header(LATE_HEADER.0, LATE_HEADER.1))
+            .unwrap();
+    }
+
+    #[tokio::test]
+    async fn equal_lines_are_counted() {
+        assert_eq!(missing(0, "1 3 3", "1 2 3 3 3").await.unwrap(), "2* 3");
+    }
+
+    #[tokio::test]
+    async fn trimmed_lines_are_not_written_again() {
+        assert_eq!(missing(2, "3 5", "1 2 3 4 5 6").await.unwrap(), "4* 6");
+        assert_eq!(missing(3, "5 2*", "1 2 3 4 5 6").await.unwrap(), "6", "2 came late, and is still there");
+        assert_eq!(missing(2, "4 5", "1 2 3 4 5 6").await, None, "one of the first three is missing");
+        assert_eq!(missing(2, "5 2*", "0 1 2 3 5").await, None, "0 is missing, and 3 is trimmed");
+        assert_eq!(missing(3, "3 4", "1 2 3 4 5 6").await, None, "a trimmed one is not in the input");
+    }
+}

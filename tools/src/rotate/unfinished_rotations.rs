@@ -1,0 +1,101 @@
+//! The rotations of earlier periods that did not complete on this machine.
+//!
+//! A post-rotation command that kept failing until its period ended must still run, because the program is still
+//! writing to the rotated file. The new log file stays empty in the meantime, so no later period would rotate it and
+//! run the command.
+
+use std::{
+    collections::BTreeSet,
+    ffi::OsString,
+    os::unix::ffi::OsStringExt as _,
+    path::{Path, PathBuf},
+};
+
+use sequor_cli_common::exit_codes::CliError;
+use sequor_client::{
+    Client,
+    durable_jobs::{JobRunHandle, JobRunState, StepState, runs, step_state},
+};
+
+use super::{
+    file_operations::{LogFile, RotateOutcome},
+    period::period_of,
+};
+
+/// Name of the step that runs the post-rotation command.
+pub(super) const COMMAND_STEP: &str = "command";
+
+/// The log files and the incomplete rotations of this machine's earlier periods.
+#[derive(Default)]
+pub(super) struct UnfinishedRotations {
+    /// The log files that were rotated in earlier periods. The program may use different file names now.
+    pub(super) logs: Vec<PathBuf>,
+    /// Rotated files for which the post-rotation command has not succeeded yet.
+    pub(super) awaiting_command: Vec<PathBuf>,
+    /// The runs of past periods that did not complete.
+    pub(super) unfinished: Vec<JobRunHandle>,
+}
+
+impl UnfinishedRotations {
+    /// Collects the incomplete rotations from this machine's runs other than `id`. `finish` completes the rotation of a
+    /// half-rotated log file.
+    pub(super) async fn load(
+        client: &Client,
+        job: &str,
+        id: &str,
+        finish: impl AsyncFn(&Path, &str) -> Result<RotateOutcome, CliError>,
+    ) -> Result<Self, CliError> {
+        let machine = |id: &str| id.rsplit_once('/').map(|(machine, _)| machine.to_owned());
+        let mut backlog = Self::default();
+        for run in runs(client, Some(job)).await? {
+            if run.id == id || machine(&run.id) != machine(id) {
+                continue;
+            }
+            if run.is_stalled() {
+                let steps = JobRunHandle::new(client, &run.job, &run.id);
+                backlog
+                    .awaiting_command
+                    .extend(files_awaiting_command(&steps, period_of(&run.id), &finish).await?);
+                backlog.unfinished.push(steps);
+            } else if let JobRunState::Complete { steps, .. } = run.state {
+                backlog.logs.extend(steps.into_iter().filter_map(|(step, _)| log_of_step(&step)));
+            }
+        }
+        Ok(backlog)
+    }
+}
+
+/// Returns the files rotated in a period, unless its post-rotation command succeeded.
+async fn files_awaiting_command(
+    steps: &JobRunHandle,
+    period: &str,
+    finish: impl AsyncFn(&Path, &str) -> Result<RotateOutcome, CliError>,
+) -> Result<Vec<PathBuf>, CliError> {
+    let (events, mut files) = (steps.events().await?, Vec::new());
+    let state = |step: &str| step_state(events.iter().map(|record| &record.event), step);
+    if matches!(state(COMMAND_STEP), StepState::Done { .. }) {
+        return Ok(files);
+    }
+    for step in events.iter().map(|record| record.event.step()).collect::<BTreeSet<_>>() {
+        let Some(path) = log_of_step(step) else { continue };
+        match state(step) {
+            StepState::Done { result, .. } if !result.is_empty() => {
+                files.push(OsString::from_vec(result.into()).into());
+            }
+            // The run was killed halfway.
+            StepState::Started { .. } => {
+                let rotated_path = LogFile(&path).rotated_path(period);
+                if rotated_path.exists() && finish(&path, period).await? == RotateOutcome::Rotated {
+                    files.push(rotated_path);
+                }
+            }
+            StepState::Done { .. } | StepState::Pending => {}
+        }
+    }
+    Ok(files)
+}
+
+/// Returns the path of the log file that a step rotates, or `None` if the step's name is not an absolute path.
+fn log_of_step(step: &str) -> Option<PathBuf> {
+    Some(PathBuf::from(step)).filter(|path| path.is_absolute())
+}

@@ -1,0 +1,44 @@
+//! Explains why executing a program fails with ENOENT although its file exists.
+//!
+//! The OS also reports *no such file* if a dependency is missing: the interpreter in a script's shebang line, or the
+//! dynamic loader of a binary built for another system.
+
+use std::{
+    env,
+    ffi::{OsStr, OsString},
+    fs::File,
+    io::{BufRead as _, BufReader, Read as _},
+    os::unix::ffi::OsStrExt as _,
+    path::{Path, PathBuf},
+};
+
+use sequor_cli_common::terminal::sanitize::sanitize_path;
+
+/// Number of bytes of a shebang line that the kernel reads.
+const FIRST_LINE_MAX: u64 = 256;
+
+/// Describes the missing interpreter or loader of a program. Returns `None` if the program's own file is missing.
+pub(super) fn diagnose(program: &OsStr) -> Option<String> {
+    let file = find(program, env::var_os("PATH"))?;
+    let mut line = Vec::new();
+    BufReader::new(File::open(file).ok()?.take(FIRST_LINE_MAX)).read_until(b'\n', &mut line).ok()?;
+    let Some(interpreter) = line.strip_prefix(b"#!") else {
+        return Some(
+            "the file exists, but its dynamic loader does not: it was built for another system".into(),
+        );
+    };
+    let interpreter = interpreter.trim_ascii_start().split(|byte| b" \t\n".contains(byte)).next()?;
+    let path = sanitize_path(Path::new(OsStr::from_bytes(interpreter)));
+    Some(match interpreter.ends_with(b"\r") {
+        true => "it has Windows (CRLF) line endings: save it with LF line endings".into(),
+        false => format!("its interpreter {path} does not exist"),
+    })
+}
+
+/// Returns the file that `exec` would run, searching `path` if the name has no slash.
+fn find(program: &OsStr, path: Option<OsString>) -> Option<PathBuf> {
+    if program.as_bytes().contains(&b'/') {
+        return Some(program.into()).filter(|file: &PathBuf| file.is_file());
+    }
+    env::split_paths(&path?).map(|directory| directory.join(program)).find(|file| file.is_file())
+}

@@ -1,0 +1,94 @@
+//! A command that fails on a few bad records, and on all of them while its database is down.
+
+use std::time::Duration;
+
+use rand::{RngExt as _, SeedableRng as _};
+use rand_chacha::ChaCha8Rng;
+
+use super::{CheckResult, ms};
+use crate::restart_policy::{self, CommandFailureCause, DeadLetterPolicy, RestartBackoffState};
+
+const RECORDS: usize = 200;
+/// How long the simulated command takes to start.
+const START_TIME: Duration = Duration::from_millis(100);
+const TIME_PER_RECORD: Duration = Duration::from_millis(50);
+/// After the outage, the remaining records must be processed within this time.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// The group state that the cluster stores.
+#[derive(Default)]
+struct Group {
+    position: usize,
+    failures: u32,
+    consecutive_dead_letters: u32,
+    dead_letters: Vec<usize>,
+}
+
+pub(super) fn run(seed: u64) -> CheckResult {
+    let mut random = ChaCha8Rng::seed_from_u64(seed);
+    let policy = DeadLetterPolicy {
+        max_attempts: random.random_range(1..4),
+        max_consecutive: random.random_range(2..12),
+    };
+    let outage_start = ms(&mut random, 0..5000);
+    let outage = outage_start..outage_start + ms(&mut random, 0..3_600_000);
+    // The outage never overlaps a bad record: at the consecutive dead-letter limit, the two are indistinguishable.
+    let bad = [random.random_range(150..170), random.random_range(180..RECORDS)];
+    let (mut now, mut group, mut restarts) =
+        (Duration::ZERO, Group::default(), RestartBackoffState::new(false));
+    while group.position < RECORDS {
+        if now > outage.end + RECOVERY_TIMEOUT {
+            return Err(format!("NO PROGRESS on record {} at {now:?}", group.position));
+        }
+        if random.random_ratio(1, 20) {
+            // Simulate a takeover by another group member, which starts with a fresh restart state.
+            restarts = RestartBackoffState::new(group.failures > 0);
+        }
+        now += START_TIME;
+        let end = group.position.saturating_add(restarts.record_limit()).min(RECORDS);
+        while group.position < end && !outage.contains(&now) && !bad.contains(&group.position) {
+            (group.position, group.failures, group.consecutive_dead_letters) = (group.position + 1, 0, 0);
+            now += TIME_PER_RECORD;
+        }
+        match end - group.position {
+            0 => restarts.on_success(),
+            remaining => now += group.fail(&mut restarts, policy, remaining),
+        }
+    }
+    let good = group.dead_letters.iter().filter(|record| !bad.contains(record)).count();
+    match good > policy.max_consecutive as usize {
+        true => Err(format!("DEAD LETTERS: {good} good records")),
+        false => Ok(()),
+    }
+}
+
+impl Group {
+    /// Handles a failure of the command with `remaining` records left. Returns the backoff.
+    fn fail(
+        &mut self,
+        restarts: &mut RestartBackoffState,
+        policy: DeadLetterPolicy,
+        remaining: usize,
+    ) -> Duration {
+        let mut cause = CommandFailureCause::Records;
+        if remaining == 1 {
+            self.failures += 1;
+            cause = CommandFailureCause::Record {
+                failures: self.failures,
+                consecutive_dead_letters: self.consecutive_dead_letters,
+            };
+        }
+        match restarts.on_failure(cause, policy) {
+            restart_policy::RestartDecision::Retry | restart_policy::RestartDecision::Outage => {
+                restarts.next_backoff()
+            }
+            restart_policy::RestartDecision::DeadLetter => {
+                restarts.reset_backoff();
+                self.dead_letters.push(self.position);
+                (self.position, self.failures, self.consecutive_dead_letters) =
+                    (self.position + 1, 0, self.consecutive_dead_letters + 1);
+                Duration::ZERO
+            }
+        }
+    }
+}

@@ -1,0 +1,162 @@
+//! A simulated watchdog and its process tree. Some processes ignore SIGTERM, some outlive the command, and some block
+//! on a pipe forever.
+
+use std::{collections::VecDeque, time::Duration};
+
+use rand::RngExt as _;
+use rand_chacha::ChaCha8Rng;
+
+use super::{CheckResult, ms};
+use crate::{
+    SupervisorMessage, TimeSinceBoot, UnixSignal, WatchdogExitMessage, is_injected,
+    supervisor::ConcurrencySlotId,
+    watchdog::{Watchdog, WatchdogAction, WatchdogEvent},
+};
+
+struct Process {
+    is_command: bool,
+    ends_at: TimeSinceBoot,
+    /// How long the process takes to exit after SIGTERM, or `None` if it ignores SIGTERM.
+    shutdown_time: Option<Duration>,
+}
+
+impl Process {
+    fn random(random: &mut ChaCha8Rng, now: TimeSinceBoot, is_command: bool) -> Self {
+        let ends_at = if random.random_ratio(1, 6) { TimeSinceBoot::MAX } else { now + ms(random, 0..4000) };
+        let cleanup_time = random.random_ratio(2, 3).then(|| ms(random, 0..1500));
+        Self { is_command, ends_at, shutdown_time: cleanup_time }
+    }
+
+    fn terminate(&mut self, now: TimeSinceBoot) {
+        self.ends_at = self.shutdown_time.map_or(self.ends_at, |time| self.ends_at.min(now + time));
+    }
+}
+
+pub(super) struct ProcessTree {
+    pub(super) lease: u64,
+    pub(super) slot: ConcurrencySlotId,
+    pub(super) job: usize,
+    /// The watchdog's state machine. `None` after the watchdog has exited.
+    watchdog: Option<Watchdog>,
+    events: VecDeque<WatchdogEvent>,
+    next_tick: TimeSinceBoot,
+    /// Whether the watchdog is stopped by SIGSTOP. A message from its supervisor, or the death of its holder, resumes
+    /// it.
+    pub(super) is_stopped: bool,
+    /// Until this time the watchdog hangs, and nothing can resume it.
+    pub(super) hangs_until: TimeSinceBoot,
+    processes: Vec<Process>,
+    pub(super) exit_message: Option<WatchdogExitMessage>,
+    /// Whether the exit code is invalid: the watchdog terminated the command, or a process ran without the lease.
+    pub(super) is_tainted: bool,
+    /// Whether the supervisor was notified of the watchdog's exit.
+    pub(super) is_reaped: bool,
+}
+
+impl ProcessTree {
+    pub(super) fn new(
+        (lease, slot, job): (u64, ConcurrencySlotId, usize),
+        ttl: Duration,
+        until: TimeSinceBoot,
+    ) -> Self {
+        Self {
+            lease,
+            slot,
+            job,
+            watchdog: Some(Watchdog::new(ttl, until, false)),
+            events: VecDeque::new(),
+            next_tick: TimeSinceBoot::ZERO,
+            is_stopped: false,
+            hangs_until: TimeSinceBoot::ZERO,
+            processes: Vec::new(),
+            exit_message: None,
+            is_tainted: false,
+            is_reaped: false,
+        }
+    }
+
+    pub(super) fn is_running(&self) -> bool {
+        !self.processes.is_empty()
+    }
+
+    pub(super) fn has_watchdog(&self) -> bool {
+        self.watchdog.is_some()
+    }
+
+    /// Returns whether the watchdog would terminate the processes even without the lease holder.
+    pub(super) fn is_watched(&self, now: TimeSinceBoot) -> bool {
+        !self.is_stopped && now >= self.hangs_until && (self.has_watchdog() || !self.is_running())
+    }
+
+    pub(super) fn send(&mut self, message: SupervisorMessage) {
+        self.is_stopped = false;
+        self.events.push_back(WatchdogEvent::Message(message));
+    }
+
+    pub(super) fn orphan(&mut self) {
+        (self.is_stopped, self.is_reaped) = (false, true);
+        // A former bug with `gzip`: a helper process without a watchdog kept running after its holder died.
+        if is_injected("helper-without-watchdog") {
+            self.watchdog = None;
+        }
+        self.events.push_back(WatchdogEvent::Orphaned);
+    }
+
+    pub(super) fn kill_watchdog(&mut self) {
+        (self.watchdog, self.is_stopped, self.hangs_until) = (None, false, TimeSinceBoot::ZERO);
+    }
+
+    /// Kills the processes that a dead watchdog left behind, as the real lease holder does.
+    pub(super) fn kill_orphans(&mut self) {
+        self.processes.clear();
+    }
+
+    pub(super) fn step(&mut self, now: TimeSinceBoot, random: &mut ChaCha8Rng) -> CheckResult {
+        self.end_processes(now);
+        if self.is_stopped || now < self.hangs_until {
+            return Ok(());
+        }
+        let Some(watchdog) = &mut self.watchdog else { return Ok(()) };
+        let is_before_next_tick = self.events.is_empty() && now < self.next_tick;
+        self.events.drain(..).for_each(|event| watchdog.handle(now, event));
+        watchdog.tick(now);
+        self.next_tick = watchdog.next_tick();
+        while let Some(action) = self.watchdog.as_mut().and_then(Watchdog::poll_action) {
+            if is_before_next_tick {
+                return Err(format!("MISSED TICK: a watchdog emitted {action:?} at {now:?}"));
+            }
+            self.execute(action, now, random);
+        }
+        self.end_processes(now);
+        Ok(())
+    }
+
+    fn execute(&mut self, action: WatchdogAction, now: TimeSinceBoot, random: &mut ChaCha8Rng) {
+        match action {
+            WatchdogAction::Start => {
+                let count = random.random_range(1..=3);
+                self.processes = (0..count).map(|at| Process::random(random, now, at == 0)).collect();
+            }
+            WatchdogAction::Signal(UnixSignal::Terminate) => {
+                self.processes.iter_mut().filter(|it| it.is_command).for_each(|it| it.terminate(now));
+            }
+            WatchdogAction::TerminateAll => self.processes.iter_mut().for_each(|it| it.terminate(now)),
+            WatchdogAction::KillAll => {
+                self.is_tainted = true;
+                self.processes.iter_mut().for_each(|it| it.ends_at = now);
+            }
+            WatchdogAction::ContinueAll => self.is_tainted = true,
+            WatchdogAction::Report(report) => (self.exit_message, self.watchdog) = (Some(report), None),
+            WatchdogAction::Signal(_) | WatchdogAction::Warn(_) => {}
+        }
+    }
+
+    fn end_processes(&mut self, now: TimeSinceBoot) {
+        let ran = self.is_running();
+        for ended in self.processes.extract_if(.., |process| now >= process.ends_at) {
+            // The exit code is 0 even after SIGTERM, as with many real programs.
+            self.events.extend(ended.is_command.then_some(WatchdogEvent::CommandExited(0)));
+        }
+        self.events.extend((ran && !self.is_running()).then_some(WatchdogEvent::AllExited));
+    }
+}

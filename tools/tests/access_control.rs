@@ -1,0 +1,177 @@
+//! ACL tests against broker processes.
+
+use std::process::Output;
+
+use crate::cluster::{Cluster, sequor};
+
+/// Runs a command as the client with this name.
+fn run_as(cluster: &Cluster, client: &str, args: &[&str]) -> Output {
+    let context = cluster.path(&format!("made/{client}.toml"));
+    sequor().arg("--context").arg(context).args(args).current_dir(cluster.path(".")).output().unwrap()
+}
+
+fn code_as(cluster: &Cluster, client: &str, args: &[&str]) -> i32 {
+    run_as(cluster, client, args).status.code().unwrap()
+}
+
+/// A consumer command that acknowledges each record.
+const ACK: [&str; 4] = ["--", "sed", "-u", r#"s/^{"offset":\([0-9]*\),.*/{"ack":\1}/"#];
+
+/// For each kind of ACL rule, a command that needs it.
+const COMMANDS: [(&str, &[&str]); 18] = [
+    ("append log", &["append", "line"]),
+    ("append producer:billing/*", &["append", "--producer", "billing/1", "line"]),
+    ("read log", &["tail", "--from", "start", "-n", "1"]),
+    ("write keys:invoices/", &["kv", "put", "invoices/1", "open"]),
+    ("read keys:invoices/", &["kv", "get", "invoices/1"]),
+    ("write keys:invoices/", &["kv", "del", "invoices/1"]),
+    ("lock deploy", &["lock", "deploy", "--", "true"]),
+    ("lock deploy*", &["elect", "deploy-eu", "--", "true"]),
+    ("ids orders", &["ids", "orders"]),
+    ("group mail", &["consumer", "run", "mail", "--until-end", ACK[0], ACK[1], ACK[2], ACK[3]]),
+    (
+        "group pay",
+        &["consumer", "run", "pay", "--partitions", "3", "--until-end", ACK[0], ACK[1], ACK[2], ACK[3]],
+    ),
+    ("job close", &["run", "close.toml", "--id", "1"]),
+    ("job once/bills/*", &["once", "bills/7", "--", "true"]),
+    ("reboot-lock fleet", &["reboot-lock", "take", "--fleet", "fleet"]),
+    ("cron", &["cron", "add", "nightly", "0 3 * * *", "--", "true"]),
+    ("read state", &["producer", "list"]),
+    ("read state", &["access", "history"]),
+    ("admin", &["trim", "--before", "0", "--yes"]),
+];
+
+#[test]
+fn each_command_needs_its_own_acl_rule_and_no_other() {
+    let mut cluster = Cluster::start();
+    std::fs::write(cluster.path("line"), "a line\n").unwrap();
+    std::fs::write(
+        cluster.path("close.toml"),
+        "name = \"close\"\n[[step]]\nname = \"pay\"\ncommand = [\"true\"]\nkind = \"idempotent\"\n",
+    )
+    .unwrap();
+    for client in ["billing", "shipping"] {
+        let created =
+            sequor().args(["certs", "add-client"]).arg(cluster.path("made")).arg(client).output().unwrap();
+        assert!(created.status.success(), "{created:?}");
+    }
+    let others: Vec<_> = COMMANDS.iter().map(|(rule, _)| *rule).filter(|rule| *rule != "admin").collect();
+    for (rule, args) in COMMANDS {
+        assert_eq!(code_as(&cluster, "billing", args), 6, "{args:?} without a rule");
+        // Skip rules that also imply the rule under test.
+        let is_unrelated = |other: &&&str| {
+            cluster.ok(&["access", "grant", "shipping", other]);
+            let is_allowed = cluster.run(&["access", "explain", "shipping", rule]).status.success();
+            cluster.ok(&["access", "revoke", "shipping", "--all"]);
+            !(is_allowed || rule == "lock deploy" && other.starts_with("lock"))
+        };
+        let others: Vec<_> = others.iter().filter(is_unrelated).copied().collect();
+        cluster.ok(&["access", "grant", "shipping", &others.join(",")]);
+        let rejected = run_as(&cluster, "shipping", args);
+        assert_eq!(rejected.status.code(), Some(6), "{args:?} with {others:?}: {rejected:?}");
+        let stderr = String::from_utf8(rejected.stderr).unwrap();
+        assert!(stderr.contains("sequor access grant shipping '"), "{stderr}");
+        cluster.ok(&["access", "revoke", "shipping", "--all"]);
+
+        // The rule that `explain` names is sufficient.
+        let explained = cluster.run(&[&["access", "explain", "billing", "--"], args].concat());
+        let stderr = String::from_utf8(explained.stderr).unwrap();
+        let rule = match explained.status.code() {
+            Some(6) => stderr.split('`').nth(1).unwrap(),
+            _ => {
+                assert_eq!(args[0], "run", "the rule should be derivable from the arguments: {stderr}");
+                let known = stderr.split_once("Supported commands: ").unwrap().1.trim_end();
+                let is_covered =
+                    |known: &&str| COMMANDS.iter().any(|(_, args)| args.join(" ").starts_with(known));
+                assert_eq!(
+                    known.split(", ").find(|known| !is_covered(known)),
+                    None,
+                    "this test covers every supported command"
+                );
+                rule
+            }
+        };
+        cluster.ok(&["access", "grant", "billing", rule]);
+        let done = run_as(&cluster, "billing", args);
+        assert!(done.status.success(), "{args:?} with `{rule}`: {done:?}");
+        cluster.ok(&["access", "revoke", "billing", "--all"]);
+    }
+
+    // Granting or revoking rules must fail or warn if the client's resulting access would differ from what the
+    // administrator expects.
+    for (args, code) in [
+        (["revoke", "biling", "--all"], 3),
+        (["revoke", "admin", "--all"], 2),
+        (["grant", "billing ", "read log"], 2),
+        (["grant", "billing", "read keys:invoices/*"], 2),
+        (["grant", "billing", "limit requests:10/s, limit requests:20/s"], 2),
+    ] {
+        let rejected = cluster.run(&[&["access"][..], &args].concat());
+        assert_eq!(rejected.status.code(), Some(code), "{args:?}: {rejected:?}");
+    }
+    let all_keys = cluster.run(&["access", "grant", "billing", "read keys:*"]);
+    let stderr = String::from_utf8(all_keys.stderr).unwrap();
+    assert!(stderr.ends_with(": write `read keys:`\n"), "{stderr}");
+    cluster.ok(&["access", "grant", "billing", "group mail, read log"]);
+    let revoked = cluster.run(&["access", "revoke", "billing", "read log"]);
+    let stderr = String::from_utf8(revoked.stderr).unwrap();
+    assert!(stderr.contains("billing still has `read log` through `group mail`"), "{stderr}");
+    cluster.ok(&["access", "revoke", "billing", "--all"]);
+
+    // If a quota prevents a client from acquiring a lock, the error names the quota, not other holders.
+    cluster.ok(&["access", "grant", "billing", "lock deploy, limit leases:1"]);
+    let limited = run_as(&cluster, "billing", &["--request-timeout", "5s", "lock", "deploy", "--", "true"]);
+    let stderr = String::from_utf8(limited.stderr).unwrap();
+    assert_eq!(limited.status.code(), Some(4), "{stderr}");
+    assert!(stderr.contains("`limit leases:1`") && !stderr.contains("other clients are waiting"), "{stderr}");
+    cluster.ok(&["access", "revoke", "billing", "--all"]);
+
+    // The rules survive a leader change and a restart of all brokers.
+    cluster.ok(&["access", "grant", "billing", "write keys:invoices/, read log"]);
+    let (allowed, rejected) = (["kv", "put", "invoices/2", "open"], ["kv", "put", "orders/2", "open"]);
+    let assert_rules_apply = |cluster: &Cluster| {
+        assert_eq!(code_as(cluster, "billing", &allowed), 0);
+        assert_eq!(code_as(cluster, "billing", &rejected), 6);
+    };
+    let leader = cluster.leader();
+    cluster.kill(leader);
+    assert_rules_apply(&cluster);
+    cluster.launch(leader);
+    cluster.wait_until_converged();
+    cluster.restart_all([0, 1, 2]);
+    assert_rules_apply(&cluster);
+    let listed = String::from_utf8(cluster.ok(&["access", "list", "-o", "json"])).unwrap();
+    assert_eq!(listed.lines().count(), 2, "{listed}");
+    assert!(listed.contains(r#"{"client":"billing","rule":"write keys:invoices/"}"#), "{listed}");
+
+    // The audit log survives restarts too. It has each change once, with the client that made it.
+    cluster.ok(&["access", "grant", "ops", "admin"]);
+    let created =
+        sequor().args(["certs", "add-client"]).arg(cluster.path("made")).arg("ops").output().unwrap();
+    assert!(created.status.success(), "{created:?}");
+    assert_eq!(code_as(&cluster, "ops", &["access", "revoke", "billing", "read log"]), 0);
+    let newest = String::from_utf8(cluster.ok(&["access", "history", "--limit", "2", "-o", "json"])).unwrap();
+    let changes: Vec<_> =
+        newest.lines().map(|line| line.split_once(r#","client":"#).expect("each has a client").1).collect();
+    let given = r#""admin","change":"rule given","target":"ops: admin","gateway":null}"#;
+    let taken = r#""ops","change":"rule taken","target":"billing: read log","gateway":null}"#;
+    assert_eq!(changes, [given, taken]);
+    let leader = cluster.leader();
+    cluster.kill(leader);
+    let since = ["access", "history", "--since", "1h", "-o", "json"];
+    let all = String::from_utf8(cluster.ok(&since)).unwrap();
+    assert!(all.ends_with(&newest), "{all}");
+    let once = all
+        .lines()
+        .filter(|line| line.ends_with(r#""target":"billing: write keys:invoices/","gateway":null}"#));
+    assert_eq!(once.count(), 1, "{all}");
+    cluster.launch(leader);
+    cluster.wait_until_converged();
+
+    // A lost administrator key can be replaced by issuing a new certificate with the CA's key.
+    let created =
+        sequor().args(["certs", "add-client"]).arg(cluster.path("made")).arg("admin").output().unwrap();
+    assert!(created.status.success(), "{created:?}");
+    assert_eq!(code_as(&cluster, "admin", &["access", "list"]), 0);
+}

@@ -1,0 +1,209 @@
+//! A running `append` process that the test feeds in portions, so that the data in flight at a kill does not depend on
+//! the speed of the machine.
+
+use std::{
+    fs::{self, File},
+    io::{BufRead as _, BufReader, Write as _},
+    ops::Range,
+    path::{Path, PathBuf},
+    process::{Child, ChildStdout, Stdio},
+    sync::{Arc, mpsc},
+    thread::{self, JoinHandle},
+};
+
+use serde_json::Value;
+
+use super::{Cluster, WAIT_TIMEOUT};
+
+/// The bytes of an input, and where its lines end.
+#[derive(Clone, Debug)]
+pub(crate) struct Input {
+    pub(crate) bytes: Arc<[u8]>,
+    ends: Arc<[usize]>,
+}
+
+impl Input {
+    pub(crate) fn new(bytes: Vec<u8>) -> Self {
+        let mut ends: Vec<usize> =
+            (1..).zip(&bytes).filter(|(_, byte)| **byte == b'\n').map(|(end, _)| end).collect();
+        if ends.last() != Some(&bytes.len()) {
+            ends.push(bytes.len());
+        }
+        Self { bytes: bytes.into(), ends: ends.into() }
+    }
+
+    pub(crate) fn lines(&self) -> u64 {
+        self.ends.len() as u64
+    }
+
+    /// Returns the byte offset at which the first `lines` lines end.
+    fn end(&self, lines: u64) -> usize {
+        lines.checked_sub(1).map_or(0, |last| self.ends[last as usize])
+    }
+}
+
+/// A running `append` process, and how far its batches have been acknowledged.
+#[derive(Debug)]
+pub(crate) struct AppendProcess {
+    input: Input,
+    fed: usize,
+    feed: Option<mpsc::Sender<Range<usize>>>,
+    feeder: Option<JoinHandle<()>>,
+    child: Child,
+    acks: mpsc::Receiver<String>,
+    errors: PathBuf,
+    /// End offset of the last acknowledged batch.
+    pub(crate) end: u64,
+}
+
+impl AppendProcess {
+    /// Starts `append` on an input, without feeding it any line yet.
+    pub(crate) fn start(cluster: &Cluster, producer: &str, batch: usize, input: &Input) -> Self {
+        let errors = cluster.path("append.err");
+        let mut child = cluster
+            .command(&[
+                "append",
+                "--partial-line",
+                "accept",
+                "-o",
+                "json",
+                "--producer",
+                producer,
+                "--batch",
+                &batch.to_string(),
+            ])
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .stderr(File::create(&errors).unwrap())
+            .spawn()
+            .unwrap();
+        let acks = lines_of(child.stdout.take().unwrap());
+        let mut stdin = child.stdin.take().unwrap();
+        let (feed, portions) = mpsc::channel::<Range<usize>>();
+        let bytes = Arc::clone(&input.bytes);
+        let feeder = thread::spawn(move || {
+            for portion in portions {
+                // The `append` process may have been killed.
+                if stdin.write_all(&bytes[portion]).is_err() {
+                    return;
+                }
+            }
+        });
+        let (feed, feeder) = (Some(feed), Some(feeder));
+        Self { input: input.clone(), fed: 0, feed, feeder, child, acks, errors, end: 0 }
+    }
+
+    /// Feeds the input up to line `lines`.
+    pub(crate) fn feed(&mut self, lines: u64) {
+        let end = self.input.end(lines);
+        if end > self.fed {
+            let feed = self.feed.as_ref().expect("the input is open until `finish`");
+            feed.send(self.fed..end).expect("the feeder runs until the process is killed");
+            self.fed = end;
+        }
+    }
+
+    /// Waits until the log is acknowledged up to `end`.
+    pub(crate) fn wait_for_offset(&mut self, end: u64) {
+        while self.end < end {
+            assert!(self.next_ack(), "append exited after offset {}: {}", self.end, self.errors());
+        }
+    }
+
+    /// Reads the next acknowledgement. Returns `false` at the end of the output.
+    fn next_ack(&mut self) -> bool {
+        let line = match self.acks.recv_timeout(WAIT_TIMEOUT) {
+            Ok(line) => line,
+            Err(mpsc::RecvTimeoutError::Disconnected) => return false,
+            Err(mpsc::RecvTimeoutError::Timeout) => {
+                panic!(
+                    "no acknowledgement after offset {} within {WAIT_TIMEOUT:?}: {}",
+                    self.end,
+                    self.errors()
+                )
+            }
+        };
+        let ack: Value = serde_json::from_str(&line).unwrap();
+        let (first, last) = (ack["first_offset"].as_u64().unwrap(), ack["last_offset"].as_u64().unwrap());
+        assert_eq!(last + 1 - first, ack["records"].as_u64().unwrap(), "{ack}");
+        assert!(self.end == 0 || first == self.end, "acknowledged {ack} after offset {}", self.end);
+        self.end = last + 1;
+        true
+    }
+
+    /// Kills the process with SIGKILL. Returns the acknowledged end offset, including everything that it had printed.
+    pub(crate) fn kill(mut self) -> u64 {
+        self.child.kill().unwrap();
+        while self.next_ack() {}
+        self.end
+    }
+
+    /// Feeds the rest of the input, and waits for a successful exit. Returns the acknowledged end offset.
+    pub(crate) fn finish(mut self) -> u64 {
+        self.feed(self.input.lines());
+        self.feed = None;
+        while self.next_ack() {}
+        let status = self.child.wait().unwrap();
+        assert!(status.success(), "append: {status}: {}", self.errors());
+        self.end
+    }
+
+    /// Feeds the rest of the input, and waits for an exit with `code`. Returns stderr.
+    pub(crate) fn fail(mut self, code: i32) -> String {
+        self.feed(self.input.lines());
+        self.feed = None;
+        while self.next_ack() {}
+        let status = self.child.wait().unwrap();
+        assert_eq!(status.code(), Some(code), "append: {}", self.errors());
+        self.errors()
+    }
+
+    fn errors(&self) -> String {
+        fs::read_to_string(&self.errors).unwrap_or_default()
+    }
+}
+
+impl Drop for AppendProcess {
+    fn drop(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+        self.feed = None;
+        let _ = self.feeder.take().map(JoinHandle::join);
+    }
+}
+
+/// Forwards the complete lines of a command's stdout to a channel, so that they can be awaited with a timeout.
+fn lines_of(stdout: ChildStdout) -> mpsc::Receiver<String> {
+    let (to_test, lines) = mpsc::channel();
+    thread::spawn(move || {
+        let mut stdout = BufReader::new(stdout);
+        let mut line = String::new();
+        // The last line of a killed command may be truncated, even in the middle of a character.
+        while stdout.read_line(&mut line).is_ok() && line.ends_with('\n') {
+            if to_test.send(std::mem::take(&mut line)).is_err() {
+                return;
+            }
+        }
+    });
+    lines
+}
+
+/// Asserts that the whole log equals `expected`.
+pub(crate) fn assert_log_is(cluster: &Cluster, expected: &[u8]) {
+    let tailed = cluster.ok(&["tail", "--from", "start", "-o", "raw"]);
+    if tailed != expected {
+        let at = tailed.iter().zip(expected).take_while(|(a, b)| a == b).count();
+        let (found, wanted) = (tailed.len(), expected.len());
+        panic!("the log is not the input: {found} bytes, not {wanted}, and they differ at byte {at}");
+    }
+}
+
+/// Writes an input to a file, for commands that need one.
+pub(crate) fn write(path: &Path, input: &Input) {
+    fs::write(path, &input.bytes).unwrap();
+}
+
+/// Runs `append` on `input`. Returns its exit code, stdout and stderr.
+pub(crate) fn append(cluster: &Cluster, args: &[&str], input: &[u8]) -> (i32, String, String) {
+    cluster.run_with_input(&[&["append"], args].concat(), input)
+}

@@ -1,0 +1,111 @@
+//! Estimates how many more segments fit within the process's resource limits.
+//!
+//! Each segment takes a file descriptor and a memory map of its full length, and the operating system limits both. All
+//! brokers have the same limits and the same log, so they would all hit a limit at the same time. A limit therefore
+//! counts as reached while a reserve is still left. The reserve is enough to keep running without another segment, and
+//! to restart once.
+
+use std::fs;
+
+use rustix::process::{Resource as Limit, getrlimit};
+
+use super::OsResource;
+
+/// Number of file descriptors that must stay free after a segment is created.
+const FILES_RESERVE: u64 = 32;
+/// Number of memory maps that must stay free. Threads and the allocator need them too.
+const MAPPINGS_RESERVE: u64 = 1024;
+/// Bytes of address space that must stay free, in addition to the one segment that recovery reads into memory.
+const ADDRESS_SPACE_RESERVE: u64 = 512 << 20;
+
+/// The resources that this process can still use before it hits an operating system limit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RemainingOsResources {
+    /// Number of file descriptors that can still be opened.
+    files: u64,
+    /// Number of memory maps that can still be created.
+    mappings: u64,
+    /// Remaining address space in bytes.
+    address_space_bytes: u64,
+}
+
+impl RemainingOsResources {
+    /// Measures the current headroom. A resource that has no limit, or whose usage is not in `/proc`, counts as
+    /// unlimited.
+    #[must_use]
+    pub fn now() -> Self {
+        let left = |limit: Option<u64>, used: Option<u64>| match (limit, used) {
+            (Some(limit), Some(used)) => limit.saturating_sub(used),
+            _ => u64::MAX,
+        };
+        Self {
+            files: left(getrlimit(Limit::Nofile).current, files_open()),
+            mappings: left(mappings_max(), mappings()),
+            address_space_bytes: left(getrlimit(Limit::As).current, address_bytes()),
+        }
+    }
+
+    /// Returns how many more segments of `bytes` bytes fit, and which resource runs out first. Returns `None` if no
+    /// resource is limited.
+    #[must_use]
+    pub fn remaining_segments(&self, bytes: u64) -> Option<(u64, OsResource)> {
+        let each = [
+            (self.files, self.files.saturating_sub(FILES_RESERVE), OsResource::Files),
+            (self.mappings, self.mappings.saturating_sub(MAPPINGS_RESERVE), OsResource::Memory),
+            (
+                self.address_space_bytes,
+                self.address_space_bytes.saturating_sub(ADDRESS_SPACE_RESERVE + bytes) / bytes.max(1),
+                OsResource::Memory,
+            ),
+        ];
+        let limited = each.into_iter().filter(|(left, ..)| *left != u64::MAX);
+        limited.map(|(_, segments, resource)| (segments, resource)).min_by_key(|(segments, _)| *segments)
+    }
+}
+
+fn files_open() -> Option<u64> {
+    Some(fs::read_dir("/proc/self/fd").ok()?.count() as u64)
+}
+
+fn mappings() -> Option<u64> {
+    let maps = fs::read("/proc/self/maps").ok()?;
+    Some(maps.iter().filter(|byte| **byte == b'\n').count() as u64)
+}
+
+fn mappings_max() -> Option<u64> {
+    fs::read_to_string("/proc/sys/vm/max_map_count").ok()?.trim().parse().ok()
+}
+
+fn address_bytes() -> Option<u64> {
+    let pages: u64 = fs::read_to_string("/proc/self/statm").ok()?.split(' ').next()?.parse().ok()?;
+    Some(pages * rustix::param::page_size() as u64)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const UNLIMITED: RemainingOsResources =
+        RemainingOsResources { files: u64::MAX, mappings: u64::MAX, address_space_bytes: u64::MAX };
+
+    #[test]
+    fn reports_the_resource_that_runs_out_first() {
+        let few_files = RemainingOsResources { files: 100, mappings: 65_530, ..UNLIMITED };
+        assert_eq!(few_files.remaining_segments(64 << 20), Some((68, OsResource::Files)));
+        let narrow = RemainingOsResources { address_space_bytes: 1 << 30, ..few_files };
+        assert_eq!(narrow.remaining_segments(64 << 20), Some((7, OsResource::Memory)));
+        assert_eq!(narrow.remaining_segments(8 << 20), Some((63, OsResource::Memory)));
+        assert_eq!(
+            RemainingOsResources { files: 3, ..UNLIMITED }.remaining_segments(8 << 20),
+            Some((0, OsResource::Files))
+        );
+        assert_eq!(UNLIMITED.remaining_segments(8 << 20), None);
+    }
+
+    #[test]
+    fn current_process_has_limits_and_headroom() {
+        let (segments, _) =
+            RemainingOsResources::now().remaining_segments(8 << 20).expect("Linux limits mappings");
+        assert!(segments > 0);
+    }
+}

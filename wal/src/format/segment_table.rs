@@ -1,0 +1,445 @@
+//! The segment table: metadata about old segments that lets recovery skip reading them.
+//!
+//! A segment is *sealed* once all its visible entries are committed and the next segment is in use. A sealed segment
+//! never changes, so a checkpoint can store the metadata that recovery would otherwise read from it. The table ends
+//! with the last sealed segment whose successor does not start with a truncation. Replay (`replay.rs`) resumes from
+//! there as if it had read all earlier segments. The content of sealed segments is verified later, by the scrub
+//! (`scrub.rs`) and by each read.
+//!
+//! ```text
+//!   | format | incarnation | start | latest | runs | run … run | rows | row … row |
+//!   | u8     | 16 bytes    |
+//!
+//!   position   | index | term | chain |
+//!   run        | first index | term |                          index and term strictly increase
+//!   row        | segment | alignment | bytes | last: position | marks | mark … mark |
+//!   mark       | index | position / alignment |                sparse index entry, delta-encoded
+//! ```
+//!
+//! A repair (`repair.rs`) moves the blocks of a sealed segment and changes the size of its file. The next recovery
+//! detects the different size and reads that segment.
+//!
+//! Integers without a stated size are LEB128 varints. The field "latest" is the last entry of the highest term that was
+//! ever durable; the vote's term must not be lower.
+
+use std::sync::Arc;
+
+use bytes::{BufMut, BytesMut};
+
+use crate::{
+    Checkpoint, CorruptionDetails, Disk, EntryId, FileSection, Index,
+    disk::FixedSizeFile,
+    error::{OpenError, io_error},
+    format::segment::{self, ActiveSegment, DecodedHeader, ScanItem, SegmentHeader},
+    log::{
+        entry_lookup::{SegmentExtent, SegmentExtents, SparseIndexEntry},
+        term_index::TermMap,
+    },
+    recovery::{
+        replay::LogReplay,
+        segment_scan::{SegmentOwner, SegmentScanner},
+    },
+};
+
+const FORMAT: u8 = 1;
+/// Minimum distance in bytes between two blocks in the stored sparse index.
+const INDEX_INTERVAL_BYTES: u64 = 64 << 10;
+
+/// Metadata and sparse indexes of the sealed segments of a log. A checkpoint stores this table, so that recovery need
+/// not read those segments.
+///
+/// Invariants:
+/// - the entries of the rows are contiguous from `start` on;
+/// - segment ids ascend, and the files between two rows hold only entries that later segments hide.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SegmentTable {
+    pub(crate) incarnation: [u8; 16],
+    /// The id of the entry that precedes the table's first segment.
+    pub(crate) start: EntryId,
+    highest_term_entry: EntryId,
+    terms: TermMap,
+    pub(crate) rows: Vec<SegmentRow>,
+}
+
+/// The metadata of one sealed segment.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct SegmentRow {
+    pub(crate) segment: u64,
+    pub(crate) alignment: u32,
+    pub(crate) bytes: u64,
+    /// The last visible entry in the segment.
+    pub(crate) last: EntryId,
+    sparse_index: Arc<Vec<SparseIndexEntry>>,
+}
+
+impl SegmentTable {
+    /// Id of the section of a checkpoint that holds the table.
+    pub const SECTION: u32 = u32::MAX - 1;
+
+    /// Returns the position of the last entry before the segment `file`, whose file need not exist any more. Returns
+    /// `None` if the segment is not in the table.
+    #[must_use]
+    pub fn position_before(&self, file: &str) -> Option<EntryId> {
+        let segment = segment::parse_file_name(file)?;
+        let row = self.rows.iter().position(|row| row.segment == segment)?;
+        Some(row.checked_sub(1).map_or(self.start, |before| self.rows[before].last))
+    }
+
+    /// Returns the id of the entry that preceded the log's first entry when the table was built.
+    #[must_use]
+    pub fn start(&self) -> EntryId {
+        self.start
+    }
+
+    /// Builds the table of the sealed segments whose entries are all at or below `committed`.
+    pub(crate) fn from_sealed_segments(
+        incarnation: [u8; 16],
+        (start, latest): (EntryId, EntryId),
+        terms: &TermMap,
+        extents: &SegmentExtents,
+        committed: Index,
+    ) -> Self {
+        let mut rows: Vec<SegmentRow> = Vec::new();
+        let mut sealed = 0;
+        let mut next = extents.iter().skip(1);
+        let may_change =
+            |last: Index| last > committed && !crate::injected_bugs::is_injected("table-holds-uncommitted");
+        for extent in extents.iter().take_while(|extent| !may_change(extent.last.index)) {
+            rows.push(SegmentRow::of(extent));
+            // The table may end here only if the next visible segment has the next id. A gap in the ids means that a
+            // truncation hides a whole segment, and replay could not resume at that segment, because it continues from
+            // truncated entries.
+            if next.next().is_some_and(|next| next.segment == extent.segment + 1) {
+                sealed = rows.len();
+            }
+        }
+        rows.truncate(sealed);
+        let terms = terms.up_to(rows.last().map_or(start.index, |row| row.last.index));
+        Self { incarnation, start, highest_term_entry: latest, terms, rows }
+    }
+
+    /// Builds the table of all segments, sealed or not.
+    pub(crate) fn from_all_segments(
+        incarnation: [u8; 16],
+        (start, latest): (EntryId, EntryId),
+        terms: &TermMap,
+        extents: &SegmentExtents,
+    ) -> Self {
+        Self {
+            incarnation,
+            start,
+            highest_term_entry: latest,
+            terms: terms.clone(),
+            rows: extents.iter().map(SegmentRow::of).collect(),
+        }
+    }
+
+    /// Drops the entries after `last` from the last row, or the whole row if `last` is before it.
+    pub(crate) fn truncate_last_row(&mut self, last: EntryId) {
+        let before = self.rows.iter().rev().nth(1).map_or(self.start, |row| row.last);
+        match self.rows.last_mut() {
+            Some(row) if last.index > before.index => row.last = last,
+            _ => drop(self.rows.pop()),
+        }
+    }
+
+    /// Returns the last entry in the table, or the position before the log if the table is empty.
+    #[must_use]
+    pub fn last(&self) -> EntryId {
+        self.rows.last().map_or(self.start, |row| row.last)
+    }
+
+    /// Encodes the table as a checkpoint section.
+    #[must_use]
+    pub fn section(&self) -> FileSection {
+        let mut bytes = BytesMut::new();
+        bytes.put_u8(FORMAT);
+        bytes.put_slice(&self.incarnation);
+        put_position(&mut bytes, self.start);
+        put_position(&mut bytes, self.highest_term_entry);
+        let runs = self.terms.term_starts();
+        put_varint(&mut bytes, runs.len() as u64);
+        for (index, term) in runs {
+            put_varint(&mut bytes, *index);
+            put_varint(&mut bytes, *term);
+        }
+        put_varint(&mut bytes, self.rows.len() as u64);
+        let mut first = self.start.index + 1;
+        for row in &self.rows {
+            row.encode(&mut bytes, first);
+            first = row.last.index + 1;
+        }
+        FileSection::new(Self::SECTION, bytes)
+    }
+
+    /// Decodes the table in a checkpoint. Returns `None` if the checkpoint has no table, or one that this version
+    /// cannot use.
+    #[must_use]
+    pub fn read(checkpoint: &Checkpoint) -> Option<Self> {
+        let content = checkpoint.section(Self::SECTION)?;
+        let mut content = SegmentTableDecoder(&content);
+        if content.take(1)? != [FORMAT] {
+            return None;
+        }
+        let incarnation = content.take(16)?.try_into().ok()?;
+        let (start, latest) = (content.position()?, content.position()?);
+        let mut terms = TermMap::new(start);
+        for _ in 0..content.varint()? {
+            let (index, term) = (content.varint()?, content.varint()?);
+            terms.try_push(index, term)?;
+        }
+        let mut rows: Vec<SegmentRow> = Vec::new();
+        for _ in 0..content.varint()? {
+            let (segment, last) = rows.last().map_or((0, start), |row| (row.segment, row.last));
+            let row = SegmentRow::decode(&mut content, last.index + 1)?;
+            if row.segment <= segment
+                || row.last.index <= last.index
+                || row.last.term != terms.term_at(row.last.index)
+            {
+                return None;
+            }
+            rows.push(row);
+        }
+        content.0.is_empty().then_some(Self { incarnation, start, highest_term_entry: latest, terms, rows })
+    }
+
+    /// Opens the segments of this table, and returns a scanner that continues with the later segments.
+    ///
+    /// # Errors
+    /// Fails if a file is missing or does not match the table. The caller then scans all segments to find the cause.
+    pub(crate) fn open(
+        &self,
+        owner: SegmentOwner,
+        trimmed_to: EntryId,
+        disk: &dyn Disk,
+        names: &[String],
+    ) -> Result<SegmentScanner, OpenError> {
+        let mut scanner = SegmentScanner::new(owner, trimmed_to);
+        let end = self.rows.last().map_or(0, |row| row.segment);
+        let mut rows = self.rows.iter().peekable();
+        let mut start = self.start;
+        let mut opened = Vec::new();
+        for (name, id) in crate::recovery::segment_scan::segments_of(names).take_while(|(_, id)| *id <= end) {
+            scanner.check_no_gap(id)?;
+            // The oldest segments may have been trimmed since the table was built.
+            while let Some(row) = rows.next_if(|row| row.segment < id) {
+                start = row.last;
+            }
+            if let Some(row) = rows.next_if(|row| row.segment == id) {
+                let before = opened.last().map_or(start, |(row, _): &(SegmentRow, _)| row.last);
+                let (handle, header) = row.open(owner, disk, name)?;
+                let row = match header.bytes == row.bytes {
+                    true => row.clone(),
+                    false => row.rebuild_after_repair(before, &handle, &header)?,
+                };
+                opened.push((row, (handle, header)));
+            }
+        }
+        if self.incarnation != owner.incarnation || start.index > trimmed_to.index || rows.next().is_some() {
+            let (expected, found) = ("the segments of the table".into(), "others".into());
+            return Err(
+                CorruptionDetails { file: segment::file_name(end), offset: 0, expected, found }.into()
+            );
+        }
+        if let Some((last, (handle, header))) = opened.last() {
+            let active =
+                ActiveSegment { handle: Arc::clone(handle), header: *header, position: header.bytes };
+            let mut extents = SegmentExtents::new(start.index);
+            let mut first = start.index + 1;
+            for (row, (handle, _)) in &opened {
+                extents.push_extent(row.extent(first, Arc::clone(handle)));
+                first = row.last.index + 1;
+            }
+            let mut terms = self.terms.clone();
+            terms.trim_before(start.index);
+            scanner.replay = LogReplay::resume(
+                trimmed_to,
+                (start, last.last, self.highest_term_entry),
+                terms,
+                extents,
+                active,
+            );
+        }
+        Ok(scanner)
+    }
+}
+
+impl SegmentRow {
+    fn of(extent: &SegmentExtent) -> Self {
+        Self {
+            segment: extent.segment,
+            alignment: extent.alignment,
+            bytes: extent.handle.bytes(),
+            last: extent.last,
+            sparse_index: Arc::clone(&extent.sparse_index),
+        }
+    }
+
+    fn extent(&self, first: Index, handle: Arc<dyn FixedSizeFile>) -> SegmentExtent {
+        let Self { segment, alignment, last, .. } = *self;
+        SegmentExtent {
+            segment,
+            handle,
+            alignment,
+            first,
+            last,
+            sparse_index: Arc::clone(&self.sparse_index),
+        }
+    }
+
+    /// Opens the file and checks its header.
+    fn open(
+        &self,
+        owner: SegmentOwner,
+        disk: &dyn Disk,
+        name: &str,
+    ) -> Result<(Arc<dyn FixedSizeFile>, SegmentHeader), OpenError> {
+        let handle = disk.open_cached(name).map_err(|source| io_error("open", name, source))?;
+        let mut head = [0; segment::HEADER_BYTES];
+        handle.read_into(0, &mut head).map_err(|source| io_error("read", name, source))?;
+        let expected = SegmentHeader {
+            alignment: self.alignment,
+            segment: self.segment,
+            bytes: self.bytes,
+            cluster: owner.cluster,
+            incarnation: owner.incarnation,
+        };
+        match SegmentHeader::read(&head, self.segment, handle.bytes()) {
+            // A repaired segment has a different size.
+            DecodedHeader::Valid(header) if SegmentHeader { bytes: self.bytes, ..header } == expected => {
+                Ok((handle, header))
+            }
+            found => {
+                let (expected, found) = (format!("{expected:?}"), format!("{found:?}"));
+                Err(CorruptionDetails { file: name.into(), offset: 0, expected, found }.into())
+            }
+        }
+    }
+
+    /// Rebuilds the row of a segment that was repaired after the table was built. Its blocks have moved, so the segment
+    /// must be read.
+    fn rebuild_after_repair(
+        &self,
+        before: EntryId,
+        handle: &Arc<dyn FixedSizeFile>,
+        header: &SegmentHeader,
+    ) -> Result<Self, OpenError> {
+        let mut bytes = Vec::new();
+        segment::read_whole(&**handle, &mut bytes)
+            .map_err(|source| io_error("read", handle.name(), source))?;
+        let (mut sparse_index, mut last) = (Vec::new(), before);
+        for item in segment::scan(header, &bytes).items {
+            match item {
+                ScanItem::Block(position, block) if block.header.predecessor() == last => {
+                    if block.header.entries > 0 {
+                        sparse_index.push(SparseIndexEntry { first_index: last.index + 1, position });
+                    }
+                    last = block.last;
+                }
+                ScanItem::Block(offset, _) => {
+                    let (expected, found) = (format!("a block after {last:?}"), "another one".into());
+                    return Err(
+                        CorruptionDetails { file: handle.name().into(), offset, expected, found }.into()
+                    );
+                }
+                ScanItem::Fault(fault) => return Err(fault.corruption.into()),
+            }
+        }
+        if last != self.last {
+            let (expected, found) = (format!("entries up to {:?}", self.last), format!("up to {last:?}"));
+            return Err(CorruptionDetails { file: handle.name().into(), offset: 0, expected, found }.into());
+        }
+        Ok(Self { bytes: header.bytes, sparse_index: Arc::new(sparse_index), ..self.clone() })
+    }
+
+    fn encode(&self, bytes: &mut BytesMut, first: Index) {
+        put_varint(bytes, self.segment);
+        put_varint(bytes, self.alignment.into());
+        put_varint(bytes, self.bytes);
+        put_position(bytes, self.last);
+        let mut kept: Vec<SparseIndexEntry> = Vec::new();
+        for indexed in self.sparse_index.iter() {
+            if kept.last().is_none_or(|last| indexed.position >= last.position + INDEX_INTERVAL_BYTES) {
+                kept.push(*indexed);
+            }
+        }
+        put_varint(bytes, kept.len() as u64);
+        let mut before = SparseIndexEntry { first_index: first, position: 0 };
+        for indexed in kept {
+            put_varint(bytes, indexed.first_index - before.first_index);
+            put_varint(bytes, (indexed.position - before.position) / u64::from(self.alignment));
+            before = indexed;
+        }
+    }
+
+    fn decode(content: &mut SegmentTableDecoder<'_>, first: Index) -> Option<Self> {
+        let (segment, alignment, bytes) = (content.varint()?, content.varint()?, content.varint()?);
+        let alignment =
+            u32::try_from(alignment).ok().filter(|alignment| segment::is_valid_alignment(*alignment))?;
+        let last = content.position()?;
+        let mut sparse_index: Vec<SparseIndexEntry> = Vec::new();
+        let mut before = SparseIndexEntry { first_index: first, position: 0 };
+        for _ in 0..content.varint()? {
+            let first_index = before.first_index.checked_add(content.varint()?)?;
+            let distance = content.varint()?.checked_mul(alignment.into())?;
+            let indexed = SparseIndexEntry { first_index, position: before.position.checked_add(distance)? };
+            let ascends = sparse_index.is_empty() == (indexed.first_index == before.first_index);
+            if !ascends || distance == 0 || indexed.first_index > last.index || indexed.position >= bytes {
+                return None;
+            }
+            sparse_index.push(indexed);
+            before = indexed;
+        }
+        (!sparse_index.is_empty()).then(|| Self {
+            segment,
+            alignment,
+            bytes,
+            last,
+            sparse_index: Arc::new(sparse_index),
+        })
+    }
+}
+
+fn put_varint(bytes: &mut BytesMut, mut number: u64) {
+    while number >= 0x80 {
+        bytes.put_u8(0x80 | (number & 0x7F) as u8);
+        number >>= 7;
+    }
+    bytes.put_u8(number as u8);
+}
+
+fn put_position(bytes: &mut BytesMut, EntryId { index, term, chain }: EntryId) {
+    [index, term, chain.into()].into_iter().for_each(|number| put_varint(bytes, number));
+}
+
+/// A cursor that decodes the content of the table's section.
+struct SegmentTableDecoder<'a>(&'a [u8]);
+
+impl SegmentTableDecoder<'_> {
+    fn take(&mut self, count: usize) -> Option<&[u8]> {
+        let (taken, rest) = self.0.split_at_checked(count)?;
+        self.0 = rest;
+        Some(taken)
+    }
+
+    fn varint(&mut self) -> Option<u64> {
+        let mut number = 0;
+        for shift in (0..64).step_by(7) {
+            let byte = u64::from(self.take(1)?[0]);
+            let group = byte & 0x7F;
+            if group << shift >> shift != group {
+                return None;
+            }
+            number |= group << shift;
+            if byte == group {
+                return Some(number);
+            }
+        }
+        None
+    }
+
+    fn position(&mut self) -> Option<EntryId> {
+        let (index, term, chain) = (self.varint()?, self.varint()?, self.varint()?);
+        Some(EntryId { index, term, chain: u32::try_from(chain).ok()? })
+    }
+}

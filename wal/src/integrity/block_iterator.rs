@@ -1,0 +1,229 @@
+//! Iterates over every block and entry of a log, in their physical order in the segments.
+//!
+//! An open log skips the blocks and entries that a later truncation has superseded (*hidden* ones). This iterator
+//! includes and flags them, so that an operator can account for all bytes on disk. The entries that are not hidden are
+//! in log order.
+
+use std::{collections::VecDeque, sync::Arc};
+
+use bytes::Bytes;
+
+use crate::{
+    CorruptionDetails, Entry, EntryId, FixedSizeFile, Index,
+    format::{
+        block::{self, Block, BlockKind, HEADER_BYTES},
+        entry::{self, ENTRY_HEADER_BYTES},
+        segment::{self, InvalidBlock, ScanItem, SegmentHeader},
+    },
+    recovery::{replay::Truncation, segment_scan::UsedSegment},
+};
+
+/// A block, an entry or a fault in a segment, as yielded by [`RawLogIter`].
+#[derive(Clone, Debug)]
+pub enum RawLogItem {
+    /// A valid block. Its entries are the next items.
+    Block(RawBlock),
+    /// An entry of the preceding block.
+    Entry(RawEntry),
+    /// A position where a valid block was expected but not found.
+    Fault(RawInvalidBlock),
+}
+
+/// The location and header of a valid block.
+#[derive(Clone, Debug)]
+pub struct RawBlock {
+    /// Name of the segment.
+    pub file: Arc<str>,
+    /// Byte offset of the block in the file.
+    pub offset: u64,
+    /// Size of the block in bytes, without padding.
+    pub bytes: u64,
+    /// Whether the block continues its segment, or why it starts a new one.
+    pub kind: BlockKind,
+    /// Number of entries; a block with 0 entries is a sync marker.
+    pub entries: u32,
+    /// The entry that precedes the block.
+    pub previous: EntryId,
+    /// Highest index that was synced when the block was written.
+    pub durable: Index,
+    /// Highest index that was known to be committed when the block was written.
+    pub commit: Index,
+    /// Checksum of the block.
+    pub crc: u32,
+    /// Whether a truncation in a later segment hides the whole block.
+    pub hidden: bool,
+}
+
+/// An entry with its location on disk.
+#[derive(Clone, Debug)]
+pub struct RawEntry {
+    /// Name of the segment.
+    pub file: Arc<str>,
+    /// Byte offset of the entry's header in the file.
+    pub offset: u64,
+    /// The decoded log entry.
+    pub entry: Entry,
+    /// Chained checksum of the entry.
+    pub chain: u32,
+    /// Whether a truncation in a later segment hides the entry.
+    pub hidden: bool,
+}
+
+/// A position where a valid block was expected but not found: a torn write or corruption.
+#[derive(Clone, Debug)]
+pub struct RawInvalidBlock {
+    /// The location, and what was found there.
+    pub corruption: CorruptionDetails,
+    /// Whether a valid block follows in the same segment.
+    pub is_followed_by_valid_block: bool,
+    /// Whether a truncation in a later segment hides this position.
+    pub hidden: bool,
+}
+
+/// An iterator over all blocks, entries and faults of a log in file order, including hidden ones. Created by
+/// [`InspectionReport::iter_raw`](crate::InspectionReport::iter_raw).
+#[derive(Debug)]
+pub struct RawLogIter<'a> {
+    segments: std::slice::Iter<'a, UsedSegment>,
+    truncations: &'a [Truncation],
+    start_index: Index,
+    current: Option<CurrentSegment>,
+    /// The remaining entries of the current block.
+    entries: VecDeque<RawEntry>,
+    /// The last index that the iterator has reached.
+    last_seen_index: Index,
+}
+
+/// The segment that is being iterated.
+#[derive(Debug)]
+struct CurrentSegment {
+    file: Arc<str>,
+    bytes: Bytes,
+    items: std::vec::IntoIter<ScanItem>,
+    /// The highest index in this segment that no later truncation hides.
+    last_visible_index: Index,
+}
+
+impl<'a> RawLogIter<'a> {
+    pub(crate) fn new(used: &'a [UsedSegment], truncations: &'a [Truncation], from: Index) -> Self {
+        let (current, entries) = (None, VecDeque::new());
+        Self { segments: used.iter(), truncations, start_index: from, current, entries, last_seen_index: 0 }
+    }
+
+    /// Loads the next relevant segment. Returns `false` if there is none.
+    fn next_segment(&mut self) -> Result<bool, CorruptionDetails> {
+        let from = self.start_index;
+        let wanted = |used: &&UsedSegment| used.last.is_none_or(|last| last >= from);
+        let Some(UsedSegment { handle, header, .. }) = self.segments.find(wanted) else { return Ok(false) };
+        let bytes = read_whole(&**handle)?;
+        let later = self.truncations.iter().filter(|truncation| truncation.segment > header.segment);
+        self.current = Some(CurrentSegment {
+            file: handle.name().into(),
+            items: items(header, &bytes),
+            bytes,
+            last_visible_index: later.map(|truncation| truncation.last).min().unwrap_or(Index::MAX),
+        });
+        Ok(true)
+    }
+}
+
+impl Iterator for RawLogIter<'_> {
+    /// If a segment can no longer be read, the iterator yields an error and continues with the next segment.
+    type Item = Result<RawLogItem, CorruptionDetails>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        if let Some(entry) = self.entries.pop_front() {
+            return Some(Ok(RawLogItem::Entry(entry)));
+        }
+        loop {
+            let Some(current) = &mut self.current else {
+                match self.next_segment() {
+                    Ok(true) => continue,
+                    Ok(false) => return None,
+                    Err(corruption) => return Some(Err(corruption)),
+                }
+            };
+            match current.items.next() {
+                None => self.current = None,
+                Some(ScanItem::Fault(fault)) => {
+                    return Some(Ok(RawLogItem::Fault(current.fault(fault, self.last_seen_index))));
+                }
+                Some(ScanItem::Block(position, block)) => {
+                    self.entries = current.entries(position, &block);
+                    self.last_seen_index = block.last.index;
+                    return Some(Ok(RawLogItem::Block(current.block(position, &block))));
+                }
+            }
+        }
+    }
+}
+
+impl CurrentSegment {
+    fn block(&self, position: u64, block: &Block) -> RawBlock {
+        let Block { header, .. } = block;
+        // A sync marker has no entries, so use the index of the entry before it.
+        let first = if header.entries == 0 { header.first_index - 1 } else { header.first_index };
+        RawBlock {
+            file: Arc::clone(&self.file),
+            offset: position,
+            bytes: header.bytes(),
+            kind: header.kind,
+            entries: header.entries,
+            previous: header.predecessor(),
+            durable: header.durable,
+            commit: header.commit,
+            crc: block::stored_crc(&self.bytes[at(position)..]),
+            hidden: first > self.last_visible_index,
+        }
+    }
+
+    fn entries(&self, position: u64, block: &Block) -> VecDeque<RawEntry> {
+        let mut offset = position + HEADER_BYTES as u64;
+        let mut entries = VecDeque::with_capacity(block.header.entries as usize);
+        for _ in 0..block.header.entries {
+            let head = entry::EntryHeader::decode(&self.bytes[at(offset)..]).expect("the block is valid");
+            let data_at = at(offset) + ENTRY_HEADER_BYTES;
+            let data = self.bytes.slice(data_at..data_at + head.length as usize);
+            entries.push_back(RawEntry {
+                file: Arc::clone(&self.file),
+                offset,
+                entry: Entry { index: head.index, term: head.term, kind: head.kind, data },
+                chain: head.chain,
+                hidden: head.index > self.last_visible_index,
+            });
+            offset += head.encoded_bytes();
+        }
+        entries
+    }
+
+    fn fault(
+        &self,
+        InvalidBlock { corruption, is_proven_corrupt: proven }: InvalidBlock,
+        reached: Index,
+    ) -> RawInvalidBlock {
+        RawInvalidBlock {
+            corruption,
+            is_followed_by_valid_block: proven,
+            hidden: reached >= self.last_visible_index,
+        }
+    }
+}
+
+fn read_whole(handle: &dyn FixedSizeFile) -> Result<Bytes, CorruptionDetails> {
+    let mut bytes = Vec::new();
+    segment::read_whole(handle, &mut bytes).map_err(|source| CorruptionDetails {
+        file: handle.name().into(),
+        offset: 0,
+        expected: "readable data".into(),
+        found: source.to_string(),
+    })?;
+    Ok(bytes.into())
+}
+
+fn items(header: &SegmentHeader, bytes: &Bytes) -> std::vec::IntoIter<ScanItem> {
+    segment::scan(header, bytes).items.into_iter()
+}
+
+fn at(position: u64) -> usize {
+    usize::try_from(position).expect("the segment is in memory")
+}

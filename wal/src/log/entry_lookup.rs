@@ -1,0 +1,467 @@
+//! Locates entries on disk. An extent is the contiguous range of visible entries within one segment.
+//!
+//! Like Kafka, the broker keeps only a sparse index: the positions of some blocks, at least 16 KiB apart. To find an
+//! entry, a reader starts at the nearest indexed block and follows the block and entry headers. Most readers are
+//! sequential, so the cursors of the last few readers are cached, and a reader that resumes at one finds its entry
+//! immediately.
+//!
+//! Older parts of the log may have been evicted from the page cache. Reading them blocks the thread, and the broker's
+//! core is single-threaded. Sequential reads therefore trigger read-ahead. A reader that must not block gets the error
+//! [`NotInMemory`](ReadError::NotInMemory), and then loads the pages with a [`PrefetchTask`].
+
+use std::{cell::RefCell, hint::black_box, ops::Range, sync::Arc};
+
+use bytes::Bytes;
+
+use crate::{
+    CorruptionDetails, Entry, EntryId, FixedSizeFile, Index, ReadError,
+    format::{
+        block::{self, HEADER_BYTES as BLOCK_HEADER_BYTES},
+        entry::{self, ENTRY_HEADER_BYTES},
+    },
+    log::term_index::TermMap,
+};
+
+/// Minimum distance in bytes between two blocks in the sparse index.
+const INDEX_INTERVAL_BYTES: u64 = 16 << 10;
+
+/// Read-ahead window for older parts of the log, in bytes.
+const READ_AHEAD_BYTES: u64 = 1 << 20;
+
+/// Number of most recently written bytes that the page cache always keeps, however low its limit is.
+const RECENT_BYTES: u64 = 4 << 20;
+
+/// Maximum number of cached reader cursors.
+const CURSORS_MAX: usize = 8;
+
+/// Minimum page size in bytes.
+const PAGE_BYTES: usize = 4096;
+
+/// Whether a read may block on the disk when a page is not in the page cache.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ReadBlockingPolicy {
+    /// The read blocks until the page is loaded.
+    Block,
+    /// The read fails with [`ReadError::NotInMemory`].
+    Never,
+}
+
+/// A task that loads an entry, or part of one, into the page cache. Like a [`WriteTask`](crate::WriteTask), it can run
+/// on any thread.
+#[derive(Debug)]
+pub struct PrefetchTask {
+    /// The extent that holds the entry.
+    extent: SegmentExtent,
+    index: Index,
+    /// The byte range within the entry's data, clamped to the end of the data.
+    part: Range<usize>,
+}
+
+impl PrefetchTask {
+    /// Blocks until the range is in the page cache. Ignores errors, because the reader will get the same error and
+    /// report it.
+    pub fn run(&self) {
+        if let Ok(bytes) = self.extent.read_range(self.index, self.part.clone(), ReadBlockingPolicy::Block) {
+            bytes.iter().step_by(PAGE_BYTES).chain(bytes.last()).for_each(|byte| _ = black_box(*byte));
+        }
+    }
+}
+
+/// The contiguous range of visible entries within one segment.
+///
+/// Invariants:
+/// - the extent holds the entries `first..=last`, in contiguous blocks;
+/// - the sparse index starts with the block that holds `first`, and ascends in both index and position;
+/// - the bytes of the extent are never written again.
+#[derive(Debug)]
+pub(crate) struct SegmentExtent {
+    pub(crate) segment: u64,
+    pub(crate) handle: Arc<dyn FixedSizeFile>,
+    pub(crate) alignment: u32,
+    pub(crate) first: Index,
+    pub(crate) last: EntryId,
+    /// The sparse index of the extent's blocks. It is shared with the segment tables that were built from this log.
+    pub(crate) sparse_index: Arc<Vec<SparseIndexEntry>>,
+}
+
+/// The location of a non-empty block, and the range of its entries that are visible.
+#[derive(Debug)]
+pub(crate) struct BlockLocation {
+    pub(crate) handle: Arc<dyn FixedSizeFile>,
+    pub(crate) segment: u64,
+    pub(crate) alignment: u32,
+    pub(crate) position: u64,
+    pub(crate) first: Index,
+    pub(crate) last: EntryId,
+}
+
+/// Maps the first index of a block to the block's byte offset in its segment.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct SparseIndexEntry {
+    pub(crate) first_index: Index,
+    pub(crate) position: u64,
+}
+
+/// A position between two entries, from which a reader can resume.
+#[derive(Clone, Copy, Debug)]
+struct ReadCursor {
+    segment: u64,
+    /// Index of the next entry.
+    index: Index,
+    /// Byte offset of the next entry, unless the block ends here.
+    position: u64,
+    block_end: u64,
+    /// Chained checksum of the previous entry.
+    chain: u32,
+}
+
+/// The visible entries on disk, as one extent per segment.
+///
+/// Invariant: the extents ascend in both segment id and index, and are contiguous from `start` on.
+#[derive(Debug)]
+pub(crate) struct SegmentExtents {
+    /// Index of the entry that precedes the first entry of the log.
+    start: Index,
+    extents: Vec<SegmentExtent>,
+    /// Cached cursors of recent readers, the most recent last.
+    cursors: RefCell<Vec<ReadCursor>>,
+}
+
+impl SegmentExtents {
+    /// Creates an empty log that starts after the index `start`.
+    pub(crate) fn new(start: Index) -> Self {
+        Self { start, extents: Vec::new(), cursors: RefCell::default() }
+    }
+
+    /// Returns the last index on disk, or the index before the log if the log is empty.
+    pub(crate) fn last(&self) -> Index {
+        self.extents.last().map_or(self.start, |extent| extent.last.index)
+    }
+
+    /// Returns the first index of the last block in the sparse index.
+    pub(crate) fn last_indexed_block(&self) -> Option<Index> {
+        Some(self.extents.last()?.sparse_index.last()?.first_index)
+    }
+
+    /// Iterates over the extents in log order.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &SegmentExtent> {
+        self.extents.iter()
+    }
+
+    /// Appends an extent that directly follows the last entry on disk.
+    pub(crate) fn push_extent(&mut self, extent: SegmentExtent) {
+        assert_eq!(extent.first, self.last() + 1, "an extent must follow the log on disk");
+        assert!(extent.sparse_index.first().is_some_and(|indexed| indexed.first_index == extent.first));
+        self.extents.push(extent);
+    }
+
+    /// Returns the first index of each extent, in ascending order.
+    pub(crate) fn first_indexes(&self) -> impl DoubleEndedIterator<Item = Index> {
+        self.extents.iter().map(|extent| extent.first)
+    }
+
+    /// Adds a block that has visible entries.
+    pub(crate) fn push(&mut self, block: BlockLocation) {
+        let BlockLocation { handle, segment, alignment, position, first, last } = block;
+        assert_eq!(first, self.last() + 1, "a block must follow the log on disk");
+        assert!(first <= last.index, "a block without entries is not looked up");
+        let indexed = SparseIndexEntry { first_index: first, position };
+        match self.extents.last_mut().filter(|extent| extent.segment == segment) {
+            Some(extent) => {
+                extent.last = last;
+                if extent
+                    .sparse_index
+                    .last()
+                    .is_none_or(|latest| position >= latest.position + INDEX_INTERVAL_BYTES)
+                {
+                    Arc::make_mut(&mut extent.sparse_index).push(indexed);
+                }
+            }
+            None => {
+                let sparse_index = Arc::new(vec![indexed]);
+                self.extents.push(SegmentExtent { segment, handle, alignment, first, last, sparse_index });
+            }
+        }
+    }
+
+    /// Drops the extents that hold only entries before `index`, but never the last extent. Returns the id of the first
+    /// remaining segment and the id of the entry that precedes it, or `None` if nothing was dropped.
+    pub(crate) fn drop_segments_before(
+        &mut self,
+        index: Index,
+        terms: &TermMap,
+    ) -> Result<Option<(u64, EntryId)>, ReadError> {
+        let trimmed = self.extents.partition_point(|extent| extent.last.index < index);
+        let trimmed = trimmed.min(self.extents.len().saturating_sub(1));
+        if trimmed == 0 {
+            return Ok(None);
+        }
+        let kept = &self.extents[trimmed];
+        let mut cursor = kept.nearest_indexed_block(kept.first);
+        kept.enter_block(&mut cursor, ReadBlockingPolicy::Block)?;
+        let before = kept.first - 1;
+        let start = EntryId { index: before, term: terms.term_at(before), chain: cursor.chain };
+        let segment = kept.segment;
+        self.extents.drain(..trimmed);
+        self.cursors.get_mut().retain(|cursor| cursor.segment >= segment);
+        self.start = before;
+        Ok(Some((segment, start)))
+    }
+
+    /// Drops all entries after `last`.
+    pub(crate) fn truncate(&mut self, last: EntryId) {
+        self.extents.retain(|extent| extent.first <= last.index);
+        if let Some(extent) = self.extents.last_mut().filter(|extent| extent.last.index > last.index) {
+            extent.last = last;
+            Arc::make_mut(&mut extent.sparse_index).retain(|indexed| indexed.first_index <= last.index);
+        }
+    }
+
+    /// Reads and verifies the entry at `index`, and returns it with its id.
+    ///
+    /// # Panics
+    /// Panics if the entry is not on disk. The log checks its bounds before it calls this function.
+    pub(crate) fn read(&self, index: Index) -> Result<(Entry, EntryId), ReadError> {
+        let extent = self.extent_of(index);
+        let indexed = extent.nearest_indexed_block(index);
+        let cursor = self.take_cursor(extent.segment, index).filter(|cursor| cursor.index > indexed.index);
+        let is_new_reader = cursor.is_none();
+        let mut cursor = cursor.unwrap_or(indexed);
+        let from = cursor.position;
+        loop {
+            let head = extent.next_entry_header(&mut cursor, ReadBlockingPolicy::Block)?;
+            if cursor.index == index {
+                if !self.is_recent(extent, cursor.position) {
+                    extent.read_ahead(from..cursor.position + head.encoded_bytes(), is_new_reader);
+                }
+                let read = extent.read_entry(&cursor, &head)?;
+                cursor.skip_entry(&head);
+                self.cache_cursor(cursor);
+                return Ok(read);
+            }
+            cursor.skip_entry(&head);
+        }
+    }
+
+    /// Reads a byte range of the data of the entry at `index` without verifying it; the caller has its own checksum.
+    /// The range is clamped to the end of the data.
+    ///
+    /// # Panics
+    /// Panics if the entry is not on disk. The log checks its bounds before it calls this function.
+    pub(crate) fn read_range(
+        &self,
+        index: Index,
+        part: Range<usize>,
+        wait: ReadBlockingPolicy,
+    ) -> Result<Bytes, ReadError> {
+        let extent = self.extent_of(index);
+        // Recent writes are in the page cache, so the residency check can be skipped.
+        let is_recent = self.is_recent(extent, extent.nearest_indexed_block(index).position);
+        extent.read_range(index, part, if is_recent { ReadBlockingPolicy::Block } else { wait })
+    }
+
+    /// Returns a copy of the extents that hold `entries`, for use on another thread.
+    pub(crate) fn clone_range(&self, entries: Range<Index>) -> Self {
+        let holds =
+            |extent: &&SegmentExtent| extent.first < entries.end && extent.last.index >= entries.start;
+        let extents = self.extents.iter().filter(holds).map(SegmentExtent::shallow_clone).collect();
+        Self { start: self.start, extents, cursors: RefCell::default() }
+    }
+
+    /// Returns a task that loads a byte range of the entry at `index` into the page cache.
+    pub(crate) fn prefetch_task(&self, index: Index, part: Range<usize>) -> PrefetchTask {
+        PrefetchTask { extent: self.extent_of(index).clone_for_entry(index), index, part }
+    }
+
+    /// Returns whether the bytes at `position` were written recently.
+    fn is_recent(&self, extent: &SegmentExtent, position: u64) -> bool {
+        let newest = self.extents.last().filter(|newest| newest.segment == extent.segment);
+        newest.is_some_and(|newest| newest.is_recent(position))
+    }
+
+    /// Builds a corruption error for the entry at `index`, which is on disk.
+    pub(crate) fn corruption(&self, index: Index, expected: String, found: String) -> ReadError {
+        let extent = self.extent_of(index);
+        extent.corruption(extent.nearest_indexed_block(index).position, expected, found)
+    }
+
+    fn extent_of(&self, index: Index) -> &SegmentExtent {
+        let after = self.extents.partition_point(|extent| extent.first <= index);
+        let extent = &self.extents[after - 1];
+        assert!(index <= extent.last.index, "entry {index} is not on disk");
+        extent
+    }
+
+    fn take_cursor(&self, segment: u64, index: Index) -> Option<ReadCursor> {
+        let mut cursors = self.cursors.borrow_mut();
+        let fits = |cursor: &ReadCursor| cursor.segment == segment && cursor.index <= index;
+        let (at, cursor) = cursors
+            .iter()
+            .copied()
+            .enumerate()
+            .filter(|(_, cursor)| fits(cursor))
+            .max_by_key(|(_, p)| p.index)?;
+        // Remove the cursor from the cache only if it is at exactly this index. One that is further behind belongs to
+        // another reader, which will need it again.
+        if cursor.index == index {
+            cursors.remove(at);
+        }
+        Some(cursor)
+    }
+
+    fn cache_cursor(&self, cursor: ReadCursor) {
+        let mut cursors = self.cursors.borrow_mut();
+        if cursors.len() == CURSORS_MAX {
+            cursors.remove(0);
+        }
+        cursors.push(cursor);
+    }
+}
+
+impl SegmentExtent {
+    fn shallow_clone(&self) -> Self {
+        Self { handle: Arc::clone(&self.handle), sparse_index: Arc::clone(&self.sparse_index), ..*self }
+    }
+
+    /// Returns a copy of this extent that indexes only the block needed to find the entry at `index`.
+    fn clone_for_entry(&self, index: Index) -> Self {
+        let (handle, ReadCursor { index: first_index, position, .. }) =
+            (Arc::clone(&self.handle), self.nearest_indexed_block(index));
+        Self { handle, sparse_index: Arc::new(vec![SparseIndexEntry { first_index, position }]), ..*self }
+    }
+
+    /// Reads a byte range of an entry's data from this extent. See [`SegmentExtents::read_range`].
+    pub(crate) fn read_range(
+        &self,
+        index: Index,
+        part: Range<usize>,
+        wait: ReadBlockingPolicy,
+    ) -> Result<Bytes, ReadError> {
+        let mut cursor = self.nearest_indexed_block(index);
+        loop {
+            let head = self.next_entry_header(&mut cursor, wait)?;
+            if cursor.index == index {
+                let (begin, end) = (part.start, part.end.min(head.length as usize));
+                let at = cursor.position + (ENTRY_HEADER_BYTES + begin) as u64;
+                return self.bytes(at, end.saturating_sub(begin), wait);
+            }
+            cursor.skip_entry(&head);
+        }
+    }
+
+    /// Prefetches the pages that a reader of `range` needs next, once per window of [`READ_AHEAD_BYTES`]. If
+    /// `is_new_reader` is set, also prefetches the current window.
+    fn read_ahead(&self, range: Range<u64>, is_new_reader: bool) {
+        let window = |position: u64| position / READ_AHEAD_BYTES;
+        let next = (window(range.end) + 1) * READ_AHEAD_BYTES;
+        if is_new_reader {
+            self.handle.prefetch(range.start, next + READ_AHEAD_BYTES - range.start);
+        } else if window(range.start) != window(range.end) {
+            self.handle.prefetch(next, READ_AHEAD_BYTES);
+        }
+    }
+
+    /// Returns whether the bytes at `position` were written recently. Valid only for the newest extent.
+    fn is_recent(&self, position: u64) -> bool {
+        self.sparse_index.last().is_some_and(|latest| position + RECENT_BYTES > latest.position)
+    }
+
+    fn nearest_indexed_block(&self, index: Index) -> ReadCursor {
+        let after = self.sparse_index.partition_point(|indexed| indexed.first_index <= index);
+        let indexed = self.sparse_index[after - 1];
+        // Position the cursor at the end of a block, so that the reader takes the chained checksum from the next block
+        // header.
+        ReadCursor {
+            segment: self.segment,
+            index: indexed.first_index,
+            position: indexed.position,
+            block_end: indexed.position,
+            chain: 0,
+        }
+    }
+
+    /// Reads the header of the next entry, skipping any block headers before it.
+    fn next_entry_header(
+        &self,
+        cursor: &mut ReadCursor,
+        wait: ReadBlockingPolicy,
+    ) -> Result<entry::EntryHeader, ReadError> {
+        while cursor.position == cursor.block_end {
+            self.enter_block(cursor, wait)?;
+        }
+        let remaining = cursor.block_end - cursor.position;
+        let bytes = self.bytes(cursor.position, ENTRY_HEADER_BYTES, wait)?;
+        let head = entry::EntryHeader::decode(&bytes);
+        head.filter(|head| head.index == cursor.index && head.encoded_bytes() <= remaining).ok_or_else(|| {
+            let found = head.map_or("other bytes".into(), |head| {
+                format!("entry {} of {} bytes", head.index, head.length)
+            });
+            self.corruption(
+                cursor.position,
+                format!("entry {} of at most {remaining} bytes", cursor.index),
+                found,
+            )
+        })
+    }
+
+    fn enter_block(&self, cursor: &mut ReadCursor, wait: ReadBlockingPolicy) -> Result<(), ReadError> {
+        let position = block::align_up(cursor.block_end, self.alignment);
+        let bytes = self.bytes(position, BLOCK_HEADER_BYTES, wait)?;
+        let head = bytes.first_chunk().expect("the read returns the requested length");
+        let header = block::BlockHeader::decode(head, self.handle.bytes() - position)
+            .map_err(|mismatch| self.corruption(position, mismatch.expected, mismatch.found))?;
+        if header.segment != self.segment || header.first_index != cursor.index {
+            let expected = format!("a block of segment {} with first index {}", self.segment, cursor.index);
+            let found = format!("one of segment {} with first index {}", header.segment, header.first_index);
+            return Err(self.corruption(position, expected, found));
+        }
+        cursor.position = position + BLOCK_HEADER_BYTES as u64;
+        cursor.block_end = position + header.bytes();
+        cursor.chain = header.prev_chain;
+        Ok(())
+    }
+
+    fn read_entry(
+        &self,
+        cursor: &ReadCursor,
+        head: &entry::EntryHeader,
+    ) -> Result<(Entry, EntryId), ReadError> {
+        let data = self.bytes(
+            cursor.position + ENTRY_HEADER_BYTES as u64,
+            head.length as usize,
+            ReadBlockingPolicy::Block,
+        )?;
+        let computed = entry::chain_of(cursor.chain, head, &data);
+        if computed != head.chain {
+            let expected = format!("entry {} with chain {:#010x}", head.index, head.chain);
+            return Err(self.corruption(cursor.position, expected, format!("chain {computed:#010x}")));
+        }
+        let position = EntryId { index: head.index, term: head.term, chain: head.chain };
+        Ok((Entry { index: head.index, term: head.term, kind: head.kind, data }, position))
+    }
+
+    fn bytes(&self, position: u64, bytes: usize, wait: ReadBlockingPolicy) -> Result<Bytes, ReadError> {
+        if position + bytes as u64 > self.handle.bytes() {
+            return Err(self.corruption(position, format!("{bytes} bytes"), "the end of the file".into()));
+        }
+        if wait == ReadBlockingPolicy::Never && !self.handle.is_in_memory(position, bytes as u64) {
+            return Err(ReadError::NotInMemory { file: self.handle.name().into(), position });
+        }
+        self.handle
+            .read(position, bytes)
+            .map_err(|source| ReadError::Io { file: self.handle.name().into(), source })
+    }
+
+    fn corruption(&self, offset: u64, expected: String, found: String) -> ReadError {
+        ReadError::Corrupt(CorruptionDetails { file: self.handle.name().into(), offset, expected, found })
+    }
+}
+
+impl ReadCursor {
+    /// Advances the cursor past the next entry.
+    fn skip_entry(&mut self, head: &entry::EntryHeader) {
+        self.index = head.index + 1;
+        self.position += head.encoded_bytes();
+        self.chain = head.chain;
+    }
+}

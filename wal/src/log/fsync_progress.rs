@@ -1,0 +1,98 @@
+//! Generation counters, which tell the caller when all writes that it staged up to some point are durable.
+//!
+//! Raft emits its writes in numbered batches (`Ready`), and needs to know when a batch and all earlier batches are on
+//! disk. A batch may hold entries, a vote, both or nothing, and a later batch may truncate unwritten entries of an
+//! earlier one. The generation is a counter that identifies such a point.
+
+use std::collections::VecDeque;
+
+use crate::Index;
+
+/// Tracks which entries and votes must become durable for each generation.
+#[derive(Debug, Default)]
+pub(crate) struct DurabilityTracker {
+    current: u64,
+    durable: u64,
+    pending: VecDeque<(u64, PendingWrite)>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum PendingWrite {
+    /// The generation waits for all entries up to this index.
+    Entries(Index),
+    /// The generation waits for the vote with this sequence number, counted from 1.
+    Vote(u64),
+}
+
+impl DurabilityTracker {
+    pub(crate) fn current(&self) -> u64 {
+        self.current
+    }
+
+    pub(crate) fn durable(&self) -> u64 {
+        self.durable
+    }
+
+    /// Records that the entries `first..=last` were appended, replacing any earlier entries from `first` on.
+    pub(crate) fn append(&mut self, first: Index, last: Index) {
+        for (_, pending) in &mut self.pending {
+            match pending {
+                PendingWrite::Entries(index) if *index >= first => *index = last,
+                PendingWrite::Entries(_) | PendingWrite::Vote(_) => (),
+            }
+        }
+        self.current += 1;
+        self.pending.push_back((self.current, PendingWrite::Entries(last)));
+    }
+
+    /// Records that the vote with number `vote` was staged.
+    pub(crate) fn vote(&mut self, vote: u64) {
+        self.current += 1;
+        self.pending.push_back((self.current, PendingWrite::Vote(vote)));
+    }
+
+    /// Records that the entries up to `index` and the votes up to number `vote` are durable.
+    pub(crate) fn mark_synced(&mut self, index: Index, vote: u64) {
+        let is_durable = |pending| match pending {
+            PendingWrite::Entries(last) => last <= index,
+            PendingWrite::Vote(number) => number <= vote,
+        };
+        while let Some(&(generation, pending)) = self.pending.front()
+            && is_durable(pending)
+        {
+            self.durable = generation;
+            self.pending.pop_front();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn generation_is_durable_only_after_all_earlier_generations() {
+        let mut generations = DurabilityTracker::default();
+        generations.append(1, 3);
+        generations.vote(1);
+        generations.append(4, 4);
+        generations.mark_synced(0, 1);
+        assert_eq!(generations.durable(), 0, "the entries before the vote are not durable yet");
+        generations.mark_synced(3, 1);
+        assert_eq!(generations.durable(), 2);
+        generations.mark_synced(4, 1);
+        assert_eq!((generations.durable(), generations.current()), (3, 3));
+    }
+
+    #[test]
+    fn truncated_entries_are_durable_once_their_replacements_are() {
+        let mut generations = DurabilityTracker::default();
+        generations.append(1, 7);
+        generations.vote(1);
+        generations.append(6, 6);
+        generations.mark_synced(5, 1);
+        assert_eq!(generations.durable(), 0, "neither entries 6 and 7 nor their replacement were written");
+        generations.mark_synced(6, 1);
+        assert_eq!(generations.durable(), 3);
+    }
+}

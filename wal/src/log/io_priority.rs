@@ -1,0 +1,36 @@
+//! The I/O priority of background file writes, such as the preallocation of a segment.
+//!
+//! Zero-filling a segment saturates the disk for a while, and every sync has to queue behind it. While all other spare
+//! segments are ready, the new segment is not urgent, so the filling thread pauses between chunks. If the log takes
+//! another spare segment meanwhile, it is outpacing that thread, so the rest of the new segment is only allocated, not
+//! zero-filled.
+
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, Ordering},
+};
+
+/// A shared flag that sets whether a file write is throttled (low priority, the default) or runs at full speed (high
+/// priority). The log can raise the priority while another thread is preallocating a segment.
+#[derive(Clone, Debug, Default)]
+pub struct IoPriority(Arc<AtomicBool>);
+
+impl IoPriority {
+    /// Returns a high priority, for a file that a caller is waiting for.
+    #[must_use]
+    pub fn high() -> Self {
+        let priority = Self::default();
+        priority.set_high(true);
+        priority
+    }
+
+    pub(crate) fn set_high(&self, is_high: bool) {
+        self.0.store(is_high, Ordering::Relaxed);
+    }
+
+    /// Returns whether the priority is high, because a caller may soon be waiting for the file.
+    #[must_use]
+    pub fn is_high(&self) -> bool {
+        self.0.load(Ordering::Relaxed)
+    }
+}

@@ -1,0 +1,185 @@
+//! Preallocates spare segments before the log needs them, so that no append waits for a segment to be zero-filled.
+//!
+//! Spare segments are also a reserve for when the disk is full, or the process cannot open or map more files. The log
+//! reports the first failed preallocation while the other spare segments are still available. The broker can then
+//! reject client writes and still complete its own essential writes.
+
+use std::{collections::VecDeque, sync::Arc};
+
+use crate::{
+    Disk, IoPriority, LogSettings, OsResource, PreallocateResult, PreallocateTask, SpareSegment,
+    format::segment::SegmentHeader,
+};
+
+/// The spare segments that are ready, and the one that is being preallocated.
+///
+/// Invariants:
+/// - ids are contiguous and ascend in order of use, and no file is created twice with the same id;
+/// - at most one task is in flight; otherwise a segment could be used after one with a higher id;
+/// - `exhausted` is set from the first failed task until the configured number of spare segments is ready.
+#[derive(Debug)]
+pub(crate) struct SpareSegmentPool {
+    disk: Arc<dyn Disk>,
+    cluster: [u8; 16],
+    incarnation: [u8; 16],
+    ready: VecDeque<SpareSegment>,
+    in_flight: Option<u64>,
+    next_segment_id: u64,
+    exhausted: Option<OsResource>,
+    /// Priority of the preallocation in flight.
+    priority: IoPriority,
+}
+
+impl SpareSegmentPool {
+    /// Creates the pool with the spare segments that recovery found. `next` is above every segment id seen so far.
+    pub(crate) fn new(
+        disk: Arc<dyn Disk>,
+        (cluster, incarnation): ([u8; 16], [u8; 16]),
+        ready: VecDeque<SpareSegment>,
+        next: u64,
+    ) -> Self {
+        assert!(ready.iter().all(|spare| spare.header.segment < next), "segment ids are never reused");
+        Self {
+            disk,
+            cluster,
+            incarnation,
+            ready,
+            in_flight: None,
+            next_segment_id: next,
+            exhausted: None,
+            priority: IoPriority::default(),
+        }
+    }
+
+    /// Takes the next spare segment, and raises the priority of the preallocation in flight.
+    pub(crate) fn take(&mut self) -> Option<SpareSegment> {
+        self.raise_priority();
+        self.ready.pop_front()
+    }
+
+    /// Raises the priority of the preallocation in flight, because the log may soon need the segment.
+    pub(crate) fn raise_priority(&self) {
+        self.priority.set_high(true);
+    }
+
+    /// Returns a task to preallocate another segment, if too few are ready and no task is in flight.
+    pub(crate) fn next_task(&mut self, settings: &LogSettings) -> Option<PreallocateTask> {
+        if self.in_flight.is_some() || self.ready.len() >= settings.spares {
+            return None;
+        }
+        let header = SegmentHeader {
+            alignment: settings.alignment,
+            segment: self.next_segment_id,
+            bytes: settings.segment_bytes,
+            cluster: self.cluster,
+            incarnation: self.incarnation,
+        };
+        // Preallocating the last spare segment is not urgent while all others are ready, unless the broker is rejecting
+        // writes until it exists.
+        let is_last = !self.ready.is_empty() && self.ready.len() + 1 == settings.spares;
+        self.priority.set_high(!is_last || self.exhausted.is_some());
+        self.in_flight = Some(self.next_segment_id);
+        self.next_segment_id += 1;
+        Some(PreallocateTask { disk: Arc::clone(&self.disk), header, priority: self.priority.clone() })
+    }
+
+    /// Handles the result of the task in flight. `wanted` is the number of spare segments that should be ready.
+    pub(crate) fn complete_task(&mut self, prepared: PreallocateResult, wanted: usize) {
+        let in_flight = self.in_flight.take().expect("a preallocation task is in flight");
+        match prepared {
+            PreallocateResult::Ready(spare) => {
+                assert_eq!(spare.header.segment, in_flight, "the segment belongs to the task in flight");
+                self.ready.push_back(spare);
+                self.exhausted.take_if(|_| self.ready.len() >= wanted);
+            }
+            PreallocateResult::Exhausted { resource: exhausted, .. } => {
+                // No file was created with this id. The next task reuses it, so that ids stay contiguous.
+                self.next_segment_id = in_flight;
+                self.exhausted = Some(exhausted);
+            }
+        }
+    }
+
+    /// Returns the directory that stores the segments.
+    pub(crate) fn disk(&self) -> Arc<dyn Disk> {
+        Arc::clone(&self.disk)
+    }
+
+    /// Returns the exhausted resource that made a recent preallocation fail, if any.
+    pub(crate) fn exhausted(&self) -> Option<OsResource> {
+        self.exhausted
+    }
+
+    /// Returns whether at least `wanted` spare segments are ready.
+    pub(crate) fn are_ready(&self, wanted: usize) -> bool {
+        self.ready.len() >= wanted
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::disk::memory::MemoryDisk;
+
+    /// Preallocates the next spare segment, if one is needed. Returns whether the priority was high before and after
+    /// calling `meanwhile`.
+    fn preallocate_next(
+        spares: &mut SpareSegmentPool,
+        settings: &LogSettings,
+        meanwhile: fn(&mut SpareSegmentPool),
+    ) -> Option<(bool, bool)> {
+        let task = spares.next_task(settings)?;
+        let at_first = task.priority.is_high();
+        meanwhile(spares);
+        let in_the_end = task.priority.is_high();
+        spares.complete_task(task.run().unwrap(), settings.spares);
+        Some((at_first, in_the_end))
+    }
+
+    #[test]
+    fn last_spare_has_low_priority_until_another_spare_is_taken() {
+        let settings = LogSettings { segment_bytes: 64 << 10, spares: 3, ..LogSettings::default() };
+        let disk: Arc<dyn Disk> = Arc::new(MemoryDisk::default());
+        let mut spares = SpareSegmentPool::new(disk, ([1; 16], [2; 16]), VecDeque::new(), 1);
+        let nothing = |_: &mut SpareSegmentPool| {};
+        let first: Vec<_> =
+            std::iter::from_fn(|| preallocate_next(&mut spares, &settings, nothing)).collect();
+        assert_eq!(first, [(true, true), (true, true), (false, false)]);
+        spares.take().unwrap();
+        let take = |spares: &mut SpareSegmentPool| drop(spares.take().unwrap());
+        assert_eq!(
+            preallocate_next(&mut spares, &settings, take),
+            Some((false, true)),
+            "a spare is taken during the preallocation"
+        );
+    }
+
+    #[test]
+    fn priority_is_high_after_disk_full_and_before_shutdown() {
+        let settings = LogSettings { segment_bytes: 64 << 10, spares: 2, ..LogSettings::default() };
+        let disk: Arc<dyn Disk> = Arc::new(MemoryDisk::default());
+        let mut spares = SpareSegmentPool::new(disk, ([1; 16], [2; 16]), VecDeque::new(), 1);
+        while preallocate_next(&mut spares, &settings, |_| {}).is_some() {}
+        spares.take().unwrap();
+        assert!(!spares.next_task(&settings).unwrap().priority.is_high());
+        let failure =
+            PreallocateResult::Exhausted { resource: OsResource::Disk, file: "segment".into(), bytes: 1 };
+        spares.complete_task(failure, settings.spares);
+        assert_eq!(preallocate_next(&mut spares, &settings, |_| {}), Some((true, true)), "the disk was full");
+        spares.take().unwrap();
+        let end = |spares: &mut SpareSegmentPool| spares.raise_priority();
+        assert_eq!(
+            preallocate_next(&mut spares, &settings, end),
+            Some((false, true)),
+            "the log is about to close"
+        );
+    }
+
+    #[test]
+    fn single_spare_is_always_preallocated_at_high_priority() {
+        let settings = LogSettings { segment_bytes: 64 << 10, spares: 1, ..LogSettings::default() };
+        let disk: Arc<dyn Disk> = Arc::new(MemoryDisk::default());
+        let mut spares = SpareSegmentPool::new(disk, ([1; 16], [2; 16]), VecDeque::new(), 1);
+        assert_eq!(preallocate_next(&mut spares, &settings, |_| {}), Some((true, true)));
+    }
+}

@@ -1,0 +1,149 @@
+//! The write path of the log: builds the next [`WriteTask`], with at most one block and one vote.
+//!
+//! The next write task is built only after the previous one has completed.
+
+use std::sync::Arc;
+
+use super::{InFlightBlock, InFlightWrite, Log};
+use crate::{
+    SpareSegment, WriteCompletion, WriteTask,
+    format::{
+        block::{self, BlockKind, ChecksumSalt, HEADER_BYTES as BLOCK_HEADER_BYTES},
+        segment::ActiveSegment,
+    },
+    log::{entry_lookup::BlockLocation, io_task::BlockWrite},
+};
+
+impl Log {
+    /// Returns the next write task, if there is something to write. At most one write task is in flight. Entries that
+    /// need a new segment wait for a spare segment; votes do not wait.
+    pub fn poll_write(&mut self) -> Option<WriteTask> {
+        if self.in_flight.is_some() {
+            return None;
+        }
+        let block = self.next_block();
+        let vote = self.votes.write();
+        if block.is_none() && vote.is_none() {
+            return None;
+        }
+        self.tasks_issued += 1;
+        self.in_flight = Some(InFlightWrite {
+            number: self.tasks_issued,
+            has_vote: vote.is_some(),
+            block: block.as_ref().map(|write| InFlightBlock {
+                location: BlockLocation {
+                    handle: Arc::clone(&write.handle),
+                    segment: write.header.segment,
+                    alignment: write.alignment,
+                    position: write.salt.position,
+                    first: write.header.first_index,
+                    last: write.last(),
+                },
+                written: write.last(),
+                padded_bytes: write.padded_bytes(),
+                is_sync_marker: write.entries.is_empty(),
+            }),
+        });
+        Some(WriteTask { number: self.tasks_issued, vote, block })
+    }
+
+    /// Builds the next block from as many staged entries as fit (group commit).
+    fn next_block(&mut self) -> Option<BlockWrite> {
+        assert!(self.written == self.durable(), "the previous block must be durable");
+        let first = self.tail.iter().next().map(|(entry, _)| entry.encoded_bytes());
+        if first.is_none() {
+            self.sync_marker_requested &= self.is_last_block_unproven;
+            if !self.sync_marker_requested {
+                return None;
+            }
+        }
+        let reason = self.ensure_capacity(BLOCK_HEADER_BYTES + first.unwrap_or(0))?;
+        let active = self.active.as_mut().expect("ensure_capacity set the active segment");
+        let remaining = active.header.bytes - active.position;
+        let bytes_max = usize::try_from(remaining).unwrap_or(usize::MAX).min(self.settings.block_bytes_max);
+
+        let mut entries = Vec::new();
+        let mut bytes = BLOCK_HEADER_BYTES;
+        for (entry, position) in self.tail.iter() {
+            bytes += entry.encoded_bytes();
+            if bytes > bytes_max && !entries.is_empty() {
+                bytes -= entry.encoded_bytes();
+                break;
+            }
+            entries.push((entry.clone(), position.chain));
+        }
+        self.sync_marker_requested &= !entries.is_empty();
+        let bounded = "a block is no larger than a segment";
+        let base = self.tail.base();
+        let header = block::BlockHeader {
+            kind: reason,
+            entries: u32::try_from(entries.len()).expect(bounded),
+            length: u32::try_from(bytes - BLOCK_HEADER_BYTES).expect(bounded),
+            segment: active.header.segment,
+            first_index: base.index + 1,
+            prev_term: base.term,
+            prev_chain: base.chain,
+            durable: base.index,
+            commit: self.commit.min(base.index),
+        };
+        let alignment = active.header.alignment;
+        let salt = ChecksumSalt {
+            incarnation: self.incarnation,
+            segment: header.segment,
+            position: active.position,
+        };
+        let eviction = self.page_cache.next_eviction();
+        active.position += block::align_up(header.bytes(), alignment);
+        self.page_cache.record_write(&active.handle, salt.position..active.position);
+        assert!(active.position <= active.header.bytes, "a block does not leave its segment");
+        self.written = base.index + u64::from(header.entries);
+        Some(BlockWrite { handle: Arc::clone(&active.handle), salt, alignment, header, entries, eviction })
+    }
+
+    /// Ensures that `bytes` fit into the active segment, switching to a spare segment if needed. Returns the kind of
+    /// the next block, or `None` if it needs a spare segment and none is ready.
+    fn ensure_capacity(&mut self, bytes: usize) -> Option<BlockKind> {
+        let reason = match &self.active {
+            _ if self.truncation_pending => BlockKind::Truncation,
+            None => BlockKind::First,
+            Some(active) if active.header.bytes - active.position < bytes as u64 => BlockKind::Roll,
+            Some(_) => return Some(BlockKind::Follows),
+        };
+        let SpareSegment { handle, header } = self.spares.take()?;
+        self.votes.set_newest_segment(header.segment);
+        let position = header.first_position();
+        self.active = Some(ActiveSegment { handle, header, position });
+        self.truncation_pending = false;
+        Some(reason)
+    }
+
+    /// Completes the write task in flight, and marks everything in it as durable.
+    ///
+    /// # Panics
+    /// Panics if `completion` does not belong to the write task in flight.
+    #[expect(clippy::needless_pass_by_value, reason = "a completion is consumed once")]
+    pub fn handle_synced(&mut self, completion: WriteCompletion) {
+        let outstanding = self.in_flight.take().expect("a write task is in flight");
+        assert_eq!(outstanding.number, completion.number(), "write tasks complete in order");
+        if outstanding.has_vote {
+            self.votes.mark_synced();
+            self.counters.vote_syncs += 1;
+        }
+        if let Some(InFlightBlock { location, written, padded_bytes, is_sync_marker }) = outstanding.block {
+            self.counters.blocks += 1;
+            self.counters.block_bytes += padded_bytes;
+            self.counters.log_syncs += 1;
+            self.is_last_block_unproven = !is_sync_marker;
+            if written.term >= self.highest_term_entry.term {
+                self.highest_term_entry = written;
+            }
+            // Skip a block whose entries were all truncated while it was in flight. They are on disk, but not in the
+            // log.
+            if location.last.index >= location.first {
+                self.tail.mark_durable(location.last.index);
+                self.extents.push(location);
+            }
+        }
+        self.generations.mark_synced(self.durable(), self.votes.durable());
+    }
+}

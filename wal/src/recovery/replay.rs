@@ -1,0 +1,427 @@
+//! Log replay: rebuilds the visible log from the blocks of all segments, in segment id order, and decides what recovery
+//! must do. It does no I/O of its own.
+//!
+//! | after the last valid block | followed by | result |
+//! |---|---|---|
+//! | zeros | nothing | append there |
+//! | zeros | a segment that rolls from that block | continue in it |
+//! | anything | a segment that truncates at or below the expected index | hidden |
+//! | other bytes | no valid block, here or in later segments | torn write: truncate |
+//! | other bytes or zeros | a valid block, here or in a later segment | **corrupt** |
+//!
+//! Classifying invalid bytes before a valid block as corruption is not a heuristic. The log writes a block only after
+//! the sync of the previous block has returned, so a later valid block (in the same segment, or in one with a higher
+//! id) proves that the invalid bytes were once durable. The one exception is a tail that an earlier recovery found
+//! torn: the next block is then marked as a truncation.
+//!
+//! The log may have been trimmed: the oldest segments may be missing, up to a given entry. The log then starts at the
+//! first remaining segment. If the predecessor of a truncation is before that point, the truncation hides all entries
+//! seen so far, and the log starts there.
+//!
+//! A *fault* is a position where a valid block was expected but not found. Faults that a truncation hides are ignored,
+//! so replay only records faults and classifies them at the end. A truncation hides a fault if it starts at or below
+//! the index that was expected at the fault, and if its predecessor is a visible entry with the same term and chained
+//! checksum. Everything between that entry and the truncation is then not part of the log.
+//!
+//! After a fault, no further entry becomes visible, because the content at the fault is unknown. Replay still checks
+//! later blocks against each other: recovery needs one valid block to classify the fault as corruption, and an
+//! inspection reports all faults, not only the first.
+
+use std::sync::Arc;
+
+use crate::{
+    CorruptionDetails, EntryId, FixedSizeFile, Index, OpenError, ReadError,
+    format::{
+        block::{self, Block, BlockKind},
+        segment::{ActiveSegment, InvalidBlock, ScanItem, SegmentHeader, SegmentScan, file_name},
+    },
+    log::{
+        entry_lookup::{BlockLocation, SegmentExtents},
+        term_index::TermMap,
+    },
+};
+
+/// Maximum number of faults that are stored in full. Further faults are only counted.
+pub(crate) const FAULTS_MAX: usize = 100;
+
+/// The state of log replay: the visible log of all segments added so far.
+///
+/// Invariants:
+/// - `terms` and `extents` describe exactly the entries up to `last`, all of which are verified;
+/// - while a fault is pending, the index expected at the first fault is `last + 1`, and only a truncation adds entries;
+/// - once a file is lost, no more entries are added.
+#[derive(Debug)]
+pub(crate) struct LogReplay {
+    /// Segments up to this entry may have been trimmed.
+    trimmed_to: EntryId,
+    pub(crate) start: EntryId,
+    pub(crate) last: EntryId,
+    pub(crate) terms: TermMap,
+    pub(crate) extents: SegmentExtents,
+    /// Highest commit index in any replayed block.
+    pub(crate) commit: Index,
+    /// The segment that holds the last block.
+    pub(crate) active: Option<ActiveSegment>,
+    /// Whether the last block has entries and no later block proves that it was durable.
+    pub(crate) is_last_block_unproven: bool,
+    /// The last entry of the highest term in any valid block, visible or not.
+    pub(crate) highest_term_entry: EntryId,
+    /// The truncations that took effect, in segment order.
+    pub(crate) truncations: Vec<Truncation>,
+    faults: UnresolvedFaults,
+    /// Segments that hold data but no valid block.
+    dirty: Vec<u64>,
+    /// The last entry of the last valid block, visible or not.
+    last_scanned: EntryId,
+    /// Whether data is missing after the last valid block, in which case the next block need not follow it.
+    has_gap: bool,
+    /// Whether a whole segment file is missing or belongs to another broker.
+    file_lost: bool,
+}
+
+/// The cleanup that recovery must do after a replay that found no corruption.
+#[derive(Debug)]
+pub(crate) struct RecoveryPlan {
+    /// Whether the tail of the active segment is torn, so that the next block must be a truncation.
+    pub(crate) truncation_pending: bool,
+    /// Segments that hold only a torn first block.
+    pub(crate) segments_to_remove: Vec<u64>,
+}
+
+/// A segment that hides the entries after `last` in all earlier segments.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Truncation {
+    pub(crate) segment: u64,
+    pub(crate) last: Index,
+}
+
+/// The faults that no truncation has hidden so far.
+#[derive(Debug, Default)]
+struct UnresolvedFaults {
+    pending: Vec<PendingFault>,
+    /// Number of faults beyond [`FAULTS_MAX`], which are only counted.
+    overflow_count: u64,
+    overflow_expected_index: Index,
+}
+
+#[derive(Debug)]
+struct PendingFault {
+    fault: InvalidBlock,
+    /// A lower bound for the index that was expected at the fault.
+    expected_index: Index,
+}
+
+impl LogReplay {
+    /// Starts the replay of a log that may have been trimmed up to the entry `trimmed_to`.
+    pub(crate) fn new(trimmed_to: EntryId) -> Self {
+        let start = trimmed_to;
+        Self {
+            trimmed_to,
+            start,
+            last: start,
+            terms: TermMap::new(start),
+            extents: SegmentExtents::new(start.index),
+            commit: 0,
+            active: None,
+            is_last_block_unproven: false,
+            highest_term_entry: start,
+            truncations: Vec::new(),
+            faults: UnresolvedFaults::default(),
+            dirty: Vec::new(),
+            last_scanned: start,
+            has_gap: false,
+            file_lost: false,
+        }
+    }
+
+    /// Resumes a replay after the segments of a segment table, which hold the entries after `start` up to `last`. The
+    /// third id is the last entry of the highest term.
+    pub(crate) fn resume(
+        trimmed_to: EntryId,
+        (start, last, latest): (EntryId, EntryId, EntryId),
+        terms: TermMap,
+        extents: SegmentExtents,
+        active: ActiveSegment,
+    ) -> Self {
+        let (commit, active, reached) = (last.index, Some(active), last);
+        Self {
+            start,
+            last,
+            terms,
+            extents,
+            commit,
+            active,
+            highest_term_entry: latest,
+            last_scanned: reached,
+            ..Self::new(trimmed_to)
+        }
+    }
+
+    /// Replays the next segment, which must not be blank. Reads older segments to verify the predecessor of a
+    /// truncation.
+    pub(crate) fn add(
+        &mut self,
+        handle: &Arc<dyn FixedSizeFile>,
+        header: &SegmentHeader,
+        scan: SegmentScan,
+    ) -> Result<(), ReadError> {
+        if scan.is_dirty() {
+            self.dirty.push(scan.segment);
+        }
+        for item in scan.items {
+            match item {
+                ScanItem::Fault(fault) => self.record_fault(fault),
+                ScanItem::Block(position, block) => self.add_block(handle, header, position, &block)?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Records a segment that holds data but has no valid header. This is corruption, because a header is synced before
+    /// the segment is used.
+    pub(crate) fn add_unreadable(&mut self, corruption: CorruptionDetails) {
+        self.record_fault(InvalidBlock { corruption, is_proven_corrupt: true });
+    }
+
+    /// Records that a segment file is missing or belongs to another broker. Later blocks can then no longer be linked
+    /// to the visible log.
+    pub(crate) fn mark_file_lost(&mut self) {
+        self.has_gap = true;
+        self.file_lost = true;
+    }
+
+    /// Checks that the log contains the entry `trimmed_to`, or starts directly after it. The caller's checkpoint ends
+    /// at that entry, and the caller replays the log from there.
+    ///
+    /// # Errors
+    /// Returns [`OpenError::EndLost`] if the log ends before that entry, and [`OpenError::Corrupt`] if it holds a
+    /// different entry at that index.
+    pub(crate) fn check_start(&self) -> Result<(), OpenError> {
+        let actual = self.position(self.trimmed_to.index)?;
+        if actual == Some(self.trimmed_to) {
+            return Ok(());
+        }
+        let file = file_name(self.active.as_ref().map_or(1, |active| active.header.segment));
+        let found = actual.map_or_else(|| format!("a log that ends with {}", describe(self.last)), describe);
+        let corruption = CorruptionDetails { file, offset: 0, expected: describe(self.trimmed_to), found };
+        Err(if self.last.index < self.trimmed_to.index {
+            OpenError::EndLost(corruption)
+        } else {
+            corruption.into()
+        })
+    }
+
+    /// Classifies the faults that no truncation has hidden. Returns the first corruption, or otherwise the cleanup for
+    /// a torn write.
+    pub(crate) fn recovery_plan(&self) -> Result<RecoveryPlan, CorruptionDetails> {
+        match self.faults.pending.first() {
+            Some(PendingFault { fault, .. })
+                if fault.is_proven_corrupt && !crate::injected_bugs::is_injected("proven-block-cut") =>
+            {
+                Err(fault.corruption.clone())
+            }
+            first => Ok(RecoveryPlan {
+                truncation_pending: first.is_some(),
+                segments_to_remove: self.dirty.clone(),
+            }),
+        }
+    }
+
+    /// Returns the first [`FAULTS_MAX`] corruptions of durable bytes, and the number of further ones.
+    pub(crate) fn corruptions(&self) -> (Vec<CorruptionDetails>, u64) {
+        if self.recovery_plan().is_ok() {
+            return (Vec::new(), 0);
+        }
+        let proven = self.faults.pending.iter().filter(|pending| pending.fault.is_proven_corrupt);
+        (proven.map(|pending| pending.fault.corruption.clone()).collect(), self.faults.overflow_count)
+    }
+
+    /// Returns the location of a torn write at the end of the log: bytes after the last valid block that were never
+    /// synced.
+    pub(crate) fn torn_write(&self) -> Option<&CorruptionDetails> {
+        let unproven = self.faults.pending.iter().find(|pending| !pending.fault.is_proven_corrupt);
+        unproven.map(|pending| &pending.fault.corruption)
+    }
+
+    /// Returns the id of the entry at `index`, if it is visible.
+    pub(crate) fn position(&self, index: Index) -> Result<Option<EntryId>, ReadError> {
+        match index {
+            _ if index == self.last.index => Ok(Some(self.last)),
+            _ if index == self.start.index => Ok(Some(self.start)),
+            _ if !(self.start.index..=self.last.index).contains(&index) => Ok(None),
+            _ => Ok(Some(self.extents.read(index)?.1)),
+        }
+    }
+
+    fn add_block(
+        &mut self,
+        handle: &Arc<dyn FixedSizeFile>,
+        header: &SegmentHeader,
+        position: u64,
+        block: &Block,
+    ) -> Result<(), ReadError> {
+        let before = block.header.predecessor();
+        let is_first = position == header.first_position();
+        if is_first && self.is_empty() && before.index < self.start.index {
+            self.reset_to(before);
+            self.last_scanned = before;
+        }
+        let mismatch = match is_first {
+            true => self.check_first_block(block)?,
+            false => self.check_later_block(block),
+        };
+        if let Some((expected, found)) = mismatch {
+            let corruption =
+                CorruptionDetails { file: file_name(header.segment), offset: position, expected, found };
+            self.record_fault(InvalidBlock { corruption, is_proven_corrupt: true });
+        } else if block.header.kind == BlockKind::Truncation {
+            self.truncate(header.segment, block.header.predecessor());
+        }
+        self.faults.mark_proven();
+        if self.faults.pending.is_empty() && !self.file_lost {
+            self.append_visible(handle, header, position, block);
+        }
+        if block.last.term >= self.highest_term_entry.term {
+            self.highest_term_entry = block.last;
+        }
+        self.last_scanned = block.last;
+        self.has_gap = false;
+        Ok(())
+    }
+
+    /// Checks whether `first` can be the first block of the next segment. Returns `(expected, found)` if it cannot.
+    fn check_first_block(&self, first: &Block) -> Result<Option<(String, String)>, ReadError> {
+        let before = first.header.predecessor();
+        let nothing_pending = self.faults.pending.is_empty() && !self.file_lost;
+        let fits = match first.header.kind {
+            BlockKind::Follows => false,
+            BlockKind::First => self.is_empty() && before == self.start,
+            BlockKind::Roll => {
+                (!self.is_empty() || self.start.index > 0) && (self.has_gap || before == self.last_scanned)
+            }
+            // The truncation hides all entries seen so far. Its predecessor is in a trimmed segment.
+            BlockKind::Truncation if before.index < self.start.index => before.index >= self.commit,
+            // Entries after a fault cannot be looked up, so the truncation cannot be verified. The fault stays recorded
+            // in any case.
+            BlockKind::Truncation if before.index > self.last.index => !nothing_pending,
+            BlockKind::Truncation => {
+                before.index >= self.commit && self.position(before.index)? == Some(before)
+            }
+        };
+        if fits {
+            return Ok(None);
+        }
+        let expected = format!(
+            "a segment that rolls from {} or truncates above index {}",
+            describe(self.last_scanned),
+            self.commit
+        );
+        Ok(Some((expected, format!("{:?} after {}", first.header.kind, describe(before)))))
+    }
+
+    /// Checks whether `block` follows the previous block of its segment. Returns `(expected, found)` if it does not.
+    fn check_later_block(&self, block: &Block) -> Option<(String, String)> {
+        let before = block.header.predecessor();
+        if block.header.kind == BlockKind::Follows && (self.has_gap || before == self.last_scanned) {
+            return None;
+        }
+        let expected = format!("a block that follows {}", describe(self.last_scanned));
+        Some((expected, format!("one that follows {}", describe(before))))
+    }
+
+    /// Returns whether the replay has seen no block yet, valid or not.
+    fn is_empty(&self) -> bool {
+        self.active.is_none() && self.faults.pending.is_empty() && !self.file_lost
+    }
+
+    /// Resets the log to an empty one that starts after the entry `start`.
+    fn reset_to(&mut self, start: EntryId) {
+        (self.start, self.last) = (start, start);
+        self.terms = TermMap::new(start);
+        self.extents = SegmentExtents::new(start.index);
+    }
+
+    /// Applies a truncation that hides all entries after `last`.
+    fn truncate(&mut self, segment: u64, last: EntryId) {
+        self.faults.discard_after(last.index);
+        self.truncations.push(Truncation { segment, last: last.index });
+        if last.index < self.start.index {
+            self.reset_to(last);
+        } else if last.index < self.last.index {
+            self.extents.truncate(last);
+            self.terms.truncate(last.index + 1);
+            self.last = last;
+        }
+    }
+
+    fn append_visible(
+        &mut self,
+        handle: &Arc<dyn FixedSizeFile>,
+        header: &SegmentHeader,
+        position: u64,
+        block: &Block,
+    ) {
+        let first = block.header.first_index;
+        for &(index, term) in &block.term_starts {
+            self.terms.push(index, term);
+        }
+        if block.header.entries > 0 {
+            self.extents.push(BlockLocation {
+                handle: Arc::clone(handle),
+                segment: header.segment,
+                alignment: header.alignment,
+                position,
+                first,
+                last: block.last,
+            });
+        }
+        self.last = block.last;
+        self.commit = self.commit.max(block.header.commit);
+        self.is_last_block_unproven = block.header.entries > 0;
+        let end = block::align_up(position + block.header.bytes(), header.alignment);
+        self.active = Some(ActiveSegment { handle: Arc::clone(handle), header: *header, position: end });
+    }
+
+    fn record_fault(&mut self, fault: InvalidBlock) {
+        if fault.is_proven_corrupt {
+            self.faults.mark_proven();
+        }
+        // The first index of a trimmed log's first segment is unknown, so use the lowest possible one.
+        let expected_index = if self.is_empty() { 1 } else { self.last_scanned.index + 1 };
+        self.faults.push(PendingFault { fault, expected_index });
+        self.has_gap = true;
+    }
+}
+
+impl UnresolvedFaults {
+    fn push(&mut self, pending: PendingFault) {
+        if self.pending.len() < FAULTS_MAX {
+            self.pending.push(pending);
+            return;
+        }
+        self.overflow_expected_index = if self.overflow_count == 0 {
+            pending.expected_index
+        } else {
+            self.overflow_expected_index.min(pending.expected_index)
+        };
+        self.overflow_count += 1;
+    }
+
+    /// Marks all pending faults as corruption, because a later valid block proves that their bytes were durable.
+    fn mark_proven(&mut self) {
+        self.pending.iter_mut().for_each(|pending| pending.fault.is_proven_corrupt = true);
+    }
+
+    /// Drops the faults that a truncation after `last` hides.
+    fn discard_after(&mut self, last: Index) {
+        self.pending.retain(|pending| pending.expected_index <= last);
+        if self.overflow_expected_index > last {
+            self.overflow_count = 0;
+        }
+    }
+}
+
+fn describe(position: EntryId) -> String {
+    let EntryId { index, term, chain } = position;
+    format!("entry {index} (term {term}, chain {chain:#010x})")
+}
