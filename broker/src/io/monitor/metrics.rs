@@ -3,7 +3,7 @@
 //! Metric names are a stable interface: dashboards and alerts use them. `docs/monitoring.md` documents them, and a test
 //! checks that list. Labels contain the names of clients and consumer groups, but no keys or records.
 
-use std::{fmt, fs, time::UNIX_EPOCH};
+use std::{collections::BTreeSet, fmt, fs, time::UNIX_EPOCH};
 
 use prometheus_client::{
     collector::Collector,
@@ -406,7 +406,9 @@ impl MetricsBuilder {
             };
             ([("certificate", of.to_owned())], certificate.expires)
         });
-        let clients = snapshot.client_certificates.iter();
+        // A client can be connected with an old and a renewed certificate. Its one series has the earlier expiry.
+        let mut names = BTreeSet::new();
+        let clients = snapshot.client_certificates.iter().filter(|(_, name)| names.insert(name));
         let clients = clients.map(|(expires, name)| ([("certificate", format!("client {name}"))], *expires));
         let certificates = certificates.chain(clients);
         let help =
