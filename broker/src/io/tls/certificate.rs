@@ -3,31 +3,42 @@
 use rustls::pki_types::CertificateDer;
 use sequor_protocol::{CertificateExpiry, CertificateKind};
 use x509_cert::{
-    certificate::{CertificateInner, Raw, TbsCertificateInner},
-    der::{Decode as _, oid::db::rfc4519::COMMON_NAME},
+    der::{AnyRef, Decode as _, Tagged as _, oid::db::rfc4519::COMMON_NAME},
+    name::Name,
+    time::Validity,
 };
 
 use super::TlsMaterial;
 
+/// The positions of `validity` and `subject` among the mandatory fields of a `TBSCertificate` (RFC 5280, section 4.1).
+const VALIDITY_FIELD: usize = 3;
+const SUBJECT_FIELD: usize = 4;
+
 /// Returns the last second in which a certificate is valid, as Unix time, or `None` if it cannot be parsed.
 #[must_use]
 pub fn expiry_time(certificate: &CertificateDer<'_>) -> Option<u64> {
-    Some(parse(certificate)?.validity.not_after.to_unix_duration().as_secs())
+    let validity: Validity = field(certificate, VALIDITY_FIELD)?.decode_as().ok()?;
+    Some(validity.not_after.to_unix_duration().as_secs())
 }
 
 /// Returns the common name of the subject, or `None` unless it has exactly one, encoded as UTF-8 or a subset of it.
 #[must_use]
 pub fn common_name(certificate: &CertificateDer<'_>) -> Option<String> {
-    let subject = parse(certificate)?.subject;
+    let subject: Name = field(certificate, SUBJECT_FIELD)?.decode_as().ok()?;
     let attributes = subject.0.iter().flat_map(|part| part.0.iter());
     let mut names = attributes.filter(|attribute| attribute.oid == COMMON_NAME);
     let name = names.next().filter(|_| names.next().is_none())?;
     String::from_utf8(name.value.value().to_vec()).ok()
 }
 
-/// Parses a certificate with the `Raw` profile, which accepts serial numbers of any length, as rustls does.
-fn parse(certificate: &CertificateDer<'_>) -> Option<TbsCertificateInner<Raw>> {
-    Some(CertificateInner::<Raw>::from_der(certificate).ok()?.tbs_certificate)
+/// Returns one mandatory field of a certificate, still encoded.
+///
+/// `x509-cert` cannot decode the whole of every certificate that rustls accepts. It rejects long serial numbers, and
+/// some valid OIDs of extensions (`findings/x509-cert-rejects-valid-extensions.sh`).
+fn field(certificate: &[u8], position: usize) -> Option<AnyRef<'_>> {
+    let to_be_signed = *Vec::<AnyRef<'_>>::from_der(certificate).ok()?.first()?;
+    let fields: Vec<AnyRef<'_>> = to_be_signed.decode_as().ok()?;
+    fields.into_iter().filter(|field| !field.tag().is_context_specific()).nth(position)
 }
 
 /// Returns the expiry times of a broker's certificates. For its own chain, the earliest expiry counts. A CA file can
@@ -47,7 +58,7 @@ pub(in crate::io) fn expiries(material: &TlsMaterial) -> Vec<CertificateExpiry> 
 
 #[cfg(test)]
 mod tests {
-    use rcgen::{CertificateParams, DistinguishedName, DnType, KeyPair, date_time_ymd};
+    use rcgen::{CertificateParams, CustomExtension, DistinguishedName, DnType, KeyPair, date_time_ymd};
 
     use super::*;
 
@@ -86,6 +97,19 @@ mod tests {
         params.distinguished_name.push(DnType::CommonName, "billing");
         let certificate = params.self_signed(&KeyPair::generate().unwrap()).unwrap();
         assert_eq!(common_name(certificate.der()).as_deref(), Some("billing"));
+    }
+
+    #[test]
+    fn extensions_with_large_oid_arcs_are_ignored() {
+        for oid in [&[2, 999, 1][..], &[2, 25, u64::MAX]] {
+            let mut params = CertificateParams::new(["client.sequor".to_owned()]).unwrap();
+            params.not_after = date_time_ymd(2027, 1, 1);
+            params.distinguished_name.push(DnType::CommonName, "billing");
+            params.custom_extensions.push(CustomExtension::from_oid_content(oid, b"\x05\x00".to_vec()));
+            let certificate = params.self_signed(&KeyPair::generate().unwrap()).unwrap();
+            assert_eq!(common_name(certificate.der()).as_deref(), Some("billing"), "{oid:?}");
+            assert_eq!(expiry_time(certificate.der()), Some(1_798_761_600), "{oid:?}");
+        }
     }
 
     #[test]
