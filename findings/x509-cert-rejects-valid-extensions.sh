@@ -36,7 +36,8 @@ use rcgen::{CertificateParams, CustomExtension, KeyPair};
 use x509_cert::{Certificate, der::Decode};
 
 fn main() {
-    for (oid, is_decoded) in [(&[1, 3, 6, 1, 4, 1, 32473, 1][..], true), (&[2, 999, 1], false), (&[2, 25, u64::MAX], false)] {
+    let cases = [(&[1, 3, 6, 1, 4, 1, 32473, 1][..], true), (&[2, 999, 1], false), (&[2, 25, u64::MAX], false)];
+    for (oid, is_decoded) in cases {
         let mut params = CertificateParams::new(["client.example".to_owned()]).unwrap();
         params.custom_extensions.push(CustomExtension::from_oid_content(oid, b"\x05\x00".to_vec()));
         let certificate = params.self_signed(&KeyPair::generate().unwrap()).unwrap();

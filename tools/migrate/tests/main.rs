@@ -349,8 +349,8 @@ fn unapplied_script_is_withdrawn_when_its_file_is_deleted() {
     for database in env.database_names() {
         assert!(!env.up(&database).output().unwrap().status.success());
     }
-    fs::rename(file("0005_typo.sql"), file("0006_mended.sql")).unwrap();
-    env.write("0006_mended.sql", "INSERT INTO notes VALUES ('mended');");
+    fs::rename(file("0005_typo.sql"), file("0006_fixed.sql")).unwrap();
+    env.write("0006_fixed.sql", "INSERT INTO notes VALUES ('fixed');");
     for database in env.database_names() {
         ok(&mut env.up(&database));
         assert_eq!(ok(&mut env.migrate("up", &database)), "nothing to do\n");

@@ -3,6 +3,7 @@
 //! No helper sleeps for a fixed time: each waits for a condition, with a timeout.
 
 pub(crate) mod append_process;
+mod wait;
 
 use std::{
     ffi::OsString,
@@ -12,7 +13,7 @@ use std::{
     os::unix::process::ExitStatusExt as _,
     path::{Path, PathBuf},
     process::{Child, Command, ExitStatus, Output, Stdio},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use rustix::process::{Pid, Signal, kill_process};
@@ -22,12 +23,12 @@ use sequor_client::protocol::BrokerId;
 use serde_json::Value;
 use tempfile::TempDir;
 
+pub(crate) use self::wait::wait_for;
+
 /// Timeout for every wait. The slowest event is an election on a busy machine.
 pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// The minimum segment size, so that a broker preallocates less at startup and its log has more segments.
 const SEGMENT_BYTES: u64 = 8 << 20;
-/// Interval between two checks of a condition.
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Returns a command for the program under test, without the `SEQUOR_*` variables of the test's environment.
 pub(crate) fn sequor() -> Command {
@@ -99,21 +100,6 @@ pub(crate) fn send(child: &Child, signal: Signal) {
 /// Returns SIGINT, or SIGTERM if the test process ignores SIGINT.
 pub(crate) fn interrupt() -> Signal {
     if is_ignored(2) { Signal::TERM } else { Signal::INT }
-}
-
-/// Waits until `condition` returns a value.
-///
-/// # Panics
-/// Panics with the description `what` if the timeout expires.
-pub(crate) fn wait_for<T>(what: &str, mut condition: impl FnMut() -> Option<T>) -> T {
-    let start = Instant::now();
-    loop {
-        if let Some(found) = condition() {
-            return found;
-        }
-        assert!(start.elapsed() < WAIT_TIMEOUT, "timed out after {WAIT_TIMEOUT:?} waiting for: {what}");
-        std::thread::sleep(POLL_INTERVAL);
-    }
 }
 
 /// Three broker processes, and a temporary directory for the test.

@@ -46,7 +46,7 @@ impl StateMachine {
             return self.evaluate_new_txn(transaction, values);
         };
         let uses_newest_revision =
-            sequor_wal::injected_bugs::is_injected("retry-judged-anew") && outcome.at >= self.kv.oldest();
+            sequor_wal::injected_bugs::is_injected("retry-reevaluated") && outcome.at >= self.kv.oldest();
         let (at, log_end) =
             if uses_newest_revision { (self.kv.revision(), self.end) } else { (outcome.at, end) };
         // Reading at an old revision costs more than the first attempt did, so a retry may exceed the CPU budget. The
