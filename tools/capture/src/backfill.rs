@@ -29,12 +29,13 @@ use xxhash_rust::xxh3::Xxh3;
 use super::{
     StopReason,
     catalog::{Catalog, is_visible_in},
+    column_exclusion::exclude_columns,
     connection::{Connection, columns},
     database_log_divergence::gap,
     database_setup::{CaptureConfig, ensure_ready, quote_identifier},
     log_writer::CaptureWriter,
     pgoutput::{ColumnValue, RowChange, StreamMessage, read_row},
-    record_mapping::{RecordMapping, hex},
+    record_mapping::hex,
     replication_reader::{BACKFILL_PREFIX, ReplicationReader, with_position},
     table_schema::current_schema,
     text_encoding::convert_values,
@@ -105,7 +106,7 @@ async fn write_to_wal(
     let emit = |bytes: &str| format!("pg_logical_emit_message(true, '{BACKFILL_PREFIX}', {bytes})");
     let mut copy = String::new();
     for (now, stored) in ids.iter().filter_map(|id| catalog.table(*id).zip(writer.tables().get(id))) {
-        let table = current_schema(&catalog, now, &stored.schema, &config.mapping);
+        let table = current_schema(&catalog, now, &stored.schema, &writer.capture);
         let all = || table.columns.iter().map(|column| (quote_identifier(&column.name), column.is_key));
         // SQL `format` produces the same text as the replication stream. For some types, a cast to text does not.
         let texts: Vec<_> = all()
@@ -139,10 +140,7 @@ async fn write_to_wal(
 
 /// Runs the first pass of the backfill: reads the replication stream up to the end of the copied rows, and appends the
 /// pre-existing rows to the log.
-pub(super) async fn append(
-    reader: &mut ReplicationReader<'_, '_>,
-    shape: &RecordMapping,
-) -> Result<(), StopReason> {
+pub(super) async fn append(reader: &mut ReplicationReader<'_, '_>) -> Result<(), StopReason> {
     let BackfillProgress::InWal { xid: copy, snapshot, until, records: in_log } =
         reader.writer.capture.backfill.clone()
     else {
@@ -178,7 +176,7 @@ pub(super) async fn append(
                     let mut schema: CdcSchema = serde_json::from_slice(&content).map_err(|_| unreadable())?;
                     // The user may have excluded another column since the copy, to get past a large value.
                     let copied = schema.clone();
-                    shape.exclude_columns(&mut schema, &copied, None);
+                    exclude_columns(&reader.writer.capture, &mut schema, &copied, None);
                     table = Some(schema);
                     continue;
                 };

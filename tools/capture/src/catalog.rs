@@ -64,6 +64,8 @@ pub(super) struct CatalogTable {
     /// The OIDs of the catalog rows through which the publication includes the table. For a published schema, also the
     /// transaction that put the table into it.
     pub(super) published_by: Vec<u32>,
+    /// Whether the publication lists the table. PostgreSQL then does not allow making it unlogged.
+    pub(super) is_listed: bool,
     /// Whether the publication has a row filter or a column list for the table.
     pub(super) is_filtered: bool,
     /// All columns by number, including dropped ones.

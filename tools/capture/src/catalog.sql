@@ -42,6 +42,8 @@ SELECT json_build_object(
                     WHERE pnpubid = p.oid AND pnnspid = relnamespace AND d.classid = 'pg_class'::regclass
                     AND d.objid = t.oid AND d.refclassid = 'pg_namespace'::regclass
                 ORDER BY 1),
+            'is_listed', EXISTS (
+                SELECT FROM pg_publication_rel, publication p WHERE prpubid = p.oid AND prrelid = t.oid),
             'is_filtered', EXISTS (
                 SELECT FROM pg_publication_rel r, publication p WHERE prpubid = p.oid AND prrelid = t.oid
                 AND coalesce(to_jsonb(r) ->> 'prqual', to_jsonb(r) ->> 'prattrs') IS NOT NULL),

@@ -9,6 +9,7 @@
 //! | `database_log_divergence.rs` | checks that the histories of the database and the log have not diverged |
 //! | `replication_reader.rs`, `record_mapping.rs` | read the stream, and map changes to records |
 //! | `table_tracker.rs`, `table_schema.rs` | follow the tables as they are added, altered and dropped |
+//! | `column_exclusion.rs` | keeps excluded columns out of the log under any name |
 //! | `text_encoding.rs`, `undecodable_wal.rs` | get past changes at which the server ends the stream |
 //! | `log_writer.rs` | appends the records to the log |
 //! | `backfill.rs` | backfills the rows that were already in an outbox |
@@ -19,6 +20,7 @@
 mod admin_commands;
 mod backfill;
 mod catalog;
+mod column_exclusion;
 mod connection;
 mod database_log_divergence;
 mod database_setup;

@@ -17,7 +17,7 @@ use sequor_client::{
 use sequor_jobs::{CdcState, CdcTable, SourceWalPosition};
 use tokio::task::JoinHandle;
 
-use super::table_tracker::TableUpdate;
+use super::{column_exclusion::store_aliases, table_tracker::TableUpdate};
 
 /// Maximum size in bytes of the records in one transaction, and thus of a single record. The rest of the transaction is
 /// reserved for the capture's state.
@@ -148,6 +148,9 @@ impl<'a> CaptureWriter<'a> {
         records.iter().try_for_each(|record| self.buffer(record))?;
         self.table_writes.insert(id, write);
         self.table_bytes += bytes + OP_OVERHEAD_BYTES_MAX;
+        if let Some(table) = &table {
+            store_aliases(&mut self.capture, self.tables.get(&id).map(|it| &*it.schema.name), &table.schema);
+        }
         match table {
             Some(table) => self.tables.insert(id, table),
             None => self.tables.remove(&id),

@@ -6,7 +6,6 @@ use sequor_jobs::{CdcColumn, CdcSchema};
 use serde_json::{Map, Value, json};
 
 use super::{
-    catalog::CatalogTable,
     log_writer::exceeded_limit,
     pgoutput::{BOOL_OID, BYTEA_OID, ColumnValue, JSON_OIDS, NUMBER_OIDS, OldRow, RowChange},
 };
@@ -43,11 +42,6 @@ pub(super) enum MappingError {
     Unfit(String),
 }
 
-/// Returns whether an `--exclude-column` argument matches a column of the table with the qualified name `table`.
-pub(super) fn matches_column(pattern: &str, table: &str, column: &str) -> bool {
-    format!(".{table}.{column}").ends_with(&format!(".{pattern}"))
-}
-
 /// Returns whether records omit a column. They need it if it has become part of the key.
 pub(super) fn is_excluded(column: &CdcColumn) -> bool {
     column.excluded_by.is_some() && !column.is_key
@@ -67,33 +61,6 @@ struct ChangedRow<'a> {
 }
 
 impl RecordMapping {
-    /// Marks the excluded columns of `schema`. A column is also excluded if an argument has matched its name in the
-    /// `stored` schema, or matches the name that it has `now`.
-    pub(super) fn exclude_columns(
-        &self,
-        schema: &mut CdcSchema,
-        stored: &CdcSchema,
-        now: Option<&CatalogTable>,
-    ) {
-        for column in &mut schema.columns {
-            let before = stored.columns.iter().find(|it| it.id == column.id);
-            let matches = |pattern: &&String| {
-                // After a table is renamed, an argument with its old name still excludes a column that is added again.
-                let inherited =
-                    stored.columns.iter().filter(|it| it.id == column.id || it.name == column.name);
-                inherited.filter_map(|it| it.excluded_by.as_ref()).any(|earlier| earlier == *pattern)
-                    || matches_column(pattern, &schema.name, &column.name)
-                    || before.is_some_and(|it| matches_column(pattern, &stored.name, &it.name))
-                    || now.is_some_and(|table| {
-                        table
-                            .column(column.id)
-                            .is_some_and(|it| matches_column(pattern, &table.name, &it.name))
-                    })
-            };
-            column.excluded_by = self.exclude_column.iter().find(matches).cloned();
-        }
-    }
-
     fn is_selected(&self, column: &CdcColumn) -> bool {
         let is_named = [&self.key, &self.value].into_iter().flatten().any(|name| *name == column.name);
         is_named || column.is_key || self.value.is_none() && !is_excluded(column)

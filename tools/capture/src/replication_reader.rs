@@ -17,7 +17,7 @@ use sequor_cli_common::{
     terminal::humanize::format_timestamp,
 };
 use sequor_client::{Client, Record, protocol::CdcProgress};
-use sequor_jobs::{CdcGap, CdcSchema, CdcSource, LastCapturedTransaction};
+use sequor_jobs::{CdcGap, CdcSchema, CdcSource, CdcTable, LastCapturedTransaction};
 use tokio::{
     task::yield_now,
     time::{Instant, sleep_until},
@@ -63,6 +63,10 @@ pub(super) struct ReplicationReader<'a, 'lock> {
     is_unconverted: bool,
     /// The base types of the domains that the stream has described.
     base_types: HashMap<u32, u32>,
+    /// The table that the stream has described since the last message of another kind.
+    last_described: Option<u32>,
+    /// The partition that the current change affects. The stream describes it only before its first change.
+    partition: Option<u32>,
     /// The last LSN that the server reported.
     received_lsn: u64,
     confirmed_lsn: u64,
@@ -125,6 +129,8 @@ impl<'a, 'lock> ReplicationReader<'a, 'lock> {
             config,
             is_unconverted,
             base_types: HashMap::new(),
+            last_described: None,
+            partition: None,
             stream,
             sql,
             received_lsn: 0,
@@ -193,9 +199,10 @@ impl<'a, 'lock> ReplicationReader<'a, 'lock> {
                     for id in tables {
                         txn.last.records += 1;
                         if matches!(source, CdcSource::Tables(_)) && self.prepare_table(&mut txn, id).await? {
-                            let table = &self.writer.tables()[&id].schema;
-                            let record =
-                                with_change_headers(Record::tombstone(table.name.clone()), "t", table);
+                            let table = CdcTable { is_truncated: true, ..self.writer.tables()[&id].clone() };
+                            let record = Record::tombstone(table.schema.name.clone());
+                            let record = with_change_headers(record, "t", &table.schema);
+                            self.writer.store_table(table).await?;
                             self.hold(&mut txn, record, 0).await?;
                         }
                     }
@@ -235,8 +242,12 @@ impl<'a, 'lock> ReplicationReader<'a, 'lock> {
             return Ok(false);
         }
         if self.tracker.has_new_description(id, txn.xid) {
-            for update in
-                Box::pin(self.tracker.apply_description(&mut self.sql, self.writer, (id, txn.xid))).await?
+            for update in Box::pin(self.tracker.apply_description(
+                &mut self.sql,
+                self.writer,
+                (id, self.partition, txn.xid),
+            ))
+            .await?
             {
                 let has_records = !update.records.is_empty();
                 if has_records {
@@ -320,11 +331,13 @@ impl<'a, 'lock> ReplicationReader<'a, 'lock> {
                 Err(CliExitCode::Precondition.because(text).into())
             }
             Err(MappingError::NoColumn(column)) => {
+                let names: Vec<_> = table.columns.iter().map(|it| &*it.name).collect();
                 let text = format!(
-                    "starting with {}, {} has no column {column}. Nothing is lost. Restart the capture with \
-                     --change-columns and a different --key or --value",
+                    "starting with {}, {} has no column {column}, only {}. Nothing is lost. Restart the capture with \
+                     --change-columns, and with --key and --value among these columns",
                     describe_change(at),
-                    table.name
+                    table.name,
+                    names.join(", ")
                 );
                 Err(CliExitCode::Precondition.because(text).into())
             }
@@ -471,9 +484,14 @@ impl<'a, 'lock> ReplicationReader<'a, 'lock> {
                     column.base_type_id =
                         *self.base_types.get(&column.type_id).unwrap_or(&column.base_type_id);
                 }
+                self.last_described = Some(relation.id);
                 self.tracker.describe(relation);
                 return Ok(None);
             }
+            StreamMessage::Change { table, .. } => {
+                self.partition = self.last_described.take().filter(|id| *id != table);
+            }
+            StreamMessage::Truncate { .. } => (self.last_described, self.partition) = (None, None),
             _ => {}
         }
         Ok(Some(message))

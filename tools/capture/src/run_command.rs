@@ -422,7 +422,7 @@ impl CaptureRunner<'_> {
             CdcState::resource_name(self.name)
         ));
         if reader.writer.capture.backfill != BackfillProgress::Done {
-            return backfill::append(&mut reader, &config.mapping).await;
+            return backfill::append(&mut reader).await;
         }
         let mut has_caught_up = false;
         let ended = reader.run(replay, server.wal_end, &mut has_caught_up).await;
@@ -452,10 +452,12 @@ impl CaptureRunner<'_> {
             )
             .await?;
         }
-        add_tables(config, &Catalog::read(sql, config, &stored).await?, writer).await?;
         let (capture, RecordMapping { key, value, exclude_column }) =
             (&mut writer.capture, config.mapping.clone());
         (capture.key, capture.value, capture.excluded_columns) = (key, value, exclude_column);
+        capture.exclusion_aliases.retain(|alias| capture.excluded_columns.contains(&alias.argument));
+        add_tables(config, &Catalog::read(sql, config, &stored).await?, writer).await?;
+        let capture = &mut writer.capture;
         (capture.source, capture.database) = (config.source.clone(), self.database.display_name.clone());
         Ok(writer.flush().await?)
     }
@@ -499,6 +501,15 @@ impl CaptureRunner<'_> {
             return mismatch(format!(
                 "the capture has so far run with `{}`. To stop capturing {}, pass --remove-tables",
                 capture.source, table.schema.name
+            ));
+        }
+        let mut returned =
+            catalog.named_tables().filter(|table| capture.removed_outboxes.contains(&table.id));
+        if let Some(table) = returned.next().filter(|_| self.config.backfill) {
+            return mismatch(format!(
+                "the outbox {} was captured before, so the log may already contain its rows. Pass --from-now to skip \
+                 them, and insert the rows again that it has received since its `removed` record",
+                table.quoted
             ));
         }
         let excluded = |all: &[String]| all.iter().cloned().collect::<BTreeSet<_>>();

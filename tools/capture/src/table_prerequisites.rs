@@ -6,8 +6,8 @@ use sequor_jobs::CdcSource;
 
 use super::{
     catalog::{Catalog, CatalogTable, TablePart},
+    column_exclusion::matches_column,
     database_setup::{CaptureConfig, NAME_PREFIX, SetupIssue, quote_identifier, setup_issue},
-    record_mapping::matches_column,
 };
 
 /// The first version of PostgreSQL that can publish stored generated columns. From this version on, UPDATE and DELETE
@@ -17,7 +17,7 @@ const GENERATED_COLUMNS_VERSION: u32 = 18;
 const WRITES_FAIL: &str = "While it is published, each UPDATE and DELETE of it fails";
 
 impl CaptureConfig {
-    fn captures_all_changes(&self) -> bool {
+    pub(super) fn captures_all_changes(&self) -> bool {
         matches!(self.source, CdcSource::Tables(_))
     }
 
@@ -283,6 +283,14 @@ impl CaptureConfig {
                 issues.push(setup_issue(what, format!("{alter} SET (publish_via_partition_root = true)")));
             }
             if table.published_by.is_empty() {
+                // Publishing a table that is not ready could make the application's writes fail.
+                if self.table_issues(catalog, table).iter().any(|issue| !issue.is_auto_fixed) {
+                    issues.push(setup_issue(
+                        format!("{quoted} cannot be published yet, so its changes are missing"),
+                        "",
+                    ));
+                    continue;
+                }
                 issues.push(SetupIssue {
                     description: format!("the publication {name} does not include {quoted}"),
                     sql: format!("{alter} ADD TABLE {quoted}"),

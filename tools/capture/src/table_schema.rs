@@ -10,14 +10,15 @@
 
 use sequor_cli_common::exit_codes::CliError;
 use sequor_client::Record;
-use sequor_jobs::{CdcColumn, CdcSchema, CdcTable};
+use sequor_jobs::{CdcColumn, CdcSchema, CdcState, CdcTable};
 use serde_json::{Value, json};
 
 use super::{
     catalog::{Catalog, CatalogColumn, CatalogTable, precedes},
+    column_exclusion::exclude_columns,
     connection::{Connection, columns},
     pgoutput::{Relation, RelationColumn, mapped_type_id},
-    record_mapping::{RecordMapping, is_excluded, json_value, with_change_headers},
+    record_mapping::{is_excluded, json_value, with_change_headers},
 };
 
 /// Returns the schema that a table has now.
@@ -25,7 +26,7 @@ pub(super) fn current_schema(
     catalog: &Catalog,
     table: &CatalogTable,
     stored: &CdcSchema,
-    mapping: &RecordMapping,
+    capture: &CdcState,
 ) -> CdcSchema {
     let published =
         table.columns.iter().filter(|column| column.is_published(catalog.has_generated_columns()));
@@ -40,7 +41,7 @@ pub(super) fn current_schema(
     };
     let mut schema =
         CdcSchema { id: table.id, name: table.name.clone(), columns: published.map(column).collect() };
-    mapping.exclude_columns(&mut schema, stored, Some(table));
+    exclude_columns(capture, &mut schema, stored, Some(table));
     schema
 }
 
@@ -97,17 +98,19 @@ fn column_ids(stored: &CdcTable, relation: &Relation, now: Option<&CatalogTable>
     };
     let candidates: Vec<_> = ids.iter().map(candidate).collect();
     let (mut rest, mut unused) = (&candidates[..], ids.last().copied().unwrap_or(0));
-    let next_id = |described| {
+    let next_id = |(index, described)| {
         while let [first, later @ ..] = rest {
             rest = later;
-            if first.is(described, xid, later) {
+            // The catalog has every column, so the later candidates must suffice for the rest of the description.
+            let is_needed = now.is_some() && later.len() < relation.columns.len() - index;
+            if is_needed || first.is(described, xid, later) {
                 return first.id;
             }
         }
         unused += 1;
         unused
     };
-    relation.columns.iter().map(next_id).collect()
+    relation.columns.iter().enumerate().map(next_id).collect()
 }
 
 /// Returns the schema of a change in the transaction `xid`. If the catalog shows an alteration that comes after this
@@ -116,7 +119,7 @@ pub(super) fn schema_at(
     stored: &CdcTable,
     relation: &Relation,
     (now, xid): (Option<&CatalogTable>, u32),
-    mapping: &RecordMapping,
+    capture: &CdcState,
 ) -> (CdcSchema, Option<u32>) {
     let ids = column_ids(stored, relation, now, xid);
     let dropped = ids.iter().filter_map(|id| now?.column(*id)).filter(|column| column.is_dropped);
@@ -145,9 +148,24 @@ pub(super) fn schema_at(
     };
     let columns = relation.columns.iter().zip(&ids).map(column).collect();
     let mut schema = CdcSchema { id: relation.id, name: relation.qualified_name(), columns };
-    mapping.exclude_columns(&mut schema, &stored.schema, now);
+    exclude_columns(capture, &mut schema, &stored.schema, now);
     let upcoming = alterations.into_iter().filter(|other| !precedes(*other, xid));
     (schema, upcoming.min_by_key(|other| other.wrapping_sub(xid)))
+}
+
+/// Returns whether the transaction `xid` has replaced a column by one with the same name, type and position. The stream
+/// then describes the table in the same way before and after, so the `schema` of a change in it is a guess.
+pub(super) fn has_ambiguous_column(
+    stored: &CdcSchema,
+    schema: &CdcSchema,
+    now: &CatalogTable,
+    xid: u32,
+) -> bool {
+    stored.columns.iter().zip(&schema.columns).any(|(old, new)| {
+        (&old.name, old.type_id) == (&new.name, new.type_id)
+            && stored.columns.iter().all(|it| it.id != new.id)
+            && now.column(old.id).is_some_and(|it| it.is_dropped && it.xid == xid)
+    })
 }
 
 /// Returns a record about a whole table. Its value has the table's OID and name, and `fields`.

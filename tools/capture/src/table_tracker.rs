@@ -11,20 +11,21 @@ use std::{
 
 use sequor_cli_common::{exit_codes::CliError, process_lifecycle::print_progress};
 use sequor_client::Record;
-use sequor_jobs::{CdcColumn, CdcSchema, CdcSource, CdcTable};
+use sequor_jobs::{CdcSchema, CdcSource, CdcTable};
 use serde_json::json;
 use tokio::time::sleep;
 
 use super::{
     StopReason,
     catalog::{Catalog, CatalogTable, GivenName, is_visible_in, precedes},
+    column_exclusion::{matches_column, patterns},
     connection::{Connection, PostgresError},
     database_log_divergence,
-    database_setup::{CaptureConfig, SetupIssue, quote_identifier},
+    database_setup::{CaptureConfig, SetupIssue, quote_identifier, setup_issue},
     default_slot_name,
     log_writer::CaptureWriter,
     pgoutput::Relation,
-    table_schema::{current_schema, schema_at, schema_record, table_record},
+    table_schema::{current_schema, has_ambiguous_column, schema_at, schema_record, table_record},
 };
 
 /// How often and how long to wait for a transaction of the stream to become visible to queries. It normally is at once.
@@ -91,34 +92,24 @@ pub(super) async fn add_tables(
         let position = writer.capture.position.as_ref();
         let is_replacement = position.is_some() && writer.capture.source.tables().contains(&given_name);
         let table = CdcTable {
-            schema: current_schema(catalog, now, &excluded_earlier(writer, &given_name), &config.mapping),
+            schema: current_schema(catalog, now, &CdcSchema::default(), &writer.capture),
             given_name,
-            is_announced: false,
             is_replacement,
             since: position.map_or(0, |position| position.end),
             publication_fingerprint,
             files: now.files(),
             attachments: now.attachments(),
             columns_fingerprint: now.columns_fingerprint(),
+            ..CdcTable::default()
         };
         writer.store_table(table).await?;
+        writer.capture.removed_outboxes.retain(|id| *id != now.id);
         // The rows of a replacement may be copies of rows that the log already has.
         if config.backfill && !is_replacement {
             writer.capture.waiting_outboxes.push(now.id);
         }
     }
     Ok(())
-}
-
-/// Returns the excluded columns of the stored tables with this name on the command line, so that a table that replaces
-/// them excludes the same names. The columns have no IDs, because those apply to one table only.
-fn excluded_earlier(writer: &CaptureWriter<'_>, given_name: &str) -> CdcSchema {
-    let tables = writer.tables().values().filter(|table| table.given_name == given_name);
-    let excluded = tables.flat_map(|table| &table.schema.columns).filter(|it| it.excluded_by.is_some());
-    CdcSchema {
-        columns: excluded.map(|it| CdcColumn { id: 0, ..it.clone() }).collect(),
-        ..CdcSchema::default()
-    }
 }
 
 /// Returns why a stored table no longer belongs to the capture, if it does not. A renamed table stays, until another
@@ -131,6 +122,31 @@ pub(super) fn removal_reason(catalog: &Catalog, table: &CdcTable) -> Option<&'st
         None => Some("deselected"),
         Some(name) => name.table.map(|_| "replaced"),
     }
+}
+
+/// Returns an issue for each name on the command line that a migration has made ineffective.
+fn stale_name_issues(catalog: &Catalog, writer: &CaptureWriter<'_>) -> Vec<SetupIssue> {
+    let renamed = writer.tables().values().filter(|table| removal_reason(catalog, table).is_none());
+    let renamed = renamed.filter(|table| catalog.given_name(table.schema.id).is_none()).filter_map(|table| {
+        Some(format!(
+            "the table {} is now {}. Restart the capture with the new name, so that it notices a replacement",
+            table.given_name,
+            catalog.table(table.schema.id)?.quoted
+        ))
+    });
+    let is_in_use = |argument: &String| {
+        let mut stored = writer.tables().values().flat_map(|table| &table.schema.columns);
+        let matches = |pattern: &str, table: &CatalogTable| {
+            table.columns.iter().any(|column| matches_column(pattern, &table.name, &column.name))
+        };
+        stored.any(|column| column.excluded_by.as_ref() == Some(argument))
+            || patterns(&writer.capture, argument)
+                .any(|it| catalog.tables.iter().any(|table| matches(it, table)))
+    };
+    let unused = writer.capture.excluded_columns.iter().filter(|argument| !is_in_use(argument)).map(|argument| {
+        format!("--exclude-column {argument} matches no column any more. Correct or remove it, with --change-columns")
+    });
+    renamed.chain(unused).map(|what| setup_issue(what, "")).collect()
 }
 
 /// Runs a statement that locks a table, unless the lock is not free soon. Reading must not wait for it.
@@ -158,13 +174,17 @@ fn gap_record(schema: &CdcSchema, reason: &str) -> Record {
 /// Returns why rows of a table may have changed without a trace in the stream.
 fn unreported_change(stored: &CdcTable, now: &CatalogTable) -> Option<&'static str> {
     let is_new = |id| !stored.files.contains_key(id);
-    // TRUNCATE and VACUUM FULL also create a new file, but do not alter a column.
-    let has_new_file = now.has_new_file(&stored.files);
+    let is_gone = |id: &u32| now.parts.iter().all(|part| part.id != *id);
+    let is_rewritten = now.has_new_file(&stored.files);
+    // The stream omits the TRUNCATE of a single partition, and the changes of a part while it is unlogged.
+    let may_hide_changes = now.is_partitioned || !now.is_listed;
     if stored.files.is_empty() {
         None
-    } else if has_new_file && stored.columns_fingerprint != now.columns_fingerprint() {
+    } else if is_rewritten && stored.columns_fingerprint != now.columns_fingerprint() {
         Some("the table was rewritten, so its values may have changed")
-    } else if now.parts.iter().filter(|part| !is_new(&part.id)).count() < stored.files.len() {
+    } else if is_rewritten && may_hide_changes && !stored.is_truncated {
+        Some("the table or a partition has a new file, as after a TRUNCATE of one partition or SET UNLOGGED")
+    } else if stored.files.keys().chain(&stored.new_partitions).any(is_gone) {
         Some("a partition was detached or dropped, with any rows that it had")
     } else if now.attachments().iter().any(|(id, xid)| stored.attachments.get(id).is_some_and(|it| it != xid))
     {
@@ -213,11 +233,12 @@ impl<'a> TableTracker<'a> {
     }
 
     /// Returns the updates that make the stored schema of a captured table that of a change in the transaction `xid`.
+    /// `partition` is the partition that the change affects, if the stream has just described it.
     pub(super) async fn apply_description(
         &mut self,
         sql: &mut Connection,
         writer: &CaptureWriter<'_>,
-        (id, xid): (u32, u32),
+        (id, partition, xid): (u32, Option<u32>, u32),
     ) -> Result<Vec<TableUpdate>, CliError> {
         let mut catalog = Catalog::read_one(sql, self.config, id).await?;
         for _ in 0..VISIBILITY_CHECKS_MAX {
@@ -227,22 +248,15 @@ impl<'a> TableTracker<'a> {
             sleep(VISIBILITY_INTERVAL).await;
             catalog = Catalog::read_one(sql, self.config, id).await?;
         }
-        let stored = writer.tables().get(&id).cloned().unwrap_or_else(|| CdcTable {
+        let mut stored = writer.tables().get(&id).cloned().unwrap_or_else(|| CdcTable {
             given_name: self.given_name(id).cloned().unwrap_or_default(),
             is_replacement: true,
             ..CdcTable::default()
         });
         let description = self.descriptions.get_mut(&id).expect("the table has a new description");
         let now = catalog.table(id);
-        let (mut schema, upcoming) =
-            schema_at(&stored, &description.relation, (now, xid), &self.config.mapping);
-        if !writer.tables().contains_key(&id) {
-            self.config.mapping.exclude_columns(
-                &mut schema,
-                &excluded_earlier(writer, &stored.given_name),
-                now,
-            );
-        }
+        let (schema, upcoming) = schema_at(&stored, &description.relation, (now, xid), &writer.capture);
+        stored.new_partitions.extend(partition.filter(|id| !stored.files.contains_key(id)));
         description.state = upcoming.map_or(DescriptionState::Applied, DescriptionState::AppliedThrough);
         self.observation.iter_mut().for_each(|observation| observation.described_since.extend([id]));
         // A reader must learn that the previous table with this name is gone, before it gets rows of this one.
@@ -251,7 +265,13 @@ impl<'a> TableTracker<'a> {
                 && (&other.given_name, &other.schema.name) == (&stored.given_name, &schema.name)
         });
         let mut updates: Vec<_> = previous.map(|other| removal(other, "replaced")).collect();
-        updates.push(self.announce(sql, stored, schema, now).await?);
+        let is_ambiguous = self.config.captures_all_changes()
+            && now.is_some_and(|now| has_ambiguous_column(&stored.schema, &schema, now, xid));
+        let reason = "one transaction has changed rows and replaced a column, so values may be those of the old column";
+        let gap = is_ambiguous.then(|| gap_record(&schema, reason));
+        let mut update = self.announce(sql, stored, schema, now).await?;
+        update.records.extend(gap);
+        updates.push(update);
         Ok(updates)
     }
 
@@ -314,7 +334,7 @@ impl<'a> TableTracker<'a> {
 
         let kept: Vec<_> =
             catalog.tables.iter().filter(|it| removed.iter().all(|(id, _)| *id != it.id)).collect();
-        let issues = config.issues(&catalog, &kept);
+        let issues = [config.issues(&catalog, &kept), stale_name_issues(&catalog, writer)].concat();
         let shorten = |issue: &SetupIssue| issue.to_string().chars().take(WARNING_CHARS_MAX).collect();
         let warnings: Vec<String> = issues.iter().take(WARNINGS_MAX).map(shorten).collect();
         for warning in warnings.iter().filter(|warning| !writer.capture.warnings.contains(warning)) {
@@ -345,6 +365,9 @@ impl<'a> TableTracker<'a> {
         for (id, reason) in removed {
             let Some(update) = writer.tables().get(&id).map(|table| removal(table, reason)) else { continue };
             writer.update_table(update, "end").await?;
+            if reason == "deselected" && !self.config.captures_all_changes() {
+                writer.capture.removed_outboxes.push(id);
+            }
             self.descriptions.entry(id).and_modify(|description| description.state = DescriptionState::New);
             if let Some(table) = catalog.table(id).filter(|table| !table.published_by.is_empty()) {
                 writer.flush().await?;
@@ -353,11 +376,10 @@ impl<'a> TableTracker<'a> {
         }
         for now in &catalog.tables {
             let Some(stored) = writer.tables().get(&now.id).cloned() else { continue };
-            let is_copy = matches!(self.config.source, CdcSource::Tables(_));
-            let gap = unreported_change(&stored, now).filter(|_| is_copy);
+            let gap = unreported_change(&stored, now).filter(|_| self.config.captures_all_changes());
             let schema = match described_since.contains(&now.id) {
                 true => stored.schema.clone(),
-                false => current_schema(&catalog, now, &stored.schema, &self.config.mapping),
+                false => current_schema(&catalog, now, &stored.schema, &writer.capture),
             };
             // The stream normally describes altered columns before the next change. If not, its description applies.
             let ids = |schema: &CdcSchema| schema.columns.iter().map(|column| column.id).collect::<Vec<_>>();
@@ -368,6 +390,8 @@ impl<'a> TableTracker<'a> {
                 files: now.files(),
                 attachments: now.attachments(),
                 columns_fingerprint: now.columns_fingerprint(),
+                new_partitions: BTreeSet::new(),
+                is_truncated: false,
                 ..stored
             };
             let mut update = self.announce(sql, stored, schema.clone(), Some(now)).await?;

@@ -193,3 +193,140 @@ fn partitions_cannot_hide_changes_or_lose_their_key() {
     let _running = shop.run(&["--table", "days"]);
     shop.assert_records(&["gap public.days"]);
 }
+
+#[test]
+fn exclusion_survives_a_rename_followed_by_a_recreation() {
+    let Some(shop) = CaptureEnv::open(ORDERS) else { return };
+    let args = ["--table", "orders", "--exclude-column", "orders.note"];
+    let mut running = shop.run(&args);
+    shop.sql(
+        "ALTER TABLE orders DROP note; INSERT INTO orders VALUES (1); ALTER TABLE orders RENAME TO sales;
+         INSERT INTO sales VALUES (2)",
+    );
+    running.wait_for_output("the table orders is now public.sales. Restart the capture with the new name");
+    running.wait_for_output("--exclude-column orders.note matches no column any more");
+    shop.sql(
+        "ALTER TABLE sales ADD note text DEFAULT 'secret'; INSERT INTO sales VALUES (3);
+         ALTER TABLE sales RENAME note TO memo; INSERT INTO sales VALUES (4)",
+    );
+    shop.records(4);
+    running.terminate();
+    let mut running = shop.run(&["--table", "sales", "--exclude-column", "orders.note"]);
+    assert_eq!(shop.status().capture.source.tables(), ["sales"]);
+    shop.sql("DROP TABLE sales");
+    running.wait_for_output("no longer capturing public.sales");
+    shop.sql("CREATE TABLE sales (id int PRIMARY KEY, memo text DEFAULT 'secret')");
+    running.wait_for_output("ADD TABLE public.sales");
+    shop.sql("INSERT INTO sales VALUES (5)");
+    assert_eq!(value(&shop.records(7)[6]), json!({ "id": 5 }));
+    assert!(!format!("{:?}", shop.all_records()).contains("secret"));
+}
+
+#[test]
+fn partition_that_is_truncated_unlogged_or_short_lived_leaves_a_gap() {
+    let names = ["emptied", "unlogged", "brief", "whole"];
+    let create = |name| {
+        format!(
+            "CREATE TABLE {name} (id int PRIMARY KEY) PARTITION BY LIST (id);
+             CREATE TABLE {name}_1 PARTITION OF {name} FOR VALUES IN (1);"
+        )
+    };
+    let Some(shop) = CaptureEnv::open(&names.map(create).concat()) else { return };
+    let args = names.map(|name| ["--table", name]).concat();
+    let running = shop.run(&args);
+    super::wait_for("the first schemas", || (shop.schemas().len() == names.len()).then_some(()));
+    running.terminate();
+    shop.sql(
+        "TRUNCATE emptied_1; TRUNCATE whole;
+         ALTER TABLE unlogged_1 SET UNLOGGED; INSERT INTO unlogged VALUES (1); ALTER TABLE unlogged_1 SET LOGGED;
+         CREATE TABLE brief_2 PARTITION OF brief DEFAULT; INSERT INTO brief VALUES (2); DROP TABLE brief_2",
+    );
+    let _running = shop.run(&args);
+    shop.sql("INSERT INTO whole VALUES (1)");
+    let gaps = ["gap public.emptied", "gap public.unlogged", "gap public.brief"];
+    shop.assert_records(
+        &[&["t public.whole", "i public.brief/2"], &gaps[..], &["i public.whole/1"]].concat(),
+    );
+}
+
+#[test]
+fn last_column_that_one_transaction_replaces_keeps_its_id_or_leaves_a_gap() {
+    let Some(shop) = CaptureEnv::open(ORDERS) else { return };
+    let running = shop.run(&TABLE);
+    shop.sql("INSERT INTO orders VALUES (1, '7')");
+    shop.records(1);
+    shop.sql(
+        "BEGIN; ALTER TABLE orders ADD number int; UPDATE orders SET number = note::int;
+         ALTER TABLE orders DROP note; ALTER TABLE orders RENAME number TO note; COMMIT;
+         INSERT INTO orders VALUES (2, 8)",
+    );
+    shop.records(3);
+    running.terminate();
+    let ids =
+        |schema: &Value| schema["columns"].as_array().unwrap().iter().map(|it| it["id"].clone()).collect();
+    assert_eq!(
+        shop.schemas().iter().map(ids).collect::<Vec<Value>>(),
+        [json!([1, 2]), json!([1, 2, 3]), json!([1, 3])]
+    );
+
+    shop.sql("BEGIN; INSERT INTO orders VALUES (3, 9); ALTER TABLE orders DROP note, ADD note int; COMMIT");
+    let _running = shop.run(&TABLE);
+    assert_eq!(header(&shop.records(5)[3], "op"), "gap");
+}
+
+#[test]
+fn removed_outbox_does_not_repeat_its_rows_when_it_returns() {
+    let Some(shop) = CaptureEnv::open(&[ORDERS, COUPONS, "INSERT INTO coupons VALUES (1)"].concat()) else {
+        return;
+    };
+    let both = ["--outbox", "orders", "--outbox", "coupons"];
+    let mut running = shop.run(&both);
+    shop.sql("INSERT INTO coupons VALUES (2)");
+    shop.records(2);
+    running.terminate();
+    running = shop.run(&["--outbox", "orders", "--remove-tables"]);
+    running.wait_for_output("DROP TABLE public.coupons");
+    running.terminate();
+    shop.spawn(&both).assert_stops_with("may already contain its rows. Pass --from-now");
+    let _running = shop.run(&[&both[..], &["--from-now"]].concat());
+    shop.sql("INSERT INTO coupons VALUES (3)");
+    shop.assert_records(&["i public.coupons/1", "i public.coupons/2", "removed", "i public.coupons/3"]);
+}
+
+#[test]
+fn table_that_leaves_a_published_schema_and_returns_stops_the_capture() {
+    let Some(shop) = CaptureEnv::open(ORDERS).filter(|shop| shop.version() >= 15) else { return };
+    shop.sql("CREATE SCHEMA other; CREATE PUBLICATION sequor_shop FOR TABLES IN SCHEMA public");
+    shop.run(&TABLE).terminate();
+    shop.sql(
+        "ALTER TABLE orders SET SCHEMA other; INSERT INTO other.orders VALUES (1);
+         ALTER TABLE other.orders SET SCHEMA public",
+    );
+    shop.spawn(&TABLE).assert_stops_with("--accept-new-history");
+}
+
+#[test]
+fn unchanged_value_in_a_partition_without_the_full_identity_is_not_null() {
+    let table = "CREATE TABLE days (id int PRIMARY KEY, note text) PARTITION BY LIST (id);
+                 ALTER TABLE days ALTER note SET STORAGE EXTERNAL, REPLICA IDENTITY FULL";
+    let Some(shop) = CaptureEnv::open(table) else { return };
+    let _running = shop.run(&["--table", "days"]);
+    shop.sql(
+        "CREATE TABLE rest PARTITION OF days DEFAULT; INSERT INTO days VALUES (1, repeat('x', 5000));
+         UPDATE days SET id = 2",
+    );
+    let updated =
+        super::wait_for("the update", || shop.all_records().into_iter().find(|it| header(it, "op") == "u"));
+    assert_eq!((value(&updated), header(&updated, "unchanged")), (json!({ "id": 2 }), "note".to_owned()));
+}
+
+#[test]
+fn table_without_a_key_is_neither_published_nor_advised_to_be() {
+    let Some(shop) = CaptureEnv::open(ORDERS) else { return };
+    let mut running = shop.run(&TABLE);
+    shop.sql("DROP TABLE orders; CREATE TABLE orders (id int)");
+    running.wait_for_output("public.orders cannot be published yet");
+    assert!(!running.stderr_text().contains("ADD TABLE"), "{}", running.stderr_text());
+    shop.sql("ALTER TABLE orders REPLICA IDENTITY FULL");
+    running.wait_for_output("executed: ALTER PUBLICATION");
+}

@@ -44,6 +44,8 @@ pub struct CdcState {
     pub value: Option<String>,
     /// The `--exclude-column` arguments.
     pub excluded_columns: Vec<String>,
+    /// The names that excluded columns have had since, the most recently used one last.
+    pub exclusion_aliases: Vec<ExclusionAlias>,
     /// The host and name of the database, for display.
     pub database: String,
     /// The name of the capture's replication slot.
@@ -60,6 +62,8 @@ pub struct CdcState {
     pub backfilled_outboxes: Vec<u32>,
     /// The OIDs of the outboxes whose backfill has not begun. The capture ignores their changes until it does.
     pub waiting_outboxes: Vec<u32>,
+    /// The OIDs of the outboxes that the user has removed from the capture. The log may have their rows.
+    pub removed_outboxes: Vec<u32>,
     /// Whether the log has records of a deleted capture with the same name.
     pub is_recreated: bool,
     /// The prerequisites that were unmet at the last heartbeat. The capture continues in spite of them.
@@ -68,6 +72,15 @@ pub struct CdcState {
     pub last_error: Option<String>,
     /// The gap that stops the capture until an operator resumes it.
     pub gap: Option<CdcGap>,
+}
+
+/// Another name of an excluded column, after a rename of the column or of its table.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ExclusionAlias {
+    /// The `--exclude-column` argument.
+    pub argument: String,
+    /// The column's name as `SCHEMA.TABLE.COLUMN`.
+    pub pattern: String,
 }
 
 /// The position in a database's WAL up to which the log contains its changes.

@@ -5,7 +5,7 @@
 //!   \0capture\0NAME\0OID -> CdcTable      written together with the records that announce a change of the table
 //! ```
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use sequor_client::{Client, KeyRange, KeyValue, KvError, Op, RangeQuery, reserved_keys::reserved_prefix};
@@ -32,6 +32,10 @@ pub struct CdcTable {
     pub attachments: BTreeMap<u32, u32>,
     /// A fingerprint that changes whenever a column is altered, even if its type stays the same.
     pub columns_fingerprint: u64,
+    /// The OIDs of the partitions that are not in `files`, but have had changes since the catalog was last read.
+    pub new_partitions: BTreeSet<u32>,
+    /// Whether the table was truncated since the catalog was last read, which explains new files.
+    pub is_truncated: bool,
 }
 
 /// The name, columns and key of a table at one point in time.

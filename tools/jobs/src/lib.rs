@@ -22,7 +22,8 @@ mod schedules;
 
 pub use self::{
     cdc_state::{
-        BackfillProgress, CdcGap, CdcSource, CdcState, CdcStatus, LastCapturedTransaction, SourceWalPosition,
+        BackfillProgress, CdcGap, CdcSource, CdcState, CdcStatus, ExclusionAlias, LastCapturedTransaction,
+        SourceWalPosition,
     },
     cdc_table::{CdcColumn, CdcSchema, CdcTable},
     cron_expr::{CronExpr, CronExprError},
