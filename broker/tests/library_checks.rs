@@ -6,7 +6,7 @@ use sequor_broker::testing::simulate;
 use sequor_client::{
     AclError, AppendOnceError, CallError, Client, Config, ConnectError, ConsumerError, HostIdentity,
     KeyRange, KvError, LockError, Op, RangeQuery, RebootLockError, Record, Transaction, UnprocessedPolicy,
-    durable_jobs::{JobRunHandle, RunOnceError, StepEvent},
+    durable_jobs::{JobRunHandle, RetryPolicy, RunOnceError, StepEvent},
     protocol::{
         AclRule, BrokerId, ChangeMemberRequest, FenceScope, InvalidRequestPart, MemberChange, Offset,
         QuotaKind, Rejection, Sequence, batch::BatchBuilder, limits::BATCH_BYTES_MAX,
@@ -182,6 +182,21 @@ fn step_that_is_done_starts_again_only_after_a_reset() {
         assert_fails!(runner.start_step("bill").await, LockError::StepDone(_));
         runner.record(StepEvent::Reset { step: "bill".into(), source: "operator".into() }).await.unwrap();
         runner.start_step("bill").await.unwrap();
+    });
+}
+
+#[test]
+fn step_with_an_unknown_outcome_starts_again_only_as_its_plan_permits() {
+    with_client(async |client| {
+        let mut runner = JobRunHandle::new(&client, "job", "1").run("w", TTL).await.unwrap();
+        runner.start_step("bill").await.unwrap();
+        assert_fails!(runner.start_step("bill").await, LockError::StepUnknown(_));
+        let policy = RetryPolicy { has_check: true, retries_any: false, grace: Duration::from_secs(3600) };
+        runner.retry_plan("bill", policy).await.unwrap();
+        assert_fails!(runner.start_step("bill").await, LockError::StepUnknown(_));
+        runner.retry_plan("bill", RetryPolicy { grace: Duration::ZERO, ..policy }).await.unwrap();
+        runner.start_step("bill").await.unwrap();
+        assert_fails!(runner.start_step("bill").await, LockError::StepUnknown(_));
     });
 }
 

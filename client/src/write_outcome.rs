@@ -111,6 +111,7 @@ impl LockError {
             | Self::EmptyFencePrefix
             | Self::InvalidJobRun
             | Self::StepDone(_)
+            | Self::StepUnknown(_)
             | Self::Watch(_) => WriteOutcome::NotDone,
             Self::Call(error) => error.outcome(),
             Self::Kv(error) => error.outcome(),

@@ -340,3 +340,16 @@ fn resolve_applies_only_to_the_state_of_the_step_before_the_wait() {
     });
     assert_eq!(job.read("paid"), "paid\n");
 }
+
+#[test]
+fn step_is_not_retried_after_a_failed_check_and_cannot_start_its_own_run() {
+    let cluster = Cluster::start();
+    let script = format!("echo >> runs; {} run job.toml", env!("CARGO_BIN_EXE_sequor"));
+    let step =
+        format!("command = ['sh', '-c', '{script}']\ncheck = ['cat', 'missing']\ngrace = '0s'\nretries = 1");
+    fs::write(cluster.path("job.toml"), format!("name = 'job'\n[[step]]\nname = 'pay'\n{step}")).unwrap();
+    let output = cluster.command(&["run", "job.toml"]).current_dir(cluster.path("")).output().unwrap();
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(stderr.contains("would deadlock") && stderr.contains("does not count as not done"), "{stderr}");
+    assert_eq!((output.status.code(), fs::read(cluster.path("runs")).unwrap().len()), (Some(3), 1));
+}

@@ -151,6 +151,16 @@ fn usage_that_could_duplicate_work_or_deadlock_runs_nothing() {
 }
 
 #[test]
+fn check_that_fails_with_exit_code_1_permits_no_attempt() {
+    let cluster = Cluster::start();
+    let flags = ["pay", "--grace", "0s", "--check", "cat missing-ledger"];
+    assert_eq!(once(&cluster, &flags, "echo >> runs; exit 28").0, 28);
+    let (code, _, stderr) = once(&cluster, &flags, "echo >> runs; exit 28");
+    assert!(stderr.contains("does not count as not done: cat: missing-ledger"), "{stderr}");
+    assert_eq!((code, runs(&cluster)), (3, 1));
+}
+
+#[test]
 fn acl_or_quota_rejection_of_the_outcome_does_not_block_the_caller() {
     let cluster = Cluster::start();
     let mut add = sequor();

@@ -222,7 +222,8 @@ def _canonical(value: Any) -> str:
     cls = _class_of(value)
     if isinstance(value, Enum) and isinstance(value, str | int):
         return _canonical(value.value)
-    if isinstance(value, float) and value.is_integer():
+    is_small_decimal = isinstance(value, Decimal) and value.is_finite() and value.adjusted() < 100
+    if (isinstance(value, float) and value.is_integer()) or (is_small_decimal and value == int(value)):
         return str(int(value))
     if cls in _JSON_SCALARS:
         return json.dumps(value)

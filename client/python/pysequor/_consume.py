@@ -10,7 +10,7 @@ from typing import NamedTuple
 from . import _native
 from ._active import ActiveWork
 from ._connection import ProcessConnection, process_name
-from ._steps import Steps, UserFunction
+from ._steps import DeferredResult, Steps, UserFunction
 from .errors import Closed, Error, NotWritten
 from .values import ConsumeResult, Data, Duration, Record, TailRecord
 
@@ -64,6 +64,8 @@ class ConsumeCall(NamedTuple):
         error: Exception | None = None
         try:
             results = yield UserFunction(partial(self.handler, record), validity)
+        except DeferredResult:
+            raise
         except Exception as raised:
             error = raised
         else:

@@ -39,12 +39,16 @@ def is_async(function: Callable[..., object]) -> bool:
     return inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(type(function).__call__)
 
 
+class DeferredResult(TypeError):
+    """A function of the caller has returned before its work had run, which is a bug in that function."""
+
+
 def reject_deferred(result: object) -> object:
-    """Returns a function's result. Raises `TypeError` if the result stands for work that may not have run yet."""
+    """Returns a function's result. Raises `DeferredResult` if the result stands for work that may not have run yet."""
     # Other iterators, such as files and database cursors, are not lazy in that sense.
     is_lazy = isinstance(result, (Generator, AsyncGenerator, Awaitable, map, filter))
     if is_lazy or hasattr(type(result), "add_done_callback"):
-        raise TypeError(
+        raise DeferredResult(
             f"the function returned a {type(result).__name__}, so its work may not have run. Consume an iterator or a "
             "generator inside the function, and wait for a future there"
         )

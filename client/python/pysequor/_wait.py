@@ -16,7 +16,7 @@ from datetime import timedelta
 from typing import Any, TypeVar
 
 from . import _native
-from ._steps import Steps, UserFunction, reject_deferred
+from ._steps import DeferredResult, Steps, UserFunction, reject_deferred
 from .values import Duration
 
 T = TypeVar("T")
@@ -137,5 +137,5 @@ def _run(function: Callable[[], object]) -> object:
     if inspect.iscoroutine(result):
         result.close()
     if inspect.isawaitable(result):
-        raise TypeError("cannot run a coroutine: pass a plain function, or use `pysequor.aio`")
+        raise DeferredResult("cannot run a coroutine: pass a plain function, or use `pysequor.aio`")
     return reject_deferred(result)

@@ -167,6 +167,13 @@ def test_unprintable_exception_and_unencodable_result_become_dead_letters(client
     ]
 
 
+def test_handler_that_returns_a_coroutine_creates_no_dead_letter(client, name, consume):
+    client.append_once(name, ["a"])
+    with pytest.raises(TypeError, match="cannot run a coroutine"):
+        consume(lambda record: asyncio.sleep(0), max_attempts=1)
+    assert client.dead_letters(name) == []
+
+
 @pytest.mark.skipif(sys.version_info < (3, 11), reason="a task does not count its cancellations")
 def test_handler_that_awaits_a_cancelled_task_does_not_end_the_consumer(client, cluster, name):
     async def handle(record):

@@ -149,6 +149,8 @@ def test_equal_arguments_match_however_they_are_written(client, name):
     for amount in Decimal("45"), Decimal("-4.5"), "4.5", Decimal("4.5" + "0" * 40 + "1"):
         with pytest.raises(sequor.Conflict):
             once(amount, details, None)
+    whole = client.once(key=f"{name}/whole")(pay)
+    assert whole(5, None, None) == whole(Decimal("5.00"), None, None) == whole(5.0, None, None)
 
 
 def test_another_function_is_a_conflict_unless_it_keeps_the_work_name(client, name):

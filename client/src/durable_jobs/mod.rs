@@ -25,6 +25,7 @@ use std::{
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
 use self::job_event_log::JobLedger;
@@ -302,6 +303,7 @@ impl JobRunHandle {
             ledger: JobLedger::new(self.prefix()),
             history: known,
             initial_revisions: found,
+            permitted_starts: BTreeMap::new(),
             lock,
             worker,
         }
@@ -381,6 +383,8 @@ pub struct JobStepRunner {
     ledger: JobLedger,
     history: Vec<StepEvent>,
     initial_revisions: BTreeMap<String, Revision>,
+    /// The steps that [`JobStepRunner::retry_plan`] has allowed one attempt, and from when on.
+    permitted_starts: BTreeMap<String, Instant>,
     lock: Lock,
     worker: String,
 }
@@ -449,14 +453,20 @@ impl JobStepRunner {
         if let StepState::Started { worker } = self.state(step) {
             self.fail_step(step, format!("its worker {worker} died or lost the lock"), false).await?;
         }
-        Ok(match self.history.iter().rfind(|event| event.step() == step) {
+        let plan = match self.history.iter().rfind(|event| event.step() == step) {
             None | Some(StepEvent::Reset { .. }) => [RetryStep::Run].into(),
             Some(StepEvent::Failed { .. }) => policy.plan_after_safe_failure(),
             Some(StepEvent::Unknown { ended_ms, .. }) => {
                 policy.plan_after_unknown(*ended_ms, self.handle.client.time_ms().await?)
             }
             Some(StepEvent::Started { .. } | StepEvent::Done { .. }) => VecDeque::new(),
-        })
+        };
+        if plan.contains(&RetryStep::Run) {
+            let wait =
+                plan.iter().find_map(|it| if let RetryStep::WaitUntil(end) = it { Some(*end) } else { None });
+            self.permitted_starts.insert(step.to_owned(), wait.unwrap_or_else(Instant::now));
+        }
+        Ok(plan)
     }
 
     /// Records that a step has failed. Unless `is_safe` ([`RetryPolicy::is_safe_failure`]), its outcome is unknown.
@@ -478,6 +488,8 @@ impl JobStepRunner {
     /// # Errors
     ///
     /// - [`LockError::StepDone`] if the step is already done. To run it again, first record [`StepEvent::Reset`].
+    /// - [`LockError::StepUnknown`] if the outcome of an earlier attempt is unknown, unless
+    ///   [`JobStepRunner::retry_plan`] has since permitted an attempt and its grace period has passed.
     /// - [`LockError::Lost`] if this runner has lost the run's lock.
     /// - [`LockError::Kv`] if an ACL or quota denies the write, or the lease expires while it is retried.
     ///
@@ -504,12 +516,18 @@ impl JobStepRunner {
     /// # Errors
     ///
     /// Fails under the same conditions as [`JobStepRunner::start_step`] and [`JobStepRunner::finish_step`]: when a step
-    /// that is done would start again, the lock is lost, a result is too large, or the write fails.
+    /// may not start again, the lock is lost, a result is too large, or the write fails.
     pub async fn record(&mut self, event: StepEvent) -> Result<(), LockError> {
-        if let StepEvent::Started { step, .. } = &event
-            && matches!(self.state(step), StepState::Done { .. })
-        {
-            return Err(LockError::StepDone(step.clone()));
+        let is_permitted =
+            self.permitted_starts.get(event.step()).is_some_and(|from| *from <= Instant::now());
+        if let StepEvent::Started { step, .. } = &event {
+            match self.state(step) {
+                StepState::Done { .. } => return Err(LockError::StepDone(step.clone())),
+                StepState::Started { .. } | StepState::Unknown { .. } if !is_permitted => {
+                    return Err(LockError::StepUnknown(step.clone()));
+                }
+                _ => _ = self.permitted_starts.remove(step),
+            }
         }
         if let StepEvent::Done { result, .. } = &event
             && result.len() > CHUNKED_VALUE_BYTES_MAX

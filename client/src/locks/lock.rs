@@ -144,6 +144,9 @@ pub enum LockError {
     /// The step of a job with this name was not started, because it is already done.
     #[error("the step {} is already done: check the state of a step before starting it", .0.escape_debug())]
     StepDone(String),
+    /// The step of a job with this name was not started, because an earlier attempt may have taken effect.
+    #[error("the outcome of the step {} is unknown: follow its `retry_plan` before starting it", .0.escape_debug())]
+    StepUnknown(String),
     /// A call to the cluster failed.
     #[error(transparent)]
     Call(#[from] CallError),

@@ -132,7 +132,9 @@ impl HasExitCode for TaskUpdateError {
 impl HasExitCode for LockError {
     fn exit_code(&self) -> CliExitCode {
         match self {
-            Self::Held { .. } | Self::Lost | Self::TimedOut | Self::StepDone(_) => CliExitCode::Precondition,
+            Self::Held { .. } | Self::Lost | Self::TimedOut | Self::StepDone(_) | Self::StepUnknown(_) => {
+                CliExitCode::Precondition
+            }
             Self::InvalidName
             | Self::ReservedName(_)
             | Self::InvalidSlots

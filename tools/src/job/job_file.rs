@@ -21,7 +21,7 @@ pub(super) struct Step {
     pub(super) needs: Vec<String>,
     /// The failures that are safe to retry.
     pub(super) retry_on: Option<RetryOn>,
-    /// Command that exits with 0 if the step completed, and with 1 if it did not.
+    /// Command that exits with 0 if the step completed, and with 1 and nothing on stderr if it did not.
     #[serde(default)]
     pub(super) check: Vec<String>,
     /// How long after a failed attempt its effect can still arrive.

@@ -6,8 +6,12 @@
 //! | `runner.rs` | executes a job |
 //! | `run_once/` | `sequor once`: one command, without a file |
 //! | `retry_on.rs` | the failures that are declared safe to retry |
+//! | `check_answer.rs` | what counts as a check's answer "not done" |
+//! | `enclosing_calls.rs` | rejects a call inside its own command |
 //! | `output_tail.rs` | captures the tail of a command's output |
 
+mod check_answer;
+mod enclosing_calls;
 mod job_file;
 mod output_tail;
 mod retry_on;

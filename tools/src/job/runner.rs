@@ -34,6 +34,8 @@ use tempfile::TempDir;
 use tokio::time::{sleep, sleep_until, timeout};
 
 use super::{
+    check_answer::require_not_done,
+    enclosing_calls::{enclose, reject_nested},
     job_file::{Job, Step, result_env_var},
     output_tail::OutputTail,
     program_with_context,
@@ -95,12 +97,17 @@ fn parse_resolution(text: &str) -> Result<(String, bool), String> {
     }
 }
 
+fn call_name(job: &Job, args: &RunArgs) -> String {
+    format!("run {}/{}", job.name, args.id.as_deref().unwrap_or(DEFAULT_RUN_ID))
+}
+
 fn print_line(text: &str) -> Result<(), CliError> {
     buffered_stdout::print_best_effort(&format!("{}\n", sanitize(text)))
 }
 
 pub(super) async fn run(mut args: RunArgs, global: &GlobalArgs) -> Result<(), CliError> {
     let job = Job::read(args.file.as_deref().expect("clap requires FILE"))?;
+    reject_nested(&call_name(&job, &args))?;
     let client = connection::connect(global).await?;
     let mut interruptions = ShutdownSignalListener::listen()?;
     let steps = JobRunHandle::new(&client, &job.name, args.id.as_deref().unwrap_or(DEFAULT_RUN_ID))
@@ -352,12 +359,14 @@ impl JobRunner<'_> {
     async fn check(&mut self, step: &Step) -> Result<bool, CliError> {
         let mut slot = self.supervisor.reserve_slot()?;
         let error = match self.run_command(&step.check, step, &mut slot).await? {
-            StepExit::Code(0, captured) => {
+            StepExit::Code(0, captured, _) => {
                 self.record_done(step, captured).await?;
                 return print_line(&format!("{}  done according to its check", step.name)).map(|()| true);
             }
-            StepExit::Code(1, _) => return Ok(false),
-            StepExit::Code(code, _) => format!("it exited with {code}; expected 0 (done) or 1 (not done)"),
+            StepExit::Code(code, _, last_stderr_line) => match require_not_done(code, &last_stderr_line) {
+                Ok(()) => return Ok(false),
+                Err(failure) => failure,
+            },
             StepExit::Killed(reason) | StepExit::NotStarted(reason) => reason,
         };
         Err(self.unknown_outcome(step, &format!("Its check failed: {error}. ")))
@@ -434,12 +443,12 @@ impl JobRunner<'_> {
             return Err(self.supervisor.failure());
         }
         let (reason, is_declared_safe) = match self.run_command(&step.command, step, &mut slot).await? {
-            StepExit::Code(0, captured) => {
+            StepExit::Code(0, captured, _) => {
                 self.record_done(step, captured).await?;
                 return print_line(&format!("{name}  done in {}", time(started_at.elapsed()))).map(|()| None);
             }
-            StepExit::Code(code, captured) => {
-                let line = last_line(&captured.bytes);
+            StepExit::Code(code, captured, line) => {
+                let line = if line.is_empty() { last_line(&captured.bytes) } else { line };
                 let line = if line.is_empty() { line } else { format!(", last output: {line}") };
                 (
                     format!("exit code {code}{line}"),
@@ -466,7 +475,7 @@ impl JobRunner<'_> {
         let dir = tempfile::Builder::new().prefix("sequor-run-").permissions(own).tempdir();
         let cannot = || "cannot write the results to a temporary directory: check TMPDIR".to_owned();
         let dir = dir.context(cannot)?;
-        let mut command = SupervisedCommand::new(argv)
+        let mut command = enclose(SupervisedCommand::new(argv), &call_name(self.job, self.args))
             .unattended()
             .with_timeout(Some(self.timeout(step)))
             .leave_running(step.leave_running || self.args.supervision.leave_running)
@@ -480,8 +489,8 @@ impl JobRunner<'_> {
                 command = command.env(result_env_var(need), file);
             }
         }
-        // On a terminal, pass stderr through so that colors and progress bars work.
-        Ok((command.pipe_stderr(!stderr().is_terminal()), dir))
+        // On a terminal, pass stderr through so that colors and progress bars work. A check's is part of its answer.
+        Ok((command.pipe_stderr(argv == step.check || !stderr().is_terminal()), dir))
     }
 
     /// Runs the command or the check of a step, and captures its stdout.
@@ -510,24 +519,20 @@ impl JobRunner<'_> {
         let CommandExit::Code(code) = ended? else {
             return Ok(StepExit::Killed(format!("it timed out after {}", time(self.timeout(step)))));
         };
-        if code != 0 && !line.is_empty() {
-            // A failure is reported with the last line of output, which most programs write to stderr.
-            captured.bytes = line.into();
-        }
         Ok(match signal_from_exit_code(code) {
             None if is_missing && matches!(code, 126 | 127) => {
                 StepExit::NotStarted(format!("cannot start {}", argv[0]))
             }
             Some(signal) => StepExit::Killed(format!("it was killed by signal {signal}")),
-            None => StepExit::Code(code, captured),
+            None => StepExit::Code(code, captured, line),
         })
     }
 }
 
 /// How the command of a step ended.
 enum StepExit {
-    /// The command exited with this code and this output.
-    Code(u8, OutputTail),
+    /// The command exited with this code, this output, and this last line on stderr.
+    Code(u8, OutputTail, String),
     /// The command could not be started for this reason.
     NotStarted(String),
     /// The command was killed for this reason, so its progress is unknown.

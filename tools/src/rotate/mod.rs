@@ -42,7 +42,7 @@ use sequor_cli_common::{
 };
 use sequor_client::{
     Client,
-    durable_jobs::{JobRunHandle, JobStepRunner, StepEvent, StepState, purge_runs, step_state},
+    durable_jobs::{JobRunHandle, JobStepRunner, RetryPolicy, StepEvent, StepState, purge_runs, step_state},
 };
 use tokio::task::spawn_blocking;
 
@@ -325,6 +325,8 @@ impl LogRotator<'_> {
     /// writing to its old log.
     async fn run_command(&mut self, rotated: &[PathBuf]) -> Result<(), CliError> {
         let mut slot = self.supervisor.reserve_slot()?;
+        let policy = RetryPolicy { has_check: false, retries_any: true, grace: Duration::ZERO };
+        self.run.retry_plan(COMMAND_STEP, policy).await?;
         self.run.start_step(COMMAND_STEP).await?;
         let names: Vec<_> = rotated.iter().map(|path| path.as_os_str().as_bytes()).collect();
         let command = self.args.supervision.command(&self.args.command).unattended();

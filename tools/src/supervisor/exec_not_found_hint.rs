@@ -5,7 +5,7 @@
 
 use std::{
     env,
-    ffi::{OsStr, OsString},
+    ffi::OsStr,
     fs::File,
     io::{BufRead as _, BufReader, Read as _},
     os::unix::ffi::OsStrExt as _,
@@ -20,7 +20,7 @@ const FIRST_LINE_MAX: u64 = 256;
 
 /// Describes the missing interpreter or loader of a program. Returns `None` if the program's own file is missing.
 pub(super) fn diagnose(program: &OsStr) -> Option<String> {
-    let file = find(program, env::var_os("PATH"))?;
+    let file = candidates(program)?.into_iter().find(|file| file.is_file())?;
     let mut line = Vec::new();
     BufReader::new(File::open(file).ok()?.take(FIRST_LINE_MAX)).read_until(b'\n', &mut line).ok()?;
     let Some(interpreter) = line.strip_prefix(b"#!") else {
@@ -39,16 +39,13 @@ pub(super) fn diagnose(program: &OsStr) -> Option<String> {
 /// Returns `false` if `exec` certainly finds no executable file for the program.
 pub(crate) fn is_executable(program: &OsStr) -> bool {
     let can_run = |file: &Path| file.is_file() && access(file, Access::EXEC_OK).is_ok();
-    if program.as_bytes().contains(&b'/') {
-        return can_run(program.as_ref());
-    }
-    env::var_os("PATH").is_none_or(|path| env::split_paths(&path).any(|it| can_run(&it.join(program))))
+    candidates(program).is_none_or(|files| files.iter().any(|file| can_run(file)))
 }
 
-/// Returns the file that `exec` would run, searching `path` if the name has no slash.
-fn find(program: &OsStr, path: Option<OsString>) -> Option<PathBuf> {
+/// Returns the files that `exec` tries, in order. Returns `None` if it needs `PATH`, which is not set.
+fn candidates(program: &OsStr) -> Option<Vec<PathBuf>> {
     if program.as_bytes().contains(&b'/') {
-        return Some(program.into()).filter(|file: &PathBuf| file.is_file());
+        return Some(vec![program.into()]);
     }
-    env::split_paths(&path?).map(|directory| directory.join(program)).find(|file| file.is_file())
+    Some(env::split_paths(&env::var_os("PATH")?).map(|directory| directory.join(program)).collect())
 }

@@ -1,6 +1,6 @@
 //! Runs the command and the check of a task when the library asks for them, and reports how they ended.
 
-use std::{env, io::IsTerminal as _, process::Stdio};
+use std::{io::IsTerminal as _, process::Stdio};
 
 use sequor_cli_common::{
     exit_codes::{CliError, CliExitCode, ErrorContext as _, cannot},
@@ -15,15 +15,12 @@ use sequor_client::durable_jobs::{
 };
 use tokio::{process::ChildStdout, time::sleep};
 
-use super::{
-    CommandArgv, ENCLOSING_NAMES_ENV_VAR, RunOnceArgs, log, output_incomplete_message, replay_output,
-    task_failure,
-};
+use super::{CommandArgv, RunOnceArgs, log, output_incomplete_message, replay_output, task_failure};
 use crate::{
-    job::output_tail::OutputTail,
+    job::{check_answer::require_not_done, enclosing_calls::enclose, output_tail::OutputTail},
     supervisor::{
-        CommandExit, CommandSlot, SupervisedCommand, Supervisor, SupervisorStopReason, is_executable,
-        lock_lost, open_pseudo_terminal, signal_from_exit_code,
+        CommandExit, CommandSlot, OutputForwarder, SupervisedCommand, Supervisor, SupervisorStopReason,
+        is_executable, lock_lost, open_pseudo_terminal, signal_from_exit_code,
     },
 };
 
@@ -107,8 +104,7 @@ impl RunOnceExecutor<'_> {
         };
         // A script can also exit with the codes of a missing program, after it has taken effect.
         let is_missing = !is_executable(&self.args.command[0]);
-        let command = self.args.supervision.command(&self.args.command);
-        let stdout = match self.start(command, slot, std::io::stdout().is_terminal()) {
+        let stdout = match self.start(slot) {
             Ok(stdout) => stdout,
             Err(failure) => return not_started(failure),
         };
@@ -164,35 +160,38 @@ impl RunOnceExecutor<'_> {
         let CommandArgv(words) =
             self.args.check.as_ref().expect("only a call with a check is told to run it");
         let mut captured = OutputTail::new(OUTPUT_BYTES_MAX);
-        let exit = match self.start(self.args.supervision.command(words).unattended(), slot, false) {
-            Ok(stdout) => captured.read_to_end(stdout, slot).await,
-            Err(failure) => Err(failure),
+        let command = self.with_environment(self.args.supervision.command(words)).unattended();
+        let mut outputs = match slot.start(command.stdout(Stdio::piped()).pipe_stderr(true)) {
+            Ok(outputs) => outputs,
+            Err(failure) => return CheckOutcome::Failed(failure.to_string()),
         };
+        let stdout = outputs.stdout.take().expect("stdout is piped");
+        let stderr = OutputForwarder::start(outputs);
+        let exit = captured.read_to_end(stdout, slot).await;
+        let last_stderr_line = stderr.last_line().await;
         CheckOutcome::Failed(match exit {
             _ if self.supervisor.stop_reason().is_some() => "it was stopped".to_owned(),
             Ok(CommandExit::Code(0)) => return CheckOutcome::Done(task_result(captured)),
-            Ok(CommandExit::Code(1)) => return CheckOutcome::NotDone,
-            Ok(CommandExit::Code(code)) => {
-                format!("it exited with {code}; expected 0 (done) or 1 (not done)")
-            }
+            Ok(CommandExit::Code(code)) => match require_not_done(code, &last_stderr_line) {
+                Ok(()) => return CheckOutcome::NotDone,
+                Err(failure) => failure,
+            },
             Ok(CommandExit::TimedOut | CommandExit::Cancelled) => "it timed out".to_owned(),
             Err(failure) => failure.to_string(),
         })
     }
 
-    /// Starts a command, and returns its stdout. With `is_terminal`, the command writes to a pseudo-terminal, so that
-    /// it does not buffer its output.
-    fn start(
-        &self,
-        command: SupervisedCommand,
-        slot: &mut CommandSlot,
-        is_terminal: bool,
-    ) -> Result<ChildStdout, CliError> {
-        let enclosing = env::var(ENCLOSING_NAMES_ENV_VAR).unwrap_or_default();
-        let command = command
+    fn with_environment(&self, command: SupervisedCommand) -> SupervisedCommand {
+        enclose(command, &format!("once {}", self.name))
             .env("SEQUOR_ONCE", self.name)
-            .env(ENCLOSING_NAMES_ENV_VAR, format!("{enclosing}{}\n", self.name))
-            .env("SEQUOR_ONCE_TOKEN", self.attempt.token().to_string());
+            .env("SEQUOR_ONCE_TOKEN", self.attempt.token().to_string())
+    }
+
+    /// Starts the command, and returns its stdout. On a terminal, the command writes to a pseudo-terminal, so that it
+    /// does not buffer its output.
+    fn start(&self, slot: &mut CommandSlot) -> Result<ChildStdout, CliError> {
+        let command = self.with_environment(self.args.supervision.command(&self.args.command));
+        let is_terminal = std::io::stdout().is_terminal();
         // Without a free pseudo-terminal, a pipe still delivers all output.
         let Some((reader, writer)) = is_terminal.then(open_pseudo_terminal).and_then(Result::ok) else {
             return Ok(slot.start(command.stdout(Stdio::piped()))?.stdout.expect("stdout is piped"));

@@ -5,7 +5,6 @@ mod executor;
 
 use std::{
     convert::Infallible,
-    env,
     ffi::OsString,
     future::pending,
     os::unix::ffi::OsStrExt as _,
@@ -34,11 +33,8 @@ use sequor_client::{
 use tokio::time::sleep;
 
 use self::{admin::ResolutionArg, executor::RunOnceExecutor};
-use super::{program_with_context, retry_on::RetryOn};
+use super::{enclosing_calls::reject_nested, program_with_context, retry_on::RetryOn};
 use crate::supervisor::{CommandArgs, FORWARD_SIGNALS, Supervisor, WaitArgs};
-
-/// The environment variable with the names of all enclosing `sequor once` calls, one per line.
-const ENCLOSING_NAMES_ENV_VAR: &str = "SEQUOR_ONCE_ALL";
 
 #[derive(Debug, clap::Args)]
 #[command(
@@ -78,9 +74,9 @@ pub(crate) struct RunOnceArgs {
     #[arg(required_unless_present = "list", allow_hyphen_values = true)]
     name: Option<String>,
 
-    /// Command that checks whether the task took effect: exit code 0 means yes, 1 means no. It runs after a failure and
-    /// before each further attempt. With 0, its stdout becomes the stored output. It runs without a shell; quotes group
-    /// words.
+    /// Command that checks whether the task took effect: exit code 0 means yes, and 1 with nothing on stderr means no.
+    /// It runs after a failure and before each further attempt. With 0, its stdout becomes the stored output. It runs
+    /// without a shell; quotes group words.
     #[arg(long, value_name = "COMMAND", value_parser = parse_command)]
     check: Option<CommandArgv>,
 
@@ -228,10 +224,7 @@ async fn run_task(
     args: &RunOnceArgs,
     global: &GlobalArgs,
 ) -> Result<(), CliError> {
-    if env::var(ENCLOSING_NAMES_ENV_VAR).is_ok_and(|all| all.lines().any(|outer| outer == name)) {
-        return Err(CliExitCode::Usage
-            .because(format!("this call is nested inside `once {}`, and would deadlock", sanitize(name))));
-    }
+    reject_nested(&format!("once {name}"))?;
     let mut interruptions = ShutdownSignalListener::listen()?;
     let once = builder(&client, name, args);
     let claim = async { once.claim(args.check.is_some()).await.map_err(|error| task_failure(error, global)) };
