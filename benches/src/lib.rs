@@ -5,6 +5,7 @@
 //! | `simulate/` | `simulate`: deterministic simulation of clusters, with faults derived from seeds |
 //! | `torture/` | `torture`: a chaos test of real processes under load that checks every guarantee |
 //! | `bench/` | `bench`: throughput, latency, and the time to recover from a failure |
+//! | `growth/` | `growth`: how costs grow with the number of clients, names and idle days |
 //! | `null_log/` | `null-log`: a baseline that only writes three copies to three disks |
 //! | `etcd_differential/` | `differential`: a differential test that sends the same requests to etcd and to sequor |
 //! | `id_allocation_load.rs` | `ids`: allocates unique IDs as fast as possible |
@@ -24,6 +25,7 @@
 mod bench;
 mod child_process;
 mod etcd_differential;
+mod growth;
 mod id_allocation_load;
 mod lease_keep_alive_load;
 mod measurement;
@@ -60,6 +62,8 @@ enum Command {
     Torture(torture::TortureArgs),
     /// Benchmark a cluster: throughput, latency, resource usage and recovery time.
     Bench(bench::BenchArgs),
+    /// Measure how CPU time, memory and the log grow with the number of clients, names and idle days.
+    Growth(growth::GrowthArgs),
     /// Measure the baseline for a replicated log: write bytes to three disks, acknowledge them, and do nothing else.
     NullLog(null_log::NullLogArgs),
     /// Run a differential test: send the same requests to etcd and to sequor, and compare the responses.
@@ -94,6 +98,7 @@ fn run(cli: Cli) -> Result<(), CliError> {
         Command::Simulate(args) => block_on(simulate::run(args)),
         Command::Torture(args) => block_on(torture::run(args, &global)),
         Command::Bench(args) => block_on(bench::run(args, &global)),
+        Command::Growth(args) => block_on(growth::run(&args, &global)),
         Command::NullLog(args) => block_on(null_log::run(args)),
         Command::Differential(args) => block_on(etcd_differential::run(&args)),
         Command::Leases(args) => block_on(lease_keep_alive_load::run(&args)),

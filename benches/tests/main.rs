@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod bench;
+mod growth;
 mod null_log;
 mod process_helpers;
 mod simulate;

@@ -1,0 +1,44 @@
+//! Measures the CPU time of processes with the scheduler's clock.
+//!
+//! `/proc/PID/stat` counts in ticks of 10 ms, which is more than some of the measured operations take.
+
+use std::{collections::BTreeMap, fs, path::PathBuf};
+
+use sequor_cli_common::exit_codes::{CliError, cannot};
+
+/// A running measurement of the CPU time of some processes. It omits threads that exit before the measurement ends; the
+/// servers do their work on long-lived threads.
+#[derive(Debug)]
+pub(super) struct CpuMeter {
+    processes: Vec<u32>,
+    start_ns: BTreeMap<PathBuf, u64>,
+}
+
+impl CpuMeter {
+    pub(super) fn start(processes: &[u32]) -> Result<Self, CliError> {
+        Ok(Self { processes: processes.to_vec(), start_ns: thread_times_ns(processes)? })
+    }
+
+    /// Returns the CPU time in milliseconds that the processes have used since the start.
+    pub(super) fn elapsed_ms(&self) -> Result<f64, CliError> {
+        let now = thread_times_ns(&self.processes)?;
+        let used = now.iter().map(|(thread, ns)| ns.saturating_sub(*self.start_ns.get(thread).unwrap_or(&0)));
+        Ok(used.sum::<u64>() as f64 / 1e6)
+    }
+}
+
+fn thread_times_ns(processes: &[u32]) -> Result<BTreeMap<PathBuf, u64>, CliError> {
+    let mut times = BTreeMap::new();
+    for process in processes {
+        let threads = fs::read_dir(format!("/proc/{process}/task"));
+        for thread in threads.map_err(cannot(format_args!("read the CPU time of process {process}")))? {
+            let path = thread?.path().join("schedstat");
+            let text = fs::read_to_string(&path).unwrap_or_default();
+            times.extend(text.split(' ').next().and_then(|ns| ns.parse().ok()).map(|ns| (path, ns)));
+        }
+    }
+    if times.is_empty() {
+        return Err(cannot("measure CPU time")("this kernel has no /proc/PID/schedstat"));
+    }
+    Ok(times)
+}

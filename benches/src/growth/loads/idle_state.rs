@@ -1,0 +1,64 @@
+//! What idle clients and idle producer names cost.
+
+use std::time::{Duration, Instant};
+
+use sequor_cli::local_cluster::{cluster::POLL_INTERVAL, process_stats::ProcessStats};
+use sequor_cli_common::exit_codes::{CliError, CliExitCode, cannot};
+use sequor_client::Record;
+use tokio::{task::JoinSet, time::sleep};
+
+use super::{MeasuredCluster, PointSettings, RECORD_VALUE, repeat};
+
+/// How long after the last grant every lease with the default TTL has been renewed once. A lease's first renewal may be
+/// logged, and must not be extrapolated.
+const FIRST_RENEWALS_TIME: Duration = Duration::from_secs(5);
+/// How long the allocator gets to return the memory of finished requests.
+const MEMORY_RELEASE_TIME: Duration = Duration::from_secs(2);
+const CONCURRENT_PRODUCERS: u64 = 256;
+const DAY_S: f64 = 86_400.0;
+const MEGABYTE: f64 = 1e6;
+
+/// Returns the leader's log growth beside `size` each of lock holders, waiters and consumer groups. Each of them has
+/// its own client and the default TTL.
+pub(super) async fn log_megabytes_per_day(
+    cluster: &MeasuredCluster,
+    settings: &PointSettings<'_>,
+) -> Result<f64, CliError> {
+    let clients = cluster.connect(3 * settings.size).await?;
+    let (mut locks, mut waiting) = (Vec::new(), JoinSet::new());
+    for (index, [holder, waiter, member]) in clients.as_chunks().0.iter().enumerate() {
+        let name = format!("idle-{index}");
+        locks.push(holder.lock(&name).acquire().await?);
+        let lock = waiter.lock(&name);
+        waiting.spawn(async move { lock.acquire().await.is_ok() });
+        let mut consumer = member.consumer(&name).join().await?;
+        waiting.spawn(async move { consumer.recv().await.is_ok() });
+        while holder.lock_entries(&name).await?.len() < 2 {
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+    sleep(settings.wait_time(FIRST_RENEWALS_TIME)).await;
+
+    let (before, start) = (cluster.leader_counters().await?, Instant::now());
+    sleep(settings.wait_time(settings.idle_time)).await;
+    let bytes = cluster.leader_counters().await?.block_bytes - before.block_bytes;
+    let days = start.elapsed().as_secs_f64() / DAY_S;
+
+    if waiting.try_join_next().is_some() || locks.iter().any(|lock| lock.lease().remaining().is_zero()) {
+        let text = "a lease expired during the measurement: repeat it on an idle machine";
+        return Err(CliExitCode::Error.because(text));
+    }
+    Ok(bytes as f64 / MEGABYTE / days)
+}
+
+/// Returns the leader's memory after `size` producers have written one record each.
+pub(super) async fn producer_names_megabytes(
+    cluster: &MeasuredCluster,
+    settings: &PointSettings<'_>,
+) -> Result<f64, CliError> {
+    let append =
+        |index| cluster.client.append_once(format!("producer-{index:07}"), [Record::new(RECORD_VALUE)]);
+    repeat(settings.size, CONCURRENT_PRODUCERS, append).await.map_err(cannot("create the producers"))?;
+    sleep(settings.wait_time(MEMORY_RELEASE_TIME)).await;
+    Ok(ProcessStats::read(&[cluster.leader_process()])?.memory_bytes as f64 / MEGABYTE)
+}

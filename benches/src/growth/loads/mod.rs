@@ -1,0 +1,112 @@
+//! The load of each row. A load returns one value, in the unit of its row.
+//!
+//! | file | rows |
+//! |---|---|
+//! | `idle_state.rs` | `idle-leases`, `producer-names` |
+//! | `readers.rs` | `filtered-readers`, `log-readers` |
+//! | `jobs.rs` | `once-entries`, `once-cpu`, `check-tasks`, `check-schedules` |
+//! | `separate_clients.rs` | `clients` |
+//! | `etcd_api.rs` | `watch-creation`, `unrelated-watches`, `paging` |
+
+mod etcd_api;
+mod idle_state;
+mod jobs;
+mod readers;
+mod separate_clients;
+
+use std::{path::Path, time::Duration};
+
+use bytes::Bytes;
+use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
+use sequor_cli_common::{
+    exit_codes::{CliError, cannot},
+    global_flags::GlobalArgs,
+};
+use tokio::time::timeout;
+
+use super::{etcd_servers::EtcdApiServers, measured_cluster::MeasuredCluster, rows::Row};
+
+/// The value of every key.
+pub(super) const VALUE: Bytes = Bytes::from_static(&[b'v'; 256]);
+/// The value of every record.
+const RECORD_VALUE: Bytes = Bytes::from_static(&[b'r'; 128]);
+/// Timeout for a point, in addition to its idle time.
+const POINT_TIMEOUT: Duration = Duration::from_secs(1800);
+/// The highest number of repetitions in a short run.
+const SHORT_REPETITIONS_MAX: u64 = 4;
+
+/// The parameters of one point.
+#[derive(Debug)]
+pub(super) struct PointSettings<'a> {
+    pub(super) size: u64,
+    /// An empty directory for the servers' files.
+    pub(super) dir: &'a Path,
+    pub(super) is_short: bool,
+    pub(super) idle_time: Duration,
+    /// The etcd program, if the point is measured on etcd.
+    pub(super) etcd: Option<&'a Path>,
+    pub(super) global: &'a GlobalArgs,
+}
+
+impl PointSettings<'_> {
+    /// Returns the number of brokers or etcd members.
+    pub(super) fn servers(&self) -> usize {
+        if self.is_short { 1 } else { 3 }
+    }
+
+    /// Returns how often to repeat an operation that a full run repeats `full` times.
+    fn repetitions(&self, full: u64) -> u64 {
+        if self.is_short { full.min(SHORT_REPETITIONS_MAX) } else { full }
+    }
+
+    /// Returns the length of a wait that takes `full` in a full run.
+    fn wait_time(&self, full: Duration) -> Duration {
+        if self.is_short { full.min(Duration::from_millis(10)) } else { full }
+    }
+}
+
+/// Starts the servers, and measures one point on them.
+pub(super) async fn measure(row: Row, settings: &PointSettings<'_>) -> Result<f64, CliError> {
+    let measurement = match settings.etcd {
+        Some(etcd) => measure_etcd(row, etcd, settings).boxed_local(),
+        None => measure_sequor(row, settings).boxed_local(),
+    };
+    timeout(POINT_TIMEOUT + settings.idle_time, measurement)
+        .await
+        .map_err(cannot("finish the measurement"))?
+}
+
+async fn measure_etcd(row: Row, program: &Path, settings: &PointSettings<'_>) -> Result<f64, CliError> {
+    etcd_api::measure(row, EtcdApiServers::start_etcd(program, settings).await?, settings).await
+}
+
+async fn measure_sequor(row: Row, settings: &PointSettings<'_>) -> Result<f64, CliError> {
+    let mut cluster = MeasuredCluster::start(settings).await?;
+    let load = match row {
+        Row::IdleLeases => idle_state::log_megabytes_per_day(&cluster, settings).boxed_local(),
+        Row::ProducerNames => idle_state::producer_names_megabytes(&cluster, settings).boxed_local(),
+        Row::FilteredReaders => readers::cpu_us_per_record(&cluster, settings).boxed_local(),
+        Row::LogReaders => readers::leader_cpu_ms(&cluster, settings).boxed_local(),
+        Row::OnceEntries => jobs::entries_per_once(&cluster, settings).boxed_local(),
+        Row::OnceCpu => jobs::once_cpu_in_puts(&cluster, settings).boxed_local(),
+        Row::CheckTasks => jobs::check_cpu_ms_beside_tasks(&cluster, settings).boxed_local(),
+        Row::CheckSchedules => jobs::check_cpu_ms_beside_schedules(&cluster, settings).boxed_local(),
+        Row::Clients => separate_clients::cpu_us_per_append(&cluster, settings).boxed_local(),
+        Row::WatchCreation | Row::UnrelatedWatches | Row::Paging => {
+            let gateway = EtcdApiServers::start_gateway(&cluster, settings).await?;
+            etcd_api::measure(row, gateway, settings).boxed_local()
+        }
+    };
+    let value = load.await?;
+    cluster.check_undisturbed().await?;
+    Ok(value)
+}
+
+/// Calls `operation` with each number below `count`, with up to `concurrency` calls in flight.
+async fn repeat<T, E, F>(count: u64, concurrency: u64, operation: impl Fn(u64) -> F) -> Result<(), E>
+where
+    F: Future<Output = Result<T, E>>,
+{
+    let calls = stream::iter(0..count).map(operation).buffer_unordered(concurrency.max(1) as usize);
+    calls.try_for_each(async |_| Ok(())).await
+}
