@@ -34,6 +34,7 @@ pub(super) async fn log_megabytes_per_day(
         let mut consumer = member.consumer(&name).join().await?;
         waiting.spawn(async move { consumer.recv().await.is_ok() });
         while holder.lock_entries(&name).await?.len() < 2 {
+            waiting.try_join_next().map_or(Ok(()), |_| Err(lease_expired()))?;
             sleep(POLL_INTERVAL).await;
         }
     }
@@ -45,10 +46,13 @@ pub(super) async fn log_megabytes_per_day(
     let days = start.elapsed().as_secs_f64() / DAY_S;
 
     if waiting.try_join_next().is_some() || locks.iter().any(|lock| lock.lease().remaining().is_zero()) {
-        let text = "a lease expired during the measurement: repeat it on an idle machine";
-        return Err(CliExitCode::Error.because(text));
+        return Err(lease_expired());
     }
     Ok(bytes as f64 / MEGABYTE / days)
+}
+
+fn lease_expired() -> CliError {
+    CliExitCode::Error.because("a lease expired during the measurement: repeat it on an idle machine")
 }
 
 /// Returns the leader's memory after `size` producers have written one record each.
