@@ -118,6 +118,10 @@ pub(crate) use self::{
     leader::request_queue::DecodedRequest, panic_counts::INJECTED_PANIC_MESSAGE, reads::ReadRequest,
 };
 
+/// After this many entries, the leader replaces its speculative state by a clone of the applied state. The next entry
+/// then copies the parts of the applied state that it changes.
+const SHARING_INTERVAL_ENTRIES: u64 = 256;
+
 /// The CPU budget of one event-loop iteration, in the units of [`sequor_state::cpu_cost`]. Once it is used up, the
 /// iteration ends so that the driver can submit events again. The leader also stops adding requests to the entry that
 /// it is building, which bounds a follower's cost of applying that entry.
@@ -475,7 +479,7 @@ impl BrokerCore {
         {
             self.state.clear_producers();
         }
-        self.check_speculative_state();
+        self.reconcile_speculative_state();
         let reads = self.pending_responses.take_applied(index);
         self.dispatch(reads);
         // A broker applies the entry that removes it from the cluster, and only then halts.
@@ -516,17 +520,18 @@ impl BrokerCore {
         head.kv_views.pop_front_if(|(proposed, _)| *proposed == index).map(|(_, keys)| keys)
     }
 
-    /// Checks that the speculative state equals the applied state once all proposed entries are applied (invariant 1 of
-    /// `BrokerCore`). Runs only in debug builds, because it hashes the whole state.
-    fn check_speculative_state(&self) {
-        if cfg!(debug_assertions)
-            && let Some(head) = self.speculative().filter(|head| head.index == self.state.index())
-        {
-            assert_eq!(
-                head.machine.hash(),
-                self.state.machine().hash(),
-                "speculative and applied state differ"
-            );
+    /// Once all proposed entries are applied, the speculative state equals the applied state (invariant 1 of
+    /// `BrokerCore`). Checks that, and now and then makes the two states share their memory again.
+    fn reconcile_speculative_state(&mut self) {
+        let head = self.leader_state.as_mut().and_then(|leader| leader.speculative.as_mut());
+        let Some(head) = head.filter(|head| head.index == self.state.index()) else { return };
+        debug_assert_eq!(
+            head.machine.hash(),
+            self.state.machine().hash(),
+            "speculative and applied state differ"
+        );
+        if head.index - head.cloned_at >= SHARING_INTERVAL_ENTRIES {
+            (head.machine, head.cloned_at) = (self.state.machine().clone(), head.index);
         }
     }
 }

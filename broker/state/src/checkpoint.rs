@@ -5,7 +5,7 @@
 //! 1  members       the initial members, as in the initial configuration
 //! 2  settings      as in the initial configuration
 //! 3  counters      Counters: feature level, log time, first and end offset, newest fencing token, state hash
-//! 4  producers     each with its window and its aborted ranges
+//! 4  producers     each with its window and its aborted ranges; those that are idle as blocks
 //! 5  sessions      each with its deadline
 //! 7  keys          the key-value view, followed by its blocks; values of more than a few bytes stay in the log
 //! 8  fences        scopes, and the fencing token that a client needs to write there
@@ -83,11 +83,12 @@ pub enum StateDecodeError {
 }
 
 impl StateMachine {
-    /// Encodes the state as checkpoint sections. The key blocks, which can total hundreds of megabytes, are shared and
-    /// not copied.
+    /// Encodes the state as checkpoint sections. The blocks of keys and producers, which can total hundreds of
+    /// megabytes, are shared and not copied.
     #[must_use]
     pub fn encode(&self) -> Vec<FileSection> {
-        let (producers, sessions) = (self.producers.to_checkpoint(), self.sessions.to_checkpoint());
+        let ((producers, producer_blocks), sessions) =
+            (self.producers.to_checkpoint(), self.sessions.to_checkpoint());
         let ((keys, blocks), fences, idempotency_keys) =
             (self.kv.to_checkpoint(), self.fences.to_checkpoint(), self.idempotency_keys.to_checkpoint());
         let Self { level, log_time_ms, first, end, id_counter: tokens, .. } = *self;
@@ -104,9 +105,10 @@ impl StateMachine {
             (IDEMPOTENCY_KEYS, encode_section(&idempotency_keys)),
         ];
         let mut sections = sections.map(|(id, content)| FileSection::new(id, content)).to_vec();
-        let keys =
-            sections.iter_mut().find(|section| section.id == KEYS).expect("the keys section was just added");
-        keys.chunks.extend(blocks);
+        for (id, blocks) in [(PRODUCERS, producer_blocks), (KEYS, blocks)] {
+            let section = sections.iter_mut().find(|section| section.id == id);
+            section.expect("the section was just added").chunks.extend(blocks);
+        }
         sections.extend(
             (!self.groups.is_empty())
                 .then(|| FileSection::new(GROUPS, encode_section(&self.groups.to_checkpoint()))),
@@ -132,7 +134,11 @@ impl StateMachine {
         for (id, content) in sections {
             match id {
                 COUNTERS => counters = Some(decode_section::<CheckpointCounters>(id, &content)?),
-                PRODUCERS => producers = Some(decode_section(id, &content)?),
+                PRODUCERS => {
+                    let (checkpoint, blocks) = decode_section_prefix(id, &content)?;
+                    let table = ProducerTable::from_checkpoint(checkpoint, content.slice_ref(blocks));
+                    producers = Some(table.ok_or(InitialConfigError::Malformed { id })?);
+                }
                 SESSIONS => sessions = Some(decode_section(id, &content)?),
                 KEYS => {
                     let (checkpoint, blocks) = decode_section_prefix(id, &content)?;
@@ -154,8 +160,7 @@ impl StateMachine {
         let sessions = sessions.ok_or(InitialConfigError::Missing { id: SESSIONS })?;
         let kv = keys.ok_or(InitialConfigError::Missing { id: KEYS })?;
         let fences = FenceTable::from_checkpoint(fences.ok_or(InitialConfigError::Missing { id: FENCES })?);
-        let (producers, sessions) =
-            (ProducerTable::from_checkpoint(producers), SessionTable::from_checkpoint(sessions));
+        let sessions = SessionTable::from_checkpoint(sessions);
         let idempotency_keys = IdempotencyKeys::from_checkpoint(
             idempotency_keys.ok_or(InitialConfigError::Missing { id: IDEMPOTENCY_KEYS })?,
         );

@@ -29,6 +29,7 @@ pub mod entry_effects;
 pub mod keys;
 pub mod leases;
 pub mod ops;
+mod packed_map;
 mod pagination;
 mod state_hash;
 pub mod state_machine;

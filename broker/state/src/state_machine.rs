@@ -10,7 +10,7 @@
 //! If a broker gets a different assignment, its state has diverged from the leader's, and it stops before it sends any
 //! response.
 
-use std::sync::Arc;
+use std::{borrow::Cow, sync::Arc};
 
 use sequor_protocol::{
     AppendResponse, CAPTURE_PROGRESS_PREFIX, CdcProgress, GroupLag, KeyRange, LimitedResourceKind, Offset,
@@ -190,7 +190,7 @@ impl StateMachine {
     }
 
     /// Returns the producer or session with this id, or a rejection if it is unknown or has expired.
-    pub(crate) fn producer(&self, id: ProducerId) -> Result<&ProducerEntry, Rejection> {
+    pub(crate) fn producer(&self, id: ProducerId) -> Result<Cow<'_, ProducerEntry>, Rejection> {
         self.producers.get(id, self.id_counter.0)
     }
 
@@ -320,7 +320,7 @@ impl StateMachine {
     /// counter but not in the producer table.
     pub(crate) fn end_session(&mut self, id: ProducerId) {
         self.sessions.apply_expiry(id);
-        self.producers.apply_expiry(id);
+        self.producers.apply_delete(id);
     }
 
     /// Returns whether a producer or session ever had this id. Always true for ids that clients can choose, because

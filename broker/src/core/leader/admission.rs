@@ -140,6 +140,7 @@ impl BrokerCore {
             leader_state.speculative = Some(SpeculativeState {
                 index: self.state.index(),
                 machine: self.state.machine().clone(),
+                cloned_at: self.state.index(),
                 kv_views: VecDeque::new(),
             });
         }

@@ -42,6 +42,8 @@ pub(in crate::core) struct SpeculativeState {
     /// Index of the last entry that this state includes.
     pub(in crate::core) index: Index,
     pub(in crate::core) machine: StateMachine,
+    /// The index at which `machine` was last cloned from the applied state.
+    pub(in crate::core) cloned_at: Index,
     /// For each proposed entry that is not applied yet: its index, and the key-value view after it.
     pub(in crate::core) kv_views: VecDeque<(Index, KvView)>,
 }

@@ -179,7 +179,7 @@ impl DeliveryBuilder<'_> {
                 return Err(missing_segment(applied, self.delivery.next));
             }
             let end = data.len() - effects.remaining_bytes();
-            let name = |id| applied.machine().producers().name(id).map(|name| &**name);
+            let name = |id| applied.machine().producers().name(id);
             if self.add_batch(&written, end - begin, name) {
                 if run.end != begin {
                     self.push_chunk(data.slice(run));

@@ -5,4 +5,5 @@
 pub(crate) mod consumer_group_lag;
 mod dedup_window;
 pub(crate) mod producer_state;
+mod producer_store;
 pub mod producer_table;

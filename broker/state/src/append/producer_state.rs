@@ -44,6 +44,9 @@ use crate::{
     state_hash::{StateHash, split_u128},
 };
 
+/// The maximum number of batches and aborted ranges of a small producer.
+const SMALL_ITEMS_MAX: usize = 64;
+
 /// The state of one named producer or one session. A session has an empty name.
 ///
 /// Invariants:
@@ -411,38 +414,9 @@ impl ProducerEntry {
         StateHash::of([id.0, text, epoch, opened_at, epoch_start, next, retired, low, high, window, aborted])
     }
 
-    /// Converts the producer to its checkpoint form.
-    pub(crate) fn to_checkpoint(&self, id: ProducerId) -> ProducerCheckpoint {
-        let slots = self.window.iter().copied().collect();
-        let aborted = self.aborted.iter().map(|(&first, &end)| (first, end)).collect();
-        let Self { epoch, instance, opened_at_offset: opened_at, epoch_start, next, retired, .. } = *self;
-        let (name, note) = (self.name.to_string(), self.annotation.to_string());
-        ProducerCheckpoint {
-            id,
-            name,
-            epoch,
-            instance,
-            opened_at,
-            epoch_start,
-            next,
-            slots,
-            aborted,
-            retired,
-            note,
-        }
-    }
-
-    /// Restores a producer from a checkpoint.
-    pub(crate) fn from_checkpoint(checkpoint: ProducerCheckpoint) -> Self {
-        let mut producer = Self::new(checkpoint.name.into(), checkpoint.opened_at);
-        let ProducerCheckpoint { epoch, instance, epoch_start, next, retired, .. } = checkpoint;
-        producer.epoch = epoch;
-        producer.apply_annotation(&checkpoint.note);
-        (producer.instance, producer.epoch_start, producer.next, producer.retired) =
-            (instance, epoch_start, next, retired);
-        checkpoint.slots.into_iter().for_each(|slot| producer.window.push(slot));
-        checkpoint.aborted.into_iter().for_each(|(first, end)| producer.insert_aborted(first, end));
-        producer
+    /// Returns whether the encoded producer takes at most a few kilobytes, so that it fits into a packed block.
+    pub(crate) fn is_small(&self) -> bool {
+        self.window.len() + self.aborted.len() <= SMALL_ITEMS_MAX
     }
 
     fn insert_aborted(&mut self, first: Sequence, end: Sequence) {
@@ -457,11 +431,11 @@ fn hash_metadata(name: &str, note: &str) -> StateHash {
     StateHash::of([name, note].map(|text| StateHash::of_bytes(text.as_bytes()).0))
 }
 
-/// A producer as stored in a checkpoint.
+/// A producer as it is stored while it is idle, and in a checkpoint.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct ProducerCheckpoint {
-    pub(crate) id: ProducerId,
-    pub(crate) name: String,
+pub(crate) struct EncodedProducer {
+    /// The name comes first, so that it can be decoded alone.
+    name: String,
     epoch: Epoch,
     instance: Instance,
     opened_at: Offset,
@@ -471,4 +445,30 @@ pub(crate) struct ProducerCheckpoint {
     aborted: Vec<(Sequence, Sequence)>,
     retired: bool,
     note: String,
+}
+
+impl From<&ProducerEntry> for EncodedProducer {
+    fn from(producer: &ProducerEntry) -> Self {
+        let slots = producer.window.iter().copied().collect();
+        let aborted = producer.aborted.iter().map(|(&first, &end)| (first, end)).collect();
+        let ProducerEntry {
+            epoch, instance, opened_at_offset: opened_at, epoch_start, next, retired, ..
+        } = *producer;
+        let (name, note) = (producer.name.to_string(), producer.annotation.to_string());
+        Self { name, epoch, instance, opened_at, epoch_start, next, slots, aborted, retired, note }
+    }
+}
+
+impl From<EncodedProducer> for ProducerEntry {
+    fn from(encoded: EncodedProducer) -> Self {
+        let mut producer = Self::new(encoded.name.into(), encoded.opened_at);
+        let EncodedProducer { epoch, instance, epoch_start, next, retired, .. } = encoded;
+        producer.epoch = epoch;
+        producer.apply_annotation(&encoded.note);
+        (producer.instance, producer.epoch_start, producer.next, producer.retired) =
+            (instance, epoch_start, next, retired);
+        encoded.slots.into_iter().for_each(|slot| producer.window.push(slot));
+        encoded.aborted.into_iter().for_each(|(first, end)| producer.insert_aborted(first, end));
+        producer
+    }
 }

@@ -13,11 +13,11 @@
 //! * *A restart loses the state.* Here the table is in every checkpoint (`checkpoint.rs`), and a broker replays all
 //!   later entries before it evaluates anything.
 //!
-//! `producer_state.rs` evaluates the requests of a single producer.
+//! `producer_state.rs` evaluates the requests of a single producer, and `producer_store.rs` holds them.
 
-use std::{ops::Bound, sync::Arc};
+use std::borrow::Cow;
 
-use imbl::OrdMap;
+use bytes::Bytes;
 use sequor_protocol::{
     self as wire, Epoch, Instance, Offset, ProducerId, Rejection, RetireResponse, Sequence, batch::Batch,
     encoding::size_of,
@@ -25,19 +25,20 @@ use sequor_protocol::{
 use serde::{Deserialize, Serialize};
 
 pub use super::producer_state::{AppendDedupResult, TxnDedupResult};
-use super::producer_state::{ProducerCheckpoint, ProducerEntry};
+use super::{
+    producer_state::ProducerEntry,
+    producer_store::{ProducerStore, ProducerStoreCheckpoint},
+};
 use crate::{keys::evaluated_txn::Commit, pagination::take_page, state_hash::StateHash};
 
 /// The table of all producers and sessions. A clone is O(1), through structural sharing.
 ///
 /// Invariants:
-/// 1. `by_name` holds the named producers of `by_id`. The others are sessions.
-/// 2. No id is above the id counter.
-/// 3. `state_hash` is the sum of the hashes of `by_id`.
+/// 1. No id is above the id counter.
+/// 2. `state_hash` is the sum of the hashes of all producers.
 #[derive(Clone, Debug, Default)]
 pub struct ProducerTable {
-    by_name: OrdMap<Arc<str>, ProducerId>,
-    by_id: OrdMap<ProducerId, ProducerEntry>,
+    store: ProducerStore,
     state_hash: StateHash,
 }
 
@@ -73,8 +74,7 @@ impl ProducerTable {
         instance: Instance,
         expected: Epoch,
     ) -> Result<OpenProducerDecision, Rejection> {
-        let Some((&id, producer)) = self.by_name.get(name).and_then(|id| Some((id, self.by_id.get(id)?)))
-        else {
+        let Some((id, producer)) = self.store.id(name).and_then(|id| Some((id, self.store.get(id)?))) else {
             return if expected == Epoch(0) {
                 Ok(OpenProducerDecision::Create)
             } else {
@@ -113,21 +113,19 @@ impl ProducerTable {
     /// Returns whether `first` is the producer's next sequence number and `epoch` is its current epoch.
     pub(crate) fn expects(&self, id: ProducerId, epoch: Epoch, first: Sequence) -> bool {
         let is_expected = |producer: &ProducerEntry| (producer.epoch, producer.next) == (epoch, first);
-        self.by_id.get(&id).is_some_and(|producer| !producer.retired && is_expected(producer))
+        self.store.get(id).is_some_and(|producer| !producer.retired && is_expected(&producer))
     }
 
     /// Returns the description of the producer with this name, if it exists.
     #[must_use]
     pub fn describe(&self, name: &str) -> Option<wire::ProducerInfo> {
-        let id = *self.by_name.get(name)?;
-        Some(self.by_id.get(&id)?.describe(id))
+        self.describe_by_id(self.store.id(name)?)
     }
 
     /// Returns one page of at most `limit` producers in name order, starting at the name `from`.
     #[must_use]
     pub fn list(&self, from: &str, limit: u32) -> wire::ListProducersResponse {
-        let all = self.by_name.range::<_, str>((Bound::Included(from), Bound::Unbounded));
-        let all = all.filter_map(|(_, id)| self.describe_by_id(*id));
+        let all = self.store.named_ids(from).filter_map(|id| self.describe_by_id(id));
         let (producers, next) = take_page(all, limit, size_of);
         wire::ListProducersResponse { producers, next: next.map(|next| next.name) }
     }
@@ -135,25 +133,25 @@ impl ProducerTable {
     /// Returns the description of the named producer or session with this id, if it exists.
     #[must_use]
     pub fn describe_by_id(&self, id: ProducerId) -> Option<wire::ProducerInfo> {
-        Some(self.by_id.get(&id)?.describe(id))
+        Some(self.store.get(id)?.describe(id))
     }
 
     /// Returns the name of the producer with this id, or `None` for a session or an unknown id.
     #[must_use]
-    pub fn name(&self, id: ProducerId) -> Option<&Arc<str>> {
-        Some(&self.by_id.get(&id)?.name).filter(|name| !name.is_empty())
+    pub fn name(&self, id: ProducerId) -> Option<&str> {
+        self.store.name(id).filter(|name| !name.is_empty())
     }
 
     /// Returns the number of names in the table, including retired ones.
     #[must_use]
     pub fn len(&self) -> usize {
-        self.by_name.len()
+        self.store.name_count()
     }
 
     /// Returns whether the table has no names.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.by_name.is_empty()
+        self.len() == 0
     }
 
     /// Returns the hash of all producers.
@@ -161,22 +159,17 @@ impl ProducerTable {
         self.state_hash
     }
 
-    /// Returns all producers in id order, in their checkpoint form.
-    pub(crate) fn to_checkpoint(&self) -> Vec<ProducerCheckpoint> {
-        self.by_id.iter().map(|(id, producer)| producer.to_checkpoint(*id)).collect()
+    /// Returns the table's metadata and blocks for a checkpoint.
+    pub(crate) fn to_checkpoint(&self) -> (ProducerStoreCheckpoint, Vec<Bytes>) {
+        self.store.to_checkpoint()
     }
 
-    /// Restores the table from a checkpoint.
-    pub(crate) fn from_checkpoint(images: Vec<ProducerCheckpoint>) -> Self {
-        let mut producers = Self::default();
-        for checkpoint in images {
-            let (id, producer) = (checkpoint.id, ProducerEntry::from_checkpoint(checkpoint));
-            if !producer.name.is_empty() {
-                producers.by_name.insert(Arc::clone(&producer.name), id);
-            }
-            producers.add(id, producer);
-        }
-        producers
+    /// Restores the table from a checkpoint. Returns `None` if it is malformed.
+    pub(crate) fn from_checkpoint(checkpoint: ProducerStoreCheckpoint, blocks: Bytes) -> Option<Self> {
+        let (store, mut state_hash) =
+            (ProducerStore::from_checkpoint(checkpoint, blocks)?, StateHash::default());
+        store.iter().for_each(|(id, producer)| state_hash += producer.state_hash(id));
+        Some(Self { store, state_hash })
     }
 
     pub(crate) fn apply_open(
@@ -187,10 +180,8 @@ impl ProducerTable {
         end: Offset,
     ) {
         let AssignedProducerEpoch { id, epoch } = granted;
-        if !self.by_id.contains_key(&id) {
-            let producer = ProducerEntry::new(name.into(), end);
-            self.by_name.insert(Arc::clone(&producer.name), id);
-            self.add(id, producer);
+        if self.store.name(id).is_none() {
+            self.add(id, ProducerEntry::new(name.into(), end));
         }
         self.update_producer(id, |producer| producer.apply_open(instance, epoch, end));
     }
@@ -202,20 +193,12 @@ impl ProducerTable {
         self.add(id, producer);
     }
 
-    /// Deletes a session that has ended. Later requests with its id get `SessionExpired`, because the id is not above
-    /// the id counter.
-    pub(crate) fn apply_expiry(&mut self, id: ProducerId) {
-        if let Some(producer) = self.by_id.remove(&id) {
+    /// Deletes a named producer, or a session that has ended. Later requests with its id get `SessionExpired`, because
+    /// the id is not above the id counter.
+    pub(crate) fn apply_delete(&mut self, id: ProducerId) {
+        if let Some(producer) = self.store.remove(id) {
             self.state_hash -= producer.state_hash(id);
         }
-    }
-
-    /// Deletes a named producer. Later requests with its id are rejected like those of an expired session.
-    pub(crate) fn apply_delete(&mut self, id: ProducerId) {
-        if let Some(name) = self.name(id).cloned() {
-            self.by_name.remove(&name);
-        }
-        self.apply_expiry(id);
     }
 
     pub(crate) fn apply_append(&mut self, batch: &Batch, settled: Sequence, offset: Offset) {
@@ -241,7 +224,7 @@ impl ProducerTable {
 
     fn add(&mut self, id: ProducerId, producer: ProducerEntry) {
         self.state_hash += producer.state_hash(id);
-        self.by_id.insert(id, producer);
+        self.store.insert(id, producer);
     }
 
     /// Applies `change` to a producer, and updates the hash.
@@ -250,11 +233,13 @@ impl ProducerTable {
         id: ProducerId,
         change: impl FnOnce(&mut ProducerEntry) -> T,
     ) -> T {
-        let producer = self.by_id.get_mut(&id).expect("an effect is applied only after it was evaluated");
-        self.state_hash -= producer.state_hash(id);
-        let changed = change(producer);
-        self.state_hash += producer.state_hash(id);
-        changed
+        let changed = self.store.update(id, |producer| {
+            self.state_hash -= producer.state_hash(id);
+            let changed = change(producer);
+            self.state_hash += producer.state_hash(id);
+            changed
+        });
+        changed.expect("an effect is applied only after it was evaluated")
     }
 
     /// Returns the producer with this id.
@@ -262,14 +247,14 @@ impl ProducerTable {
     /// # Errors
     /// Returns [`Rejection::SessionExpired`] if the id was granted earlier, and [`Rejection::UnknownProducer`]
     /// otherwise.
-    pub(crate) fn get(&self, id: ProducerId, id_counter: u64) -> Result<&ProducerEntry, Rejection> {
-        self.by_id.get(&id).ok_or_else(|| self.unknown_producer_error(id, id_counter))
+    pub(crate) fn get(&self, id: ProducerId, id_counter: u64) -> Result<Cow<'_, ProducerEntry>, Rejection> {
+        self.store.get(id).ok_or_else(|| self.unknown_producer_error(id, id_counter))
     }
 
     /// Returns the rejection for an id that is not in the table. An id that was granted earlier belonged to a session
     /// that has ended.
     pub(crate) fn unknown_producer_error(&self, id: ProducerId, id_counter: u64) -> Rejection {
-        let was_granted = id.0 != 0 && id.0 <= id_counter && !self.by_id.contains_key(&id);
+        let was_granted = id.0 != 0 && id.0 <= id_counter && self.store.name(id).is_none();
         if was_granted { Rejection::SessionExpired } else { Rejection::UnknownProducer }
     }
 }

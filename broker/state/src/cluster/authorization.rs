@@ -248,7 +248,7 @@ impl StateMachine {
                 .producers
                 .name(*producer)
             {
-                Some(name) => missing_grant(&AclPermission::Producers((&**name).into())),
+                Some(name) => missing_grant(&AclPermission::Producers(name.into())),
                 // Only live sessions are protected: any client may learn that a session has ended.
                 None if self.sessions.instance(*producer).is_some_and(|it| !is_owned_by(it, principal)) => {
                     Some(AclRule::Admin)

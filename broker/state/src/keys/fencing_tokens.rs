@@ -91,7 +91,7 @@ impl StateMachine {
         let producer = |name: &str| {
             self.fences.scope_for_producer(name).into_iter().chain(self.fences.whole_log_scope()).collect()
         };
-        let named = |id| self.producers.name(id).map(|name| producer(name));
+        let named = |id| self.producers.name(id).map(producer);
         match effect {
             EntryEffect::Append(done) => named(done.op.batch.producer())
                 .unwrap_or_else(|| self.fences.whole_log_scope().into_iter().collect()),

@@ -1,6 +1,8 @@
 //! `AppendRequest` writes a batch. The log stores the batch in the format in which readers receive it
 //! ([`stored_batch`](sequor_protocol::stored_batch)).
 
+use std::borrow::Cow;
+
 use bytes::{Bytes, BytesMut};
 use sequor_protocol::{
     AppendRequest, Epoch, Offset, OffsetSpan, Rejection, Response, Sequence, StoredBatch, batch::Batch,
@@ -82,7 +84,7 @@ impl WriteOp for AppendOp {
         state.producers.apply_append(&self.batch, first_unacked, offset);
         if !state.groups.is_empty() {
             let id = self.batch.producer();
-            let name = state.producers.name(id).cloned().unwrap_or_else(|| format!("#{id}").into());
+            let name = state.producers.name(id).map_or_else(|| format!("#{id}").into(), Cow::Borrowed);
             state.groups.apply_append(&name, &self.batch, offset, state.log_time_ms);
         }
         state.end = state.end.plus(count.into());

@@ -8,8 +8,7 @@
 use bytes::Bytes;
 use sequor_protocol::Revision;
 
-use super::compact_ordered_map::PackedMap;
-use crate::state_hash::StateHash;
+use crate::{packed_map::PackedMap, state_hash::StateHash};
 
 /// Number of keys that each log entry moves to the history, per pending bulk deletion. The total is capped at
 /// `BATCH_KEYS_MAX`.

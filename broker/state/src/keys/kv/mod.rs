@@ -10,7 +10,7 @@
 //! A client can attach a key to a lease. The entry that ends the lease's session then deletes the key.
 //!
 //! Values stay in the log (`version_encoding.rs`). Everything else is stored in packed blocks
-//! (`compact_ordered_map.rs`). A clone of the view is O(1), and serves as a consistent read snapshot.
+//! (`packed_map/`). A clone of the view is O(1), and serves as a consistent read snapshot.
 //!
 //! By default, clients can read old versions for one hour of log time. A client can change that retention, and can
 //! compact the view up to a revision. A compacted version is unreadable at once, but its memory is freed incrementally:
@@ -19,9 +19,7 @@
 
 mod append_only_list;
 mod bulk_deletion;
-mod compact_ordered_map;
 pub(crate) mod merge_iter;
-mod prefix_compressed_block;
 mod quota_usage;
 #[cfg(test)]
 mod tests;
@@ -39,14 +37,13 @@ use serde::{Deserialize, Serialize};
 use self::{
     append_only_list::PackedList,
     bulk_deletion::BulkDeletion,
-    compact_ordered_map::PackedMap,
     merge_iter::{KeyIter, MergeIter},
     quota_usage::QuotaUsage,
     version_encoding::{KeyVersion, StoredValueRef, ValueLocation, VersionChain},
     version_history::VersionHistory,
 };
 use super::key_ranges::KeyRanges;
-use crate::{cluster::acl::AclTable, state_hash::StateHash};
+use crate::{cluster::acl::AclTable, packed_map::PackedMap, state_hash::StateHash};
 
 /// Default retention of old versions, in milliseconds of log time.
 const HISTORY_MS: u64 = 3_600_000;
@@ -752,16 +749,13 @@ impl KvView {
             history_ms,
             ages,
         } = checkpoint;
-        let mut take = |lengths: Vec<usize>| -> Option<Vec<Bytes>> {
-            let fitting = |length| (length <= blocks.len()).then(|| blocks.split_to(length));
-            lengths.into_iter().map(fitting).collect()
-        };
-        let live = PackedMap::from_blocks(take(live)?);
-        let past = PackedList::from_blocks(take(past)?, past_numbers);
-        let past = VersionHistory::from_parts(past, PackedMap::from_blocks(take(deleted)?));
+        let live = PackedMap::take_blocks(&mut blocks, live)?;
+        let past = past.into_iter().map(|length| (length <= blocks.len()).then(|| blocks.split_to(length)));
+        let past = PackedList::from_blocks(past.collect::<Option<Vec<_>>>()?, past_numbers);
+        let past = VersionHistory::from_parts(past, PackedMap::take_blocks(&mut blocks, deleted)?);
         let erased = erased
             .into_iter()
-            .map(|(at, keys)| Some(BulkDeletion::new(at, PackedMap::from_blocks(take(keys)?))));
+            .map(|(at, keys)| Some(BulkDeletion::new(at, PackedMap::take_blocks(&mut blocks, keys)?)));
         let erased = erased.collect::<Option<_>>()?;
         if !blocks.is_empty() {
             return None;

@@ -16,10 +16,9 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     append_only_list::PackedList,
-    compact_ordered_map::PackedMap,
     version_encoding::{ENCODED_BYTES, KeyVersion, VersionChain},
 };
-use crate::state_hash::StateHash;
+use crate::{packed_map::PackedMap, state_hash::StateHash};
 
 /// Every `STRIDE`-th version of a key, starting with the first, is a *milestone*: a node of the skip list over the
 /// key's versions. Only milestones are targets of jump pointers, because computing their own jump pointers is more

@@ -8,13 +8,15 @@
 //! A block stores the common prefix of its keys only once, so one key without that prefix can make it hundreds of times
 //! larger. This module therefore measures entries with the prefix that they will have before it encodes them.
 
+mod prefix_compressed_block;
+
 use std::{ops::Bound, sync::Arc};
 
 use bytes::Bytes;
 use imbl::OrdMap;
 use smallvec::SmallVec;
 
-use super::prefix_compressed_block::{
+use self::prefix_compressed_block::{
     HEADER_BYTES, KeyBlock, KeyBlockEntry, common_prefix_len, encode_block, entries_bytes,
 };
 use crate::cpu_cost;
@@ -40,19 +42,19 @@ type BlockSeparator = SmallVec<[u8; 64]>;
 /// 4. `len` is the number of keys.
 /// 5. The entries of a new block with several keys do not exceed its [`capacity`].
 #[derive(Clone, Debug, Default)]
-pub(super) struct PackedMap {
+pub(crate) struct PackedMap {
     blocks: OrdMap<BlockSeparator, Arc<[u8]>>,
     len: usize,
 }
 
 impl PackedMap {
     /// Returns the number of keys.
-    pub(super) fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.len
     }
 
     /// Returns the bytes that are stored for a key, if the key exists.
-    pub(super) fn get(&self, key: &[u8]) -> Option<&[u8]> {
+    pub(crate) fn get(&self, key: &[u8]) -> Option<&[u8]> {
         cpu_cost::spend_bytes(key.len());
         let (_, block) = self.blocks.get_prev(key)?;
         let block = KeyBlock::new(block);
@@ -60,7 +62,7 @@ impl PackedMap {
     }
 
     /// Inserts a key or replaces its content.
-    pub(super) fn insert(&mut self, key: &[u8], content: &[u8]) {
+    pub(crate) fn insert(&mut self, key: &[u8], content: &[u8]) {
         cpu_cost::spend_bytes(key.len());
         let Some((separator, bytes)) = self.blocks.get_prev_mut(key) else {
             self.blocks.insert(BlockSeparator::new(), encode_block(&[KeyBlockEntry::new(key, content)]));
@@ -109,7 +111,7 @@ impl PackedMap {
     }
 
     /// Removes a key. Returns whether the key existed.
-    pub(super) fn remove(&mut self, key: &[u8]) -> bool {
+    pub(crate) fn remove(&mut self, key: &[u8]) -> bool {
         cpu_cost::spend_bytes(key.len());
         let Some((separator, bytes)) = self.blocks.get_prev_mut(key) else { return false };
         let block = KeyBlock::new(bytes);
@@ -128,7 +130,7 @@ impl PackedMap {
 
     /// Sets the contents of several keys, which must be sorted; `None` removes a key. Each block is rebuilt only once,
     /// however many of its keys change.
-    pub(super) fn apply_batch<K: AsRef<[u8]>>(&mut self, mut changes: &[(K, Option<Vec<u8>>)]) {
+    pub(crate) fn apply_batch<K: AsRef<[u8]>>(&mut self, mut changes: &[(K, Option<Vec<u8>>)]) {
         while let Some((key, content)) = changes.first() {
             let key = key.as_ref();
             let next = || self.blocks.range::<_, [u8]>((Bound::Excluded(key), Bound::Unbounded)).next();
@@ -200,7 +202,7 @@ impl PackedMap {
 
     /// Removes and returns the keys from `from` up to, but not including, `until`. Only the two boundary blocks are
     /// rebuilt.
-    pub(super) fn take_range(&mut self, from: &[u8], until: Option<&[u8]>) -> Self {
+    pub(crate) fn take_range(&mut self, from: &[u8], until: Option<&[u8]>) -> Self {
         let owned =
             |(separator, block): (&BlockSeparator, &Arc<[u8]>)| (separator.clone(), Arc::clone(block));
         let blocks: Vec<_> = self.blocks_in_range(from, until).map(owned).collect();
@@ -231,7 +233,7 @@ impl PackedMap {
     }
 
     /// Returns the number of keys from `from` up to, but not including, `until`. Visits each block, but not each key.
-    pub(super) fn count(&self, from: &[u8], until: Option<&[u8]>) -> usize {
+    pub(crate) fn count(&self, from: &[u8], until: Option<&[u8]>) -> usize {
         let blocks = self.blocks_in_range(from, until).map(|(_, block)| KeyBlock::new(block));
         let (mut count, mut last) = (0, None);
         for (number, block) in blocks.enumerate() {
@@ -246,7 +248,7 @@ impl PackedMap {
 
     /// Returns whether there are more than `keys` keys from `from` up to, but not including, `until`. The cost does not
     /// grow with the size of the range.
-    pub(super) fn has_more_than(&self, keys: usize, from: &[u8], until: Option<&[u8]>) -> bool {
+    pub(crate) fn has_more_than(&self, keys: usize, from: &[u8], until: Option<&[u8]>) -> bool {
         // Every block except the first and the last has at least one key in the range.
         self.blocks_in_range(from, until).nth(keys + 2).is_some() || self.count(from, until) > keys
     }
@@ -308,7 +310,7 @@ impl PackedMap {
     }
 
     /// Iterates over the entries from `from` up to, but not including, `until`, in ascending order.
-    pub(super) fn range<'a>(
+    pub(crate) fn range<'a>(
         &'a self,
         from: &[u8],
         until: Option<&[u8]>,
@@ -325,15 +327,16 @@ impl PackedMap {
     }
 
     /// Returns all blocks for a checkpoint, without copying them.
-    pub(super) fn blocks(&self) -> impl Iterator<Item = Bytes> {
+    pub(crate) fn blocks(&self) -> impl Iterator<Item = Bytes> {
         self.blocks.values().map(|block| Bytes::from_owner(Arc::clone(block)))
     }
 
-    /// Restores the map from a checkpoint.
-    pub(super) fn from_blocks(blocks: impl IntoIterator<Item = Bytes>) -> Self {
+    /// Restores the map from the blocks with these lengths at the start of `blocks`. Returns `None` if it is too short.
+    pub(crate) fn take_blocks(blocks: &mut Bytes, lengths: Vec<usize>) -> Option<Self> {
         let mut packed = Self::default();
         let mut last = None;
-        for bytes in blocks {
+        for length in lengths {
+            let bytes = (length <= blocks.len()).then(|| blocks.split_to(length))?;
             let block = KeyBlock::new(&bytes);
             let separator = last.map_or_else(BlockSeparator::new, |last: Vec<u8>| {
                 shortest_separator(&last, &block.entry(0).key())
@@ -342,7 +345,7 @@ impl PackedMap {
             packed.len += block.len();
             packed.blocks.insert(separator, bytes[..].into());
         }
-        packed
+        Some(packed)
     }
 }
 
@@ -393,6 +396,11 @@ mod tests {
         prop_oneof![1 => few, 9 => many, 1 => long, 4 => alike]
     }
 
+    fn restored(map: &PackedMap) -> PackedMap {
+        let blocks: Vec<_> = map.blocks().collect();
+        PackedMap::take_blocks(&mut blocks.concat().into(), blocks.iter().map(Bytes::len).collect()).unwrap()
+    }
+
     proptest! {
         #![proptest_config(ProptestConfig { cases: 64, ..ProptestConfig::default() })]
         #[test]
@@ -412,7 +420,7 @@ mod tests {
                 }
                 prop_assert_eq!(packed.len(), model.len());
             }
-            let restored = PackedMap::from_blocks(packed.blocks());
+            let restored = restored(&packed);
             let mut batched = PackedMap::default();
             for half in [0, 1] {
                 let mut changes: Vec<(Vec<u8>, Option<Vec<u8>>)> = Vec::new();
@@ -474,7 +482,7 @@ mod tests {
         let keys: Vec<_> = (0..129).map(long_key).chain([b"y".to_vec()]).collect();
         let block = encode_block(&keys.iter().map(|key| KeyBlockEntry::new(key, &[])).collect::<Vec<_>>());
         assert!(block.len() + 500 > u16::MAX.into());
-        let mut packed = PackedMap::from_blocks([Bytes::from_owner(block)]);
+        let mut packed = PackedMap::take_blocks(&mut block.to_vec().into(), vec![block.len()]).unwrap();
         packed.insert(&long_key(200), &[]);
         assert_eq!(packed.range(&[], None).count(), 131);
         assert!(packed.blocks().all(|block| is_within_capacity(KeyBlock::new(&block))));

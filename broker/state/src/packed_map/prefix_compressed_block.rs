@@ -47,7 +47,7 @@ impl<'a> KeyBlockEntry<'a> {
         self.prefix.iter().chain(self.suffix)
     }
 
-    pub(super) fn key_bytes(&self) -> usize {
+    pub(crate) fn key_bytes(&self) -> usize {
         self.prefix.len() + self.suffix.len()
     }
 
