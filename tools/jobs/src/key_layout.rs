@@ -9,8 +9,12 @@
 //!   \0cron\0\0stop\0NAME\0TIME    ->               a client has requested cancellation
 //!   \0cron\0\0refused\0NAME\0TIME\0WORKER -> time, reason   the worker is not allowed to run it, or is at capacity
 //!   \0cron\0\0success\0NAME      -> the fire time of the last successful run
+//!   \0cron\0\0trouble\0NAME\0TIME ->               the newest run that failed or was skipped since that success
+//!   \0cron\0\0active\0CLUSTER\0NAME ->            no user has paused the schedule, and this cluster has stored it
 //!   lock cron                       held by the worker that acts as the scheduler
 //! ```
+//!
+//! The `trouble` and `active` keys are indexes, with which a health check need not read every schedule.
 //!
 //! Only users change the `schedule` key, and `sequor access history` lists those changes. Runs take their command from
 //! that key, so no client can execute a command that is missing from the audit log. Each change also writes the `next`
@@ -18,7 +22,9 @@
 
 use bytes::Bytes;
 use sequor_client::{
-    Compare, CompareOp, KeyRange, KeyValue, protocol::Revision, reserved_keys::reserved_prefix,
+    Compare, CompareOp, KeyRange, KeyValue, Op, Transaction,
+    protocol::{ClusterId, Revision},
+    reserved_keys::reserved_prefix,
 };
 use serde::{Serialize, de::DeserializeOwned};
 
@@ -48,6 +54,23 @@ pub(crate) fn runs_prefix(kind: &str, name: &str) -> Bytes {
 
 pub(crate) fn run_key(kind: &str, name: &str, fire_time_ms: i64) -> Bytes {
     key(kind, &format!("{name}\0{fire_time_ms:016x}"))
+}
+
+pub(crate) fn active_key(cluster: ClusterId, name: &str) -> Bytes {
+    key("active", &format!("{cluster}\0{name}"))
+}
+
+/// Extends a transaction to delete the `trouble` keys of a schedule up to and including a fire time.
+pub(crate) fn clear_trouble(txn: Transaction, name: &str, fire_time_ms: i64) -> Transaction {
+    txn.then(Op::delete(KeyRange::between(
+        runs_prefix("trouble", name),
+        run_key("trouble", name, fire_time_ms + 1),
+    )))
+}
+
+/// Extends a transaction to record that a run has failed or was skipped.
+pub(crate) fn mark_trouble(txn: Transaction, name: &str, fire_time_ms: i64) -> Transaction {
+    clear_trouble(txn, name, fire_time_ms - 1).then(Op::put(run_key("trouble", name, fire_time_ms), ""))
 }
 
 pub(crate) fn parse_fire_time(key: &[u8]) -> Option<i64> {

@@ -16,6 +16,7 @@ mod cron_expr;
 mod key_layout;
 mod migrator;
 mod schedule_definition;
+mod schedule_status;
 mod scheduled_run;
 mod scheduler;
 mod schedules;
@@ -35,7 +36,8 @@ pub use self::{
         InterruptedRunPolicy, MissedRunPolicy, OverlappingRunPolicy, PauseReason, Schedule,
         ScheduleHistoryEntry, ScheduledRunOutcome,
     },
+    schedule_status::{ScheduleHealth, ScheduleStatus},
     scheduled_run::{DeclinedRunNotice, ScheduledRun},
     scheduler::SchedulerTickResult,
-    schedules::{ScheduleClient, ScheduleError, ScheduleStatus},
+    schedules::{ScheduleClient, ScheduleError},
 };

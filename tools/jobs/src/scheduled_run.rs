@@ -20,7 +20,7 @@ use sequor_client::{
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    key_layout::{decode, encode, key, parse_fire_time, run_key, runs_prefix},
+    key_layout::{clear_trouble, decode, encode, key, mark_trouble, parse_fire_time, run_key, runs_prefix},
     schedule_definition::{OverlappingRunPolicy, Schedule, ScheduledRunOutcome},
     schedules::{ScheduleClient, ScheduleError},
 };
@@ -402,9 +402,11 @@ impl ScheduledRun {
             .then(Op::put(time("done"), encode(outcome)));
         match outcome {
             ScheduledRunOutcome::Ran { code: 0, .. } => {
-                done.then(Op::put(key("success", &self.name), encode(&self.fire_time_ms)))
+                let done = done.then(Op::put(key("success", &self.name), encode(&self.fire_time_ms)));
+                clear_trouble(done, &self.name, self.fire_time_ms)
             }
-            _ => done,
+            ScheduledRunOutcome::Paused => done,
+            _ => mark_trouble(done, &self.name, self.fire_time_ms),
         }
     }
 }

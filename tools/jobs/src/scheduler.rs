@@ -10,7 +10,9 @@ use sequor_client::{
 
 use crate::{
     cron_expr::CronExprError,
-    key_layout::{decode, encode, key, next_fire_time_key, parse_fire_time, run_key, unchanged},
+    key_layout::{
+        decode, encode, key, mark_trouble, next_fire_time_key, parse_fire_time, run_key, unchanged,
+    },
     schedule_definition::{InterruptedRunPolicy, LATE_THRESHOLD_MS, Schedule, ScheduledRunOutcome},
     scheduled_run::{DeclinedRunNotice, PendingRunState, ScheduledRun},
     schedules::{ScheduleClient, ScheduleError},
@@ -89,6 +91,7 @@ impl ScheduleClient {
         let started = self.runs_created_early(name, schedule.next_ms, now_ms, is_busy).await?;
         while schedule.next_ms <= now_ms {
             let mut txn = lock.transaction().when(unchanged(name, revision));
+            let mut last_skipped_ms = None;
             for _ in 0..RUNS_PER_TXN_MAX {
                 let fire_time_ms = schedule.next_ms;
                 if fire_time_ms > now_ms {
@@ -100,13 +103,19 @@ impl ScheduleClient {
                 }
                 let time = |kind| run_key(kind, name, fire_time_ms);
                 txn = txn.then(match schedule.skip_reason(fire_time_ms, now_ms, is_busy) {
-                    Some(outcome) => Op::put(time("done"), encode(&outcome)),
+                    Some(outcome) => {
+                        if outcome != ScheduledRunOutcome::Paused {
+                            last_skipped_ms = Some(fire_time_ms);
+                        }
+                        Op::put(time("done"), encode(&outcome))
+                    }
                     None => {
                         is_busy = true;
                         Op::put(time("open"), encode(&PendingRunState::new(schedule.next_ms)))
                     }
                 });
             }
+            let txn = last_skipped_ms.into_iter().fold(txn, |txn, at_ms| mark_trouble(txn, name, at_ms));
             let txn = txn.then(Op::put(next_fire_time_key(name), encode(&schedule.next_ms)));
             // The compare fails if a client changed or removed the schedule. The next tick handles that.
             let Some(written) = self.commit(txn).await? else { break };

@@ -21,53 +21,23 @@ use sequor_client::{
     reserved_keys::{is_valid_name, reserved_prefix},
 };
 use thiserror::Error;
-use tokio::{task::JoinSet, time::sleep};
+use tokio::time::sleep;
 
 use crate::{
     cron_expr::CronExprError,
     key_layout::{
-        decode, encode, key, next_fire_time_key, parse_fire_time, run_key, runs_prefix, schedule_keys,
-        unchanged,
+        active_key, decode, encode, key, next_fire_time_key, parse_fire_time, run_key, runs_prefix,
+        schedule_keys, unchanged,
     },
-    schedule_definition::{PauseReason, Schedule, ScheduleHistoryEntry, ScheduledRunOutcome},
+    schedule_definition::{PauseReason, Schedule, ScheduleHistoryEntry},
 };
 
 /// Maximum size of a command and its arguments, in bytes.
 const COMMAND_BYTES_MAX: usize = 64 << 10;
-/// Maximum number of outcomes since the last success that a [`ScheduleStatus`] includes.
-const RECENT_OUTCOMES_MAX: u32 = 100;
 /// How long to wait for the scheduler to handle elapsed fire times.
 const SCHEDULER_TIMEOUT: Duration = Duration::from_secs(40);
 /// The polling interval while waiting for the scheduler.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-
-/// The status of a schedule: see [`ScheduleClient::statuses`].
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ScheduleStatus {
-    /// The schedule's name.
-    pub name: String,
-    /// The schedule's definition.
-    pub schedule: Schedule,
-    /// The fire time of the last run that exited with code 0, as Unix time in milliseconds.
-    pub success_ms: Option<i64>,
-    /// The last successful run and the runs after it, oldest first. Limited to the newest 100.
-    pub recent: Vec<ScheduleHistoryEntry>,
-}
-
-impl ScheduleStatus {
-    /// Returns the number of failed runs since the last success.
-    #[must_use]
-    pub fn failures(&self) -> usize {
-        self.recent.iter().filter(|past| past.outcome.is_failure()).count()
-    }
-
-    /// Returns the runs since the last success that were skipped for a reason other than a pause.
-    pub fn skipped(&self) -> impl Iterator<Item = &ScheduleHistoryEntry> {
-        self.recent
-            .iter()
-            .filter(|past| past.outcome.is_skip() && past.outcome != ScheduledRunOutcome::Paused)
-    }
-}
 
 /// An error from an operation on schedules.
 #[derive(Clone, Debug, Error)]
@@ -267,8 +237,17 @@ impl ScheduleClient {
 
     /// Stores a schedule if it is unchanged since `revision`. Returns whether it was stored.
     async fn put(&self, name: &str, schedule: &Schedule, revision: Revision) -> Result<bool, KvError> {
-        let same = Transaction::new().when(unchanged(name, revision));
+        let same = self.delete_restored_key(Transaction::new().when(unchanged(name, revision)), name).await?;
         Ok(self.kv.transact(put_schedule(same, name, schedule)).await?.failed_compare.is_none())
+    }
+
+    /// Extends a transaction to delete the schedule's `active` key from the time before a restore, if it has one.
+    async fn delete_restored_key(&self, txn: Transaction, name: &str) -> Result<Transaction, KvError> {
+        let stored = self.kv.get(key("schedule", name)).await?.as_ref().and_then(decode::<Schedule>);
+        Ok(match stored.filter(|stored| stored.cluster != self.client.config().cluster) {
+            Some(stored) => txn.then(Op::delete(KeyRange::One(active_key(stored.cluster, name)))),
+            None => txn,
+        })
     }
 
     pub(crate) async fn find(&self, name: &str) -> Result<(Schedule, Revision), ScheduleError> {
@@ -314,10 +293,12 @@ impl ScheduleClient {
             Compare::Version(KeyRange::prefix(runs_prefix("alive", name)), CompareOp::Equal, 0);
         let mut remove =
             Transaction::new().when(exists).when(nothing_runs).then(Op::delete(schedule_keys(name)));
-        for kind in ["open", "done", "stop", "refused"] {
+        for kind in ["open", "done", "stop", "refused", "trouble"] {
             remove = remove.then(Op::delete(KeyRange::prefix(runs_prefix(kind, name))));
         }
         remove = remove.then(Op::delete(KeyRange::One(key("success", name))));
+        remove = remove.then(Op::delete(KeyRange::One(active_key(self.client.config().cluster, name))));
+        let remove = self.delete_restored_key(remove, name).await?;
         match self.kv.transact(remove).await?.failed_compare {
             None => Ok(()),
             Some(unmet) if unmet.compare == 0 => Err(ScheduleError::NotFound(name.to_owned())),
@@ -348,7 +329,10 @@ impl ScheduleClient {
     }
 
     /// Reads the schedules in `keys`, each with the revision that last wrote its next fire time.
-    async fn read_schedules(&self, keys: KeyRange) -> Result<Vec<(String, Schedule, Revision)>, KvError> {
+    pub(crate) async fn read_schedules(
+        &self,
+        keys: KeyRange,
+    ) -> Result<Vec<(String, Schedule, Revision)>, KvError> {
         let (all, prefix) = (self.kv.all(RangeQuery::new(keys)).await?.page.items, key("schedule", ""));
         // The key of the next fire time sorts directly after the key of its schedule.
         let known = |pair: &[KeyValue]| {
@@ -358,29 +342,6 @@ impl ScheduleClient {
             Some((name, Schedule { next_ms: decode(next)?, ..known }, next.modified))
         };
         Ok(all.chunks(2).filter_map(known).collect())
-    }
-
-    /// Returns the status of every schedule, sorted by name.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`KvError::Read`] if the cluster does not respond or rejects a read.
-    pub async fn statuses(&self) -> Result<Vec<ScheduleStatus>, KvError> {
-        let (prefix, mut reads) = (key("success", ""), JoinSet::new());
-        let successes = self.kv.all(RangeQuery::new(KeyRange::prefix(prefix.clone()))).await?.page.items;
-        for (name, schedule) in self.list().await? {
-            let success = successes.iter().find(|item| item.key[prefix.len()..] == *name.as_bytes());
-            let (success_ms, kv) = (success.and_then(decode::<i64>), self.kv.clone());
-            reads.spawn(async move {
-                let since = run_key("done", &name, success_ms.unwrap_or(0));
-                let since = KeyRange::between(since, run_key("done", &name, i64::MAX));
-                let recent = newest_outcomes(&kv, since, RECENT_OUTCOMES_MAX).await?;
-                Ok(ScheduleStatus { name, schedule, success_ms, recent })
-            });
-        }
-        let mut statuses = reads.join_all().await.into_iter().collect::<Result<Vec<_>, KvError>>()?;
-        statuses.sort_unstable_by(|one, other| one.name.cmp(&other.name));
-        Ok(statuses)
     }
 
     /// Returns the newest `limit` outcomes of a schedule, oldest first.
@@ -419,17 +380,27 @@ impl ScheduleClient {
             let newest = self.kv.all(query).await?.page.items;
             until = newest.last().map_or(until.clone(), |oldest| until.min(oldest.key.clone()));
         }
-        Ok(self.kv.delete(KeyRange::between(prefix, until)).await?)
+        // The `trouble` keys go last, so that each outcome that remains after a failure still has its key.
+        let trouble = runs_prefix("trouble", name);
+        let trouble_until = [&trouble[..], &until[prefix.len()..]].concat();
+        let deleted = self.kv.delete(KeyRange::between(prefix, until)).await?;
+        if deleted > 0 {
+            self.kv.delete(KeyRange::between(trouble, trouble_until)).await?;
+        }
+        Ok(deleted)
     }
 }
 
 fn put_schedule(txn: Transaction, name: &str, schedule: &Schedule) -> Transaction {
     let put = Op::put(key("schedule", name), encode(schedule));
-    txn.then(put).then(Op::put(next_fire_time_key(name), encode(&schedule.next_ms)))
+    let active = active_key(schedule.cluster, name);
+    let index =
+        if schedule.pause.is_none() { Op::put(active, "") } else { Op::delete(KeyRange::One(active)) };
+    txn.then(put).then(Op::put(next_fire_time_key(name), encode(&schedule.next_ms))).then(index)
 }
 
 /// Returns the newest `limit` outcomes in the key range, oldest first.
-async fn newest_outcomes(
+pub(crate) async fn newest_outcomes(
     kv: &Kv,
     outcomes: KeyRange,
     limit: u32,

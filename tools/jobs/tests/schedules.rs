@@ -1,7 +1,7 @@
 //! Tests of cron schedules: each fire time gets exactly one outcome, whichever worker is the scheduler and however the
 //! clocks behave.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Duration};
 
 use rand::{RngExt as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
@@ -310,6 +310,7 @@ fn schedule_can_be_replaced_but_not_removed_during_a_run() {
         assert!(schedules.finish(&running, exited_with(1)).await.unwrap());
         assert_eq!(schedules.history("sync", 10).await.unwrap()[0].outcome, exited_with(1));
         assert_eq!(schedules.statuses().await.unwrap()[0].failures(), 1);
+        assert_eq!(schedules.health().await.unwrap().statuses, schedules.statuses().await.unwrap());
         let next = schedules.claim(&pending[1], "other", &lease).await.unwrap().unwrap();
         assert!(schedules.finish(&next, exited_with(0)).await.unwrap());
         let status = schedules.statuses().await.unwrap().remove(0);
@@ -488,5 +489,38 @@ fn schedule_without_a_command_is_rejected() {
         let schedules = ScheduleClient::new(&cluster.client().await.unwrap());
         let added = schedules.add("empty", Schedule::new("* * * * *", [""; 0]), START_MS).await;
         assert!(matches!(added, Err(ScheduleError::NoCommand)), "{added:?}");
+    });
+}
+
+#[test]
+fn health_has_only_the_schedules_that_may_need_attention() {
+    simulate(1, 1, |cluster| async move {
+        let schedules = ScheduleClient::new(&cluster.client().await.unwrap());
+        for (name, calendar) in [("due", "* * * * *"), ("idle", "0 0 1 6 *"), ("paused", "* * * * *")] {
+            let definition =
+                schedule(name, calendar, "UTC", MissedRunPolicy::None, OverlappingRunPolicy::Skip);
+            schedules.add(name, definition, START_MS).await.unwrap();
+        }
+        schedules.pause("paused").await.unwrap();
+        let lock = schedules.scheduler_lock().acquire().await.unwrap();
+        let lease = schedules.lease(Duration::from_secs(30)).await.unwrap();
+        let reported = async || {
+            let health = schedules.health().await.unwrap();
+            assert_eq!((health.active, health.restored), (2, 0));
+            health.statuses.into_iter().map(|status| status.name).collect::<Vec<_>>()
+        };
+        let run = async |minute, code| {
+            schedules.tick(&lock, START_MS + minute * MINUTE_MS + 1).await.unwrap();
+            assert_eq!(reported().await, ["due"], "it has a pending run");
+            let pending = schedules.pending_runs().await.unwrap();
+            let claimed = schedules.claim(&pending[0], "worker", &lease).await.unwrap().unwrap();
+            schedules.finish(&claimed, exited_with(code)).await.unwrap();
+            reported().await.len()
+        };
+        assert_eq!([run(1, 1).await, run(2, 0).await, run(9, 0).await, run(10, 1).await], [1, 0, 0, 1]);
+        schedules.prune_history("due", 0).await.unwrap();
+        assert_eq!(reported().await, [""; 0]);
+        schedules.remove("idle").await.unwrap();
+        assert_eq!(schedules.health().await.unwrap().active, 1);
     });
 }

@@ -15,7 +15,7 @@ use sequor_client::{
     Client,
     durable_jobs::{JobRunSummary, TaskSummary, runs, unknown_tasks},
 };
-use sequor_jobs::{PauseReason, ScheduleClient, ScheduleStatus, ScheduledRunOutcome};
+use sequor_jobs::{ScheduleClient, ScheduleHealth, ScheduleStatus, ScheduledRunOutcome};
 
 use super::finding::{Finding, Severity};
 use crate::job::describe_run;
@@ -27,14 +27,14 @@ const TASKS_LISTED_MAX: usize = 5;
 pub(super) async fn check(client: &Client) -> Result<Vec<Finding>, CliError> {
     let mut findings: Vec<_> = runs(client, None).await?.iter().filter_map(check_run).collect();
     findings.extend(check_tasks(&unknown_tasks(client, "").await?));
-    let statuses = ScheduleClient::new(client).statuses().await?;
-    if statuses.is_empty() {
+    let health = ScheduleClient::new(client).health().await?;
+    if health == ScheduleHealth::default() {
         return Ok(findings);
     }
     let waiting = PendingRuns::load(client).await?;
     let schedule_findings =
-        statuses.iter().flat_map(|status| check_schedule(status, &waiting.of_schedule(&status.name)));
-    findings.extend(check_workers(&statuses, waiting.has_worker).into_iter().chain(schedule_findings));
+        health.statuses.iter().flat_map(|status| check_schedule(status, &waiting.of_schedule(&status.name)));
+    findings.extend(check_workers(&health, waiting.has_worker).into_iter().chain(schedule_findings));
     Ok(findings)
 }
 
@@ -70,16 +70,13 @@ fn warn(message: String, advice: impl Into<String>) -> Finding {
 }
 
 /// Reports schedules that have no worker, or that a restore has paused.
-fn check_workers(statuses: &[ScheduleStatus], has_worker: bool) -> Vec<Finding> {
-    let count_with_pause = |pause| {
-        let matching = statuses.iter().filter(|status| status.schedule.pause == pause).count();
-        (matching > 0).then(|| plain_count(matching as u64, "schedule"))
-    };
-    let without_worker = count_with_pause(None).filter(|_| !has_worker).map(|schedules| {
+fn check_workers(health: &ScheduleHealth, has_worker: bool) -> Vec<Finding> {
+    let schedules = |count| (count > 0).then(|| plain_count(count, "schedule"));
+    let without_worker = schedules(health.active).filter(|_| !has_worker).map(|schedules| {
         let advice = "start `sequor cron run` on each machine that may run their commands";
         warn(format!("no worker is running for {schedules}"), advice)
     });
-    let restored = count_with_pause(Some(PauseReason::Restored)).map(|schedules| {
+    let restored = schedules(health.restored).map(|schedules| {
         let advice = "`sequor cron list` shows them, and `sequor cron resume --restored` resumes them";
         warn(format!("the restore has paused {schedules}"), advice)
     });
@@ -151,7 +148,7 @@ fn check_schedule(status: &ScheduleStatus, open: &[PendingRunJson]) -> Vec<Findi
 
 #[cfg(test)]
 mod tests {
-    use sequor_jobs::{Schedule, ScheduleHistoryEntry};
+    use sequor_jobs::{PauseReason, Schedule, ScheduleHistoryEntry};
 
     use super::*;
 
@@ -204,10 +201,10 @@ mod tests {
 
     #[test]
     fn schedule_without_a_worker_is_reported() {
-        let mut statuses = [status(&[])];
-        assert!(check_workers(&statuses, true).is_empty());
-        assert_eq!(check_workers(&statuses, false)[0].message, "no worker is running for 1 schedule");
-        statuses[0].schedule.pause = Some(PauseReason::Restored);
-        assert_eq!(check_workers(&statuses, true)[0].message, "the restore has paused 1 schedule");
+        let active = ScheduleHealth { active: 1, ..ScheduleHealth::default() };
+        assert!(check_workers(&active, true).is_empty());
+        assert_eq!(check_workers(&active, false)[0].message, "no worker is running for 1 schedule");
+        let restored = ScheduleHealth { restored: 1, ..ScheduleHealth::default() };
+        assert_eq!(check_workers(&restored, true)[0].message, "the restore has paused 1 schedule");
     }
 }
