@@ -20,6 +20,7 @@ use sequor_client::{
         DeletedTasks, RunOnceAttempt, RunOnceBuilder, RunOnceClaimResult, RunOnceError, RunOnceOutput,
         TaskAction, TaskResolution, TaskResult, TaskUpdateError, WorkOutcome, delete_tasks, unknown_tasks,
     },
+    protocol::{GetStatusRequest, KeepAliveRequest},
 };
 use tokio::time::{sleep, timeout};
 
@@ -228,5 +229,59 @@ fn expired_and_deleted_tasks_leave_no_keys() {
         let unknown = unknown_tasks(&client, "").await.unwrap();
         assert_eq!(unknown.iter().map(|task| &*task.name).collect::<Vec<_>>(), ["a/unknown"]);
         assert!(matches!(delete_tasks(&client, "").await, Err(TaskUpdateError::EmptyPrefix)));
+    });
+}
+
+#[test]
+fn new_task_costs_two_entries_and_leaves_no_lease() {
+    simulate(1, 1, |cluster| async move {
+        let client = cluster.client().await.unwrap();
+        let entries = async || client.call(GetStatusRequest).await.unwrap().status.last_index;
+        succeed(client.once("first")).await.unwrap();
+        let before = entries().await;
+        for number in 0..50 {
+            succeed(client.once(format!("task/{number}"))).await.unwrap();
+        }
+        assert_eq!(entries().await - before, 100);
+        try_join_all((0..2000).map(|number| succeed(client.once(format!("many/{number}"))))).await.unwrap();
+        assert_eq!(client.held_locks("").await.unwrap(), []);
+        let running = start(client.once("last")).await;
+        let lease = client.held_locks("").await.unwrap()[0].1.lease;
+        running.release().await.unwrap();
+        sleep(11 * SECOND).await;
+        let renewal = client.call(KeepAliveRequest { sessions: vec![lease] }).await.unwrap();
+        assert_eq!(renewal.ttls_ms, [0]);
+    });
+}
+
+#[test]
+fn claim_that_is_cancelled_at_any_moment_leaves_the_task_new() {
+    simulate(1, 1, |cluster| async move {
+        let other = cluster.client().await.unwrap();
+        cluster.set_network_profile(&NetworkProfile::default().delay(SECOND / 100..=SECOND / 100));
+        for millis in (0..150).step_by(5) {
+            let (client, name) = (cluster.client().await.unwrap(), format!("task/{millis}"));
+            drop(timeout(Duration::from_millis(millis), client.once(&name).claim(false)).await);
+            if millis % 10 == 0 {
+                client.close().await.unwrap();
+            }
+            assert_eq!(succeed(other.once(name)).await.unwrap().finished_earlier_ms, None);
+        }
+    });
+}
+
+#[test]
+fn lock_whose_release_failed_becomes_free_while_its_lease_lives_on() {
+    simulate(1, 1, |cluster| async move {
+        let (process, other) = (cluster.process(), cluster.client().await.unwrap());
+        let client = process.client().await.unwrap();
+        let once = |name| client.once(name).ttl(600 * SECOND);
+        let (released, running) = (start(once("released")).await, start(once("running")).await);
+        process.cut_off();
+        assert!(released.release().await.is_err());
+        process.reconnect();
+        succeed(other.once("released").retry_on_any().wait(60 * SECOND)).await.unwrap();
+        assert!(!running.validity().remaining().is_zero());
+        assert_eq!(other.held_locks("").await.unwrap().len(), 1);
     });
 }

@@ -3,7 +3,7 @@
 use std::{
     pin::Pin,
     sync::{
-        Arc,
+        Arc, Mutex, MutexGuard, PoisonError,
         atomic::{AtomicU64, Ordering},
     },
     time::Duration,
@@ -18,10 +18,11 @@ use tokio::{
 use crate::{
     config::Config,
     core::{TargetBroker, Transaction},
+    durable_jobs::SweepSchedule,
     error::{AppendError, CallError, ConnectError, TooManySubscriptions},
     health::ConnectionHealth,
     keys::kv::KvError,
-    locks::keep_alive::LeaseRenewer,
+    locks::{keep_alive::LeaseRenewer, shared_lease::SharedLeases, suspend_aware_clock::Stopwatch},
     network::{
         connection::ClientTransport,
         connection_error::ConnectFailureKind,
@@ -75,6 +76,10 @@ struct ClientInner {
     /// Number of dropped leases whose revocation is still pending.
     pending_revokes: watch::Sender<usize>,
     lease_renewer: LeaseRenewer,
+    shared_leases: SharedLeases,
+    task_sweeps: SweepSchedule,
+    /// The last result of [`Client::time_ms`], and the time since it was received.
+    last_time: Mutex<Option<(i64, Stopwatch)>>,
     /// The highest fencing token that this client has held.
     newest_token: AtomicU64,
 }
@@ -114,6 +119,9 @@ impl Client {
             subscriptions,
             pending_revokes,
             lease_renewer: keep_alive,
+            shared_leases: SharedLeases::default(),
+            task_sweeps: SweepSchedule::default(),
+            last_time: Mutex::default(),
             newest_token,
         };
         let client = Self { shared: Arc::new(shared) };
@@ -405,10 +413,16 @@ impl Client {
     /// Like [`Client::close`], but does not wait for writes in flight, whose outcomes are then unknown. Use it if the
     /// program has awaited all its writes, or must exit quickly.
     pub async fn close_without_flush(self) {
-        self.lease_renewer().revoke_all(&self);
         let mut pending_revokes = self.shared.pending_revokes.subscribe();
-        let all_revoked = async { pending_revokes.wait_for(|count| *count == 0).await.is_ok() };
-        let _timed_out = timeout(REVOKE_TIMEOUT, all_revoked).await;
+        let all_revoked = async {
+            // The release of a lock with a shared lease may undo a write, which it can do only while the lease lasts.
+            let _never_closed = pending_revokes.wait_for(|count| *count == 0).await.is_ok();
+            self.lease_renewer().revoke_all(&self);
+            pending_revokes.wait_for(|count| *count == 0).await.is_ok()
+        };
+        if timeout(REVOKE_TIMEOUT, all_revoked).await.is_err() {
+            self.lease_renewer().revoke_all(&self);
+        }
         let _closed_before = self.command(DriverCommand::Close).await;
     }
 
@@ -420,7 +434,23 @@ impl Client {
     /// Returns [`CallError::TimedOut`] if no broker responds within the request timeout. See [`Client::call`] for the
     /// other errors.
     pub async fn time_ms(&self) -> Result<i64, CallError> {
-        Ok(self.call(GetStatusRequest).await?.health.clock.now_ms)
+        let now_ms = self.call(GetStatusRequest).await?.health.clock.now_ms;
+        *self.last_time() = Some((now_ms, Stopwatch::start(self.config())));
+        Ok(now_ms)
+    }
+
+    /// Like [`Client::time_ms`], but extrapolates a response of the last second. The result is behind by the time that
+    /// this response took to arrive.
+    pub(crate) async fn estimated_time_ms(&self) -> Result<i64, CallError> {
+        let last = self.last_time().map(|(now_ms, received)| (now_ms, received.elapsed()));
+        match last.filter(|(_, age)| *age < Duration::from_secs(1)) {
+            Some((now_ms, age)) => Ok(now_ms + i64::from(age.subsec_millis())),
+            None => self.time_ms().await,
+        }
+    }
+
+    fn last_time(&self) -> MutexGuard<'_, Option<(i64, Stopwatch)>> {
+        self.shared.last_time.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns this machine's wall-clock time in milliseconds since the Unix epoch, for record timestamps. In a
@@ -479,6 +509,14 @@ impl Client {
     /// Returns the task that renews this client's leases.
     pub(crate) fn lease_renewer(&self) -> &LeaseRenewer {
         &self.shared.lease_renewer
+    }
+
+    pub(crate) fn shared_leases(&self) -> &SharedLeases {
+        &self.shared.shared_leases
+    }
+
+    pub(crate) fn task_sweeps(&self) -> &SweepSchedule {
+        &self.shared.task_sweeps
     }
 
     /// Increments the number of pending lease revocations, or decrements it if `is_finished` is set.

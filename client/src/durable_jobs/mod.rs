@@ -29,6 +29,7 @@ use tokio::time::Instant;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
 use self::job_event_log::JobLedger;
+pub(crate) use self::run_once::SweepSchedule;
 pub use self::{
     chunked_value::CHUNKED_VALUE_BYTES_MAX,
     job_event_log::JobLedgerEntry,

@@ -23,7 +23,7 @@ use std::{collections::BTreeSet, time::Duration};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
-use tokio::{sync::watch, task::AbortHandle, time::timeout};
+use tokio::time::timeout;
 
 use crate::{
     client::{Client, REVOKE_TIMEOUT},
@@ -31,9 +31,12 @@ use crate::{
     error::{CallError, TailError},
     keys::{
         kv::{Kv, KvError},
-        watch::{WatchEvent, Watcher},
+        watch::WatchEvent,
     },
-    locks::lease::{Lease, LeaseValidity},
+    locks::{
+        key_watch::KeyWatch,
+        lease::{Lease, LeaseValidity},
+    },
     protocol::{
         Compare, CompareOp, FailedCompare, FenceScope, KeyRange, KeyValue, Offset, Op, OpResult, ProducerId,
         RangeQuery, Rejection, ReservedKeyspace, Revision, SessionPurpose, Token, TxnResponse, WatchRequest,
@@ -62,6 +65,16 @@ impl StoredLockEntry {
         let value = postcard::to_stdvec(&self).expect("a claim serializes with postcard");
         Op::put(key.clone(), value).with_lease(lease)
     }
+}
+
+/// Returns the key of a lock's queue for the holder lease `lease`. Keys with the same number of slots share a prefix.
+pub(super) fn queue_key(name: &str, slots: usize, lease: ProducerId) -> Bytes {
+    [&reserved_prefix("lock", name), format!("{slots:08x}{:016x}", lease.0).as_bytes()].concat().into()
+}
+
+/// Returns the operation that writes the queue entry of a holder.
+pub(super) fn held_entry_op(key: &Bytes, value: Bytes, lease: ProducerId) -> Op {
+    StoredLockEntry { is_held: true, value }.put_op(key, lease)
 }
 
 /// An entry in a lock's queue: a holder or a waiter.
@@ -386,9 +399,8 @@ impl LockBuilder {
     ) -> Result<LockGrant, LockError> {
         let AcquireLeases { holder: hold, waiter } = leases;
         let (queue, hold) = (reserved_prefix("lock", &self.name), &*hold);
-        // Keys with the same number of slots share a prefix.
-        let same_slots = [&queue[..], format!("{:08x}", self.slots).as_bytes()].concat();
-        let key: Bytes = [&same_slots[..], format!("{:016x}", hold.id().0).as_bytes()].concat().into();
+        let key = queue_key(&self.name, self.slots, hold.id());
+        let same_slots = key.slice(..queue.len() + 8);
         let (slots_at, queue) = (queue.len(), KeyRange::prefix(queue));
         let claim = |is_held, lease: &Lease| {
             StoredLockEntry { is_held, value: self.value.clone() }.put_op(&key, lease.id())
@@ -454,19 +466,8 @@ impl LockBuilder {
         if !self.scopes.is_empty() {
             self.client.add_scoped_token(token, self.scopes).await?;
         }
-        let (lost_tx, lost) = watch::channel(false);
-        let own = WatchRequest::new(KeyRange::One(key.clone())).since(Revision(token.0 + 1));
-        // If this watch cannot be opened, the lease still reports the loss.
-        let watch_task = self.client.spawn(|client| async move {
-            let _permit = client.lease_renewer().lock_watches.acquire().await;
-            if let Ok(watcher) = Watcher::start(client.clone(), own).await
-                && wait_for_deletion(watcher).await
-            {
-                lost_tx.send_replace(true);
-            }
-        });
-        let watch_task = watch_task.abort_handle();
-        Ok(Lock { lost, watch_task, kv, client: self.client, lease, key, token, end })
+        let key_watch = KeyWatch::start(&self.client, key.clone(), token, Duration::ZERO);
+        Ok(Lock { key_watch, kv, client: self.client, lease, key, token, end })
     }
 }
 
@@ -517,20 +518,6 @@ struct LockGrant {
 impl LockGrant {
     fn from_response(key: Bytes, done: &TxnResponse) -> Self {
         Self { key, token: Token(done.revision.0), end: done.end }
-    }
-}
-
-/// Waits until the watched key is deleted. Returns `false` if the watch fails.
-async fn wait_for_deletion(mut watcher: Watcher) -> bool {
-    let mut exists = true;
-    loop {
-        match watcher.recv().await {
-            Ok(WatchEvent::Reset) => exists = false,
-            Ok(WatchEvent::Changed(change)) => exists = change.current.value.is_some(),
-            Ok(WatchEvent::Progress(_)) if !exists => return true,
-            Ok(WatchEvent::Progress(_)) => {}
-            Err(_) => return false,
-        }
     }
 }
 
@@ -634,9 +621,7 @@ pub struct Lock {
     key: Bytes,
     token: Token,
     end: Offset,
-    /// True once the lock's key is deleted, either directly or because its lease ended.
-    lost: watch::Receiver<bool>,
-    watch_task: AbortHandle,
+    key_watch: KeyWatch,
 }
 
 impl Lock {
@@ -675,7 +660,7 @@ impl Lock {
     #[must_use]
     pub fn validity(&self) -> LeaseValidity {
         let mut validity = self.lease().validity();
-        validity.is_key_deleted = Some(self.lost.clone());
+        validity.is_key_deleted = Some(self.key_watch.is_deleted());
         validity
     }
 
@@ -702,7 +687,6 @@ impl Lock {
 
 impl Drop for Lock {
     fn drop(&mut self) {
-        self.watch_task.abort();
         self.client.remove_token(self.token);
     }
 }

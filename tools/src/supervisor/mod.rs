@@ -184,7 +184,7 @@ impl Supervisor {
 
     /// Releases the lease after [`Supervisor::supervise`], so that the next holder can start immediately. Returns false
     /// if the lease was lost; the cluster may then be unreachable, and the caller should not wait for it.
-    pub(crate) async fn release_lease(&self, release: impl Future<Output = Result<(), CallError>>) -> bool {
+    pub(crate) async fn release_lease<E>(&self, release: impl Future<Output = Result<(), E>>) -> bool {
         let should_release = self.state().should_release;
         if should_release && !matches!(timeout(RELEASE_TIMEOUT, release).await, Ok(Ok(()))) {
             let ttl = humantime::format_duration(self.0.lease_validity.ttl());

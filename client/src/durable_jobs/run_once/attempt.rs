@@ -7,12 +7,14 @@ use tokio::time::{Instant, sleep};
 use super::{
     CheckOutcome, RunOnceBuilder, RunOnceError, RunOnceOutput, TaskAction, TaskResult, UnknownOutcome,
     WorkOutcome,
+    task_lock::TaskLock,
     task_store::{StoredResult, StoredState, StoredTask, TaskRecord, TaskStore},
 };
 use crate::{
-    CallError, KvError, LeaseValidity, Lock, LockError,
+    KvError, LeaseValidity, LockError, Transaction,
     durable_jobs::{CHUNKED_VALUE_BYTES_MAX, RetryPolicy, RetryStep},
-    protocol::{Rejection, Token},
+    locks::shared_lease::SharedLeaseLock,
+    protocol::{Rejection, Revision, Token},
 };
 
 /// How long a worker tries to record a success while the cluster is unreachable.
@@ -40,7 +42,7 @@ pub(super) const WORKER_LOST_REASON: &str = "its worker died or lost the lock";
 #[derive(Debug)]
 pub struct RunOnceAttempt {
     options: RunOnceBuilder,
-    lock: Lock,
+    lock: TaskLock,
     store: TaskStore,
     policy: RetryPolicy,
     /// Until when the call may wait.
@@ -59,10 +61,42 @@ fn truncated(text: &str) -> String {
     text[..text.floor_char_boundary(TEXT_BYTES_MAX)].to_owned()
 }
 
+fn running_record(options: &RunOnceBuilder, token: Token) -> TaskRecord {
+    TaskRecord {
+        state: StoredState::Running,
+        at_ms: options.client.wall_clock_ms(),
+        work: truncated(&options.work),
+        fingerprint: options.fingerprint(),
+        worker: truncated(&options.worker),
+        token: token.0,
+        retention: options.retention,
+        expire_after: options.expire_after,
+    }
+}
+
 impl RunOnceAttempt {
+    /// Acquires the lock of a task that does not exist and records its start, in one transaction. Returns `None` if
+    /// that does not succeed.
+    pub(super) async fn start_new_task(
+        options: &RunOnceBuilder,
+        policy: RetryPolicy,
+        deadline: Option<Instant>,
+    ) -> Option<Self> {
+        let (store, record) = (options.store(), running_record(options, Token(0)));
+        let start = Transaction::new().when(store.is_unchanged(Revision(0)));
+        let start = store.record_ops(Some(&record)).into_iter().fold(start, Transaction::then);
+        let (lock, undo) =
+            ((&*store.lock_name(), options.worker.clone().into(), options.ttl), store.record_ops(None));
+        let lock = SharedLeaseLock::try_acquire(&options.client, lock, start, undo.into()).await?;
+        let token = lock.token().0;
+        let task = StoredTask { record: Some(TaskRecord { token, ..record }), revision: Revision(token) };
+        let attempt = Self::new(options.clone(), TaskLock::Shared(lock), policy, deadline);
+        Some(Self { task, plan: Some([RetryStep::Run].into()), ..attempt })
+    }
+
     pub(super) fn new(
         options: RunOnceBuilder,
-        lock: Lock,
+        lock: TaskLock,
         policy: RetryPolicy,
         deadline: Option<Instant>,
     ) -> Self {
@@ -213,9 +247,9 @@ impl RunOnceAttempt {
     ///
     /// # Errors
     ///
-    /// Returns a [`CallError`] if the release is rejected or times out, or if the client is closed. The next caller
-    /// then waits for the lease to expire.
-    pub async fn release(self) -> Result<(), CallError> {
+    /// Returns a [`KvError`] if the release is rejected or times out, or if the client is closed. The next caller then
+    /// waits until the cluster is reachable again or the lease expires.
+    pub async fn release(self) -> Result<(), KvError> {
         if self.validity().remaining().is_zero() {
             return Ok(());
         }
@@ -256,18 +290,19 @@ impl RunOnceAttempt {
 
     /// Records the start of the work. Returns `false` if the task has changed since the plan was made.
     async fn start(&mut self) -> Result<bool, RunOnceError> {
-        let (options, replaced) = (&self.options, self.task.clone());
-        let record = TaskRecord {
-            state: StoredState::Running,
-            at_ms: options.client.wall_clock_ms(),
-            work: truncated(&options.work),
-            fingerprint: options.fingerprint(),
-            worker: truncated(&options.worker),
-            token: self.token().0,
-            retention: options.retention,
-            expire_after: options.expire_after,
-        };
-        let is_started = self.write_as_holder(record).await?;
+        // A shared lock was acquired together with that record.
+        if let TaskLock::Shared(lock) = &mut self.lock
+            && self.task.revision.0 == lock.token().0
+        {
+            if lock.validity().remaining().is_zero() {
+                return Err(LockError::Lost.into());
+            }
+            lock.keep_write();
+            (self.plan, self.replaced) = (Some(VecDeque::new()), Some(StoredTask::default()));
+            return Ok(true);
+        }
+        let replaced = self.task.clone();
+        let is_started = self.write_as_holder(running_record(&self.options, self.token())).await?;
         self.plan = is_started.then(VecDeque::new);
         self.replaced = is_started.then_some(replaced);
         Ok(is_started)
@@ -277,7 +312,7 @@ impl RunOnceAttempt {
     async fn write_as_holder(&mut self, record: TaskRecord) -> Result<bool, RunOnceError> {
         let conditions = self.lock.transaction().when(self.store.is_unchanged(self.task.revision));
         let revision = loop {
-            match self.store.write(conditions.clone(), Some(&record), &[]).await {
+            match self.store.write(conditions.clone(), Some(&record), &[], None).await {
                 Err(error) if error.is_outage() && !self.validity().remaining().is_zero() => {
                     sleep(RETRY_DELAY).await;
                 }
@@ -336,11 +371,21 @@ impl RunOnceAttempt {
 
     async fn try_record_end(&mut self, state: &StoredState, result: &[u8]) -> Result<bool, KvError> {
         let attempt = self.task.record.clone().expect("an outcome belongs to a recorded attempt");
-        let at_ms = self.options.client.time_ms().await?;
+        let (client, is_done) = (&self.options.client, matches!(state, StoredState::Done(_)));
+        // Only the time of a failure has to be exact, because the grace period starts then.
+        let at_ms = if is_done { client.estimated_time_ms().await? } else { client.time_ms().await? };
         let record = TaskRecord { state: state.clone(), at_ms, ..attempt };
         let mut revision = self.task.revision;
         loop {
-            if let Some(revision) = self.store.replace(revision, Some(&record), result).await? {
+            let unchanged = Transaction::new().when(self.store.is_unchanged(revision));
+            let release = match &self.lock {
+                TaskLock::Shared(lock) if is_done => Some(lock.release_op()),
+                _ => None,
+            };
+            if let Some(revision) = self.store.write(unchanged, Some(&record), result, release).await? {
+                if let (TaskLock::Shared(lock), true) = (&mut self.lock, is_done) {
+                    lock.mark_released();
+                }
                 (self.task, self.ended_ms) = (StoredTask { record: Some(record), revision }, Some(at_ms));
                 return Ok(true);
             }
@@ -349,7 +394,7 @@ impl RunOnceAttempt {
                 None => return Ok(false),
                 // A check, an operator or a write that timed out has already recorded that the attempt took effect.
                 Some(TaskRecord { state: StoredState::Done(_), .. }) => {
-                    return Ok(matches!(state, StoredState::Done(_)));
+                    return Ok(is_done);
                 }
                 Some(_) => revision = current.revision,
             }

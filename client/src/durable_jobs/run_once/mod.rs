@@ -13,6 +13,7 @@
 //! | `attempt.rs` | tells a front end what to do next, and records what it reports |
 //! | `closure_runner.rs` | the front end for Rust closures |
 //! | `task_admin.rs` | lists, resolves and deletes tasks |
+//! | `task_lock.rs` | the two ways to hold a task's lock |
 //! | `task_store.rs` | the keys of a task |
 //! | `outcomes.rs`, `error.rs` | what front ends report and receive |
 //!
@@ -23,6 +24,7 @@ mod closure_runner;
 mod error;
 mod outcomes;
 mod task_admin;
+mod task_lock;
 mod task_store;
 
 use std::time::Duration;
@@ -30,6 +32,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use xxhash_rust::xxh3::xxh3_128;
 
+pub(crate) use self::task_store::SweepSchedule;
 pub use self::{
     attempt::RunOnceAttempt,
     error::{RunOnceError, TaskUpdateError, UnknownOutcome, WorkError},
@@ -40,12 +43,13 @@ pub use self::{
 };
 use self::{
     closure_runner::Callbacks,
+    task_lock::TaskLock,
     task_store::{StoredResult, StoredState, StoredTask, TaskStore},
 };
 use super::{DEFAULT_GRACE, RetryPolicy};
 use crate::{
     Client, KvError, LockError,
-    protocol::{ClusterId, limits::NAME_BYTES_MAX},
+    protocol::{ClusterId, Revision, limits::NAME_BYTES_MAX},
     reserved_keys::is_valid_name,
 };
 
@@ -141,7 +145,7 @@ impl RunOnceBuilder {
     }
 
     /// Sets the TTL of the lock, which is how long other callers wait if this process dies: 500 ms to an hour. Default:
-    /// 10 s.
+    /// 10 s. A client's tasks with the same TTL share a lease, so revoking that lease ends the locks of all of them.
     pub fn ttl(mut self, ttl: Duration) -> Self {
         self.ttl = ttl;
         self
@@ -194,6 +198,9 @@ impl RunOnceBuilder {
     /// instead of [`RunOnceBuilder::run`] if the work is not a Rust closure. `has_check` says whether the caller can
     /// follow [`TaskAction::Check`]. Cancel safe.
     ///
+    /// The start of a new task is recorded together with its lock. If this process dies before it has released the
+    /// attempt, the outcome is therefore unknown, even if the work has not run.
+    ///
     /// # Errors
     ///
     /// - [`RunOnceError::InvalidName`] if the name is invalid.
@@ -211,8 +218,15 @@ impl RunOnceBuilder {
         }
         let deadline = self.wait.and_then(|wait| Instant::now().checked_add(wait));
         let store = self.store();
-        if let Some(done) = self.stored_output(&store, &store.read().await?).await? {
+        let task = store.read().await?;
+        if let Some(done) = self.stored_output(&store, &task).await? {
             return Ok(RunOnceClaimResult::Done(done));
+        }
+        let policy = RetryPolicy { has_check, retries_any: self.retries_any, grace: self.grace };
+        if task.revision == Revision(0)
+            && let Some(attempt) = Box::pin(RunOnceAttempt::start_new_task(self, policy, deadline)).await
+        {
+            return Ok(RunOnceClaimResult::Acquired(Box::new(attempt)));
         }
         let lock = self.client.lock(store.lock_name()).allow_reserved_name();
         let lock = self.wait.into_iter().fold(lock, crate::LockBuilder::wait);
@@ -231,8 +245,12 @@ impl RunOnceBuilder {
             }
             lock => lock?,
         };
-        let policy = RetryPolicy { has_check, retries_any: self.retries_any, grace: self.grace };
-        Ok(RunOnceClaimResult::Acquired(Box::new(RunOnceAttempt::new(self.clone(), lock, policy, deadline))))
+        Ok(RunOnceClaimResult::Acquired(Box::new(RunOnceAttempt::new(
+            self.clone(),
+            TaskLock::Queued(lock),
+            policy,
+            deadline,
+        ))))
     }
 
     /// Returns the worker that currently holds the task's lock, if any.

@@ -14,7 +14,10 @@
 //! An expired task or result counts as absent at once. Its keys are deleted later: after finishing a task, a client
 //! looks at a few tasks with the same name prefix. The cost of this does not depend on the number of tasks.
 
-use std::time::Duration;
+use std::{
+    sync::{Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -32,6 +35,32 @@ const RESULT_KIND: &str = "task-result";
 const EXPIRY_KIND: &str = "task-expiry";
 /// Number of tasks that one sweep checks for expiry in each of its two key ranges.
 const TASKS_PER_SWEEP_MAX: u32 = 4;
+/// How long a client skips the sweeps of a name prefix in which nothing had expired, in milliseconds.
+const SWEEP_PAUSE_MS: i64 = 1000;
+/// The maximum number of name prefixes whose sweeps a client skips.
+const PAUSED_PREFIXES_MAX: usize = 64;
+
+/// The name prefixes that a client need not sweep yet, each with the cluster time at which that ends.
+#[derive(Debug, Default)]
+pub(crate) struct SweepSchedule(Mutex<Vec<(String, i64)>>);
+
+impl SweepSchedule {
+    fn paused(&self) -> MutexGuard<'_, Vec<(String, i64)>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn is_due(&self, prefix: &str, now_ms: i64) -> bool {
+        !self.paused().iter().any(|(paused, until_ms)| paused == prefix && now_ms < *until_ms)
+    }
+
+    fn finish(&self, prefix: &str, now_ms: i64, next_expiry_ms: i64) {
+        let mut paused = self.paused();
+        paused.retain(|(other, until_ms)| other != prefix && now_ms < *until_ms);
+        if paused.len() < PAUSED_PREFIXES_MAX {
+            paused.push((prefix.to_owned(), next_expiry_ms.min(now_ms + SWEEP_PAUSE_MS)));
+        }
+    }
+}
 
 /// What the cluster stores about a task and its last attempt.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -44,7 +73,8 @@ pub(super) struct TaskRecord {
     /// The digest of the work and its arguments.
     pub(super) fingerprint: u128,
     pub(super) worker: String,
-    /// The fencing token of the last attempt, which identifies that attempt.
+    /// The fencing token of the last attempt, which identifies that attempt. It is stored as 0 by the transaction that
+    /// also acquires the lock, because the token is the revision of that transaction.
     pub(super) token: u64,
     pub(super) retention: Duration,
     pub(super) expire_after: Option<Duration>,
@@ -82,7 +112,9 @@ impl StoredResult {
 
 impl TaskRecord {
     pub(super) fn decode(item: &KeyValue) -> Result<Self, KvError> {
-        let record = item.value.as_ref().and_then(|value| postcard::from_bytes(value).ok());
+        let record = item.value.as_ref().and_then(|value| postcard::from_bytes::<Self>(value).ok());
+        let record =
+            record.map(|it| Self { token: if it.token == 0 { item.modified.0 } else { it.token }, ..it });
         // An undecodable record is an error, because ignoring it could run the task twice.
         record.ok_or_else(|| KvError::Unreadable { key: item.key.clone() })
     }
@@ -175,13 +207,14 @@ impl TaskStore {
         Compare::Modified(KeyRange::One(self.key(RECORD_KIND)), CompareOp::Equal, revision)
     }
 
-    /// Replaces the task, or deletes it if `record` is `None`. `result` is stored if the record says so. Returns the
-    /// new revision, or `None` if a compare of `conditions` failed.
+    /// Replaces the task, or deletes it if `record` is `None`. `result` is stored if the record says so, and
+    /// `release` joins the last transaction. Returns the new revision, or `None` if a compare of `conditions` failed.
     pub(super) async fn write(
         &self,
         conditions: Transaction,
         record: Option<&TaskRecord>,
         result: &[u8],
+        release: Option<Op>,
     ) -> Result<Option<Revision>, KvError> {
         let has_result = record.is_some_and(|record| record.state == StoredState::Done(StoredResult::Stored));
         let mut ops = if has_result {
@@ -194,11 +227,9 @@ impl TaskStore {
         let sweep_ms = record.and_then(|record| {
             has_result.then(|| record.after(record.retention)).into_iter().chain(record.expires_ms()).min()
         });
-        ops.extend([
-            self.set(RECORD_KIND, record),
-            self.set(OPEN_KIND, record.filter(|record| record.is_open())),
-            self.set(EXPIRY_KIND, sweep_ms),
-        ]);
+        ops.extend(
+            self.record_ops(record).into_iter().chain([self.set(EXPIRY_KIND, sweep_ms)]).chain(release),
+        );
         let done = self.kv.transact(ops.into_iter().fold(conditions, Transaction::then)).await?;
         Ok(done.failed_compare.is_none().then_some(done.revision))
     }
@@ -210,7 +241,12 @@ impl TaskStore {
         record: Option<&TaskRecord>,
         result: &[u8],
     ) -> Result<Option<Revision>, KvError> {
-        self.write(Transaction::new().when(self.is_unchanged(revision)), record, result).await
+        self.write(Transaction::new().when(self.is_unchanged(revision)), record, result, None).await
+    }
+
+    /// Returns the operations that store the record, or that delete it if it is `None`.
+    pub(super) fn record_ops(&self, record: Option<&TaskRecord>) -> [Op; 2] {
+        [self.set(RECORD_KIND, record), self.set(OPEN_KIND, record.filter(|record| record.is_open()))]
     }
 
     fn set(&self, kind: &str, value: Option<impl Serialize>) -> Op {
@@ -230,16 +266,23 @@ impl TaskStore {
     /// which are the oldest if names increase over time, and at the names from this task's name on.
     pub(super) async fn sweep(&self, now_ms: i64) -> Result<(), KvError> {
         let family = |slash: Option<usize>| &self.name[..slash.map_or(0, |at| at + 1)];
-        match self.sweep_prefix(family(self.name.find('/')), now_ms).await {
+        let (top_level, schedule) = (family(self.name.find('/')), self.kv.client().task_sweeps());
+        if !schedule.is_due(top_level, now_ms) {
+            return Ok(());
+        }
+        let next_expiry_ms = match self.sweep_prefix(top_level, now_ms).await {
             // If an ACL denies the top-level prefix, try the narrowest one.
             Err(error) if error.rejection().is_some() => {
                 self.sweep_prefix(family(self.name.rfind('/')), now_ms).await
             }
             swept => swept,
-        }
+        }?;
+        schedule.finish(top_level, now_ms, next_expiry_ms);
+        Ok(())
     }
 
-    async fn sweep_prefix(&self, prefix: &str, now_ms: i64) -> Result<(), KvError> {
+    /// Returns the earliest expiry that it has seen, including those that have passed.
+    async fn sweep_prefix(&self, prefix: &str, now_ms: i64) -> Result<i64, KvError> {
         let family = keys_with_prefix(EXPIRY_KIND, prefix);
         let read = |keys| self.kv.range(RangeQuery::new(keys).limit(TASKS_PER_SWEEP_MAX));
         let (behind, first) = tokio::try_join!(
@@ -250,13 +293,15 @@ impl TaskStore {
         items.extend(behind.page.items);
         items.sort_unstable_by_key(|item| item.modified);
         items.dedup_by_key(|item| item.modified);
+        let mut earliest_ms = i64::MAX;
         for item in items {
             let sweep_ms = item.value.and_then(|value| postcard::from_bytes::<i64>(&value).ok());
+            earliest_ms = earliest_ms.min(sweep_ms.unwrap_or(i64::MAX));
             if sweep_ms.is_some_and(|sweep_ms| sweep_ms <= now_ms) {
                 Self::new(self.kv.clone(), &task_name(&item.key)).delete_expired(item.modified).await?;
             }
         }
-        Ok(())
+        Ok(earliest_ms)
     }
 
     /// Deletes the task if it has expired, and otherwise its result. `due` is the revision of its expiry key.
@@ -264,7 +309,7 @@ impl TaskStore {
         let is_due = Compare::Modified(KeyRange::One(self.key(EXPIRY_KIND)), CompareOp::Equal, due);
         let conditions = Transaction::new().when(is_due);
         let Some(record) = self.read().await?.record else {
-            return self.write(conditions, None, &[]).await.map(drop);
+            return self.write(conditions, None, &[], None).await.map(drop);
         };
         let txn = conditions.then(self.delete_result()).then(self.set(EXPIRY_KIND, record.expires_ms()));
         self.kv.transact(txn).await.map(drop)
