@@ -11,7 +11,7 @@ use hyper::body::Incoming;
 use sequor_broker::{setup::CertificateValidity, testing::Cluster};
 use sequor_client::{
     Client, KeyRange, Op, Transaction,
-    protocol::{AclRule, BrokerId, FenceScope},
+    protocol::{AclRule, BrokerCounters, BrokerId, FenceScope},
 };
 use serde_json::{Value, json};
 use tokio::time::timeout;
@@ -22,26 +22,26 @@ use crate::{
 };
 
 /// A client of etcd's JSON API.
-struct Etcd {
-    http: Http,
-    url: String,
-    token: &'static str,
+pub(crate) struct Etcd {
+    pub(crate) http: Http,
+    pub(crate) url: String,
+    pub(crate) token: &'static str,
 }
 
-fn bytes(text: &str) -> String {
+pub(crate) fn bytes(text: &str) -> String {
     STANDARD.encode(text)
 }
 
-fn text(value: &Value) -> String {
+pub(crate) fn text(value: &Value) -> String {
     String::from_utf8(STANDARD.decode(value.as_str().unwrap_or_default()).unwrap()).unwrap()
 }
 
-fn number(value: &Value) -> i64 {
+pub(crate) fn number(value: &Value) -> i64 {
     value.as_str().map_or(0, |digits| digits.parse().unwrap())
 }
 
 /// Returns a request for the keys with the prefix `NAME/`, plus the fields in `more`.
-fn prefix_request(name: &str, mut more: Value) -> Value {
+pub(crate) fn prefix_request(name: &str, mut more: Value) -> Value {
     (more["key"], more["range_end"]) = (bytes(&format!("{name}/")).into(), bytes(&format!("{name}0")).into());
     more
 }
@@ -51,7 +51,7 @@ fn keys(kvs: &Value) -> Vec<String> {
 }
 
 impl Etcd {
-    fn at(gateway: &Gateway) -> Self {
+    pub(crate) fn at(gateway: &Gateway) -> Self {
         Self { http: Http::new(), url: gateway.url.clone(), token: "" }
     }
 
@@ -61,33 +61,33 @@ impl Etcd {
     }
 
     /// Calls an endpoint. Returns the response, or the error message.
-    async fn call(&self, path: &str, request: Value) -> Result<Value, String> {
+    pub(crate) async fn call(&self, path: &str, request: Value) -> Result<Value, String> {
         let response = self.http.send(self.request(path), &request.to_string()).await;
         let body: Value = serde_json::from_str(&response.body).unwrap();
         if response.status == 200 { Ok(body) } else { Err(body["message"].as_str().unwrap().to_owned()) }
     }
 
     /// Puts a key and returns the revision.
-    async fn put(&self, key: &str, value: &str) -> i64 {
+    pub(crate) async fn put(&self, key: &str, value: &str) -> i64 {
         let put = self.call("kv/put", json!({ "key": bytes(key), "value": bytes(value) })).await;
         number(&put.unwrap()["header"]["revision"])
     }
 
-    async fn watch(&self, create: Value) -> Lines {
+    pub(crate) async fn watch(&self, create: Value) -> Lines {
         self.stream("watch", &json!({ "create_request": create }).to_string()).await
     }
 
-    async fn stream(&self, path: &str, body: &str) -> Lines {
+    pub(crate) async fn stream(&self, path: &str, body: &str) -> Lines {
         let request = self.request(path).header("grpc-metadata-hasleader", "true");
         Lines(self.http.open(request, body).await.unwrap().into_body())
     }
 }
 
-struct Lines(Incoming);
+pub(crate) struct Lines(Incoming);
 
 impl Lines {
     /// Reads the next message, and asserts that it is exactly one chunk and one line.
-    async fn next(&mut self) -> Value {
+    pub(crate) async fn next(&mut self) -> Value {
         let chunk =
             timeout(Duration::from_secs(60), self.0.frame()).await.expect("a message arrives in time");
         let chunk = chunk.unwrap().unwrap().into_data().unwrap();
@@ -96,8 +96,19 @@ impl Lines {
         if message["result"].is_object() { message["result"].take() } else { message }
     }
 
+    /// Reads the next message, which may be too large to arrive in one piece.
+    pub(crate) async fn next_line(&mut self) -> Value {
+        let mut line = Vec::new();
+        while !line.ends_with(b"\n") {
+            let frame =
+                timeout(Duration::from_secs(60), self.0.frame()).await.expect("a message arrives in time");
+            line.extend_from_slice(&frame.unwrap().unwrap().into_data().unwrap());
+        }
+        serde_json::from_slice::<Value>(&line).unwrap()["result"].take()
+    }
+
     /// Reads the next `count` events, formatted like `a/1=one`.
-    async fn events(&mut self, count: usize) -> Vec<String> {
+    pub(crate) async fn events(&mut self, count: usize) -> Vec<String> {
         let mut all = Vec::new();
         while all.len() < count {
             let message = self.next().await;
@@ -113,12 +124,17 @@ impl Lines {
     }
 }
 
-async fn start(brokers: u64) -> (Cluster, Gateway, Etcd, Client) {
+pub(crate) async fn start(brokers: u64) -> (Cluster, Gateway, Etcd, Client) {
     let cluster = Cluster::start(brokers).await.unwrap();
     let (gateway, client) =
         (Gateway::start(&cluster), Client::connect(&cluster.client_config()).await.unwrap());
     let etcd = Etcd::at(&gateway);
     (cluster, gateway, etcd, client)
+}
+
+/// Returns the counters of a cluster's only broker.
+pub(crate) fn broker_counters(cluster: &Cluster) -> BrokerCounters {
+    cluster.status(BrokerId(1)).unwrap().counters
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -186,6 +202,45 @@ async fn responses_larger_than_a_broker_message_are_complete() {
         (number(&page["count"]), page["more"].as_bool(), keys(&page["kvs"]).len()),
         (9000, Some(true), 2)
     );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn paging_at_an_old_revision_counts_the_keys_once_per_gateway() {
+    const KEYS: i64 = 16_000;
+    const PAGE: i64 = 500;
+    let (cluster, _gateway, etcd, client) = start(1).await;
+    let second = Gateway::start(&cluster);
+    let gateways = [etcd, Etcd::at(&second)];
+    let key = |at: i64| format!("k/{at:05}");
+    let mut revision = 0;
+    for first in (0..KEYS).step_by(4000) {
+        let puts = (first..first + 4000).map(|at| Op::put(key(at), ""));
+        revision =
+            client.kv().transact(puts.fold(Transaction::new(), Transaction::then)).await.unwrap().revision.0;
+    }
+    client.kv().delete(KeyRange::one(key(8000))).await.unwrap();
+    let count = async |etcd: &Etcd, from: &str, until: &str, order: &str, revision: u64| {
+        let range = json!({
+            "key": bytes(from), "range_end": bytes(until), "limit": PAGE, "sort_order": order, "revision": revision
+        });
+        number(&etcd.call("kv/range", range).await.unwrap()["count"])
+    };
+
+    for (order, gateways) in [("ASCEND", &gateways[..1]), ("DESCEND", &gateways[..])] {
+        let before = broker_counters(&cluster).bytes_sent;
+        for (done, etcd) in (0..KEYS).step_by(PAGE as usize).zip(gateways.iter().cycle()) {
+            let (from, until) = match order {
+                "ASCEND" if done > 0 => (key(done - 1) + "\0", key(KEYS)),
+                _ => (key(0), key(KEYS - done)),
+            };
+            assert_eq!(count(etcd, &from, &until, order, revision).await, KEYS - done, "{order}");
+        }
+        // One pass over the keys takes about 16 bytes per key.
+        let sent = broker_counters(&cluster).bytes_sent - before;
+        assert!(sent < 5 * 16 * KEYS.cast_unsigned(), "{order}: {sent}");
+    }
+    assert_eq!(count(&gateways[0], &key(700), &key(KEYS), "ASCEND", revision).await, KEYS - 700);
+    assert_eq!(count(&gateways[0], &key(700), &key(KEYS), "ASCEND", revision + 1).await, KEYS - 701);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -9,6 +9,7 @@ mod connections;
 mod dev_cluster;
 mod etcd;
 mod etcd_restore;
+mod etcd_shared_watches;
 mod exactly_once;
 mod gateway_harness;
 mod health;

@@ -52,6 +52,11 @@ pub(super) fn to_status(failure: impl Into<KvError>) -> Status {
         tracing::warn!("etcd request failed: {}", error_chain(&failure));
         return timed_out();
     };
+    rejection_to_status(rejection)
+}
+
+/// Converts a broker's rejection into the status that an etcd client expects.
+pub(super) fn rejection_to_status(rejection: &Rejection) -> Status {
     let status = match rejection {
         Rejection::Compacted { .. } => return compacted(),
         Rejection::FutureRevision { .. } => {

@@ -3,8 +3,8 @@
 //! | file | contents |
 //! |---|---|
 //! | `messages.rs`, `json.rs`, `codec.rs`, `errors.rs` | messages and errors, in gRPC and JSON encoding |
-//! | `range.rs`, `txn.rs` | reads and writes |
-//! | `watch.rs`, `lease.rs` | watches and leases |
+//! | `range.rs`, `range_counts.rs`, `txn.rs` | reads and writes |
+//! | `watch/`, `lease.rs` | watches and leases |
 //! | `lock_and_election.rs` | locks and elections |
 //! | `cluster.rs` | members, status, health and metrics |
 //!
@@ -18,12 +18,16 @@ mod lease;
 mod lock_and_election;
 mod messages;
 mod range;
+mod range_counts;
 mod txn;
 mod watch;
 
 use std::{
     future::pending,
-    sync::{Arc, atomic::Ordering},
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
     time::Duration,
 };
 
@@ -42,6 +46,8 @@ use self::{
     codec::{EtcdMessage, EtcdMessageStream, WireEncoding},
     errors::{Result, StatusResultExt as _, error, invalid, leader_lost, no_leader, unsupported},
     messages::{AuthStatusResponse, AuthenticateRequest, AuthenticateResponse, Empty, Header},
+    range_counts::RangeCounts,
+    watch::SharedWatches,
 };
 use crate::{
     server::{
@@ -141,7 +147,8 @@ impl EtcdCall {
         let needs_leader =
             ["hasleader", "grpc-metadata-hasleader"].iter().any(|name| request.headers().contains_key(*name));
         let (kv, watches) = (gateway.streams.kv().clone(), gateway.streams.shared.watches.clone());
-        let own = CallContext { kv, watches, member: Arc::clone(member), needs_leader };
+        let user = Arc::clone(&gateway.streams.shared.etcd);
+        let own = CallContext { kv, watches, user, member: Arc::clone(member), needs_leader };
         let Endpoint::Method(encoding, name) = self.0 else {
             return Box::pin(cluster::serve_http_endpoint(own, request.uri())).await;
         };
@@ -182,7 +189,8 @@ async fn caller_context(
     let caller = auth.find_principal(token.strip_prefix("Bearer ").unwrap_or(token));
     let caller = caller.ok_or_else(|| error(Code::Unauthenticated, "invalid auth token"))?;
     let streams = Box::pin(gateway.user_handles.streams(&caller)).await.map_err(|_| no_leader())?;
-    Ok(CallContext { kv: streams.kv().clone(), watches: streams.shared.watches.clone(), ..own })
+    let (watches, user) = (streams.shared.watches.clone(), Arc::clone(&streams.shared.etcd));
+    Ok(CallContext { kv: streams.kv().clone(), watches, user, ..own })
 }
 
 /// Implements `Auth/Authenticate`. A user is an entry in the gateway's bearer token file, and its password is its
@@ -203,11 +211,21 @@ async fn authenticate(
     Ok(AuthenticateResponse { header: own.current_header().await?, token: message.password })
 }
 
+/// The state that the etcd calls of one user share.
+#[derive(Debug, Default)]
+pub(crate) struct EtcdUserState {
+    /// The latest revision that the gateway has reported to the user or read for the user's watches.
+    known_revision: AtomicU64,
+    shared_watches: SharedWatches,
+    range_counts: RangeCounts,
+}
+
 /// The context of one call: access to the cluster with the caller's permissions.
 #[derive(Clone, Debug)]
 struct CallContext {
     kv: Kv,
     watches: WatchLimit,
+    user: Arc<EtcdUserState>,
     member: Arc<GatewayMember>,
     /// Whether the call should fail fast when the cluster has no leader (etcd's `hasleader` metadata).
     needs_leader: bool,
@@ -218,7 +236,20 @@ impl CallContext {
         self.kv.client()
     }
 
+    /// Returns the revision after which a new watch starts. It includes every response that the user has received from
+    /// this gateway.
+    fn known_revision(&self) -> Revision {
+        Revision(self.user.known_revision.load(Ordering::Relaxed))
+    }
+
+    /// Records that the cluster has committed a revision.
+    fn observe_revision(&self, revision: Revision) {
+        self.user.known_revision.fetch_max(revision.0, Ordering::Relaxed);
+    }
+
+    /// Returns the header of a response. The revision must be committed, because new watches start after it.
     fn header(&self, revision: Revision) -> Option<Header> {
+        self.observe_revision(revision);
         let (member, revision) = (&self.member, revision.0.cast_signed());
         let raft_term = member.term.load(Ordering::Relaxed);
         Some(Header { cluster_id: member.cluster_id, member_id: member.id, revision, raft_term })

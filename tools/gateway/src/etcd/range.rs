@@ -22,6 +22,7 @@ use super::{
     messages::{
         AtRevision, HashResponse, HeaderResponse, KeyValue, RangeRequest, RangeResponse, RangeStreamResponse,
     },
+    range_counts::count,
 };
 
 /// etcd's `sort_order` value `NONE`. The next two constants are its other values.
@@ -151,6 +152,8 @@ impl RangeRequest {
 
 pub(super) async fn range(ctx: CallContext, request: RangeRequest) -> Result<RangeResponse> {
     let (kv, query) = (request.reader(&ctx), request.query()?);
+    let known_count = ctx.user.range_counts.recall(&kv, &query).await;
+    let query = RangeQuery { count: query.count && known_count.is_none(), ..query };
     let mut backoff = CasBackoff::new(ctx.client());
     let read = loop {
         match kv.all(query.clone()).await {
@@ -163,26 +166,12 @@ pub(super) async fn range(ctx: CallContext, request: RangeRequest) -> Result<Ran
             read => break read.or_status()?,
         }
     };
-    let count = count(&kv, &query, &read, read.page.items.len()).await?;
+    let count = match known_count {
+        Some(count) => count,
+        None => count(&kv, &query, &read, read.page.items.len()).await?,
+    };
+    ctx.user.range_counts.remember(&query, &read, count);
     Ok(RangeResponse { header: ctx.header(read.revision), ..request.build_response(read.page.items, count) })
-}
-
-/// Returns the number of keys that match a query, of which `items` have already been read. Pages through the rest if
-/// the brokers returned no count: at an old revision, they count only up to a few thousand keys.
-async fn count(kv: &Kv, query: &RangeQuery, read: &protocol::RangeResponse, items: usize) -> Result<u64> {
-    if let Some(count) = read.page.count {
-        return Ok(count);
-    }
-    let (at, mut count) = (query.at.or(Some(read.revision)), items as u64);
-    let mut rest = read.page.rest.clone();
-    while let Some(keys) = rest {
-        let page = kv
-            .range(RangeQuery { keys, at, limit: 0, values: false, count: false, ..*query })
-            .await
-            .or_status()?;
-        (count, rest) = (count + page.page.items.len() as u64, page.page.rest);
-    }
-    Ok(count)
 }
 
 /// Implements `KV/RangeStream`: returns a range in chunks. The last chunk carries the header, the count and `more`.

@@ -1,9 +1,9 @@
 //! The limit on the watches that a gateway opens for its clients.
 //!
-//! Each of the following uses one subscription on a connection to the brokers: an etcd watch, a lock or election
-//! waiter, an election observer, and a stream with live readers. A connection has at most [`SUBSCRIPTIONS_MAX`]
-//! subscriptions. The gateway acquires a permit before it confirms any of these requests, and reserves some
-//! subscriptions for its own use.
+//! Each of the following uses up to one subscription on a connection to the brokers: an etcd watch (while it catches
+//! up), a lock or election waiter, an election observer, and a stream with live readers. A connection has at most
+//! [`SUBSCRIPTIONS_MAX`] subscriptions. The gateway acquires a permit before it confirms any of these requests, and
+//! reserves some subscriptions for its own use.
 //!
 //! Each user has its own connection (`per_principal_clients.rs`), and therefore its own limit.
 
@@ -17,10 +17,14 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 pub(crate) const WATCHES_MAX: u16 = 15_000;
 /// Maximum number of concurrent reads of `/v1/log` per connection. Each uses a subscription briefly. Others wait.
 pub(crate) const LOG_READS_MAX: usize = 512;
+/// Maximum number of feeds that etcd watches share, per connection: once without and once with previous values.
+pub(crate) const FEEDS_MAX: usize = 48;
 /// Subscriptions that remain for the web UI (two for each of its 256 filters), and for the gateway's background tasks.
 const RESERVED_SUBSCRIPTIONS: usize = 768;
 
-const _: () = assert!(WATCHES_MAX as usize + LOG_READS_MAX + RESERVED_SUBSCRIPTIONS <= SUBSCRIPTIONS_MAX);
+const _: () = assert!(
+    WATCHES_MAX as usize + LOG_READS_MAX + 2 * FEEDS_MAX + RESERVED_SUBSCRIPTIONS <= SUBSCRIPTIONS_MAX
+);
 
 /// Counts the watches of one user. Cheap to clone.
 #[derive(Clone, Debug)]

@@ -36,9 +36,12 @@ use self::{
     },
     write::group_commit::GroupCommitter,
 };
-use crate::server::{
-    error_response::HttpError,
-    watch_limit::{LOG_READS_MAX, WatchLimit},
+use crate::{
+    etcd::EtcdUserState,
+    server::{
+        error_response::HttpError,
+        watch_limit::{LOG_READS_MAX, WatchLimit},
+    },
 };
 
 /// A stream may outlive its TTL by up to `TTL / SLACK`, so that not every read has to renew the stream's lease.
@@ -66,6 +69,7 @@ pub(crate) struct StreamStoreInner {
     /// The change feeds of the streams that have live readers. A feed stops when its last reader is dropped.
     pub(crate) feeds: Mutex<HashMap<StreamKeys, Weak<watch::Sender<FeedBuffer>>>>,
     pub(crate) watches: WatchLimit,
+    pub(crate) etcd: Arc<EtcdUserState>,
     /// One permit per read of the log that is in progress.
     pub(crate) log_reads: Semaphore,
     /// When this gateway last renewed each stream's lease.
@@ -112,6 +116,7 @@ impl StreamStore {
             group_committer: group,
             feeds,
             watches,
+            etcd: Arc::default(),
             log_reads,
             renewals,
             timeline,

@@ -1,0 +1,103 @@
+//! Reads a watch on the brokers as etcd events, in whole revisions.
+
+use std::{mem, sync::Arc};
+
+use prost::Message as _;
+use sequor_client::{
+    KeyRange, Kv, RangeQuery, WatchEvent, Watcher,
+    protocol::{KeyChange, Rejection, Revision, WatchRequest},
+};
+
+use super::{DELETE, PUT, RESPONSE_BYTES};
+use crate::etcd::{
+    errors::{Result, StatusResultExt as _},
+    messages::Event,
+};
+
+/// The next events of a watch, in order.
+#[derive(Debug, Default)]
+pub(super) struct EventBatch {
+    pub(super) events: Vec<Arc<Event>>,
+    /// The batch completes all revisions up to this one, and has no later event.
+    pub(super) revision: Revision,
+}
+
+impl EventBatch {
+    /// Removes and returns the events up to `revision`.
+    pub(super) fn take_until(&mut self, revision: Revision) -> Self {
+        let later = self.events.split_off(self.events.partition_point(|event| event.revision() <= revision));
+        Self { events: mem::replace(&mut self.events, later), revision }
+    }
+}
+
+impl Event {
+    pub(super) fn key(&self) -> &[u8] {
+        self.kv.as_ref().map_or(&[], |kv| &kv.key)
+    }
+
+    pub(super) fn revision(&self) -> Revision {
+        Revision(self.kv.as_ref().map_or(0, |kv| kv.mod_revision.cast_unsigned()))
+    }
+
+    /// Returns whether the key existed before the event, but the event has no previous value.
+    pub(super) fn lacks_previous(&self) -> bool {
+        self.prev_kv.is_none() && self.kv.as_ref().is_some_and(|kv| kv.version != 1)
+    }
+}
+
+impl From<KeyChange> for Event {
+    fn from(KeyChange { current, previous }: KeyChange) -> Self {
+        let kind = if current.version == 0 { DELETE } else { PUT };
+        Self { kind, kv: Some(current.into()), prev_kv: previous.map(Into::into) }
+    }
+}
+
+/// One subscription on the brokers. It survives leader changes.
+pub(super) struct BrokerWatch {
+    kv: Kv,
+    watcher: Watcher,
+    /// The events that have been read and not yet returned.
+    pending: EventBatch,
+}
+
+impl BrokerWatch {
+    pub(super) async fn start(kv: &Kv, request: WatchRequest) -> Result<Self> {
+        let watcher = kv.watch(request).await.or_status()?;
+        Ok(Self { kv: kv.clone(), watcher, pending: EventBatch::default() })
+    }
+
+    /// Waits for the next events or progress. Returns `None` if the next revision has been compacted.
+    pub(super) async fn read(&mut self) -> Result<Option<EventBatch>> {
+        let mut bytes = 0;
+        loop {
+            match self.watcher.recv().await.or_status()? {
+                WatchEvent::Changed(mut changed) => {
+                    fill_previous_value(&self.kv, &mut changed).await?;
+                    let (revision, event) = (changed.current.modified, Event::from(changed));
+                    let is_next = self.pending.events.last().is_some_and(|last| last.revision() < revision);
+                    let is_full = bytes >= RESPONSE_BYTES && is_next;
+                    bytes += event.encoded_len();
+                    self.pending.events.push(Arc::new(event));
+                    if is_full {
+                        return Ok(Some(self.pending.take_until(Revision(revision.0 - 1))));
+                    }
+                }
+                WatchEvent::Progress(revision) => return Ok(Some(self.pending.take_until(revision))),
+                WatchEvent::Reset => return Ok(None),
+            }
+        }
+    }
+}
+
+/// Reads the previous value of a changed key, if both values did not fit into one broker message.
+async fn fill_previous_value(kv: &Kv, changed: &mut KeyChange) -> Result<()> {
+    if changed.previous.as_ref().is_some_and(|previous| previous.value.is_none()) {
+        let before = RangeQuery::new(KeyRange::One(changed.current.key.clone()))
+            .at(Revision(changed.current.modified.0 - 1));
+        changed.previous = match kv.range(before).await {
+            Err(error) if matches!(error.rejection(), Some(Rejection::Compacted { .. })) => None,
+            read => read.or_status()?.page.items.pop(),
+        };
+    }
+    Ok(())
+}

@@ -1,0 +1,123 @@
+//! The events of one etcd watch.
+//!
+//! A watch subscribes to a feed. If it needs earlier events than the feed offers, it first catches up with a watch of
+//! its own on the brokers, while the feed queues the later events. A watch that is detached from its feed, for example
+//! because its client is slow, subscribes and catches up again.
+
+use sequor_client::{
+    KeyRange,
+    protocol::{Revision, Rpc as _, WatchRequest},
+};
+use tokio::sync::watch;
+
+use super::{
+    broker_watch::{BrokerWatch, EventBatch},
+    feed_registry::Delivery,
+    shared_watches::FeedSubscription,
+};
+use crate::etcd::{
+    CallContext,
+    errors::{Result, rejection_to_status},
+};
+
+enum FeedState {
+    Subscribed(FeedSubscription),
+    Detached,
+    /// No feed is available, so the watch keeps its own watch on the brokers.
+    Unavailable,
+}
+
+/// Reads the events of one watch, each exactly once and in order.
+pub(super) struct EventSource {
+    ctx: CallContext,
+    keys: KeyRange,
+    previous: bool,
+    feed: FeedState,
+    catch_up: Option<Box<BrokerWatch>>,
+    /// Whether the watch has been detached from a feed.
+    is_resumed: bool,
+    /// All events up to this revision have been read.
+    revision: Revision,
+    /// The revision that the stream waits for. The source reports when it gets there, even without events.
+    awaited: watch::Receiver<Revision>,
+}
+
+impl EventSource {
+    /// Starts reading at the revision `from`, or else after the current revision, which it also returns. Fails if the
+    /// user may not read the keys.
+    pub(super) async fn start(
+        ctx: CallContext,
+        keys: KeyRange,
+        from: Option<Revision>,
+        previous: bool,
+        awaited: watch::Receiver<Revision>,
+    ) -> Result<(Self, Revision)> {
+        WatchRequest::new(keys.clone()).check().map_err(|rejection| rejection_to_status(&rejection))?;
+        let subscription = FeedSubscription::start(&ctx, &keys, previous).await?;
+        let current = subscription.as_ref().map_or_else(|| ctx.known_revision(), |it| it.after);
+        let revision = from.map_or(current, |from| Revision(from.0 - 1));
+        let feed = subscription.map_or(FeedState::Unavailable, FeedState::Subscribed);
+        Ok((
+            Self { ctx, keys, previous, feed, catch_up: None, is_resumed: false, revision, awaited },
+            current,
+        ))
+    }
+
+    pub(super) fn revision(&self) -> Revision {
+        self.revision
+    }
+
+    /// Waits for the next events or progress. Returns `None` if the next revision has been compacted.
+    pub(super) async fn read(&mut self) -> Result<Option<EventBatch>> {
+        let Some(mut batch) = self.read_batch().await? else { return Ok(None) };
+        // The feed repeats the events that the watch has read while it caught up, or that precede a future start.
+        batch.events.retain(|event| event.revision() > self.revision);
+        self.revision = self.revision.max(batch.revision);
+        Ok(Some(EventBatch { revision: self.revision, ..batch }))
+    }
+
+    async fn read_batch(&mut self) -> Result<Option<EventBatch>> {
+        loop {
+            // The rarely needed futures are boxed, so that an idle watch needs little memory.
+            match &self.feed {
+                FeedState::Subscribed(subscription) if subscription.after <= self.revision => {
+                    self.catch_up = None;
+                    let awaited = Some(*self.awaited.borrow_and_update()).filter(|it| *it > self.revision);
+                    let Delivery { batch, is_last } = tokio::select! {
+                        delivery = subscription.recv(awaited) => delivery?,
+                        Ok(()) = self.awaited.changed() => continue,
+                    };
+                    if is_last {
+                        (self.feed, self.is_resumed) = (FeedState::Detached, true);
+                    }
+                    return Ok(Some(batch));
+                }
+                FeedState::Subscribed(_) | FeedState::Unavailable => return Box::pin(self.catch_up()).await,
+                FeedState::Detached => {
+                    let subscription =
+                        Box::pin(FeedSubscription::start(&self.ctx, &self.keys, self.previous));
+                    self.feed = subscription.await?.map_or(FeedState::Unavailable, FeedState::Subscribed);
+                }
+            }
+        }
+    }
+
+    /// Reads from the watch's own watch on the brokers.
+    async fn catch_up(&mut self) -> Result<Option<EventBatch>> {
+        // The log does not contain previous values. A resumed watch replays it nevertheless, because the revision of an
+        // idle feed is up to a second old, and a compaction since then must not cancel a watch that has missed nothing.
+        let (previous, replay_from_log) = (self.previous, !self.previous || self.is_resumed);
+        let watch = match &mut self.catch_up {
+            Some(watch) => watch,
+            none => {
+                let request = WatchRequest::new(self.keys.clone()).since(self.revision.plus(1));
+                let request = WatchRequest { previous, replay_from_log, ..request };
+                none.insert(Box::new(BrokerWatch::start(&self.ctx.kv, request).await?))
+            }
+        };
+        let is_compacted = |batch: &EventBatch| {
+            previous && replay_from_log && batch.events.iter().any(|it| it.lacks_previous())
+        };
+        Ok(watch.read().await?.filter(|batch| !is_compacted(batch)))
+    }
+}

@@ -1,0 +1,403 @@
+//! Assigns watches to feeds, and queues the events of each feed for its subscribers. Performs no I/O.
+//!
+//! A *feed* is one watch on the brokers, and serves every etcd watch within its range of keys. A watch that no feed
+//! covers gets a feed for exactly its keys, so a gateway with few watches receives only their events. Many feeds with a
+//! common prefix are replaced by one feed for that prefix. A feed is closed when few of its keys are still watched.
+
+use std::{
+    collections::{BTreeMap, BTreeSet, HashMap},
+    mem,
+    sync::Arc,
+    task::{Poll, Waker},
+};
+
+use bytes::Bytes;
+use prost::Message as _;
+use sequor_client::{KeyRange, protocol::Revision};
+use tokio::sync::watch;
+use tonic::Status;
+
+use super::{
+    broker_watch::EventBatch,
+    prefix_index::{PrefixIndex, common_prefix_len, enclosing_prefix},
+};
+use crate::{
+    etcd::{errors::Result, messages::Event},
+    server::watch_limit::FEEDS_MAX,
+};
+
+/// Number of feeds with a common prefix that are replaced by one feed for that prefix.
+const MERGED_FEEDS_MIN: usize = 16;
+/// A feed is closed if its subscribers watch fewer different prefixes than this, and none watches its whole prefix.
+const WATCHED_PREFIXES_MIN: usize = MERGED_FEEDS_MIN / 2;
+/// A subscriber that has this many bytes of events queued is detached instead of receiving another batch.
+const QUEUE_BYTES_MAX: usize = 1 << 20;
+
+pub(super) type FeedId = u64;
+pub(super) type SubscriberId = u64;
+
+#[derive(Debug)]
+struct Feed {
+    keys: KeyRange,
+    /// The prefix that encloses `keys`.
+    prefix: Bytes,
+    /// All events up to this revision have been dispatched.
+    revision: Revision,
+    subscribers: PrefixIndex,
+    /// The subscribers that wait for a revision after `revision`, even if it brings no event for them.
+    awaiting_progress: BTreeSet<SubscriberId>,
+    /// Asks the feed's task for progress. The task stops when this sender is dropped.
+    progress_requests: watch::Sender<()>,
+}
+
+#[derive(Debug)]
+struct Subscriber {
+    keys: KeyRange,
+    /// `None` once the subscriber is detached.
+    feed: Option<FeedId>,
+    /// The events that the subscriber has not taken. Its feed adds only events after `queue.revision`.
+    queue: EventBatch,
+    queued_bytes: usize,
+    /// The error that ended the feed.
+    error: Option<Status>,
+    waker: Option<Waker>,
+}
+
+impl Subscriber {
+    fn wake(&mut self) {
+        if let Some(waker) = self.waker.take() {
+            waker.wake();
+        }
+    }
+
+    /// Leaves a feed that has dispatched all events up to `revision`.
+    fn detach(&mut self, revision: Revision) {
+        (self.feed, self.queue.revision) = (None, self.queue.revision.max(revision));
+        self.wake();
+    }
+}
+
+/// What the task of a new feed needs.
+#[derive(Debug)]
+pub(super) struct NewFeed {
+    pub(super) id: FeedId,
+    pub(super) keys: KeyRange,
+    /// The feed starts after this revision.
+    pub(super) after: Revision,
+    pub(super) progress_requests: watch::Receiver<()>,
+}
+
+/// The events that a subscriber takes from its queue.
+#[derive(Debug)]
+pub(super) struct Delivery {
+    pub(super) batch: EventBatch,
+    /// Whether the subscriber has been detached from its feed, and must subscribe again for later events.
+    pub(super) is_last: bool,
+}
+
+/// Returns whether a feed of `outer` has all events of `inner`, which may be empty.
+pub(super) fn covers(outer: &KeyRange, inner: &KeyRange) -> bool {
+    outer == inner || outer.contains_all(inner)
+}
+
+/// Feeds and their subscribers.
+///
+/// Invariants:
+///
+/// 1. A subscriber is in the index of the feed that it names, and of no other.
+/// 2. A subscriber's queue has received each event of its keys exactly once, from its start up to the later of
+///    `queue.revision` and its feed's revision.
+/// 3. There are at most [`FEEDS_MAX`] feeds. A queue holds at most [`QUEUE_BYTES_MAX`] plus one batch.
+#[derive(Debug, Default)]
+pub(super) struct FeedRegistry {
+    feeds: BTreeMap<FeedId, Feed>,
+    subscribers: HashMap<SubscriberId, Subscriber>,
+    last_id: u64,
+}
+
+impl FeedRegistry {
+    /// Returns the narrowest feed that covers `keys`.
+    pub(super) fn find_feed(&self, keys: &KeyRange) -> Option<FeedId> {
+        let covering = self.feeds.iter().filter(|(_, feed)| covers(&feed.keys, keys));
+        covering.max_by_key(|(_, feed)| feed.prefix.len()).map(|(id, _)| *id)
+    }
+
+    /// Returns the longest prefix of `keys` that has enough feeds to merge them. Feeds without a common prefix are
+    /// merged only if there is no room for another feed, because the merged feed receives every write.
+    pub(super) fn prefix_to_merge(&self, keys: &KeyRange) -> Option<Bytes> {
+        let (prefix, is_full) = (enclosing_prefix(keys), self.feeds.len() == FEEDS_MAX);
+        let mut lengths: Vec<_> =
+            self.feeds.values().map(|feed| common_prefix_len(&prefix, &feed.prefix)).collect();
+        lengths.sort_unstable();
+        let others = if is_full { 1 } else { MERGED_FEEDS_MIN - 1 };
+        let length = lengths[lengths.len().checked_sub(others)?];
+        (length > 0 || is_full).then(|| prefix.slice(..length))
+    }
+
+    /// Adds a feed that starts after the revision `after`. Returns `None` if there are too many feeds.
+    pub(super) fn add_feed(&mut self, keys: KeyRange, after: Revision) -> Option<NewFeed> {
+        if self.feeds.len() == FEEDS_MAX {
+            return None;
+        }
+        self.last_id += 1;
+        let (sender, progress_requests) = watch::channel(());
+        let feed = Feed {
+            keys: keys.clone(),
+            prefix: enclosing_prefix(&keys),
+            revision: after,
+            subscribers: PrefixIndex::default(),
+            awaiting_progress: BTreeSet::new(),
+            progress_requests: sender,
+        };
+        self.feeds.insert(self.last_id, feed);
+        Some(NewFeed { id: self.last_id, keys, after, progress_requests })
+    }
+
+    /// Like [`FeedRegistry::add_feed`], for a feed that replaces all feeds within `prefix`. It starts early enough for
+    /// all their subscribers.
+    pub(super) fn merge_feeds(&mut self, prefix: &Bytes, after: Revision) -> Option<NewFeed> {
+        let (merged, others): (BTreeMap<_, _>, _) =
+            mem::take(&mut self.feeds).into_iter().partition(|(_, feed)| feed.prefix.starts_with(prefix));
+        self.feeds = others;
+        let after = merged.values().map(|feed| feed.revision).fold(after, Revision::min);
+        let new = self.add_feed(KeyRange::prefix(prefix.clone()), after)?;
+        for feed in merged.into_values() {
+            for id in feed.subscribers.into_ids() {
+                let mut subscriber = self.subscribers.remove(&id).expect("an indexed subscriber exists");
+                subscriber.detach(feed.revision);
+                self.attach(new.id, id, subscriber);
+            }
+        }
+        Some(new)
+    }
+
+    /// Adds a subscriber to a feed that covers its keys. Returns its ID, and the revision after which it receives the
+    /// events: `after`, unless the feed is past it.
+    pub(super) fn subscribe(
+        &mut self,
+        feed: FeedId,
+        keys: KeyRange,
+        after: Revision,
+    ) -> (SubscriberId, Revision) {
+        self.last_id += 1;
+        let (id, revision) = (self.last_id, after.max(self.feeds[&feed].revision));
+        let queue = EventBatch { events: Vec::new(), revision };
+        self.attach(
+            feed,
+            id,
+            Subscriber { keys, feed: None, queue, queued_bytes: 0, error: None, waker: None },
+        );
+        (id, revision)
+    }
+
+    fn attach(&mut self, feed_id: FeedId, id: SubscriberId, subscriber: Subscriber) {
+        let feed = self.feeds.get_mut(&feed_id).expect("the caller has just found or added the feed");
+        assert!(feed.revision <= subscriber.queue.revision, "the subscriber would miss events");
+        feed.subscribers.insert(&subscriber.keys, id);
+        self.subscribers.insert(id, Subscriber { feed: Some(feed_id), ..subscriber });
+    }
+
+    pub(super) fn unsubscribe(&mut self, id: SubscriberId) {
+        self.leave_feed(id);
+        self.subscribers.remove(&id);
+    }
+
+    /// Detaches a subscriber, and closes its feed if that is now much wider than its subscribers need.
+    fn leave_feed(&mut self, id: SubscriberId) {
+        let Some(subscriber) = self.subscribers.get_mut(&id) else { return };
+        let Some(feed_id) = subscriber.feed else { return };
+        let feed = self.feeds.get_mut(&feed_id).expect("the feed of an attached subscriber exists");
+        subscriber.detach(feed.revision);
+        feed.subscribers.remove(&subscriber.keys, id);
+        feed.awaiting_progress.remove(&id);
+        if feed.subscribers.prefix_count() < WATCHED_PREFIXES_MIN
+            && !feed.subscribers.has_prefix(&feed.prefix)
+        {
+            self.close_feed(feed_id, None);
+        }
+    }
+
+    /// Removes a feed and detaches its subscribers. They fail with `error` after their queued events, if it is set.
+    pub(super) fn close_feed(&mut self, id: FeedId, error: Option<&Status>) {
+        let Some(feed) = self.feeds.remove(&id) else { return };
+        for id in feed.subscribers.into_ids() {
+            let subscriber = self.subscribers.get_mut(&id).expect("an indexed subscriber exists");
+            subscriber.error = error.cloned();
+            subscriber.detach(feed.revision);
+        }
+    }
+
+    /// Queues the next events of a feed for the subscribers of their keys.
+    pub(super) fn dispatch(&mut self, id: FeedId, batch: &EventBatch) {
+        let Some(feed) = self.feeds.get(&id) else { return };
+        let mut matches: BTreeMap<SubscriberId, (Vec<Arc<Event>>, usize)> = BTreeMap::new();
+        for event in &batch.events {
+            let size = size_of::<Event>() + event.encoded_len();
+            for id in feed.subscribers.candidates(event.key()) {
+                let Subscriber { keys, queue, .. } = &self.subscribers[&id];
+                if event.revision() > queue.revision && keys.contains(event.key()) {
+                    let (events, bytes) = matches.entry(id).or_default();
+                    events.push(Arc::clone(event));
+                    *bytes += size;
+                }
+            }
+        }
+        // Detach before the feed advances, because a detached subscriber resumes after the feed's revision.
+        for id in matches.keys() {
+            if self.subscribers[id].queued_bytes >= QUEUE_BYTES_MAX {
+                self.leave_feed(*id);
+            }
+        }
+        let Some(feed) = self.feeds.get_mut(&id) else { return };
+        feed.revision = feed.revision.max(batch.revision);
+        for id in mem::take(&mut feed.awaiting_progress) {
+            matches.entry(id).or_default();
+        }
+        for (id, (events, bytes)) in matches {
+            if let Some(subscriber) = self.subscribers.get_mut(&id).filter(|it| it.feed.is_some()) {
+                subscriber.queue.events.extend(events);
+                subscriber.queued_bytes += bytes;
+                subscriber.wake();
+            }
+        }
+    }
+
+    /// Returns the revision of a feed, if a subscriber waits for a later one.
+    pub(super) fn lagging_revision(&self, id: FeedId) -> Option<Revision> {
+        self.feeds.get(&id).filter(|feed| !feed.awaiting_progress.is_empty()).map(|feed| feed.revision)
+    }
+
+    /// Takes a subscriber's queued events. Without any, waits until the subscriber is detached or has reached the
+    /// revision `awaited`.
+    pub(super) fn poll(
+        &mut self,
+        id: SubscriberId,
+        awaited: Option<Revision>,
+        waker: &Waker,
+    ) -> Poll<Result<Delivery>> {
+        let subscriber = self.subscribers.get_mut(&id).expect("a subscriber exists until it unsubscribes");
+        let feed = subscriber.feed.and_then(|id| self.feeds.get_mut(&id));
+        let revision = subscriber.queue.revision.max(feed.as_ref().map_or(Revision(0), |feed| feed.revision));
+        let is_last = feed.is_none() && subscriber.error.is_none();
+        if subscriber.queue.events.is_empty() {
+            if let Some(error) = &subscriber.error {
+                return Poll::Ready(Err(error.clone()));
+            }
+            if let Some(feed) = feed.filter(|_| awaited.is_none_or(|awaited| revision < awaited)) {
+                if awaited.is_some() && feed.awaiting_progress.insert(id) {
+                    feed.progress_requests.send_replace(());
+                }
+                subscriber.waker = Some(waker.clone());
+                return Poll::Pending;
+            }
+        }
+        subscriber.queued_bytes = 0;
+        let batch = EventBatch { events: mem::take(&mut subscriber.queue.events), revision };
+        Poll::Ready(Ok(Delivery { batch, is_last }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::etcd::messages::KeyValue;
+
+    /// Subscribes as a user who may read all keys. Adds a new feed to `started`.
+    fn watch(
+        registry: &mut FeedRegistry,
+        started: &mut Vec<NewFeed>,
+        keys: KeyRange,
+        after: u64,
+    ) -> SubscriberId {
+        if registry.find_feed(&keys).is_none() {
+            started.extend(match registry.prefix_to_merge(&keys) {
+                Some(prefix) => registry.merge_feeds(&prefix, Revision(after)),
+                None => registry.add_feed(keys.clone(), Revision(after)),
+            });
+        }
+        registry.subscribe(registry.find_feed(&keys).unwrap(), keys, Revision(after)).0
+    }
+
+    fn puts(key: &'static str, revisions: &[u64], value_bytes: usize) -> EventBatch {
+        let put = |revision: &u64| {
+            let (mod_revision, value) = (revision.cast_signed(), vec![0; value_bytes].into());
+            let kv = KeyValue { key: key.into(), mod_revision, value, ..KeyValue::default() };
+            Arc::new(Event { kv: Some(kv), ..Event::default() })
+        };
+        EventBatch {
+            events: revisions.iter().map(put).collect(),
+            revision: Revision(revisions[revisions.len() - 1]),
+        }
+    }
+
+    /// Returns the revisions of the queued events, the revision reached, and whether the subscriber is detached.
+    fn take(registry: &mut FeedRegistry, id: SubscriberId) -> (Vec<u64>, u64, bool) {
+        let Poll::Ready(Ok(Delivery { batch, is_last })) =
+            registry.poll(id, Some(Revision(0)), Waker::noop())
+        else {
+            panic!("every subscriber has reached revision 0");
+        };
+        (batch.events.iter().map(|event| event.revision().0).collect(), batch.revision.0, is_last)
+    }
+
+    fn ranges(registry: &FeedRegistry) -> Vec<KeyRange> {
+        registry.feeds.values().map(|feed| feed.keys.clone()).collect()
+    }
+
+    #[test]
+    fn many_watches_share_a_feed_for_their_prefix_until_few_remain() {
+        let (mut registry, mut started) = <(FeedRegistry, Vec<_>)>::default();
+        watch(&mut registry, &mut started, KeyRange::one("other"), 1);
+        let ids: Vec<_> = (0..8000)
+            .map(|at| watch(&mut registry, &mut started, KeyRange::one(format!("w/{at:04}")), 1))
+            .collect();
+        assert_eq!(ranges(&registry), [KeyRange::one("other"), KeyRange::prefix("w/")]);
+        assert!(started.len() <= 3 * MERGED_FEEDS_MIN, "{}", started.len());
+
+        registry.dispatch(started.last().unwrap().id, &puts("w/0001", &[5], 0));
+        ids[2..].iter().for_each(|id| registry.unsubscribe(*id));
+        assert_eq!(ranges(&registry), [KeyRange::one("other")]);
+        assert_eq!(take(&mut registry, ids[0]), (vec![], 5, true));
+        assert_eq!(take(&mut registry, ids[1]), (vec![5], 5, true));
+    }
+
+    #[test]
+    fn feeds_without_a_common_prefix_are_merged_only_at_the_limit() {
+        let (mut registry, mut started) = <(FeedRegistry, Vec<_>)>::default();
+        for byte in 1..=FEEDS_MAX as u8 {
+            watch(&mut registry, &mut started, KeyRange::one(vec![byte]), 1);
+        }
+        assert_eq!(registry.feeds.len(), FEEDS_MAX);
+        assert!(registry.add_feed(KeyRange::one("z"), Revision(1)).is_none());
+        watch(&mut registry, &mut started, KeyRange::one("z"), 1);
+        assert_eq!(ranges(&registry), [KeyRange::all()]);
+    }
+
+    #[test]
+    fn merging_feeds_at_different_revisions_neither_skips_nor_repeats_events() {
+        let (mut registry, mut started) = <(FeedRegistry, Vec<_>)>::default();
+        let ahead = watch(&mut registry, &mut started, KeyRange::one("a/1"), 1);
+        registry.dispatch(started[0].id, &puts("a/1", &[2, 3], 0));
+        let behind = registry.add_feed(KeyRange::prefix("a/1"), Revision(1)).unwrap();
+        let (behind, _) = registry.subscribe(behind.id, KeyRange::prefix("a/1"), Revision(1));
+
+        let merged = registry.merge_feeds(&"a/".into(), Revision(9)).unwrap();
+        assert_eq!(merged.after, Revision(1));
+        registry.dispatch(started[0].id, &puts("a/1", &[4], 0));
+        registry.dispatch(merged.id, &puts("a/1", &[2, 3, 4], 0));
+        for id in [ahead, behind] {
+            assert_eq!(take(&mut registry, id), (vec![2, 3, 4], 4, false));
+        }
+    }
+
+    #[test]
+    fn a_slow_subscriber_is_detached_with_a_bounded_queue_and_the_others_continue() {
+        let (mut registry, mut started) = <(FeedRegistry, Vec<_>)>::default();
+        let [slow, fast] = [(); 2].map(|()| watch(&mut registry, &mut started, KeyRange::one("a"), 1));
+        for revision in 2..10 {
+            registry.dispatch(started[0].id, &puts("a", &[revision], QUEUE_BYTES_MAX / 2));
+            assert_eq!(take(&mut registry, fast), (vec![revision], revision, false));
+        }
+        assert_eq!(take(&mut registry, slow), (vec![2, 3], 3, true));
+    }
+}

@@ -1,0 +1,383 @@
+//! etcd's Watch service. One gRPC stream multiplexes many watches. The watches of all streams of a user share a few
+//! watches on the brokers, the *feeds*.
+//!
+//! ```text
+//!   brokers ──► FeedTask ──► FeedRegistry ──► EventSource ──► WatchStream ──► client
+//!      │        one per feed  a queue per watch   ▲
+//!      └──────────────── catch-up ────────────────┘
+//! ```
+//!
+//! Invariants:
+//!
+//! 1. All events of a revision are in one response, unless the client has allowed fragments.
+//! 2. A response's header carries a revision up to which the watch has delivered every event, and no later one. Clients
+//!    resume from that revision after a disconnect.
+//! 3. The same holds for a progress response, across all watches of the stream. While one is pending, no watch
+//!    therefore delivers events beyond its revision.
+
+mod broker_watch;
+mod event_source;
+mod feed_registry;
+mod prefix_index;
+mod shared_watches;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    mem,
+    sync::Arc,
+    time::Duration,
+};
+
+use futures_util::{
+    FutureExt as _, StreamExt as _,
+    future::{AbortHandle, Abortable, Aborted, BoxFuture},
+    stream::{self, FuturesUnordered},
+};
+use prost::Message as _;
+use sequor_client::protocol::Revision;
+use tokio::{
+    sync::{OwnedSemaphorePermit, mpsc, watch},
+    time::{Instant, interval_at},
+};
+use tonic::{Code, Status};
+
+pub(super) use self::shared_watches::SharedWatches;
+use self::{broker_watch::EventBatch, event_source::EventSource};
+use super::{
+    CallContext,
+    codec::EtcdMessageStream,
+    errors::{Result, StatusResultExt as _, compacted},
+    messages::{WatchCreateRequest, WatchRequest, WatchResponse},
+    range::{self, keys},
+};
+
+/// The watch ID in a response that does not belong to a single watch.
+const NO_WATCH: i64 = -1;
+/// etcd's numeric type of a put event. In a watch filter, the number of an event type excludes that type.
+const PUT: i32 = 0;
+const DELETE: i32 = 1;
+/// Interval of progress notifications for an idle watch that has set `progress_notify`.
+const PROGRESS_NOTIFY_INTERVAL: Duration = Duration::from_secs(600);
+/// Target size of a response in bytes. Once a response reaches this size, it ends at the next revision boundary. If the
+/// client allows fragments, responses are also split at this size.
+const RESPONSE_BYTES: usize = 1 << 20;
+/// Maximum number of watches per gRPC stream.
+const WATCHES_MAX: usize = 10_000;
+
+pub(super) fn serve(
+    ctx: CallContext,
+    requests: EtcdMessageStream<WatchRequest>,
+) -> EtcdMessageStream<WatchResponse> {
+    let (responses, mut receiver) = mpsc::channel(1);
+    let watches = WatchStream {
+        ctx,
+        responses: responses.clone(),
+        watches: BTreeMap::new(),
+        pending_reads: FuturesUnordered::new(),
+        next_id: 0,
+        progress: None,
+        awaited_revision: watch::Sender::default(),
+    };
+    tokio::spawn(async move {
+        tokio::select! {
+            () = responses.closed() => {}
+            Err(status) = watches.serve(requests) => drop(responses.send(Err(status)).await),
+        }
+    });
+    stream::poll_fn(move |context| receiver.poll_recv(context)).boxed()
+}
+
+/// The state of one watch of the stream.
+struct WatchState {
+    request: WatchCreateRequest,
+    /// All events up to this revision have been sent to the client.
+    sent_revision: Revision,
+    /// Whether the watch has sent no events since the last round of progress notifications.
+    is_idle: bool,
+    /// Whether the watch owes a progress notification as soon as its source reports its revision.
+    is_notification_due: bool,
+    /// Aborts the watch's [`EventSource`].
+    abort: AbortHandle,
+    _permit: OwnedSemaphorePermit,
+}
+
+impl WatchState {
+    /// Returns whether the watch has not reached its start revision.
+    fn is_future(&self) -> bool {
+        self.sent_revision.0.cast_signed() < self.request.start_revision
+    }
+}
+
+/// The ID of a watch, its source, and the result of [`EventSource::read`].
+type SourceRead = (i64, EventSource, Result<Option<EventBatch>>);
+
+/// Progress requests that have not been responded to yet.
+struct PendingProgressRequests {
+    revision: Revision,
+    requests: usize,
+    /// The watches that have not sent all events up to `revision`.
+    lagging: BTreeSet<i64>,
+    /// The watches that have read past `revision`, with their unsent events. They are paused until the progress
+    /// response is sent.
+    paused: BTreeMap<i64, (EventSource, EventBatch)>,
+}
+
+struct WatchStream {
+    ctx: CallContext,
+    responses: mpsc::Sender<Result<WatchResponse>>,
+    watches: BTreeMap<i64, WatchState>,
+    pending_reads: FuturesUnordered<BoxFuture<'static, std::result::Result<SourceRead, Aborted>>>,
+    next_id: i64,
+    progress: Option<PendingProgressRequests>,
+    /// Asks the idle sources to report when they have reached a revision.
+    awaited_revision: watch::Sender<Revision>,
+}
+
+impl WatchStream {
+    /// Serves the stream. Keeps running after the client's last request, because a JSON client sends only one.
+    async fn serve(mut self, requests: EtcdMessageStream<WatchRequest>) -> Result<()> {
+        let (mut requests, mut notify_timer) = (
+            requests.fuse(),
+            interval_at(Instant::now() + PROGRESS_NOTIFY_INTERVAL, PROGRESS_NOTIFY_INTERVAL),
+        );
+        loop {
+            tokio::select! {
+                Some(request) = requests.next() => self.handle_request(request?).await?,
+                Some(read) = self.pending_reads.next() => match read {
+                    Ok((id, source, Ok(Some(batch)))) => self.send_events(id, source, batch).await?,
+                    Ok((id, _, Ok(None))) => self.cancel_compacted(id).await?,
+                    Ok((id, _, Err(status))) if status.code() == Code::PermissionDenied => {
+                        self.cancel(id, watch_cancel_reason(&status)).await?;
+                    }
+                    // The client resumes on a new stream, possibly on another gateway.
+                    Ok((_, _, Err(status))) => return Err(status),
+                    Err(Aborted) => {}
+                },
+                _ = notify_timer.tick() => self.send_progress_notifications().await?,
+            }
+            self.send_progress_if_ready().await?;
+        }
+    }
+
+    async fn send(&mut self, response: WatchResponse) -> Result<()> {
+        self.responses.send(Ok(response)).await.map_err(|_| Status::cancelled("the client has disconnected"))
+    }
+
+    fn empty_response(&self, watch_id: i64, revision: Revision) -> WatchResponse {
+        WatchResponse { header: self.ctx.header(revision), watch_id, ..WatchResponse::default() }
+    }
+
+    async fn handle_request(&mut self, request: WatchRequest) -> Result<()> {
+        match request {
+            WatchRequest { create_request: Some(create), .. } => match self.create(create).await {
+                Ok(created) => {
+                    self.send(created).await?;
+                    // The new watch may start past the pending progress revision, so refresh that revision.
+                    if self.progress.is_some() { self.request_progress(0).await } else { Ok(()) }
+                }
+                Err(status) if status.code() == Code::Unavailable => Err(status),
+                Err(status) => {
+                    let (header, cancel_reason) =
+                        (self.ctx.current_header().await.unwrap_or_default(), watch_cancel_reason(&status));
+                    let rejected =
+                        WatchResponse { created: true, canceled: true, ..WatchResponse::default() };
+                    self.send(WatchResponse { header, watch_id: NO_WATCH, cancel_reason, ..rejected }).await
+                }
+            },
+            WatchRequest { cancel_request: Some(cancel), .. } => {
+                self.cancel(cancel.watch_id, String::new()).await
+            }
+            WatchRequest { progress_request: Some(_), .. } => self.request_progress(1).await,
+            _ => Ok(()),
+        }
+    }
+
+    async fn create(&mut self, request: WatchCreateRequest) -> Result<WatchResponse> {
+        if request.start_revision < 0 {
+            return Err(compacted());
+        }
+        if !matches!(request.range_end[..], [] | [0]) && request.range_end <= request.key {
+            return Err(Status::unknown("mvcc: watcher range is empty"));
+        }
+        if self.watches.len() == WATCHES_MAX {
+            return Err(Status::resource_exhausted(format!(
+                "sequor: this stream has reached its limit of {WATCHES_MAX} watches. Cancel some, or open another \
+                 stream"
+            )));
+        }
+        if request.watch_id != 0
+            && (request.watch_id == NO_WATCH || self.watches.contains_key(&request.watch_id))
+        {
+            return Err(Status::unknown("mvcc: duplicate watch ID provided on the WatchStream"));
+        }
+        let _permit = self.ctx.watches.acquire()?;
+        let (source, current) = EventSource::start(
+            self.ctx.clone(),
+            keys(&request.key, &request.range_end),
+            range::revision(request.start_revision),
+            request.prev_kv,
+            self.awaited_revision.subscribe(),
+        )
+        .await?;
+        let id = if request.watch_id == 0 { self.allocate_id() } else { request.watch_id };
+        let (sent_revision, abort) = (source.revision(), AbortHandle::new_pair().0);
+        let state =
+            WatchState { request, sent_revision, is_idle: true, is_notification_due: false, abort, _permit };
+        self.watches.insert(id, state);
+        self.poll_source(id, source);
+        Ok(WatchResponse { created: true, ..self.empty_response(id, current) })
+    }
+
+    fn allocate_id(&mut self) -> i64 {
+        let id = (self.next_id..)
+            .find(|id| !self.watches.contains_key(id))
+            .expect("the number of watches is bounded");
+        self.next_id = id + 1;
+        id
+    }
+
+    fn poll_source(&mut self, id: i64, mut source: EventSource) {
+        if let Some(state) = self.watches.get_mut(&id) {
+            let (abort, registration) = AbortHandle::new_pair();
+            state.abort = abort;
+            let read = async move {
+                let batch = source.read().await;
+                (id, source, batch)
+            };
+            self.pending_reads.push(Abortable::new(read, registration).boxed());
+        }
+    }
+
+    /// Removes a watch. Returns the revision up to which its events were sent.
+    fn remove(&mut self, id: i64) -> Option<Revision> {
+        let state = self.watches.remove(&id)?;
+        state.abort.abort();
+        if let Some(progress) = &mut self.progress {
+            progress.lagging.remove(&id);
+            progress.paused.remove(&id);
+        }
+        Some(state.sent_revision)
+    }
+
+    async fn cancel(&mut self, id: i64, cancel_reason: String) -> Result<()> {
+        if self.remove(id).is_none() {
+            return Ok(());
+        }
+        let revision = self.ctx.kv.revision().await.map_or_else(|_| self.ctx.known_revision(), |(it, _)| it);
+        self.send(WatchResponse { canceled: true, cancel_reason, ..self.empty_response(id, revision) }).await
+    }
+
+    async fn cancel_compacted(&mut self, id: i64) -> Result<()> {
+        let Some(until) = self.remove(id) else { return Ok(()) };
+        // Report a `compact_revision` beyond the revision at which this watch failed, so that a client that restarts
+        // there makes progress.
+        let compact_revision = range::oldest_revision(&self.ctx).await?.max(until.plus(2)).0.cast_signed();
+        self.send(WatchResponse { canceled: true, compact_revision, ..self.empty_response(id, Revision(0)) })
+            .await
+    }
+
+    /// Sends a watch's events to the client, but none past the revision of a pending progress request.
+    async fn send_events(&mut self, id: i64, source: EventSource, mut batch: EventBatch) -> Result<()> {
+        let Some(state) = self.watches.get_mut(&id) else { return Ok(()) };
+        let until =
+            self.progress.as_ref().map_or(batch.revision, |progress| progress.revision.min(batch.revision));
+        let events = batch.take_until(until).events.into_iter();
+        let events = events.filter(|event| !state.request.filters.contains(&event.kind));
+        let mut events: Vec<_> = events.map(Arc::unwrap_or_clone).collect();
+        (state.sent_revision, state.is_idle) =
+            (state.sent_revision.max(until), state.is_idle && events.is_empty());
+        let size_limit = if state.request.fragment { RESPONSE_BYTES } else { usize::MAX };
+        if mem::take(&mut state.is_notification_due) && state.is_idle && !state.is_future() {
+            let revision = state.sent_revision;
+            self.send(self.empty_response(id, revision)).await?;
+        }
+        while !events.is_empty() {
+            let sizes =
+                events.iter().scan(0, |sum, event| Some(mem::replace(sum, *sum + event.encoded_len())));
+            let rest = events.split_off(sizes.take_while(|before| *before < size_limit).count());
+            let (events, fragment) = (mem::replace(&mut events, rest), !events.is_empty());
+            self.send(WatchResponse { events, fragment, ..self.empty_response(id, until) }).await?;
+        }
+        if let Some(progress) = self.progress.as_mut().filter(|progress| progress.revision == until) {
+            progress.lagging.remove(&id);
+            if until < batch.revision {
+                progress.paused.insert(id, (source, batch));
+                return Ok(());
+            }
+        }
+        self.poll_source(id, source);
+        Ok(())
+    }
+
+    /// Adds `new_requests` to the pending progress requests, and moves all of them to the latest revision.
+    async fn request_progress(&mut self, new_requests: usize) -> Result<()> {
+        let revision = self.ctx.kv.revision().await.or_status()?.0;
+        let (requests, paused) =
+            self.progress.take().map(|pending| (pending.requests, pending.paused)).unwrap_or_default();
+        // As in etcd, no response is sent if there is no watch, or while a watch waits for a future revision.
+        if !self.watches.is_empty() && self.watches.values().all(|state| state.sent_revision <= revision) {
+            let lagging = self.watches.iter().filter(|(_, state)| state.sent_revision < revision);
+            self.progress = Some(PendingProgressRequests {
+                revision,
+                requests: requests + new_requests,
+                lagging: lagging.map(|(id, _)| *id).collect(),
+                paused: BTreeMap::new(),
+            });
+            self.await_revision(revision);
+        }
+        self.resume(paused).await
+    }
+
+    fn await_revision(&self, revision: Revision) {
+        if *self.awaited_revision.borrow() < revision {
+            self.awaited_revision.send_replace(revision);
+        }
+    }
+
+    async fn resume(&mut self, paused: BTreeMap<i64, (EventSource, EventBatch)>) -> Result<()> {
+        for (id, (source, batch)) in paused {
+            self.send_events(id, source, batch).await?;
+        }
+        Ok(())
+    }
+
+    async fn send_progress_if_ready(&mut self) -> Result<()> {
+        let Some(PendingProgressRequests { revision, requests, paused, .. }) =
+            self.progress.take_if(|pending| pending.lagging.is_empty())
+        else {
+            return Ok(());
+        };
+        for _ in 0..requests {
+            self.send(self.empty_response(NO_WATCH, revision)).await?;
+        }
+        self.resume(paused).await
+    }
+
+    /// Notifies the idle watches that have asked for it. An idle watch does not follow the revision of its feed, so a
+    /// watch that is behind is notified when its source has reported.
+    async fn send_progress_notifications(&mut self) -> Result<()> {
+        let (known, mut up_to_date) = (self.ctx.known_revision(), Vec::new());
+        for (id, state) in self.watches.iter_mut().filter(|(_, state)| state.request.progress_notify) {
+            let was_idle = mem::replace(&mut state.is_idle, true);
+            state.is_notification_due = was_idle && state.sent_revision < known;
+            if was_idle && !state.is_notification_due && !state.is_future() {
+                up_to_date.push((*id, state.sent_revision));
+            }
+        }
+        if self.watches.values().any(|state| state.is_notification_due) {
+            self.await_revision(known);
+        }
+        for (id, revision) in up_to_date {
+            self.send(self.empty_response(id, revision)).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Returns the `cancel_reason` of a watch that failed with `status`. etcd's Go client compares these texts.
+fn watch_cancel_reason(status: &Status) -> String {
+    match status.code() {
+        Code::PermissionDenied => format!("rpc error: code = PermissionDenied desc = {}", status.message()),
+        _ => status.message().to_owned(),
+    }
+}

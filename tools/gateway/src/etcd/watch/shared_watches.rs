@@ -1,0 +1,170 @@
+//! The feeds of one user: starts them, runs their tasks, and hands out subscriptions.
+//!
+//! A feed uses its user's connection, so the brokers check the user's ACL before each delivery. If a rule is revoked,
+//! the feed ends, and each of its watches subscribes again. Only those that the user may no longer read then fail.
+
+use std::{
+    future::poll_fn,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use sequor_client::{
+    KeyRange, RangeQuery, WatchEvent,
+    protocol::{Rejection, Revision, WatchRequest},
+};
+use tokio::{sync::watch, time::sleep};
+use tonic::Code;
+
+use super::{
+    broker_watch::{BrokerWatch, EventBatch},
+    feed_registry::{Delivery, FeedId, FeedRegistry, NewFeed, SubscriberId, covers},
+};
+use crate::etcd::{
+    CallContext,
+    errors::{Result, StatusResultExt as _},
+};
+
+/// How long a feed that is asked for progress waits for in-flight events before it probes the brokers.
+const PROBE_DELAY: Duration = Duration::from_millis(5);
+
+/// The feeds of one user, without and with previous values. Most watches need none, and they double the traffic.
+#[derive(Debug, Default)]
+pub(in crate::etcd) struct SharedWatches([SharedRegistry; 2]);
+
+#[derive(Clone, Debug, Default)]
+struct SharedRegistry(Arc<Mutex<FeedRegistry>>);
+
+impl SharedRegistry {
+    fn lock(&self) -> MutexGuard<'_, FeedRegistry> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// A watch's share of a feed.
+pub(super) struct FeedSubscription {
+    registry: SharedRegistry,
+    id: SubscriberId,
+    /// The subscription has the events after this revision.
+    pub(super) after: Revision,
+}
+
+impl FeedSubscription {
+    /// Subscribes to the events of `keys` after the latest revision that the gateway knows. Sends no request to the
+    /// brokers if a feed covers the keys. Returns `None` if there is no room for another feed, and the user may not
+    /// read the prefix that would merge some.
+    ///
+    /// Holds no lock while it waits, because a stream does not poll its watches while its client is slow.
+    pub(super) async fn start(ctx: &CallContext, keys: &KeyRange, previous: bool) -> Result<Option<Self>> {
+        let shared = &ctx.user.shared_watches.0[usize::from(previous)];
+        let (mut readable, mut may_merge) = (None, true);
+        loop {
+            let unchecked = {
+                let (mut registry, after) = (shared.lock(), ctx.known_revision());
+                let subscribe = |registry: &mut FeedRegistry, feed| {
+                    let (id, after) = registry.subscribe(feed, keys.clone(), after);
+                    Self { registry: shared.clone(), id, after }
+                };
+                if let Some(feed) = registry.find_feed(keys) {
+                    return Ok(Some(subscribe(&mut registry, feed)));
+                }
+                let prefix = registry.prefix_to_merge(keys).filter(|_| may_merge);
+                let range = prefix.clone().map_or_else(|| keys.clone(), KeyRange::prefix);
+                if readable.as_ref().is_some_and(|readable| covers(readable, &range)) {
+                    let feed = match prefix {
+                        Some(prefix) => registry.merge_feeds(&prefix, after),
+                        None => registry.add_feed(range, after),
+                    };
+                    return Ok(feed.map(|feed| {
+                        let subscription = subscribe(&mut registry, feed.id);
+                        FeedTask::spawn(ctx.clone(), shared.clone(), feed, previous);
+                        subscription
+                    }));
+                }
+                range
+            };
+            // This read checks that the user may read the keys of the new feed.
+            match ctx.kv.range(RangeQuery::new(unchecked.clone()).keys_only().limit(1)).await {
+                Err(error)
+                    if unchecked != *keys
+                        && matches!(error.rejection(), Some(Rejection::PermissionDenied { .. })) =>
+                {
+                    may_merge = false;
+                }
+                read => {
+                    ctx.observe_revision(read.or_status()?.revision);
+                    readable = Some(unchecked);
+                }
+            }
+        }
+    }
+
+    /// Waits for events, or until the subscription has reached the revision `awaited`. Cancel safe.
+    pub(super) async fn recv(&self, awaited: Option<Revision>) -> Result<Delivery> {
+        poll_fn(|context| self.registry.lock().poll(self.id, awaited, context.waker())).await
+    }
+}
+
+impl Drop for FeedSubscription {
+    fn drop(&mut self) {
+        self.registry.lock().unsubscribe(self.id);
+    }
+}
+
+/// Reads one feed from the brokers. It never waits for a subscriber.
+struct FeedTask {
+    ctx: CallContext,
+    registry: SharedRegistry,
+    id: FeedId,
+    keys: KeyRange,
+}
+
+impl FeedTask {
+    fn spawn(ctx: CallContext, registry: SharedRegistry, feed: NewFeed, previous: bool) {
+        let NewFeed { id, keys, after, progress_requests } = feed;
+        let task = Self { ctx, registry, id, keys };
+        tokio::spawn(async move {
+            let mut closed = progress_requests.clone();
+            let result = tokio::select! {
+                result = task.dispatch_events(after, previous) => result,
+                () = task.serve_progress_requests(progress_requests) => return,
+                () = async { while closed.changed().await.is_ok() {} } => return,
+            };
+            // A compaction or a revoked rule may not affect every subscriber, so each finds out for itself.
+            let error = result.err().filter(|status| status.code() != Code::PermissionDenied);
+            task.registry.lock().close_feed(id, error.as_ref());
+        });
+    }
+
+    fn request(&self, after: Revision, previous: bool) -> WatchRequest {
+        // The log does not contain previous values.
+        let request = WatchRequest::new(self.keys.clone()).since(after.plus(1));
+        WatchRequest { previous, replay_from_log: !previous, ..request }
+    }
+
+    /// Dispatches events until the next revision has been compacted.
+    async fn dispatch_events(&self, after: Revision, previous: bool) -> Result<()> {
+        let mut watch = BrokerWatch::start(&self.ctx.kv, self.request(after, previous)).await?;
+        while let Some(batch) = watch.read().await? {
+            self.ctx.observe_revision(batch.revision);
+            self.registry.lock().dispatch(self.id, &batch);
+        }
+        Ok(())
+    }
+
+    /// Advances the feed while subscribers wait for a later revision. An idle watcher learns the latest revision only
+    /// once per second, whereas a new one learns it immediately. If this probe fails, the subscribers wait that second.
+    async fn serve_progress_requests(&self, mut requests: watch::Receiver<()>) {
+        while requests.changed().await.is_ok() {
+            sleep(PROBE_DELAY).await;
+            requests.mark_unchanged();
+            let Some(after) = self.registry.lock().lagging_revision(self.id) else { continue };
+            if let Some(_permit) = self.ctx.watches.try_acquire_many(1)
+                && let Ok(mut probe) = self.ctx.kv.watch(self.request(after, false)).await
+                && let Ok(WatchEvent::Progress(revision)) = probe.recv().await
+            {
+                self.registry.lock().dispatch(self.id, &EventBatch { events: Vec::new(), revision });
+            }
+        }
+    }
+}
