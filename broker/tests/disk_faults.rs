@@ -20,6 +20,8 @@ use crate::{
 
 /// Size of a large value, in bytes. The tests use such values to fill a disk quickly.
 const LARGE_BYTES: usize = 900 << 10;
+/// The TTL of a lease whose renewals are all logged. The tests use them to exhaust the reserve of a full disk.
+const DAY_MS: u64 = 86_400_000;
 
 fn open_session(cluster: &mut ManualCluster) -> ProducerId {
     match cluster.call(Request::OpenSession(OpenSessionRequest {
@@ -322,11 +324,15 @@ fn leader_with_a_full_disk_transfers_leadership_to_a_broker_with_space() {
 fn leader_stays_and_serves_reads_when_all_disks_and_the_reserve_are_full() {
     let mut cluster = ManualCluster::with_leader();
     let producer = cluster.open("a");
-    let session = open_session(&mut cluster);
+    let (session, tracked, long) = (open_session(&mut cluster), cluster.grant(60_000), cluster.grant(DAY_MS));
     cluster.disks.iter().for_each(|disk| disk.set_full(true));
     write_until_full(&mut cluster, producer);
-    let alive = Request::KeepAlive(KeepAliveRequest { sessions: vec![session] });
-    while let Response::KeepAlive(_) = cluster.call(alive.clone()) {}
+    let [alive, renew_tracked, renew_long] =
+        [session, tracked, long].map(|id| Request::KeepAlive(KeepAliveRequest { sessions: vec![id] }));
+    cluster.call(renew_tracked.clone());
+    while let Response::KeepAlive(_) = cluster.call(renew_long.clone()) {}
+    let renewed = Response::KeepAlive(KeepAliveResponse { ttls_ms: vec![60_000] });
+    assert_eq!(cluster.call(renew_tracked), renewed, "this renewal needs no entry");
     let rejected = cluster.call_immediate(alive.clone());
     assert!(matches!(rejected, Response::Rejected(Rejection::ResourceExhausted { .. })), "{rejected:?}");
     run_with_hung_disks(&mut cluster, 20_000, &[1, 2, 3]);
@@ -560,13 +566,17 @@ fn session_gets_a_grace_period_after_a_full_disk_rejected_its_keep_alives() {
     single.wait(50, true);
     let Some(Response::OpenSession(session)) = single.poll_response() else { panic!("not opened") };
     let alive = Request::KeepAlive(KeepAliveRequest { sessions: vec![session.id] });
+    let (instance, purpose) = (Instance([3; 16]), SessionPurpose::Lease);
+    single.send(OpenSessionRequest { instance, ttl_ms: DAY_MS, purpose, requested_id: None }.into());
+    single.wait(50, true);
+    let Some(Response::OpenSession(long)) = single.poll_response() else { panic!("not granted") };
     single.disk.set_full(true);
     let mut response = None;
     while !matches!(response, Some(Response::Rejected(_))) {
-        single.send(alive.clone());
+        single.send(KeepAliveRequest { sessions: vec![session.id, long.id] }.into());
         single.wait(50, true);
         response = single.poll_response();
-        assert_ne!(response, Some(Response::KeepAlive(KeepAliveResponse { ttls_ms: vec![0] })));
+        assert_ne!(response, Some(Response::KeepAlive(KeepAliveResponse { ttls_ms: vec![0, DAY_MS] })));
     }
     single.wait(6000, true);
     single.disk.set_full(false);

@@ -25,6 +25,7 @@ mod in_process_cluster;
 mod interrupted_restore;
 mod kv;
 mod large_requests;
+mod lease_renewals;
 mod leases;
 mod library_checks;
 mod long_round_trips;

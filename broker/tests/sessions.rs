@@ -1,9 +1,10 @@
-//! Session expiry in the core, which depends only on log time and log entries. `leases.rs` tests sessions with a
-//! client.
+//! Session expiry in the core, which depends only on log time. `leases.rs` and `lease_renewals.rs` test sessions with
+//! a client.
 
+use bytes::Bytes;
 use sequor_client::protocol::{
-    Instance, KeepAliveRequest, KeepAliveResponse, OpenSessionRequest, ProducerId, Rejection, Request,
-    Response, SessionPurpose,
+    Instance, KeepAliveRequest, KeepAliveResponse, ListLeasesRequest, OpenSessionRequest, ProducerId,
+    Rejection, Request, Response, RevokeRequest, SessionPurpose,
 };
 
 use crate::manual_cluster::*;
@@ -75,6 +76,48 @@ fn received_keep_alive_is_applied_before_a_due_expiry() {
         Response::KeepAlive(KeepAliveResponse { ttls_ms: vec![TTL_MS] })
     );
     assert_eq!(sessions(&mut cluster)[0], 1);
+}
+
+#[test]
+fn unlogged_keep_alive_is_not_confirmed_without_a_quorum() {
+    let mut cluster = ManualCluster::with_leader();
+    let session = open(&mut cluster);
+    keep_alive(&mut cluster, session);
+    let before = cluster.core(1).status().last_index;
+    cluster.partitioned = Some(1);
+    cluster.send(KeepAliveRequest { sessions: vec![session] }.into());
+    advance(&mut cluster, 50);
+    assert_eq!(cluster.poll_response(), None);
+    cluster.partitioned = None;
+    advance(&mut cluster, 50);
+    let renewed = Response::KeepAlive(KeepAliveResponse { ttls_ms: vec![TTL_MS] });
+    assert_eq!(cluster.poll_response().unwrap().1, renewed);
+    assert_eq!(cluster.core(1).status().last_index, before);
+}
+
+#[test]
+fn lease_does_not_inherit_the_deadline_of_a_revoked_lease_with_its_id() {
+    let mut cluster = ManualCluster::with_leader();
+    let (session, purpose) = (ProducerId(1 << 63), SessionPurpose::Lease);
+    let grant = |ttl_ms| OpenSessionRequest {
+        instance: Instance([5; 16]),
+        ttl_ms,
+        purpose,
+        requested_id: Some(session),
+    };
+    cluster.call(grant(TTL_MS).into());
+    keep_alive(&mut cluster, session);
+    // These requests share one entry.
+    cluster.send(KeepAliveRequest { sessions: vec![session] }.into());
+    cluster.send(RevokeRequest { session }.into());
+    cluster.send(grant(4 * TTL_MS).into());
+    advance(&mut cluster, 3 * TTL_MS);
+    assert_eq!(std::iter::from_fn(|| cluster.poll_response()).count(), 3);
+    let listing = cluster.call(ListLeasesRequest::one(session, Bytes::new()).into());
+    let Response::ListLeases(listing) = listing else { panic!("{listing:?}") };
+    assert!(listing.only(session).unwrap().remaining_ms > TTL_MS / 2);
+    advance(&mut cluster, 2 * TTL_MS);
+    assert_eq!(sessions(&mut cluster), [0, 0, 0]);
 }
 
 #[test]

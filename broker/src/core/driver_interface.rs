@@ -74,6 +74,15 @@ impl BrokerCore {
                 if let Response::ListMembers(members) = &mut response {
                     self.add_replication_status(now, members);
                 }
+                if let Response::ListLeases(listing) = &mut response
+                    && let Some((leader, head)) = self.leader_state.as_ref().zip(self.speculative())
+                {
+                    leader.deadlines.correct_listing(
+                        listing,
+                        head.machine.sessions(),
+                        self.replica.log_time_ms(now),
+                    );
+                }
                 self.reply(caller, response);
             }
             Ok(None) => {}

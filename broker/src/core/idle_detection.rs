@@ -25,7 +25,9 @@ impl BrokerCore {
     #[must_use]
     pub fn time_to_internal_entry_us(&self, now: MonotonicTime) -> Option<u64> {
         let (state, log_time_ms) = (self.state.machine(), self.replica.log_time_ms(now));
-        let until_end_ms = state.sessions().first_deadline_ms()?.saturating_sub(log_time_ms);
-        Some(until_end_ms.min(time_to_log_time_entry_ms(state, log_time_ms)?) * 1000)
+        let tracked_ms = self.leader_state.as_ref().and_then(|leader| leader.deadlines.next_entry_ms());
+        let deadlines_ms = tracked_ms.into_iter().chain(state.sessions().first_deadline_ms());
+        let until_ms = deadlines_ms.map(|deadline_ms| deadline_ms.saturating_sub(log_time_ms));
+        Some(until_ms.fold(time_to_log_time_entry_ms(state, log_time_ms)?, u64::min) * 1000)
     }
 }

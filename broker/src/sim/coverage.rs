@@ -192,6 +192,7 @@ const SWARM: &[&str] = &[
     "wrote Append",
     "wrote Commit",
     "wrote EndSession",
+    "wrote ExtendSessions",
     "wrote KeepAlive",
     "wrote Retain",
     "wrote Retire",

@@ -6,7 +6,7 @@
 //! 2  settings      as in the initial configuration
 //! 3  counters      Counters: feature level, log time, first and end offset, newest fencing token, state hash
 //! 4  producers     each with its window and its aborted ranges; those that are idle as blocks
-//! 5  sessions      each with its deadline
+//! 5  sessions      each with its deadline, and whether it is tracked
 //! 7  keys          the key-value view, followed by its blocks; values of more than a few bytes stay in the log
 //! 8  fences        scopes, and the fencing token that a client needs to write there
 //! 9  roles         the current members, each with its role

@@ -311,7 +311,7 @@ impl StateMachine {
         }
     }
 
-    /// Returns the sessions that have expired by this log time, the longest overdue first.
+    /// Returns the untracked sessions that have expired by this log time, the longest overdue first.
     pub fn expired_sessions(&self, log_time_ms: u64) -> impl Iterator<Item = ProducerId> {
         self.sessions.expired(log_time_ms)
     }

@@ -366,6 +366,8 @@ fn session_writes_without_a_name_until_it_expires() {
     let expire = Operation::EndSession(EndSession::expired(ProducerId(2)));
     assert!(matches!(run_at(&mut machine, 1499, &expire), EvaluationResult::Reject(_)), "not yet");
     assert!(matches!(run_at(&mut machine, 1499, &alive(2)), EvaluationResult::Write(_)));
+    let again = run_at(&mut machine, 1600, &alive(2));
+    assert!(matches!(again, EvaluationResult::AlreadyApplied(_)), "only the first keep-alive is logged");
     assert!(matches!(run_at(&mut machine, 1998, &expire), EvaluationResult::Reject(_)), "it was kept alive");
     assert!(matches!(run_at(&mut machine, 1999, &expire), EvaluationResult::Write(_)));
     for late in [append(2, 1, 0, &["x"]), append(2, 1, 1, &["y"]), abort(2, 1, 5)] {

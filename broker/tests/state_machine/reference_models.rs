@@ -1,5 +1,7 @@
 //! Property tests that compare the state machine with simple reference models.
 
+use sequor_state::ops::ExtendSessions;
+
 use super::*;
 
 /// An action in a random run. Names, instances, epochs and sequence numbers come from small ranges, so that they
@@ -204,12 +206,12 @@ proptest! {
     }
 
     /// The session model: a session lives until it is expired, which is allowed once its TTL has passed without a
-    /// keep-alive.
+    /// logged keep-alive or an extension. Only the first keep-alive after the grant or an extension is logged.
     #[test]
     fn state_machine_matches_the_session_model(
-        actions in prop::collection::vec((0..300u64, 0..4u8, 0..4u8, 500..900u64), 1..100),
+        actions in prop::collection::vec((0..300u64, 0..5u8, 0..4u8, 500..900u64), 1..100),
     ) {
-        struct ModelSession { id: u64, instance: u8, ttl_ms: u64, until_ms: u64, next: u64 }
+        struct ModelSession { id: u64, instance: u8, ttl_ms: u64, until_ms: u64, next: u64, is_tracked: bool }
         let (mut machine, mut model, mut now_ms, mut last_id) = (machine(), Vec::<ModelSession>::new(), 0, 0);
         for (pause_ms, kind, which, ttl_ms) in actions {
             now_ms += pause_ms;
@@ -217,8 +219,9 @@ proptest! {
             let id = at.map_or(last_id + 9, |at| model[at].id);
             let (operation, expected) = match kind {
                 0 => (session(which, ttl_ms), at.is_none()),
-                1 => (alive(id), at.is_some()),
+                1 => (alive(id), at.is_some_and(|at| !model[at].is_tracked)),
                 2 => (append(id, 1, at.map_or(0, |at| model[at].next), &["x"]), at.is_some()),
+                4 => (Operation::ExtendSessions(ExtendSessions { sessions: vec![ProducerId(id)] }), at.is_some()),
                 _ => {
                     let is_due = at.is_some_and(|at| model[at].until_ms <= now_ms);
                     (Operation::EndSession(EndSession::expired(ProducerId(id))), is_due)
@@ -230,9 +233,11 @@ proptest! {
                 (0, None) => {
                     last_id += 1;
                     let id = last_id;
-                    model.push(ModelSession { id, instance: which, ttl_ms, until_ms: now_ms + ttl_ms, next: 0 });
+                    model.push(ModelSession { id, instance: which, ttl_ms, until_ms: now_ms + ttl_ms, next: 0, is_tracked: false });
                 }
-                (1, Some(at)) => model[at].until_ms = now_ms + model[at].ttl_ms,
+                (1 | 4, Some(at)) if expected => {
+                    (model[at].until_ms, model[at].is_tracked) = (now_ms + model[at].ttl_ms, kind == 1);
+                }
                 (2, Some(at)) => model[at].next += 1,
                 (3, Some(at)) if expected => _ = model.remove(at),
                 _ => {}

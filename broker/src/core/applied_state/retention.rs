@@ -310,8 +310,8 @@ impl RetentionTracker {
 /// After a full cluster restart, log time continues from the last entry. Without such entries, a long lease on an idle
 /// cluster would start its TTL again.
 pub(in crate::core) fn time_to_log_time_entry_ms(state: &StateMachine, log_time_ms: u64) -> Option<u64> {
-    state.sessions().first_deadline_ms()?;
-    Some((state.log_time_ms() + LOG_TIME_ENTRY_INTERVAL_MS).saturating_sub(log_time_ms))
+    let due_ms = state.log_time_ms() + LOG_TIME_ENTRY_INTERVAL_MS;
+    (!state.sessions().is_empty()).then(|| due_ms.saturating_sub(log_time_ms))
 }
 
 /// Returns the trim that [`RetentionPolicy`] requires, if any. Segments that are already trimmed may still exist while

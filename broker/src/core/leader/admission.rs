@@ -35,6 +35,7 @@ use super::{
     next_entry_builder::EntryDraft,
     pending_responses::PendingResponse,
     request_queue::{DecodedRequest, QueuedRequest},
+    retry_after_panic::InternalOperation,
 };
 use crate::core::{
     BrokerCore, HaltReason, RequestOrigin, StreamId, WORK_PER_ITERATION_MAX, WORK_PER_WRITE,
@@ -344,6 +345,12 @@ impl BrokerCore {
         if *early_ack && let PendingResponse::Write(Response::Append(appended)) = &pending {
             draft.early_acks.push((caller, Response::Accepted(appended.clone())));
         }
+        if let Operation::KeepAlive(renewal) = operation
+            && let PendingResponse::Write(Response::KeepAlive(_))
+            | PendingResponse::NoWrite(Response::KeepAlive(_)) = pending
+        {
+            draft.renewed.extend(&renewal.sessions);
+        }
         draft.responses.push((caller, pending));
         Ok(())
     }
@@ -451,10 +458,14 @@ impl BrokerCore {
 
     /// Proposes the draft's entry. If the draft writes nothing, starts a ReadIndex round for its responses instead.
     pub(super) fn propose_draft(&mut self, now: MonotonicTime, draft: EntryDraft) {
-        let Some(LeaderState { term, speculative: Some(head), window, .. }) = &mut self.leader_state else {
+        let Some(LeaderState { term, speculative: Some(head), window, deadlines, backoffs, .. }) =
+            &mut self.leader_state
+        else {
             return;
         };
+        let (level, log_time_ms) = (draft.machine.level(), draft.machine.log_time_ms());
         if draft.effects.is_empty() {
+            deadlines.renew(&draft.renewed, head.machine.sessions(), log_time_ms);
             if !draft.responses.is_empty() {
                 let skip_read_index = sequor_wal::injected_bugs::is_injected("unproven-read");
                 let needs = if skip_read_index { 0 } else { head.index };
@@ -467,7 +478,6 @@ impl BrokerCore {
             return;
         }
         let expected = (self.replica.next_index(), *term);
-        let (level, log_time_ms) = (draft.machine.level(), draft.machine.log_time_ms());
         let wall_ms = u64::try_from(self.replica.agreed_ms()).unwrap_or_default();
         let envelope = EntryDataHeader { level, log_time_ms, wall_ms };
         let entry = entry_effects::encode(envelope, &draft.effects);
@@ -481,6 +491,14 @@ impl BrokerCore {
                 head.index = position.0;
                 head.kv_views.push_back((position.0, draft.machine.kv().clone()));
                 head.machine = draft.machine;
+                // Removals come first, because the same entry may grant and renew a new lease with the same id.
+                for effect in &draft.effects {
+                    if let EntryEffect::EndSession(end) = effect {
+                        deadlines.remove(end.op.session);
+                        backoffs.succeed(InternalOperation::LeaseExpiry(end.op.session));
+                    }
+                }
+                deadlines.renew(&draft.renewed, head.machine.sessions(), log_time_ms);
                 self.counters.proposals += 1;
                 self.count_written(&draft.effects);
                 self.pending_responses.wait_for_fsync(position.0, position.1, draft.early_acks);

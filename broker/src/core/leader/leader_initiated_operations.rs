@@ -1,5 +1,5 @@
-//! The operations that the leader proposes without a client request: session expiries, trims, value relocations,
-//! feature level upgrades, and the final steps of a membership change.
+//! The operations that the leader proposes without a client request: session extensions and expiries, trims, value
+//! relocations, feature level upgrades, and the final steps of a membership change.
 //!
 //! If an internal operation panics, the leader retries it with backoff (`retry_after_panic.rs`) and continues with the
 //! others.
@@ -7,7 +7,7 @@
 use sequor_protocol::ProducerId;
 use sequor_state::{
     catch_panic,
-    ops::{LeaveJoint, Operation, RaiseFeatureLevel, RelocateValues},
+    ops::{ExtendSessions, LeaveJoint, Operation, RaiseFeatureLevel, RelocateValues},
     state_machine::StateMachine,
 };
 
@@ -37,6 +37,7 @@ impl BrokerCore {
                 &[Operation::RaiseFeatureLevel(RaiseFeatureLevel { level })],
             );
         }
+        self.propose_extensions(now);
         self.propose_expiries(now);
         self.propose_retention(now);
     }
@@ -79,6 +80,20 @@ impl BrokerCore {
         }
     }
 
+    /// Gives the next inherited sessions one more TTL (`tracked_deadlines.rs`). They cannot expire before that.
+    fn propose_extensions(&mut self, now: MonotonicTime) {
+        let Some(LeaderState { speculative: Some(head), deadlines, .. }) = &mut self.leader_state else {
+            return;
+        };
+        if self.replica.can_write_essentials() {
+            let sessions = deadlines.next_inherited(head.machine.sessions());
+            if !sessions.is_empty() {
+                let extend = Operation::ExtendSessions(ExtendSessions { sessions });
+                self.propose_one(now, InternalOperation::ExtendSessions, &[extend]);
+            }
+        }
+    }
+
     /// Expires as many sessions as the size limit and CPU budget of one entry allow, but at least one.
     fn propose_expiries(&mut self, now: MonotonicTime) {
         let due = self.sessions_due(now);
@@ -112,12 +127,10 @@ impl BrokerCore {
     /// Returns the sessions whose TTL has elapsed. The list is empty while this broker rejects keep-alives, and for a
     /// grace period afterwards.
     fn sessions_due(&self, now: MonotonicTime) -> Vec<ProducerId> {
-        let Some(head) = self.speculative() else { return Vec::new() };
-        let may_end = self.replica.may_expire_sessions(now);
-        let is_stale = sequor_wal::injected_bugs::is_injected("stale-expiry");
-        let state = if is_stale { self.state.machine() } else { &head.machine };
-        let due =
-            may_end.then(|| state.expired_sessions(self.replica.log_time_ms(now))).into_iter().flatten();
+        let leader = self.leader_state.as_ref().filter(|_| self.replica.may_expire_sessions(now));
+        let Some(LeaderState { speculative: Some(head), deadlines, .. }) = leader else { return Vec::new() };
+        let log_time_ms = self.replica.log_time_ms(now);
+        let due = deadlines.expired(log_time_ms).chain(head.machine.expired_sessions(log_time_ms));
         let due = due.filter(|session| self.may_attempt(now, InternalOperation::LeaseExpiry(*session)));
         due.take(EXPIRIES_PER_ENTRY_MAX).collect()
     }

@@ -8,7 +8,9 @@ use std::collections::VecDeque;
 use sequor_state::{keys::kv::KvView, state_machine::StateMachine};
 use sequor_wal::{Index, Term};
 
-use super::{commit_window::CommitWindow, retry_after_panic::PanicBackoffs};
+use super::{
+    commit_window::CommitWindow, retry_after_panic::PanicBackoffs, tracked_deadlines::TrackedDeadlines,
+};
 
 /// The state that a broker has only while it is the leader.
 #[derive(Debug)]
@@ -17,6 +19,7 @@ pub(in crate::core) struct LeaderState {
     /// The leader's speculative state. `None` until the leader has applied an entry of its own term, because before
     /// that it may not know all committed entries.
     pub(in crate::core) speculative: Option<SpeculativeState>,
+    pub(in crate::core) deadlines: TrackedDeadlines,
     pub(super) window: CommitWindow,
     pub(super) backoffs: PanicBackoffs,
     /// Whether a request was rejected because too many bulk deletions are pending. The leader then proposes no-op
@@ -29,6 +32,7 @@ impl LeaderState {
         Self {
             term,
             speculative: None,
+            deadlines: TrackedDeadlines::new(),
             window: CommitWindow::default(),
             backoffs: PanicBackoffs::default(),
             must_finish_bulk_deletions: false,

@@ -11,3 +11,4 @@ pub(super) mod pending_responses;
 pub(super) mod request_queue;
 mod retry_after_panic;
 pub(super) mod send_responses;
+mod tracked_deadlines;

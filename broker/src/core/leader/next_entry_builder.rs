@@ -1,7 +1,7 @@
 //! The draft of the next log entry, which the leader builds by evaluating queued requests.
 
 use bytes::Bytes;
-use sequor_protocol::{KeyRange, Response, limits::ENTRY_BYTES_MAX};
+use sequor_protocol::{KeyRange, ProducerId, Response, limits::ENTRY_BYTES_MAX};
 use sequor_state::{
     entry_effects::ENTRY_DATA_HEADER_BYTES,
     keys::kv::KeyWrite,
@@ -26,6 +26,8 @@ pub(super) struct EntryDraft {
     pub(super) responses: Vec<(RequestOrigin, PendingResponse)>,
     /// Early acknowledgements, which are sent as soon as the entry is durable on the leader.
     pub(super) early_acks: Vec<(RequestOrigin, Response)>,
+    /// The sessions whose keep-alives `responses` confirm, with or without an effect.
+    pub(super) renewed: Vec<ProducerId>,
 }
 
 impl EntryDraft {
@@ -34,8 +36,8 @@ impl EntryDraft {
         let mut machine = head.clone();
         let follows = machine.begin_entry(index, log_time_ms);
         debug_assert!(follows, "a leader's clock continues from the log time of the last entry");
-        let (effects, values, responses, early) = Default::default();
-        Self { machine, effects, bytes: ENTRY_DATA_HEADER_BYTES, values, responses, early_acks: early }
+        let (effects, values, responses, early_acks, renewed) = Default::default();
+        Self { machine, effects, bytes: ENTRY_DATA_HEADER_BYTES, values, responses, early_acks, renewed }
     }
 
     /// Adds an effect to the entry and applies it to the draft's state. Returns the response for the client.

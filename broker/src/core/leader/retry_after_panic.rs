@@ -16,6 +16,8 @@ const DELAY_US_MAX: u64 = 60_000_000;
 pub(super) enum InternalOperation {
     /// The expiry of this lease or session.
     LeaseExpiry(ProducerId),
+    /// The extension of the sessions that an earlier leader tracked.
+    ExtendSessions,
     /// Trims, value relocations, and entries that only advance log time.
     Retention,
     RaiseLevel,
@@ -26,6 +28,7 @@ impl InternalOperation {
     pub(super) fn name(self) -> &'static str {
         match self {
             Self::LeaseExpiry(_) => "LeaseExpiry",
+            Self::ExtendSessions => "ExtendSessions",
             Self::Retention => "Retention",
             Self::RaiseLevel => "RaiseLevel",
             Self::SettleMembers => "SettleMembers",

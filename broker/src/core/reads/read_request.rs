@@ -50,6 +50,8 @@ impl ReadRequest {
     /// Returns whether a follower can serve this read. Only the leader serves subscriptions and watches.
     pub(in crate::core) fn can_serve_on_follower(&self) -> bool {
         match self {
+            // Only the leader knows the deadlines of tracked sessions.
+            Self::Plain(Request::ListLeases(_)) => false,
             Self::Plain(request) => !matches!(request, Request::Subscribe(_) | Request::Watch(_)),
             Self::TimeSearch(_) => true,
             Self::Rebatched(_) => false,

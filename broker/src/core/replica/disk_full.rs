@@ -11,12 +11,12 @@
 //!
 //! | reserve | used for |
 //! |---|---|
-//! | preallocated segments | keep-alives, ending sessions, trims and compactions |
+//! | preallocated segments | logged keep-alives, extending and ending sessions, trims and compactions |
 //! | preallocated segments of a follower | entries from a leader that has more space |
 //! | the rest of the last segment | the first entry of a new term |
 //!
-//! A leader with a full disk still serves reads. A follower that has used up its reserve buffers entries in memory, up
-//! to a limit, and meanwhile neither acknowledges entries nor votes.
+//! A leader with a full disk still serves reads, and renews tracked sessions. A follower that has used up its reserve
+//! buffers entries in memory, up to a limit, and meanwhile neither acknowledges entries nor votes.
 //!
 //! Recovery from a full disk is automatic. The broker retries the preallocation about once a second. When the log has
 //! all its preallocated segments again, clients can write. No session expires during a grace period after that, because
@@ -141,7 +141,9 @@ impl Replica {
             operation,
             Operation::KeepAlive(_) | Operation::Revoke(_) | Operation::Trim(_) | Operation::Retain(_)
         );
-        if !would_write {
+        // A keep-alive without an entry needs no space, but its response would wait for the stalled entry.
+        let would_wait = self.is_stalled() && matches!(operation, Operation::KeepAlive(_));
+        if !would_write && !would_wait {
             return None;
         }
         // Essential operations may use up the reserve.
@@ -149,8 +151,8 @@ impl Replica {
         shortage.or_else(|| self.is_stalled().then_some(Rejection::Unavailable))
     }
 
-    /// Returns whether there is space for essential writes, even if the leader rejects client writes.
-    pub(in crate::core) fn has_space_for_essential_writes(&self) -> bool {
-        self.exhausted_resource().is_none() || self.log().has_spare()
+    /// Returns whether the disk works and has space for essential writes, even if the leader rejects client writes.
+    pub(in crate::core) fn can_write_essentials(&self) -> bool {
+        !self.is_stalled() && (self.exhausted_resource().is_none() || self.log().has_spare())
     }
 }

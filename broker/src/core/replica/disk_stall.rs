@@ -35,7 +35,7 @@
 //! as the stall, so that clients can renew their sessions.
 
 use raft::eraftpb::{Message, MessageType};
-use sequor_protocol::{BrokerId, ProducerId};
+use sequor_protocol::BrokerId;
 use sequor_state::{cluster::members::ClusterMembership, state_machine::StateMachine};
 use sequor_wal::Index;
 
@@ -71,12 +71,6 @@ impl Replica {
     /// but at least one election timeout: no keep-alive can have been blocked for longer, even if this broker's own
     /// disk was stalled under the previous leader.
     pub(in crate::core) fn cap_session_grace(&mut self, now: MonotonicTime, state: &StateMachine) {
-        if sequor_wal::injected_bugs::is_injected("ttl-restarted-at-election") {
-            let sessions = state.sessions().iter_from(ProducerId(0));
-            let longest_ms = sessions.map(|(_, session)| session.ttl_ms).max().unwrap_or(0);
-            self.expiry_grace_end = now + longest_ms * 1000;
-            return;
-        }
         let quiet_ms = self.clock.read(now).saturating_sub(state.log_time_ms());
         let longest_us = self.election_timeout_us().max(quiet_ms.saturating_mul(1000));
         self.expiry_grace_end = self.expiry_grace_end.min(now + longest_us);
@@ -90,7 +84,7 @@ impl Replica {
     /// Returns whether sessions without keep-alives may expire now. They may not while this broker rejects keep-alives,
     /// or during the grace period afterwards.
     pub(in crate::core) fn may_expire_sessions(&self, now: MonotonicTime) -> bool {
-        !self.is_stalled() && self.has_space_for_essential_writes() && now >= self.expiry_grace_end
+        self.can_write_essentials() && now >= self.expiry_grace_end
     }
 
     /// Takes the action that is due for a slow fsync: none, a leadership transfer, or stepping down.

@@ -4,11 +4,12 @@
 //! live for its full TTL, counted from the moment of the request. The client relies on that, whatever happens to the
 //! brokers. The session may expire earlier only by the amount of clock drift and clock jumps.
 //!
-//! *No late expiry.* The log shows when a session was last renewed. The session must expire one TTL later. An election
-//! or a write stall may add its own duration. After a stall, the leader also expires no session for as long as the
-//! stall lasted, and for at least one second.
+//! *No late expiry.* The log and the responses show when a session was last renewed. The session must expire one TTL
+//! later. An election or a write stall may add its own duration. After a stall, the leader also expires no session for
+//! as long as the stall lasted, and for at least one second. A new leader may restart the TTL, but only once after each
+//! logged keep-alive.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use sequor_protocol::{Instance, ProducerId, Request, RequestId, Response};
@@ -37,6 +38,8 @@ pub(in crate::sim) struct SessionExpiryChecker {
     first_requested: BTreeMap<Instance, MonotonicTime>,
     /// When each session was last renewed, and its TTL in microseconds.
     renewed: BTreeMap<ProducerId, (MonotonicTime, u64)>,
+    /// When a broker last confirmed a keep-alive of each session. Most keep-alives are not in the log.
+    confirmed: BTreeMap<ProducerId, MonotonicTime>,
     /// When each entry was first known to be committed.
     commit_times: Vec<MonotonicTime>,
     /// When a clock jumped, and by how many microseconds.
@@ -72,7 +75,7 @@ impl SessionExpiryChecker {
     }
 
     /// Records a broker's response.
-    pub(in crate::sim) fn on_response(&mut self, reply: &OutgoingResponse) {
+    pub(in crate::sim) fn on_response(&mut self, reply: &OutgoingResponse, now: MonotonicTime) {
         let Some((request, at)) = self.pending.remove(&(reply.caller.stream, reply.caller.id)) else {
             return;
         };
@@ -84,7 +87,11 @@ impl SessionExpiryChecker {
             }
             (Request::KeepAlive(keep_alive), Response::KeepAlive(alive)) => {
                 for (session, ttl_ms) in keep_alive.sessions.iter().zip(&alive.ttls_ms) {
-                    if let Some((renewed, _)) = self.renewed.get_mut(session).filter(|_| *ttl_ms > 0) {
+                    if *ttl_ms == 0 {
+                        continue;
+                    }
+                    self.confirmed.insert(*session, now);
+                    if let Some((renewed, _)) = self.renewed.get_mut(session) {
                         *renewed = at.max(*renewed);
                     }
                 }
@@ -156,6 +163,8 @@ impl SessionExpiryChecker {
         self.stalls.sort_unstable();
         // For each live session: the time of its latest renewal so far, and its TTL.
         let mut live_sessions = BTreeMap::new();
+        // The sessions that a new leader may extend.
+        let mut extensible = BTreeSet::new();
         for (data, &at) in log.zip(&self.commit_times) {
             let data = data?;
             let effects = (!data.is_empty()).then(|| EntryEffectIter::open(data).ok()).flatten();
@@ -167,6 +176,15 @@ impl SessionExpiryChecker {
                     EntryEffect::KeepAlive(keep_alive) => {
                         for session in keep_alive.op.sessions {
                             live_sessions.entry(session).and_modify(|(renewed, _)| *renewed = at);
+                            extensible.insert(session);
+                        }
+                    }
+                    EntryEffect::ExtendSessions(extend) => {
+                        for session in extend.op.sessions.into_iter().filter(|id| extensible.remove(id)) {
+                            if let Some(renewal) = live_sessions.get_mut(&session) {
+                                self.check_not_late(session, *renewal, at)?;
+                                renewal.0 = at;
+                            }
                         }
                     }
                     EntryEffect::EndSession(end) => {
@@ -209,9 +227,10 @@ impl SessionExpiryChecker {
     fn check_not_late(
         &self,
         session: ProducerId,
-        (renewed, ttl_us): (MonotonicTime, u64),
+        (logged, ttl_us): (MonotonicTime, u64),
         ended: MonotonicTime,
     ) -> Result<(), InvariantViolation> {
+        let renewed = self.confirmed.get(&session).map_or(logged, |confirmed| logged.max(*confirmed));
         let stalls = || {
             self.stalls
                 .iter()
@@ -237,6 +256,12 @@ impl SessionExpiryChecker {
 
 #[cfg(test)]
 mod tests {
+    use sequor_protocol::{KeepAliveRequest, OpenSessionRequest, SessionPurpose};
+    use sequor_state::{
+        entry_effects::{EntryDataHeader, encode},
+        ops::{AssignedSessionId, ExtendSessions, LoggedOp},
+    };
+
     use super::*;
 
     #[test]
@@ -263,5 +288,31 @@ mod tests {
         assert!(is_valid_lifetime(&checker, 5_400_000) && !is_valid_lifetime(&checker, 7_900_000));
         checker.jumps.push((MonotonicTime(2_000_000), 1_500_000));
         assert!(is_valid_lifetime(&checker, 7_900_000), "the leader's clock has jumped meanwhile");
+    }
+
+    #[test]
+    fn detects_a_second_extension_without_a_keep_alive() {
+        let (id, instance, purpose) = (ProducerId(1), Instance([1; 16]), SessionPurpose::Lock);
+        let op = OpenSessionRequest { instance, ttl_ms: 10_000, purpose, requested_id: None };
+        let open = EntryEffect::OpenSession(LoggedOp { op, assignment: AssignedSessionId { id } });
+        let renew =
+            EntryEffect::KeepAlive(LoggedOp { op: KeepAliveRequest { sessions: vec![id] }, assignment: () });
+        let extend = EntryEffect::ExtendSessions(LoggedOp {
+            op: ExtendSessions { sessions: vec![id] },
+            assignment: (),
+        });
+        // The entries are 9 s apart, and the session is still alive 9 s after the last one.
+        let is_valid = |effects: &[&EntryEffect]| {
+            let at = |entry: usize| MonotonicTime::from_ms(9000 * entry as u64);
+            let checker = SessionExpiryChecker {
+                commit_times: (0..effects.len()).map(at).collect(),
+                ..Default::default()
+            };
+            let header = EntryDataHeader { level: 1, log_time_ms: 0, wall_ms: 0 };
+            let log = effects.iter().map(|effect| Ok(encode(header, std::slice::from_ref(*effect))));
+            checker.check(log, at(effects.len())).is_ok()
+        };
+        assert!(is_valid(&[&open, &renew, &extend, &renew, &extend]));
+        assert!(!is_valid(&[&open, &renew, &extend, &extend]) && !is_valid(&[&open, &extend]));
     }
 }

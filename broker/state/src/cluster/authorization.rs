@@ -102,6 +102,7 @@ impl Operation {
             Self::Retain(_) | Self::Trim(_) | Self::ChangeMember(_) => RequiredPermission::EVERYTHING,
             // Clients cannot send these operations.
             Self::EndSession(_)
+            | Self::ExtendSessions(_)
             | Self::RaiseFeatureLevel(_)
             | Self::Commit(_)
             | Self::RelocateValues(_)

@@ -7,22 +7,26 @@
 //!
 //! ```text
 //!   OpenSession(ttl) ── entry ──► deadline = the entry's log time + ttl
-//!   KeepAlive        ── entry ──► deadline = the entry's log time + ttl
+//!   first KeepAlive  ── entry ──► the same, and the session is tracked
+//!   later KeepAlives ── no entry: the leader keeps the deadline in its memory
+//!   a new leader     ── entry ──► a tracked session gets one more ttl, and is no longer tracked
 //!   deadline <= log time, and nothing is queued ── entry ──► expired
 //! ```
 //!
-//! Only a log entry can extend a deadline or end a session. Therefore:
+//! A session is *tracked* while a leader may have confirmed renewals that are not in the log. The deadline in this
+//! table is then only a lower bound. `broker/src/core/leader/tracked_deadlines.rs` has the leader's part.
 //!
-//! - A deposed leader can neither extend nor end a session.
-//! - A new leader continues from the current log time.
-//! - Time in which no broker was running does not count.
+//! Only a log entry can end a session, so a deposed leader cannot. A new leader continues from the current log time.
+//! Time in which no broker was running does not count.
 //!
 //! A session can outlive its TTL, but never expires early. `kv/` handles the keys that are attached to a session.
 //!
 //! Each session purpose has its own limit, so sessions leaked for one purpose do not exhaust the others.
 
 use imbl::{OrdMap, OrdSet};
-use sequor_protocol::{Instance, OpenSessionRequest, ProducerId, Rejection, SessionPurpose};
+use sequor_protocol::{
+    Instance, OpenSessionRequest, ProducerId, Rejection, SessionPurpose, limits::SESSION_TTL_MS_MAX,
+};
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -30,38 +34,54 @@ use crate::{
     state_hash::{StateHash, split_u128},
 };
 
+/// Maximum TTL of a tracked session, in milliseconds. Each renewal of a longer lease is logged: such renewals are rare,
+/// and an election must not extend the lease by days.
+const TRACKED_TTL_MS_MAX: u64 = SESSION_TTL_MS_MAX;
+
 /// The TTL, deadline and purpose of one session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Session {
     instance: Instance,
     /// Time to live without a keep-alive, in milliseconds.
     pub ttl_ms: u64,
-    /// The log time at which the session may expire.
+    /// The log time at which the session may expire. A lower bound if the session is tracked.
     deadline_ms: u64,
     pub(crate) purpose: SessionPurpose,
+    /// Whether a leader may have confirmed renewals that are not in the log.
+    is_tracked: bool,
 }
 
 impl Session {
-    /// Returns the remaining time to live at the given log time, in milliseconds.
+    /// Returns the remaining time to live at the given log time, in milliseconds. For a tracked session that is the
+    /// full TTL, unless the leader knows a deadline.
     pub(crate) fn remaining_ms(&self, log_time_ms: u64) -> u64 {
-        self.deadline_ms.saturating_sub(log_time_ms)
+        if self.is_tracked { self.ttl_ms } else { self.deadline_ms.saturating_sub(log_time_ms) }
     }
 
     fn state_hash(&self, id: ProducerId) -> StateHash {
         let [low, high] = split_u128(self.instance.0);
-        StateHash::of([id.0, low, high, self.ttl_ms, self.deadline_ms, self.purpose as u64])
+        StateHash::of([
+            id.0,
+            low,
+            high,
+            self.ttl_ms,
+            self.deadline_ms,
+            self.purpose as u64,
+            self.is_tracked.into(),
+        ])
     }
 }
 
 /// All live sessions. A clone is O(1).
 ///
-/// Invariants: `by_deadline` and `by_instance` hold exactly the sessions of `by_id`. `counts` has their number for each
-/// purpose. `hash` is the sum of their hashes.
+/// Invariants: `by_instance` holds exactly the sessions of `by_id`. `tracked` holds the tracked ones, and `by_deadline`
+/// all others. `counts` has their number for each purpose. `hash` is the sum of their hashes.
 #[derive(Clone, Debug, Default)]
 pub struct SessionTable {
     by_id: OrdMap<ProducerId, Session>,
     by_instance: OrdMap<Instance, ProducerId>,
     by_deadline: OrdSet<(u64, ProducerId)>,
+    tracked: OrdSet<ProducerId>,
     counts: [usize; SessionPurpose::ALL.len()],
     hash: StateHash,
 }
@@ -115,18 +135,29 @@ impl SessionTable {
         self.by_id.range(first..).map(|(id, session)| (*id, session))
     }
 
-    /// Returns whether the session's deadline has passed at the given log time.
+    /// Returns the TTL of a tracked session in milliseconds, or `None` if the session is not tracked or has ended.
+    #[must_use]
+    pub fn tracked_ttl_ms(&self, id: ProducerId) -> Option<u64> {
+        self.by_id.get(&id).filter(|session| session.is_tracked).map(|session| session.ttl_ms)
+    }
+
+    /// Returns the tracked sessions in id order, starting at `first`.
+    pub fn tracked_from(&self, first: ProducerId) -> impl Iterator<Item = ProducerId> {
+        self.tracked.range(first..).copied()
+    }
+
+    /// Returns whether the session's logged deadline has passed at the given log time.
     #[must_use]
     pub fn is_expired(&self, id: ProducerId, log_time_ms: u64) -> bool {
         self.by_id.get(&id).is_some_and(|session| session.deadline_ms <= log_time_ms)
     }
 
-    /// Returns the sessions whose deadlines have passed at the given log time, earliest deadline first.
+    /// Returns the untracked sessions whose deadlines have passed at the given log time, earliest deadline first.
     pub(crate) fn expired(&self, log_time_ms: u64) -> impl Iterator<Item = ProducerId> {
         self.by_deadline.iter().take_while(move |(deadline, _)| *deadline <= log_time_ms).map(|(_, id)| *id)
     }
 
-    /// Returns the earliest deadline of all sessions, in log time, or `None` if there is no session.
+    /// Returns the earliest deadline of the untracked sessions, in log time, or `None` if there is none.
     pub fn first_deadline_ms(&self) -> Option<u64> {
         self.by_deadline.get_min().map(|(deadline, _)| *deadline)
     }
@@ -152,26 +183,32 @@ impl SessionTable {
     pub(crate) fn apply_open(&mut self, id: ProducerId, request: &OpenSessionRequest, log_time_ms: u64) {
         let OpenSessionRequest { instance, ttl_ms, purpose, .. } = *request;
         let deadline_ms = log_time_ms.saturating_add(ttl_ms);
-        self.add(id, Session { instance, ttl_ms, deadline_ms, purpose });
+        self.add(id, Session { instance, ttl_ms, deadline_ms, purpose, is_tracked: false });
     }
 
+    /// Restarts the TTL of a session, and makes it tracked unless its TTL is too long for that.
     pub(crate) fn apply_keep_alive(&mut self, id: ProducerId, log_time_ms: u64) {
-        cpu_cost::spend(4);
-        let Some(session) = self.by_id.get_mut(&id) else { return };
-        self.by_deadline.remove(&(session.deadline_ms, id));
-        self.hash -= session.state_hash(id);
-        session.deadline_ms = log_time_ms.saturating_add(session.ttl_ms);
-        self.hash += session.state_hash(id);
-        self.by_deadline.insert((session.deadline_ms, id));
+        self.update(id, |session| {
+            session.deadline_ms = log_time_ms.saturating_add(session.ttl_ms);
+            session.is_tracked = session.ttl_ms <= TRACKED_TTL_MS_MAX;
+        });
+    }
+
+    /// Restarts the TTL of a session, and makes it untracked.
+    pub(crate) fn apply_extension(&mut self, id: ProducerId, log_time_ms: u64) {
+        self.update(id, |session| {
+            if !sequor_wal::injected_bugs::is_injected("lease-early-after-election") {
+                session.deadline_ms = log_time_ms.saturating_add(session.ttl_ms);
+            }
+            session.is_tracked = false;
+        });
     }
 
     pub(crate) fn apply_expiry(&mut self, id: ProducerId) {
         if let Some(session) = self.by_id.remove(&id) {
-            self.hash -= session.state_hash(id);
-            let Session { instance, deadline_ms, purpose, .. } = session;
-            self.counts[purpose as usize] -= 1;
-            self.by_instance.remove(&instance);
-            self.by_deadline.remove(&(deadline_ms, id));
+            self.unindex(id, &session);
+            self.counts[session.purpose as usize] -= 1;
+            self.by_instance.remove(&session.instance);
         }
     }
 
@@ -193,11 +230,38 @@ impl SessionTable {
     }
 
     fn add(&mut self, id: ProducerId, session: Session) {
-        self.hash += session.state_hash(id);
+        self.index(id, &session);
         self.counts[session.purpose as usize] += 1;
         self.by_id.insert(id, session);
         self.by_instance.insert(session.instance, id);
-        self.by_deadline.insert((session.deadline_ms, id));
+    }
+
+    /// Changes the deadline of a live session, or whether it is tracked.
+    fn update(&mut self, id: ProducerId, change: impl FnOnce(&mut Session)) {
+        cpu_cost::spend(4);
+        let Some(session) = self.by_id.get_mut(&id) else { return };
+        let before = *session;
+        change(session);
+        let after = *session;
+        self.unindex(id, &before);
+        self.index(id, &after);
+    }
+
+    /// Adds a session to `hash`, and to `tracked` or `by_deadline`.
+    fn index(&mut self, id: ProducerId, session: &Session) {
+        self.hash += session.state_hash(id);
+        match session.is_tracked {
+            true => _ = self.tracked.insert(id),
+            false => _ = self.by_deadline.insert((session.deadline_ms, id)),
+        }
+    }
+
+    fn unindex(&mut self, id: ProducerId, session: &Session) {
+        self.hash -= session.state_hash(id);
+        match session.is_tracked {
+            true => _ = self.tracked.remove(&id),
+            false => _ = self.by_deadline.remove(&(session.deadline_ms, id)),
+        }
     }
 }
 
@@ -229,7 +293,11 @@ mod tests {
         open(&mut sessions, 2, 50, 0);
         assert_eq!(expired(&sessions, 49), []);
         assert_eq!(expired(&sessions, 100), [2, 1], "earliest deadline first");
-        sessions.apply_keep_alive(ProducerId(2), 60);
+        sessions.apply_keep_alive(ProducerId(2), 55);
+        let mut sessions = SessionTable::from_checkpoint(sessions.to_checkpoint());
+        assert_eq!(expired(&sessions, 1000), [1], "only the leader knows the deadline of a tracked session");
+        assert_eq!(Vec::from_iter(sessions.tracked_from(ProducerId(0))), [ProducerId(2)]);
+        sessions.apply_extension(ProducerId(2), 60);
         assert_eq!(expired(&sessions, 109), [1]);
         assert_eq!(expired(&sessions, 110), [1, 2]);
         assert!(sessions.is_expired(ProducerId(2), 110) && !sessions.is_expired(ProducerId(2), 109));

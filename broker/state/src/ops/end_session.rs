@@ -62,9 +62,6 @@ impl WriteOp for EndSession {
     fn evaluate(&self, state: &StateMachine) -> Result<WriteEvaluation<()>, Rejection> {
         let ends = match self.revoked {
             true => state.sessions.is_alive(self.session),
-            false if sequor_wal::injected_bugs::is_injected("stale-expiry") => {
-                state.sessions.is_alive(self.session)
-            }
             false => state.sessions.is_expired(self.session, state.log_time_ms),
         };
         match ends && (self.deleted.is_empty() || self.at == state.kv.revision()) {

@@ -1,4 +1,6 @@
 //! `KeepAliveRequest` renews sessions: their TTLs restart at the entry's log time.
+//!
+//! A request that renews only tracked sessions (`leases/sessions.rs`) needs no entry.
 
 use sequor_protocol::{KeepAliveRequest, KeepAliveResponse, ProducerId, Rejection, Response};
 
@@ -15,7 +17,10 @@ impl WriteOp for KeepAliveRequest {
     type Assignment = ();
 
     fn evaluate(&self, state: &StateMachine) -> Result<WriteEvaluation<()>, Rejection> {
-        Ok(match self.sessions.iter().any(|session| state.sessions.is_alive(*session)) {
+        let is_untracked =
+            |id: &ProducerId| state.sessions.is_alive(*id) && state.sessions.tracked_ttl_ms(*id).is_none();
+        crate::cpu_cost::spend(4 * self.sessions.len() as u64);
+        Ok(match self.sessions.iter().any(is_untracked) {
             true => WriteEvaluation::Write(()),
             false => WriteEvaluation::AlreadyApplied(ttls_ms(self, state)),
         })

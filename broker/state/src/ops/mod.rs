@@ -18,6 +18,7 @@ mod append;
 mod apply_txn;
 mod change_member;
 mod end_session;
+mod extend_sessions;
 mod get_end_offset;
 mod keep_alive;
 mod key_version_retention;
@@ -44,6 +45,7 @@ use std::fmt::Debug;
 pub use append::{AppendOp, AssignedOffset};
 use bytes::{Bytes, BytesMut};
 pub use end_session::EndSession;
+pub use extend_sessions::ExtendSessions;
 pub use leave_joint_consensus::LeaveJoint;
 pub use open_session::AssignedSessionId;
 pub use query_or_abort_sequence::FirstAbortedSequence;
@@ -465,7 +467,7 @@ operations! {
     writes: OpenProducer(OpenProducerRequest) Resolve(ResolveRequest) Annotate(AnnotateRequest) Retire(RetireRequest)
         OpenSession(OpenSessionRequest) KeepAlive(KeepAliveRequest) Retain(RetainRequest)
         Trim(TrimRequest) ChangeMember(ChangeMemberRequest);
-    internal: EndSession RaiseFeatureLevel Commit RelocateValues LeaveJoint;
+    internal: EndSession RaiseFeatureLevel Commit RelocateValues LeaveJoint ExtendSessions;
     reads: GetEnd(GetEndRequest) Resolve(ResolveRequest) ListProducers(ListProducersRequest)
         Subscribe(SubscribeRequest) Range(RangeRequest) Watch(WatchRequest)
         Retain(RetainRequest) ListLeases(ListLeasesRequest) ListFences(ListFencesRequest)

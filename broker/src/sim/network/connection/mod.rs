@@ -428,7 +428,7 @@ impl SimWorld {
             self.core(broker).map(|core| (core.commit_index(), core.log_time_ms(now)))
         {
             self.response_checker.record_response(reply, commit, log_time_ms);
-            self.session_expiry.on_response(reply);
+            self.session_expiry.on_response(reply, self.now);
         }
         if let Some(checker) = &mut self.flow_control_checker {
             checker.on_response(reply.caller, self.now);

@@ -1,0 +1,104 @@
+//! The deadlines of tracked sessions, which the leader keeps in memory so that renewals need no log entry.
+//!
+//! The first keep-alive of a session is logged, and makes the session *tracked* (`sequor_state::leases::sessions`).
+//! Later keep-alives only move its deadline here. The leader confirms them as it confirms a read: once its speculative
+//! state is committed, and a quorum has confirmed its leadership (`pending_responses.rs`).
+//!
+//! * **A session never ends early.** Each later leader is elected after such a keep-alive has arrived, and finds the
+//!   session tracked. It does not know the deadline of this *inherited* session, so it grants a full TTL.
+//! * **Elections keep no session alive for ever.** The entry that grants this TTL makes the session untracked. Only a
+//!   keep-alive makes it tracked again.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use sequor_protocol::{ListLeasesResponse, ProducerId};
+use sequor_state::leases::sessions::SessionTable;
+
+/// Maximum number of tracked sessions that one event-loop iteration examines, and that one entry extends.
+const EXTENSIONS_PER_ENTRY_MAX: usize = 1024;
+
+/// The deadline, in log time, of each tracked session that was renewed in this leader's term.
+///
+/// Invariants:
+/// 1. `by_deadline` holds exactly the sessions of `by_id`. They are tracked in the speculative state.
+/// 2. Every other tracked session is inherited. Its id is at least `inherited_from`.
+#[derive(Debug)]
+pub(in crate::core) struct TrackedDeadlines {
+    by_id: BTreeMap<ProducerId, u64>,
+    by_deadline: BTreeSet<(u64, ProducerId)>,
+    /// `None` once no inherited session is left.
+    inherited_from: Option<ProducerId>,
+}
+
+impl TrackedDeadlines {
+    pub(super) fn new() -> Self {
+        Self { by_id: BTreeMap::new(), by_deadline: BTreeSet::new(), inherited_from: Some(ProducerId(0)) }
+    }
+
+    /// Records keep-alives at this log time. Ignores the sessions that are not tracked in `sessions`.
+    pub(super) fn renew(&mut self, renewed: &[ProducerId], sessions: &SessionTable, log_time_ms: u64) {
+        for &id in renewed {
+            let Some(ttl_ms) = sessions.tracked_ttl_ms(id) else { continue };
+            if sequor_wal::injected_bugs::is_injected("stale-expiry") && self.by_id.contains_key(&id) {
+                continue;
+            }
+            let deadline_ms = log_time_ms.saturating_add(ttl_ms);
+            if let Some(earlier_ms) = self.by_id.insert(id, deadline_ms) {
+                self.by_deadline.remove(&(earlier_ms, id));
+            }
+            self.by_deadline.insert((deadline_ms, id));
+        }
+    }
+
+    /// Forgets a session that has ended.
+    pub(super) fn remove(&mut self, id: ProducerId) {
+        if let Some(deadline_ms) = self.by_id.remove(&id) {
+            self.by_deadline.remove(&(deadline_ms, id));
+        }
+    }
+
+    /// Returns the sessions whose deadlines have passed at this log time, earliest deadline first.
+    pub(super) fn expired(&self, log_time_ms: u64) -> impl Iterator<Item = ProducerId> {
+        self.by_deadline.iter().take_while(move |(deadline, _)| *deadline <= log_time_ms).map(|(_, id)| *id)
+    }
+
+    /// Returns the log time at which a tracked session next needs an entry, to expire it or to extend it.
+    pub(in crate::core) fn next_entry_ms(&self) -> Option<u64> {
+        self.inherited_from.map(|_| 0).or_else(|| self.by_deadline.first().map(|(deadline, _)| *deadline))
+    }
+
+    /// Returns the next inherited sessions. It returns them again until `sessions` shows that they are extended,
+    /// because Raft may drop a proposal.
+    pub(super) fn next_inherited(&mut self, sessions: &SessionTable) -> Vec<ProducerId> {
+        let Some(from) = self.inherited_from else { return Vec::new() };
+        if sequor_wal::injected_bugs::is_injected("ttl-restarted-at-election") {
+            self.inherited_from = None;
+            return sessions
+                .iter_from(from)
+                .map(|(id, _)| id)
+                .filter(|id| !self.by_id.contains_key(id))
+                .collect();
+        }
+        let mut tracked = sessions.tracked_from(from);
+        let examined = tracked.by_ref().take(EXTENSIONS_PER_ENTRY_MAX);
+        let inherited: Vec<_> = examined.filter(|id| !self.by_id.contains_key(id)).collect();
+        self.inherited_from = inherited.first().copied().or_else(|| tracked.next());
+        inherited
+    }
+
+    /// Corrects the remaining TTLs in a listing of the applied state. `sessions` are those of the speculative state.
+    pub(in crate::core) fn correct_listing(
+        &self,
+        listing: &mut ListLeasesResponse,
+        sessions: &SessionTable,
+        log_time_ms: u64,
+    ) {
+        for lease in &mut listing.leases {
+            if let Some(deadline_ms) = self.by_id.get(&lease.session) {
+                lease.remaining_ms = deadline_ms.saturating_sub(log_time_ms);
+            } else if !sessions.is_alive(lease.session) {
+                lease.remaining_ms = 0;
+            }
+        }
+    }
+}
