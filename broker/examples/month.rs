@@ -6,7 +6,7 @@
 //!
 //! The simulation has three brokers and appends one record per hour. The first run has no leases. In the second run,
 //! three clients hold one lease each: a lock holder, a waiter for that lock, and a consumer group member. Each lease
-//! renewal is a log entry.
+//! renewal is a request and a round of heartbeats.
 
 use std::{error::Error, time::Duration};
 

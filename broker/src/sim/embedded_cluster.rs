@@ -9,6 +9,8 @@
 //! hold the largest entry, and they use the timers of `testing` unless the program asks for the production ones.
 //! Their clocks are exact until the program injects a clock jump.
 
+use std::ops::Range;
+
 use rand_chacha::{
     ChaCha8Rng,
     rand_core::{Rng, SeedableRng},
@@ -40,7 +42,8 @@ const MACHINE_CONFIG: MachineConfig = MachineConfig {
 };
 /// Minimum time between two fast-forwards over idle periods, in microseconds, not counting two network delays. After a
 /// fast-forward, all brokers process a few overdue ticks before they receive a heartbeat. A second fast-forward in that
-/// window could add enough ticks to trigger an election.
+/// window could add enough ticks to trigger an election. A round of heartbeats, such as the one that confirms a lease
+/// renewal, ends the cooldown early.
 const SKIP_COOLDOWN_US: u64 = 3 * MACHINE_CONFIG.tick_us;
 /// Number of times per retention period that brokers with time-based retention wake up.
 const WAKEUPS_PER_RETENTION: u64 = 100;
@@ -77,8 +80,8 @@ pub(crate) struct EmbeddedCluster {
     world: SimWorld,
     /// The latest time at which the current fast-forward ends, or `None` if no idle period is being skipped.
     skip_until: Option<MonotonicTime>,
-    /// No idle period may be skipped before this time.
-    no_skip_before: MonotonicTime,
+    /// The cooldown after the last fast-forward.
+    cooldown: Range<MonotonicTime>,
     /// Maximum idle time that is skipped at once, in microseconds.
     skip_us_max: u64,
     /// The highest log start offset of any broker so far. An increase shows that a broker has trimmed.
@@ -104,7 +107,7 @@ impl EmbeddedCluster {
         Self {
             world,
             skip_until: None,
-            no_skip_before: MonotonicTime(SKIP_COOLDOWN_US),
+            cooldown: MonotonicTime(0)..MonotonicTime(SKIP_COOLDOWN_US),
             skip_us_max: skip_us_max.max(TRIM_INTERVAL_US),
             log_start_offset: Offset(0),
         }
@@ -118,7 +121,7 @@ impl EmbeddedCluster {
         if let Some(until) = self.skip_until.take() {
             self.world.skip_to(now.min(until));
             let late = DELAY_SPIKE_FACTOR * self.world.network.conditions.delay_us.1;
-            self.no_skip_before = self.world.now + SKIP_COOLDOWN_US + 2 * late;
+            self.cooldown = self.world.now..self.world.now + SKIP_COOLDOWN_US + 2 * late;
         }
         self.world.run_until(now)
     }
@@ -126,7 +129,7 @@ impl EmbeddedCluster {
     /// Returns when to call [`Self::run_until`] again, unless the program acts before then.
     pub(crate) fn next_wakeup(&mut self) -> MonotonicTime {
         let now = self.world.now;
-        if now >= self.no_skip_before
+        if (now >= self.cooldown.end || self.world.has_exchanged_heartbeats_since(self.cooldown.start))
             && let Some(skip_us) = self.world.idle_us()
         {
             // After a trim, skip only one trim interval, because the next segment may have expired too.

@@ -40,6 +40,12 @@ impl SimWorld {
         (skip_us >= SKIP_US_MIN).then_some(skip_us)
     }
 
+    /// Returns whether the leader has sent heartbeats since `start`, and no message between brokers is in flight.
+    pub(super) fn has_exchanged_heartbeats_since(&self, start: MonotonicTime) -> bool {
+        self.last_heartbeat_at > start
+            && !self.events.values().any(|event| matches!(event, SimEvent::Datagram { .. }))
+    }
+
     /// Returns the machines whose brokers are running and not paused.
     fn awake_machines(&self) -> impl Iterator<Item = &SimMachine> {
         self.machines.iter().filter(|machine| machine.is_awake())

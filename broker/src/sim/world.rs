@@ -166,6 +166,9 @@ pub(super) struct SimWorld {
     pub(super) recorder: HistoryRecorder,
     pub(super) response_checker: ResponseChecker,
     pub(super) session_expiry: SessionExpiryChecker,
+    /// When a leader last sent a heartbeat.
+    #[cfg(feature = "virtual")]
+    pub(super) last_heartbeat_at: MonotonicTime,
     /// Present in [`FaultProfile::Narrow`], whose links are slow but lose nothing.
     pub(super) flow_control_checker: Option<FlowControlChecker>,
     pub(super) coverage: StateCoverageCounters,
@@ -341,6 +344,8 @@ impl SimWorld {
             recorder: HistoryRecorder::default(),
             response_checker: ResponseChecker::default(),
             session_expiry: SessionExpiryChecker::default(),
+            #[cfg(feature = "virtual")]
+            last_heartbeat_at: MonotonicTime(0),
             flow_control_checker: None,
             coverage: StateCoverageCounters::default(),
             losses: FileLossTracker::default(),

@@ -232,8 +232,8 @@ proptest! {
             match (kind, at) {
                 (0, None) => {
                     last_id += 1;
-                    let id = last_id;
-                    model.push(ModelSession { id, instance: which, ttl_ms, until_ms: now_ms + ttl_ms, next: 0, is_tracked: false });
+                    let (id, until_ms) = (last_id, now_ms + ttl_ms);
+                    model.push(ModelSession { id, instance: which, ttl_ms, until_ms, next: 0, is_tracked: false });
                 }
                 (1 | 4, Some(at)) if expected => {
                     (model[at].until_ms, model[at].is_tracked) = (now_ms + model[at].ttl_ms, kind == 1);

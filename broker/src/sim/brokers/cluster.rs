@@ -213,7 +213,10 @@ impl SimWorld {
 
     /// Executes the output of a core after an iteration.
     fn execute_output(&mut self, broker: u64) -> Result<(), InvariantViolation> {
-        if let Some(core) = &self.machines[machine_index(broker)].core {
+        // The check of session expiry needs the archive.
+        if let Some(core) =
+            self.machines[machine_index(broker)].core.as_ref().filter(|_| !self.checker.skip_archive)
+        {
             self.session_expiry.observe(core, self.now);
         }
         let machine = &mut self.machines[machine_index(broker)];
@@ -360,6 +363,10 @@ impl SimWorld {
     fn send_datagram(&mut self, from: u64, to: u64, message: &PeerMessage) {
         let bytes: Bytes = message.encode().concat().into();
         charge_send(&bytes);
+        #[cfg(feature = "virtual")]
+        if message.raft.get_msg_type() == raft::eraftpb::MessageType::MsgHeartbeat {
+            self.last_heartbeat_at = self.now;
+        }
         if let Some(capacity) = self.network.conditions.uplink {
             return self.enqueue_on_uplink(capacity, (from, to), message, bytes);
         }

@@ -37,7 +37,7 @@
 //! simulated brokers and network have microsecond resolution.
 //!
 //! The simulator skips periods in which the brokers would exchange only heartbeats. Idle time is therefore cheap, but
-//! not free: each timer of a client still fires, and each lease renewal is a log entry. Nothing is skipped while a link
+//! not free: each timer of a client still fires, and each lease renewal is a request. Nothing is skipped while a link
 //! is cut. `examples/month.rs` measures the cost of a simulated month. Unoptimised code takes ten times as long, so add
 //! this to your `Cargo.toml`:
 //!

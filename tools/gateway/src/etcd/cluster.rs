@@ -43,8 +43,7 @@ use crate::server::error_response::error_chain;
 const REGISTRATION_LOCK: &str = "streams/gateways";
 /// Number of slots of the [`REGISTRATION_LOCK`] lock, and thus the maximum number of gateways.
 const GATEWAYS_MAX: usize = 1000;
-/// TTL of a gateway's registration: how long a dead gateway stays in the member list. Each renewal is a write, even in
-/// an otherwise idle cluster.
+/// TTL of a gateway's registration: how long a dead gateway stays in the member list.
 const REGISTRATION_TTL: Duration = Duration::from_secs(60);
 /// Timeout for broker requests in calls that can also be served without the brokers.
 const BROKER_TIMEOUT: Duration = Duration::from_secs(2);
