@@ -183,9 +183,10 @@ fn member_overtaken_by_a_trim_fails_only_if_it_missed_a_record() {
         for (hidden, expected) in [("us", Ok(Offset(42))), ("eu", Err(1))] {
             append("eu").await;
             member.recv().await.unwrap();
-            // The member reads nothing, so backpressure soon stops the deliveries.
+            // The member reads nothing, so the progress notification of each second adds to the backpressure.
             for _ in 0..40 {
                 append("us").await;
+                sleep(SECOND).await;
             }
             append(hidden).await;
             trim_as_retention(&client, client.end().await.unwrap().end).await;

@@ -1,10 +1,15 @@
 //! Subscriptions to the log, with manually driven brokers: what a delivery contains, and where the next one starts.
 
+use std::time::Duration;
+
 use raft::eraftpb::MessageType;
-use sequor_broker::core::{StreamId, Subscription};
+use sequor_broker::{
+    core::{StreamId, Subscription},
+    testing::simulate,
+};
 use sequor_client::protocol::{
-    BrokerId, Offset, RecordFilter, Rejection, Request, RequestId, Response, SubscribeRequest,
-    stored_batch::PREFIX_BYTES,
+    BrokerId, Offset, RecordFilter, Rejection, Request, RequestId, Response, SubscribeRequest, TrimRequest,
+    batch::Record, stored_batch::PREFIX_BYTES,
 };
 
 use crate::manual_cluster::*;
@@ -86,7 +91,7 @@ fn filter_skips_records_and_the_delivery_reports_the_next_offset() {
     let none = cluster.core(1).deliver(&mut subscription, 1 << 20).unwrap().expect("the log has grown");
     assert_eq!((none.batches().count(), none.next), (0, Offset(7)));
     assert_eq!(cluster.core(1).deliver(&mut subscription, 1 << 20), Ok(None));
-    let subscribed = cluster.call(Request::Subscribe(SubscribeRequest { from: Offset(0), filter }));
+    let subscribed = cluster.call(Request::Subscribe(SubscribeRequest::filtered(Offset(0), filter)));
     assert!(matches!(subscribed, Response::Subscribe(_)), "{subscribed:?}");
     assert_eq!(poll_deliveries(&mut cluster).len(), 1);
 }
@@ -154,4 +159,103 @@ fn subscribers_of_a_deposed_leader_are_redirected() {
     let rejection = Rejection::NotLeader { leader: Some(BrokerId(2)) };
     assert_eq!((reply.caller.id, reply.response), (reader, Response::Rejected(rejection)));
     assert_eq!(cluster.core(1).poll_delivery(1), None, "the redirect is sent once");
+}
+
+fn of_producer(name: &str) -> RecordFilter {
+    RecordFilter { producer: Some(name.into()), ..RecordFilter::default() }
+}
+
+/// Starts a subscription whose reader has consumed the initial response.
+fn start(cluster: &mut ManualCluster, request: SubscribeRequest) -> RequestId {
+    let subscribed = cluster.call(request.into());
+    assert!(matches!(subscribed, Response::Subscribe(_)), "{subscribed:?}");
+    let id = RequestId(cluster.next_id);
+    cluster.core(1).handle_delivery_consumed(StreamId(1), id);
+    id
+}
+
+/// Like `poll_deliveries`, for readers that consume their deliveries.
+fn consume_deliveries(cluster: &mut ManualCluster) -> Vec<(RequestId, u64)> {
+    let deliveries = poll_deliveries(cluster);
+    deliveries.iter().for_each(|(id, _)| cluster.core(1).handle_delivery_consumed(StreamId(1), *id));
+    deliveries
+}
+
+#[test]
+fn append_wakes_only_the_readers_whose_filters_match_and_the_others_get_one_delivery_per_second() {
+    let mut cluster = ManualCluster::with_leader();
+    let (busy, rare) = (cluster.open("busy"), cluster.open("rare"));
+    for number in 0..1000 {
+        let filter = match number % 2 {
+            0 => of_producer(&format!("idle/{number}")),
+            _ => RecordFilter { keys: Some(format!("idle/{number}").into()), ..RecordFilter::default() },
+        };
+        start(&mut cluster, SubscribeRequest::filtered(Offset(0), filter));
+    }
+    let reader = start(&mut cluster, SubscribeRequest::filtered(Offset(0), of_producer("rare")));
+    assert_eq!(consume_deliveries(&mut cluster), []);
+    for first in 0..20 {
+        cluster.call(append(busy, first, "x"));
+        assert_eq!(consume_deliveries(&mut cluster), []);
+    }
+    cluster.send(append(busy, 20, "x"));
+    cluster.send(append(rare, 0, "x"));
+    cluster.run_until_idle();
+    let Response::Delivery(delivery) = cluster.core(1).poll_delivery(1 << 20).unwrap().response else {
+        panic!()
+    };
+    assert_eq!(delivery.batches().map(|stored| stored.unwrap().offset).collect::<Vec<_>>(), [Offset(21)]);
+    cluster.advance_ticks(1_000_000 / TICK_US);
+    let progress = consume_deliveries(&mut cluster);
+    assert_eq!(progress.len(), 1000);
+    assert!(progress.iter().all(|(id, next)| *id != reader && *next == 22), "{progress:?}");
+    cluster.advance_ticks(1_000_000 / TICK_US);
+    assert_eq!(consume_deliveries(&mut cluster), [], "the log has not grown");
+}
+
+#[test]
+fn reader_that_has_caught_up_in_a_busy_log_is_idle() {
+    let mut cluster = ManualCluster::with_leader();
+    let producer = cluster.open("busy");
+    cluster.call(append(producer, 0, "x"));
+    start(&mut cluster, SubscribeRequest::filtered(Offset(0), of_producer("idle")));
+    assert!(cluster.core(1).poll_delivery(1).is_some());
+    cluster.call(append(producer, 1, "x"));
+    assert_eq!(consume_deliveries(&mut cluster), []);
+}
+
+#[test]
+fn idle_reader_learns_of_its_awaited_offset_and_of_a_trim_at_once() {
+    let mut cluster = ManualCluster::with_leader();
+    let producer = cluster.open("busy");
+    let request = SubscribeRequest::filtered(Offset(0), of_producer("idle"));
+    let reader = start(&mut cluster, SubscribeRequest { progress_at: Some(Offset(2)), ..request });
+    assert_eq!(consume_deliveries(&mut cluster), []);
+    for (first, expected) in [(0, None), (1, Some((reader, 2))), (2, None), (3, None)] {
+        cluster.call(append(producer, first, "x"));
+        assert_eq!(consume_deliveries(&mut cluster), Vec::from_iter(expected));
+    }
+    for (before, expected) in [(2, None), (3, Some((reader, 4)))] {
+        cluster.call(TrimRequest { before: Offset(before), reclaim_now: false }.into());
+        assert_eq!(consume_deliveries(&mut cluster), Vec::from_iter(expected));
+    }
+}
+
+#[test]
+fn next_before_does_not_wait_for_the_periodic_progress_notification() {
+    simulate(1, 3, async |cluster| {
+        let client = cluster.client().await.unwrap();
+        let producer = client.producer("busy").open().await.unwrap();
+        let mut tail = client.tail_filtered(Offset(0), of_producer("idle")).await.unwrap();
+        let started = cluster.elapsed();
+        for end in [2, 4, 6, 8] {
+            // The first offset is in the log before the call, and the second one only afterwards.
+            producer.append(Record::new("x")).await.unwrap();
+            assert!(tail.next_before(Offset(end - 1)).await.unwrap().is_none());
+            let (next, appended) =
+                tokio::join!(tail.next_before(Offset(end)), producer.append(Record::new("x")));
+            assert!(next.unwrap().is_none() && appended.is_ok());
+        }
+        assert!(cluster.elapsed() - started < Duration::from_secs(1), "in simulated time");
+    });
 }

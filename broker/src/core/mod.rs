@@ -462,11 +462,9 @@ impl BrokerCore {
         let keys = self.take_speculative_kv(index);
         let (is_new, mut writes) = (keys.is_none(), 0);
         let (work_before, meter) = (self.work_units.get(), CostMeter::start());
-        self.state.apply(entry, keys, |effect| {
+        self.state.apply(entry, keys, |effect, state| {
             writes += if is_new { effect.key_write_count() } else { 0 };
-            if let Some(change) = effect.key_changes() {
-                self.reads.notify_watchers(&change, index);
-            }
+            self.reads.notify_readers(effect, state, index);
         })?;
         // Advance the log time clock with each applied entry, so that it continues from the latest log time if this
         // broker becomes the leader.

@@ -161,7 +161,10 @@ impl Batch {
 
     /// Returns whether `is_wanted` accepts the index and key of any record. The batch must be uncompressed. Only the
     /// keys are read, because a broker calls this for millions of records.
-    pub(crate) fn has_key(&self, is_wanted: impl Fn(u32, Option<&[u8]>) -> bool) -> Result<bool, Rejection> {
+    pub(crate) fn has_key(
+        &self,
+        mut is_wanted: impl FnMut(u32, Option<&[u8]>) -> bool,
+    ) -> Result<bool, Rejection> {
         let (records, mut at) = (&self.bytes[..self.records_end()], HEADER_BYTES);
         for index in 0..self.count() {
             let layout = RecordLayout::read(records, at)?;

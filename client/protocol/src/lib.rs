@@ -61,5 +61,5 @@ pub use kv::{KeyPage, KeyRange, KeyValue, RangeQuery};
 pub use limited_resources::{LimitedResourceKind, ResourceUsage};
 pub use message::*;
 pub use ops::*;
-pub use record_filter_index::{FilterSet, MatchedRecordOffsets};
+pub use record_filter_index::{FilterSet, MatchedRecordOffsets, entries_at_prefixes};
 pub use stored_batch::StoredBatch;

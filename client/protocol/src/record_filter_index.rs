@@ -3,8 +3,10 @@
 //! The filters are indexed by producer name and record key, so a filter that matches nothing in a batch costs nothing.
 
 use std::{
+    borrow::Borrow,
     collections::{BTreeMap, BTreeSet},
     num::NonZeroU32,
+    ops::Bound,
 };
 
 use super::{GROUP_HEADER, HashPartition, Offset, RecordFilter, batch::Batch};
@@ -12,40 +14,72 @@ use super::{GROUP_HEADER, HashPartition, Offset, RecordFilter, batch::Batch};
 /// Terminates an exact name, so that it is not a prefix of another name. This byte never occurs in UTF-8.
 const END_OF_NAME: &[u8] = &[0xff];
 
-/// An index of filters that matches a batch against all of them at once. A filter is identified by its position in the
-/// list passed to `new`.
-#[derive(Debug, Default)]
-pub struct FilterSet {
-    producers: PrefixMap<FiltersByKeyPrefix>,
+/// An index of filters that matches a batch against all of them at once. Each filter has a unique `Id`.
+///
+/// Invariant: no map or set within the index has an empty value.
+#[derive(Debug)]
+pub struct FilterSet<Id = usize> {
+    producers: BTreeMap<Vec<u8>, FiltersByKeyPrefix<Id>>,
 }
 
 /// The filters with the same producer pattern, indexed by key prefix.
-#[derive(Debug, Default)]
-struct FiltersByKeyPrefix {
-    without_key_prefix: FiltersByPartition,
-    by_key_prefix: PrefixMap<FiltersByPartition>,
+#[derive(Debug)]
+struct FiltersByKeyPrefix<Id> {
+    without_key_prefix: FiltersByPartition<Id>,
+    by_key_prefix: BTreeMap<Vec<u8>, FiltersByPartition<Id>>,
 }
 
 /// The filters with the same producer pattern and key prefix, indexed by partition count and partition number.
-type FiltersByPartition = BTreeMap<NonZeroU32, BTreeMap<u32, Vec<usize>>>;
+type FiltersByPartition<Id> = BTreeMap<NonZeroU32, BTreeMap<u32, BTreeSet<Id>>>;
 
-/// A map from prefixes to values, which finds all prefixes of a given string.
-#[derive(Debug, Default)]
-struct PrefixMap<T> {
-    lengths: BTreeSet<usize>,
-    values: BTreeMap<Vec<u8>, T>,
+/// Returns the entries of a map whose keys are prefixes of `text`, longest first.
+pub fn entries_at_prefixes<'a, K: Borrow<[u8]> + Ord, V>(
+    map: &'a BTreeMap<K, V>,
+    text: &[u8],
+) -> impl Iterator<Item = (&'a K, &'a V)> {
+    let mut rest = Some(text);
+    std::iter::from_fn(move || {
+        let (lowest, _) = map.first_key_value()?;
+        while let Some(longest) = rest.take().filter(|longest| lowest.borrow() <= *longest) {
+            let (key, value) =
+                map.range::<[u8], _>((Bound::Unbounded, Bound::Included(longest))).next_back()?;
+            let stored: &[u8] = key.borrow();
+            let common = longest.iter().zip(stored).take_while(|(a, b)| a == b).count();
+            if common == stored.len() {
+                rest = common.checked_sub(1).map(|shorter| &longest[..shorter]);
+                return Some((key, value));
+            }
+            // No stored prefix of the text is longer than the common part: it would sort after the entry that was
+            // found.
+            rest = Some(&longest[..common]);
+        }
+        None
+    })
 }
 
-impl<T: Default> PrefixMap<T> {
-    fn get_or_default(&mut self, prefix: Vec<u8>) -> &mut T {
-        self.lengths.insert(prefix.len());
-        self.values.entry(prefix).or_default()
+/// Returns the prefix that all terminated names of a filter's producers have.
+fn producer_prefix(filter: &RecordFilter) -> Vec<u8> {
+    let producer = filter.producer.as_deref().unwrap_or("*");
+    match producer.strip_suffix('*') {
+        Some(prefix) => prefix.into(),
+        None => [producer.as_bytes(), END_OF_NAME].concat(),
     }
+}
 
-    fn matching<'a>(&'a self, text: &'a [u8]) -> impl Iterator<Item = &'a T> {
-        let prefixes = self.lengths.iter().map_while(|length| text.get(..*length));
-        prefixes.filter_map(|prefix| self.values.get(prefix))
+fn partition_of(filter: &RecordFilter) -> HashPartition {
+    filter.partition.unwrap_or(HashPartition { number: 0, of: NonZeroU32::MIN })
+}
+
+/// Removes an item from the value at `key` with `remove`, and then the whole entry if `remove` reports it as empty.
+fn remove_within<K: Borrow<Q> + Ord, Q: Ord + ?Sized, V>(
+    map: &mut BTreeMap<K, V>,
+    key: &Q,
+    remove: impl FnOnce(&mut V) -> bool,
+) -> bool {
+    if map.get_mut(key).is_some_and(remove) {
+        map.remove(key);
     }
+    map.is_empty()
 }
 
 /// The records of a batch that match one filter. Never empty.
@@ -66,25 +100,57 @@ impl MatchedRecordOffsets {
     }
 }
 
+impl<Id> Default for FilterSet<Id> {
+    fn default() -> Self {
+        Self { producers: BTreeMap::new() }
+    }
+}
+
 impl FilterSet {
-    /// Builds the index for these filters.
+    /// Builds the index for these filters. The ID of a filter is its position in the list.
     pub fn new<'a>(filters: impl IntoIterator<Item = &'a RecordFilter>) -> Self {
         let mut set = Self::default();
-        for (index, RecordFilter { producer, keys, partition }) in filters.into_iter().enumerate() {
-            let producer = producer.as_deref().unwrap_or("*");
-            let by_key = set.producers.get_or_default(match producer.strip_suffix('*') {
-                Some(prefix) => prefix.into(),
-                None => [producer.as_bytes(), END_OF_NAME].concat(),
-            });
-            let by_partition = match keys {
-                Some(keys) => by_key.by_key_prefix.get_or_default(keys.to_vec()),
-                None => &mut by_key.without_key_prefix,
-            };
-            let HashPartition { number, of } =
-                partition.unwrap_or(HashPartition { number: 0, of: NonZeroU32::MIN });
-            by_partition.entry(of).or_default().entry(number).or_default().push(index);
-        }
+        filters.into_iter().enumerate().for_each(|(index, filter)| set.insert(index, filter));
         set
+    }
+}
+
+impl<Id: Copy + Ord> FilterSet<Id> {
+    /// Returns whether the index has no filter.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.producers.is_empty()
+    }
+
+    /// Adds a filter.
+    pub fn insert(&mut self, id: Id, filter: &RecordFilter) {
+        let by_key = self.producers.entry(producer_prefix(filter)).or_insert_with(|| FiltersByKeyPrefix {
+            without_key_prefix: BTreeMap::new(),
+            by_key_prefix: BTreeMap::new(),
+        });
+        let by_partition = match &filter.keys {
+            Some(keys) => by_key.by_key_prefix.entry(keys.to_vec()).or_default(),
+            None => &mut by_key.without_key_prefix,
+        };
+        let HashPartition { number, of } = partition_of(filter);
+        by_partition.entry(of).or_default().entry(number).or_default().insert(id);
+    }
+
+    /// Removes a filter that was added with this ID. Does nothing if there is none.
+    pub fn remove(&mut self, id: Id, filter: &RecordFilter) {
+        let HashPartition { number, of } = partition_of(filter);
+        let from_partitions = |by_partition: &mut FiltersByPartition<Id>| {
+            remove_within(by_partition, &of, |by_number| {
+                remove_within(by_number, &number, |ids| ids.remove(&id) && ids.is_empty())
+            })
+        };
+        remove_within(&mut self.producers, &producer_prefix(filter), |by_key| {
+            match &filter.keys {
+                Some(keys) => remove_within(&mut by_key.by_key_prefix, &keys[..], from_partitions),
+                None => from_partitions(&mut by_key.without_key_prefix),
+            };
+            by_key.by_key_prefix.is_empty() && by_key.without_key_prefix.is_empty()
+        });
     }
 
     /// Returns the matches of each filter in a batch that starts at offset `first`. The batch must have been validated.
@@ -94,36 +160,59 @@ impl FilterSet {
         producer: &str,
         batch: &Batch,
         first: Offset,
-    ) -> BTreeMap<usize, MatchedRecordOffsets> {
+    ) -> BTreeMap<Id, MatchedRecordOffsets> {
         let mut all = BTreeMap::<_, MatchedRecordOffsets>::new();
-        let name = [producer.as_bytes(), END_OF_NAME].concat();
-        let by_keys: Vec<_> = self.producers.matching(&name).collect();
-        let Some(Ok(batch)) = (!by_keys.is_empty()).then(|| batch.decompressed()) else { return all };
+        let Some((batch, by_keys)) = self.candidates(producer, batch) else { return all };
         for (offset, record) in (first.0..).map(Offset).zip(batch.records().borrowed().flatten()) {
-            let mut take = |by_partition: &FiltersByPartition| {
-                for (of, indexes) in by_partition {
-                    for index in
-                        indexes.get(&HashPartition::number_of(record.key, offset, *of)).into_iter().flatten()
-                    {
-                        let matches = all.entry(*index).or_default();
-                        matches.offsets.push(offset);
-                        for (_, group) in record.headers().filter(|(name, _)| *name == GROUP_HEADER) {
-                            let skipped = matches.skipped.entry(group.to_vec()).or_default();
-                            if skipped.last() != Some(&offset) {
-                                skipped.push(offset);
-                            }
-                        }
+            for id in by_keys.iter().flat_map(|by_key| by_key.matching(record.key, offset)).flatten() {
+                let matches = all.entry(*id).or_default();
+                matches.offsets.push(offset);
+                for (_, group) in record.headers().filter(|(name, _)| *name == GROUP_HEADER) {
+                    let skipped = matches.skipped.entry(group.to_vec()).or_default();
+                    if skipped.last() != Some(&offset) {
+                        skipped.push(offset);
                     }
-                }
-            };
-            for FiltersByKeyPrefix { without_key_prefix: any, by_key_prefix: keys } in &by_keys {
-                take(any);
-                if let Some(key) = record.key {
-                    keys.matching(key).for_each(&mut take);
                 }
             }
         }
         all
+    }
+
+    /// Returns the filters that match any record of a batch that starts at offset `first`. The batch must have been
+    /// validated. The cost is linear in the number of records plus matching filters, not in their product.
+    #[must_use]
+    pub fn matching_filters(&self, producer: &str, batch: &Batch, first: Offset) -> BTreeSet<Id> {
+        let mut all = BTreeSet::new();
+        let Some((batch, by_keys)) = self.candidates(producer, batch) else { return all };
+        let _validated = batch.has_key(|index, key| {
+            for by_key in &by_keys {
+                by_key.matching(key, first.plus(index.into())).for_each(|ids| {
+                    if ids.first().is_some_and(|id| !all.contains(id)) {
+                        all.extend(ids);
+                    }
+                });
+            }
+            false
+        });
+        all
+    }
+
+    /// Returns the decompressed batch and the filters that match its producer, or `None` if there are none.
+    fn candidates(&self, producer: &str, batch: &Batch) -> Option<(Batch, Vec<&FiltersByKeyPrefix<Id>>)> {
+        let name = [producer.as_bytes(), END_OF_NAME].concat();
+        let by_keys: Vec<_> = entries_at_prefixes(&self.producers, &name).map(|(_, by_key)| by_key).collect();
+        let batch = (!by_keys.is_empty()).then(|| batch.decompressed())?.ok()?;
+        Some((batch, by_keys))
+    }
+}
+
+impl<Id> FiltersByKeyPrefix<Id> {
+    /// Returns the sets of equal filters that match a record with this key and offset.
+    fn matching(&self, key: Option<&[u8]>, offset: Offset) -> impl Iterator<Item = &BTreeSet<Id>> {
+        let with_prefix = key.into_iter().flat_map(|key| entries_at_prefixes(&self.by_key_prefix, key));
+        let by_partition = self.without_key_prefix.iter().chain(with_prefix.flat_map(|(_, filters)| filters));
+        by_partition
+            .filter_map(move |(of, by_number)| by_number.get(&HashPartition::number_of(key, offset, *of)))
     }
 }
 
@@ -158,9 +247,10 @@ mod tests {
                 }
             }
         }
-        let set = FilterSet::new(&filters);
+        let mut set = FilterSet::new(&filters);
         for producer in ["o", "or", "orders", "orders/1", "#7"] {
             let mut matches = set.match_batch(producer, &batch, Offset(10));
+            assert!(set.matching_filters(producer, &batch, Offset(10)).iter().eq(matches.keys()));
             for (index, filter) in filters.iter().enumerate() {
                 let all = (10..).map(Offset).zip(keys);
                 let expected =
@@ -173,5 +263,12 @@ mod tests {
                 );
             }
         }
+        let mut left = set.matching_filters("orders", &batch, Offset(10));
+        for (index, filter) in filters.iter().enumerate() {
+            set.remove(index, filter);
+            left.remove(&index);
+            assert_eq!(set.matching_filters("orders", &batch, Offset(10)), left, "without {filter:?}");
+        }
+        assert!(set.is_empty());
     }
 }

@@ -379,6 +379,15 @@ impl ClientCore {
         self.add_subscription(now, Subscription::filtered(from, filter))
     }
 
+    /// Makes a filtered subscription emit [`ClientCoreEvent::Records`] as soon as the log has reached this offset. It
+    /// otherwise reports skipped records only about once per second.
+    pub fn await_offset(&mut self, now: MonotonicInstant, subscription: LocalSubscriptionId, offset: Offset) {
+        if self.subscriptions.get_mut(&subscription).is_some_and(|state| state.await_offset(offset)) {
+            self.reopen_stream(now, subscription);
+            self.mark_dirty(now);
+        }
+    }
+
     /// Watches keys. Emits [`ClientCoreEvent::Changes`] until the caller unsubscribes, or
     /// [`ClientCoreEvent::SubscriptionEnded`] on failure.
     pub fn watch(&mut self, now: MonotonicInstant, watch: WatchRequest) -> LocalSubscriptionId {

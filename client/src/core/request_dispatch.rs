@@ -146,11 +146,21 @@ impl ClientCore {
             let id = self.register_attempt(now, route, lane, RequestOwner::Subscription(key));
             let context = self.request_metadata(now, MonotonicInstant::NEVER);
             if let Some(consumer) = self.subscriptions.get_mut(&key) {
-                consumer.on_stream_opened(id, route.broker);
+                consumer.on_stream_opened(id, route.broker, context.seen.unwrap_or_default().end);
                 let (broker, request) = (route.broker, consumer.request());
                 self.transmits.push_back(IoAction::Subscribe { broker, id, context, request });
             }
         }
+    }
+
+    /// Closes the stream of a subscription, and opens another one without a backoff.
+    pub(super) fn reopen_stream(&mut self, now: MonotonicInstant, key: LocalSubscriptionId) {
+        let Some(subscription) = self.subscriptions.get_mut(&key) else { return };
+        let Some((id, broker)) = subscription.stream() else { return };
+        subscription.on_stream_closed(id);
+        self.in_flight.remove(id);
+        self.transmits.push_back(IoAction::Unsubscribe { broker, id });
+        self.reschedule(now, key.0);
     }
 
     /// Closes the subscription streams on all brokers but the leader, so that they are reopened there. A stream on a

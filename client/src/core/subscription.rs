@@ -36,6 +36,10 @@ pub(super) struct Subscription {
     position: Offset,
     /// The broker may skip batches that do not match this filter.
     filter: RecordFilter,
+    /// The offset that the application waits for: see [`SubscribeRequest::progress_at`].
+    awaited_offset: Option<Offset>,
+    /// The active stream reports its progress without delay up to this offset, because it has not caught up before.
+    catch_up_end: Offset,
     /// The position of the watch, if this subscription watches keys. `position` is then unused.
     pub(super) watch: Option<WatchCursor>,
     stream: Option<(RequestId, BrokerId)>,
@@ -51,6 +55,8 @@ impl Subscription {
         Self {
             position: from,
             filter: RecordFilter::default(),
+            awaited_offset: None,
+            catch_up_end: from,
             watch: None,
             stream: None,
             failed_at: None,
@@ -72,8 +78,18 @@ impl Subscription {
     pub(super) fn request(&mut self) -> Request {
         match &mut self.watch {
             Some(watching) => watching.request().into(),
-            None => SubscribeRequest { from: self.position, filter: self.filter.clone() }.into(),
+            None => {
+                let progress_at = self.awaited_offset.filter(|offset| *offset > self.position);
+                SubscribeRequest { from: self.position, filter: self.filter.clone(), progress_at }.into()
+            }
         }
+    }
+
+    /// Records that the application waits for this offset. Returns whether the active stream may report it late, and
+    /// must be replaced.
+    pub(super) fn await_offset(&mut self, offset: Offset) -> bool {
+        self.awaited_offset = Some(offset);
+        !self.filter.matches_all() && offset > self.position.max(self.catch_up_end)
     }
 
     /// Returns the first offset that has not been delivered.
@@ -86,9 +102,9 @@ impl Subscription {
         self.stream.is_none() && self.attempts.is_due(now)
     }
 
-    /// Records that a stream was opened.
-    pub(super) fn on_stream_opened(&mut self, id: RequestId, broker: BrokerId) {
-        self.stream = Some((id, broker));
+    /// Records that a stream was opened, at a time when the log had reached `seen_end`.
+    pub(super) fn on_stream_opened(&mut self, id: RequestId, broker: BrokerId, seen_end: Offset) {
+        (self.stream, self.catch_up_end) = (Some((id, broker)), seen_end);
     }
 
     /// Returns the active stream.
@@ -112,6 +128,7 @@ impl Subscription {
         delivery: &SubscriptionBatches,
     ) -> (Vec<DeliveredBatch>, Result<(), DeliveryError>) {
         let before = self.position;
+        self.catch_up_end = self.catch_up_end.max(delivery.end);
         let mut batches = Vec::new();
         let mut validity = Ok(());
         for stored in delivery.batches() {
@@ -246,7 +263,7 @@ mod tests {
     fn filter_allows_gaps_but_not_duplicates() {
         let filter = RecordFilter { producer: Some("p".into()), ..RecordFilter::default() };
         let mut consumer = Subscription::filtered(Offset(10), filter.clone());
-        assert_eq!(consumer.request(), SubscribeRequest { from: Offset(10), filter }.into());
+        assert_eq!(consumer.request(), SubscribeRequest::filtered(Offset(10), filter).into());
         let some = SubscriptionBatches { next: Offset(20), ..delivery(&[(11, 1), (14, 2)]) };
         let (batches, validity) = consumer.on_delivery(&some);
         assert_eq!((batches.len(), validity, consumer.position()), (2, Ok(()), Offset(20)));

@@ -112,6 +112,11 @@ pub(crate) enum DriverCommand {
         sink: SubscriptionSink,
         reply: ReplySender<LocalSubscriptionId>,
     },
+    /// A filtered tail waits for this offset.
+    AwaitOffset {
+        tail: LocalSubscriptionId,
+        offset: Offset,
+    },
     Watch {
         watch: WatchRequest,
         permits: Arc<Semaphore>,

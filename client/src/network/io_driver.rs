@@ -319,6 +319,7 @@ impl ClientDriver {
                 let key = self.core.subscribe_filtered(now, from, filter);
                 self.register_subscription(key, ActiveSubscription { permits, sink }, reply);
             }
+            DriverCommand::AwaitOffset { tail, offset } => self.core.await_offset(now, tail, offset),
             DriverCommand::Watch { watch, permits, sink, reply } => {
                 let key = self.core.watch(now, watch);
                 self.register_subscription(key, ActiveSubscription { permits, sink }, reply);

@@ -60,6 +60,8 @@ pub struct Tail {
     /// The tail's position once all of `batches` are consumed.
     delivered_end: Offset,
     end: Offset,
+    /// The last offset for which the tail has requested a progress notification.
+    awaited_offset: Offset,
     /// Whether the stream has yielded its error.
     is_terminated: bool,
 }
@@ -104,6 +106,7 @@ impl Client {
             position: from,
             delivered_end: from,
             end: from,
+            awaited_offset: from,
             is_terminated: false,
         })
     }
@@ -111,7 +114,8 @@ impl Client {
 
 impl Tail {
     /// Returns the offset before which all records were returned or filtered out. Without a filter, this is the offset
-    /// of the next record.
+    /// of the next record. With a filter, it passes skipped records up to a second late, except in a call that waits
+    /// for an offset, such as [`Tail::next_before`].
     #[must_use]
     pub fn position(&self) -> Offset {
         self.position
@@ -222,8 +226,23 @@ impl Tail {
             if self.position >= end {
                 return Poll::Ready(Ok(None));
             }
-            let delivery = ready!(self.deliveries.poll_recv(context)).unwrap_or(Err(TailError::Closed))?;
-            self.buffer(delivery);
+            let Poll::Ready(delivery) = self.deliveries.poll_recv(context) else {
+                self.request_progress(end);
+                return Poll::Pending;
+            };
+            self.buffer(delivery.unwrap_or(Err(TailError::Closed))?);
+        }
+    }
+
+    /// Asks the broker to report at once when the log has reached `end`, even if the filter skips the last records. If
+    /// the command cannot be queued, the periodic progress notification ends the wait.
+    fn request_progress(&mut self, end: Offset) {
+        if ![NO_END, self.awaited_offset].contains(&end)
+            && !self.filter.matches_all()
+            && let Some(slot) = self.client.try_reserve()
+        {
+            slot.send(DriverCommand::AwaitOffset { tail: self.key, offset: end });
+            self.awaited_offset = end;
         }
     }
 

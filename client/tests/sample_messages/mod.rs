@@ -124,7 +124,7 @@ pub(crate) fn requests() -> Vec<(&'static str, RequestMetadata, Request)> {
     let producer = Some("migrations/db7".into());
     let partition = Some(HashPartition { number: 3, of: NonZeroU32::new(8).unwrap() });
     let filter = RecordFilter { producer, keys: Some("orders/".into()), partition };
-    let subscribe = SubscribeRequest { from: Offset(70_000), filter };
+    let subscribe = SubscribeRequest { from: Offset(70_000), filter, progress_at: Some(Offset(80_000)) };
     let list_producers = ListProducersRequest { from: "migrations/db6".into(), limit: 100 };
     let history = RangeQuery::new(KeyRange::one("config/mode")).at(Revision(8)).limit(10);
     let end_at = |at| Request::GetEnd(GetEndRequest { at });

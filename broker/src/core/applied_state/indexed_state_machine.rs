@@ -145,7 +145,7 @@ impl AppliedState {
         &mut self,
         entry: &Entry,
         keys: Option<KvView>,
-        on_effect: impl FnMut(&EntryEffect),
+        on_effect: impl FnMut(&EntryEffect, &StateMachine),
     ) -> Result<(), HaltReason> {
         assert_eq!(entry.index, self.index + 1, "entries are applied in order, each once");
         if !entry.data.is_empty() {
@@ -165,7 +165,7 @@ impl AppliedState {
         &mut self,
         Entry { index, data, .. }: &Entry,
         keys: Option<KvView>,
-        mut on_effect: impl FnMut(&EntryEffect),
+        mut on_effect: impl FnMut(&EntryEffect, &StateMachine),
     ) -> Result<(), HaltReason> {
         let (index, bytes) = (*index, data.len());
         let undecodable = |cause| HaltReason::UndecodableEntry { index, cause };
@@ -192,7 +192,7 @@ impl AppliedState {
                 None => self.machine.apply(&effect).map(drop),
             };
             applied.map_err(|cause| HaltReason::Mismatch { index, cause })?;
-            on_effect(&effect);
+            on_effect(&effect, &self.machine);
         }
         if let Some(keys) = keys {
             self.machine.set_keys(keys);

@@ -86,7 +86,7 @@ impl CoreStartupState {
         assert!(self.matches_log(log), "the log does not contain the last entry of the start state");
         let mut state = AppliedState::new(self, log.first_index(), FEATURE_LEVEL);
         for index in state.index() + 1..=log.last_index() {
-            state.apply(&log.entry(index)?, None, |_| {})?;
+            state.apply(&log.entry(index)?, None, |_, _| {})?;
         }
         state.freeze(log, 0)
     }

@@ -4,18 +4,21 @@
 //! leadership. The broker prepares at most [`DELIVERIES_AHEAD_MAX`] unconsumed deliveries per reader, so a slow reader
 //! costs little memory and does not delay the others.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 
 use sequor_protocol::{KeyRange, Offset, RequestId};
 use sequor_state::{
     cluster::authorization::RequiredPermission,
+    entry_effects::{AppendOp, LoggedOp},
     keys::{key_ranges::KeyRanges, kv::KeyWrite},
     ops::KeyChanges,
+    state_machine::StateMachine,
 };
 use sequor_wal::{Index, PrefetchTask, ReadBlockingPolicy};
 
 use super::{
     DiskReadRetries, ReadResult, Subscription,
+    subscription_index::SubscriptionIndex,
     watch_index::{ReaderId, WatchIndex},
     watcher::{CachedDelivery, Watcher},
 };
@@ -29,8 +32,8 @@ use crate::core::{
 /// Maximum number of deliveries per reader that the driver has polled and the reader has not consumed.
 pub const DELIVERIES_AHEAD_MAX: usize = 2;
 
-/// The interval of progress notifications, which report a new revision to watchers whose keys did not change, in
-/// microseconds.
+/// The interval of progress notifications, which report a new revision or offset to the readers for which nothing was
+/// written, in microseconds.
 const PROGRESS_INTERVAL_US: u64 = 1_000_000;
 
 /// The data source of a streaming reader: the log or a range of keys.
@@ -109,8 +112,17 @@ impl StreamingReader {
     }
 
     /// Returns the reader with its count of unconsumed deliveries incremented.
-    pub(super) fn after_delivery(self) -> Self {
-        Self { unconsumed: self.unconsumed + 1, retries: DiskReadRetries::default(), ..self }
+    ///
+    /// A subscription that has caught up becomes idle at once. In a busy log, it would otherwise find more records to
+    /// skip in each round, and never get into the index.
+    pub(super) fn after_delivery(self, applied: AppliedView<'_>) -> Self {
+        let state = match &self.source {
+            ReaderSource::Log(subscription) if subscription.next_entry(applied).is_none() => {
+                ReaderState::Idle
+            }
+            _ => self.state,
+        };
+        Self { state, unconsumed: self.unconsumed + 1, retries: DiskReadRetries::default(), ..self }
     }
 
     /// Returns the reader marked as caught up.
@@ -128,7 +140,7 @@ impl StreamingReader {
 ///
 /// Invariants:
 /// 1. `due` contains the readers in state [`ReaderState::Due`], and possibly some that were removed.
-/// 2. `idle_subscriptions` and `watch_index` contain the readers in state [`ReaderState::Idle`]. Nothing was written
+/// 2. `subscription_index` and `watch_index` contain the readers in state [`ReaderState::Idle`]. Nothing was written
 ///    for them since they were last served.
 #[derive(Debug, Default)]
 pub(super) struct ReaderRegistry {
@@ -136,11 +148,11 @@ pub(super) struct ReaderRegistry {
     /// The readers that are ready for a delivery, in round-robin order.
     due: VecDeque<ReaderId>,
     /// Idle readers of the log.
-    idle_subscriptions: BTreeSet<ReaderId>,
+    subscription_index: SubscriptionIndex,
     /// Idle watchers of keys.
     watch_index: WatchIndex,
-    /// The end offset when idle subscriptions were last woken.
-    seen_end: Offset,
+    /// The first offset of the log when idle subscriptions were last checked against it.
+    seen_first: Offset,
     /// The number of the current round of progress notifications.
     pub(super) progress_round: u64,
     handled_progress_round: u64,
@@ -201,15 +213,55 @@ impl ReaderRegistry {
         }
     }
 
-    /// Wakes the idle subscriptions if the log has grown, and the idle watchers that are due a progress notification.
-    /// [`ReaderRegistry::notify_watchers`] handles key changes.
-    pub(super) fn wake_idle(&mut self, applied: AppliedView<'_>) {
-        let (end, revision) = (applied.machine().end(), applied.machine().kv().revision());
-        let next = applied.state.index() + 1;
-        if self.seen_end != end {
-            self.seen_end = end;
-            std::mem::take(&mut self.idle_subscriptions).into_iter().for_each(|key| self.wake(key));
+    /// Wakes the idle subscriptions for which a batch of the entry at `index` has a record.
+    pub(super) fn notify_subscriptions(
+        &mut self,
+        written: &LoggedOp<AppendOp>,
+        state: &StateMachine,
+        index: Index,
+    ) {
+        for key in self.subscription_index.affected(written, state) {
+            self.wake_subscription(key, written.assignment.offset, index);
         }
+    }
+
+    /// Wakes an idle subscription, which continues at `offset` in the entry at `index` or a later one.
+    fn wake_subscription(&mut self, key: ReaderId, offset: Offset, index: Index) {
+        self.wake(key);
+        if let Some(StreamingReader { source: ReaderSource::Log(subscription), .. }) =
+            self.readers.get_mut(&key)
+        {
+            subscription.advance_to(offset, index);
+        }
+    }
+
+    /// Returns the idle subscriptions to which no delivery has reported this offset.
+    fn subscriptions_before(&self, offset: Offset) -> impl Iterator<Item = ReaderId> {
+        self.readers.iter().filter_map(move |(key, reader)| match (reader.state, &reader.source) {
+            (ReaderState::Idle, ReaderSource::Log(subscription)) => {
+                subscription.needs_progress(offset).then_some(*key)
+            }
+            _ => None,
+        })
+    }
+
+    /// Wakes the idle readers that are due a progress notification. [`ReaderRegistry::notify_subscriptions`] and
+    /// [`ReaderRegistry::notify_watchers`] handle the writes that concern a reader.
+    pub(super) fn wake_idle(&mut self, applied: AppliedView<'_>) {
+        let state = applied.machine();
+        let (first, end, revision) = (state.first(), state.end(), state.kv().revision());
+        let next = applied.state.index() + 1;
+        let is_trimmed = std::mem::replace(&mut self.seen_first, first) != first;
+        let mut owed = self.subscription_index.awaiting(end);
+        if self.handled_progress_round != self.progress_round {
+            owed.extend(self.subscriptions_before(end));
+        } else if is_trimmed {
+            // A client could not resubscribe at a position that is trimmed.
+            owed.extend(self.subscriptions_before(first));
+        }
+        owed.sort_unstable();
+        owed.dedup();
+        owed.into_iter().for_each(|key| self.wake_subscription(key, end, next));
         if self.handled_progress_round != self.progress_round {
             self.handled_progress_round = self.progress_round;
             let owed = self.readers.iter_mut().filter_map(|(key, reader)| match &mut reader.source {
@@ -237,8 +289,12 @@ impl ReaderRegistry {
             }) => {
                 self.watch_index.remove(key, watcher.keys());
             }
-            Some(StreamingReader { state: ReaderState::Idle, source: ReaderSource::Log(_), .. }) => {
-                _ = self.idle_subscriptions.remove(&key);
+            Some(StreamingReader {
+                state: ReaderState::Idle,
+                source: ReaderSource::Log(subscription),
+                ..
+            }) => {
+                self.subscription_index.remove(key, subscription);
             }
             _ => {}
         }
@@ -291,7 +347,9 @@ impl ReaderRegistry {
     pub(super) fn put_back(&mut self, reader: StreamingReader) {
         let key = reader.id();
         match (reader.state, &reader.source) {
-            (ReaderState::Idle, ReaderSource::Log(_)) => _ = self.idle_subscriptions.insert(key),
+            (ReaderState::Idle, ReaderSource::Log(subscription)) => {
+                self.subscription_index.add(key, subscription);
+            }
             (ReaderState::Idle, ReaderSource::Keys(watcher)) => {
                 self.watch_index.add(key, watcher.keys().clone());
             }

@@ -8,7 +8,7 @@
 //! | `read_queue.rs` | the fair queue of reads that are ready to be served |
 //! | `delivery_scheduler.rs` | the scheduling of subscriptions and watches |
 //! | `subscription.rs`, `watcher.rs` | building the next delivery of a subscription or watch |
-//! | `watch_index.rs` | an index from keys to their idle watchers |
+//! | `subscription_index.rs`, `watch_index.rs` | the indexes from records and keys to their idle readers |
 //! | `offset_for_time.rs`, `retry_deduplication.rs` | reads that search the log |
 //! | `backup.rs` | backups |
 //! | `read_result.rs`, `disk_reads.rs` | reads that wait for the disk |
@@ -22,6 +22,7 @@ mod read_request;
 mod read_result;
 mod retry_deduplication;
 mod subscription;
+mod subscription_index;
 mod watch_index;
 mod watcher;
 
@@ -35,10 +36,12 @@ pub use disk_reads::{DiskReadCompletion, DiskReadTask};
 use read_queue::ReadQueue;
 pub(crate) use read_request::ReadRequest;
 pub(super) use read_result::{DiskReadRetries, ReadResult};
-use sequor_protocol::{GetEndRequest, OffsetSpec, Request, RequestId, Response, SubscribeRequest, Timeline};
+use sequor_protocol::{GetEndRequest, OffsetSpec, Request, RequestId, Response, Timeline};
 use sequor_state::{
     catch_panic::catch,
-    ops::{self, KeyChanges, ReadContext},
+    entry_effects::EntryEffect,
+    ops::{self, ReadContext},
+    state_machine::StateMachine,
 };
 use sequor_wal::{PrefetchTask, ReadBlockingPolicy};
 pub use subscription::Subscription;
@@ -74,7 +77,7 @@ impl ReadService {
         self.queue.is_empty() && self.disk_reads.is_empty()
     }
 
-    /// Advances the timers for watch progress notifications and backups.
+    /// Advances the timers for progress notifications and backups.
     pub(super) fn tick(&mut self, now: MonotonicTime) {
         self.readers.tick(now);
         self.backups.evict_expired(now);
@@ -150,9 +153,7 @@ impl ReadService {
             return Ok(ReadResult::NeedsDiskRead(fetches));
         }
         let source = match request {
-            Request::Subscribe(SubscribeRequest { from, filter }) => {
-                Some(ReaderSource::Log(Subscription::filtered(*from, filter.clone())))
-            }
+            Request::Subscribe(subscribe) => Some(ReaderSource::Log(subscribe.clone().into())),
             Request::Watch(watch) => {
                 Some(ReaderSource::Keys(Watcher::new(watch.clone(), applied.machine()).into()))
             }
@@ -164,9 +165,18 @@ impl ReadService {
         Ok(ReadResult::Ready(result.unwrap_or_else(Response::Rejected)))
     }
 
-    /// Wakes the watchers of the keys that the entry at `index` changed.
-    pub(super) fn notify_watchers(&mut self, change: &KeyChanges<'_>, index: sequor_wal::Index) {
-        self.readers.notify_watchers(change, index);
+    /// Wakes the idle readers that an effect of the entry at `index` concerns. `state` has its producer's name.
+    pub(super) fn notify_readers(
+        &mut self,
+        effect: &EntryEffect,
+        state: &StateMachine,
+        index: sequor_wal::Index,
+    ) {
+        if let EntryEffect::Append(written) = effect {
+            self.readers.notify_subscriptions(written, state, index);
+        } else if let Some(change) = effect.key_changes() {
+            self.readers.notify_watchers(&change, index);
+        }
     }
 
     /// Parks a waiter until these disk reads complete.
@@ -240,7 +250,7 @@ impl ReadService {
                 ReadResult::Ready(response) => {
                     let caller = reader.caller;
                     if !matches!(response, Response::Rejected(_)) {
-                        self.readers.put_back(reader.after_delivery());
+                        self.readers.put_back(reader.after_delivery(applied));
                     }
                     return Ok(Some((caller, response)));
                 }

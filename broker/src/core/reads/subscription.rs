@@ -7,7 +7,9 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use sequor_protocol::{Offset, ProducerId, RecordFilter, Rejection, Response, SubscriptionBatches};
+use sequor_protocol::{
+    Offset, ProducerId, RecordFilter, Rejection, Response, SubscribeRequest, SubscriptionBatches,
+};
 use sequor_state::entry_effects::{AppendOp, EntryEffect, EntryEffectIter, LoggedOp};
 use sequor_wal::Index;
 
@@ -31,9 +33,25 @@ const NAME_OVERHEAD_BYTES: usize = 16;
 #[derive(Debug)]
 pub struct Subscription {
     next_offset: Offset,
+    /// The `next` of the last delivery. No record from here to `next_offset` matches the filter.
+    reported_offset: Offset,
     scan_index: Option<Index>,
     sent_names: BTreeSet<ProducerId>,
     filter: RecordFilter,
+    progress_at: Option<Offset>,
+}
+
+impl From<SubscribeRequest> for Subscription {
+    fn from(SubscribeRequest { from, filter, progress_at }: SubscribeRequest) -> Self {
+        Self {
+            next_offset: from,
+            reported_offset: from,
+            scan_index: None,
+            sent_names: BTreeSet::new(),
+            filter,
+            progress_at,
+        }
+    }
 }
 
 impl Subscription {
@@ -46,13 +64,34 @@ impl Subscription {
     /// Creates a subscription that skips batches without a record that matches the filter.
     #[must_use]
     pub fn filtered(from: Offset, filter: RecordFilter) -> Self {
-        Self { next_offset: from, scan_index: None, sent_names: BTreeSet::new(), filter }
+        SubscribeRequest::filtered(from, filter).into()
     }
 
     /// Returns the next offset to deliver.
     #[must_use]
     pub fn next(&self) -> Offset {
         self.next_offset
+    }
+
+    pub(super) fn filter(&self) -> &RecordFilter {
+        &self.filter
+    }
+
+    /// Returns the offset that the reader waits for, unless a delivery has reported it.
+    pub(super) fn awaited_offset(&self) -> Option<Offset> {
+        self.progress_at.filter(|offset| self.needs_progress(*offset))
+    }
+
+    /// Returns whether no delivery has reported this offset yet.
+    pub(super) fn needs_progress(&self, offset: Offset) -> bool {
+        self.reported_offset < offset
+    }
+
+    /// Skips the records before `offset`, none of which match the filter. No entry before the index `at` has a later
+    /// record.
+    pub(super) fn advance_to(&mut self, offset: Offset, at: Index) {
+        debug_assert!(offset >= self.next_offset, "a subscription never moves back");
+        (self.next_offset, self.scan_index) = (offset, Some(at));
     }
 
     /// Returns the index at which to continue reading, or `None` if the subscription is caught up.
@@ -83,7 +122,7 @@ impl Subscription {
             let rejection = Rejection::OffsetOutOfRange { requested: next, first, end };
             return Ok(ReadResult::Ready(Response::Rejected(rejection)));
         }
-        let Some(mut index) = self.next_entry(applied) else { return Ok(ReadResult::Pending) };
+        let mut index = self.next_entry(applied).unwrap_or(applied.state.index() + 1);
         let mut builder = DeliveryBuilder {
             sent_names: &mut self.sent_names,
             filter: &self.filter,
@@ -102,8 +141,9 @@ impl Subscription {
             index += 1;
         }
         let DeliveryBuilder { delivery, .. } = builder;
-        let has_moved = delivery.next > self.next_offset;
-        (self.next_offset, self.scan_index) = (delivery.next, Some(index));
+        let has_moved = self.needs_progress(delivery.next);
+        (self.next_offset, self.reported_offset, self.scan_index) =
+            (delivery.next, delivery.next, Some(index));
         Ok(if has_moved { ReadResult::Ready(Response::Delivery(delivery)) } else { ReadResult::Pending })
     }
 }

@@ -11,7 +11,7 @@
 use std::{collections::BTreeMap, ops::Bound};
 
 use bytes::Bytes;
-use sequor_protocol::{KeyRange, RequestId};
+use sequor_protocol::{KeyRange, RequestId, entries_at_prefixes};
 use sequor_state::{cpu_cost, keys::key_ranges::KeyRanges};
 
 use crate::core::StreamId;
@@ -70,31 +70,12 @@ impl WatchIndex {
         let mut buckets = BTreeMap::new();
         for (from, until) in changed.iter() {
             let until = until.map_or(Bound::Unbounded, Bound::Excluded);
-            buckets.extend(self.at_prefixes_of(from));
+            buckets.extend(entries_at_prefixes(&self.by_prefix, from));
             buckets.extend(self.by_prefix.range::<Bytes, _>((Bound::Excluded(from), until)));
         }
         let candidates = self.ranges.iter().chain(buckets.into_values().flatten());
         let candidates = candidates.inspect(|_| cpu_cost::spend(1));
         candidates.filter(|(_, keys)| changed.overlaps(keys)).map(|(reader_id, _)| *reader_id).collect()
-    }
-
-    /// Returns the watchers that are stored under a key or any of its prefixes.
-    fn at_prefixes_of(&self, key: &Bytes) -> impl Iterator<Item = (&Bytes, &BTreeMap<ReaderId, KeyRange>)> {
-        let mut rest = Some(key.clone());
-        std::iter::from_fn(move || {
-            while let Some(longest) = rest.take() {
-                let (prefix, bucket) = self.by_prefix.range(..=longest.clone()).next_back()?;
-                let common = longest.iter().zip(prefix).take_while(|(a, b)| a == b).count();
-                if common == prefix.len() {
-                    rest = common.checked_sub(1).map(|shorter| longest.slice(..shorter));
-                    return Some((prefix, bucket));
-                }
-                // No stored prefix of the key is longer than the common part: it would sort after the map entry that
-                // was found.
-                rest = Some(longest.slice(..common));
-            }
-            None
-        })
     }
 }
 

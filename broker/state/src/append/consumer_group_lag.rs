@@ -431,6 +431,6 @@ impl ConsumerGroupTable {
 fn decode_group(key: &Bytes, value: &[u8]) -> Option<ConsumerGroupState> {
     let group: ConsumerGroupState =
         (value.len() <= GROUP_BYTES_MAX).then(|| postcard::from_bytes(value).ok())??;
-    let can_read = SubscribeRequest { from: group.position, filter: group.filter.clone() }.check().is_ok();
+    let can_read = SubscribeRequest::filtered(group.position, group.filter.clone()).check().is_ok();
     (can_read && group.partitions.is_none() && group.key() == key).then_some(group)
 }

@@ -16,20 +16,28 @@ use crate::{
 ///
 /// The broker skips batches in which no record matches the filter. A delivery may therefore have gaps or no batches,
 /// and its `next` says how far the broker has scanned. Batches are delivered whole, so the client applies the filter
-/// again.
+/// again. Once a subscription has caught up, the broker reports skipped batches only about once per second.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SubscribeRequest {
     /// The first offset to deliver.
     pub from: Offset,
     /// Selects the records to deliver.
     pub filter: RecordFilter,
+    /// An offset that the reader waits for. The broker reports its progress as soon as the log has reached it.
+    pub progress_at: Option<Offset>,
 }
 
 impl SubscribeRequest {
     /// Subscribes to all records from the given offset.
     #[must_use]
     pub fn all(from: Offset) -> Self {
-        Self { from, filter: RecordFilter::default() }
+        Self::filtered(from, RecordFilter::default())
+    }
+
+    /// Subscribes to the records that match a filter, from the given offset.
+    #[must_use]
+    pub fn filtered(from: Offset, filter: RecordFilter) -> Self {
+        Self { from, filter, progress_at: None }
     }
 }
 

@@ -325,7 +325,7 @@ impl SimWorld {
     ) -> Result<(), InvariantViolation> {
         let (id, context, request) = frame.request().map_err(|(_, rejection)| unreadable(&rejection))?;
         let reader = match &request {
-            Request::Subscribe(SubscribeRequest { from, filter }) => {
+            Request::Subscribe(SubscribeRequest { from, filter, .. }) => {
                 Some(filter.matches_all().then(|| DeliveryChecker::new(*from)))
             }
             Request::Watch(_) => Some(None),
