@@ -19,6 +19,7 @@ mod disk_space;
 mod elected_producers;
 mod failover;
 mod feature_levels;
+mod follower_subscriptions;
 mod fuzz_corpus;
 mod harness;
 mod in_process_cluster;

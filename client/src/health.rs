@@ -82,6 +82,7 @@ impl ConnectionHealth {
             | Response::KeepAlive(_)
             | Response::GetStatus(_)
             | Response::LeaderChanged(_)
+            | Response::FollowerUnreachable(_)
             | Response::MembersChanged(_) => return false,
             _ => None,
         };

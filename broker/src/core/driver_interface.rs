@@ -101,6 +101,11 @@ impl BrokerCore {
         let leadership = self.replica.leadership()?;
         (self.announced_leader.replace(leadership) != Some(leadership)).then_some(leadership)
     }
+
+    /// Returns the next follower with which this leader has lost contact. The driver notifies all connected clients.
+    pub fn poll_unreachable_follower(&mut self) -> Option<BrokerId> {
+        self.replica.take_unreachable_follower(self.state.machine().members())
+    }
 }
 
 /// Subscriptions and watches.
@@ -109,8 +114,7 @@ impl BrokerCore {
     /// rejection that ends it. The driver calls [`BrokerCore::handle_delivery_consumed`] once the reader has consumed
     /// it.
     pub fn poll_delivery(&mut self, bytes_max: usize) -> Option<OutgoingResponse> {
-        if !self.is_leader() {
-            let caller = self.reads.evict_one()?;
+        if let Some(caller) = self.reads.evict_one() {
             let rejection = Rejection::NotLeader { leader: self.leader() };
             return Some(OutgoingResponse { caller, response: Response::Rejected(rejection) });
         }

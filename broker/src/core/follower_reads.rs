@@ -9,6 +9,10 @@
 //! All reads of one event-loop iteration share one ReadIndex request. If the request or its response is lost, the next
 //! round serves these reads too. When the leader changes, the follower rejects the pending reads, and their clients
 //! retry.
+//!
+//! A subscription or watch always starts like a read with `Any`, so it sees every earlier write and ACL change. The
+//! follower then delivers what it applies, until the leader changes or it falls behind
+//! (`replica/follower_subscriptions.rs`).
 
 use sequor_protocol::{ReadConsistency, Rejection, RequestMetadata, Response};
 
@@ -37,8 +41,12 @@ impl BrokerCore {
                 DecodedRequest::Read(read)
                     if request.read_consistency != ReadConsistency::Leader
                         && read.can_serve_on_follower()
-                        && leadership.is_some() =>
+                        && leadership.is_some()
+                        && (!read.is_subscription() || self.replica.can_serve_subscriptions()) =>
                 {
+                    if read.is_subscription() {
+                        self.replica.record_readers();
+                    }
                     reads.push((request.caller, PendingResponse::Read(read)));
                 }
                 _ => self.reply(request.caller, Response::Rejected(Rejection::NotLeader { leader })),
@@ -68,6 +76,20 @@ impl BrokerCore {
         }
     }
 
+    /// Ends all subscriptions and watches if the leader has changed, or if this follower has fallen behind. Their
+    /// clients then choose a broker again.
+    pub(super) fn check_subscriptions(&mut self) {
+        let leadership = self.replica.leadership();
+        let has_changed = std::mem::replace(&mut self.readers_leadership, leadership) != leadership;
+        if !self.reads.has_readers() {
+            return;
+        }
+        match has_changed || !self.replica.can_serve_subscriptions() {
+            true => self.reads.start_eviction(),
+            false => self.replica.record_readers(),
+        }
+    }
+
     /// Returns whether this broker can serve a read from its current state without a ReadIndex round. The client must
     /// accept stale reads, and this broker must have applied everything that the client has seen and everything that
     /// was known to be committed at startup.
@@ -75,6 +97,7 @@ impl BrokerCore {
         let seen = context.seen.unwrap_or_default();
         context.reads == ReadConsistency::Stale
             && read.can_serve_on_follower()
+            && !read.is_subscription()
             && self.state.machine().end() >= seen.end
             && self.state.machine().kv().revision() >= seen.revision
             && self.state.index() >= self.replica.commit_at_startup()

@@ -3,6 +3,8 @@
 //! If all brokers of a cluster are idle and have the same log, they exchange only heartbeats. The simulator can skip
 //! such a period.
 
+use sequor_protocol::BrokerId;
+
 use super::{BrokerCore, applied_state::retention::time_to_log_time_entry_ms, time::MonotonicTime};
 
 impl BrokerCore {
@@ -18,6 +20,12 @@ impl BrokerCore {
             && self.replica.is_idle(self.state.index())
             && has_no_requests
             && !self.needs_iteration()
+    }
+
+    /// Returns whether this leader would announce a broker as unreachable if it stayed silent.
+    #[must_use]
+    pub fn may_announce(&self, id: BrokerId) -> bool {
+        self.state.machine().members().get(id).is_some() && !self.replica.is_announced(id)
     }
 
     /// Returns the microseconds from `now` until the leader proposes an entry without a client request, to expire a

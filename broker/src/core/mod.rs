@@ -172,6 +172,8 @@ pub struct BrokerCore {
     pending_responses: PendingResponses,
     /// The leader to which this follower has sent a ReadIndex request, and when to retry.
     read_index_request: Option<(LeaderChanged, MonotonicTime)>,
+    /// The leader under which the current subscriptions and watches started.
+    readers_leadership: Option<LeaderChanged>,
     responses: VecDeque<OutgoingResponse>,
     retention: RetentionTracker,
     /// The CPU cost, in work units, incurred in the current event-loop iteration.
@@ -219,6 +221,7 @@ impl BrokerCore {
             queue: RequestQueue::default(),
             pending_responses: PendingResponses::default(),
             read_index_request: None,
+            readers_leadership: None,
             responses: VecDeque::new(),
             retention: RetentionTracker::default(),
             work_units: Cell::new(0),
@@ -335,7 +338,9 @@ impl BrokerCore {
         if self.halt.is_none() {
             let ready = self.pending_responses.take_confirmed(self.state.index());
             self.dispatch(ready);
+            self.replica.send_commit_notices(now);
         }
+        self.check_subscriptions();
     }
 
     /// Returns whether this broker is the leader.

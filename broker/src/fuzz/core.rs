@@ -142,8 +142,15 @@ impl CoreHarness {
 
     fn send(&mut self, from: u64, mut raft: Message) {
         (raft.to, raft.from) = (1, from);
-        let message =
-            PeerMessage { raft, chain: 0, log_time_ms: 0, wall_ms: 0, level: 1, scheduling_delay_ms: 0 };
+        let message = PeerMessage {
+            raft,
+            chain: 0,
+            log_time_ms: 0,
+            wall_ms: 0,
+            level: 1,
+            scheduling_delay_ms: 0,
+            has_readers: false,
+        };
         self.core.handle_peer(self.now, BrokerId(from), message);
     }
 

@@ -262,6 +262,9 @@ impl<'a> BrokerEventLoop<'a> {
         if let Some(members) = core.poll_members() {
             self.broker.broadcast(&Response::MembersChanged(members));
         }
+        while let Some(follower) = core.poll_unreachable_follower() {
+            self.broker.broadcast(&Response::FollowerUnreachable(follower));
+        }
         let status = core.status();
         self.commit_latency.observe(&status);
         self.log_leader_change(&status, core.is_stalled());

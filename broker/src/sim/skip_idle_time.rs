@@ -9,6 +9,8 @@
 //! Time-dependent features still work: log time follows the clocks, and a skip ends when the leader has to write an
 //! entry for a session.
 
+use sequor_protocol::BrokerId;
+
 use super::{
     brokers::machine::SimMachine,
     world::{SimEvent, SimWorld},
@@ -64,7 +66,11 @@ impl SimWorld {
                 && core.log().last() == last
                 && core.is_idle()
         };
-        running.len() * 2 > self.machines.len()
+        // The readers of a stopped or paused follower wait for the leader to announce it.
+        let is_unannounced =
+            |machine: &SimMachine| !machine.is_awake() && leader.may_announce(BrokerId(machine.id));
+        !self.machines.iter().any(is_unannounced)
+            && running.len() * 2 > self.machines.len()
             && running.iter().all(follows)
             && !self.awake_machines().any(SimMachine::is_writing)
     }

@@ -141,8 +141,15 @@ fn message(from: BrokerId, to: BrokerId) -> Vec<u8> {
     let mut raft = Message::default();
     raft.set_msg_type(MessageType::MsgHeartbeatResponse);
     (raft.from, raft.to, raft.term) = (from.0, to.0, 1);
-    let message =
-        PeerMessage { raft, chain: 0, log_time_ms: 0, wall_ms: 0, level: 1, scheduling_delay_ms: 0 };
+    let message = PeerMessage {
+        raft,
+        chain: 0,
+        log_time_ms: 0,
+        wall_ms: 0,
+        level: 1,
+        scheduling_delay_ms: 0,
+        has_readers: false,
+    };
     message.encode().into_iter().flat_map(Bytes::into_iter).collect()
 }
 

@@ -381,5 +381,13 @@ pub(crate) fn offset_of(response: &Response) -> (Offset, bool) {
 pub(crate) fn forged(kind: MessageType, from: u64, to: u64, term: u64) -> PeerMessage {
     let mut raft = Message { from, to, term, ..Message::default() };
     raft.set_msg_type(kind);
-    PeerMessage { raft, chain: 0, log_time_ms: 0, wall_ms: 0, level: 1, scheduling_delay_ms: 0 }
+    PeerMessage {
+        raft,
+        chain: 0,
+        log_time_ms: 0,
+        wall_ms: 0,
+        level: 1,
+        scheduling_delay_ms: 0,
+        has_readers: false,
+    }
 }

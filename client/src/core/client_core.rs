@@ -102,6 +102,10 @@ pub struct ClientCore {
     /// The calls that open a producer or abort its sequence numbers.
     pub(super) calls_of_producers: BTreeSet<(LocalProducerId, CallId)>,
     pub(super) subscriptions: BTreeMap<LocalSubscriptionId, Subscription>,
+    /// The broker that has all streams of the subscriptions, or `None` if they may be on different brokers.
+    pub(super) subscription_broker: Option<BrokerId>,
+    /// The time by which the follower must accept another stream, if one waits for that.
+    pub(super) subscribe_deadline: MonotonicInstant,
     pub(super) in_flight: InFlightRequests,
     pub(super) scheduler: RequestScheduler,
     /// The routing generation at the last flush, and whether its target was confirmed as the leader.
@@ -144,6 +148,8 @@ impl ClientCore {
             calls: BTreeMap::new(),
             calls_of_producers: BTreeSet::new(),
             subscriptions: BTreeMap::new(),
+            subscription_broker: None,
+            subscribe_deadline: MonotonicInstant::NEVER,
             in_flight: InFlightRequests::default(),
             scheduler: RequestScheduler::default(),
             last_flush_route: (0, false),
@@ -521,6 +527,10 @@ impl ClientCore {
         if let Response::MembersChanged(members) = &response {
             return self.handle_members(now, members);
         }
+        if let Response::FollowerUnreachable(follower) = response {
+            self.routing.avoid_follower(now, follower);
+            return self.mark_dirty(now);
+        }
         self.dispatch_response(now, broker, id, response);
     }
 
@@ -555,7 +565,7 @@ impl ClientCore {
             return;
         };
         if let RequestOwner::Subscription(key) = attempt.owner {
-            self.on_subscription_closed(now, key, id);
+            self.on_stream_ended_by_broker(now, key, attempt, id);
             self.mark_dirty(now);
         }
     }
@@ -566,6 +576,7 @@ impl ClientCore {
             self.drop_connection(now, broker);
         }
         self.expire_response_timer(now);
+        self.expire_subscribe_timer(now);
         let mut output = ProducerOutput::default();
         let expired = self.scheduler.expired(now);
         for &key in &expired {

@@ -35,6 +35,13 @@ pub(super) struct SentRequest {
     pub(super) sent_at: MonotonicInstant,
 }
 
+impl SentRequest {
+    /// Returns whether the request was sent directly to a broker, instead of being routed to the leader.
+    pub(super) fn is_direct(&self) -> bool {
+        self.generation == 0
+    }
+}
+
 /// The attempts that await a response, by request id.
 ///
 /// Invariant: `counts` has the number of entries of `by_id` for each broker and lane.

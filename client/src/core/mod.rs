@@ -30,6 +30,7 @@
 //! | `in_flight_batch.rs` | a batch in flight, and how it is split |
 //! | `abort_sequence_numbers.rs` | aborts sequence numbers, so that a failure is definite |
 //! | `subscription.rs` | the position of a subscription, without gaps or duplicates |
+//! | `subscription_dispatch.rs` | opens the streams of subscriptions, on a follower if possible |
 //! | `transaction.rs` | the transaction builder |
 //! | `watch_cursor.rs` | the position of a watch |
 //! | `time.rs` | the monotonic time type |
@@ -55,6 +56,7 @@ mod request_retry;
 mod response_handling;
 mod routing;
 mod subscription;
+mod subscription_dispatch;
 mod time;
 mod transaction;
 mod watch_cursor;

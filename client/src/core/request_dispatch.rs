@@ -1,9 +1,9 @@
 //! Selects the requests to send, their brokers, and the next wake-up time.
 //!
-//! All requests go to the router's target (the presumed leader), except reads that other brokers may serve. Calls are
-//! sent as soon as there is a connection. A producer sends a single batch until the target is confirmed as the
-//! leader, and then its whole window. The core visits only the items that are ready (`ready_queues.rs`), and
-//! respects the limits on requests in flight (`in_flight_requests.rs`).
+//! All requests go to the router's target (the presumed leader), except reads that other brokers may serve, and
+//! subscriptions (`subscription_dispatch.rs`). Calls are sent as soon as there is a connection. A producer sends a
+//! single batch until the target is confirmed as the leader, and then its whole window. The core visits only the items
+//! that are ready (`ready_queues.rs`), and respects the limits on requests in flight (`in_flight_requests.rs`).
 
 use std::time::Duration;
 
@@ -39,6 +39,7 @@ impl ClientCore {
             .next_wake(now, &wanted)
             .min(self.scheduler.next_timer())
             .min(self.response_timer_expiry())
+            .min(self.subscribe_deadline)
             .min(self.keep_alives.next_due());
     }
 
@@ -81,9 +82,6 @@ impl ClientCore {
     fn on_route_change(&mut self, now: MonotonicInstant, route: Route) {
         let current = (route.generation, route.is_confirmed);
         if std::mem::replace(&mut self.last_flush_route, current) != current {
-            if route.is_confirmed {
-                self.close_streams_on_non_leaders(now, route.broker);
-            }
             self.reschedule_all(now);
         }
     }
@@ -133,45 +131,6 @@ impl ClientCore {
             let tokens = self.tokens.required_for(&request, producer.scope.as_ref(), as_of);
             let context = RequestMetadata { tokens, ..self.request_metadata(now, deadline) };
             self.transmits.push_back(IoAction::Request { broker: route.broker, id, context, request });
-        }
-    }
-
-    fn flush_subscriptions(&mut self, now: MonotonicInstant, route: Route) {
-        let lane = RequestLane::Subscriptions;
-        while let Some(key) = self.scheduler.first_ready(lane, 0).map(LocalSubscriptionId) {
-            self.scheduler.set_ready(key.0, lane, false);
-            if !self.subscriptions.get(&key).is_some_and(|consumer| consumer.wants_stream(now)) {
-                continue;
-            }
-            let id = self.register_attempt(now, route, lane, RequestOwner::Subscription(key));
-            let context = self.request_metadata(now, MonotonicInstant::NEVER);
-            if let Some(consumer) = self.subscriptions.get_mut(&key) {
-                consumer.on_stream_opened(id, route.broker, context.seen.unwrap_or_default().end);
-                let (broker, request) = (route.broker, consumer.request());
-                self.transmits.push_back(IoAction::Subscribe { broker, id, context, request });
-            }
-        }
-    }
-
-    /// Closes the stream of a subscription, and opens another one without a backoff.
-    pub(super) fn reopen_stream(&mut self, now: MonotonicInstant, key: LocalSubscriptionId) {
-        let Some(subscription) = self.subscriptions.get_mut(&key) else { return };
-        let Some((id, broker)) = subscription.stream() else { return };
-        subscription.on_stream_closed(id);
-        self.in_flight.remove(id);
-        self.transmits.push_back(IoAction::Unsubscribe { broker, id });
-        self.reschedule(now, key.0);
-    }
-
-    /// Closes the subscription streams on all brokers but the leader, so that they are reopened there. A stream on a
-    /// dead broker would otherwise stall until its connection times out.
-    fn close_streams_on_non_leaders(&mut self, now: MonotonicInstant, leader: BrokerId) {
-        let streams =
-            self.subscriptions.iter().filter_map(|(key, consumer)| Some((*key, consumer.stream()?)));
-        let stale: Vec<_> = streams.filter(|(_, (_, broker))| *broker != leader).collect();
-        for (key, (id, broker)) in stale {
-            self.transmits.push_back(IoAction::Unsubscribe { broker, id });
-            self.on_subscription_closed(now, key, id);
         }
     }
 

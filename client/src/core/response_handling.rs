@@ -96,9 +96,9 @@ impl ClientCore {
     /// Records a successful response. A request that was sent directly to a broker (generation 0) says nothing about
     /// the leader.
     fn record_success(&mut self, attempt: SentRequest) {
-        match attempt.generation {
-            0 => self.routing.mark_alive(attempt.broker),
-            _ => self.routing.record_success(attempt.broker),
+        match attempt.is_direct() {
+            true => self.routing.mark_alive(attempt.broker),
+            false => self.routing.record_success(attempt.broker),
         }
     }
 
@@ -135,7 +135,11 @@ impl ClientCore {
         id: RequestId,
         response: Response,
     ) {
+        if attempt.is_direct() && matches!(response, Response::Subscribe(_) | Response::Watch(_)) {
+            self.restart_subscribe_timer(now, attempt.broker);
+        }
         let Some(consumer) = self.subscriptions.get_mut(&subscription) else { return };
+        consumer.is_accepted = true;
         match response {
             Response::Delivery(delivery) => {
                 let (batches, validity) = consumer.on_delivery(&delivery);
@@ -186,8 +190,22 @@ impl ClientCore {
                     }
                 }
             }
-            _ => self.on_subscription_closed(now, subscription, id),
+            _ => self.on_stream_ended_by_broker(now, subscription, attempt, id),
         }
+    }
+
+    /// Handles a stream that its broker does not serve any longer. The subscription continues at another broker.
+    pub(super) fn on_stream_ended_by_broker(
+        &mut self,
+        now: MonotonicInstant,
+        subscription: LocalSubscriptionId,
+        attempt: SentRequest,
+        id: RequestId,
+    ) {
+        if attempt.is_direct() {
+            self.routing.avoid_follower(now, attempt.broker);
+        }
+        self.on_subscription_closed(now, subscription, id);
     }
 
     fn end_subscription(

@@ -43,6 +43,8 @@ pub(super) struct Subscription {
     /// The position of the watch, if this subscription watches keys. `position` is then unused.
     pub(super) watch: Option<WatchCursor>,
     stream: Option<(RequestId, BrokerId)>,
+    /// Whether the broker has responded on the active stream.
+    pub(super) is_accepted: bool,
     /// The position at which an earlier stream delivered invalid data.
     failed_at: Option<Offset>,
     /// Tracks the backoff between two streams.
@@ -59,6 +61,7 @@ impl Subscription {
             catch_up_end: from,
             watch: None,
             stream: None,
+            is_accepted: false,
             failed_at: None,
             attempts,
         }
@@ -97,6 +100,11 @@ impl Subscription {
         self.position
     }
 
+    /// Returns whether a new stream may start with much data: records of the log, or a snapshot.
+    pub(super) fn is_bulk(&self) -> bool {
+        self.watch.as_ref().is_none_or(WatchCursor::needs_snapshot)
+    }
+
     /// Whether a stream should be opened now.
     pub(super) fn wants_stream(&self, now: MonotonicInstant) -> bool {
         self.stream.is_none() && self.attempts.is_due(now)
@@ -104,7 +112,7 @@ impl Subscription {
 
     /// Records that a stream was opened, at a time when the log had reached `seen_end`.
     pub(super) fn on_stream_opened(&mut self, id: RequestId, broker: BrokerId, seen_end: Offset) {
-        (self.stream, self.catch_up_end) = (Some((id, broker)), seen_end);
+        (self.stream, self.is_accepted, self.catch_up_end) = (Some((id, broker)), false, seen_end);
     }
 
     /// Returns the active stream.

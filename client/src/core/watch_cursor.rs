@@ -31,6 +31,11 @@ impl WatchCursor {
         WatchRequest { from: self.next_revision, snapshot: self.watch.snapshot, ..self.watch.clone() }
     }
 
+    /// Returns whether a new stream starts with a snapshot.
+    pub(super) fn needs_snapshot(&self) -> bool {
+        self.watch.snapshot
+    }
+
     /// Handles the broker's confirmation of the watch, which has the current revision.
     pub(super) fn on_started(&mut self, response: WatchResponse) {
         if !self.watch.snapshot {

@@ -203,7 +203,7 @@ impl Kv {
 
     /// Returns a handle that reads with the given consistency level, which can allow brokers other than the leader to
     /// serve reads. [`ReadConsistency::Any`] takes load off the leader. [`ReadConsistency::Stale`] is served
-    /// immediately, even without a quorum. Watches and writes still go to the leader.
+    /// immediately, even without a quorum. Writes still go to the leader, and watches are not affected.
     ///
     /// ```no_run
     /// use sequor_client::protocol::ReadConsistency;

@@ -463,7 +463,8 @@ pub(crate) struct SubscriptionTask {
     pub(crate) id: RequestId,
     pub(crate) subscribe: Frame,
     pub(crate) source: StreamSource,
-    /// Flow-control permits for unconsumed deliveries. The stream is not read while none is free.
+    /// Flow-control permits for unconsumed deliveries. The stream is not read while none is free, except for its
+    /// first response: the core would take the delay for a failure of the broker.
     pub(crate) permits: Arc<Semaphore>,
     pub(crate) events: mpsc::Sender<ConnectionEvent>,
 }
@@ -488,14 +489,16 @@ impl SubscriptionTask {
         let (mut send, recv) = connection.open_bi().await?;
         start_stream(&mut send, StreamKind::Subscription, self.subscribe).await?;
         let mut frames = FrameReader::new(recv);
+        let mut permit = None;
         loop {
-            let Ok(permit) = Arc::clone(&self.permits).acquire_owned().await else { return Ok(()) };
             let (id, response) = frames.next().await?.response()?;
-            let (broker, connection_id, permit) = (self.broker, self.connection_id, Some(permit));
+            let (broker, connection_id) = (self.broker, self.connection_id);
             let response = ConnectionEvent::Response { broker, connection_id, id, response, permit };
             if self.events.send(response).await.is_err() {
                 return Ok(());
             }
+            let Ok(next) = Arc::clone(&self.permits).acquire_owned().await else { return Ok(()) };
+            permit = Some(next);
         }
     }
 
@@ -508,17 +511,18 @@ impl SubscriptionTask {
         let (sender, mut inbound) = mpsc::unbounded_channel();
         test_connection.subscribe(id, subscribe, sender);
         let guard = SubscriptionGuard { connection: test_connection, id };
+        let mut permit = None;
         loop {
-            let Ok(permit) = Arc::clone(&permits).acquire_owned().await else { return Ok(()) };
             let Some(InboundMessage::Response(id, response)) = inbound.recv().await else {
                 return Err(BrokerConnectionError::Ended);
             };
             guard.connection.consumed(id);
-            let response =
-                ConnectionEvent::Response { broker, connection_id, id, response, permit: Some(permit) };
+            let response = ConnectionEvent::Response { broker, connection_id, id, response, permit };
             if events.send(response).await.is_err() {
                 return Ok(());
             }
+            let Ok(next) = Arc::clone(&permits).acquire_owned().await else { return Ok(()) };
+            permit = Some(next);
         }
     }
 }

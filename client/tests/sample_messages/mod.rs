@@ -495,6 +495,7 @@ pub(crate) fn responses() -> Vec<(&'static str, Response)> {
             "members-changed",
             Response::MembersChanged(vec![Member { id: BrokerId(4), address: "127.0.0.1:7403".into() }]),
         ),
+        ("follower-unreachable", Response::FollowerUnreachable(BrokerId(2))),
         ("leader-changed", Response::LeaderChanged(LeaderChanged { term: 7, leader: BrokerId(3) })),
     ]
     .into_iter()

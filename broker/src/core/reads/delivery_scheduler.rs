@@ -1,8 +1,8 @@
 //! Schedules the deliveries of this broker's readers: log subscriptions and key watches.
 //!
-//! A reader is registered when its request is accepted, and removed when it is cancelled or this broker loses
-//! leadership. The broker prepares at most [`DELIVERIES_AHEAD_MAX`] unconsumed deliveries per reader, so a slow reader
-//! costs little memory and does not delay the others.
+//! A reader is registered when its request is accepted, and removed when it is cancelled or evicted
+//! (`follower_reads.rs`). The broker prepares at most [`DELIVERIES_AHEAD_MAX`] unconsumed deliveries per reader, so a
+//! slow reader costs little memory and does not delay the others.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -157,11 +157,19 @@ pub(super) struct ReaderRegistry {
     pub(super) progress_round: u64,
     handled_progress_round: u64,
     next_progress_round_at: MonotonicTime,
+    /// Whether all readers must be removed.
+    pub(super) is_evicting: bool,
 }
 
 impl ReaderRegistry {
+    pub(super) fn is_empty(&self) -> bool {
+        self.readers.is_empty()
+    }
+
     /// Registers a reader.
     pub(super) fn add(&mut self, caller: RequestOrigin, source: ReaderSource) {
+        // An eviction ends with its last reader.
+        self.is_evicting &= !self.is_empty();
         let reader = StreamingReader {
             caller,
             source,
@@ -300,10 +308,14 @@ impl ReaderRegistry {
         }
     }
 
-    /// Removes an arbitrary reader and returns its caller.
+    /// Removes an arbitrary reader during an eviction, and returns its caller.
     pub(super) fn evict_one(&mut self) -> Option<RequestOrigin> {
+        if !self.is_evicting {
+            return None;
+        }
         let Some((&key, &StreamingReader { caller, .. })) = self.readers.first_key_value() else {
             self.due.clear();
+            self.is_evicting = false;
             return None;
         };
         self.remove(key);

@@ -264,8 +264,17 @@ impl ReadService {
         Ok(None)
     }
 
-    /// Removes one subscription or watch, and returns the request that started it. Used when this broker is no longer
-    /// the leader.
+    /// Returns whether this broker serves any subscription or watch.
+    pub(super) fn has_readers(&self) -> bool {
+        !self.readers.is_empty()
+    }
+
+    /// Makes [`ReadService::evict_one`] remove the subscriptions and watches until none is left.
+    pub(super) fn start_eviction(&mut self) {
+        self.readers.is_evicting = true;
+    }
+
+    /// Removes one subscription or watch during an eviction, and returns the request that started it.
     pub(super) fn evict_one(&mut self) -> Option<RequestOrigin> {
         self.readers.evict_one()
     }

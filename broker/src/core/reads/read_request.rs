@@ -47,14 +47,14 @@ impl ReadRequest {
         }
     }
 
-    /// Returns whether a follower can serve this read. Only the leader serves subscriptions and watches.
+    /// Returns whether a follower can serve this read.
     pub(in crate::core) fn can_serve_on_follower(&self) -> bool {
-        match self {
-            // Only the leader knows the deadlines of tracked sessions.
-            Self::Plain(Request::ListLeases(_)) => false,
-            Self::Plain(request) => !matches!(request, Request::Subscribe(_) | Request::Watch(_)),
-            Self::TimeSearch(_) => true,
-            Self::Rebatched(_) => false,
-        }
+        // Only the leader knows the deadlines of tracked sessions.
+        !matches!(self, Self::Rebatched(_) | Self::Plain(Request::ListLeases(_)))
+    }
+
+    /// Returns whether this read starts a subscription or a watch.
+    pub(in crate::core) fn is_subscription(&self) -> bool {
+        matches!(self, Self::Plain(Request::Subscribe(_) | Request::Watch(_)))
     }
 }

@@ -90,8 +90,9 @@ impl Subscription {
     /// Skips the records before `offset`, none of which match the filter. No entry before the index `at` has a later
     /// record.
     pub(super) fn advance_to(&mut self, offset: Offset, at: Index) {
-        debug_assert!(offset >= self.next_offset, "a subscription never moves back");
-        (self.next_offset, self.scan_index) = (offset, Some(at));
+        if offset >= self.next_offset {
+            (self.next_offset, self.scan_index) = (offset, Some(at));
+        }
     }
 
     /// Returns the index at which to continue reading, or `None` if the subscription is caught up.
@@ -122,6 +123,10 @@ impl Subscription {
             let rejection = Rejection::OffsetOutOfRange { requested: next, first, end };
             return Ok(ReadResult::Ready(Response::Rejected(rejection)));
         }
+        let (end, last) = match sequor_wal::injected_bugs::is_injected("follower-serves-uncommitted") {
+            true if !applied.replica.is_leader() => (Offset(u64::MAX), applied.log().last_index()),
+            _ => (end, applied.state.index()),
+        };
         let mut index = self.next_entry(applied).unwrap_or(applied.state.index() + 1);
         let mut builder = DeliveryBuilder {
             sent_names: &mut self.sent_names,
@@ -133,7 +138,7 @@ impl Subscription {
             has_batch: false,
             is_full: false,
         };
-        while builder.delivery.next < end && index <= applied.state.index() && builder.remaining_bytes > 0 {
+        while builder.delivery.next < end && index <= last && builder.remaining_bytes > 0 {
             builder.add_entry(applied, index)?;
             if builder.is_full {
                 break;

@@ -62,10 +62,10 @@ impl Replica {
         self.log_mut().poll_preallocate()
     }
 
-    /// Returns how many bytes of the log to keep in the page cache. A leader has no limit, because it serves
-    /// subscribers, and slow subscribers read old entries.
+    /// Returns how many bytes of the log to keep in the page cache. A leader and a follower with readers have no
+    /// limit, because slow followers and readers need old entries.
     pub(super) fn page_cache_limit(&self) -> Option<u64> {
-        (!self.is_leader()).then_some(FOLLOWER_PAGE_CACHE_BYTES)
+        (!self.is_leader() && !self.has_readers()).then_some(FOLLOWER_PAGE_CACHE_BYTES)
     }
 
     /// Handles the result of a segment preallocation.

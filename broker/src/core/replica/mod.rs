@@ -7,6 +7,7 @@
 //! | `raft_node/`, `raft_storage.rs` | the `raft` crate, and its view of the log |
 //! | `raft_configuration.rs` | converts the members to Raft's configuration |
 //! | `peer_messaging.rs`, `peer_protocol.rs` | the messages between brokers, and their wire format |
+//! | `follower_subscriptions.rs` | when a follower may serve subscriptions, and how it learns of commits |
 //! | `snapshot_catch_up.rs` | snapshot catch-up |
 //! | `lost_vote_recovery.rs`, `data_loss_estimate.rs` | recovery of a lost vote; an estimate of the data in lost entries |
 //! | `election_timeout.rs`, `round_trips.rs` | the adaptive election timeout; the round-trip times to the peers |
@@ -17,6 +18,7 @@ pub(super) mod data_loss_estimate;
 mod disk_full;
 mod disk_stall;
 mod election_timeout;
+mod follower_subscriptions;
 pub(super) mod lost_vote_recovery;
 mod peer_messaging;
 pub(super) mod peer_protocol;
@@ -36,6 +38,7 @@ use std::{
 use bytes::Bytes;
 pub use disk_full::to_protocol_resource;
 use election_timeout::ElectionTimeout;
+use follower_subscriptions::FollowerSubscriptions;
 use pending_fsync::PendingSync;
 use raft::eraftpb::ConfState;
 use raft_configuration::{conf_change, conf_state, is_same_conf};
@@ -107,6 +110,7 @@ pub(super) struct Replica {
     last_contact: BTreeMap<BrokerId, MonotonicTime>,
     /// When this leader next notifies the followers that need a snapshot.
     next_snapshot_notice_at: MonotonicTime,
+    subscriptions: FollowerSubscriptions,
     outbox: VecDeque<(BrokerId, PeerMessage)>,
 }
 
@@ -157,6 +161,7 @@ impl Replica {
             peer_feature_levels: BTreeMap::new(),
             last_contact: BTreeMap::new(),
             next_snapshot_notice_at: now,
+            subscriptions: FollowerSubscriptions::default(),
             outbox: VecDeque::new(),
         }
     }
@@ -299,6 +304,7 @@ impl Replica {
     pub(super) fn on_elected(&mut self, now: MonotonicTime) {
         self.node.adjust_in_flight_limits();
         self.election_timeout.record_leader_delay(0);
+        self.subscriptions.forget_followers();
         // Defer session expiry by one election timeout, because clients could not send keep-alives while there was no
         // leader.
         self.defer_session_expiry(now + self.election_timeout_us());
@@ -468,6 +474,7 @@ impl Replica {
     /// Reports the applied index to Raft.
     pub(super) fn set_applied(&mut self, index: Index) {
         self.node.set_applied(index);
+        self.subscriptions.record_applied(index);
     }
 
     /// Passes the membership after the applied entry at `index` to Raft.

@@ -2,7 +2,8 @@
 //!
 //! Peer messages are Raft's messages, with these additions:
 //!
-//! - Every message carries the sender's log time, wall-clock time, feature level and scheduling delay.
+//! - Every message carries the sender's log time, wall-clock time, feature level and scheduling delay, and whether it
+//!   serves subscriptions.
 //! - A heartbeat response reports whether the sender's disk is stalled, and whether its log can grow.
 //! - An append carries the chained checksum of the log before its entries, so a follower detects diverged logs before
 //!   it appends.
@@ -56,6 +57,8 @@ impl Replica {
         let disk = disk_stall::is_heartbeat_response(&message.raft)
             .then_some((message.raft.reject, message.raft.reject_hint == 1));
         let committed = (kind == MessageType::MsgHeartbeat).then_some(message.raft.index);
+        let leader_commit = committed.or((kind == MessageType::MsgAppend).then_some(message.raft.commit));
+        self.record_follower_message(from, message.has_readers);
         if self.node.is_late_vote(&message.raft) {
             self.election_timeout.record_late_vote(self.node.term());
         }
@@ -63,6 +66,7 @@ impl Replica {
             if self.leader() == Some(from) {
                 self.clock.sync_to_leader(log_time_ms, now);
                 self.election_timeout.record_leader_delay(delay_us);
+                self.record_leader_commit(leader_commit);
             }
             self.catch_up_target = self.catch_up_target.or(committed);
             if let Some((is_stalled, is_full)) = disk {
@@ -168,6 +172,7 @@ impl Replica {
             self.node.annotate_heartbeat(&mut raft);
             self.report_disk_stall(now, &mut raft);
             self.report_disk_full(&mut raft);
+            self.record_sent_commit(&raft);
             if let Some(chain) = self.prev_log_chain(&raft)? {
                 self.enqueue_message(raft, chain, log_time_ms);
             }
@@ -180,8 +185,15 @@ impl Replica {
         let held_up_ms =
             u16::try_from(self.election_timeout.scheduling_delay_us() / 1000).unwrap_or(u16::MAX);
         let (level, wall_ms) = (self.feature_level, self.cluster_clock.outgoing_ms(self.is_leader()));
-        let message =
-            PeerMessage { raft, chain, log_time_ms, wall_ms, level, scheduling_delay_ms: held_up_ms };
+        let message = PeerMessage {
+            raft,
+            chain,
+            log_time_ms,
+            wall_ms,
+            level,
+            scheduling_delay_ms: held_up_ms,
+            has_readers: self.has_readers(),
+        };
         self.outbox.push_back((BrokerId(message.raft.to), message));
     }
 

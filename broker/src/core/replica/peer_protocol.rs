@@ -14,9 +14,9 @@
 //!  entry:  | data length u32 | kind u8 | 0 u8×3 | index u64 | term u64 | data |
 //! ```
 //!
-//! `lag` is the sender's scheduling delay. Bit 0 of `flags` means "rejected". `crc` covers everything except the entry
-//! data. `chain` protects that data: it is the running checksum of the sender's whole log before the first entry of the
-//! message. The receiver extends it over the entries.
+//! `lag` is the sender's scheduling delay. Bit 0 of `flags` means "rejected", and bit 1 that the sender serves
+//! subscriptions. `crc` covers everything except the entry data. `chain` protects that data: it is the running checksum
+//! of the sender's whole log before the first entry of the message. The receiver extends it over the entries.
 //!
 //! Some fields depend on the kind of message:
 //!
@@ -28,6 +28,7 @@
 //! | heartbeat | `index` | the leader's own commit index |
 //! | heartbeat response | "rejected" | the sender's disk is stalled |
 //! | heartbeat response | `reject hint` | 1 if the sender's log cannot grow |
+//! | ReadIndex response | entry data | all zeros if the follower has not asked: a commit notice |
 //! | "snapshot" | `index` | first index of the leader's log; the receiver needs an earlier entry |
 //!
 //! The stream prefixes each message with its length.
@@ -52,6 +53,7 @@ const CONTEXT_BYTES_MAX: u32 = 64;
 const HEADER_BYTES: usize = 104;
 const ENTRY_HEADER_BYTES: usize = 24;
 const FLAG_REJECT: u16 = 1;
+const FLAG_HAS_READERS: u16 = 2;
 const ENTRY_NORMAL: u8 = 1;
 const ENTRY_CONF_CHANGE: u8 = 2;
 
@@ -123,6 +125,8 @@ pub struct PeerMessage {
     /// The sender's recurring scheduling delay in milliseconds, caused by waiting for a CPU or by long event-loop
     /// iterations.
     pub scheduling_delay_ms: u16,
+    /// Whether the sender serves subscriptions or watches, and must therefore learn of each commit promptly.
+    pub has_readers: bool,
 }
 
 /// An error from decoding a peer's message.
@@ -167,7 +171,8 @@ impl PeerMessage {
         let mut out = BytesMut::with_capacity(heads);
         out.put_u32_le(0);
         out.put_u16_le(kind_of(raft.get_msg_type()));
-        out.put_u16_le(if raft.reject { FLAG_REJECT } else { 0 });
+        let flag = |is_set, flag| if is_set { flag } else { 0 };
+        out.put_u16_le(flag(raft.reject, FLAG_REJECT) | flag(self.has_readers, FLAG_HAS_READERS));
         out.put_u16_le(self.level);
         out.put_u16_le(self.scheduling_delay_ms);
         out.put_u32_le(len_u32(raft.entries.len()));
@@ -245,12 +250,13 @@ impl PeerMessage {
         if found != expected {
             return Err(PeerDecodeError::BadChecksum { expected, found });
         }
-        if !bytes.is_empty() || flags & !FLAG_REJECT != 0 {
+        if !bytes.is_empty() || flags & !(FLAG_REJECT | FLAG_HAS_READERS) != 0 {
             return Err(PeerDecodeError::Malformed);
         }
         raft.set_msg_type(message_type(kind).ok_or(PeerDecodeError::UnknownKind(kind))?);
         raft.reject = flags & FLAG_REJECT != 0;
-        Ok(Self { raft, chain, log_time_ms, wall_ms, level, scheduling_delay_ms })
+        let has_readers = flags & FLAG_HAS_READERS != 0;
+        Ok(Self { raft, chain, log_time_ms, wall_ms, level, scheduling_delay_ms, has_readers })
     }
 }
 

@@ -226,6 +226,7 @@ impl SimWorld {
         let messages: Vec<(BrokerId, PeerMessage)> = std::iter::from_fn(|| core.poll_peer()).collect();
         let replies: Vec<_> = std::iter::from_fn(|| core.poll_reply()).collect();
         let (leader, members) = (core.poll_leader_change(), core.poll_members());
+        let unreachable: Vec<_> = std::iter::from_fn(|| core.poll_unreachable_follower()).collect();
         while let Some(PanicReport { operation, panic, .. }) = core.poll_panic() {
             if !panic.to_string().ends_with(INJECTED_PANIC_MESSAGE) {
                 return violated(format!("{operation} failed in broker {broker}: {panic}"));
@@ -257,7 +258,11 @@ impl SimWorld {
             self.coverage.record("announced a membership change");
             self.broadcast(broker, &Response::MembersChanged(members));
         }
-        self.deliver(broker);
+        for follower in unreachable {
+            self.coverage.record("announced an unreachable follower");
+            self.broadcast(broker, &Response::FollowerUnreachable(follower));
+        }
+        self.deliver(broker)?;
         self.charge_cpu_time(broker);
         self.check_invariants(broker)?;
         self.handle_membership_change();

@@ -259,7 +259,10 @@ fn apply_last_entry(
 /// connection.
 fn depends_on_state(response: &Response) -> bool {
     match response {
-        Response::GetStatus(_) | Response::LeaderChanged(_) | Response::MembersChanged(_) => false,
+        Response::GetStatus(_)
+        | Response::LeaderChanged(_)
+        | Response::MembersChanged(_)
+        | Response::FollowerUnreachable(_) => false,
         // Lease and group listings also depend on the broker's clock: they contain a lease's remaining TTL and a
         // group's waiting time.
         Response::ListLeases(_) | Response::ListGroups(_) => false,

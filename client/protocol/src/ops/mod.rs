@@ -121,6 +121,8 @@ pub const ACCEPTED: u16 = RESPONSE_BIT | 3;
 pub const LEADER_CHANGED: u16 = RESPONSE_BIT | 4;
 /// The frame kind of [`Response::MembersChanged`].
 pub const MEMBERS_CHANGED: u16 = RESPONSE_BIT | 6;
+/// The frame kind of [`Response::FollowerUnreachable`].
+pub const FOLLOWER_UNREACHABLE: u16 = RESPONSE_BIT | 7;
 /// The frame kind of [`Response::Changes`].
 pub const CHANGES: u16 = RESPONSE_BIT | 5;
 
@@ -148,6 +150,8 @@ macro_rules! ops {
             LeaderChanged(LeaderChanged),
             /// The current members of the cluster. Sent unsolicited on the control stream, with request id 0.
             MembersChanged(Vec<Member>),
+            /// The leader has lost contact with a follower. Sent unsolicited on the control stream, with request id 0.
+            FollowerUnreachable(crate::BrokerId),
             /// The error response to any request.
             Rejected(Rejection),
         }
@@ -244,6 +248,7 @@ macro_rules! ops {
                     Self::Changes(_) => CHANGES,
                     Self::LeaderChanged(_) => LEADER_CHANGED,
                     Self::MembersChanged(_) => MEMBERS_CHANGED,
+                    Self::FollowerUnreachable(_) => FOLLOWER_UNREACHABLE,
                     Self::Rejected(_) => REJECTED,
                 }
             }
@@ -256,6 +261,7 @@ macro_rules! ops {
                     Self::Changes(changes) => put(changes, body),
                     Self::LeaderChanged(leader) => put(leader, body),
                     Self::MembersChanged(members) => put(members, body),
+                    Self::FollowerUnreachable(follower) => put(follower, body),
                     Self::Rejected(rejection) => rejection.encode(body),
                 }
             }
@@ -268,6 +274,7 @@ macro_rules! ops {
                     CHANGES => decode_prefix(body).map(Self::Changes),
                     LEADER_CHANGED => decode_prefix(body).map(Self::LeaderChanged),
                     MEMBERS_CHANGED => decode_prefix(body).map(Self::MembersChanged),
+                    FOLLOWER_UNREACHABLE => decode_prefix(body).map(Self::FollowerUnreachable),
                     REJECTED => Rejection::decode(body).map(Self::Rejected),
                     $(_ if kind == RESPONSE_BIT | $opcode => decode_prefix(body).map(Self::$op),)+
                     _ => None,

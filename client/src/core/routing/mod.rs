@@ -33,6 +33,7 @@
 //! is elected again, QUIC would take seconds to notice that the connection is dead, because its probes back off. So the
 //! client closes the connection and reconnects when it is notified of that election.
 
+mod followers;
 #[cfg(test)]
 mod tests;
 
@@ -133,6 +134,8 @@ struct BrokerState {
     unresponsive: bool,
     /// The shortest round trip of the latest connection, from its handshake and its responses.
     round_trip: Option<Duration>,
+    /// The broker gets no subscriptions as a follower before this time.
+    avoided_until: MonotonicInstant,
 }
 
 impl BrokerState {
@@ -152,6 +155,7 @@ impl BrokerState {
             link,
             unresponsive,
             round_trip: None,
+            avoided_until: MonotonicInstant(0),
         }
     }
 
@@ -214,6 +218,10 @@ pub(super) struct BrokerRouter {
     connect_timeout: Duration,
     /// A random number that spreads the reads of different clients over the brokers.
     spread_seed: usize,
+    /// The follower that serves the subscriptions: see `followers.rs`.
+    follower: Option<BrokerId>,
+    /// Until this time, a subscription may wait for the connection to a follower.
+    follower_wait_until: MonotonicInstant,
     rng: ChaCha8Rng,
 }
 
@@ -244,6 +252,8 @@ impl BrokerRouter {
             backoff,
             connect_timeout,
             spread_seed: rng.random::<u16>().into(),
+            follower: None,
+            follower_wait_until: MonotonicInstant(0),
             rng,
         }
     }
@@ -526,6 +536,7 @@ impl BrokerRouter {
         reporter: BrokerId,
         LeaderChanged { term, leader }: LeaderChanged,
     ) -> bool {
+        self.brokers.entry(reporter).and_modify(|broker| broker.avoided_until = now);
         let Some(broker) = self.brokers.get_mut(&leader).filter(|_| term > self.term) else { return false };
         let is_stale = broker.link == LinkState::Up && broker.unresponsive;
         if broker.link != LinkState::Up || is_stale {
@@ -648,7 +659,12 @@ impl BrokerRouter {
             LinkState::Down { .. } | LinkState::Up => MonotonicInstant::NEVER,
         };
         let links = self.brokers.iter().map(link);
-        let own = [self.backoff_until, self.standby_from.unwrap_or(MonotonicInstant::NEVER)].map(later);
+        let own = [
+            self.backoff_until,
+            self.follower_wait_until,
+            self.standby_from.unwrap_or(MonotonicInstant::NEVER),
+        ]
+        .map(later);
         links.chain(own).min().unwrap_or(MonotonicInstant::NEVER)
     }
 }

@@ -115,7 +115,7 @@ impl RaftNode {
             pre_vote: true,
             read_only_option: ReadOnlyOption::Safe,
             // Followers learn of a commit from the next append or heartbeat. A separate message per commit would cost
-            // two datagrams per follower without reducing latency.
+            // two datagrams per follower. Only followers with readers need one: see `follower_subscriptions.rs`.
             skip_bcast_commit: true,
             max_uncommitted_size: UNCOMMITTED_BYTES_MAX,
             max_committed_size_per_ready: COMMITTED_BYTES_PER_READY_MAX,
@@ -242,6 +242,11 @@ impl RaftNode {
         if multiplier > 1 && self.ticks.is_multiple_of(self.timing.heartbeat_ticks.into()) {
             self.raw.ping();
         }
+    }
+
+    /// Returns the number of ticks so far.
+    pub(super) fn ticks(&self) -> u64 {
+        self.ticks
     }
 
     /// Records that a peer is alive. A leader counts it towards its quorum check, and a follower of that peer restarts
@@ -393,6 +398,17 @@ impl RaftNode {
             "raft drops a read before the first commit of a term"
         );
         self.raw.read_index([self.read_context_prefix(), number.to_le_bytes().to_vec()].concat());
+    }
+
+    /// Returns a message that tells a follower the commit index: a ReadIndex response that belongs to no round. Unlike
+    /// an append or a heartbeat, it gets no response. Only valid on the leader.
+    pub(super) fn commit_notice(&self, to: u64) -> Message {
+        let (from, term, index) = (self.raw.raft.id, self.term(), self.commit_index());
+        let mut notice = Message { to, from, term, index, ..Message::default() };
+        notice.set_msg_type(MessageType::MsgReadIndexResp);
+        let data = Bytes::from_static(&[0; READ_INDEX_CONTEXT_BYTES]);
+        notice.entries.push(RaftEntry { data, ..RaftEntry::default() });
+        notice
     }
 
     /// Returns the prefix of this broker's ReadIndex contexts. The leader can tell the rounds of different brokers

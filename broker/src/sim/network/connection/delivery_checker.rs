@@ -50,6 +50,20 @@ impl DeliveryChecker {
     }
 }
 
+/// Checks that a delivery ends at or before `committed_end`, up to which its broker knows the log to be committed.
+pub(super) fn check_committed(
+    delivery: &SubscriptionBatches,
+    committed_end: Offset,
+) -> Result<(), InvariantViolation> {
+    if delivery.next > committed_end {
+        return Err(InvariantViolation(format!(
+            "a delivery ends at offset {}, but the committed log of its broker ends at {committed_end}",
+            delivery.next
+        )));
+    }
+    Ok(())
+}
+
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
@@ -83,6 +97,12 @@ mod tests {
         assert!(!accepts(0, &[(0, batch(3)), (4, batch(1))]), "a gap");
         assert!(!accepts(0, &[(0, batch(3)), (2, batch(2))]), "a duplicate");
         assert!(!accepts(3, &[(0, batch(3))]), "the whole batch is before the requested offset");
+    }
+
+    #[test]
+    fn detects_uncommitted_records() {
+        assert!(check_committed(&delivery(0, &batch(3)), Offset(3)).is_ok());
+        assert!(check_committed(&delivery(0, &batch(3)), Offset(2)).is_err());
     }
 
     #[test]

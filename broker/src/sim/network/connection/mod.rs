@@ -465,10 +465,21 @@ impl SimWorld {
     }
 
     /// Sends the next deliveries to the readers.
-    pub(in crate::sim) fn deliver(&mut self, broker: u64) {
+    pub(in crate::sim) fn deliver(&mut self, broker: u64) -> Result<(), InvariantViolation> {
         while let Some(delivery) = self.core(broker).and_then(|core| core.poll_delivery(DELIVERY_BYTES)) {
+            if let (Response::Delivery(records), Some(core)) = (&delivery.response, self.core(broker)) {
+                delivery_checker::check_committed(records, core.end())?;
+            }
+            if self.core(broker).is_some_and(|core| !core.is_leader()) {
+                self.coverage.record(match delivery.response {
+                    Response::Delivery(_) => "follower delivered records",
+                    Response::Changes(_) => "follower delivered changes",
+                    _ => "follower ended a subscription",
+                });
+            }
             self.send_reply(broker, &delivery);
         }
+        Ok(())
     }
 
     /// Notifies the broker that a reader can accept another delivery.

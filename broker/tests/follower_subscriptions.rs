@@ -1,0 +1,190 @@
+//! Subscriptions and watches on followers: what a follower delivers, when it stops, and where its readers go.
+
+use std::time::Duration;
+
+use raft::eraftpb::MessageType;
+use sequor_broker::{
+    core::{RequestOrigin, StreamId},
+    testing::{SimulatedCluster, simulate},
+};
+use sequor_client::{
+    Client, KeyRange, Record, WatchEvent, WatchRequest,
+    protocol::{
+        BrokerId, Offset, ReadConsistency, Rejection, RequestId, RequestMetadata, Response, SubscribeRequest,
+    },
+};
+use tokio::time::sleep;
+
+use crate::manual_cluster::*;
+
+const READER: StreamId = StreamId(7);
+
+/// Subscribes at broker 2, and returns its response.
+fn subscribe(cluster: &mut ManualCluster, from: u64, reads: ReadConsistency) -> Response {
+    let caller = RequestOrigin { stream: READER, id: RequestId(1), ..RequestOrigin::default() };
+    let (now, context) =
+        (cluster.now, RequestMetadata { timeout_ms: 1000, reads, ..RequestMetadata::default() });
+    cluster.core(2).handle_request(now, caller, &context, SubscribeRequest::all(Offset(from)).into());
+    cluster.run_until_idle();
+    let response = cluster.core(2).poll_reply().expect("an idle cluster has responded").response;
+    cluster.core(2).handle_delivery_consumed(READER, RequestId(1));
+    response
+}
+
+/// Consumes the next delivery of broker 2. Returns its next offset, or the rejection that ends the subscription.
+fn next_delivery(cluster: &mut ManualCluster) -> Option<Result<u64, Rejection>> {
+    let response = cluster.core(2).poll_delivery(1 << 20)?.response;
+    cluster.core(2).handle_delivery_consumed(READER, RequestId(1));
+    match response {
+        Response::Delivery(delivery) => Some(Ok(delivery.next.0)),
+        Response::Rejected(rejection) => Some(Err(rejection)),
+        other => panic!("no delivery: {other:?}"),
+    }
+}
+
+fn not_leader(leader: Option<u64>) -> Rejection {
+    Rejection::NotLeader { leader: leader.map(BrokerId) }
+}
+
+#[test]
+fn subscription_on_a_follower_starts_after_every_acknowledged_write() {
+    for reads in [ReadConsistency::Any, ReadConsistency::Stale] {
+        let mut cluster = ManualCluster::with_leader();
+        let producer = cluster.open("a");
+        cluster.call(append(producer, 0, "x"));
+        assert_eq!(cluster.core(2).end(), Offset(0), "the follower has not learned of the commit");
+        let rejected = subscribe(&mut cluster, 1, ReadConsistency::Leader);
+        assert_eq!(rejected, Response::Rejected(not_leader(Some(1))));
+        let response = subscribe(&mut cluster, 1, reads);
+        assert!(matches!(response, Response::Subscribe(log) if log.end == Offset(1)), "{response:?}");
+    }
+}
+
+#[test]
+fn only_a_follower_with_readers_gets_a_commit_notice_and_it_delivers_nothing_before() {
+    let mut cluster = ManualCluster::with_leader();
+    let producer = cluster.open("a");
+    subscribe(&mut cluster, 0, ReadConsistency::Any);
+    let write = |cluster: &mut ManualCluster, first| {
+        cluster.send(append(producer, first, "x"));
+        cluster.run_iteration(1);
+        for id in [1, 2, 3] {
+            cluster.deliver_to(id);
+            cluster.sync(id);
+        }
+        assert_eq!(next_delivery(cluster), None, "the record is durable, but not committed");
+        cluster.deliver_to(1);
+        cluster.messages.iter().map(|(_, to, message)| (*to, message.raft.get_msg_type())).collect::<Vec<_>>()
+    };
+    assert_eq!(write(&mut cluster, 0), [(2, MessageType::MsgReadIndexResp)]);
+    cluster.deliver_to(2);
+    assert_eq!(next_delivery(&mut cluster), Some(Ok(1)));
+    assert!(cluster.messages.is_empty(), "a notice gets no response");
+    cluster.core(2).handle_stream_closed(READER);
+    cluster.advance_ticks(1_000_000 / TICK_US);
+    assert_eq!(write(&mut cluster, 1), []);
+}
+
+#[test]
+fn follower_without_a_leader_ends_its_subscriptions_and_is_announced_once() {
+    let mut cluster = ManualCluster::with_leader();
+    subscribe(&mut cluster, 0, ReadConsistency::Any);
+    cluster.advance_ticks(1_000_000 / TICK_US);
+    assert_eq!((next_delivery(&mut cluster), cluster.core(1).poll_unreachable_follower()), (None, None));
+    cluster.partitioned = Some(2);
+    cluster.advance_ticks(600_000 / TICK_US);
+    assert_eq!(next_delivery(&mut cluster), Some(Err(not_leader(None))));
+    assert_eq!(cluster.core(1).poll_unreachable_follower(), Some(BrokerId(2)));
+    assert_eq!(cluster.core(1).poll_unreachable_follower(), None);
+}
+
+#[test]
+fn follower_that_falls_behind_serves_no_subscription_until_it_has_caught_up() {
+    let mut cluster = ManualCluster::with_leader();
+    let producer = cluster.open("a");
+    subscribe(&mut cluster, 0, ReadConsistency::Any);
+    cluster.send(append(producer, 0, "x"));
+    cluster.run_iteration(1);
+    cluster.deliver_to(2);
+    let stalled_write = cluster.write_tasks[1].take();
+    cluster.advance_ticks(600_000 / TICK_US);
+    assert_eq!(next_delivery(&mut cluster), Some(Err(not_leader(Some(1)))));
+    assert_eq!(subscribe(&mut cluster, 0, ReadConsistency::Any), Response::Rejected(not_leader(Some(1))));
+    cluster.write_tasks[1] = stalled_write;
+    cluster.advance_ticks(10);
+    assert!(matches!(subscribe(&mut cluster, 0, ReadConsistency::Any), Response::Subscribe(_)));
+    assert_eq!(next_delivery(&mut cluster), Some(Ok(1)));
+}
+
+async fn reads_of(observer: &Client, id: BrokerId) -> u64 {
+    observer.status(id, Duration::from_secs(1)).await.unwrap().activity.reads
+}
+
+/// Returns the number of reads that each broker has received, the leader's first.
+async fn reads(cluster: &SimulatedCluster, observer: &Client) -> Vec<(BrokerId, u64)> {
+    let (leader, mut all) = (cluster.leader().await.unwrap(), Vec::new());
+    for id in cluster.brokers() {
+        all.push((id, reads_of(observer, id).await));
+    }
+    all.sort_by_key(|(id, _)| *id != leader);
+    all
+}
+
+#[test]
+fn tails_of_new_clients_start_on_both_followers_and_not_on_the_leader() {
+    simulate(1, 3, async |cluster| {
+        let writer = cluster.client().await.unwrap();
+        writer.producer("a").open().await.unwrap().append(Record::new("x")).await.unwrap();
+        let before = reads(&cluster, &writer).await;
+        for _ in 0..12 {
+            let reader = cluster.client().await.unwrap();
+            reader.tail(Offset(0)).await.unwrap().recv().await.unwrap();
+        }
+        let after = reads(&cluster, &writer).await;
+        let served: Vec<_> = after.iter().zip(before).map(|(after, before)| after.1 - before.1).collect();
+        assert!(served[0] == 0 && served[1] > 0 && served[2] > 0, "{served:?}");
+    });
+}
+
+#[test]
+fn readers_leave_each_failed_follower_within_two_seconds_and_end_up_on_the_leader() {
+    type Fault = fn(&SimulatedCluster, BrokerId);
+    let faults: [Fault; 4] = [
+        |cluster, id| cluster.cut_power(id).unwrap(),
+        |cluster, id| cluster.pause(id).unwrap(),
+        |cluster, id| cluster.partition(&[id]).unwrap(),
+        |cluster, id| cluster.hang_disk(id, Duration::from_secs(3)).unwrap(),
+    ];
+    for (seed, fault) in (1..).zip(faults) {
+        simulate(seed, 3, async move |cluster| {
+            let (writer, reader) = (cluster.client().await.unwrap(), cluster.client().await.unwrap());
+            let producer = writer.producer("a").open().await.unwrap();
+            let mut tail = reader.tail(Offset(0)).await.unwrap();
+            let mut watcher = reader.kv().watch(WatchRequest::new(KeyRange::one("key"))).await.unwrap();
+            let mut avoided = None;
+            for offset in 0..2 {
+                // Simulated time passes, in which the readers settle and the previous fault ends.
+                sleep(Duration::from_secs(5)).await;
+                let mut followers = reads(&cluster, &writer).await;
+                let (leader, leader_reads) = followers.remove(0);
+                // The reader avoids the first follower after its fault, so the second fault leaves only the leader.
+                followers.retain(|(id, _)| Some(*id) != avoided);
+                let (serving, _) = followers.into_iter().max_by_key(|(_, reads)| *reads).unwrap();
+                let started = cluster.elapsed();
+                avoided = Some(serving);
+                fault(&cluster, serving);
+                producer.append(Record::new("x")).await.unwrap();
+                writer.kv().put("key", "value").await.unwrap();
+                assert_eq!(tail.recv().await.unwrap().offset, Offset(offset));
+                while !matches!(watcher.recv().await.unwrap(), WatchEvent::Changed(_)) {}
+                let delay = cluster.elapsed() - started;
+                assert!(delay < Duration::from_secs(2), "fault {seed}, round {offset}: {delay:?}");
+                let moved = reads_of(&writer, leader).await - leader_reads;
+                assert_eq!(moved, 2 * offset, "fault {seed}: the readers that have moved to the leader");
+                cluster.heal();
+                let _not_paused = cluster.resume(serving);
+                let _not_stopped = cluster.restart(serving);
+            }
+        });
+    }
+}

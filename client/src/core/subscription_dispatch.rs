@@ -1,0 +1,102 @@
+//! Opens the streams of subscriptions and watches, and moves them between brokers.
+//!
+//! All streams of a client are on one broker: a follower if there is a usable one (`routing/followers.rs`), and
+//! otherwise the leader. A stream on a follower starts with a linearizable read, so it never starts in a state older
+//! than the one that the previous stream has reported.
+
+use super::{
+    IoAction, LocalSubscriptionId, MonotonicInstant,
+    client_core::ClientCore,
+    in_flight_requests::{RequestOwner, SentRequest},
+    ready_queues::RequestLane,
+    routing::Route,
+};
+use crate::protocol::{BrokerId, ReadConsistency, RequestMetadata};
+
+/// Number of response timeouts within which a follower must accept a stream. It has to ask the leader first.
+const SUBSCRIBE_RESPONSE_TIMEOUTS: u32 = 2;
+
+impl ClientCore {
+    /// Moves the streams if another broker should serve them, and opens those that are due.
+    pub(super) fn flush_subscriptions(&mut self, now: MonotonicInstant, to_leader: Route) {
+        if self.subscriptions.is_empty() {
+            return;
+        }
+        let follower = self.routing.subscription_follower(now);
+        let route = follower.map_or(to_leader, Route::direct);
+        let broker = route.is_confirmed.then_some(route.broker);
+        if std::mem::replace(&mut self.subscription_broker, broker) != broker && route.is_confirmed {
+            self.move_streams_to(now, route.broker);
+        }
+        let lane = RequestLane::Subscriptions;
+        while let Some(key) = self.scheduler.first_ready(lane, 0).map(LocalSubscriptionId) {
+            if let Some(subscription) = self.subscriptions.get(&key).filter(|it| it.wants_stream(now)) {
+                if subscription.is_bulk() && self.routing.wait_for_follower(now, &mut self.transmits) {
+                    return;
+                }
+                self.open_stream(now, key, route);
+            }
+            self.scheduler.set_ready(key.0, lane, false);
+        }
+    }
+
+    fn open_stream(&mut self, now: MonotonicInstant, key: LocalSubscriptionId, route: Route) {
+        let (broker, is_follower) = (route.broker, route == Route::direct(route.broker));
+        let id =
+            self.register_attempt(now, route, RequestLane::Subscriptions, RequestOwner::Subscription(key));
+        let reads = if is_follower { ReadConsistency::Any } else { ReadConsistency::Leader };
+        let context = RequestMetadata { reads, ..self.request_metadata(now, MonotonicInstant::NEVER) };
+        if is_follower && self.subscribe_deadline == MonotonicInstant::NEVER {
+            self.restart_subscribe_timer(now, broker);
+        }
+        if let Some(subscription) = self.subscriptions.get_mut(&key) {
+            subscription.on_stream_opened(id, broker, context.seen.unwrap_or_default().end);
+            let request = subscription.request();
+            self.transmits.push_back(IoAction::Subscribe { broker, id, context, request });
+        }
+    }
+
+    /// Closes the streams on all other brokers, so that they are reopened on this one. A stream on a dead broker would
+    /// otherwise stall until its connection times out.
+    fn move_streams_to(&mut self, now: MonotonicInstant, to: BrokerId) {
+        let streams =
+            self.subscriptions.iter().filter_map(|(key, subscription)| Some((*key, subscription.stream()?)));
+        for (key, (id, broker)) in streams.filter(|(_, (_, broker))| *broker != to).collect::<Vec<_>>() {
+            if self.routing.leader() == Some(broker) {
+                self.reopen_stream(now, key);
+            } else {
+                // The failure of a broker moves the streams of many clients at once, so they back off.
+                self.transmits.push_back(IoAction::Unsubscribe { broker, id });
+                self.on_subscription_closed(now, key, id);
+            }
+        }
+    }
+
+    /// Closes the stream of a subscription, and opens another one without a backoff.
+    pub(super) fn reopen_stream(&mut self, now: MonotonicInstant, key: LocalSubscriptionId) {
+        let Some(subscription) = self.subscriptions.get_mut(&key) else { return };
+        let Some((id, broker)) = subscription.stream() else { return };
+        subscription.on_stream_closed(id);
+        self.in_flight.remove(id);
+        self.transmits.push_back(IoAction::Unsubscribe { broker, id });
+        self.reschedule(now, key.0);
+    }
+
+    /// Gives a follower more time to accept the next stream.
+    pub(super) fn restart_subscribe_timer(&mut self, now: MonotonicInstant, follower: BrokerId) {
+        self.subscribe_deadline = now.after(self.response_timeout(follower) * SUBSCRIBE_RESPONSE_TIMEOUTS);
+    }
+
+    /// Avoids a follower that has accepted no stream in time.
+    pub(super) fn expire_subscribe_timer(&mut self, now: MonotonicInstant) {
+        if self.subscribe_deadline > now {
+            return;
+        }
+        self.subscribe_deadline = MonotonicInstant::NEVER;
+        let starting = self.subscriptions.values().filter(|subscription| !subscription.is_accepted);
+        let mut attempts = starting.filter_map(|subscription| self.in_flight.get(subscription.stream()?.0));
+        if let Some(attempt) = attempts.find(SentRequest::is_direct) {
+            self.routing.avoid_follower(now, attempt.broker);
+        }
+    }
+}
