@@ -15,8 +15,9 @@ use sequor_cli_common::{
 };
 use sequor_client::{
     Client,
-    protocol::{BrokerCounters, BrokerId},
+    protocol::{BrokerCounters, BrokerId, BrokerReadiness},
 };
+use tokio::time::sleep;
 
 use super::{cpu_meter::CpuMeter, loads::PointSettings};
 
@@ -26,6 +27,7 @@ const TIMEOUTS: [(&str, &str); 2] = [("heartbeat_ms", "100"), ("election_ms", "1
 const SHORT_SETTINGS: [(&str, &str); 1] = [("segment_bytes", "8388608")];
 /// Timeout for the status of a broker, which may be overloaded.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Maximum number of clients that connect at once, so that no handshake takes too long.
 const CONCURRENT_CONNECTS_MAX: usize = 16;
 
@@ -54,6 +56,18 @@ impl MeasuredCluster {
         }
         let leadership = leadership(&client).await?;
         Ok(Self { client, brokers, leadership })
+    }
+
+    /// Waits until no broker is preallocating its first segments.
+    pub(super) async fn wait_until_prepared(&self) -> Result<(), CliError> {
+        for broker in &self.brokers.config.brokers {
+            while self.client.status(broker.id, STATUS_TIMEOUT).await?.health.readiness
+                == BrokerReadiness::Preparing
+            {
+                sleep(POLL_INTERVAL).await;
+            }
+        }
+        Ok(())
     }
 
     /// Connects `count` more clients, each with its own connections.

@@ -83,6 +83,7 @@ async fn run_tasks(client: &Client, prefix: &str, count: u64, concurrency: u64) 
 /// Runs `sequor check` repeatedly, and returns the median of the brokers' CPU times. The median excludes background
 /// work that the setup has left, such as a checkpoint.
 async fn check_cpu_ms(cluster: &MeasuredCluster, settings: &PointSettings<'_>) -> Result<f64, CliError> {
+    cluster.wait_until_prepared().await?;
     let mut command = Command::new(sibling_program("sequor")?);
     command.args(["check", "--disk-free", "0", "--context"]).arg(cluster.context()?).kill_on_drop(true);
     let (start, mut times_ms) = (Instant::now(), Vec::new());
