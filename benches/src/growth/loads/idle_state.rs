@@ -9,9 +9,9 @@ use tokio::{task::JoinSet, time::sleep};
 
 use super::{MeasuredCluster, PointSettings, RECORD_VALUE, repeat};
 
-/// How long after the last grant every lease with the default TTL has been renewed once. A lease's first renewal may be
-/// logged, and must not be extrapolated.
-const FIRST_RENEWALS_TIME: Duration = Duration::from_secs(5);
+/// How long after the last grant every lease and session has been renewed once. A first renewal is logged, and must not
+/// be extrapolated. The write session of a lock has the longest TTL, and is first renewed after 10 s.
+const FIRST_RENEWALS_TIME: Duration = Duration::from_secs(12);
 /// How long the allocator gets to return the memory of finished requests.
 const MEMORY_RELEASE_TIME: Duration = Duration::from_secs(2);
 const CONCURRENT_PRODUCERS: u64 = 256;
