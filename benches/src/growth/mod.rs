@@ -178,7 +178,8 @@ impl PointRunner<'_> {
             }
             points.push(point);
         }
-        Ok(RowResult::new(row, points))
+        let result = RowResult::new(row, points);
+        Ok(RowResult { met: result.met.filter(|_| !args.short), ..result })
     }
 
     /// Runs the process of a point, and returns the value that it prints, or `None` if it fails.

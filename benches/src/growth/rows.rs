@@ -189,6 +189,9 @@ impl Target {
     fn describe(self, unit: &str, points: &[Point]) -> String {
         let unit = match self {
             Self::AtMost(_) => unit.to_owned(),
+            Self::Extrapolated { size, .. } if points.last().is_some_and(|point| point.size == size) => {
+                format!("{unit} at {}", format_thousands(size))
+            }
             Self::Extrapolated { size, .. } => format!("{unit}, extrapolated to {}", format_thousands(size)),
             Self::TimesSmallest(_) => {
                 format!(
@@ -215,7 +218,7 @@ pub(super) struct RowResult {
     pub(super) baseline: Option<f64>,
     /// This build's figure, in the unit of the target.
     pub(super) this_build: Option<f64>,
-    /// Whether this build meets the target. `None` if it has no figure.
+    /// Whether this build meets the target. `None` if it has no figure, or in a short run.
     pub(super) met: Option<bool>,
 }
 

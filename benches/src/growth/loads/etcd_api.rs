@@ -1,12 +1,18 @@
 //! What watches and paging cost through etcd's API. The loads are the same for a gateway and for etcd.
 
+use std::time::Duration;
+
 use sequor_cli_common::exit_codes::{CliError, CliExitCode};
+use tokio::time::sleep;
 
 use super::{EtcdApiServers, PointSettings, Row};
 use crate::growth::etcd_client::{EtcdClient, RangeRequest, WatchStream};
 
 /// Number of puts beside the unrelated watches.
 const PUTS: u64 = 200;
+/// The pause after each of these puts. It spreads them over several progress notifications, which brokers send once per
+/// second.
+const PUT_PAUSE: Duration = Duration::from_millis(25);
 /// Number of watches that are requested at once if their creation is not measured.
 const PIPELINED_WATCHES: u64 = 1000;
 /// etcd's default limit for the ops of a transaction.
@@ -60,6 +66,7 @@ async fn puts_cpu_ms(servers: &mut EtcdApiServers, settings: &PointSettings<'_>)
     let meter = servers.cpu_meter()?;
     for _ in 0..settings.repetitions(PUTS) {
         servers.client.put("unwatched").await?;
+        sleep(settings.wait_time(PUT_PAUSE)).await;
     }
     meter.elapsed_ms()
 }
