@@ -128,14 +128,19 @@ impl ProducerStore {
         for _ in 0..PACKING_ATTEMPTS_MAX.min((self.active.len() + 1).saturating_sub(ACTIVE_MAX)) {
             let after = (Bound::Excluded(ProducerId(self.last_considered)), Bound::Unbounded);
             let next = self.active.range(after).next().or_else(|| self.active.iter().next());
-            let Some((&next_id, next)) = next else { break };
+            let Some((&next_id, _)) = next else { break };
             self.last_considered = next_id.0;
-            if next.is_small() {
-                self.idle.insert(&next_id.0.to_be_bytes(), &encode(&EncodedProducer::from(next)));
-                self.active.remove(&next_id);
-            }
+            self.pack(next_id);
         }
         self.active.insert(id, producer);
+    }
+
+    /// Packs an active producer, unless it is large.
+    fn pack(&mut self, id: ProducerId) {
+        if let Some(producer) = self.active.get(&id).filter(|producer| producer.is_small()) {
+            self.idle.insert(&id.0.to_be_bytes(), &encode(&EncodedProducer::from(producer)));
+            self.active.remove(&id);
+        }
     }
 
     /// Returns the store's metadata and blocks for a checkpoint. The blocks are shared, not copied.
@@ -150,9 +155,11 @@ impl ProducerStore {
 
     /// Restores the store from a checkpoint. Returns `None` if the blocks do not have the recorded lengths, or if the
     /// index of names does not match the producers.
+    ///
+    /// All producers start packed, so that the simulator's small clusters also use that representation.
     pub(super) fn from_checkpoint(checkpoint: ProducerStoreCheckpoint, mut blocks: Bytes) -> Option<Self> {
         let ProducerStoreCheckpoint { active, block_lengths: [idle, ids_by_name] } = checkpoint;
-        let store = Self {
+        let mut store = Self {
             active: active.into_iter().map(|(id, producer)| (id, ProducerEntry::from(producer))).collect(),
             idle: PackedMap::take_blocks(&mut blocks, idle)?,
             ids_by_name: PackedMap::take_blocks(&mut blocks, ids_by_name)?,
@@ -164,6 +171,7 @@ impl ProducerStore {
             && store.ids_by_name.range(&[], None).all(|entry| {
                 store.name(decode(entry.content)).is_some_and(|name| name.as_bytes() == entry.key())
             });
+        store.active.clone().keys().for_each(|id| store.pack(*id));
         (is_indexed && blocks.is_empty()).then_some(store)
     }
 }
@@ -207,6 +215,7 @@ mod tests {
         assert!(store.remove(ProducerId(2)).is_some() && store.remove(ProducerId(COUNT)).is_some());
         let (checkpoint, blocks) = store.to_checkpoint();
         let store = ProducerStore::from_checkpoint(checkpoint, blocks.concat().into()).unwrap();
+        assert!(store.active.is_empty());
         let expected: Vec<_> = (1..COUNT).filter(|id| *id != 2).map(ProducerId).collect();
         assert_eq!(store.named_ids("").collect::<Vec<_>>(), expected);
         assert_eq!(store.iter().count(), expected.len());
