@@ -132,3 +132,24 @@ fn election_does_not_extend_a_renewed_lease_of_more_than_an_hour() {
         assert_eq!(minutes_left(&client, leases[0]).await, Some(31));
     });
 }
+
+#[test]
+fn restarted_broker_that_wins_an_election_continues_the_log_time_of_a_voter() {
+    let mut elected_restarted = 0;
+    for seed in 0..8 {
+        elected_restarted += simulate(seed, 3, async |cluster| {
+            let client = cluster.client().await.unwrap();
+            let leases = grant(&client, 1, TTL).await;
+            sleep(4 * MINUTE).await;
+            let leader = cluster.leader().await.unwrap();
+            let follower = cluster.brokers().into_iter().find(|id| *id != leader).unwrap();
+            cluster.kill(follower).unwrap();
+            cluster.kill(leader).unwrap();
+            cluster.restart(follower).unwrap();
+            let elected = cluster.leader().await.unwrap();
+            assert_eq!(minutes_left(&client, leases[0]).await, Some(6));
+            usize::from(elected == follower)
+        });
+    }
+    assert!(elected_restarted > 0);
+}

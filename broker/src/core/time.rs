@@ -60,13 +60,15 @@ pub struct LogClock {
     floor_ms: u64,
     /// Whether this broker is the leader, whose clock the others follow.
     is_leader: bool,
+    /// Whether this broker has led or followed a leader since it started.
+    is_synced: bool,
 }
 
 impl LogClock {
     /// Creates a clock that reads `base_ms` at `now`.
     #[must_use]
     pub fn new(base_ms: u64, now: MonotonicTime) -> Self {
-        Self { base_ms, base_at: now, floor_ms: base_ms, is_leader: false }
+        Self { base_ms, base_at: now, floor_ms: base_ms, is_leader: false, is_synced: false }
     }
 
     /// Returns the current log time in milliseconds.
@@ -86,6 +88,7 @@ impl LogClock {
             0
         };
         (self.base_ms, self.base_at, self.is_leader) = (self.read(now) + hour_ms, now, is_leader);
+        self.is_synced |= is_leader;
     }
 
     /// Sets the clock to the leader's log time, but never below the latest log time in the log.
@@ -93,7 +96,19 @@ impl LogClock {
         if sequor_wal::injected_bugs::is_injected("clock-never-falls") && ms < self.read(now) {
             return;
         }
-        (self.base_ms, self.base_at) = (ms.max(self.floor_ms), now);
+        (self.base_ms, self.base_at, self.is_synced) = (ms.max(self.floor_ms), now, true);
+    }
+
+    /// Advances the clock of a broker that has had no leader since it started to that of a peer. The broker knows only
+    /// the log time of its last entry, which may be minutes old. If it won an election, all leases would gain that
+    /// time.
+    ///
+    /// The last entries of both must have the same term. The peer may otherwise track the clock of an earlier leader,
+    /// which is ahead if log time has stopped since.
+    pub fn catch_up_with_peer(&mut self, ms: u64, now: MonotonicTime) {
+        if !self.is_synced && ms > self.read(now) {
+            (self.base_ms, self.base_at) = (ms, now);
+        }
     }
 
     /// Advances the clock at full speed for the next `micros` microseconds, without the safety margin for drift, as if

@@ -5,6 +5,7 @@
 //! - Every message carries the sender's log time, wall-clock time, feature level and scheduling delay, and whether it
 //!   serves subscriptions.
 //! - A heartbeat response reports whether the sender's disk is stalled, and whether its log can grow.
+//! - A response to a vote request carries the term of the sender's last entry, as the request does.
 //! - An append carries the chained checksum of the log before its entries, so a follower detects diverged logs before
 //!   it appends.
 
@@ -61,6 +62,9 @@ impl Replica {
         self.record_follower_message(from, message.has_readers);
         if self.node.is_late_vote(&message.raft) {
             self.election_timeout.record_late_vote(self.node.term());
+        }
+        if self.node.is_vote_from_same_last_term(&message.raft) {
+            self.clock.catch_up_with_peer(log_time_ms, now);
         }
         if self.node.step(from.0, message.raft)? && term == self.node.term() {
             if self.leader() == Some(from) {
@@ -170,6 +174,7 @@ impl Replica {
         let log_time_ms = self.clock.read(now);
         for mut raft in messages {
             self.node.annotate_heartbeat(&mut raft);
+            self.node.annotate_vote_response(&mut raft);
             self.report_disk_stall(now, &mut raft);
             self.report_disk_full(&mut raft);
             self.record_sent_commit(&raft);

@@ -101,6 +101,13 @@ pub(in crate::core) struct RaftOutput {
     pub read_states: Vec<(u64, Index)>,
 }
 
+fn is_vote_response(message: &Message) -> bool {
+    matches!(
+        message.get_msg_type(),
+        MessageType::MsgRequestVoteResponse | MessageType::MsgRequestPreVoteResponse
+    )
+}
+
 impl RaftNode {
     /// Creates a Raft node from recovered storage. The entries up to `applied` are already applied.
     pub(super) fn new(id: u64, storage: LogStorage, applied: Index, timing: RaftTiming, seed: u64) -> Self {
@@ -324,6 +331,20 @@ impl RaftNode {
             message.log_term = self.term_of(message.commit).unwrap_or_default();
             message.index = self.commit_index();
         }
+    }
+
+    /// Adds the term of this broker's last entry to a response to a vote request, in a field that Raft does not use
+    /// there.
+    pub(super) fn annotate_vote_response(&self, message: &mut Message) {
+        if is_vote_response(message) {
+            message.log_term = self.raw.raft.raft_log.last_term();
+        }
+    }
+
+    /// Returns whether a message responds to a vote request, and the last entries of its sender and of this broker have
+    /// the same term.
+    pub(super) fn is_vote_from_same_last_term(&self, message: &Message) -> bool {
+        is_vote_response(message) && message.log_term == self.raw.raft.raft_log.last_term()
     }
 
     /// Returns the last index that a peer has acknowledged in this term (its match index). Only valid on the leader.
