@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use futures_util::future::try_join_all;
 use raft::eraftpb::MessageType;
 use sequor_broker::{
     core::{RequestOrigin, StreamId},
@@ -10,10 +11,11 @@ use sequor_broker::{
 use sequor_client::{
     Client, KeyRange, Record, WatchEvent, WatchRequest,
     protocol::{
-        BrokerId, Offset, ReadConsistency, Rejection, RequestId, RequestMetadata, Response, SubscribeRequest,
+        BrokerId, Offset, ReadConsistency, RecordFilter, Rejection, RequestId, RequestMetadata, Response,
+        SubscribeRequest,
     },
 };
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use crate::manual_cluster::*;
 
@@ -146,16 +148,22 @@ fn tails_of_new_clients_start_on_both_followers_and_not_on_the_leader() {
     });
 }
 
+const FAULTS: [fn(&SimulatedCluster, BrokerId); 4] = [
+    |cluster, id| cluster.cut_power(id).unwrap(),
+    |cluster, id| cluster.pause(id).unwrap(),
+    |cluster, id| cluster.partition(&[id]).unwrap(),
+    |cluster, id| cluster.hang_disk(id, Duration::from_secs(3)).unwrap(),
+];
+
+fn end_fault(cluster: &SimulatedCluster, id: BrokerId) {
+    cluster.heal();
+    let _not_paused = cluster.resume(id);
+    let _not_stopped = cluster.restart(id);
+}
+
 #[test]
 fn readers_leave_each_failed_follower_within_two_seconds_and_end_up_on_the_leader() {
-    type Fault = fn(&SimulatedCluster, BrokerId);
-    let faults: [Fault; 4] = [
-        |cluster, id| cluster.cut_power(id).unwrap(),
-        |cluster, id| cluster.pause(id).unwrap(),
-        |cluster, id| cluster.partition(&[id]).unwrap(),
-        |cluster, id| cluster.hang_disk(id, Duration::from_secs(3)).unwrap(),
-    ];
-    for (seed, fault) in (1..).zip(faults) {
+    for (seed, fault) in (1..).zip(FAULTS) {
         simulate(seed, 3, async move |cluster| {
             let (writer, reader) = (cluster.client().await.unwrap(), cluster.client().await.unwrap());
             let producer = writer.producer("a").open().await.unwrap();
@@ -181,10 +189,81 @@ fn readers_leave_each_failed_follower_within_two_seconds_and_end_up_on_the_leade
                 assert!(delay < Duration::from_secs(2), "fault {seed}, round {offset}: {delay:?}");
                 let moved = reads_of(&writer, leader).await - leader_reads;
                 assert_eq!(moved, 2 * offset, "fault {seed}: the readers that have moved to the leader");
-                cluster.heal();
-                let _not_paused = cluster.resume(serving);
-                let _not_stopped = cluster.restart(serving);
+                end_fault(&cluster, serving);
             }
         });
     }
+}
+
+#[test]
+fn filtered_tails_get_exactly_their_records_while_brokers_fail() {
+    const RECORDS: usize = 120;
+    const RECORDS_PER_FAULT: usize = 10;
+    const PRODUCERS: [&str; 3] = ["a", "a/1", "b"];
+    const KEYS: [&str; 5] = ["x", "x/1", "y", "y", "z"];
+    type Matches = fn(&str, &str) -> bool;
+    let filters: [(Option<&str>, Option<&str>, Matches); 4] = [
+        (Some("a"), None, |producer, _| producer == "a"),
+        (None, Some("x"), |_, key| key.starts_with('x')),
+        (Some("a*"), Some("z"), |producer, key| producer != "b" && key == "z"),
+        (Some("c"), None, |_, _| false),
+    ];
+    for seed in 0..12 {
+        simulate(seed as u64, 3, async move |cluster| {
+            let mut readers = Vec::new();
+            for (producer, keys, _) in filters {
+                let (producer, keys) = (producer.map(Into::into), keys.map(Into::into));
+                let filter = RecordFilter { producer, keys, ..RecordFilter::default() };
+                let client = cluster.client().await.unwrap();
+                readers.push(tokio::spawn(async move {
+                    let (mut tail, mut offsets) =
+                        (client.tail_filtered(Offset(0), filter).await.unwrap(), Vec::new());
+                    while let Some(record) = tail.next_before(Offset(RECORDS as u64)).await.unwrap() {
+                        offsets.push(record.offset.0 as usize);
+                    }
+                    offsets
+                }));
+            }
+
+            let writer = cluster.client().await.unwrap();
+            let producers = try_join_all(PRODUCERS.map(|name| writer.producer(name).open())).await.unwrap();
+            for round in 0..RECORDS / RECORDS_PER_FAULT {
+                let broker = cluster.brokers()[(seed + round) % 3];
+                for offset in round * RECORDS_PER_FAULT..(round + 1) * RECORDS_PER_FAULT {
+                    if offset % RECORDS_PER_FAULT == RECORDS_PER_FAULT / 2 {
+                        FAULTS[round % FAULTS.len()](&cluster, broker);
+                    }
+                    let record = Record::new("value").with_key(KEYS[offset % KEYS.len()]);
+                    producers[offset % PRODUCERS.len()].append(record).await.unwrap();
+                    // Simulated time passes, in which the readers become idle or move to another broker.
+                    sleep(Duration::from_millis(300)).await;
+                }
+                end_fault(&cluster, broker);
+            }
+
+            for (reader, (_, _, matches)) in readers.into_iter().zip(filters) {
+                let is_expected =
+                    |at: &usize| matches(PRODUCERS[at % PRODUCERS.len()], KEYS[at % KEYS.len()]);
+                assert_eq!(reader.await.unwrap(), Vec::from_iter((0..RECORDS).filter(is_expected)));
+            }
+        });
+    }
+}
+
+#[test]
+fn lock_passes_on_at_once_although_the_clients_hear_no_follower() {
+    simulate(1, 3, async |cluster| {
+        let (holder, waiter) = (cluster.client().await.unwrap(), cluster.client().await.unwrap());
+        let _tail_on_a_follower = waiter.tail(Offset(0)).await.unwrap();
+        let lock = holder.lock("name").acquire().await.unwrap();
+        let waiting = tokio::spawn(waiter.lock("name").acquire());
+        // Simulated time passes, in which the waiter joins the queue.
+        sleep(Duration::from_secs(5)).await;
+        let leader = cluster.leader().await.unwrap();
+        for follower in cluster.brokers().into_iter().filter(|id| *id != leader) {
+            cluster.drop_replies(follower, true).unwrap();
+        }
+        lock.release().await.unwrap();
+        timeout(Duration::from_millis(100), waiting).await.unwrap().unwrap().unwrap();
+    });
 }

@@ -230,7 +230,7 @@ pub struct TooManySubscriptions {
 #[derive(Clone, Debug, Error)]
 pub enum TailError {
     /// A broker rejected the subscription permanently, or no broker can deliver the next records.
-    #[error("the subscription to the log failed")]
+    #[error("the subscription failed")]
     Failed(#[from] SubscriptionFailure),
     /// The client cannot open another tail.
     #[error(transparent)]

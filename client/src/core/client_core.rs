@@ -26,6 +26,7 @@ use super::{
     request_attempts::RequestAttempts,
     routing::{BrokerRouter, ExponentialBackoff},
     subscription::Subscription,
+    subscription_dispatch::SubscriptionRoutes,
 };
 use crate::protocol::{
     BrokerId, ClusterId, FenceScope, IdempotencyKey, Instance, InvalidRequestPart, LastSeenLogPosition,
@@ -102,8 +103,8 @@ pub struct ClientCore {
     /// The calls that open a producer or abort its sequence numbers.
     pub(super) calls_of_producers: BTreeSet<(LocalProducerId, CallId)>,
     pub(super) subscriptions: BTreeMap<LocalSubscriptionId, Subscription>,
-    /// The broker that has all streams of the subscriptions, or `None` if they may be on different brokers.
-    pub(super) subscription_broker: Option<BrokerId>,
+    /// The routes to which the streams of the subscriptions were last moved.
+    pub(super) subscription_routes: Option<SubscriptionRoutes>,
     /// The time by which the follower must accept another stream, if one waits for that.
     pub(super) subscribe_deadline: MonotonicInstant,
     pub(super) in_flight: InFlightRequests,
@@ -148,7 +149,7 @@ impl ClientCore {
             calls: BTreeMap::new(),
             calls_of_producers: BTreeSet::new(),
             subscriptions: BTreeMap::new(),
-            subscription_broker: None,
+            subscription_routes: None,
             subscribe_deadline: MonotonicInstant::NEVER,
             in_flight: InFlightRequests::default(),
             scheduler: RequestScheduler::default(),

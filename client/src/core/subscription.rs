@@ -100,9 +100,15 @@ impl Subscription {
         self.position
     }
 
-    /// Returns whether a new stream may start with much data: records of the log, or a snapshot.
+    /// Returns whether a new stream may start with much data: records of the log, or a snapshot of a user's keys.
     pub(super) fn is_bulk(&self) -> bool {
-        self.watch.as_ref().is_none_or(WatchCursor::needs_snapshot)
+        self.watch.as_ref().is_none_or(WatchCursor::needs_snapshot) && !self.needs_leader()
+    }
+
+    /// Returns whether the leader must serve this subscription. Locks, groups and schedules watch sequor's own keys.
+    /// They need the leader anyway, and a broken path to a follower must not delay them.
+    pub(super) fn needs_leader(&self) -> bool {
+        self.watch.as_ref().is_some_and(WatchCursor::is_of_reserved_keys)
     }
 
     /// Whether a stream should be opened now.

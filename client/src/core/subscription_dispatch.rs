@@ -1,8 +1,8 @@
 //! Opens the streams of subscriptions and watches, and moves them between brokers.
 //!
-//! All streams of a client are on one broker: a follower if there is a usable one (`routing/followers.rs`), and
-//! otherwise the leader. A stream on a follower starts with a linearizable read, so it never starts in a state older
-//! than the one that the previous stream has reported.
+//! The streams of a client are on one follower if there is a usable one (`routing/followers.rs`). The leader serves
+//! them otherwise, and always serves the watches of sequor's own keys. A stream on a follower starts with a
+//! linearizable read, so it never starts in a state older than the one that the previous stream has reported.
 
 use super::{
     IoAction, LocalSubscriptionId, MonotonicInstant,
@@ -10,11 +10,25 @@ use super::{
     in_flight_requests::{RequestOwner, SentRequest},
     ready_queues::RequestLane,
     routing::Route,
+    subscription::Subscription,
 };
 use crate::protocol::{BrokerId, ReadConsistency, RequestMetadata};
 
 /// Number of response timeouts within which a follower must accept a stream. It has to ask the leader first.
 const SUBSCRIBE_RESPONSE_TIMEOUTS: u32 = 2;
+
+/// The brokers that should serve a client's streams.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct SubscriptionRoutes {
+    to_leader: Route,
+    follower: Option<BrokerId>,
+}
+
+impl SubscriptionRoutes {
+    fn route(self, subscription: &Subscription) -> Route {
+        self.follower.filter(|_| !subscription.needs_leader()).map_or(self.to_leader, Route::direct)
+    }
+}
 
 impl ClientCore {
     /// Moves the streams if another broker should serve them, and opens those that are due.
@@ -22,11 +36,9 @@ impl ClientCore {
         if self.subscriptions.is_empty() {
             return;
         }
-        let follower = self.routing.subscription_follower(now);
-        let route = follower.map_or(to_leader, Route::direct);
-        let broker = route.is_confirmed.then_some(route.broker);
-        if std::mem::replace(&mut self.subscription_broker, broker) != broker && route.is_confirmed {
-            self.move_streams_to(now, route.broker);
+        let routes = SubscriptionRoutes { to_leader, follower: self.routing.subscription_follower(now) };
+        if self.subscription_routes.replace(routes) != Some(routes) {
+            self.move_streams(now, routes);
         }
         let lane = RequestLane::Subscriptions;
         while let Some(key) = self.scheduler.first_ready(lane, 0).map(LocalSubscriptionId) {
@@ -34,7 +46,7 @@ impl ClientCore {
                 if subscription.is_bulk() && self.routing.wait_for_follower(now, &mut self.transmits) {
                     return;
                 }
-                self.open_stream(now, key, route);
+                self.open_stream(now, key, routes.route(subscription));
             }
             self.scheduler.set_ready(key.0, lane, false);
         }
@@ -56,12 +68,14 @@ impl ClientCore {
         }
     }
 
-    /// Closes the streams on all other brokers, so that they are reopened on this one. A stream on a dead broker would
-    /// otherwise stall until its connection times out.
-    fn move_streams_to(&mut self, now: MonotonicInstant, to: BrokerId) {
-        let streams =
-            self.subscriptions.iter().filter_map(|(key, subscription)| Some((*key, subscription.stream()?)));
-        for (key, (id, broker)) in streams.filter(|(_, (_, broker))| *broker != to).collect::<Vec<_>>() {
+    /// Closes each stream that is not on the broker of its confirmed route, so that it is reopened there. A stream on a
+    /// dead broker would otherwise stall until its connection times out.
+    fn move_streams(&mut self, now: MonotonicInstant, routes: SubscriptionRoutes) {
+        let misplaced = self.subscriptions.iter().filter_map(|(key, subscription)| {
+            let (route, (id, broker)) = (routes.route(subscription), subscription.stream()?);
+            (route.is_confirmed && route.broker != broker).then_some((*key, id, broker))
+        });
+        for (key, id, broker) in misplaced.collect::<Vec<_>>() {
             if self.routing.leader() == Some(broker) {
                 self.reopen_stream(now, key);
             } else {

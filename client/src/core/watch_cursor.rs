@@ -3,7 +3,7 @@
 //! A transaction may change more keys than fit in one message, so a stream can break within a revision. The client then
 //! requests that revision again, and skips the changes that it has already delivered.
 
-use crate::protocol::{Revision, WatchBatch, WatchRequest, WatchResponse};
+use crate::protocol::{KeyRange, Revision, WatchBatch, WatchRequest, WatchResponse};
 
 /// The resume position of a watch.
 ///
@@ -34,6 +34,11 @@ impl WatchCursor {
     /// Returns whether a new stream starts with a snapshot.
     pub(super) fn needs_snapshot(&self) -> bool {
         self.watch.snapshot
+    }
+
+    /// Returns whether all watched keys are sequor's own, which start with a zero byte.
+    pub(super) fn is_of_reserved_keys(&self) -> bool {
+        self.watch.keys.intersection(&KeyRange::prefix("\0")).as_ref() == Some(&self.watch.keys)
     }
 
     /// Handles the broker's confirmation of the watch, which has the current revision.
