@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use sequor_broker::{setup::CertificateValidity, testing::Cluster};
-use sequor_client::protocol::AclRule;
+use sequor_client::protocol::{AclRule, GetStatusRequest};
 use serde_json::{Value, json};
 
 use crate::{
@@ -165,4 +165,23 @@ async fn shared_watches_follow_the_acl_of_their_user() {
         responses.insert(number(&response["watch_id"]), (is_denied, events(&response).count()));
     }
     assert_eq!(responses, (0..20).map(|id| (id, (id != 1, usize::from(id == 1)))).collect());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn progress_requests_share_their_reads_and_cancellations_need_none() {
+    const COUNT: usize = 200;
+    let (_cluster, _gateway, etcd, client) = start(1).await;
+    let reads = async || client.call(GetStatusRequest).await.unwrap().activity.reads;
+    let _feed = watch_all(&etcd, [prefix_request("w/", json!({}))]).await;
+    let before = reads().await;
+    let creates = (0..=COUNT).map(|at| json!({ "create_request": key_request(&format!("w/{at}")) }));
+    let cancels = (0..COUNT).map(|id| json!({ "cancel_request": { "watch_id": id } }));
+    let requests = creates.chain(cancels).chain(vec![json!({ "progress_request": {} }); COUNT]);
+    let mut lines = etcd.stream("watch", &requests.map(|it| it.to_string()).collect::<String>()).await;
+    let mut progress_responses = 0;
+    while progress_responses < COUNT {
+        progress_responses += usize::from(lines.next_line().await["watch_id"] == "-1");
+    }
+    let reads = reads().await - before;
+    assert!(reads < COUNT as u64, "{reads}");
 }

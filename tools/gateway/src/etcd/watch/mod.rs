@@ -22,6 +22,7 @@ mod prefix_index;
 mod shared_watches;
 
 use std::{
+    cmp::Ordering,
     collections::{BTreeMap, BTreeSet},
     mem,
     sync::Arc,
@@ -63,6 +64,8 @@ const PROGRESS_NOTIFY_INTERVAL: Duration = Duration::from_secs(600);
 const RESPONSE_BYTES: usize = 1 << 20;
 /// Maximum number of watches per gRPC stream.
 const WATCHES_MAX: usize = 10_000;
+/// Maximum number of waiting requests that a stream handles at once. Its progress requests share one read.
+const READY_REQUESTS_MAX: usize = 32;
 
 pub(super) fn serve(
     ctx: CallContext,
@@ -76,6 +79,7 @@ pub(super) fn serve(
         pending_reads: FuturesUnordered::new(),
         next_id: 0,
         progress: None,
+        queued_progress_requests: 0,
         awaited_revision: watch::Sender::default(),
     };
     tokio::spawn(async move {
@@ -129,6 +133,9 @@ struct WatchStream {
     pending_reads: FuturesUnordered<BoxFuture<'static, std::result::Result<SourceRead, Aborted>>>,
     next_id: i64,
     progress: Option<PendingProgressRequests>,
+    /// The progress requests that have arrived after those in `progress`. They wait for the next round, because a
+    /// steady flow of requests would otherwise keep moving its revision.
+    queued_progress_requests: usize,
     /// Asks the idle sources to report when they have reached a revision.
     awaited_revision: watch::Sender<Revision>,
 }
@@ -137,12 +144,16 @@ impl WatchStream {
     /// Serves the stream. Keeps running after the client's last request, because a JSON client sends only one.
     async fn serve(mut self, requests: EtcdMessageStream<WatchRequest>) -> Result<()> {
         let (mut requests, mut notify_timer) = (
-            requests.fuse(),
+            requests.ready_chunks(READY_REQUESTS_MAX),
             interval_at(Instant::now() + PROGRESS_NOTIFY_INTERVAL, PROGRESS_NOTIFY_INTERVAL),
         );
         loop {
             tokio::select! {
-                Some(request) = requests.next() => self.handle_request(request?).await?,
+                Some(ready) = requests.next() => {
+                    for request in ready {
+                        self.handle_request(request?).await?;
+                    }
+                }
                 Some(read) = self.pending_reads.next() => match read {
                     Ok((id, source, Ok(Some(batch)))) => self.send_events(id, source, batch).await?,
                     Ok((id, _, Ok(None))) => self.cancel_compacted(id).await?,
@@ -156,6 +167,10 @@ impl WatchStream {
                 _ = notify_timer.tick() => self.send_progress_notifications().await?,
             }
             self.send_progress_if_ready().await?;
+            if self.progress.is_none() && self.queued_progress_requests > 0 {
+                self.request_progress().await?;
+                self.send_progress_if_ready().await?;
+            }
         }
     }
 
@@ -171,9 +186,9 @@ impl WatchStream {
         match request {
             WatchRequest { create_request: Some(create), .. } => match self.create(create).await {
                 Ok(created) => {
+                    let id = created.watch_id;
                     self.send(created).await?;
-                    // The new watch may start past the pending progress revision, so refresh that revision.
-                    if self.progress.is_some() { self.request_progress(0).await } else { Ok(()) }
+                    self.add_to_pending_progress(id).await
                 }
                 Err(status) if status.code() == Code::Unavailable => Err(status),
                 Err(status) => {
@@ -187,7 +202,10 @@ impl WatchStream {
             WatchRequest { cancel_request: Some(cancel), .. } => {
                 self.cancel(cancel.watch_id, String::new()).await
             }
-            WatchRequest { progress_request: Some(_), .. } => self.request_progress(1).await,
+            WatchRequest { progress_request: Some(_), .. } => {
+                self.queued_progress_requests += 1;
+                Ok(())
+            }
             _ => Ok(()),
         }
     }
@@ -263,7 +281,7 @@ impl WatchStream {
         if self.remove(id).is_none() {
             return Ok(());
         }
-        let revision = self.ctx.kv.revision().await.map_or_else(|_| self.ctx.known_revision(), |(it, _)| it);
+        let revision = self.ctx.known_revision();
         self.send(WatchResponse { canceled: true, cancel_reason, ..self.empty_response(id, revision) }).await
     }
 
@@ -309,8 +327,20 @@ impl WatchStream {
         Ok(())
     }
 
-    /// Adds `new_requests` to the pending progress requests, and moves all of them to the latest revision.
-    async fn request_progress(&mut self, new_requests: usize) -> Result<()> {
+    /// Makes the pending progress response wait for a new watch. Moves its revision if the watch starts past it.
+    async fn add_to_pending_progress(&mut self, id: i64) -> Result<()> {
+        let Some(progress) = &mut self.progress else { return Ok(()) };
+        match self.watches[&id].sent_revision.cmp(&progress.revision) {
+            Ordering::Less => _ = progress.lagging.insert(id),
+            Ordering::Equal => {}
+            Ordering::Greater => self.request_progress().await?,
+        }
+        Ok(())
+    }
+
+    /// Starts a round at the latest revision, for all pending and queued progress requests.
+    async fn request_progress(&mut self) -> Result<()> {
+        let new_requests = mem::take(&mut self.queued_progress_requests);
         let revision = self.ctx.kv.revision().await.or_status()?.0;
         let (requests, paused) =
             self.progress.take().map(|pending| (pending.requests, pending.paused)).unwrap_or_default();

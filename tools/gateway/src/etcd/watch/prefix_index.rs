@@ -6,11 +6,10 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     iter,
-    ops::Bound,
 };
 
 use bytes::Bytes;
-use sequor_client::KeyRange;
+use sequor_client::{KeyRange, protocol::entries_at_prefixes};
 
 /// Returns the length of the common prefix of two keys.
 pub(super) fn common_prefix_len(one: &[u8], other: &[u8]) -> usize {
@@ -58,21 +57,7 @@ impl PrefixIndex {
 
     /// Returns the IDs that are stored under `key` or any of its prefixes.
     pub(super) fn candidates(&self, key: &[u8]) -> impl Iterator<Item = u64> {
-        let mut longest = Some(key.len());
-        let sets = iter::from_fn(move || {
-            loop {
-                let up_to = (Bound::Unbounded, Bound::Included(&key[..longest?]));
-                let (stored, ids) = self.0.range::<[u8], _>(up_to).next_back()?;
-                let common = common_prefix_len(key, stored);
-                if common == stored.len() {
-                    longest = common.checked_sub(1);
-                    return Some(ids);
-                }
-                // A longer prefix of the key would sort after `stored`.
-                longest = Some(common);
-            }
-        });
-        sets.flatten().copied()
+        entries_at_prefixes(&self.0, key).flat_map(|(_, ids)| ids).copied()
     }
 }
 
