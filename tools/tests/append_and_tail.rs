@@ -141,6 +141,7 @@ fn tail_filters_by_producer_and_key_prefix() {
     assert_eq!(tail(&["--key", "a"]), "1 3 4 6 ");
     assert_eq!(tail(&["--key", "a", "--producer", "p", "-n", "2"]), "1 3 ");
     assert_eq!(tail(&["--producer", "q", "--key", "c"]), "");
+    assert_eq!(cluster.ok(&["tail", "--key", "a", "--from", "-4"]), b"1\n3\n4\n6\n");
     let unknown = cluster.run(&["tail", "--producer", "nobody"]);
     let message = String::from_utf8_lossy(&unknown.stderr);
     assert_eq!(unknown.status.code(), Some(3), "{message}");

@@ -220,12 +220,16 @@ impl TailArgs {
     /// # Errors
     /// Fails if the start offset is outside the log.
     fn print_range(&self, log: &LogBounds, since: Option<Offset>) -> Result<PrintRange, CliError> {
-        let count = self.count.or(self.newest);
-        let from = since.map(|offset| StartPosition::Offset(offset.max(log.first).0)).or(self.from);
-        let first = from.unwrap_or(StartPosition::Newest(count.unwrap_or(DEFAULT_COUNT))).offset(log)?;
-        let max_records = count.filter(|_| from.is_some()).unwrap_or(u64::MAX);
+        let first = self.start(log, since).offset(log)?;
+        let has_start = since.is_some() || self.from.is_some();
+        let max_records = self.count.or(self.newest).filter(|_| has_start).unwrap_or(u64::MAX);
         let end = if self.follow { Offset(u64::MAX) } else { log.end };
         Ok(PrintRange { first, end, max_records })
+    }
+
+    fn start(&self, log: &LogBounds, since: Option<Offset>) -> StartPosition {
+        let from = since.map(|offset| StartPosition::Offset(offset.max(log.first).0)).or(self.from);
+        from.unwrap_or(StartPosition::Newest(self.count.or(self.newest).unwrap_or(DEFAULT_COUNT)))
     }
 
     fn filter(&self) -> RecordFilter {
@@ -294,8 +298,9 @@ pub(crate) async fn run(args: TailArgs, global: &GlobalArgs) -> Result<(), CliEr
         };
         let log = client.end().await?;
         let mut range = args.print_range(&log, since)?;
-        if let (None, None, false) = (args.from, args.since, args.filter().matches_all()) {
-            range.first = find_newest_matching(&args, request_timeout, &client, &log).await?;
+        if let (StartPosition::Newest(count), false) = (args.start(&log, since), args.filter().matches_all())
+        {
+            range.first = find_newest_matching(&args, count, request_timeout, &client, &log).await?;
         }
         let mut output = TailOutput::new(&args);
         let printed = print(&args, request_timeout, &client, (range, log.end, producer), &mut output).await;
@@ -321,15 +326,16 @@ pub(crate) async fn run(args: TailArgs, global: &GlobalArgs) -> Result<(), CliEr
     Ok(())
 }
 
-/// Returns the offset of the first of the newest N records that match the filter. Searches backward from the end in
-/// growing windows; the brokers apply the filter.
+/// Returns the offset of the first of the newest `count` records that match the filter. Searches backward from the end
+/// in growing windows; the brokers apply the filter.
 async fn find_newest_matching(
     args: &TailArgs,
+    count: u64,
     request_timeout: Duration,
     client: &Client,
     &LogBounds { mut first, end, .. }: &LogBounds,
 ) -> Result<Offset, CliError> {
-    let count = usize::try_from(args.count.or(args.newest).unwrap_or(DEFAULT_COUNT)).unwrap_or(usize::MAX);
+    let count = usize::try_from(count).unwrap_or(usize::MAX);
     let (mut begin, mut window, mut found) = (end, INITIAL_SEARCH_WINDOW, VecDeque::new());
     while begin > first && found.len() < count {
         let window_end = begin;
