@@ -81,7 +81,7 @@ impl BrokerCore {
     pub(super) fn check_subscriptions(&mut self) {
         let leadership = self.replica.leadership();
         let has_changed = std::mem::replace(&mut self.readers_leadership, leadership) != leadership;
-        if !self.reads.has_readers() {
+        if self.reads.reader_count() == 0 {
             return;
         }
         match has_changed || !self.replica.can_serve_subscriptions() {

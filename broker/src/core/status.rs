@@ -80,6 +80,12 @@ impl BrokerCore {
         usage
     }
 
+    /// Returns the number of subscriptions and watches that this broker serves.
+    #[must_use]
+    pub fn reader_count(&self) -> usize {
+        self.reads.reader_count()
+    }
+
     /// Returns the number of panics caught since the broker started, by operation.
     #[must_use]
     pub fn panics(&self) -> Vec<OperationPanicCount> {

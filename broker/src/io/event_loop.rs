@@ -323,6 +323,7 @@ impl<'a> BrokerEventLoop<'a> {
             state: core.state_and_log_time(),
             is_behind: false,
             connections: callers,
+            readers: core.reader_count() as u64,
             rejection_totals: broker.rejections().totals(),
             peers: self.peers.link_states(),
             certificates: credentials.certificates(),

@@ -162,14 +162,14 @@ pub(super) struct ReaderRegistry {
 }
 
 impl ReaderRegistry {
-    pub(super) fn is_empty(&self) -> bool {
-        self.readers.is_empty()
+    pub(super) fn len(&self) -> usize {
+        self.readers.len()
     }
 
     /// Registers a reader.
     pub(super) fn add(&mut self, caller: RequestOrigin, source: ReaderSource) {
         // An eviction ends with its last reader.
-        self.is_evicting &= !self.is_empty();
+        self.is_evicting &= !self.readers.is_empty();
         let reader = StreamingReader {
             caller,
             source,

@@ -264,9 +264,9 @@ impl ReadService {
         Ok(None)
     }
 
-    /// Returns whether this broker serves any subscription or watch.
-    pub(super) fn has_readers(&self) -> bool {
-        !self.readers.is_empty()
+    /// Returns the number of subscriptions and watches that this broker serves.
+    pub(super) fn reader_count(&self) -> usize {
+        self.readers.len()
     }
 
     /// Makes [`ReadService::evict_one`] remove the subscriptions and watches until none is left.

@@ -375,6 +375,11 @@ impl MetricsBuilder {
             "Maximum number of connected clients.",
             snapshot.connections.clients_max,
         );
+        self.simple_gauge(
+            "sequor_subscriptions",
+            "Number of tails and watches that this broker serves.",
+            snapshot.readers,
+        );
         let rejections = snapshot.rejection_totals.map(|(by, times)| {
             let by = match by {
                 ConnectionRejectReason::TooManyClients => "connections_max",

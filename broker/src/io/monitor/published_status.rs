@@ -37,6 +37,8 @@ pub(in crate::io) struct StatusSnapshot {
     /// Whether entries committed more than `APPLY_LAG_MAX` ago are still unapplied.
     pub(in crate::io) is_behind: bool,
     pub(in crate::io) connections: ConnectionStats,
+    /// Number of subscriptions and watches.
+    pub(in crate::io) readers: u64,
     /// Number of rejected client connections since startup, by reason.
     pub(in crate::io) rejection_totals: [(ConnectionRejectReason, u64); 3],
     /// Whether this broker has a connection to each of its peers.
