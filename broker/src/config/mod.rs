@@ -15,6 +15,7 @@
 //! | `tick_ms` | `SEQUOR_TICK_MS` | 10 | resolution of the broker's timers |
 //! | `heartbeat_ms` | `SEQUOR_HEARTBEAT_MS` | 30 | interval between the leader's heartbeats |
 //! | `election_ms` | `SEQUOR_ELECTION_MS` | 150 | minimum election timeout; the maximum is twice that |
+//! | `commit_delay_ms` | `SEQUOR_COMMIT_DELAY_MS` | 3 | longest wait for more writes while many clients write |
 //! | `segment_bytes` | `SEQUOR_SEGMENT_BYTES` | 64 MiB | size of one log segment |
 //! | `mtu` | `SEQUOR_MTU` | 6500 | largest UDP payload that path MTU discovery may probe, in bytes |
 //! | `congestion_control` | `SEQUOR_CONGESTION_CONTROL` | `cubic` | `bbr` is faster on long paths with random loss |
@@ -71,6 +72,8 @@ const TICK_MS_MAX: u64 = 1_000;
 const ELECTION_MS_MAX: u64 = 60_000;
 /// Minimum number of consecutive heartbeats that a follower must miss before it starts an election.
 const HEARTBEATS_PER_ELECTION_MIN: u64 = 3;
+/// Maximum `commit_delay_ms`.
+const COMMIT_DELAY_MS_MAX: u64 = 10;
 /// Maximum `connections_max`.
 const CONNECTIONS_MAX: u32 = 100_000;
 /// The default of `connections_max`.
@@ -102,6 +105,9 @@ pub struct Config {
     pub heartbeat_ms: u64,
     /// Minimum election timeout, in milliseconds.
     pub election_ms: u64,
+    /// The longest time in milliseconds for which the leader gathers requests before it handles them, from 0 to 10. It
+    /// waits only while at least 64 clients send thousands of writes per second, and never longer than a tick.
+    pub commit_delay_ms: u64,
     /// Size of one log segment, in bytes.
     pub segment_bytes: u64,
     /// Largest UDP payload that path MTU discovery may probe, in bytes.
@@ -149,6 +155,8 @@ pub struct PartialConfig {
     pub heartbeat_ms: Option<u64>,
     /// See [`Config::election_ms`].
     pub election_ms: Option<u64>,
+    /// See [`Config::commit_delay_ms`].
+    pub commit_delay_ms: Option<u64>,
     /// See [`Config::segment_bytes`].
     pub segment_bytes: Option<u64>,
     /// See [`Config::mtu`].
@@ -186,7 +194,7 @@ pub struct PartialTlsConfig {
 }
 
 /// All configuration keys, as they are written in the configuration file.
-pub const KEYS: [&str; 18] = [
+pub const KEYS: [&str; 19] = [
     "data",
     "listen",
     "tls.ca_peers",
@@ -196,6 +204,7 @@ pub const KEYS: [&str; 18] = [
     "tick_ms",
     "heartbeat_ms",
     "election_ms",
+    "commit_delay_ms",
     "segment_bytes",
     "mtu",
     "congestion_control",
@@ -298,6 +307,7 @@ impl Config {
             tick_ms: layer.tick_ms.unwrap_or(10),
             heartbeat_ms: layer.heartbeat_ms.unwrap_or(30),
             election_ms: layer.election_ms.unwrap_or(150),
+            commit_delay_ms: layer.commit_delay_ms.unwrap_or(3),
             segment_bytes: layer.segment_bytes.unwrap_or(SEGMENT_BYTES),
             mtu: layer.mtu.unwrap_or(6500),
             congestion_control: layer.congestion_control.unwrap_or_default(),
@@ -324,6 +334,12 @@ impl Config {
         Duration::from_millis(self.election_ms)
     }
 
+    /// Returns the longest time for which the leader gathers requests.
+    #[must_use]
+    pub fn commit_delay(&self) -> Duration {
+        Duration::from_millis(self.commit_delay_ms.min(self.tick_ms))
+    }
+
     /// Returns [`Config::scrub_minutes`] as a duration.
     #[must_use]
     pub fn scrub_interval(&self) -> Duration {
@@ -334,6 +350,7 @@ impl Config {
         check_range("tick_ms", self.tick_ms, 1, TICK_MS_MAX)?;
         check_range("election_ms", self.election_ms, 1, ELECTION_MS_MAX)?;
         check_range("heartbeat_ms", self.heartbeat_ms, self.tick_ms, ELECTION_MS_MAX)?;
+        check_range("commit_delay_ms", self.commit_delay_ms, 0, COMMIT_DELAY_MS_MAX)?;
         check_range("segment_bytes", self.segment_bytes, SEGMENT_BYTES_MIN, SEGMENT_BYTES_MAX)?;
         check_range("mtu", u64::from(self.mtu), u64::from(MTU_MIN), u64::from(MTU_MAX))?;
         check_range("connections_max", u64::from(self.connections_max), 1, u64::from(CONNECTIONS_MAX))?;
@@ -421,6 +438,7 @@ impl PartialConfig {
             tick_ms: self.tick_ms.or(below.tick_ms),
             heartbeat_ms: self.heartbeat_ms.or(below.heartbeat_ms),
             election_ms: self.election_ms.or(below.election_ms),
+            commit_delay_ms: self.commit_delay_ms.or(below.commit_delay_ms),
             segment_bytes: self.segment_bytes.or(below.segment_bytes),
             mtu: self.mtu.or(below.mtu),
             congestion_control: self.congestion_control.or(below.congestion_control),
@@ -455,6 +473,7 @@ impl PartialConfig {
             "tick_ms" => self.tick_ms = Some(parse(value, "a number of milliseconds")?),
             "heartbeat_ms" => self.heartbeat_ms = Some(parse(value, "a number of milliseconds")?),
             "election_ms" => self.election_ms = Some(parse(value, "a number of milliseconds")?),
+            "commit_delay_ms" => self.commit_delay_ms = Some(parse(value, "a number of milliseconds")?),
             "segment_bytes" => self.segment_bytes = Some(parse(value, "a number of bytes")?),
             "mtu" => self.mtu = Some(parse(value, "a number of bytes below 65536")?),
             "congestion_control" => self.congestion_control = Some(parse(value, "`cubic` or `bbr`")?),

@@ -13,7 +13,8 @@
 //! ```
 //!
 //! No timer delays an event, and one iteration handles all events that have accumulated since the previous one. So
-//! under load each iteration batches many requests, and on an idle broker each request gets its own iteration.
+//! under load each iteration batches many requests, and on an idle broker each request gets its own iteration. While
+//! many clients write, the iterations are paced: see `iteration_pacer.rs`.
 //!
 //! A subscriber to old records always has more to read, and never blocks on a socket if its filter drops the records.
 //! So the driver serves subscribers in time slices. After each slice the runtime polls the sockets, and new input takes
@@ -180,6 +181,9 @@ impl<'a> BrokerEventLoop<'a> {
                 () = &mut stop, if self.phase == ShutdownPhase::Serving => self.start_shutdown(),
                 () = yield_now(), if self.has_pending_work => {}
             }
+            if !self.has_pending_work {
+                self.broker.pacer.wait_for_turn().await;
+            }
             let next = self.run_iteration(true)?;
             if next != due {
                 due = next;
@@ -218,6 +222,7 @@ impl<'a> BrokerEventLoop<'a> {
         let broker = Rc::clone(&self.broker);
         let mut core = broker.core();
         let now = broker.now();
+        broker.pacer.start_iteration(broker.instant(now));
         core.handle_tick(now);
         self.peer_activity.sample(now, &self.peers, &mut core);
         core.set_socket_stats(broker.network().socket.traffic());

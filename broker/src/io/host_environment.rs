@@ -11,6 +11,7 @@ use std::{
         Arc,
         atomic::{AtomicBool, Ordering},
     },
+    time::Duration,
 };
 
 use quinn::AsyncUdpSocket;
@@ -23,6 +24,7 @@ use tokio::{
 
 use super::{
     ServeError,
+    iteration_pacer::IterationPacer,
     net::udp_socket::LowWakeupSocket,
     process::systemd_notify::{NotifySocket, ServiceNotifier},
 };
@@ -32,9 +34,25 @@ use crate::core::BrokerReadiness;
 /// acknowledgements quickly.
 const EVENT_INTERVAL: u32 = 31;
 
-/// Creates a single-threaded runtime for one broker.
-pub(crate) fn new_runtime() -> Result<Runtime, ServeError> {
-    let runtime = runtime::Builder::new_current_thread().enable_all().event_interval(EVENT_INTERVAL).build();
+/// Creates a single-threaded runtime for a background thread of a broker.
+pub(super) fn new_runtime() -> Result<Runtime, ServeError> {
+    build_runtime(&mut runtime::Builder::new_current_thread())
+}
+
+/// Creates the runtime for the thread of a broker's core, and the pacer of its iterations.
+pub(crate) fn new_paced_runtime(
+    commit_delay: Duration,
+) -> Result<(Runtime, Arc<IterationPacer>), ServeError> {
+    let pacer = Arc::new(IterationPacer::new(commit_delay));
+    let on_park = Arc::clone(&pacer);
+    Ok((
+        build_runtime(runtime::Builder::new_current_thread().on_thread_park(move || on_park.on_idle()))?,
+        pacer,
+    ))
+}
+
+fn build_runtime(builder: &mut runtime::Builder) -> Result<Runtime, ServeError> {
+    let runtime = builder.enable_all().event_interval(EVENT_INTERVAL).build();
     runtime.map_err(|source| ServeError::System { what: "runtime", source })
 }
 

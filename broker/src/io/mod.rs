@@ -19,6 +19,7 @@
 //! | `startup.rs`, `event_loop.rs` | startup, from a configuration to a runnable broker; the event loop |
 //! | `host_environment.rs` | the environment of a broker: provides its socket, observes it, and handles disk failures |
 //! | `shared_broker_state.rs`, `worker_thread.rs` | state shared by all tasks of a broker; threads for blocking work |
+//! | `iteration_pacer.rs` | fewer wake-ups and larger entries while many clients write |
 //! | `net/` | the UDP socket, and the listener that accepts or rejects connections |
 //! | `tls/` | authentication and roles; reloading of certificates |
 //! | `clients/` | client connections and their streams |
@@ -38,6 +39,7 @@ mod event_loop;
 #[cfg(feature = "fuzzing")]
 pub(crate) mod fuzz;
 pub(crate) mod host_environment;
+mod iteration_pacer;
 mod limits;
 mod monitor;
 mod net;
@@ -56,6 +58,7 @@ use std::{
     io,
     pin::{Pin, pin},
     rc::Rc,
+    sync::Arc,
     time::Instant,
 };
 
@@ -74,7 +77,8 @@ pub use self::{
 };
 use self::{
     event_loop::BrokerEventLoop,
-    host_environment::{HostEnvironment, StandaloneEnvironment, new_runtime},
+    host_environment::{HostEnvironment, StandaloneEnvironment, new_paced_runtime},
+    iteration_pacer::IterationPacer,
     monitor::MonitorHandle,
     peers::PeerConnections,
     process::signals::SignalBridge,
@@ -113,7 +117,8 @@ pub fn run(config: &Config) -> Result<(), ServeError> {
             pending::<()>().await;
         }
     });
-    new_runtime()?.block_on(run_on(host, config, stop))
+    let (runtime, pacer) = new_paced_runtime(config.commit_delay())?;
+    runtime.block_on(run_on(host, config, pacer, stop))
 }
 
 /// Runs a broker on the current runtime until `stop` completes. When this future completes or is dropped, all tasks of
@@ -125,6 +130,7 @@ pub fn run(config: &Config) -> Result<(), ServeError> {
 pub(crate) async fn run_on(
     host: Rc<dyn HostEnvironment>,
     config: &Config,
+    pacer: Arc<IterationPacer>,
     stop: Pin<Box<dyn Future<Output = ()> + '_>>,
 ) -> Result<(), ServeError> {
     let has_stopped = Cell::new(false);
@@ -137,7 +143,7 @@ pub(crate) async fn run_on(
     // A previous process of this broker takes a moment to release its files and sockets, even after a kill.
     let (mut retry_deadline, mut has_logged) = (Instant::now() + limits::STARTUP_RETRY_TIMEOUT, false);
     loop {
-        let served = serve(Rc::clone(&host), config, &mut monitor, stop.as_mut());
+        let served = serve(Rc::clone(&host), config, Arc::clone(&pacer), &mut monitor, stop.as_mut());
         let result = LocalSet::new().run_until(served).await;
         let Err(error) = &result else { return result };
         if has_stopped.get() {
@@ -205,6 +211,7 @@ impl ServeError {
 async fn serve(
     host: Rc<dyn HostEnvironment>,
     config: &Config,
+    pacer: Arc<IterationPacer>,
     monitor: &mut Option<MonitorHandle>,
     stop: Pin<&mut impl Future<Output = ()>>,
 ) -> Result<(), ServeError> {
@@ -212,7 +219,7 @@ async fn serve(
         Some(monitor) => monitor,
         none => none.insert(MonitorHandle::start(&config.data, config.http)?),
     };
-    let (broker, checkpoints) = startup::open(config, &*host)?;
+    let (broker, checkpoints) = startup::open(config, &*host, pacer)?;
     let renewal = host.reload_signal();
     let peers = PeerConnections::start(&broker);
     let relay = relay::Relay::start(&broker, Rc::clone(&peers), monitor.relay_metrics())?;

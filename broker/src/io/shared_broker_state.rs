@@ -36,6 +36,7 @@ use tokio::{
 use super::{
     clients::in_flight_requests::{InFlightBudget, InFlightRequests},
     error_chain::with_causes,
+    iteration_pacer::IterationPacer,
     limits::{ADMIN_RESERVED_CONNECTIONS, CLOSE_TIMEOUT, TOTAL_IN_FLIGHT_BYTES_MAX},
     monitor::{event_loop_timer::LoopTimer, histogram::Histogram},
     net::{rejected_connections::RejectionLog, socket_metrics::CountedSocket},
@@ -132,6 +133,7 @@ pub(super) struct Broker {
     started: Instant,
     boot_id: u64,
     wakeup: Rc<Notify>,
+    pub(super) pacer: Arc<IterationPacer>,
     loop_timer: Arc<LoopTimer>,
     sinks: RefCell<HashMap<StreamId, ResponseSink>>,
     next_stream_id: Cell<u64>,
@@ -159,6 +161,7 @@ impl Broker {
         boot_id: u64,
         pins: IncarnationPins,
         network: BrokerEndpoint,
+        pacer: Arc<IterationPacer>,
     ) -> Rc<Self> {
         let loop_timer = Arc::new(LoopTimer::new());
         core.set_operation_callback(Arc::clone(&loop_timer) as Arc<dyn OperationStartCallback>);
@@ -168,6 +171,7 @@ impl Broker {
             started,
             boot_id,
             wakeup: Rc::default(),
+            pacer,
             loop_timer,
             sinks: RefCell::default(),
             next_stream_id: Cell::new(0),

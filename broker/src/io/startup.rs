@@ -25,6 +25,7 @@ use tokio::sync::watch;
 use super::{
     DataDirError, ServeError,
     host_environment::HostEnvironment,
+    iteration_pacer::IterationPacer,
     limits::{INCOMING_BYTES_MAX, INCOMING_MAX, RECOVERY_LOG_INTERVAL},
     net::{socket_metrics::CountedSocket, stateless_reset},
     peers::peer_incarnations::IncarnationPins,
@@ -103,6 +104,7 @@ pub(super) fn prepare(config: &Config, host: &dyn HostEnvironment) -> Result<Sta
 pub(super) fn open(
     config: &Config,
     host: &dyn HostEnvironment,
+    pacer: Arc<IterationPacer>,
 ) -> Result<(Rc<Broker>, CheckpointSchedule), ServeError> {
     let StartupResources { disk, identity, checkpoint: start, pins, credentials, endpoint_config, socket } =
         prepare(config, host)?;
@@ -150,7 +152,7 @@ pub(super) fn open(
     }
     let network = network(config, host, socket, endpoint_config, credentials)?;
     let boot_id = u64::from_le_bytes(random()?);
-    Ok((Broker::new(core, Instant::now(), boot_id, pins, network), schedule))
+    Ok((Broker::new(core, Instant::now(), boot_id, pins, network, pacer), schedule))
 }
 
 /// Describes the loss of the first segments of a log. `file` is the last of the missing segments.

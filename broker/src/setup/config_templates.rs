@@ -35,6 +35,7 @@ listen = \"{listen}\"   # UDP and TCP; the advertised address is {address}; `seq
 # tick_ms = 10              # resolution of the broker's timers
 # heartbeat_ms = 30         # interval between the leader's heartbeats
 # election_ms = 150         # minimum election timeout; the maximum is twice that
+# commit_delay_ms = 3       # longest wait for more writes while many clients write; 0 turns it off
 # segment_bytes = 67108864  # size of one log segment; three exist from the start
 # mtu = 6500                # largest UDP payload that path MTU discovery may probe, in bytes
 # congestion_control = \"cubic\"  # \"bbr\" is faster on long paths with random loss

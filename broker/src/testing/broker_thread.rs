@@ -38,7 +38,7 @@ use crate::{
     core::BrokerReadiness,
     io::{
         ServeError,
-        host_environment::{DiskFailurePolicy, HostEnvironment, new_runtime},
+        host_environment::{DiskFailurePolicy, HostEnvironment, new_paced_runtime},
         run_on,
     },
 };
@@ -197,7 +197,7 @@ fn serve(
     commands: mpsc::UnboundedReceiver<ThreadCommand>,
     gate: &PauseGate,
 ) -> Result<(), ServeError> {
-    let runtime = new_runtime()?;
+    let (runtime, pacer) = new_paced_runtime(config.commit_delay())?;
     let (stop, stopped) = oneshot::channel();
     let shutdown = Box::pin(async {
         if stopped.await.is_err() {
@@ -205,7 +205,7 @@ fn serve(
             std::future::pending::<()>().await;
         }
     });
-    let broker = run_on(Rc::new(host), config, shutdown);
+    let broker = run_on(Rc::new(host), config, pacer, shutdown);
     let ended = runtime.block_on(async {
         tokio::select! {
             ended = broker => ended,

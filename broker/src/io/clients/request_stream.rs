@@ -115,8 +115,8 @@ impl RequestReader<'_> {
     }
 
     fn handle_frame(&self, frame: RawFrame) -> Result<(), StreamError> {
-        let id = frame.id;
-        if !self.in_flight.register(id, frame.body.len() + frame.payload.len()) {
+        let (id, bytes) = (frame.id, frame.body.len() + frame.payload.len());
+        if !self.in_flight.register(id, bytes) {
             return Err(StreamError::IdInUse(id));
         }
         let allowed = self.charge(&frame).and_then(|()| match frame.request() {
@@ -125,6 +125,10 @@ impl RequestReader<'_> {
         });
         match allowed {
             Ok((context, request)) => {
+                // Keep-alives come on the control stream, so idle clients do not slow down the others.
+                if self.kind == StreamKind::Requests && request.is_write() {
+                    self.broker.pacer.record_write(self.stream, bytes);
+                }
                 self.broker.handle_request(
                     RequestOrigin { stream: self.stream, id, client: self.client },
                     &context,
