@@ -65,7 +65,11 @@ case "$*" in *"--point 2 "*) echo 1e9 ;; *) exit 9 ;; esac"#;
     assert_eq!(output.status.code(), Some(1), "{output:?}");
     assert!(stdout.contains("the measurement of clients at 1, baseline failed"), "{stdout}");
     let verdict: Vec<_> = stdout.lines().last().unwrap().split_whitespace().collect();
-    assert_eq!(verdict.join(" "), "clients 1.00 0.00 yes at most 0.5 times the baseline");
+    assert_eq!(
+        verdict.join(" "),
+        "clients 1.00 0.00 - at most 0.5 times the baseline",
+        "a short run has no verdict"
+    );
     let chart = fs::read_to_string(dir.path().join("clients.svg")).unwrap();
     assert!(chart.contains(">baseline<") && chart.contains(">this build<"), "{chart}");
 }
