@@ -42,7 +42,7 @@ pub(crate) fn encoded_batch(producer: ProducerId, first: u64, records: usize) ->
 pub(crate) fn append(producer: ProducerId, first: u64, records: usize, in_flight: u64) -> Operation {
     let batch = Batch::parse(encoded_batch(producer, first, records)).expect("the batch was just built");
     let first_unacked = Sequence(first.saturating_sub(in_flight * records as u64));
-    Operation::Append(AppendOp { batch, first_unacked })
+    Operation::Append(AppendOp::new(batch, first_unacked))
 }
 
 /// Evaluates and applies `requests` appends, and returns their effects.

@@ -27,7 +27,7 @@ pub(crate) fn transact(number: u8, ops: Vec<Op>) -> Request {
         first_unacked: Sequence(0),
         idempotency_key: Some(IdempotencyKey { id: [number; 16], until_ms: 60_000 }),
         when: Vec::<Compare>::new(),
-        then: TxnBranch { ops, batch: None },
+        then: TxnBranch { ops, batches: Vec::new() },
         otherwise: TxnBranch::default(),
     })
 }

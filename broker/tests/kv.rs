@@ -513,7 +513,10 @@ fn revision_at_returns_the_revision_of_each_records_offset() {
         else {
             panic!("expected a rejection");
         };
-        assert_eq!(rejection, Rejection::OffsetOutOfRange { requested: end.plus(1), first: Offset(0), end });
+        assert_eq!(
+            rejection,
+            Rejection::OffsetOutOfRange { requested: end.plus(1), first: Offset(0), end, topic: None }
+        );
     });
 }
 

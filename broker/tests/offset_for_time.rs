@@ -38,7 +38,7 @@ fn written_at(wall_times_ms: impl IntoIterator<Item = u64>) -> (ManualCluster, V
 }
 
 fn offset_at(cluster: &mut ManualCluster, time_ms: u64) -> usize {
-    match cluster.call(Request::GetEnd(GetEndRequest { at: OffsetSpec::Time(time_ms) })) {
+    match cluster.call(Request::GetEnd(GetEndRequest { at: OffsetSpec::Time(time_ms), topic: None })) {
         Response::GetEnd(LogBounds { end, .. }) => usize::try_from(end.0).unwrap(),
         other => panic!("not found: {other:?}"),
     }
@@ -101,7 +101,8 @@ fn lookup_before_the_first_untrimmed_record_returns_that_record() {
 fn lookup_does_not_block_on_the_disk() {
     let (mut cluster, times_ms) = written_at((0..400).map(|number| TODAY_MS + number * 10));
     cluster.disks.iter().for_each(|disk| disk.set_cold(true));
-    let request_id = cluster.send(Request::GetEnd(GetEndRequest { at: OffsetSpec::Time(times_ms[100]) }));
+    let request_id =
+        cluster.send(Request::GetEnd(GetEndRequest { at: OffsetSpec::Time(times_ms[100]), topic: None }));
     cluster.run_until_idle();
     assert_eq!(cluster.poll_response(), None);
     let (id, response) = loop {

@@ -35,7 +35,7 @@ fn transact(producer: ProducerId, ops: Vec<Op>) -> Request {
         first_unacked: Sequence(0),
         idempotency_key: None,
         when: Vec::new(),
-        then: TxnBranch { ops, batch: None },
+        then: TxnBranch { ops, batches: Vec::new() },
         otherwise: TxnBranch::default(),
     })
 }

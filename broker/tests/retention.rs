@@ -85,7 +85,8 @@ fn trim_removes_only_the_records_before_its_offset() {
     assert!(matches!(beyond, Response::Rejected(Rejection::OffsetOutOfRange { .. })), "{beyond:?}");
 
     let rejected = cluster.call(Request::Subscribe(SubscribeRequest::all(Offset(6))));
-    let expected = Rejection::OffsetOutOfRange { requested: Offset(6), first: Offset(7), end: Offset(10) };
+    let expected =
+        Rejection::OffsetOutOfRange { requested: Offset(6), first: Offset(7), end: Offset(10), topic: None };
     assert_eq!(rejected, Response::Rejected(expected.clone()));
     let late = cluster.core(1).deliver(&mut Subscription::new(Offset(6)), 1 << 20);
     assert_eq!(late.unwrap_err(), expected, "a lagging subscription is rejected too");

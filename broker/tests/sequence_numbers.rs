@@ -36,7 +36,7 @@ fn catch_up(cluster: &mut ManualCluster) {
 }
 
 fn span(offset: u64, count: u32) -> OffsetSpan {
-    OffsetSpan { offset: Offset(offset), count, epoch: Epoch(1) }
+    OffsetSpan { offset: Offset(offset), count, epoch: Epoch(1), topic_offset: None }
 }
 
 /// Returns a cluster with two producers. Sequence numbers 0 to 6 of the first are written as `ab`, `c` and `defg`, with

@@ -54,7 +54,7 @@ fn adjacent_batches_of_an_entry_are_delivered_as_one_chunk() {
     let mut chunk_sizes = |from, bytes_max| {
         let delivery = cluster.core(1).deliver(&mut Subscription::new(Offset(from)), bytes_max);
         let delivery = delivery.unwrap().expect("there are records");
-        let offsets: Vec<_> = delivery.batches().map(|stored| stored.unwrap().offset.0).collect();
+        let offsets: Vec<_> = delivery.batches().map(|stored| stored.unwrap().position.offset.0).collect();
         assert_eq!(offsets, (from..delivery.next.0).collect::<Vec<_>>());
         delivery.chunks.iter().map(|chunk| chunk.len() / bytes).collect::<Vec<_>>()
     };
@@ -66,7 +66,7 @@ fn adjacent_batches_of_an_entry_are_delivered_as_one_chunk() {
         let (mut subscription, mut next, mut chunks) = (Subscription::new(Offset(0)), 0, Vec::new());
         while let Some(delivery) = cluster.core(1).deliver(&mut subscription, at_once * bytes).unwrap() {
             for stored in delivery.batches() {
-                assert_eq!(stored.unwrap().offset, Offset(next), "each once, in order");
+                assert_eq!(stored.unwrap().position.offset, Offset(next), "each once, in order");
                 next += 1;
             }
             chunks.extend(delivery.chunks.iter().map(|chunk| chunk.len() / bytes));
@@ -85,7 +85,7 @@ fn filter_skips_records_and_the_delivery_reports_the_next_offset() {
     let filter = RecordFilter { producer: Some("a".into()), ..RecordFilter::default() };
     let mut subscription = Subscription::filtered(Offset(0), filter.clone());
     let delivery = cluster.core(1).deliver(&mut subscription, 1 << 20).unwrap().expect("there are records");
-    let offsets: Vec<_> = delivery.batches().map(|stored| stored.unwrap().offset.0).collect();
+    let offsets: Vec<_> = delivery.batches().map(|stored| stored.unwrap().position.offset.0).collect();
     assert_eq!((offsets, delivery.next, delivery.chunks.len()), (vec![1, 2, 4], Offset(6), 3));
     cluster.call(append(other, 3, "x"));
     let none = cluster.core(1).deliver(&mut subscription, 1 << 20).unwrap().expect("the log has grown");
@@ -100,7 +100,8 @@ fn filter_skips_records_and_the_delivery_reports_the_next_offset() {
 fn subscription_beyond_the_end_is_rejected_with_the_end_offset() {
     let mut cluster = ManualCluster::with_leader();
     let beyond = SubscribeRequest::all(Offset(4));
-    let rejection = Rejection::OffsetOutOfRange { requested: Offset(4), first: Offset(0), end: Offset(0) };
+    let rejection =
+        Rejection::OffsetOutOfRange { requested: Offset(4), first: Offset(0), end: Offset(0), topic: None };
     assert_eq!(cluster.call(Request::Subscribe(beyond)), Response::Rejected(rejection));
 }
 
@@ -204,7 +205,10 @@ fn append_wakes_only_the_readers_whose_filters_match_and_the_others_get_one_deli
     let Response::Delivery(delivery) = cluster.core(1).poll_delivery(1 << 20).unwrap().response else {
         panic!()
     };
-    assert_eq!(delivery.batches().map(|stored| stored.unwrap().offset).collect::<Vec<_>>(), [Offset(21)]);
+    assert_eq!(
+        delivery.batches().map(|stored| stored.unwrap().position.offset).collect::<Vec<_>>(),
+        [Offset(21)]
+    );
     cluster.advance_ticks(1_000_000 / TICK_US);
     let progress = consume_deliveries(&mut cluster);
     assert_eq!(progress.len(), 1000);

@@ -81,7 +81,7 @@ fn run(wall_times_ms: &[[u64; 3]]) -> (Observations, Vec<u64>) {
             let placed = placed.unwrap();
             let batch = Batch::parse(placed.batch).unwrap();
             records.extend(
-                (placed.offset.0..)
+                (placed.position.offset.0..)
                     .zip(batch.records())
                     .map(|(at, record)| (Offset(at), record.unwrap().timestamp)),
             );

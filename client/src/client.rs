@@ -33,9 +33,9 @@ use crate::{
     },
     protocol::{
         self, BrokerId, Epoch, FenceScope, GetEndRequest, GetStatusRequest, GetStatusResponse,
-        ListProducersRequest, ListProducersResponse, LogBounds, Member, Offset, OffsetSpec, Op, OpResult,
-        ProducerId, ReadConsistency, Request, ResolveRequest, ResolveResponse, Response, RetireRequest,
-        RetireResponse, Rpc, Sequence, Token,
+        ListProducersRequest, ListProducersResponse, LogBounds, Member, Offset, Op, OpResult, ProducerId,
+        ReadConsistency, Request, ResolveRequest, ResolveResponse, Response, RetireRequest, RetireResponse,
+        Rpc, Sequence, Token,
     },
 };
 
@@ -269,8 +269,7 @@ impl Client {
     /// Returns [`CallError::TimedOut`] if no leader responds within the request timeout. See [`Client::call`] for the
     /// other errors.
     pub async fn offset_at(&self, time_ms: i64) -> Result<Offset, CallError> {
-        let at = OffsetSpec::Time(u64::try_from(time_ms).unwrap_or_default());
-        Ok(self.call(GetEndRequest { at }).await?.end)
+        self.offset_at_in(None, time_ms).await
     }
 
     /// Returns the state of a producer without fencing it, or `None` if the name does not exist.

@@ -134,6 +134,7 @@ mod tests {
             duplicate: false,
             end: Offset(1),
             rest: Vec::new(),
+            topic_offset: None,
         };
         let success = Response::Append(written);
         let mut health = ConnectionHealth::default();

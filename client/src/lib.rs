@@ -104,7 +104,7 @@ pub use sequor_transport::address::Address;
 
 pub use self::protocol::{
     Compare, CompareOp, ConsumerGroupState, GroupLag, KeyRange, KeyValue, Offset, Op, RangeQuery,
-    RecordFilter, WatchRequest,
+    RecordFilter, TopicInfo, TopicRetention, WatchRequest,
     batch::{Header, Record, RecordRef},
 };
 #[cfg(feature = "driver")]
@@ -150,7 +150,7 @@ pub use self::{
         resume_verifier::{BatchMismatch, ResumeVerifier},
         tail::Tail,
         tail_batch::TailBatch,
-        tail_record::TailRecord,
+        tail_record::{RecordTopic, TailRecord},
     },
     stats::ClientStats,
     write_outcome::WriteOutcome,

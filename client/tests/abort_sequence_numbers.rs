@@ -158,7 +158,7 @@ fn written(first: u64, count: u32, duplicate: bool) -> Response {
 
 fn written_by(epoch: Epoch, first: u64, count: u32, duplicate: bool) -> Response {
     let (first, end, rest) = (Offset(first), Offset(first + u64::from(count)), Vec::new());
-    Response::Append(AppendResponse { first, count, epoch, duplicate, end, rest })
+    Response::Append(AppendResponse { first, count, epoch, duplicate, end, rest, topic_offset: None })
 }
 
 fn final_rejection() -> Rejection {
@@ -378,10 +378,17 @@ fn partly_committed_batch_is_split_at_the_boundary() {
     harness.reject(id, Rejection::PartlyCommitted { up_to: Sequence(10) });
     let (lower, batch) = harness.batch();
     assert_eq!((batch.first_sequence(), batch.count()), (Sequence(7), 3));
-    let spans = vec![OffsetSpan { offset: Offset(44), count: 1, epoch: Epoch(2) }];
+    let spans = vec![OffsetSpan { offset: Offset(44), count: 1, epoch: Epoch(2), topic_offset: None }];
     let (first, end) = (Offset(40), Offset(50));
-    let appended =
-        AppendResponse { first, count: 3, epoch: Epoch(3), duplicate: true, end, rest: spans.clone() };
+    let appended = AppendResponse {
+        first,
+        count: 3,
+        epoch: Epoch(3),
+        duplicate: true,
+        end,
+        rest: spans.clone(),
+        topic_offset: None,
+    };
     harness.respond(lower, Response::Append(appended));
     let (upper, batch) = harness.batch();
     assert_eq!((batch.first_sequence(), batch.count()), (Sequence(10), 2));

@@ -15,7 +15,7 @@ fn bytes() -> impl Strategy<Value = Bytes> {
 fn record() -> impl Strategy<Value = Record> {
     let header = (bytes(), bytes()).prop_map(|(name, value)| Header { name, value });
     (-1_000_000i64..1_000_000, option::of(bytes()), vec(header, 0..3), option::of(bytes()))
-        .prop_map(|(timestamp, key, headers, value)| Record { timestamp, key, headers, value })
+        .prop_map(|(timestamp, key, headers, value)| Record { timestamp, key, headers, value, topic: None })
 }
 
 fn seal(records: &[Record]) -> Bytes {
@@ -40,6 +40,7 @@ fn owned(record: RecordRef<'_>) -> Record {
         key: record.key.map(copy),
         headers: record.headers().map(header).collect(),
         value: record.value.map(copy),
+        topic: None,
     }
 }
 

@@ -100,8 +100,11 @@ fn unknown_frame_kind_is_rejected_without_ending_the_stream() {
 fn delivery_with_a_batch_shorter_than_its_header_is_invalid() {
     let body = Bytes::from_static(&[0, 0, 0]);
     for (length, is_valid) in [(0, false), (63, false), (64, true)] {
-        let placed =
-            StoredBatch { offset: Offset(1), first_unacked: Sequence(0), batch: vec![1; length].into() };
+        let placed = StoredBatch {
+            position: Offset(1).into(),
+            first_unacked: Sequence(0),
+            batch: vec![1; length].into(),
+        };
         let frame = RawFrame { payload: placed.to_bytes(), ..raw_frame(DELIVERY, body.clone()) };
         let Ok((_, Response::Delivery(delivery))) = frame.response() else { panic!("not a delivery") };
         assert_eq!(delivery.batches().all(|placed| placed.is_ok()), is_valid, "{length}");

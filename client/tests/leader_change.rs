@@ -61,7 +61,13 @@ impl Harness {
     }
 
     fn respond(&mut self, broker: BrokerId, id: RequestId) {
-        let end = LogBounds { first: Offset(0), end: Offset(5), revision: Revision(0), timeline: TIMELINE };
+        let end = LogBounds {
+            first: Offset(0),
+            end: Offset(5),
+            revision: Revision(0),
+            timeline: TIMELINE,
+            topic_id: None,
+        };
         self.session.handle_response(self.now, broker, id, Response::GetEnd(end));
         let last = std::iter::from_fn(|| self.session.poll_event()).last();
         assert!(

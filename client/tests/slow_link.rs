@@ -123,8 +123,15 @@ impl Harness {
     /// Acknowledges the batch that was sent as number `at`, and checks that it is reported as written.
     fn acknowledge(&mut self, at: u64) {
         let (first, end) = (Offset(at), Offset(at + 1));
-        let written =
-            AppendResponse { first, count: 1, epoch: Epoch(1), duplicate: false, end, rest: Vec::new() };
+        let written = AppendResponse {
+            first,
+            count: 1,
+            epoch: Epoch(1),
+            duplicate: false,
+            end,
+            rest: Vec::new(),
+            topic_offset: None,
+        };
         self.core.handle_response(self.now, A, self.sent[at as usize].1, Response::Append(written.clone()));
         assert_eq!(self.outcomes(), [BatchOutcome::Written(written)]);
     }

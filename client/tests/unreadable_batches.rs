@@ -74,7 +74,8 @@ impl Harness {
     ) -> Vec<u64> {
         let placed = |(offset, batch): &(u64, &Bytes)| {
             let (offset, settled) = (Offset(*offset), Sequence(0));
-            StoredBatch { offset, first_unacked: settled, batch: Bytes::clone(batch) }.to_bytes()
+            StoredBatch { position: offset.into(), first_unacked: settled, batch: Bytes::clone(batch) }
+                .to_bytes()
         };
         let next = Offset(batches.last().unwrap().0 + 2);
         let chunks = batches.iter().map(placed).collect();
@@ -190,7 +191,8 @@ fn batch_unreadable_on_two_connections_ends_the_subscription() {
 
 #[test]
 fn invalid_batch_framing_on_two_connections_ends_the_subscription() {
-    let good = StoredBatch { offset: Offset(4), first_unacked: Sequence(0), batch: good() }.to_bytes();
+    let good =
+        StoredBatch { position: Offset(4).into(), first_unacked: Sequence(0), batch: good() }.to_bytes();
     let unsupported = |what| Rejection::Unsupported { what };
     let cases = [
         (0, unsupported(ProtocolFeature::LogItemKind(9)), "written by a newer version"),

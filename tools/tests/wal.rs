@@ -12,7 +12,7 @@ use std::{
 use bytes::{Bytes, BytesMut};
 use sequor_broker::core::CoreStartupState;
 use sequor_client::protocol::{BrokerId, ChangeMemberRequest, Epoch, MemberChange, Offset, batch::Batch};
-use sequor_state::entry_effects::{AppendOp, AssignedOffset, EntryEffect, LoggedOp};
+use sequor_state::entry_effects::{AppendOp, EntryEffect, LoggedOp};
 use sequor_wal::{Checkpoint, EntryKind, IoPriority};
 use serde_json::Value;
 
@@ -289,10 +289,7 @@ fn entry_that_a_broker_cannot_apply_is_found() {
         }),
         ("an offset that leaves a gap", 24, "a batch at offset 1", |w| {
             let written = w.append_effect(&["a"]);
-            w.data(&[EntryEffect::Append(LoggedOp {
-                assignment: AssignedOffset { offset: Offset(7) },
-                ..written
-            })])
+            w.data(&[EntryEffect::Append(LoggedOp { assignment: Offset(7).into(), ..written })])
         }),
         ("a digest of other records", 24, "records with digest", |w| {
             entry_with_invalid_batch(w, |batch| {
@@ -471,7 +468,7 @@ fn compressed_batches_are_decompressed_and_verified() {
     let data = builder.data(&[EntryEffect::Append(valid.clone())]);
     builder.put(EntryKind::Normal, data);
     let op = AppendOp { batch: garbage, ..valid.op };
-    let bad = LoggedOp { op, assignment: AssignedOffset { offset: Offset(2) } };
+    let bad = LoggedOp { op, assignment: Offset(2).into() };
     let data = builder.data(&[EntryEffect::Append(bad)]);
     builder.put(EntryKind::Normal, data);
     builder.write_sync_marker();

@@ -66,7 +66,7 @@ pub(super) fn scan_log(
             CliExitCode::Error.because(format!("entry {index} in {dir} cannot be read")).caused_by(&error)
         };
         let effects = EntryEffectIter::open(entry.data).map_err(unreadable)?;
-        if !state.begin_entry(index, effects.header.log_time_ms) {
+        if !state.begin_entry(index, effects.header.log_time_ms, effects.header.wall_ms) {
             return Err(CliExitCode::Error.because(format!(
                 "broker {broker}: entry {index} in {dir} has an earlier log time than the previous entry"
             )));

@@ -2,11 +2,10 @@
 
 use std::{array, collections::HashMap, iter::Flatten};
 
-use sequor_protocol::{KeyRange, Offset, ProducerId, batch::Batch};
+use sequor_protocol::{BatchPosition, KeyRange, Offset, ProducerId, batch::Batch};
 use sequor_state::{
     entry_effects::{
-        AppendOp, AssignedOffset, AssignedProducerEpoch, EntryEffect, FirstAbortedSequence, KeyChanges,
-        LoggedOp,
+        AppendOp, AssignedProducerEpoch, EntryEffect, FirstAbortedSequence, KeyChanges, LoggedOp,
     },
     keys::kv::KeyWrite,
 };
@@ -61,7 +60,7 @@ impl LogEventConverter {
             }
             EntryEffect::Append(LoggedOp {
                 op: AppendOp { batch, .. },
-                assignment: AssignedOffset { offset },
+                assignment: BatchPosition { offset, .. },
             }) => {
                 self.end = offset.plus(batch.count().into());
                 HistoryEvent::LogBatch {

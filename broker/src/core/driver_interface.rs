@@ -218,6 +218,7 @@ impl BrokerCore {
         match self.reads.handle_disk_read(read) {
             Some(DiskReadWaiter::Producer(producer)) => self.queue.resume(producer),
             Some(DiskReadWaiter::Entries(wanted)) => self.replica.handle_fetched(wanted),
+            Some(DiskReadWaiter::TopicTrim) => self.topic_trimmer.resume(),
             Some(DiskReadWaiter::Relocation) => self.retention.resume_relocation(),
             _ => {}
         }

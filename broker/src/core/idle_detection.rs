@@ -29,12 +29,15 @@ impl BrokerCore {
     }
 
     /// Returns the microseconds from `now` until the leader proposes an entry without a client request, to expire a
-    /// session (unless a keep-alive arrives) or to record the log time. Returns `None` if there are no sessions.
+    /// session (unless a keep-alive arrives) or records, or to record the log time. Returns `None` if nothing expires.
     #[must_use]
     pub fn time_to_internal_entry_us(&self, now: MonotonicTime) -> Option<u64> {
         let (state, log_time_ms) = (self.state.machine(), self.replica.log_time_ms(now));
         let tracked_ms = self.leader_state.as_ref().and_then(|leader| leader.deadlines.next_entry_ms());
-        let deadlines_ms = tracked_ms.into_iter().chain(state.sessions().first_deadline_ms());
+        let deadlines_ms = tracked_ms
+            .into_iter()
+            .chain(state.sessions().first_deadline_ms())
+            .chain(state.topics().next_expiry_ms());
         let until_ms = deadlines_ms.map(|deadline_ms| deadline_ms.saturating_sub(log_time_ms));
         Some(until_ms.fold(time_to_log_time_entry_ms(state, log_time_ms)?, u64::min) * 1000)
     }

@@ -79,6 +79,7 @@ use self::{
     applied_state::{
         indexed_state_machine::{AppliedState, AppliedView},
         retention::RetentionTracker,
+        topic_trimmer::TopicTrimmer,
     },
     client_principals::ClientRegistry,
     leader::{leader_state::LeaderState, pending_responses::PendingResponses, request_queue::RequestQueue},
@@ -176,6 +177,7 @@ pub struct BrokerCore {
     readers_leadership: Option<LeaderChanged>,
     responses: VecDeque<OutgoingResponse>,
     retention: RetentionTracker,
+    topic_trimmer: TopicTrimmer,
     /// The CPU cost, in work units, incurred in the current event-loop iteration.
     work_units: Cell<usize>,
     counters: BrokerCounters,
@@ -224,6 +226,7 @@ impl BrokerCore {
             readers_leadership: None,
             responses: VecDeque::new(),
             retention: RetentionTracker::default(),
+            topic_trimmer: TopicTrimmer::default(),
             work_units: Cell::new(0),
             counters: BrokerCounters::default(),
             request_counters: RequestCounters::default(),

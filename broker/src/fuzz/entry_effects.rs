@@ -36,7 +36,7 @@ fn apply_entry(
     (header, effects): &(entry_effects::EntryDataHeader, Vec<EntryEffect>),
 ) {
     let before = machine.log_time_ms();
-    assert_eq!(machine.begin_entry(1, header.log_time_ms), header.log_time_ms >= before);
+    assert_eq!(machine.begin_entry(1, header.log_time_ms, header.wall_ms), header.log_time_ms >= before);
     for effect in effects {
         let (state, end) = (machine.hash(), machine.end());
         let Err(mismatch) = machine.apply(effect) else { continue };

@@ -4,14 +4,15 @@
 //! section          content (postcard)
 //! 1  members       the initial members, as in the initial configuration
 //! 2  settings      as in the initial configuration
-//! 3  counters      Counters: feature level, log time, first and end offset, newest fencing token, state hash
-//! 4  producers     each with its window and its aborted ranges; those that are idle as blocks
+//! 3  counters      Counters: feature level, log time, offsets of the log, newest fencing token, state hash
+//! 4  producers     each with its window and its aborted ranges; those that are idle as blocks; their index
 //! 5  sessions      each with its deadline, and whether it is tracked
 //! 7  keys          the key-value view, followed by its blocks; values of more than a few bytes stay in the log
 //! 8  fences        scopes, and the fencing token that a client needs to write there
 //! 9  roles         the current members, each with its role
 //! 10 idempotency   idempotency keys of transactions that may still be retried
 //! 12 groups        consumer groups, and the records that were counted for them; only if there is a group
+//! 13 topics        the newest topic id, followed by each topic with its extents
 //! ```
 //!
 //! The state before the first entry has only sections 1 and 2.
@@ -39,6 +40,7 @@ use crate::{
     },
     keys::{fences::FenceTable, kv::KvView},
     leases::{sessions::SessionTable, txn_deduplication::IdempotencyKeys},
+    topics::topic_table::TopicTable,
 };
 
 const COUNTERS: u32 = 3;
@@ -50,6 +52,7 @@ const FENCES: u32 = 8;
 const ROLES: u32 = 9;
 const IDEMPOTENCY_KEYS: u32 = 10;
 const GROUPS: u32 = 12;
+const TOPICS: u32 = 13;
 
 #[derive(Debug, Serialize, Deserialize)]
 struct CheckpointCounters {
@@ -57,6 +60,7 @@ struct CheckpointCounters {
     log_time_ms: u64,
     first: Offset,
     end: Offset,
+    trim_target: Offset,
     tokens: Token,
     hash: u64,
 }
@@ -91,8 +95,10 @@ impl StateMachine {
             (self.producers.to_checkpoint(), self.sessions.to_checkpoint());
         let ((keys, blocks), fences, idempotency_keys) =
             (self.kv.to_checkpoint(), self.fences.to_checkpoint(), self.idempotency_keys.to_checkpoint());
-        let Self { level, log_time_ms, first, end, id_counter: tokens, .. } = *self;
-        let counters = CheckpointCounters { level, log_time_ms, first, end, tokens, hash: self.hash() };
+        let (newest_topic, topics) = self.topics.to_checkpoint();
+        let Self { level, log_time_ms, first, end, trim_target, id_counter: tokens, .. } = *self;
+        let counters =
+            CheckpointCounters { level, log_time_ms, first, end, trim_target, tokens, hash: self.hash() };
         let sections = [
             (MEMBERS, encode_section(&self.initial_config.members())),
             (SETTINGS, encode_section(self.initial_config.settings())),
@@ -103,9 +109,10 @@ impl StateMachine {
             (FENCES, encode_section(&fences)),
             (ROLES, encode_section(&*self.members)),
             (IDEMPOTENCY_KEYS, encode_section(&idempotency_keys)),
+            (TOPICS, encode_section(&newest_topic)),
         ];
         let mut sections = sections.map(|(id, content)| FileSection::new(id, content)).to_vec();
-        for (id, blocks) in [(PRODUCERS, producer_blocks), (KEYS, blocks)] {
+        for (id, blocks) in [(PRODUCERS, producer_blocks), (KEYS, blocks), (TOPICS, vec![topics])] {
             let section = sections.iter_mut().find(|section| section.id == id);
             section.expect("the section was just added").chunks.extend(blocks);
         }
@@ -130,7 +137,7 @@ impl StateMachine {
     fn from_sections(sections: impl IntoIterator<Item = (u32, Bytes)>) -> Result<Self, StateDecodeError> {
         let (mut initial, mut counters, mut roles, mut idempotency_keys) = (Vec::new(), None, None, None);
         let (mut producers, mut sessions, mut keys, mut fences) = (None, None, None, None);
-        let mut groups = ConsumerGroupTable::default();
+        let (mut groups, mut topics) = (ConsumerGroupTable::default(), TopicTable::default());
         for (id, content) in sections {
             match id {
                 COUNTERS => counters = Some(decode_section::<CheckpointCounters>(id, &content)?),
@@ -149,12 +156,17 @@ impl StateMachine {
                 ROLES => roles = Some(decode_section::<ClusterMembership>(id, &content)?),
                 IDEMPOTENCY_KEYS => idempotency_keys = Some(decode_section(id, &content)?),
                 GROUPS => groups = ConsumerGroupTable::from_checkpoint(decode_section(id, &content)?),
+                TOPICS => {
+                    let (newest_id, rest) = decode_section_prefix(id, &content)?;
+                    topics = TopicTable::from_checkpoint(newest_id, rest)
+                        .ok_or(InitialConfigError::Malformed { id })?;
+                }
                 _ => initial.push((id, content)),
             }
         }
         let mut initial = Self::new(&InitialClusterConfig::decode(initial)?);
         let Some(counters) = counters else { return Ok(initial) };
-        let CheckpointCounters { level, log_time_ms, first, end, tokens, hash } = counters;
+        let CheckpointCounters { level, log_time_ms, first, end, trim_target, tokens, hash } = counters;
         initial.set_members(roles.ok_or(InitialConfigError::Missing { id: ROLES })?);
         let producers = producers.ok_or(InitialConfigError::Missing { id: PRODUCERS })?;
         let sessions = sessions.ok_or(InitialConfigError::Missing { id: SESSIONS })?;
@@ -169,8 +181,10 @@ impl StateMachine {
             log_time_ms,
             first,
             end,
+            trim_target,
             id_counter: tokens,
             producers,
+            topics,
             sessions,
             kv,
             fences,
@@ -190,9 +204,17 @@ impl StateMachine {
         let (StateHash(keys), StateHash(fences)) = (self.kv.state_hash(), self.fences.state_hash());
         let (StateHash(initial), StateHash(members)) = (self.initial_config_hash, self.members_hash);
         let StateHash(idempotency_keys) = self.idempotency_keys.state_hash();
-        let numbers = [self.log_time_ms, self.first.0, self.end.0, self.id_counter.0, self.level.into()];
+        let numbers = [
+            self.log_time_ms,
+            self.first.0,
+            self.end.0,
+            self.trim_target.0,
+            self.id_counter.0,
+            self.level.into(),
+        ];
         let StateHash(log) = StateHash::of(numbers);
-        StateHash::of([initial, members, log, producers, sessions, keys, fences, idempotency_keys])
+        let StateHash(topics) = self.topics.state_hash();
+        StateHash::of([initial, members, log, producers, topics, sessions, keys, fences, idempotency_keys])
             .0
             .wrapping_add(self.groups.state_hash().0)
     }

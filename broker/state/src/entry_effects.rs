@@ -25,8 +25,9 @@ use serde::{Serialize, de::DeserializeOwned};
 use thiserror::Error;
 
 pub use super::ops::{
-    AppendOp, AssignedOffset, AssignedProducerEpoch, AssignedSessionId, Commit, EndSession, EntryEffect,
-    FirstAbortedSequence, KeyChanges, LeaveJoint, LoggedOp, RaiseFeatureLevel, RelocateValues, RelocatedKey,
+    AppendOp, AssignedProducerEpoch, AssignedSessionId, Commit, EndSession, EntryEffect,
+    FirstAbortedSequence, KeyChanges, LeaveJoint, LoggedOp, RaiseFeatureLevel, RelocateRecords,
+    RelocateValues, RelocatedKey, TrimTopic,
 };
 
 /// The newest feature level that this build supports.
@@ -61,14 +62,14 @@ pub(crate) fn take_effect<T: DeserializeOwned>(body: &Bytes) -> Result<(T, Bytes
 
 /// Parses and validates a batch before it goes into an entry. A committed entry is permanent, so the leader rejects a
 /// batch whose records cannot be decoded. It also rejects a wrong digest, which could make different content pass as a
-/// duplicate later.
-pub(crate) fn validate_batch(batch: Bytes) -> Result<Batch, Rejection> {
+/// duplicate later. Also returns the decompressed size in bytes.
+pub(crate) fn validate_batch(batch: Bytes) -> Result<(Batch, usize), Rejection> {
     let batch = Batch::parse(batch)?;
     let decompressed = batch.decompressed()?;
     crate::cpu_cost::spend_bytes(decompressed.bytes().len());
     decompressed.check_records()?;
     decompressed.verify_digest()?;
-    Ok(batch)
+    Ok((batch, decompressed.bytes().len()))
 }
 
 /// The header of an entry's data, which applies to all of its effects.

@@ -12,6 +12,7 @@
 //! | [`entry_effects`] | the encoding of an entry |
 //! | [`checkpoint`] | the encoding of the state, and its hash |
 //! | [`append`] | sequence numbers of producers, and the lag of consumer groups |
+//! | [`topics`] | the offsets, index and retention of each topic |
 //! | [`keys`] | versioned keys, transactions, fences |
 //! | [`leases`] | state that expires: sessions and idempotency keys |
 //! | [`cluster`] | members, settings, ACLs and quotas |
@@ -33,3 +34,4 @@ mod packed_map;
 mod pagination;
 mod state_hash;
 pub mod state_machine;
+pub mod topics;

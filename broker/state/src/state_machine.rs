@@ -10,14 +10,14 @@
 //! If a broker gets a different assignment, its state has diverged from the leader's, and it stops before it sends any
 //! response.
 
-use std::{borrow::Cow, sync::Arc};
+use std::{borrow::Cow, ops::Range, sync::Arc};
 
 use sequor_protocol::{
     AppendResponse, CAPTURE_PROGRESS_PREFIX, CdcProgress, GroupLag, KeyRange, LimitedResourceKind, Offset,
     OffsetSpan, OpenSessionRequest, ProducerId, Rejection, ResolveResponse, ResourceUsage, Response,
-    Revision, Sequence, SessionPurpose, Token, batch::Batch, limits::FENCES_MAX,
+    Revision, Sequence, SessionPurpose, Token, TopicError, batch::Batch, limits::FENCES_MAX,
 };
-use sequor_wal::Index;
+use sequor_wal::{Index, injected_bugs::is_injected};
 use thiserror::Error;
 
 pub use super::ops::{EntryEffect, EvaluationResult, Operation};
@@ -38,10 +38,11 @@ use crate::{
         sessions::SessionTable,
         txn_deduplication::{CommittedTxn, IDEMPOTENCY_KEYS_MAX, IdempotencyKeys},
     },
+    topics::topic_table::TopicTable,
 };
 
-/// The replicated state after an entry of the log: producers, sessions, keys, fences, groups and members. A clone is
-/// O(1).
+/// The replicated state after an entry of the log: producers, topics, sessions, keys, fences, groups and members. A
+/// clone is O(1).
 ///
 /// Invariants:
 /// 1. `end` is the number of records in all applied entries, because offsets have no gaps. `first` never decreases, and
@@ -51,6 +52,8 @@ use crate::{
 /// 4. The anonymous producers are exactly those in `sessions`.
 /// 5. `producers` holds at most as many names as the settings allow. When it is full, it rejects new names and evicts
 ///    none.
+/// 6. `first` is at most `trim_target`. It is below it only while a topic with the log's retention may have a record
+///    before the target.
 #[derive(Clone, Debug)]
 pub struct StateMachine {
     /// The initial members, and the settings that all brokers share.
@@ -64,8 +67,11 @@ pub struct StateMachine {
     /// The first offset that clients can read.
     pub(crate) first: Offset,
     pub(crate) end: Offset,
+    /// The offset up to which the log is to be trimmed.
+    pub(crate) trim_target: Offset,
     pub(crate) id_counter: Token,
     pub(crate) producers: ProducerTable,
+    pub(crate) topics: TopicTable,
     pub(crate) sessions: SessionTable,
     pub(crate) kv: KvView,
     pub(crate) fences: FenceTable,
@@ -78,6 +84,8 @@ pub struct StateMachine {
     pub(crate) is_reclaim_urgent: bool,
     /// Raft index of the entry that is being applied, or was applied last.
     pub(crate) index: Index,
+    /// The wall-clock time of that entry, in milliseconds since the Unix epoch. It is only recorded, never compared.
+    pub(crate) wall_ms: u64,
 }
 
 /// The state of this broker has diverged from the leader's: evaluating a committed operation gave a different result.
@@ -103,6 +111,8 @@ impl StateMachine {
             initial_config_hash: StateHash::of([
                 StateHash::of_bytes(&first).0,
                 initial_config.settings().producers_max,
+                initial_config.settings().topics_max,
+                initial_config.settings().chain_bytes_max.into(),
             ]),
             level: initial_config.settings().level,
             initial_config: Arc::new(initial_config.clone()),
@@ -111,6 +121,9 @@ impl StateMachine {
             log_time_ms: 0,
             first: Offset(0),
             end: Offset(0),
+            trim_target: Offset(0),
+            topics: TopicTable::default(),
+            wall_ms: 0,
             id_counter: Token(0),
             producers: ProducerTable::default(),
             sessions: SessionTable::default(),
@@ -156,10 +169,11 @@ impl StateMachine {
     /// Starts applying the entry at `index`, and advances the log time. Returns `false` if `log_time_ms` is earlier
     /// than the log time of the previous entry.
     #[must_use]
-    pub fn begin_entry(&mut self, index: Index, log_time_ms: u64) -> bool {
+    pub fn begin_entry(&mut self, index: Index, log_time_ms: u64, wall_ms: u64) -> bool {
         let follows = log_time_ms >= self.log_time_ms;
         self.log_time_ms = self.log_time_ms.max(log_time_ms);
-        self.index = index;
+        (self.index, self.wall_ms) = (index, wall_ms);
+        self.producers.remove_trimmed_chains(self.first);
         self.kv.advance_time(self.log_time_ms);
         self.idempotency_keys.expire(self.log_time_ms);
         follows
@@ -175,6 +189,58 @@ impl StateMachine {
     #[must_use]
     pub fn end(&self) -> Offset {
         self.end
+    }
+
+    /// Returns the wall-clock time of the entry that is being applied, in milliseconds since the Unix epoch.
+    #[must_use]
+    pub fn wall_ms(&self) -> u64 {
+        self.wall_ms
+    }
+
+    /// Returns the offset up to which the log is to be trimmed. [`StateMachine::first`] follows it.
+    #[must_use]
+    pub fn trim_target(&self) -> Offset {
+        self.trim_target
+    }
+
+    /// Moves the first offset towards the trim target, as far as the topics with the log's retention are trimmed.
+    pub(crate) fn advance_first(&mut self) {
+        let oldest = self.topics.oldest_log_offset().filter(|_| !is_injected("trim-ignores-topics"));
+        let first = oldest.map_or(self.trim_target, |oldest| oldest.min(self.trim_target));
+        if first > self.first {
+            (self.first, self.last_reclaim_index) = (first, self.index);
+        }
+    }
+
+    /// Returns the readable offsets of a topic, or of the log.
+    #[must_use]
+    pub fn offsets(&self, topic: Option<&str>) -> Range<Offset> {
+        topic.map_or(self.first..self.end, |name| self.topics.offsets(name))
+    }
+
+    /// Returns the rejection for an offset that is outside [`StateMachine::offsets`].
+    #[must_use]
+    pub fn out_of_range(&self, topic: Option<&str>, requested: Offset) -> Rejection {
+        let Range { start: first, end } = self.offsets(topic);
+        match topic {
+            Some(name) if self.topics.get(name).is_none() => TopicError::NotFound.for_topic(name),
+            _ => Rejection::OffsetOutOfRange { requested, first, end, topic: topic.map(str::to_owned) },
+        }
+    }
+
+    /// Returns the topics.
+    #[must_use]
+    pub fn topics(&self) -> &TopicTable {
+        &self.topics
+    }
+
+    /// Checks that there is room for this many new topics.
+    pub(crate) fn check_topics_max(&self, new: usize) -> Result<(), Rejection> {
+        let limit = self.initial_config.settings().topics_max;
+        if (self.topics.len() + new) as u64 > limit {
+            return Err(Rejection::TooMany { of: LimitedResourceKind::Topics, limit });
+        }
+        Ok(())
     }
 
     /// Clears the producer table. Only an injected bug calls this.
@@ -248,7 +314,7 @@ impl StateMachine {
 
     /// Returns the lag at `log_time_ms` of each consumer group whose state key is in `keys`.
     pub fn lags(&self, keys: &KeyRange, log_time_ms: u64) -> impl Iterator<Item = GroupLag> {
-        self.groups.lags(keys, &self.kv, self.first..self.end, log_time_ms)
+        self.groups.lags(keys, self, log_time_ms)
     }
 
     /// Returns the current usage of each cluster limit, and of each principal's key size quota.
@@ -274,7 +340,12 @@ impl StateMachine {
                 limit,
             }
         });
-        sessions.into_iter().chain([names, fences, once]).chain(keys).collect()
+        let topics = usage(
+            LimitedResourceKind::Topics,
+            self.topics.len() as u64,
+            self.initial_config.settings().topics_max,
+        );
+        sessions.into_iter().chain([names, topics, fences, once]).chain(keys).collect()
     }
 
     /// Returns the outcome of one sequence number of a producer.
@@ -340,7 +411,8 @@ impl StateMachine {
             None if commit.is_internal() => {}
             None => self.producers.apply_commit(commit, self.end),
         }
-        self.groups.apply_commit(commit, self.end, self.log_time_ms);
+        let end_of = |topic: Option<&str>| topic.map_or(self.end, |name| self.topics.offsets(name).end);
+        self.groups.apply_commit(commit, end_of, self.log_time_ms);
         let token = next_fencing_token(commit.at);
         commit.fences.iter().for_each(|(scope, lease)| self.fences.apply(scope, *lease, token));
     }
@@ -353,9 +425,9 @@ impl StateMachine {
         duplicate: bool,
         rest: Vec<OffsetSpan>,
     ) -> AppendResponse {
-        let OffsetSpan { offset: first, count, epoch } = start;
+        let OffsetSpan { offset: first, topic_offset, count, epoch } = start;
         let count = count + rest.iter().map(|span| span.count).sum::<u32>();
-        AppendResponse { first, count, epoch, duplicate, end: self.end, rest }
+        AppendResponse { first, topic_offset, count, epoch, duplicate, end: self.end, rest }
     }
 
     /// Applies an effect that [`StateMachine::evaluate`] has just returned for this state, without evaluating it again.

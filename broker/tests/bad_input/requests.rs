@@ -205,7 +205,7 @@ fn subscription_beyond_the_end_offset_is_rejected() {
                 panic!("{requested} is not there")
             };
             let (first, end) = (Offset(0), Offset(canary.end));
-            assert_eq!(rejection, Rejection::OffsetOutOfRange { requested, first, end });
+            assert_eq!(rejection, Rejection::OffsetOutOfRange { requested, first, end, topic: None });
             assert_eq!(
                 rejection.to_string(),
                 format!(

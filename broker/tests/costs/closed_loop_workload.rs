@@ -321,7 +321,7 @@ fn put(number: u64, value: Bytes) -> Request {
         first_unacked: Sequence(0),
         idempotency_key: Some(IdempotencyKey { id, until_ms: 60_000 }),
         when: Vec::new(),
-        then: TxnBranch { ops: vec![write], batch: None },
+        then: TxnBranch { ops: vec![write], batches: Vec::new() },
         otherwise: TxnBranch::default(),
     }
     .into()

@@ -50,7 +50,7 @@ fn batch(producer: u64, epoch: u64, first: u64, values: &[&str]) -> Batch {
 }
 
 fn append(producer: u64, epoch: u64, first: u64, values: &[&str]) -> Operation {
-    Operation::Append(AppendOp { batch: batch(producer, epoch, first, values), first_unacked: Sequence(0) })
+    Operation::Append(AppendOp::new(batch(producer, epoch, first, values), Sequence(0)))
 }
 
 fn abort(producer: u64, epoch: u64, through: u64) -> Operation {
@@ -136,8 +136,7 @@ fn equal_content_from_a_later_epoch_is_not_treated_as_a_duplicate() {
     assert_eq!(rejection(run(&mut machine, &append(1, 1, 1, &["tick"]))), fenced(2));
     // The old epoch is also fenced if its batch has other boundaries, or if the broker has evicted the sequence number.
     assert_eq!(rejection(run(&mut machine, &append(1, 1, 0, &["start", "tick"]))), fenced(2));
-    let settled =
-        Operation::Append(AppendOp { batch: batch(1, 2, 2, &["tock"]), first_unacked: Sequence(2) });
+    let settled = Operation::Append(AppendOp::new(batch(1, 2, 2, &["tock"]), Sequence(2)));
     run(&mut machine, &settled);
     assert_eq!(rejection(run(&mut machine, &append(1, 1, 1, &["tick"]))), fenced(3));
     // A third epoch deliberately retries earlier sequence numbers, and learns which epoch wrote them.
@@ -211,7 +210,7 @@ fn retry_of_a_settled_batch_gets_no_offset() {
     run(&mut machine, &open("a", 1, 0));
     for first in 0..5 {
         let batch = batch(1, 1, first, &["x"]);
-        run(&mut machine, &Operation::Append(AppendOp { batch, first_unacked: Sequence(first) }));
+        run(&mut machine, &Operation::Append(AppendOp::new(batch, Sequence(first))));
     }
     let settled = rejection(run(&mut machine, &append(1, 1, 1, &["x"])));
     assert_eq!(settled, Rejection::AlreadyCommitted { next: Sequence(5) });
@@ -347,7 +346,7 @@ fn alive(session: u64) -> Operation {
 
 /// Like [`run`], in an entry with this log time.
 fn run_at(machine: &mut StateMachine, log_time_ms: u64, operation: &Operation) -> EvaluationResult {
-    assert!(machine.begin_entry(1, log_time_ms));
+    assert!(machine.begin_entry(1, log_time_ms, 0));
     run(machine, operation)
 }
 
@@ -398,10 +397,10 @@ fn a_session_has_no_name_to_retire() {
 fn premature_expiry_is_a_mismatch() {
     let mut machine = machine();
     run_at(&mut machine, 1000, &session(7, 500));
-    assert!(machine.begin_entry(1, 1499));
+    assert!(machine.begin_entry(1, 1499, 0));
     let expire = EntryEffect::EndSession(LoggedOp { op: EndSession::expired(ProducerId(1)), assignment: () });
     assert!(machine.apply(&expire).is_err());
-    assert!(machine.begin_entry(1, 1500));
+    assert!(machine.begin_entry(1, 1500, 0));
     assert!(machine.apply(&expire).is_ok());
 }
 
@@ -416,8 +415,9 @@ fn rebatched_retry_is_deferred_for_comparison() {
     let again = batch(1, 1, 1, &["y", "z"]);
     let evaluation = run(&mut machine, &append(1, 1, 1, &["y", "z"]));
     assert_eq!(evaluation, EvaluationResult::Rebatched(again.clone()));
-    let spans =
-        [1, 3].map(|offset| OffsetSpan { offset: Offset(offset), count: 1, epoch: Epoch(1) }).to_vec();
+    let spans = [1, 3]
+        .map(|offset| OffsetSpan { offset: Offset(offset), count: 1, epoch: Epoch(1), topic_offset: None })
+        .to_vec();
     assert_eq!(machine.producers().evaluate_append(&again, 2), Ok(AppendDedupResult::Rebatched { spans }));
 }
 
@@ -514,8 +514,8 @@ proptest! {
         let effects = [
             EntryEffect::OpenProducer(LoggedOp { op: open, assignment: entry_effects::AssignedProducerEpoch { id, epoch } }),
             EntryEffect::Append(LoggedOp {
-                op: AppendOp { batch, first_unacked: Sequence(2) },
-                assignment: entry_effects::AssignedOffset { offset: Offset(5) },
+                op: AppendOp::new(batch, Sequence(2)),
+                assignment: Offset(5).into(),
             }),
             EntryEffect::Resolve(LoggedOp { op: abort_request, assignment: entry_effects::FirstAbortedSequence { first: Sequence(7) } }),
             EntryEffect::Retire(LoggedOp { op: RetireRequest { producer: id, epoch, delete: false }, assignment: () }),

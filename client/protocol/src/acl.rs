@@ -57,10 +57,37 @@ pub enum AclRule {
     ReadStream(NamePattern),
     /// Allows creating, reading, writing and deleting these streams.
     WriteStream(NamePattern),
+    /// Allows reading, appending to or managing these topics.
+    Topic(TopicAccess, NamePattern),
+    /// Allows using these consumer groups. Unlike a `group` rule, it does not allow reading the log.
+    TopicGroup(NamePattern),
     /// Allows acting on behalf of these clients.
     Impersonate(NamePattern),
     /// Sets a quota. It grants no permission.
     Limit(QuotaKind, u64),
+}
+
+/// What a client may do with a topic. No kind of access implies another.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum TopicAccess {
+    /// Reading its records.
+    Read,
+    /// Appending records, which creates the topic with the log's retention if it does not exist.
+    Append,
+    /// Creating, altering, trimming and deleting it.
+    Manage,
+}
+
+impl TopicAccess {
+    const ALL: [Self; 3] = [Self::Read, Self::Append, Self::Manage];
+
+    fn keyword(self) -> &'static str {
+        match self {
+            Self::Read => "read",
+            Self::Append => "append",
+            Self::Manage => "manage",
+        }
+    }
 }
 
 /// A resource for which a client can have a quota.
@@ -116,6 +143,8 @@ pub enum AclPermission {
     AppendLog,
     /// Permission to write as these producers.
     Producers(NamePattern),
+    /// Permission to read, append to or manage these topics.
+    Topics(TopicAccess, NamePattern),
     /// Permission to read these keys, and optionally to write them.
     Keys {
         /// The key or key range that the permission covers.
@@ -131,9 +160,10 @@ pub enum AclPermission {
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[error(
     "`{0}` is not a valid ACL rule. Rules are `admin`, `read state`, `read log`, `append log`, `append \
-     producer:NAME`, `read keys:PREFIX`, `write keys:PREFIX`, `read stream:NAME`, `write stream:NAME`, `cron`, \
-     and `lock`, `group`, `ids`, `job`, `migrate`, `capture`, `reboot-lock` or `impersonate` with a NAME. Quotas \
-     are `limit requests:N/s`, `limit bytes:NMB/s`, `limit connections:N`, `limit leases:N` and `limit keys:NMB`"
+     producer:NAME`, `read topic:NAME`, `append topic:NAME`, `manage topic:NAME`, `read keys:PREFIX`, `write \
+     keys:PREFIX`, `read stream:NAME`, `write stream:NAME`, `cron`, and `lock`, `group`, `topic-group`, `ids`, `job`, \
+     `migrate`, `capture`, `reboot-lock` or `impersonate` with a NAME. Quotas are `limit requests:N/s`, `limit \
+     bytes:NMB/s`, `limit connections:N`, `limit leases:N` and `limit keys:NMB`"
 )]
 pub struct ParseAclRuleError(String);
 
@@ -259,7 +289,10 @@ impl AclPermission {
     #[must_use]
     pub fn covers(&self, other: &Self) -> bool {
         match (self, other) {
-            (Self::Everything, _) => true,
+            (Self::Everything, _) | (Self::ReadLog, Self::Topics(TopicAccess::Read, _)) => true,
+            (Self::Topics(access, names), Self::Topics(wanted, others)) => {
+                access == wanted && names.contains_all(others)
+            }
             (Self::Producers(names), Self::Producers(others))
             | (Self::Impersonate(names), Self::Impersonate(others)) => names.contains_all(others),
             (Self::Keys { keys, write }, Self::Keys { keys: others, write: wanted }) => {
@@ -358,6 +391,12 @@ impl AclRule {
                 let rules = AclPermission::Keys { keys: names.keys("access", ""), write: false };
                 return vec![AclPermission::Impersonate(names.clone()), rules];
             }
+            Self::Topic(access, names) => return vec![AclPermission::Topics(*access, names.clone())],
+            Self::TopicGroup(names) => {
+                let mut grants = Self::Use(ReservedKeyspace::Group, names.clone()).permissions();
+                grants.retain(|grant| *grant != AclPermission::ReadLog);
+                return grants;
+            }
             Self::Limit(..) => return Vec::new(),
             Self::Use(keyspace, names) => (*keyspace, names),
         };
@@ -404,6 +443,7 @@ impl AclRule {
             AclPermission::Producers(names) => {
                 return owner_rule(&names.0).unwrap_or_else(|| Self::Append(names.clone()));
             }
+            AclPermission::Topics(access, names) => return Self::Topic(*access, names.clone()),
             AclPermission::Impersonate(names) => return Self::Impersonate(names.clone()),
             AclPermission::Keys {
                 keys: KeyRange::One(first) | KeyRange::Between { from: first, .. },
@@ -498,6 +538,8 @@ impl fmt::Display for AclRule {
             Self::ReadStream(NamePattern(names)) => write!(f, "read stream:{names}"),
             Self::WriteStream(NamePattern(names)) => write!(f, "write stream:{names}"),
             Self::Impersonate(NamePattern(names)) => write!(f, "impersonate {names}"),
+            Self::Topic(access, NamePattern(names)) => write!(f, "{} topic:{names}", access.keyword()),
+            Self::TopicGroup(NamePattern(names)) => write!(f, "topic-group {names}"),
             Self::Limit(quota, max) => f.write_str(&quota.format(*max)),
         }
     }
@@ -524,6 +566,12 @@ impl FromStr for AclRule {
             ("write", ("keys", prefix)) if !prefix.contains('\0') => Self::Write(prefix.to_owned()),
             ("read", ("stream", name)) => Self::ReadStream(names(name)?),
             ("write", ("stream", name)) => Self::WriteStream(names(name)?),
+            (_, ("topic", name))
+                if let Some(access) = TopicAccess::ALL.into_iter().find(|it| it.keyword() == keyword) =>
+            {
+                Self::Topic(access, names(name)?)
+            }
+            ("topic-group", _) => Self::TopicGroup(names(on)?),
             ("impersonate", _) => Self::Impersonate(names(on)?),
             ("limit", (keyword, max)) => QuotaKind::parse(keyword, max)
                 .map(|(quota, max)| Self::Limit(quota, max))

@@ -308,7 +308,7 @@ mod tests {
         BackupMetadata {
             cluster: ClusterId([7; 16]),
             started_ms: 1_800_000_000_000,
-            extent: LogBounds { first, end, revision, timeline: Timeline([0x11; 16]) },
+            extent: LogBounds { first, end, revision, timeline: Timeline([0x11; 16]), topic_id: None },
             state_index: 1000,
             state_bytes: 5,
             prev_entry: (900, 3, 0x1234_5678),

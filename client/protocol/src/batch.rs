@@ -12,27 +12,30 @@
 //!   24  epoch u64
 //!   32  first sequence u64 of the first record; the others follow without gaps
 //!   40  base timestamp i64 milliseconds since the Unix epoch
-//!   48  digest [16]        of the uncompressed records
+//!   48  digest [16]        of the uncompressed records and the topic
 //!   64  records            see `record.rs`; compressed as described in `compression.rs`
 //!       timestamps         count x i32: milliseconds to add to the base; only with flag TIMESTAMPS.
 //!                          With flag WIDE_TIMESTAMPS instead: count x i64, for a span of more than 24 days
+//!       topic              the name, then its length as a u8; only with flag TOPIC
 //! ```
 //!
-//! The timestamps come last and are not covered by the digest. A builder can therefore append records to one buffer,
+//! The timestamps follow the records and are not covered by the digest. A builder can therefore append records to one buffer,
 //! and nothing moves when the batch is sealed. Also, the same records have the same digest when a restarted process
 //! resends them with new timestamps. This lets a broker distinguish a duplicate from a reused sequence number.
 //!
 //! The header has fields for future codecs, digests and formats. A reader rejects unknown values and names them in the
 //! error.
 
+use std::sync::Arc;
+
 use bytes::{BufMut, Bytes, BytesMut};
 use thiserror::Error;
-use xxhash_rust::xxh3::xxh3_128;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_128_with_seed};
 
 pub use super::record::{Header, Record, RecordRef};
 use super::{
     CompressionCodec, Epoch, InvalidRequestPart, ProducerId, ProtocolFeature, Rejection, Sequence,
-    compression,
+    check_topic_name, compression,
     limits::{BATCH_BYTES_MAX, BATCH_RECORDS_MAX},
     record::{RecordLayout, RecordParts},
     timestamps::{TimestampEncoding, Timestamps},
@@ -44,6 +47,10 @@ pub const HEADER_BYTES: usize = 64;
 const FORMAT: u8 = 1;
 const DIGEST_XXH3_128: u8 = 1;
 
+/// The flag of a batch that has a topic. The lower bits of the flags are the [`TimestampEncoding`].
+const TOPIC_FLAG: u8 = 1 << 2;
+
+const FLAGS_OFFSET: usize = 1;
 const CODEC_OFFSET: usize = 2;
 const CRC_OFFSET: usize = 4;
 const LENGTH_OFFSET: usize = 8;
@@ -59,7 +66,7 @@ const DIGEST_OFFSET: usize = 48;
 /// Invariants, established by [`Batch::parse`]:
 /// - `bytes.len()` equals the length in the header, and is at most [`BATCH_BYTES_MAX`];
 /// - there are 1 to [`BATCH_RECORDS_MAX`] records, and their sequence numbers do not overflow;
-/// - the timestamps, if any, fit after the records;
+/// - the timestamps and the topic, if any, fit after the records, and the topic has a valid name;
 /// - the checksum matches.
 ///
 /// Only [`Batch::records`], [`Batch::contents`] and [`Batch::check_records`] parse the records. They need an
@@ -105,6 +112,10 @@ impl Batch {
         }
         let batch = Self { bytes };
         batch.check_count()?;
+        if let Some(name) = batch.topic_bytes() {
+            let malformed = |_| Rejection::Malformed { what: InvalidRequestPart::Topic };
+            check_topic_name(str::from_utf8(name).map_err(malformed)?)?;
+        }
         Ok(batch)
     }
 
@@ -115,7 +126,7 @@ impl Batch {
         }
         // The smallest record takes one byte. Compressed records take at least their length prefix.
         let min_bytes =
-            self.timestamps_bytes() + if self.is_compressed() { compression::LENGTH_BYTES } else { count };
+            self.trailer_bytes() + if self.is_compressed() { compression::LENGTH_BYTES } else { count };
         let available = self.bytes.len() - HEADER_BYTES;
         if count == 0 || min_bytes > available || self.first_sequence().0.checked_add(count as u64).is_none()
         {
@@ -147,12 +158,12 @@ impl Batch {
             return Ok(self.clone());
         }
         let records = compression::decompress(&self.bytes[HEADER_BYTES..self.records_end()])?;
-        let timestamps = &self.bytes[self.records_end()..];
-        let length = HEADER_BYTES + records.len() + timestamps.len();
+        let trailer = &self.bytes[self.records_end()..];
+        let length = HEADER_BYTES + records.len() + trailer.len();
         let mut bytes = BytesMut::with_capacity(length);
         bytes.put_slice(&self.bytes[..HEADER_BYTES]);
         bytes.put_slice(&records);
-        bytes.put_slice(timestamps);
+        bytes.put_slice(trailer);
         bytes[CODEC_OFFSET] = CompressionCodec::None as u8;
         bytes[LENGTH_OFFSET..COUNT_OFFSET].copy_from_slice(&(length as u32).to_le_bytes());
         write_checksum(&mut bytes);
@@ -186,6 +197,13 @@ impl Batch {
     #[must_use]
     pub fn count(&self) -> u32 {
         u32_at(&self.bytes, COUNT_OFFSET)
+    }
+
+    /// Returns the topic of the records, if they have one.
+    #[must_use]
+    pub fn topic(&self) -> Option<&str> {
+        self.topic_bytes()
+            .map(|name| str::from_utf8(name).expect("the name was checked when the batch was parsed"))
     }
 
     /// Returns the id of the producer that created the batch.
@@ -235,7 +253,14 @@ impl Batch {
     #[must_use]
     pub fn records(&self) -> BatchRecordIter<'_> {
         let error = self.check_codec().err();
-        BatchRecordIter { batch: self, position: HEADER_BYTES, records_read: 0, failed: false, error }
+        BatchRecordIter {
+            batch: self,
+            position: HEADER_BYTES,
+            records_read: 0,
+            failed: false,
+            error,
+            topic: None,
+        }
     }
 
     /// Iterates over the encoded bytes of each record (see `record.rs`). Equal records have equal bytes. The iterator
@@ -278,7 +303,7 @@ impl Batch {
     /// [`Rejection::Unsupported`] if the batch is compressed.
     pub fn verify_digest(&self) -> Result<(), Rejection> {
         self.check_codec()?;
-        if digest(&self.bytes[HEADER_BYTES..self.records_end()]) == self.digest() {
+        if digest(&self.bytes[HEADER_BYTES..self.records_end()], self.topic()) == self.digest() {
             return Ok(());
         }
         Err(Rejection::Malformed { what: InvalidRequestPart::Digest })
@@ -310,16 +335,28 @@ impl Batch {
     }
 
     fn timestamp_encoding(&self) -> TimestampEncoding {
-        TimestampEncoding::from_flags(self.bytes[1])
+        TimestampEncoding::from_flags(self.bytes[FLAGS_OFFSET] & !TOPIC_FLAG)
             .expect("the flags were checked when the batch was parsed")
     }
 
-    fn timestamps_bytes(&self) -> usize {
-        self.count() as usize * self.timestamp_encoding().bytes_per_record()
+    /// Returns the length of the topic's name, if the batch has a topic.
+    fn topic_len(&self) -> Option<usize> {
+        (self.bytes[FLAGS_OFFSET] & TOPIC_FLAG != 0).then(|| self.bytes[self.bytes.len() - 1].into())
+    }
+
+    fn topic_bytes(&self) -> Option<&[u8]> {
+        let end = self.bytes.len() - 1;
+        self.topic_len().map(|len| &self.bytes[end - len..end])
+    }
+
+    /// Returns the size of everything after the records: the timestamps and the topic.
+    fn trailer_bytes(&self) -> usize {
+        let timestamps = self.count() as usize * self.timestamp_encoding().bytes_per_record();
+        timestamps + self.topic_len().map_or(0, |len| len + 1)
     }
 
     fn records_end(&self) -> usize {
-        self.bytes.len() - self.timestamps_bytes()
+        self.bytes.len() - self.trailer_bytes()
     }
 }
 
@@ -327,7 +364,7 @@ impl Batch {
 fn check_versions(bytes: &[u8]) -> Result<(), Rejection> {
     let what = match (bytes[0], bytes[1], bytes[2], bytes[3]) {
         (format, ..) if format != FORMAT => ProtocolFeature::BatchFormat(format),
-        (_, flags, ..) if TimestampEncoding::from_flags(flags).is_none() => {
+        (_, flags, ..) if TimestampEncoding::from_flags(flags & !TOPIC_FLAG).is_none() => {
             ProtocolFeature::Flags(flags.into())
         }
         (_, _, codec, _) if CompressionCodec::try_from(codec).is_err() => ProtocolFeature::Codec(codec),
@@ -346,6 +383,8 @@ pub struct BatchRecordIter<'a> {
     failed: bool,
     /// The error to yield if the records cannot be read at all.
     error: Option<Rejection>,
+    /// The topic that the yielded records share, from the first of them on.
+    topic: Option<Arc<str>>,
 }
 
 impl<'a> BatchRecordIter<'a> {
@@ -387,18 +426,21 @@ impl Iterator for BatchRecordIter<'_> {
 
     fn next(&mut self) -> Option<Self::Item> {
         let next = self.next_layout()?;
-        Some(next.map(|(layout, timestamp)| layout.record(&self.batch.bytes, timestamp)))
+        if self.topic.is_none() {
+            self.topic = self.batch.topic().map(Arc::from);
+        }
+        Some(next.map(|(layout, timestamp)| layout.record(&self.batch.bytes, timestamp, self.topic.clone())))
     }
 }
 
 /// The reason why a [`BatchBuilder`] did not accept a record.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum BatchPushError {
-    /// The record is valid but does not fit in this batch. Seal the batch and start a new one.
+    /// The record is valid, but does not fit in this batch or has another topic. Seal the batch and start a new one.
     #[error("the batch is full; add the record to a new batch")]
     Full,
-    /// The record exceeds a limit on its own, so it fits in no batch.
-    #[error("the record is too large for any batch")]
+    /// The record exceeds a limit on its own or has an invalid topic name, so it fits in no batch.
+    #[error("the record fits in no batch")]
     Record(#[source] Rejection),
 }
 
@@ -412,6 +454,7 @@ pub struct BatchBuilder {
     records_max: usize,
     bytes_max: usize,
     codec: CompressionCodec,
+    topic: Option<Arc<str>>,
 }
 
 impl Default for BatchBuilder {
@@ -437,6 +480,7 @@ impl BatchBuilder {
             records_max: records_max.clamp(1, BATCH_RECORDS_MAX),
             bytes_max: bytes_max.min(BATCH_BYTES_MAX),
             codec: CompressionCodec::None,
+            topic: None,
         }
     }
 
@@ -448,14 +492,39 @@ impl BatchBuilder {
         self
     }
 
-    /// Adds a record.
+    /// Sets the topic of the records that [`BatchBuilder::push_value`] adds.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the batch already has records.
+    #[must_use]
+    pub fn with_topic(mut self, topic: Option<Arc<str>>) -> Self {
+        assert!(self.is_empty(), "the topic is set before the first record");
+        self.topic = topic;
+        self
+    }
+
+    /// Returns the topic of the batch.
+    #[must_use]
+    pub fn topic(&self) -> Option<&Arc<str>> {
+        self.topic.as_ref()
+    }
+
+    /// Adds a record. The first record determines the topic of the batch.
     ///
     /// # Errors
     ///
     /// Returns [`BatchPushError::Full`] if the record needs a new batch, and [`BatchPushError::Record`] if it fits in
     /// no batch. The builder is then unchanged.
     pub fn push(&mut self, record: &Record) -> Result<(), BatchPushError> {
-        self.push_parts(record.parts(), record.timestamp)
+        if record.topic == self.topic {
+            return self.push_parts(record.parts(), record.timestamp);
+        }
+        if !self.is_empty() {
+            return Err(BatchPushError::Full);
+        }
+        let before = std::mem::replace(&mut self.topic, record.topic.clone());
+        self.push_parts(record.parts(), record.timestamp).inspect_err(|_| self.topic = before)
     }
 
     /// Adds a record with a value and an optional key, from borrowed bytes.
@@ -474,7 +543,10 @@ impl BatchBuilder {
     }
 
     fn push_parts(&mut self, parts: RecordParts<'_>, timestamp: i64) -> Result<(), BatchPushError> {
-        let len = parts.encoded_len().map_err(BatchPushError::Record)?;
+        if self.is_empty() {
+            self.topic.as_deref().map_or(Ok(()), check_topic_name).map_err(BatchPushError::Record)?;
+        }
+        let len = parts.encoded_len().map_err(BatchPushError::Record)? + self.topic_bytes();
         if HEADER_BYTES + len > BATCH_BYTES_MAX {
             let rejection = too_large(InvalidRequestPart::Batch, HEADER_BYTES + len, BATCH_BYTES_MAX);
             return Err(BatchPushError::Record(rejection));
@@ -490,7 +562,13 @@ impl BatchBuilder {
 
     /// Sets the timestamp of the records that have none, in milliseconds since the Unix epoch.
     pub fn set_default_timestamp(&mut self, timestamp: i64) {
-        self.timestamps.replace_unset(timestamp, self.bytes_max.saturating_sub(self.buffer.len()));
+        let room = self.bytes_max.saturating_sub(self.buffer.len() + self.topic_bytes());
+        self.timestamps.replace_unset(timestamp, room);
+    }
+
+    /// Returns the encoded size of the topic in bytes.
+    fn topic_bytes(&self) -> usize {
+        self.topic.as_ref().map_or(0, |topic| topic.len() + 1)
     }
 
     /// Number of records so far.
@@ -508,7 +586,7 @@ impl BatchBuilder {
     /// Returns the uncompressed size in bytes that the batch would have if it were sealed now.
     #[must_use]
     pub fn bytes(&self) -> usize {
-        self.buffer.len() + self.timestamps.bytes()
+        self.buffer.len() + self.timestamps.bytes() + self.topic_bytes()
     }
 
     /// Compresses the records in place, if a codec is set and the result is smaller. Returns the codec that was used.
@@ -532,9 +610,14 @@ impl BatchBuilder {
     #[must_use]
     pub fn seal(mut self, producer: ProducerId, epoch: Epoch, first_sequence: Sequence) -> Bytes {
         assert!(!self.is_empty(), "a batch holds at least one record");
-        let content = digest(&self.buffer[HEADER_BYTES..]);
+        let content = digest(&self.buffer[HEADER_BYTES..], self.topic.as_deref());
         let codec = self.compress();
-        let (flags, base_timestamp) = self.timestamps.encode(&mut self.buffer);
+        let (mut flags, base_timestamp) = self.timestamps.encode(&mut self.buffer);
+        if let Some(topic) = &self.topic {
+            flags |= TOPIC_FLAG;
+            self.buffer.put_slice(topic.as_bytes());
+            self.buffer.put_u8(topic.len() as u8);
+        }
         let length = self.buffer.len() as u32;
         let mut header = &mut self.buffer[..HEADER_BYTES];
         header.put_slice(&[FORMAT, flags, codec as u8, DIGEST_XXH3_128]);
@@ -551,8 +634,9 @@ impl BatchBuilder {
     }
 }
 
-fn digest(records: &[u8]) -> [u8; 16] {
-    xxh3_128(records).to_le_bytes()
+/// Returns the digest of a batch's content. The same records in another topic are different content.
+fn digest(records: &[u8], topic: Option<&str>) -> [u8; 16] {
+    xxh3_128_with_seed(records, topic.map_or(0, |topic| xxh3_64(topic.as_bytes()))).to_le_bytes()
 }
 
 fn checksum(batch: &[u8]) -> u32 {

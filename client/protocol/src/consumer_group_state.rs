@@ -33,7 +33,8 @@ pub const GROUP_HEADER: &[u8] = b"sequor-group";
 pub struct ConsumerGroupState {
     /// The name of the group.
     pub name: String,
-    /// The committed offset: the first record that the group has not processed.
+    /// The committed offset: the first record that the group has not processed. It is a topic offset if the filter
+    /// names a topic.
     pub position: Offset,
     /// Selects the records that the group processes. It skips all others.
     pub filter: RecordFilter,

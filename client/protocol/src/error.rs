@@ -13,7 +13,7 @@ use thiserror::Error;
 
 use super::{
     BrokerId, Epoch, FenceScope, LimitedResourceKind, Offset, ProducerId, Revision, SegmentResourceKind,
-    Sequence, Timeline, Token,
+    Sequence, Timeline, Token, TopicError,
     encoding::{decode_prefix, put},
 };
 
@@ -138,17 +138,20 @@ pub enum Rejection {
         /// The maximum count.
         limit: u64,
     },
-    /// The offset is trimmed or beyond the end of the log.
+    /// The offset is trimmed, or beyond the end of the log or topic.
     #[error(
-        "offset {requested} is out of range: the log starts at offset {first}, and its end offset is {end}"
+        "offset {requested} is out of range: the {} starts at offset {first}, and its end offset is {end}",
+        .topic.as_ref().map_or(String::from("log"), |topic| format!("topic {topic}"))
     )]
     OffsetOutOfRange {
         /// The requested offset.
         requested: Offset,
-        /// First offset of the log.
+        /// First offset of the log or topic.
         first: Offset,
-        /// End offset of the log (exclusive).
+        /// End offset of the log or topic (exclusive).
         end: Offset,
+        /// The topic that the offsets belong to, or `None` for the log.
+        topic: Option<String>,
     },
     /// A part of the request exceeds its limit.
     #[error("{what} is {found}{}, but the limit is {limit}{}", .what.unit(), .what.advice())]
@@ -376,6 +379,25 @@ pub enum Rejection {
         /// The name of the operation, such as `Txn`.
         operation: String,
     },
+    /// The topic has an invalid name, or is not in the state that the request needs.
+    #[error("the topic `{}` {reason}", .topic.escape_debug())]
+    Topic {
+        /// The name of the topic.
+        topic: String,
+        /// The reason for the rejection.
+        reason: TopicError,
+    },
+    /// A topic cannot be deleted, because a consumer group reads it. The group's offset would be wrong for a new topic
+    /// with the same name.
+    #[error(
+        "the consumer group {group} reads the topic {topic}. Delete the group first: `sequor consumer delete {group}`"
+    )]
+    TopicInUse {
+        /// The consumer group that reads the topic.
+        group: String,
+        /// The name of the topic.
+        topic: String,
+    },
     /// A rejection that only a newer protocol version knows. This variant must stay last, because the others are
     /// numbered by their position.
     #[error("{text}")]
@@ -427,6 +449,8 @@ impl Rejection {
             | Self::FencingTokenRequired { .. }
             | Self::FenceOverlaps { .. }
             | Self::ProducerInUse { .. }
+            | Self::Topic { .. }
+            | Self::TopicInUse { .. }
             | Self::LeaseExists { .. }
             | Self::OffsetOutOfRange { .. }
             | Self::TooLarge { .. }
@@ -650,6 +674,10 @@ pub enum InvalidRequestPart {
     UnscopedTokens,
     /// The note that annotates a producer.
     Note,
+    /// A topic's name.
+    Topic,
+    /// The batches of one branch of a transaction.
+    Batches,
 }
 
 impl InvalidRequestPart {
@@ -663,6 +691,7 @@ impl InvalidRequestPart {
             | Self::Key
             | Self::Name
             | Self::Note
+            | Self::Topic
             | Self::Transaction
             | Self::LeaseKeys
             | Self::StepResult => " bytes",
@@ -678,6 +707,7 @@ impl InvalidRequestPart {
             Self::Tokens => ": write to fewer fenced scopes",
             Self::WorkUnits => ": read, compare or delete less at a time",
             Self::BulkDeletions => ": split the transaction",
+            Self::Batches => ": order the records by topic, or split the transaction",
             _ => "",
         }
     }
@@ -695,6 +725,8 @@ impl std::fmt::Display for InvalidRequestPart {
             Self::Headers => "record headers",
             Self::Name => "producer name",
             Self::Note => "producer note",
+            Self::Topic => "topic name",
+            Self::Batches => "the number of batches in the transaction",
             Self::Tokens => "the number of fencing tokens in the request",
             Self::UnscopedTokens => "the number of fencing tokens passed to this client",
             Self::Deadline => "deadline",

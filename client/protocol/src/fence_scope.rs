@@ -6,11 +6,11 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    InvalidRequestPart, Rejection,
+    InvalidRequestPart, Rejection, check_topic_name,
     limits::{KV_KEY_BYTES_MAX, check_limit, check_name},
 };
 
-/// The keys or producers that a fence protects. Only requests with the current fencing token may write to them.
+/// The keys, producer or topic that a fence protects. Only requests with the current fencing token may write to them.
 ///
 /// No scope includes the reserved keys, which start with a zero byte, so other clients can queue for a lock while it is
 /// held.
@@ -22,17 +22,18 @@ pub enum FenceScope {
     Producer(String),
     /// All keys and all records.
     Log,
+    /// The topic with this name. The fence restricts appending to it, and creating, altering, trimming and deleting it.
+    Topic(String),
 }
 
 impl FenceScope {
-    /// Returns whether the two scopes have a key or producer in common.
+    /// Returns whether the two scopes have a key, producer or topic in common.
     #[must_use]
     pub fn overlaps(&self, other: &Self) -> bool {
         match (self, other) {
             (Self::Log, _) | (_, Self::Log) => true,
             (Self::Prefix(a), Self::Prefix(b)) => a.starts_with(b) || b.starts_with(a),
-            (Self::Producer(a), Self::Producer(b)) => a == b,
-            (Self::Prefix(_), Self::Producer(_)) | (Self::Producer(_), Self::Prefix(_)) => false,
+            _ => self == other,
         }
     }
 
@@ -41,7 +42,7 @@ impl FenceScope {
     pub fn name_bytes(&self) -> usize {
         match self {
             Self::Prefix(prefix) => prefix.len(),
-            Self::Producer(name) => name.len(),
+            Self::Producer(name) | Self::Topic(name) => name.len(),
             Self::Log => 0,
         }
     }
@@ -54,6 +55,7 @@ impl FenceScope {
             }
             Self::Prefix(prefix) => check_limit(InvalidRequestPart::Key, prefix.len(), KV_KEY_BYTES_MAX),
             Self::Producer(name) => check_name(name),
+            Self::Topic(name) => check_topic_name(name),
             Self::Log => Ok(()),
         }
     }
@@ -65,6 +67,7 @@ impl fmt::Display for FenceScope {
             Self::Prefix(prefix) => write!(f, "the keys {}*", String::from_utf8_lossy(prefix).escape_debug()),
             Self::Producer(name) => write!(f, "the producer {}", name.escape_debug()),
             Self::Log => f.write_str("the whole log"),
+            Self::Topic(name) => write!(f, "the topic {name}"),
         }
     }
 }

@@ -52,8 +52,12 @@ macro_rules! id {
 }
 
 number! {
-    /// The position of a record in the log. Offsets start at 0 and have no gaps.
+    /// The position of a record in the log, or in its topic. Offsets start at 0 and have no gaps.
     Offset
+}
+number! {
+    /// The id of a topic. It is never reused, so it distinguishes a topic from a deleted one with the same name.
+    TopicId
 }
 number! {
     /// The position of a record among the records of its producer. Sequence numbers start at 0, are contiguous, and

@@ -6,6 +6,7 @@
 //! | `message.rs`, `error.rs` | the handshake and the context of every request; the reasons for a rejection |
 //! | `frame.rs`, `frame_body.rs`, `encoding.rs`, `byte_array_serde.rs` | framing; message and value encoding |
 //! | `record.rs`, `batch.rs`, `compression.rs`, `stored_batch.rs` | records, batches, compression, stored batches |
+//! | `topic.rs` | topics: their names, retention and errors |
 //! | `kv.rs`, `fence_scope.rs` | keys, values and range queries; the scope of a fence |
 //! | `consumer_group_state.rs`, `record_filter_index.rs` | stored consumer group state; matching a batch against many filters |
 //! | `acl.rs`, `audit_log.rs` | ACL rules and quotas; the audit log |
@@ -41,10 +42,11 @@ mod record_filter_index;
 pub mod relay;
 pub mod stored_batch;
 mod timestamps;
+mod topic;
 
 pub use acl::{
     ACL_PREFIX, ADMINISTRATOR, AclPermission, AclRule, NamePattern, ParseAclRuleError, QuotaKind,
-    ReservedKeyspace, http_sequence_keys,
+    ReservedKeyspace, TopicAccess, http_sequence_keys,
 };
 pub use audit_log::{AUDIT_ENTRIES_MAX, AUDIT_PREFIX, AuditEntry};
 pub use cdc_progress::{CAPTURE_PROGRESS_PREFIX, CdcProgress};
@@ -62,4 +64,5 @@ pub use limited_resources::{LimitedResourceKind, ResourceUsage};
 pub use message::*;
 pub use ops::*;
 pub use record_filter_index::{FilterSet, MatchedRecordOffsets, entries_at_prefixes};
-pub use stored_batch::StoredBatch;
+pub use stored_batch::{BatchLocation, BatchPosition, StoredBatch, TopicPosition};
+pub use topic::{TopicError, TopicInfo, TopicRetention, check_topic_name};

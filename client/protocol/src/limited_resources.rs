@@ -27,6 +27,8 @@ pub enum LimitedResourceKind {
     KeyBytes,
     /// Pending bulk deletions, whose deleted keys the brokers have not yet moved to the MVCC history.
     BulkDeletions,
+    /// Topics.
+    Topics,
 }
 
 impl LimitedResourceKind {
@@ -51,6 +53,7 @@ impl LimitedResourceKind {
                 "`sequor fence list` shows them, and `sequor fence remove` removes one. `sequor consumer delete` \
                  removes a consumer group with its fence"
             }
+            Self::Topics => "`sequor topic list` shows them, and `sequor topic delete` removes one",
             Self::IdempotencyKeys => "they expire shortly after their deadlines",
             Self::KeyBytes => {
                 "delete keys, or raise the client's `limit keys` quota with `sequor access grant`"
@@ -70,6 +73,7 @@ impl fmt::Display for LimitedResourceKind {
             Self::Writers => "anonymous producer sessions",
             Self::Names => "producer names",
             Self::Fences => "fenced scopes",
+            Self::Topics => "topics",
             Self::IdempotencyKeys => "idempotency keys",
             Self::KeyBytes => "bytes of keys and values",
             Self::BulkDeletions => "pending deletions of more than 1024 keys",

@@ -38,6 +38,10 @@ pub const HEADERS_MAX: usize = 64;
 pub const HEADER_NAME_BYTES_MAX: usize = 255;
 /// Maximum length of a producer name in bytes of UTF-8.
 pub const NAME_BYTES_MAX: usize = 255;
+/// Maximum length of a topic name in bytes of UTF-8.
+pub const TOPIC_NAME_BYTES_MAX: usize = 255;
+/// Maximum number of batches in one branch of a transaction. Each change of the topic starts a new batch.
+pub const TRANSACTION_BATCHES_MAX: usize = 1024;
 /// Maximum length of a client name in bytes of UTF-8.
 pub const CLIENT_NAME_BYTES_MAX: usize = 255;
 /// Maximum length of the software name in a client hello, in bytes of UTF-8.
@@ -123,10 +127,11 @@ const _: () = assert!(
     "a key-value body fits in the largest frame"
 );
 const _: () = assert!(LIST_NAMES_BYTES_MAX + LIST_MAX * 48 < BODY_BYTES_MAX, "a page of a list fits a frame");
+// A span takes at most 23 bytes while offsets are below 2^49 and epochs below 2^35.
 const _: () =
     assert!(IN_FLIGHT_BATCHES_MAX * 23 < BODY_BYTES_MAX, "the spans of a rebatched append fit in a frame");
 const _: () = assert!(REPORTED_BATCHES_MAX <= IN_FLIGHT_BATCHES_MAX);
 const _: () = assert!(
-    TRANSACTION_RESULTS_BYTES_MAX + 64 < KV_BYTES_MAX + BODY_BYTES_MAX,
+    TRANSACTION_RESULTS_BYTES_MAX + 10 * TRANSACTION_BATCHES_MAX + 64 < KV_BYTES_MAX + BODY_BYTES_MAX,
     "the results and the fixed fields of a transaction's response fit in a frame"
 );

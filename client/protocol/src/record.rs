@@ -14,7 +14,7 @@
 //! An absent key differs from an empty key, and an absent value (a tombstone) from an empty value. Timestamps are not
 //! part of the content, so the batch stores them separately.
 
-use std::ops::Range;
+use std::{ops::Range, sync::Arc};
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -40,6 +40,8 @@ pub struct Record {
     pub headers: Vec<Header>,
     /// The value, or `None` for a tombstone.
     pub value: Option<Bytes>,
+    /// The topic, if the record has one. The first record creates the topic if it does not exist.
+    pub topic: Option<Arc<str>>,
 }
 
 /// A [`Record`] that borrows from its batch, without copying or reference counting.
@@ -96,6 +98,16 @@ impl Record {
     #[must_use]
     pub fn with_key(mut self, key: impl Into<Bytes>) -> Self {
         self.key = Some(key.into());
+        self
+    }
+
+    /// Sets the topic: 1 to 255 bytes without spaces, control characters or `*`.
+    ///
+    /// A batch has one topic, and a producer keeps its records in order. So each change of the topic starts a new
+    /// batch: send runs of records with the same topic if throughput matters.
+    #[must_use]
+    pub fn with_topic(mut self, topic: impl Into<Arc<str>>) -> Self {
+        self.topic = Some(topic.into());
         self
     }
 
@@ -222,9 +234,10 @@ impl RecordLayout {
     }
 
     /// Returns the record as slices of `bytes`, which must be the buffer that the layout was parsed from.
-    pub(super) fn record(&self, bytes: &Bytes, timestamp: i64) -> Record {
+    pub(super) fn record(&self, bytes: &Bytes, timestamp: i64, topic: Option<Arc<str>>) -> Record {
         Record {
             timestamp,
+            topic,
             key: self.key.clone().map(|range| bytes.slice(range)),
             headers: self.headers(bytes),
             value: self.value.clone().map(|range| bytes.slice(range)),

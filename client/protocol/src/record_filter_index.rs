@@ -1,6 +1,7 @@
 //! Matches the records of a batch against many filters at once.
 //!
-//! The filters are indexed by producer name and record key, so a filter that matches nothing in a batch costs nothing.
+//! The filters are indexed by topic, producer name and record key, so a filter that matches nothing in a batch costs
+//! nothing.
 
 use std::{
     borrow::Borrow,
@@ -9,7 +10,7 @@ use std::{
     ops::Bound,
 };
 
-use super::{GROUP_HEADER, HashPartition, Offset, RecordFilter, batch::Batch};
+use super::{BatchPosition, GROUP_HEADER, HashPartition, Offset, RecordFilter, batch::Batch};
 
 /// Terminates an exact name, so that it is not a prefix of another name. This byte never occurs in UTF-8.
 const END_OF_NAME: &[u8] = &[0xff];
@@ -19,8 +20,15 @@ const END_OF_NAME: &[u8] = &[0xff];
 /// Invariant: no map or set within the index has an empty value.
 #[derive(Debug)]
 pub struct FilterSet<Id = usize> {
-    producers: BTreeMap<Vec<u8>, FiltersByKeyPrefix<Id>>,
+    /// The filters without a topic are under the empty name, which no topic has.
+    topics: BTreeMap<String, FiltersByProducer<Id>>,
 }
+
+/// The filters with the same topic, indexed by producer pattern.
+type FiltersByProducer<Id> = BTreeMap<Vec<u8>, FiltersByKeyPrefix<Id>>;
+
+/// The filters that match the producer and topic of a batch, with the batch's first offset as they count it.
+type Candidates<'a, Id> = Vec<(&'a FiltersByKeyPrefix<Id>, Offset)>;
 
 /// The filters with the same producer pattern, indexed by key prefix.
 #[derive(Debug)]
@@ -85,7 +93,7 @@ fn remove_within<K: Borrow<Q> + Ord, Q: Ord + ?Sized, V>(
 /// The records of a batch that match one filter. Never empty.
 #[derive(Debug, Default)]
 pub struct MatchedRecordOffsets {
-    /// The offsets of the matching records, in ascending order.
+    /// The offsets of the matching records, in ascending order. They are topic offsets if the filter names a topic.
     pub offsets: Vec<Offset>,
     /// For each consumer group, the offsets of the matching records that were derived from that group's own output. The
     /// group skips them, so that it does not loop.
@@ -102,7 +110,7 @@ impl MatchedRecordOffsets {
 
 impl<Id> Default for FilterSet<Id> {
     fn default() -> Self {
-        Self { producers: BTreeMap::new() }
+        Self { topics: BTreeMap::new() }
     }
 }
 
@@ -119,12 +127,13 @@ impl<Id: Copy + Ord> FilterSet<Id> {
     /// Returns whether the index has no filter.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.producers.is_empty()
+        self.topics.is_empty()
     }
 
     /// Adds a filter.
     pub fn insert(&mut self, id: Id, filter: &RecordFilter) {
-        let by_key = self.producers.entry(producer_prefix(filter)).or_insert_with(|| FiltersByKeyPrefix {
+        let by_producer = self.topics.entry(filter.topic.clone().unwrap_or_default()).or_default();
+        let by_key = by_producer.entry(producer_prefix(filter)).or_insert_with(|| FiltersByKeyPrefix {
             without_key_prefix: BTreeMap::new(),
             by_key_prefix: BTreeMap::new(),
         });
@@ -144,33 +153,39 @@ impl<Id: Copy + Ord> FilterSet<Id> {
                 remove_within(by_number, &number, |ids| ids.remove(&id) && ids.is_empty())
             })
         };
-        remove_within(&mut self.producers, &producer_prefix(filter), |by_key| {
+        let from_keys = |by_key: &mut FiltersByKeyPrefix<Id>| {
             match &filter.keys {
                 Some(keys) => remove_within(&mut by_key.by_key_prefix, &keys[..], from_partitions),
                 None => from_partitions(&mut by_key.without_key_prefix),
             };
             by_key.by_key_prefix.is_empty() && by_key.without_key_prefix.is_empty()
+        };
+        remove_within(&mut self.topics, filter.topic.as_deref().unwrap_or_default(), |by_producer| {
+            remove_within(by_producer, &producer_prefix(filter), from_keys)
         });
     }
 
-    /// Returns the matches of each filter in a batch that starts at offset `first`. The batch must have been validated.
+    /// Returns the matches of each filter in a batch at this position. The batch must have been validated.
     #[must_use]
     pub fn match_batch(
         &self,
         producer: &str,
         batch: &Batch,
-        first: Offset,
+        position: &BatchPosition,
     ) -> BTreeMap<Id, MatchedRecordOffsets> {
         let mut all = BTreeMap::<_, MatchedRecordOffsets>::new();
-        let Some((batch, by_keys)) = self.candidates(producer, batch) else { return all };
-        for (offset, record) in (first.0..).map(Offset).zip(batch.records().borrowed().flatten()) {
-            for id in by_keys.iter().flat_map(|by_key| by_key.matching(record.key, offset)).flatten() {
-                let matches = all.entry(*id).or_default();
-                matches.offsets.push(offset);
-                for (_, group) in record.headers().filter(|(name, _)| *name == GROUP_HEADER) {
-                    let skipped = matches.skipped.entry(group.to_vec()).or_default();
-                    if skipped.last() != Some(&offset) {
-                        skipped.push(offset);
+        let Some((batch, candidates)) = self.candidates(producer, batch, position) else { return all };
+        for (index, record) in (0..).zip(batch.records().borrowed().flatten()) {
+            for (by_key, first) in &candidates {
+                let offset = first.plus(index);
+                for id in by_key.matching(record.key, offset).flatten() {
+                    let matches = all.entry(*id).or_default();
+                    matches.offsets.push(offset);
+                    for (_, group) in record.headers().filter(|(name, _)| *name == GROUP_HEADER) {
+                        let skipped = matches.skipped.entry(group.to_vec()).or_default();
+                        if skipped.last() != Some(&offset) {
+                            skipped.push(offset);
+                        }
                     }
                 }
             }
@@ -178,14 +193,14 @@ impl<Id: Copy + Ord> FilterSet<Id> {
         all
     }
 
-    /// Returns the filters that match any record of a batch that starts at offset `first`. The batch must have been
-    /// validated. The cost is linear in the number of records plus matching filters, not in their product.
+    /// Returns the filters that match any record of a batch at this position. The batch must have been validated. The
+    /// cost is linear in the number of records plus matching filters, not in their product.
     #[must_use]
-    pub fn matching_filters(&self, producer: &str, batch: &Batch, first: Offset) -> BTreeSet<Id> {
+    pub fn matching_filters(&self, producer: &str, batch: &Batch, position: &BatchPosition) -> BTreeSet<Id> {
         let mut all = BTreeSet::new();
-        let Some((batch, by_keys)) = self.candidates(producer, batch) else { return all };
+        let Some((batch, candidates)) = self.candidates(producer, batch, position) else { return all };
         let _validated = batch.has_key(|index, key| {
-            for by_key in &by_keys {
+            for (by_key, first) in &candidates {
                 by_key.matching(key, first.plus(index.into())).for_each(|ids| {
                     if ids.first().is_some_and(|id| !all.contains(id)) {
                         all.extend(ids);
@@ -197,12 +212,27 @@ impl<Id: Copy + Ord> FilterSet<Id> {
         all
     }
 
-    /// Returns the decompressed batch and the filters that match its producer, or `None` if there are none.
-    fn candidates(&self, producer: &str, batch: &Batch) -> Option<(Batch, Vec<&FiltersByKeyPrefix<Id>>)> {
+    /// Returns the decompressed batch and the filters that match its producer and topic, or `None` if there are none.
+    fn candidates(
+        &self,
+        producer: &str,
+        batch: &Batch,
+        position: &BatchPosition,
+    ) -> Option<(Batch, Candidates<'_, Id>)> {
         let name = [producer.as_bytes(), END_OF_NAME].concat();
-        let by_keys: Vec<_> = entries_at_prefixes(&self.producers, &name).map(|(_, by_key)| by_key).collect();
-        let batch = (!by_keys.is_empty()).then(|| batch.decompressed())?.ok()?;
-        Some((batch, by_keys))
+        let mut candidates = Vec::new();
+        for (topic, first) in
+            [("", position.offset)].into_iter().chain(batch.topic().zip(position.topic_offset()))
+        {
+            let by_keys = self
+                .topics
+                .get(topic)
+                .into_iter()
+                .flat_map(|by_producer| entries_at_prefixes(by_producer, &name));
+            candidates.extend(by_keys.map(|(_, by_key)| (by_key, first)));
+        }
+        let batch = (!candidates.is_empty()).then(|| batch.decompressed())?.ok()?;
+        Some((batch, candidates))
     }
 }
 
@@ -243,14 +273,15 @@ mod tests {
                         producer: producer.map(Into::into),
                         keys: keys.map(Into::into),
                         partition,
+                        topic: None,
                     });
                 }
             }
         }
         let mut set = FilterSet::new(&filters);
         for producer in ["o", "or", "orders", "orders/1", "#7"] {
-            let mut matches = set.match_batch(producer, &batch, Offset(10));
-            assert!(set.matching_filters(producer, &batch, Offset(10)).iter().eq(matches.keys()));
+            let mut matches = set.match_batch(producer, &batch, &Offset(10).into());
+            assert!(set.matching_filters(producer, &batch, &Offset(10).into()).iter().eq(matches.keys()));
             for (index, filter) in filters.iter().enumerate() {
                 let all = (10..).map(Offset).zip(keys);
                 let expected =
@@ -263,11 +294,15 @@ mod tests {
                 );
             }
         }
-        let mut left = set.matching_filters("orders", &batch, Offset(10));
+        let mut left = set.matching_filters("orders", &batch, &Offset(10).into());
         for (index, filter) in filters.iter().enumerate() {
             set.remove(index, filter);
             left.remove(&index);
-            assert_eq!(set.matching_filters("orders", &batch, Offset(10)), left, "without {filter:?}");
+            assert_eq!(
+                set.matching_filters("orders", &batch, &Offset(10).into()),
+                left,
+                "without {filter:?}"
+            );
         }
         assert!(set.is_empty());
     }

@@ -1,39 +1,118 @@
-//! A batch with its offset, as stored in the log and delivered to readers.
+//! A batch with its position, as stored in the log and delivered to readers.
 //!
 //! ```text
-//!  0          4        8            16              24
-//!  | kind     | length | offset     | first_unacked | batch …             |
-//!  | u32 = 17 | u32    | u64        | u64           | `length` - 16 bytes |
+//!    0  kind u32             17, or 0x4011 if the batch has a topic
+//!    4  length u32           of everything after this field
+//!    8  crc u32              CRC-32 of the rest of the prefix
+//!   12  offset u64           in the log
+//!   20  first_unacked u64
+//!   28  previous [16]        where the producer's previous batch is: entry index u64, byte offset u32, size u32
+//!   44  topic id u64         this and the next three fields exist only if the batch has a topic
+//!   52  topic offset u64
+//!   60  previous [16]        where the topic's previous batch is
+//!   76  written_ms u64       milliseconds since the Unix epoch
+//!       batch                see `batch.rs`
 //! ```
 //!
 //! All integers are little-endian. A broker delivers chunks of its log unchanged: a hundred batches that were written
 //! together are passed to QUIC as one buffer. This layout is therefore part of both the log format (the append effect
 //! of an entry) and the client protocol, and can only change with both.
 //!
-//! The prefix has no checksum of its own. The entry's checksum protects it in the log, and QUIC protects it in transit.
-//! A reader checks the length against the batch and the offset against the expected offset. It ignores `first_unacked`.
+//! The `previous` fields chain the batches of each producer and of each topic. They are the dense level of the brokers'
+//! index, so a broker reads a batch without the rest of its entry, and relies on the checksums of the prefix and of the
+//! batch. Clients ignore them, and `first_unacked`.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use serde::{Deserialize, Serialize};
 
 use super::{
-    AppendRequest, InvalidRequestPart, Offset, ProtocolFeature, Rejection, Sequence, batch,
+    AppendRequest, InvalidRequestPart, Offset, ProtocolFeature, Rejection, Sequence, TopicId, batch,
     limits::{BATCH_BYTES_MAX, DELIVERY_BYTES_MAX},
     ops::RpcDescriptor as _,
 };
 
-/// Size in bytes of the prefix before a stored batch.
-pub const PREFIX_BYTES: usize = 24;
-const _: () = assert!(PREFIX_BYTES + BATCH_BYTES_MAX < DELIVERY_BYTES_MAX, "any batch can be delivered");
-/// The item kind of a batch. The log also has other kinds of items, which are not delivered.
+/// Size in bytes of the prefix before a stored batch without a topic.
+pub const PREFIX_BYTES: usize = 44;
+/// Size in bytes of the prefix before a stored batch with a topic.
+pub const TOPIC_PREFIX_BYTES: usize = 84;
+const _: () =
+    assert!(TOPIC_PREFIX_BYTES + BATCH_BYTES_MAX < DELIVERY_BYTES_MAX, "any batch can be delivered");
+/// The item kind of a batch without a topic. The log also has other kinds of items, which are not delivered.
 pub const KIND: u16 = AppendRequest::OPCODE;
-/// Number of prefix bytes that the length field includes.
-const COUNTED_BYTES: usize = 16;
+/// The item kind of a batch with a topic.
+pub const TOPIC_KIND: u16 = 0x4000 | KIND;
+/// Size in bytes of the kind and the length.
+const ITEM_HEADER_BYTES: usize = 8;
+/// Byte offset of the fields that the checksum covers.
+const CHECKED_OFFSET: usize = 12;
 
-/// A batch with its offset, in the format that the log and the client protocol share.
+/// The bytes of a log entry that hold a stored batch, or several adjacent ones. All brokers have the same entries.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BatchLocation {
+    /// The Raft index of the entry.
+    pub index: u64,
+    /// The byte offset in the entry's data.
+    pub at: u32,
+    /// The size in bytes.
+    pub bytes: u32,
+}
+
+/// Everything that the leader assigns to a batch.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct BatchPosition {
+    /// The log offset of the batch's first record.
+    pub offset: Offset,
+    /// The producer's previous batch, if there is one. It may have been deleted.
+    #[serde(skip)]
+    pub previous: Option<BatchLocation>,
+    /// The position in the batch's topic, if it has one.
+    #[serde(flatten)]
+    pub topic: Option<TopicPosition>,
+}
+
+/// The position of a batch in its topic.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct TopicPosition {
+    /// The id of the topic.
+    #[serde(rename = "topic_id")]
+    pub id: TopicId,
+    /// The topic offset of the batch's first record.
+    #[serde(rename = "topic_offset")]
+    pub offset: Offset,
+    /// The topic's previous batch, if the topic was not empty. It may have been relocated and deleted.
+    #[serde(skip)]
+    pub previous: Option<BatchLocation>,
+    /// When the leader wrote the batch, in milliseconds since the Unix epoch. A relocation preserves it.
+    #[serde(skip)]
+    pub written_ms: u64,
+}
+
+impl BatchPosition {
+    /// Returns the size in bytes of the prefix that stores this position.
+    #[must_use]
+    pub fn prefix_bytes(&self) -> usize {
+        if self.topic.is_some() { TOPIC_PREFIX_BYTES } else { PREFIX_BYTES }
+    }
+
+    /// Returns the topic offset of the batch's first record, if the batch has a topic.
+    #[must_use]
+    pub fn topic_offset(&self) -> Option<Offset> {
+        self.topic.map(|topic| topic.offset)
+    }
+}
+
+impl From<Offset> for BatchPosition {
+    /// Returns the position of a producer's first batch, without a topic.
+    fn from(offset: Offset) -> Self {
+        Self { offset, ..Self::default() }
+    }
+}
+
+/// A batch with its position, in the format that the log and the client protocol share.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StoredBatch {
-    /// Offset of the batch's first record.
-    pub offset: Offset,
+    /// The offsets of the batch, and its predecessors.
+    pub position: BatchPosition,
     /// The lowest sequence number that the producer could still retry when the batch was written.
     pub first_unacked: Sequence,
     /// The batch, as encoded by the producer.
@@ -45,24 +124,35 @@ impl StoredBatch {
     ///
     /// # Panics
     /// Panics if the batch is 4 GiB or larger.
-    pub fn put(out: &mut impl BufMut, offset: Offset, first_unacked: Sequence, batch: &[u8]) {
-        out.put_u32_le(KIND.into());
-        out.put_u32_le(u32::try_from(COUNTED_BYTES + batch.len()).expect("a batch is below 4 GiB"));
-        out.put_u64_le(offset.0);
+    pub fn put(out: &mut BytesMut, position: &BatchPosition, first_unacked: Sequence, batch: &[u8]) {
+        let (start, length) = (out.len(), position.prefix_bytes() - ITEM_HEADER_BYTES + batch.len());
+        out.put_u32_le(if position.topic.is_some() { TOPIC_KIND } else { KIND }.into());
+        out.put_u32_le(u32::try_from(length).expect("a batch is below 4 GiB"));
+        out.put_u32_le(0);
+        out.put_u64_le(position.offset.0);
         out.put_u64_le(first_unacked.0);
+        put_location(out, position.previous);
+        if let Some(topic) = position.topic {
+            out.put_u64_le(topic.id.0);
+            out.put_u64_le(topic.offset.0);
+            put_location(out, topic.previous);
+            out.put_u64_le(topic.written_ms);
+        }
+        let crc = crc32fast::hash(&out[start + CHECKED_OFFSET..]);
+        out[start + ITEM_HEADER_BYTES..start + CHECKED_OFFSET].copy_from_slice(&crc.to_le_bytes());
         out.put_slice(batch);
     }
 
     /// Returns the prefix and the batch, as stored in the log.
     #[must_use]
     pub fn to_bytes(&self) -> Bytes {
-        let mut out = BytesMut::with_capacity(PREFIX_BYTES + self.batch.len());
-        Self::put(&mut out, self.offset, self.first_unacked, &self.batch);
+        let mut out = BytesMut::with_capacity(TOPIC_PREFIX_BYTES + self.batch.len());
+        Self::put(&mut out, &self.position, self.first_unacked, &self.batch);
         out.freeze()
     }
 
-    /// Removes the first stored batch from a chunk of the log, without validating the batch itself. After an error the
-    /// chunk is empty, because the start of the next item is unknown.
+    /// Removes the first stored batch from a chunk of the log, without verifying any checksum. After an error the chunk
+    /// is empty, because the start of the next item is unknown.
     ///
     /// # Errors
     /// Returns [`Rejection::Malformed`] if the prefix is truncated or has an invalid length, and
@@ -75,23 +165,72 @@ impl StoredBatch {
         stored
     }
 
-    fn read(chunk: &mut Bytes) -> Result<Self, Rejection> {
-        let malformed = Rejection::Malformed { what: InvalidRequestPart::Batch };
-        if chunk.len() < PREFIX_BYTES {
-            return Err(malformed);
+    /// Like [`StoredBatch::take`], but verifies the checksum of the prefix.
+    ///
+    /// # Errors
+    /// Fails like [`StoredBatch::take`], and returns [`Rejection::BadChecksum`] if the prefix is corrupt.
+    pub fn take_verified(chunk: &mut Bytes) -> Result<Self, Rejection> {
+        let whole = chunk.clone();
+        let stored = Self::take(chunk)?;
+        let expected = (&whole[ITEM_HEADER_BYTES..]).get_u32_le();
+        let found = crc32fast::hash(&whole[CHECKED_OFFSET..stored.position.prefix_bytes()]);
+        if expected != found {
+            return Err(Rejection::BadChecksum { what: InvalidRequestPart::Batch, expected, found });
         }
-        let (kind, counted) = (chunk.get_u32_le(), chunk.get_u32_le() as usize);
-        let (offset, first_unacked) = (Offset(chunk.get_u64_le()), Sequence(chunk.get_u64_le()));
-        if kind != u32::from(KIND) {
+        Ok(stored)
+    }
+
+    fn read(chunk: &mut Bytes) -> Result<Self, Rejection> {
+        if chunk.len() < ITEM_HEADER_BYTES {
+            return Err(MALFORMED);
+        }
+        let (kind, length) = (chunk.get_u32_le(), chunk.get_u32_le() as usize);
+        if ![KIND.into(), TOPIC_KIND.into()].contains(&kind) {
             return Err(Rejection::Unsupported { what: ProtocolFeature::LogItemKind(kind) });
         }
-        match counted.checked_sub(COUNTED_BYTES) {
-            Some(bytes) if (batch::HEADER_BYTES..=chunk.len()).contains(&bytes) => {
-                Ok(Self { offset, first_unacked, batch: chunk.split_to(bytes) })
-            }
-            _ => Err(malformed),
+        if length > chunk.len() {
+            return Err(MALFORMED);
         }
+        Self::from_body(kind == u32::from(TOPIC_KIND), chunk.split_to(length))
     }
+
+    /// Decodes the bytes after the kind and the length, without verifying any checksum.
+    ///
+    /// # Errors
+    /// Returns [`Rejection::Malformed`] if `body` is too short for the prefix and a batch header.
+    pub fn from_body(has_topic: bool, mut body: Bytes) -> Result<Self, Rejection> {
+        let prefix_bytes = if has_topic { TOPIC_PREFIX_BYTES } else { PREFIX_BYTES } - ITEM_HEADER_BYTES;
+        if body.len() < prefix_bytes + batch::HEADER_BYTES {
+            return Err(MALFORMED);
+        }
+        let fields = &mut &body[CHECKED_OFFSET - ITEM_HEADER_BYTES..];
+        let (offset, first_unacked) = (Offset(fields.get_u64_le()), Sequence(fields.get_u64_le()));
+        let previous = get_location(fields);
+        let topic = has_topic.then(|| TopicPosition {
+            id: TopicId(fields.get_u64_le()),
+            offset: Offset(fields.get_u64_le()),
+            previous: get_location(fields),
+            written_ms: fields.get_u64_le(),
+        });
+        body.advance(prefix_bytes);
+        Ok(Self { position: BatchPosition { offset, previous, topic }, first_unacked, batch: body })
+    }
+}
+
+const MALFORMED: Rejection = Rejection::Malformed { what: InvalidRequestPart::Batch };
+
+/// Encodes a location. `None` is all zeros: no batch has the size 0.
+fn put_location(out: &mut BytesMut, location: Option<BatchLocation>) {
+    let BatchLocation { index, at, bytes } = location.unwrap_or_default();
+    out.put_u64_le(index);
+    out.put_u32_le(at);
+    out.put_u32_le(bytes);
+}
+
+fn get_location(fields: &mut &[u8]) -> Option<BatchLocation> {
+    let location =
+        BatchLocation { index: fields.get_u64_le(), at: fields.get_u32_le(), bytes: fields.get_u32_le() };
+    (location != BatchLocation::default()).then_some(location)
 }
 
 #[cfg(test)]
@@ -99,8 +238,15 @@ mod tests {
     use super::*;
 
     fn stored(offset: u64, bytes: usize) -> StoredBatch {
+        let previous = Some(BatchLocation { index: 3, at: 24, bytes: 200 });
+        let topic = (offset == 2).then_some(TopicPosition {
+            id: TopicId(4),
+            offset: Offset(5),
+            previous,
+            written_ms: 6,
+        });
         StoredBatch {
-            offset: Offset(offset),
+            position: BatchPosition { offset: Offset(offset), previous, topic },
             first_unacked: Sequence(7),
             batch: vec![offset as u8; bytes].into(),
         }
@@ -110,11 +256,20 @@ mod tests {
     fn stored_batches_round_trip_through_a_chunk() {
         let all = [stored(1, 64), stored(2, 100), stored(9, 65)];
         let mut chunk: Bytes = all.iter().flat_map(StoredBatch::to_bytes).collect();
-        assert_eq!(chunk.len(), 3 * PREFIX_BYTES + 64 + 100 + 65);
+        assert_eq!(chunk.len(), 2 * PREFIX_BYTES + TOPIC_PREFIX_BYTES + 64 + 100 + 65);
         for expected in all {
-            assert_eq!(StoredBatch::take(&mut chunk), Ok(expected));
+            assert_eq!(StoredBatch::take_verified(&mut chunk), Ok(expected));
         }
         assert!(chunk.is_empty());
+    }
+
+    #[test]
+    fn verification_detects_a_change_to_any_byte_of_the_prefix() {
+        for at in 0..TOPIC_PREFIX_BYTES {
+            let mut bytes = stored(2, 64).to_bytes().to_vec();
+            bytes[at] ^= 1;
+            assert!(StoredBatch::take_verified(&mut bytes.into()).is_err(), "byte {at}");
+        }
     }
 
     #[test]
@@ -130,7 +285,7 @@ mod tests {
         let cases = [
             (changed(0, 3), unsupported(ProtocolFeature::LogItemKind(3))),
             (changed(2, 1), unsupported(ProtocolFeature::LogItemKind(1 << 16 | 17))),
-            (changed(4, 81), malformed.clone()),
+            (changed(4, 101), malformed.clone()),
             (changed(4, 15), malformed.clone()),
             (stored(1, 63).to_bytes(), malformed.clone()),
             (valid.slice(..23), malformed),

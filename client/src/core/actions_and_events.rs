@@ -221,8 +221,10 @@ pub enum ClientCoreEvent {
 /// A batch that a subscription delivers. Its checksum is verified, and its records are decompressed and valid.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DeliveredBatch {
-    /// Offset of the batch's first record.
+    /// Offset of the batch's first record: its topic offset if the subscription reads a topic.
     pub offset: Offset,
+    /// The position of the batch in the log and in its topic.
+    pub position: crate::protocol::BatchPosition,
     /// Number of records at the start of the batch that precede the requested offset.
     pub skip: u32,
     /// The validated, uncompressed batch.

@@ -18,6 +18,7 @@ use bytes::Bytes;
 
 use crate::protocol::{
     FenceScope, InvalidRequestPart, KeyRange, Op, Rejection, Request, Token,
+    batch::Batch,
     limits::{TOKENS_MAX, UNSCOPED_TOKENS_MAX, check_limit},
 };
 
@@ -123,8 +124,12 @@ impl FencingTokens {
         let transaction = match request {
             Request::Txn(transaction) => transaction,
             Request::OpenProducer(open) => return visit(&FenceScope::Producer(open.name.clone())),
+            Request::Append(append) => return self.topic_scope(&append.batch).iter().try_for_each(visit),
+            Request::ChangeTopic(change) => return visit(&FenceScope::Topic(change.name.clone())),
             _ => return Some(()),
         };
+        let batches = transaction.then.batches.iter().chain(&transaction.otherwise.batches);
+        batches.filter_map(|batch| self.topic_scope(batch)).try_for_each(|scope| visit(&scope))?;
         for op in transaction.then.ops.iter().chain(&transaction.otherwise.ops) {
             match op {
                 Op::Put { key, .. } | Op::Add { key, .. } | Op::Delete { keys: KeyRange::One(key), .. } => {
@@ -143,6 +148,12 @@ impl FencingTokens {
             }
         }
         Some(())
+    }
+
+    /// Returns the scope of a batch's topic, if the client holds a token for any topic.
+    fn topic_scope(&self, batch: &Bytes) -> Option<FenceScope> {
+        self.by_scope.range(FenceScope::Topic(String::new())..).next()?;
+        Some(FenceScope::Topic(Batch::parse_trusted(batch.clone()).ok()?.topic()?.to_owned()))
     }
 
     /// The scopes that are prefixes of a key, the longest first.
@@ -169,7 +180,11 @@ impl FencingTokens {
 /// Whether the leader checks the fencing tokens of such a request.
 fn can_be_fenced(request: &Request) -> bool {
     match request {
-        Request::Append(_) | Request::Txn(_) | Request::OpenProducer(_) | Request::Retire(_) => true,
+        Request::Append(_)
+        | Request::Txn(_)
+        | Request::OpenProducer(_)
+        | Request::Retire(_)
+        | Request::ChangeTopic(_) => true,
         Request::Resolve(resolve) => resolve.abort,
         _ => false,
     }

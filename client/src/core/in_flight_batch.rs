@@ -17,6 +17,8 @@ pub(super) struct InFlightWrite {
     /// The value of the core's handle counter when the write was enqueued. Fencing tokens that were added later are not
     /// sent with the write.
     pub(super) token_cutoff: u64,
+    /// The total [`WritePayload::dedup_entries`] of the producer's earlier writes.
+    pub(super) entries_before: u64,
     pub(super) done: bool,
     /// Whether a leader has reported the batch as stored on its own disk, and the event was emitted.
     pub(super) accepted: bool,
@@ -36,12 +38,19 @@ pub(super) enum WritePayload {
 }
 
 impl WritePayload {
+    /// Returns how many entries the write can take in a broker's deduplication window.
+    pub(super) fn dedup_entries(&self) -> u64 {
+        match self {
+            Self::Batch(_) => 1,
+            Self::Transaction(txn) => 1 + txn.then.batches.len().max(txn.otherwise.batches.len()) as u64,
+        }
+    }
     /// Returns the size of the records and values, in bytes.
     pub(super) fn data_bytes(&self) -> usize {
         let of_branch = |branch: &TxnBranch| {
             let values =
                 branch.ops.iter().map(|op| if let Op::Put { value, .. } = op { value.len() } else { 0 });
-            values.sum::<usize>() + branch.batch.as_ref().map_or(0, Bytes::len)
+            values.sum::<usize>() + branch.batches.iter().map(Bytes::len).sum::<usize>()
         };
         match self {
             Self::Batch(batch) => batch.len(),
@@ -57,7 +66,7 @@ impl InFlightWrite {
         first: Sequence,
         count: u32,
         payload: WritePayload,
-        key: u64,
+        (key, entries_before): (u64, u64),
         (abort_at, deadline): (MonotonicInstant, MonotonicInstant),
     ) -> Self {
         let attempts = RequestAttempts::new(deadline);
@@ -66,6 +75,7 @@ impl InFlightWrite {
             count,
             payload,
             token_cutoff: key,
+            entries_before,
             done: false,
             accepted: false,
             pending_failure: None,
@@ -115,7 +125,13 @@ impl InFlightWrite {
         let part = |(first, builder): (Sequence, BatchBuilder)| {
             let count = builder.count() as u32;
             let payload = WritePayload::Batch(builder.seal(id, epoch, first));
-            Self::new(first, count, payload, self.token_cutoff, (self.abort_at, deadline))
+            Self::new(
+                first,
+                count,
+                payload,
+                (self.token_cutoff, self.entries_before),
+                (self.abort_at, deadline),
+            )
         };
         Some(parts.into_iter().map(part).collect())
     }

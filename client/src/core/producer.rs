@@ -85,6 +85,8 @@ pub(super) struct Producer {
     next_sequence: Sequence,
     pub(super) window: VecDeque<InFlightWrite>,
     in_flight_max: usize,
+    /// The total [`WritePayload::dedup_entries`] of all writes so far.
+    dedup_entries: u64,
     pub(super) unsent: usize,
     generation: u64,
     sequence_mode: SequenceMode,
@@ -125,6 +127,7 @@ impl Producer {
             next_sequence: options.from.unwrap_or(opened.next),
             window: VecDeque::new(),
             in_flight_max: options.in_flight_batches.clamp(1, IN_FLIGHT_BATCHES_MAX),
+            dedup_entries: 0,
             unsent: 0,
             generation: 0,
             sequence_mode: options.sequence_mode,
@@ -196,7 +199,9 @@ impl Producer {
         } else {
             MonotonicInstant::NEVER
         };
-        let batch = InFlightWrite::new(first, count, payload, key, (abort_at, deadline));
+        let batch =
+            InFlightWrite::new(first, count, payload, (key, self.dedup_entries), (abort_at, deadline));
+        self.dedup_entries += batch.payload.dedup_entries();
         self.next_sequence = batch.end();
         self.wake_at = self.wake_at.min(deadline).min(abort_at);
         self.window.push_back(batch);
@@ -230,6 +235,7 @@ impl Producer {
         }
         while self.unsent < self.in_flight_max
             && let Some(batch) = self.window.get(self.unsent)
+            && self.fits_dedup_window(batch)
         {
             if !batch.done && self.may_send(batch) && !batch.attempts.is_pending_at(route.broker) {
                 let would_overtake = self.starts_bulk(batch) && self.has_batch_pending_at(route.broker);
@@ -242,6 +248,12 @@ impl Producer {
             self.unsent += 1;
         }
         None
+    }
+
+    /// Returns whether a broker can remember this write and all earlier ones that may be retried.
+    fn fits_dedup_window(&self, batch: &InFlightWrite) -> bool {
+        let earlier = batch.entries_before - self.window[0].entries_before;
+        earlier + batch.payload.dedup_entries() <= IN_FLIGHT_BATCHES_MAX as u64
     }
 
     fn starts_bulk(&self, batch: &InFlightWrite) -> bool {

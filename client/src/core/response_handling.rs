@@ -84,7 +84,11 @@ impl ClientCore {
             Response::GetEnd(end) | Response::Subscribe(end) => {
                 self.advance_last_seen(attempt, end.end, end.revision);
             }
-            Response::Delivery(delivery) => self.advance_last_seen(attempt, delivery.next, Revision(0)),
+            Response::Delivery(delivery) => {
+                // `next` may be a topic offset, which is only a lower bound for the end of the log.
+                let last = delivery.batches().flatten().last().map(|stored| stored.position.offset.plus(1));
+                self.advance_last_seen(attempt, delivery.next.max(last.unwrap_or_default()), Revision(0));
+            }
             Response::Changes(changes) => {
                 let last = changes.items.iter().map(|changed| changed.current.modified).max();
                 self.advance_last_seen(attempt, Offset(0), changes.until.or(last).unwrap_or_default());
@@ -169,7 +173,7 @@ impl ClientCore {
             Response::Rejected(rejection) if rejection.class() == RetryClass::Permanent => {
                 self.end_subscription(subscription, id, SubscriptionFailure::Rejected(rejection));
             }
-            Response::Subscribe(_) => {} // The subscription is accepted, and deliveries follow.
+            Response::Subscribe(bounds) => consumer.topic_id = consumer.topic_id.or(bounds.topic_id),
             Response::Watch(response) => {
                 if let Some(watching) = &mut consumer.watch {
                     watching.on_started(response);

@@ -1,4 +1,4 @@
-//! The position of a subscription in the log, and the validation of the batches that advance it.
+//! The position of a subscription in the log or in a topic, and the validation of the batches that advance it.
 //!
 //! A broker delivers whole batches, so the first batch may start before the requested offset. Those records are
 //! skipped. Each later batch must start exactly where the previous one ended. With a filter it may start later, because
@@ -15,7 +15,7 @@ use super::{
 };
 use crate::protocol::{
     self, BrokerId, Offset, RecordFilter, Rejection, Request, RequestId, SubscribeRequest,
-    SubscriptionBatches, WatchRequest, batch::Batch,
+    SubscriptionBatches, TopicId, WatchRequest, batch::Batch,
 };
 
 /// The reason why the rest of a delivery is invalid.
@@ -36,6 +36,8 @@ pub(super) struct Subscription {
     position: Offset,
     /// The broker may skip batches that do not match this filter.
     filter: RecordFilter,
+    /// The id of the filter's topic, once a broker has reported it.
+    pub(super) topic_id: Option<TopicId>,
     /// The offset that the application waits for: see [`SubscribeRequest::progress_at`].
     awaited_offset: Option<Offset>,
     /// The active stream reports its progress without delay up to this offset, because it has not caught up before.
@@ -57,6 +59,7 @@ impl Subscription {
         Self {
             position: from,
             filter: RecordFilter::default(),
+            topic_id: None,
             awaited_offset: None,
             catch_up_end: from,
             watch: None,
@@ -83,7 +86,8 @@ impl Subscription {
             Some(watching) => watching.request().into(),
             None => {
                 let progress_at = self.awaited_offset.filter(|offset| *offset > self.position);
-                SubscribeRequest { from: self.position, filter: self.filter.clone(), progress_at }.into()
+                let Self { position: from, topic_id, .. } = *self;
+                SubscribeRequest { from, filter: self.filter.clone(), progress_at, topic_id }.into()
             }
         }
     }
@@ -118,6 +122,7 @@ impl Subscription {
 
     /// Records that a stream was opened, at a time when the log had reached `seen_end`.
     pub(super) fn on_stream_opened(&mut self, id: RequestId, broker: BrokerId, seen_end: Offset) {
+        let seen_end = if self.filter.topic.is_some() { self.position } else { seen_end };
         (self.stream, self.is_accepted, self.catch_up_end) = (Some((id, broker)), false, seen_end);
     }
 
@@ -171,11 +176,18 @@ impl Subscription {
     /// Validates the next batch of a delivery, and advances the position past it.
     fn accept_batch(
         &mut self,
-        protocol::StoredBatch { offset, batch, .. }: protocol::StoredBatch,
+        protocol::StoredBatch { position, batch, .. }: protocol::StoredBatch,
         is_first: bool,
     ) -> Result<DeliveredBatch, DeliveryError> {
+        let offset = self.filter.topic.as_ref().and(position.topic_offset()).unwrap_or(position.offset);
         let batch = decode_batch(batch).map_err(|reason| DeliveryError::Unreadable(offset, reason))?;
         let unexpected = DeliveryError::UnexpectedOffset(offset);
+        if let Some(topic) = &self.filter.topic {
+            let id = position.topic.map(|topic| topic.id).filter(|_| batch.topic() == Some(topic));
+            if id.is_none_or(|id| *self.topic_id.get_or_insert(id) != id) {
+                return Err(unexpected);
+            }
+        }
         let Some(end) = offset.0.checked_add(batch.count().into()) else { return Err(unexpected) };
         let skip = match self.position.0.checked_sub(offset.0) {
             Some(skip) => skip,
@@ -189,7 +201,7 @@ impl Subscription {
         }
         self.position = Offset(end);
         let skip = u32::try_from(skip).expect("less than the batch's count, which is a u32");
-        Ok(DeliveredBatch { offset, skip, batch })
+        Ok(DeliveredBatch { offset, position, skip, batch })
     }
 
     /// Handles invalid data from `broker` at the current position. Returns `Ok` the first time, so that the caller
@@ -237,7 +249,8 @@ mod tests {
         let end = batches.last().map_or(0, |(offset, count)| offset + *count as u64);
         let stored = |(offset, count): &(u64, usize)| {
             let (offset, settled) = (Offset(*offset), Sequence(0));
-            protocol::StoredBatch { offset, first_unacked: settled, batch: batch(*count) }.to_bytes()
+            protocol::StoredBatch { position: offset.into(), first_unacked: settled, batch: batch(*count) }
+                .to_bytes()
         };
         let chunks = batches.iter().map(stored).collect();
         SubscriptionBatches { next: Offset(end), end: Offset(end), names: Vec::new(), chunks }

@@ -2,8 +2,10 @@
 
 use crate::protocol::{
     Compare, Epoch, IdempotencyKey, Op, ProducerId, Sequence, Token, TxnBranch, TxnRequest,
-    batch::{BatchBuilder, BatchPushError, Record},
+    batch::{BatchBuilder, BatchPushError, HEADER_BYTES, Record},
     encoding::size_of,
+    limits::TRANSACTION_BATCHES_MAX,
+    stored_batch::TOPIC_PREFIX_BYTES,
 };
 
 /// A transaction: compares, and the ops and records to apply atomically, depending on their result.
@@ -20,7 +22,33 @@ pub struct Transaction {
 #[derive(Clone, Debug, Default)]
 struct BranchBuilder {
     ops: Vec<Op>,
-    records: BatchBuilder,
+    /// Invariant: no batch is empty, and adjacent batches have different topics.
+    batches: Vec<BatchBuilder>,
+}
+
+impl BranchBuilder {
+    fn push(&mut self, record: &Record) -> Result<(), BatchPushError> {
+        if let Some(last) = self.batches.last_mut().filter(|last| last.topic() == record.topic.as_ref()) {
+            return last.push(record);
+        }
+        if self.batches.len() == TRANSACTION_BATCHES_MAX {
+            return Err(BatchPushError::Full);
+        }
+        let mut batch = BatchBuilder::new();
+        batch.push(record)?;
+        self.batches.push(batch);
+        Ok(())
+    }
+
+    fn record_count(&self) -> usize {
+        self.batches.iter().map(BatchBuilder::count).sum()
+    }
+
+    fn bytes(&self) -> usize {
+        let batches: usize = self.batches.iter().map(|batch| TOPIC_PREFIX_BYTES + batch.bytes()).sum();
+        // The limit of a transaction allows for the prefix of one batch.
+        size_of(&self.ops) + batches.saturating_sub(TOPIC_PREFIX_BYTES).max(HEADER_BYTES)
+    }
 }
 
 impl Transaction {
@@ -52,13 +80,14 @@ impl Transaction {
         self
     }
 
-    /// Adds a record to append if all compares succeed.
+    /// Adds a record to append if all compares succeed. The records may have different topics, and keep their order.
     ///
     /// # Errors
     ///
-    /// Returns [`BatchPushError`] if the record does not fit in the branch's batch.
+    /// Returns [`BatchPushError`] if the record is invalid or does not fit in its batch, or if the branch would
+    /// have more than 1,024 batches. Each change of the topic starts a new batch.
     pub fn append(mut self, record: &Record) -> Result<Self, BatchPushError> {
-        self.then.records.push(record)?;
+        self.then.push(record)?;
         Ok(self)
     }
 
@@ -66,33 +95,35 @@ impl Transaction {
     ///
     /// # Errors
     ///
-    /// Returns [`BatchPushError`] if the record does not fit in the branch's batch.
+    /// Returns [`BatchPushError`] if the record is invalid or does not fit in its batch, or if the branch would
+    /// have more than 1,024 batches. Each change of the topic starts a new batch.
     pub fn append_otherwise(mut self, record: &Record) -> Result<Self, BatchPushError> {
-        self.otherwise.records.push(record)?;
+        self.otherwise.push(record)?;
         Ok(self)
     }
 
     /// Sets the timestamp of the records that have none.
     #[cfg(feature = "driver")]
     pub(crate) fn set_default_timestamp(&mut self, timestamp: i64) {
-        self.then.records.set_default_timestamp(timestamp);
-        self.otherwise.records.set_default_timestamp(timestamp);
+        self.then
+            .batches
+            .iter_mut()
+            .chain(&mut self.otherwise.batches)
+            .for_each(|batch| batch.set_default_timestamp(timestamp));
     }
 
     /// Returns the number of sequence numbers that the transaction uses: one for itself, plus one for each record of
     /// the branch with more records.
     #[must_use]
     pub fn sequence_count(&self) -> u32 {
-        let records = self.then.records.count().max(self.otherwise.records.count());
-        u32::try_from(records).expect("a batch is bounded") + 1
+        let records = self.then.record_count().max(self.otherwise.record_count());
+        u32::try_from(records).expect("the batches are bounded") + 1
     }
 
     /// Returns the approximate encoded size in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
-        let branch_bytes =
-            |branch_bytes: &BranchBuilder| size_of(&branch_bytes.ops) + branch_bytes.records.bytes();
-        size_of(&self.when) + branch_bytes(&self.then) + branch_bytes(&self.otherwise)
+        size_of(&self.when) + self.then.bytes() + self.otherwise.bytes()
     }
 
     /// Builds the request, with sequence numbers starting at `first`.
@@ -100,10 +131,14 @@ impl Transaction {
     pub fn into_request(self, producer: ProducerId, epoch: Epoch, first: Sequence) -> TxnRequest {
         let count = self.sequence_count();
         let end = first.plus(count.into());
-        let branch = |BranchBuilder { ops, records }: BranchBuilder| {
-            let first = Sequence(end.0 - records.count() as u64);
-            let batch = (!records.is_empty()).then(|| records.seal(producer, epoch, first));
-            TxnBranch { ops, batch }
+        let branch = |branch: BranchBuilder| {
+            let mut next = Sequence(end.0 - branch.record_count() as u64);
+            let seal = |batch: BatchBuilder| {
+                let first = next;
+                next = first.plus(batch.count() as u64);
+                batch.seal(producer, epoch, first)
+            };
+            TxnBranch { ops: branch.ops, batches: branch.batches.into_iter().map(seal).collect() }
         };
         let (then, otherwise) = (branch(self.then), branch(self.otherwise));
         let (first_unacked, idempotency_key) = (Sequence(0), None);

@@ -39,7 +39,7 @@ use crate::{
     keys::kv::KvError,
     locks::lock::Lock,
     protocol::{
-        ConsumerGroupState, GroupLag, InvalidRequestPart, Offset, Op, Rejection,
+        ConsumerGroupState, GroupLag, InvalidRequestPart, Offset, Op, RecordFilter, Rejection,
         batch::{BatchPushError, Record},
         limits::KV_BYTES_MAX,
     },
@@ -412,7 +412,8 @@ impl Consumer {
 
     /// Commits a record or a batch as processed and appends its results, in one transaction. Records must be committed
     /// in the order of their delivery, without leaving one out. A commit without records only writes the state from
-    /// [`Consumer::set_state`], and the results that belong to it.
+    /// [`Consumer::set_state`], and the results that belong to it. Each result may have its own
+    /// [topic](Record::with_topic).
     ///
     /// # Errors
     ///
@@ -688,7 +689,9 @@ impl Consumer {
             None => {
                 self.check_is_next(offset, 0)?;
                 self.check_can_commit_after(offset)?;
-                let record = self.client.tail(offset).await?.recv().await?;
+                let source =
+                    RecordFilter { topic: self.group.filter.topic.clone(), ..RecordFilter::default() };
+                let record = self.client.tail_filtered(offset, source).await?.recv().await?;
                 let consecutive_dead_letters = self.group.consecutive_dead_letters.saturating_add(1);
                 (record, ConsumerGroupState { consecutive_dead_letters, ..self.advanced_to(offset.plus(1)) })
             }

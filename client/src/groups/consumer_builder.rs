@@ -13,6 +13,7 @@ use tokio::sync::watch;
 use crate::{
     client::Client,
     core::Transaction,
+    error::CallError,
     groups::{
         consumer::Consumer, error::ConsumerError, group::GroupExt as _, lag::LagCountMode,
         membership::Membership,
@@ -20,6 +21,7 @@ use crate::{
     locks::lock::{Lock, LockBuilder},
     protocol::{
         Compare, CompareOp, ConsumerGroupState, FenceScope, GroupLag, KeyRange, Offset, Op, RecordFilter,
+        check_topic_name,
     },
     warning::warn_visibly,
 };
@@ -75,8 +77,16 @@ pub(crate) enum GroupExistence {
 }
 
 impl ConsumerBuilder {
+    /// Consumes this topic instead of the whole log. The group's offsets are then the topic's. A group cannot change its
+    /// topic, and a topic cannot be deleted while a group reads it.
+    #[doc(alias = "subscribe")]
+    pub fn topic(mut self, name: impl Into<String>) -> Self {
+        self.filter.topic = Some(name.into());
+        self
+    }
+
     /// Consumes only the records of this producer. A trailing `*` matches a name prefix. Default: the whole log.
-    #[doc(alias = "topic", alias = "subscribe")]
+
     pub fn producer(mut self, name: impl Into<String>) -> Self {
         self.filter.producer = Some(name.into());
         self
@@ -188,6 +198,7 @@ impl ConsumerBuilder {
         if self.takes_whole_transactions && self.filter.keys.is_some() {
             return Err(ConsumerError::PartialTransactions);
         }
+        self.filter.topic.as_deref().map_or(Ok(()), check_topic_name).map_err(CallError::Rejected)?;
         let group = ConsumerGroupState { name: self.group.clone(), ..ConsumerGroupState::default() };
         // Fail early if the group is incompatible, rather than after waiting for the lock. A read error is ignored,
         // because acquiring the lock waits until the cluster is reachable.
@@ -197,7 +208,7 @@ impl ConsumerBuilder {
         }
         let existence = if before.is_some() { GroupExistence::Existing } else { known };
         if existence == GroupExistence::Unknown {
-            self.warn_if_producer_is_unknown().await;
+            self.warn_if_source_is_unknown().await;
         }
         loop {
             let lock = self.lock(&group).fence(FenceScope::Producer(group.producer_name())).acquire().await?;
@@ -214,8 +225,13 @@ impl ConsumerBuilder {
         }
     }
 
-    /// A new group may start before its producer, but a misspelled name would make it wait forever.
-    async fn warn_if_producer_is_unknown(&self) {
+    /// A new group may start before its topic or producer, but a misspelled name would make it wait forever.
+    async fn warn_if_source_is_unknown(&self) {
+        if let Some(name) = &self.filter.topic
+            && let Ok(None) = self.client.topic(name).await
+        {
+            warn_visibly!("consumer group {} waits for topic {name}, which does not exist yet", self.group);
+        }
         if let Some(name) = self.filter.one_producer()
             && let Ok(None) = self.client.lookup(name).await
         {
@@ -240,7 +256,9 @@ impl ConsumerBuilder {
         if existing.filter.partition != self.filter.partition {
             return Err(ConsumerError::NameTaken(existing.name.clone()));
         }
-        if !self.may_change_filter && existing.filter != self.filter {
+        // The position of a group has no meaning in another topic.
+        let may_change = self.may_change_filter && existing.filter.topic == self.filter.topic;
+        if !may_change && existing.filter != self.filter {
             return Err(ConsumerError::FilterMismatch(existing.filter.clone()));
         }
         let is_changed = self.has_layout_changed(existing);
@@ -294,7 +312,12 @@ impl ConsumerBuilder {
             Some(existing) if existing.filter == new.filter => None,
             Some(existing) => Some(existing.position),
             // Only the first member to join sets the group's position, so `from_end` has no effect for later members.
-            None => Some(client.end().await.map(|log| if self.from_end { log.end } else { log.first })?),
+            None => Some(
+                client
+                    .bounds(new.filter.topic.as_deref())
+                    .await
+                    .map(|log| if self.from_end { log.end } else { log.first })?,
+            ),
         };
         let mut lag = match position {
             Some(position) => {

@@ -16,7 +16,7 @@ use crate::{
         Compare, CompareOp, Epoch, KeyRange, KeyValue, Offset, Op, ProducerId, RangeQuery,
         batch::{Batch, BatchBuilder, BatchPushError},
     },
-    records::tail_record::TailRecord,
+    records::tail_record::{RecordTopic, TailRecord},
     reserved_keys::reserved_prefix,
 };
 
@@ -44,6 +44,8 @@ struct StoredDeadLetter {
     reason: String,
     at_ms: i64,
     producer: String,
+    /// The record's topic, topic offset and log offset.
+    topic: Option<(String, Offset, Offset)>,
     /// The record encoded as a single-record batch, or the start of that batch.
     batch: Bytes,
     /// Whether the overflow key holds the rest of the batch.
@@ -73,12 +75,14 @@ impl DeadLetter {
     }
 
     fn from_stored(
-        StoredDeadLetter { reason, at_ms, producer, batch, .. }: StoredDeadLetter,
+        StoredDeadLetter { reason, at_ms, producer, topic, batch, .. }: StoredDeadLetter,
         offset: Offset,
     ) -> Option<Self> {
         let batch = Batch::parse(batch).ok()?;
         let (sequence, record) = (batch.first_sequence(), batch.records().next()?.ok()?);
-        let record = TailRecord::new(offset, producer.into(), sequence, record);
+        let topic =
+            topic.map(|(name, offset, log_offset)| RecordTopic { name: name.into(), offset, log_offset });
+        let record = TailRecord { topic, ..TailRecord::new(offset, producer.into(), sequence, record) };
         Some(Self { record, reason, at_ms, is_retry_pending: false })
     }
 
@@ -87,6 +91,8 @@ impl DeadLetter {
     pub(crate) fn into_ops(self, group: &str) -> Result<(Option<Op>, [Op; 2]), BatchPushError> {
         let (offset, producer, sequence) =
             (self.record.offset, self.record.producer.clone(), self.record.sequence);
+        let topic =
+            self.record.topic.as_ref().map(|topic| (topic.name.to_string(), topic.offset, topic.log_offset));
         let mut batch = BatchBuilder::new();
         batch.push(&self.record.into())?;
         let mut batch = batch.seal(ProducerId(0), Epoch(0), sequence);
@@ -96,6 +102,7 @@ impl DeadLetter {
             reason: self.reason,
             at_ms: self.at_ms,
             producer: producer.to_string(),
+            topic,
             batch,
             has_rest,
         };

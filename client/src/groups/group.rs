@@ -146,8 +146,8 @@ impl Client {
         Ok(all)
     }
 
-    /// Returns the group's first unprocessed record within the bounds of `log`, or `None` if it has processed all of
-    /// them.
+    /// Returns the group's first unprocessed record within `log`, the [bounds](Client::bounds) of its topic or of the
+    /// log. Returns `None` if it has processed all of them.
     ///
     /// # Errors
     ///
@@ -184,16 +184,18 @@ impl Client {
     ///   cannot be decoded. After a timeout, the group may have been moved.
     pub async fn seek(&self, group: &str, position: Offset) -> Result<bool, ConsumerError> {
         let all = self.partitions(group).await?;
-        if all.is_empty() {
-            return Ok(false);
-        }
+        let Some(topic) = all.first().map(|group| group.filter.topic.clone()) else { return Ok(false) };
         // A position beyond the end would skip future records. A trimmed position would delete dead letters whose
         // records cannot be read again.
-        let LogBounds { first, end, .. } = self.end().await?;
+        let LogBounds { first, end, .. } = self.bounds(topic.as_deref()).await?;
         if !(first..=end).contains(&position) {
-            return Err(
-                CallError::Rejected(Rejection::OffsetOutOfRange { requested: position, first, end }).into()
-            );
+            return Err(CallError::Rejected(Rejection::OffsetOutOfRange {
+                requested: position,
+                first,
+                end,
+                topic,
+            })
+            .into());
         }
         let mut seek = Transaction::new();
         for stored in &all {

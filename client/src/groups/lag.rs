@@ -1,14 +1,14 @@
 //! Consumer group lag, and the detection of records that were trimmed before a group processed them.
 //!
 //! The brokers count the records of each group (`client/protocol/src/consumer_group_state.rs`), so getting the lag
-//! takes one request. A client scans the log in only two cases, and then once for all groups:
+//! takes one request. A client scans the log in only two cases, and then once for all groups of a topic:
 //!
 //! - A group starts before the end of the log, or is moved. The brokers have not counted the existing records for it,
 //!   so the client counts them and stores the count.
 //! - The log is trimmed past a group's position. The number of missed records is the group's lag minus its records that
 //!   remain in the log.
 
-use std::{ops::Range, time::Duration};
+use std::{collections::BTreeMap, ops::Range, time::Duration};
 
 use tokio::time::{Instant, timeout};
 
@@ -164,8 +164,26 @@ impl Client {
         Ok(lags.iter().zip(found).map(missed).collect())
     }
 
-    /// Scans each group's range of the log for its records. Returns `None` if the time limit ends the scan.
+    /// Scans each group's range of offsets for its records. Returns `None` if the time limit ends a scan.
     async fn scan_groups(
+        &self,
+        ranges: &[(&ConsumerGroupState, Range<Offset>)],
+        mode: LagCountMode,
+    ) -> Result<Option<Vec<ScanResult>>, ConsumerError> {
+        let mut by_topic = BTreeMap::<_, (Vec<_>, Vec<_>)>::new();
+        for (index, range) in ranges.iter().enumerate() {
+            by_topic.entry(&range.0.filter.topic).or_default().extend([(index, range.clone())]);
+        }
+        let mut all = vec![ScanResult::default(); ranges.len()];
+        for (indexes, ranges) in by_topic.into_values() {
+            let Some(found) = self.scan_once(&ranges, mode).await? else { return Ok(None) };
+            indexes.into_iter().zip(found).for_each(|(index, found)| all[index] = found);
+        }
+        Ok(Some(all))
+    }
+
+    /// Like [`Client::scan_groups`], for groups that all read the same topic, or all read the log.
+    async fn scan_once(
         &self,
         ranges: &[(&ConsumerGroupState, Range<Offset>)],
         mode: LagCountMode,
@@ -207,8 +225,8 @@ impl Client {
                 }
                 Err(_elapsed) => return Err(CallError::TimedOut { last: None, source: None }.into()),
             };
-            let batch_start = Offset(batch.first_offset.0 - u64::from(batch.skip));
-            for (index, matches) in filter_set.match_batch(&batch.producer, &batch.batch, batch_start) {
+
+            for (index, matches) in filter_set.match_batch(&batch.producer, &batch.batch, &batch.position) {
                 let ((group, range), found) = (&ranges[index], &mut all[index]);
                 let is_wanted = |offset: &Offset| range.contains(offset) && *offset >= batch.first_offset;
                 for offset in matches.offsets_for_group(group.base_name()).filter(is_wanted) {
@@ -220,11 +238,12 @@ impl Client {
     }
 }
 
-/// Returns a filter that matches at least all records that either filter matches.
+/// Returns a filter that matches at least all records that either filter matches. Both have the same topic.
 fn covering_filter(one: RecordFilter, other: &RecordFilter) -> RecordFilter {
     RecordFilter {
         producer: one.producer.filter(|it| Some(it) == other.producer.as_ref()),
         keys: one.keys.filter(|it| Some(it) == other.keys.as_ref()),
         partition: one.partition.filter(|it| Some(*it) == other.partition),
+        topic: one.topic,
     }
 }

@@ -148,7 +148,8 @@ impl ConsumerBuilder {
         loop {
             let stored = kv.get(group.key()).await?;
             let existing = stored.as_ref().map(ConsumerGroupState::decode).transpose()?;
-            let (before, log) = (client.partitions(&group.name).await?, client.end().await?);
+            let (before, log) =
+                (client.partitions(&group.name).await?, client.bounds(self.filter.topic.as_deref()).await?);
             let position = match &existing {
                 // The group was deleted while this member waited. Recreating it would process every record again.
                 None if existed => return Err(ConsumerError::Superseded),

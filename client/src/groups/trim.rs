@@ -1,18 +1,23 @@
-//! Trimming the log, and finding the records that consumer groups would lose by it.
+//! Trimming the log or a topic, and finding the records that consumer groups would lose by it.
 
 use std::{fmt, time::Duration};
 
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::{
     client::Client,
     error::CallError,
     groups::error::ConsumerError,
-    protocol::{ConsumerGroupState, GroupLag, LogBounds, Offset, Rejection, TrimRequest},
+    protocol::{
+        ConsumerGroupState, GetEndRequest, GroupLag, LogBounds, Offset, OffsetSpec, Rejection, TopicChange,
+        TopicRetention, TrimRequest,
+    },
 };
 
 /// Timeout for the log scan that finds the first unprocessed record of a group.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(3);
+/// How often a trim asks whether the topics with the log's retention have been trimmed.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// What [`Client::trim_with`] does with records that a consumer group has not processed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,7 +44,7 @@ pub struct TrimResult {
 pub struct UnprocessedRecords {
     /// The group, or one of its partitions.
     pub group: ConsumerGroupState,
-    /// Lower bound of the records' offsets.
+    /// Lower bound of the records' offsets. They are topic offsets if the group reads a topic.
     pub first_offset: Offset,
     /// Number of records.
     pub records: u64,
@@ -51,12 +56,18 @@ impl fmt::Display for UnprocessedRecords {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "the consumer group {} has not processed {}{} record{}, starting at offset {}",
+            "the consumer group {} has not processed {}{} record{}, starting at offset {}{}",
             self.group.name.escape_debug(),
             if self.is_exact { "" } else { "up to " },
             self.records,
             if self.records == 1 { "" } else { "s" },
-            self.first_offset
+            self.first_offset,
+            self.group
+                .filter
+                .topic
+                .as_ref()
+                .map(|topic| format!(" of the topic {topic}"))
+                .unwrap_or_default()
         )
     }
 }
@@ -64,6 +75,7 @@ impl fmt::Display for UnprocessedRecords {
 impl Client {
     /// Deletes the records before an offset, so that the brokers can reclaim disk space. Returns the first readable
     /// offset. Offsets do not change, and retries of trimmed records are still deduplicated. The call is idempotent.
+    /// Topics with their own retention keep their records, which can then be read only by topic.
     ///
     /// # Errors
     ///
@@ -90,27 +102,123 @@ impl Client {
         // Records that are appended during this call would otherwise be trimmed without a check.
         let LogBounds { first, end, .. } = self.end().await?;
         if before > end {
-            return Err(
-                CallError::Rejected(Rejection::OffsetOutOfRange { requested: before, first, end }).into()
-            );
+            return Err(CallError::Rejected(Rejection::OffsetOutOfRange {
+                requested: before,
+                first,
+                end,
+                topic: None,
+            })
+            .into());
         }
-        let unprocessed = self.lagging_groups(before).await?;
+        let mut cuts = Vec::new();
+        for lag in self.readable_lags().await? {
+            let cut = match &lag.group.filter.topic {
+                None => Some(before),
+                Some(topic) if lag.records > 0 => self.topic_cut(topic, before).await?,
+                Some(_) => None,
+            };
+            cuts.extend(cut.map(|cut| (lag, cut)));
+        }
+        let unprocessed = self.lagging_groups(cuts).await?;
+        let before = match policy {
+            UnprocessedPolicy::Reject if !unprocessed.is_empty() => {
+                return Err(ConsumerError::Unprocessed(unprocessed));
+            }
+            UnprocessedPolicy::Keep => self.first_log_offset(&unprocessed).await?.unwrap_or(before),
+            UnprocessedPolicy::Reject | UnprocessedPolicy::Delete => before,
+        };
+        let mut first = self.call(TrimRequest { before, reclaim_now: true }).await?.first;
+        let mut deadline = Instant::now() + self.config().request_timeout;
+        while first < before {
+            sleep(POLL_INTERVAL).await;
+            if std::mem::replace(&mut first, self.end().await?.first) < first {
+                deadline = Instant::now() + self.config().request_timeout;
+            } else if Instant::now() > deadline {
+                return Err(CallError::Unknown { last: None, source: None }.into());
+            }
+        }
+        Ok(TrimResult { first, unprocessed })
+    }
+
+    /// Removes a topic's records before one of its offsets, with a policy for those that a consumer group of the topic
+    /// has not processed. Readers of the whole log still get the records until the log is trimmed.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Client::trim_with`], and with [`TopicError::NotFound`](crate::protocol::TopicError) if the topic
+    /// does not exist.
+    pub async fn trim_topic(
+        &self,
+        name: &str,
+        before: Offset,
+        policy: UnprocessedPolicy,
+    ) -> Result<TrimResult, ConsumerError> {
+        let topic = self.existing_topic(name).await?;
+        if before > topic.end {
+            let (first, end, topic) = (topic.first, topic.end, Some(topic.name));
+            return Err(CallError::Rejected(Rejection::OffsetOutOfRange {
+                requested: before,
+                first,
+                end,
+                topic,
+            })
+            .into());
+        }
+        let lags = self
+            .readable_lags()
+            .await?
+            .into_iter()
+            .filter(|lag| lag.group.filter.topic.as_deref() == Some(name));
+        let unprocessed = self.lagging_groups(lags.map(|lag| (lag, before)).collect()).await?;
         let before = match (policy, unprocessed.first()) {
             (UnprocessedPolicy::Reject, Some(_)) => return Err(ConsumerError::Unprocessed(unprocessed)),
             (UnprocessedPolicy::Keep, Some(oldest)) => oldest.first_offset,
             (UnprocessedPolicy::Delete, _) | (_, None) => before,
         };
-        let first = self.call(TrimRequest { before, reclaim_now: true }).await?.first;
+        let first = self.change_topic(name, TopicChange::Trim(topic.id, before)).await?.first;
         Ok(TrimResult { first, unprocessed })
     }
 
-    /// Returns the unprocessed records of each group before the offset `before`, the group furthest behind first.
-    async fn lagging_groups(&self, before: Offset) -> Result<Vec<UnprocessedRecords>, ConsumerError> {
-        // Fail if a group is unreadable, because the list of lags omits it.
+    /// Returns the topic offset at which a trim of the log cuts a topic, or `None` if the topic has its own retention.
+    async fn topic_cut(&self, topic: &str, before: Offset) -> Result<Option<Offset>, CallError> {
+        if self.topic(topic).await?.is_none_or(|topic| topic.retention != TopicRetention::Log) {
+            return Ok(None);
+        }
+        Ok(Some(
+            self.call(GetEndRequest { at: OffsetSpec::Offset(before), topic: Some(topic.to_owned()) })
+                .await?
+                .end,
+        ))
+    }
+
+    /// Returns the lowest log offset of these records.
+    async fn first_log_offset(&self, all: &[UnprocessedRecords]) -> Result<Option<Offset>, ConsumerError> {
+        let mut offsets = Vec::new();
+        for unprocessed in all {
+            offsets.push(match &unprocessed.group.filter.topic {
+                Some(topic) => {
+                    self.tail_topic(topic, unprocessed.first_offset).await?.recv().await?.log_offset()
+                }
+                None => unprocessed.first_offset,
+            });
+        }
+        Ok(offsets.into_iter().min())
+    }
+
+    /// Returns the lag of all groups. Fails if a group is unreadable, because the list of lags omits it.
+    async fn readable_lags(&self) -> Result<Vec<GroupLag>, ConsumerError> {
         let (readable, lags) = tokio::join!(self.groups(), self.lags());
         readable?;
-        let mut lags = lags?;
-        lags.retain(|lag| lag.first_unprocessed < before);
+        Ok(lags?)
+    }
+
+    /// Returns the unprocessed records of each group before the offset that comes with it, the lowest offset first.
+    async fn lagging_groups(
+        &self,
+        cuts: Vec<(GroupLag, Offset)>,
+    ) -> Result<Vec<UnprocessedRecords>, ConsumerError> {
+        let (mut lags, cuts): (Vec<_>, Vec<_>) =
+            cuts.into_iter().filter(|(lag, cut)| lag.first_unprocessed < *cut).unzip();
         // Count the records before trimming: afterwards, it is impossible to tell which groups they matched.
         match self.count_exact_lags(&mut lags).await {
             // Storing the counts fails on a full disk. The trim must still proceed.
@@ -120,7 +228,7 @@ impl Client {
             counted => counted?,
         }
         let mut lagging = Vec::new();
-        for mut lag in lags {
+        for (mut lag, before) in lags.into_iter().zip(cuts) {
             // Records that a group has already lost do not block the trim.
             lag.is_exact &= !lag.may_have_missed();
             lag.first_unprocessed = lag.first_unprocessed.max(lag.first);
@@ -144,7 +252,8 @@ impl Client {
             && (lag.first..end).contains(&from)
             && (lag.until > end || !lag.is_exact)
         {
-            let scan = async { self.first_unprocessed(&lag.group, &self.end().await.ok()?).await.ok()? };
+            let bounds = self.bounds(lag.group.filter.topic.as_deref());
+            let scan = async { self.first_unprocessed(&lag.group, &bounds.await.ok()?).await.ok()? };
             from = timeout(SCAN_TIMEOUT, scan).await.ok().flatten().map_or(from, |record| record.offset);
         }
         let records = lag.records.min(end.0.saturating_sub(from.0));

@@ -604,7 +604,7 @@ impl Kv {
     ///
     /// Returns [`KvError::Read`] if the request is rejected or times out, or if the client is closed.
     pub async fn revision_at(&self, offset: Offset) -> Result<Revision, KvError> {
-        Ok(self.client.call(GetEndRequest { at: OffsetSpec::Offset(offset) }).await?.revision)
+        Ok(self.client.call(GetEndRequest { at: OffsetSpec::Offset(offset), topic: None }).await?.revision)
     }
 
     /// Returns the latest revision and the end offset of the log.

@@ -372,7 +372,15 @@ mod tests {
 
     fn appended(offset: u64, count: u32) -> AppendResponse {
         let (first, end) = (Offset(offset), Offset(offset + u64::from(count)));
-        AppendResponse { first, count, epoch: Epoch(1), duplicate: true, end, rest: Vec::new() }
+        AppendResponse {
+            first,
+            count,
+            epoch: Epoch(1),
+            duplicate: true,
+            end,
+            rest: Vec::new(),
+            topic_offset: None,
+        }
     }
 
     fn written(offset: u64, count: u32) -> BatchOutcome {

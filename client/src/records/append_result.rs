@@ -13,6 +13,8 @@ pub struct AppendAck {
     pub first_sequence: Sequence,
     /// Offset of the first record.
     pub first_offset: Offset,
+    /// The topic offset of the first record, if the records have a topic.
+    pub topic_offset: Option<Offset>,
     /// Offset of the last record.
     pub last_offset: Offset,
     /// Number of records.
@@ -43,6 +45,7 @@ impl AppendAck {
         Self {
             first_sequence,
             first_offset: start.offset,
+            topic_offset: start.topic_offset,
             last_offset: last.offset.plus(u64::from(last.count.max(1)) - 1),
             records: start.count + rest.iter().map(|span| span.count).sum::<u32>(),
             epoch: start.epoch,
@@ -54,9 +57,14 @@ impl AppendAck {
 
     /// Creates an acknowledgement from a broker's append response.
     pub(crate) fn from_response(first_sequence: Sequence, response: AppendResponse) -> Self {
-        let AppendResponse { first: offset, count, epoch, duplicate, rest, .. } = response;
+        let AppendResponse { first: offset, topic_offset, count, epoch, duplicate, rest, .. } = response;
         let scattered: u32 = rest.iter().map(|span| span.count).sum();
-        Self::new(first_sequence, OffsetSpan { offset, count: count - scattered, epoch }, duplicate, rest)
+        Self::new(
+            first_sequence,
+            OffsetSpan { offset, topic_offset, count: count - scattered, epoch },
+            duplicate,
+            rest,
+        )
     }
 
     /// Merges this acknowledgement with `next`, which covers the records that follow.
@@ -76,20 +84,20 @@ impl AppendAck {
     /// Returns the spans of offsets that hold the records, in order.
     pub fn spans(&self) -> impl Iterator<Item = OffsetSpan> {
         let scattered: u32 = self.extra_spans.iter().map(|span| span.count).sum();
-        let start =
-            OffsetSpan { offset: self.first_offset, count: self.records - scattered, epoch: self.epoch };
+        let start = OffsetSpan {
+            offset: self.first_offset,
+            topic_offset: self.topic_offset,
+            count: self.records - scattered,
+            epoch: self.epoch,
+        };
         std::iter::once(start).chain(self.extra_spans.iter().copied())
     }
 
     /// Returns one acknowledgement per record, in order.
     pub(crate) fn per_record(&self) -> impl Iterator<Item = Self> {
-        let spans = self.spans().flat_map(|span| {
-            (span.offset.0..).take(span.count as usize).map(move |offset| OffsetSpan {
-                offset: Offset(offset),
-                count: 1,
-                epoch: span.epoch,
-            })
-        });
+        let spans = self
+            .spans()
+            .flat_map(|span| (0..span.count).map(move |index| OffsetSpan { count: 1, ..span.skip(index) }));
         (self.first_sequence.0..).zip(spans).map(|(sequence, span)| {
             let record = Self::new(Sequence(sequence), span, self.duplicate, Vec::new());
             Self { provisional: self.provisional, ..record }

@@ -11,4 +11,5 @@ pub(crate) mod resume_verifier;
 pub(crate) mod tail;
 pub(crate) mod tail_batch;
 pub(crate) mod tail_record;
+mod topics;
 pub(crate) mod write_failures;

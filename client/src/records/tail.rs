@@ -79,7 +79,19 @@ impl Client {
         self.tail_filtered(from, RecordFilter::default()).await
     }
 
-    /// Reads the records that match a filter, from an offset. The brokers skip batches without a matching record.
+    /// Reads a topic from one of its own offsets. At the end of the topic, or if it does not exist yet, the tail waits for
+    /// new records. All offsets of the tail are the topic's.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Client::tail`]. The tail itself fails with [`TopicError::Deleted`](crate::protocol::TopicError) if the
+    /// topic is deleted, even if it is created again.
+    pub async fn tail_topic(&self, topic: impl Into<String>, from: Offset) -> Result<Tail, TailError> {
+        self.tail_filtered(from, RecordFilter::topic(topic)).await
+    }
+
+    /// Reads the records that match a filter, from an offset. The brokers skip batches without a matching record. For a
+    /// topic or one named producer, they read only its batches.
     ///
     /// # Errors
     ///
@@ -121,7 +133,7 @@ impl Tail {
         self.position
     }
 
-    /// Returns the end offset of the log as of the latest delivery. The log may have grown since.
+    /// Returns the end offset of the log or topic as of the latest delivery. It may have grown since.
     #[must_use]
     pub fn end(&self) -> Offset {
         self.end

@@ -5,21 +5,23 @@ use std::sync::Arc;
 use crate::{
     core::DeliveredBatch,
     protocol::{
-        Offset, RecordFilter,
+        BatchPosition, Offset, RecordFilter,
         batch::{Batch, RecordRef},
     },
-    records::tail_record::TailRecord,
+    records::tail_record::{RecordTopic, TailRecord},
 };
 
 /// The part of a producer's batch that a [`Tail`](crate::Tail) was asked for. The checksum has been verified.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TailBatch {
-    /// The offset at which this part starts.
+    /// The offset at which this part starts. It is a topic offset if the tail reads a topic.
     pub first_offset: Offset,
     /// The name of the producer. For an anonymous producer, `#` followed by its session ID.
     pub producer: Arc<str>,
     /// The whole batch as its producer wrote it, but decompressed. It includes the records that the tail omits.
     pub batch: Batch,
+    /// The position of the whole batch in the log and in its topic.
+    pub position: BatchPosition,
     /// Number of records at the start of `batch` that precede this part.
     pub skip: u32,
     end_offset: Offset,
@@ -28,19 +30,25 @@ pub struct TailBatch {
 
 impl TailBatch {
     pub(crate) fn new(delivered: DeliveredBatch, producer: Arc<str>, filter: Arc<RecordFilter>) -> Self {
-        let DeliveredBatch { offset, skip, batch } = delivered;
+        let DeliveredBatch { offset, position, skip, batch } = delivered;
         let (first_offset, end_offset) = (offset.plus(skip.into()), offset.plus(batch.count().into()));
-        Self { first_offset, producer, batch, skip, end_offset, filter }
+        Self { first_offset, producer, batch, position, skip, end_offset, filter }
     }
 
     /// Returns the records that match the tail's filter.
     pub fn records(&self) -> impl Iterator<Item = TailRecord> {
-        let first_sequence = self.batch.first_sequence().plus(self.skip.into());
         let records =
             self.offsets().zip(self.batch.records().skip(self.skip as usize)).map(move |(offset, record)| {
-                let record = record.expect("the client core validates every batch that it delivers");
-                let sequence = first_sequence.plus(offset.0 - self.first_offset.0);
-                TailRecord::new(offset, Arc::clone(&self.producer), sequence, record)
+                let mut record = record.expect("the client core validates every batch that it delivers");
+                let index = u64::from(self.skip) + offset.0 - self.first_offset.0;
+                let topic =
+                    record.topic.take().zip(self.position.topic_offset()).map(|(name, first)| RecordTopic {
+                        name,
+                        offset: first.plus(index),
+                        log_offset: self.position.offset.plus(index),
+                    });
+                let sequence = self.batch.first_sequence().plus(index);
+                TailRecord { topic, ..TailRecord::new(offset, Arc::clone(&self.producer), sequence, record) }
             });
         records.filter(|record| record.matches(&self.filter))
     }
@@ -82,7 +90,11 @@ mod tests {
         let mut builder = BatchBuilder::new();
         (0..count).for_each(|at| builder.push_value(None, &[at as u8], 0).unwrap());
         let batch = Batch::parse(builder.seal(ProducerId(1), Epoch(1), Sequence(100))).unwrap();
-        TailBatch::new(DeliveredBatch { offset: Offset(offset), skip, batch }, "p".into(), Arc::default())
+        TailBatch::new(
+            DeliveredBatch { offset: Offset(offset), skip, batch, position: Default::default() },
+            "p".into(),
+            Arc::default(),
+        )
     }
 
     fn records_of(batch: &TailBatch) -> Vec<(u64, u64, u8)> {

@@ -13,8 +13,10 @@ use crate::protocol::{
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[doc(alias = "Message", alias = "ConsumerRecord")]
 pub struct TailRecord {
-    /// The record's offset in the log.
+    /// The record's offset in what was read: in the topic for a reader of a topic, and otherwise in the log.
     pub offset: Offset,
+    /// The record's topic and its two offsets, if it has a topic.
+    pub topic: Option<RecordTopic>,
     /// The name of the producer. For an anonymous producer, `#` followed by its session ID.
     pub producer: Arc<str>,
     /// The record's sequence number within its producer.
@@ -29,12 +31,29 @@ pub struct TailRecord {
     pub value: Option<Bytes>,
 }
 
+/// The topic of a [`TailRecord`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RecordTopic {
+    /// The name of the topic.
+    pub name: Arc<str>,
+    /// The record's offset in the topic.
+    pub offset: Offset,
+    /// The record's offset in the log.
+    pub log_offset: Offset,
+}
+
 impl TailRecord {
-    /// Adds its position in the log to a record.
+    /// Adds its position to a record. The result has no topic.
     #[must_use]
     pub fn new(offset: Offset, producer: Arc<str>, sequence: Sequence, record: Record) -> Self {
-        let Record { timestamp, key, headers, value } = record;
-        Self { offset, producer, sequence, timestamp, key, headers, value }
+        let Record { timestamp, key, headers, value, topic: _ } = record;
+        Self { offset, topic: None, producer, sequence, timestamp, key, headers, value }
+    }
+
+    /// Returns the record's offset in the log.
+    #[must_use]
+    pub fn log_offset(&self) -> Offset {
+        self.topic.as_ref().map_or(self.offset, |topic| topic.log_offset)
     }
 
     /// Returns the value as a string, or `None` if the record is a tombstone or the value is not UTF-8.
@@ -57,16 +76,17 @@ impl TailRecord {
         self.header("txn").is_none_or(|value| value != "more")
     }
 
-    /// Returns whether the record matches a filter.
+    /// Returns whether the record matches the filter with which it was read.
     #[must_use]
     pub fn matches(&self, filter: &RecordFilter) -> bool {
         filter.matches(&self.producer, self.key.as_deref(), self.offset)
     }
 }
 
+/// The result has no topic, so that a consumer does not append to its own input by mistake.
 impl From<TailRecord> for Record {
     fn from(TailRecord { timestamp, key, headers, value, .. }: TailRecord) -> Self {
-        Self { timestamp, key, headers, value }
+        Self { timestamp, key, headers, value, topic: None }
     }
 }
 

@@ -123,11 +123,12 @@ pub(crate) fn requests() -> Vec<(&'static str, RequestMetadata, Request)> {
     let annotate = AnnotateRequest { producer: ProducerId(0x0102), note: "ask somebody".into() };
     let producer = Some("migrations/db7".into());
     let partition = Some(HashPartition { number: 3, of: NonZeroU32::new(8).unwrap() });
-    let filter = RecordFilter { producer, keys: Some("orders/".into()), partition };
-    let subscribe = SubscribeRequest { from: Offset(70_000), filter, progress_at: Some(Offset(80_000)) };
+    let filter = RecordFilter { producer, keys: Some("orders/".into()), partition, topic: None };
+    let subscribe =
+        SubscribeRequest { from: Offset(70_000), filter, progress_at: Some(Offset(80_000)), topic_id: None };
     let list_producers = ListProducersRequest { from: "migrations/db6".into(), limit: 100 };
     let history = RangeQuery::new(KeyRange::one("config/mode")).at(Revision(8)).limit(10);
-    let end_at = |at| Request::GetEnd(GetEndRequest { at });
+    let end_at = |at| Request::GetEnd(GetEndRequest { at, topic: None });
     let watch = WatchRequest {
         keys: KeyRange::prefix("config/"),
         from: Some(Revision(8)),
@@ -257,7 +258,7 @@ fn transact() -> TxnRequest {
         first_unacked: Sequence(512),
         idempotency_key: None,
         when,
-        then: TxnBranch { ops: steps, batch: Some(batch()) },
+        then: TxnBranch { ops: steps, batches: vec![batch()] },
         otherwise: TxnBranch::default(),
     }
 }
@@ -306,7 +307,8 @@ pub(crate) fn responses() -> Vec<(&'static str, Response)> {
         epoch: Epoch(3),
         duplicate: true,
         end: Offset(908),
-        rest: vec![OffsetSpan { offset: Offset(905), count: 3, epoch: Epoch(2) }],
+        rest: vec![OffsetSpan { offset: Offset(905), count: 3, epoch: Epoch(2), topic_offset: None }],
+        topic_offset: None,
     };
     let lease = LeaseInfo {
         session: ProducerId(300),
@@ -323,6 +325,7 @@ pub(crate) fn responses() -> Vec<(&'static str, Response)> {
         end: Offset(908),
         revision: Revision(9),
         timeline: Timeline([0x11; 16]),
+        topic_id: None,
     };
     let log_piece = LogChunk {
         first: 900,
@@ -412,6 +415,7 @@ pub(crate) fn responses() -> Vec<(&'static str, Response)> {
         offset: Some(Offset(905)),
         end: Offset(908),
         duplicate: true,
+        topic_offsets: Vec::new(),
     };
     let changed = KeyChange { current: key_value(), previous: Some(key_value()) };
     let changes = WatchBatch { starts_snapshot: true, items: vec![changed], until: Some(Revision(9)) };
@@ -421,9 +425,14 @@ pub(crate) fn responses() -> Vec<(&'static str, Response)> {
         names: vec![(ProducerId(0x0102), "migrations/db7".into())],
         chunks: vec![
             [
-                StoredBatch { offset: Offset(900), first_unacked: Sequence(520), batch: batch() }.to_bytes(),
-                StoredBatch { offset: Offset(903), first_unacked: Sequence(523), batch: small_batch() }
+                StoredBatch { position: Offset(900).into(), first_unacked: Sequence(520), batch: batch() }
                     .to_bytes(),
+                StoredBatch {
+                    position: Offset(903).into(),
+                    first_unacked: Sequence(523),
+                    batch: small_batch(),
+                }
+                .to_bytes(),
             ]
             .concat()
             .into(),
@@ -524,7 +533,12 @@ pub(crate) fn rejections() -> Vec<(&'static str, Rejection)> {
         ("too-many", Rejection::TooMany { of: LimitedResourceKind::Names, limit: 1_000_000 }),
         (
             "offset-out-of-range",
-            Rejection::OffsetOutOfRange { requested: Offset(5), first: Offset(10), end: Offset(908) },
+            Rejection::OffsetOutOfRange {
+                requested: Offset(5),
+                first: Offset(10),
+                end: Offset(908),
+                topic: None,
+            },
         ),
         ("too-large", Rejection::TooLarge { what: InvalidRequestPart::Key, found: 70_000, limit: 65_536 }),
         ("bad-checksum", Rejection::BadChecksum { what: InvalidRequestPart::Batch, expected: 1, found: 2 }),

@@ -2,7 +2,7 @@
 
 use sequor_client::protocol::FenceScope;
 
-/// Parses a scope: `log`, `producer:NAME` or `keys:PREFIX`. Any other text is a key prefix.
+/// Parses a scope: `log`, `producer:NAME`, `topic:NAME` or `keys:PREFIX`. Any other text is a key prefix.
 ///
 /// # Errors
 /// Returns a message for the user if `text` is empty.
@@ -14,6 +14,7 @@ pub(crate) fn scope(text: &str) -> Result<FenceScope, String> {
     Ok(match text.split_once(':') {
         _ if text == "log" => FenceScope::Log,
         Some(("producer", name)) => FenceScope::Producer(name.to_owned()),
+        Some(("topic", name)) => FenceScope::Topic(name.to_owned()),
         Some(("keys", keys)) => prefix(keys),
         _ => prefix(text),
     })
@@ -24,6 +25,7 @@ pub(crate) fn format_scope(scope: &FenceScope) -> String {
     match scope {
         FenceScope::Log => "log".to_owned(),
         FenceScope::Producer(name) => format!("producer:{name}"),
+        FenceScope::Topic(name) => format!("topic:{name}"),
         FenceScope::Prefix(prefix) => format!("keys:{}", String::from_utf8_lossy(prefix)),
     }
 }
@@ -34,7 +36,7 @@ mod tests {
 
     #[test]
     fn scope_round_trips_through_its_text_form() {
-        for text in ["log", "producer:import/1", "keys:log", "keys:producer:x", "keys:"] {
+        for text in ["log", "producer:import/1", "topic:orders", "keys:log", "keys:producer:x", "keys:"] {
             assert_eq!(format_scope(&scope(text).unwrap()), text);
         }
         assert_eq!(scope("deploy/"), scope("keys:deploy/"));

@@ -399,8 +399,9 @@ async fn seek(client: &Client, group: String, offset: Offset, yes: bool) -> Resu
 
 /// Converts an error from moving a group into a failure that names the flag for a trimmed offset.
 fn seek_failure(error: ConsumerError) -> CliError {
-    let ConsumerError::Call(CallError::Rejected(Rejection::OffsetOutOfRange { requested, first, end })) =
-        error
+    let ConsumerError::Call(CallError::Rejected(Rejection::OffsetOutOfRange {
+        requested, first, end, ..
+    })) = error
     else {
         return error.into();
     };

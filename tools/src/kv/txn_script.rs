@@ -294,7 +294,7 @@ mod tests {
         assert_eq!(read_text, read(json).unwrap());
         assert_eq!(read_text.when[3], Compare::End(CompareOp::Greater, Offset(7)));
         assert_eq!(read_text.then.ops, [Op::put("a", "{\"b\": 1}")]);
-        assert!(read_text.then.batch.is_some() && read_text.otherwise.batch.is_none());
+        assert!(read_text.then.batches.len() == 1 && read_text.otherwise.batches.is_empty());
         assert_eq!(read_text.otherwise.ops.len(), 2);
     }
 

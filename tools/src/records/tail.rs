@@ -234,7 +234,7 @@ impl TailArgs {
 
     fn filter(&self) -> RecordFilter {
         let (producer, keys) = (self.producer.clone(), self.key.clone().map(Into::into));
-        RecordFilter { producer, keys, partition: None }
+        RecordFilter { producer, keys, partition: None, topic: None }
     }
 }
 
@@ -479,6 +479,7 @@ mod tests {
             end: Offset(50),
             revision: Revision(0),
             timeline: Timeline::default(),
+            topic_id: None,
         };
         let offset = |text| parse_from(text).unwrap().offset(&log).map(|offset| offset.0);
         assert_eq!(

@@ -19,7 +19,7 @@ use sequor_client::{
     },
 };
 use sequor_state::entry_effects::{
-    self, AppendOp, AssignedOffset, AssignedProducerEpoch, EntryDataHeader, EntryEffect, LoggedOp,
+    self, AppendOp, AssignedProducerEpoch, EntryDataHeader, EntryEffect, LoggedOp,
 };
 use sequor_wal::{
     BrokerIdentity, Disk, Entry, EntryKind, Log, LogSettings, Vote, disk::memory::MemoryDisk, open,
@@ -170,9 +170,9 @@ impl LogBuilder {
         values.iter().for_each(|value| builder.push(&Record::new(value.clone())).unwrap());
         let batch = Batch::parse(builder.seal(ProducerId(1), Epoch(1), Sequence(self.end))).unwrap();
         assert!(batch.is_compressed(), "the batch is compressible");
-        let stamp = AssignedOffset { offset: Offset(self.end) };
+        let stamp = Offset(self.end).into();
         self.end += values.len() as u64;
-        LoggedOp { op: AppendOp { batch, first_unacked: Sequence(0) }, assignment: stamp }
+        LoggedOp { op: AppendOp::new(batch, Sequence(0)), assignment: stamp }
     }
 
     /// Returns the effect of an append of `values`.
@@ -182,9 +182,9 @@ impl LogBuilder {
             builder.push(&Record::new((*value).to_owned()).with_key(format!("key of {value}"))).unwrap();
         }
         let batch = Batch::parse(builder.seal(ProducerId(1), Epoch(1), Sequence(self.end))).unwrap();
-        let stamp = AssignedOffset { offset: Offset(self.end) };
+        let stamp = Offset(self.end).into();
         self.end += values.len() as u64;
-        LoggedOp { op: AppendOp { batch, first_unacked: Sequence(0) }, assignment: stamp }
+        LoggedOp { op: AppendOp::new(batch, Sequence(0)), assignment: stamp }
     }
 }
 

@@ -16,7 +16,7 @@ use sequor_wal::{Entry, Index, Log, PrefetchTask, ReadBlockingPolicy};
 
 use super::{
     initial_state::{CoreStartupState, LogRetentionBounds, first_needed_indexes},
-    sparse_index::{MS_PER_MARK, SparseIndex},
+    sparse_index::{MS_PER_MARK, RelocatedBytes, SparseIndex},
     value_reader::LogValueReader,
 };
 use crate::core::{
@@ -42,6 +42,7 @@ pub(in crate::core) struct AppliedState {
     offset_index: SparseIndex,
     /// The sparse index from revisions to entries.
     revision_index: SparseIndex,
+    relocated_bytes: RelocatedBytes,
     /// The latest state hashes, each with its index.
     hashes: Vec<StateHash>,
     /// The log requirements of the checkpoint that last allowed segments to be deleted. States older than that
@@ -55,14 +56,20 @@ impl AppliedState {
     /// Creates the applied state from `start`, for a log that starts at index `first`.
     pub(in crate::core) fn new(start: CoreStartupState, first: Index, known_level: u16) -> Self {
         let index = start.index();
-        let CoreStartupState { state: machine, offset_index: positions, revision_index: revisions, .. } =
-            start;
+        let CoreStartupState {
+            state: machine,
+            offset_index: positions,
+            revision_index: revisions,
+            relocated_bytes,
+            ..
+        } = start;
         let (hashes, cut_by) = (Vec::new(), None);
         let mut state = Self {
             machine,
             index,
             offset_index: positions,
             revision_index: revisions,
+            relocated_bytes,
             hashes,
             trimmed_by: cut_by,
             supported_level: known_level,
@@ -89,6 +96,10 @@ impl AppliedState {
         &self.revision_index
     }
 
+    pub(in crate::core) fn relocated_bytes(&self) -> &RelocatedBytes {
+        &self.relocated_bytes
+    }
+
     pub(in crate::core) fn hashes(&self) -> &[StateHash] {
         &self.hashes
     }
@@ -112,6 +123,7 @@ impl AppliedState {
             state,
             offset_index: positions,
             revision_index: revisions,
+            relocated_bytes: self.relocated_bytes.clone(),
             segments,
             log_start_upper_bound: removes_before,
         })
@@ -132,6 +144,7 @@ impl AppliedState {
     fn trim_indexes(&mut self, first: Index) {
         self.offset_index.trim_before(first);
         self.revision_index.trim_before(first);
+        self.relocated_bytes.trim_before(first);
     }
 
     /// Applies the next committed entry, and calls `on_effect` for each effect. `keys` is the key-value view after the
@@ -171,20 +184,21 @@ impl AppliedState {
         let undecodable = |cause| HaltReason::UndecodableEntry { index, cause };
         let (end, revision) = (self.machine.end(), self.machine.kv().revision());
         let effects = EntryEffectIter::open(data.clone()).map_err(undecodable)?;
-        let EntryDataHeader { level, log_time_ms, .. } = effects.header;
+        let EntryDataHeader { level, log_time_ms, wall_ms } = effects.header;
         if level > self.supported_level {
             return Err(undecodable(EntryDecodeError::NewerLevel(level)));
         }
         if log_time_ms / MS_PER_MARK > self.machine.log_time_ms() / MS_PER_MARK {
             self.offset_index.mark_next();
         }
-        if !self.machine.begin_entry(index, log_time_ms) {
+        if !self.machine.begin_entry(index, log_time_ms, wall_ms) {
             return Err(HaltReason::LogTimeDecreased {
                 index,
                 before: self.machine.log_time_ms(),
                 found: log_time_ms,
             });
         }
+        let mut relocated_bytes = 0;
         for effect in effects {
             let effect = effect.map_err(undecodable)?;
             let applied = match &keys {
@@ -193,7 +207,13 @@ impl AppliedState {
             };
             applied.map_err(|cause| HaltReason::Mismatch { index, cause })?;
             on_effect(&effect, &self.machine);
+            relocated_bytes += match &effect {
+                EntryEffect::RelocateValues(done) => done.op.values.len(),
+                EntryEffect::RelocateRecords(done) => done.op.batches.len(),
+                _ => 0,
+            };
         }
+        self.relocated_bytes.record(index, relocated_bytes);
         if let Some(keys) = keys {
             self.machine.set_keys(keys);
         }

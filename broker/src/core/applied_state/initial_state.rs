@@ -6,7 +6,7 @@
 //!
 //! ```text
 //! section          content (postcard)
-//! 6  positions     two sparse indexes into the log: by offset, and by revision
+//! 6  positions     sparse indexes into the log: by offset, by revision, and of relocated bytes
 //! 11 log           Index: this broker's log starts at or before this entry, unless it has lost files
 //! ```
 //!
@@ -21,10 +21,11 @@ use sequor_state::{
 };
 use sequor_wal::{
     Checkpoint, CheckpointError, Disk, EntryId, FileSection, Index, IoPriority, Log, SegmentTable,
+    injected_bugs::is_injected,
 };
 use thiserror::Error;
 
-use super::sparse_index::SparseIndex;
+use super::sparse_index::{RelocatedBytes, SparseIndex};
 
 const SPARSE_INDEXES_SECTION: u32 = 6;
 const LOG_START_SECTION: u32 = 11;
@@ -36,6 +37,7 @@ pub struct CoreStartupState {
     pub(super) state: StateMachine,
     pub(in crate::core) offset_index: SparseIndex,
     pub(in crate::core) revision_index: SparseIndex,
+    pub(super) relocated_bytes: RelocatedBytes,
     /// The table of this broker's log segments, up to about the last entry that the state includes.
     pub(super) segments: Option<SegmentTable>,
     /// An upper bound for the first index of this broker's log. A log that starts later has lost files.
@@ -63,9 +65,9 @@ pub struct LogRetentionBounds {
     pub applied_index: Index,
     /// The first index that readers and watchers need.
     pub readers_first_index: Index,
-    /// The index of the entry with the oldest retained value. At most `state + 1`.
+    /// The index of the entry with the oldest retained value, or the oldest records of a topic. At most `state + 1`.
     pub oldest_value_index: Index,
-    /// Total size in bytes of the live values stored before `readers_first_index`.
+    /// Total size in bytes of the live values and of the topics' records stored before `readers_first_index`.
     pub old_value_bytes: u64,
     /// Watchers can read the changes after this revision from the log.
     pub oldest_revision: Revision,
@@ -104,13 +106,14 @@ impl CoreStartupState {
     #[must_use]
     pub fn initial(cluster: ClusterId, genesis: &InitialClusterConfig) -> Self {
         let position = EntryId::start(&cluster.0);
-        let (positions, revisions) = Default::default();
+        let (positions, revisions, relocated_bytes) = Default::default();
         let begins_by = Index::MAX;
         Self {
             position,
             state: StateMachine::new(genesis),
             offset_index: positions,
             revision_index: revisions,
+            relocated_bytes,
             segments: None,
             log_start_upper_bound: begins_by,
         }
@@ -126,7 +129,7 @@ impl CoreStartupState {
         let others = [SPARSE_INDEXES_SECTION, LOG_START_SECTION, SegmentTable::SECTION];
         let sections = checkpoint.sections.iter().filter(|section| !others.contains(&section.id));
         let state = StateMachine::decode(sections.map(|section| (section.id, section.content())))?;
-        let (positions, revisions) = match checkpoint.section(SPARSE_INDEXES_SECTION) {
+        let (positions, revisions, relocated_bytes) = match checkpoint.section(SPARSE_INDEXES_SECTION) {
             Some(content) => decode_section(SPARSE_INDEXES_SECTION, &content)?,
             None if checkpoint.index == 0 => Default::default(),
             None => return Err(InitialConfigError::Missing { id: SPARSE_INDEXES_SECTION }.into()),
@@ -140,12 +143,13 @@ impl CoreStartupState {
             state,
             offset_index: positions,
             revision_index: revisions,
+            relocated_bytes,
             segments,
             log_start_upper_bound: begins_by,
         })
     }
 
-    /// Returns the earliest log entries that this state depends on. Scans every key.
+    /// Returns the earliest log entries that this state depends on. Scans every key and every topic.
     #[must_use]
     pub fn log_requirements(&self) -> LogRetentionBounds {
         let (kv, next) = (self.state.kv(), self.index() + 1);
@@ -157,6 +161,11 @@ impl CoreStartupState {
         for location in live {
             values = values.min(location.index);
             old_value_bytes += if location.index < readers { u64::from(location.bytes) } else { 0 };
+        }
+        let topics = self.state.topics().iter_from("").filter(|_| !is_injected("topics-not-retained"));
+        for extent in topics.flat_map(|(_, topic)| topic.extents_from(topic.first())) {
+            values = values.min(extent.first_index);
+            old_value_bytes += if extent.first_index < readers { extent.bytes() } else { 0 };
         }
         let values = past.map(|location| location.index).fold(values, Index::min);
         LogRetentionBounds {
@@ -206,7 +215,7 @@ impl CoreStartupState {
         let mut sections = self.state.encode();
         sections.push(FileSection::new(
             SPARSE_INDEXES_SECTION,
-            encode_section(&(&self.offset_index, &self.revision_index)),
+            encode_section(&(&self.offset_index, &self.revision_index, &self.relocated_bytes)),
         ));
         let begins = self.segments.as_ref().map_or(0, |table| table.start().index + 1);
         sections.push(FileSection::new(

@@ -150,7 +150,7 @@ impl ImportedKvData {
         let mut start = CoreStartupState::initial(cluster, genesis);
         for Entry { index, data, .. } in &entries[1..] {
             assert!(data.len() <= ENTRY_BYTES_MAX, "no key exceeds the size of an entry");
-            assert!(start.state.begin_entry(*index, 0), "log time is constant");
+            assert!(start.state.begin_entry(*index, 0, 0), "log time is constant");
             // An effect knows the location of its values only after it is decoded from its entry.
             for effect in EntryEffectIter::open(data.clone()).expect("the entry was just encoded") {
                 let effect = effect.expect("the entry was just encoded");

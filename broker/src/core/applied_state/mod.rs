@@ -1,11 +1,14 @@
 //! The applied state and its indexes into the log: checkpoints, retention, snapshots, imports and restores.
 
+pub(super) mod chain_reader;
 mod checkpoints;
 pub(super) mod indexed_state_machine;
 pub(super) mod initial_state;
 pub mod kv_import;
+mod relocation;
 pub mod restore;
 pub(super) mod retention;
 pub mod snapshot;
 pub(super) mod sparse_index;
+pub(super) mod topic_trimmer;
 pub(super) mod value_reader;

@@ -8,10 +8,10 @@
 //! them. It never applies those entries again, because its state starts after them. Its log must therefore not start at
 //! entry 1: a new broker would then apply the whole log from the beginning, and arrive at the state of the old cluster.
 
-use sequor_protocol::Offset;
+use sequor_protocol::{Offset, batch::Batch};
 use sequor_state::{
     cluster::initial_state::{InitialConfigError, Member},
-    entry_effects::{self, EntryDecodeError, EntryEffect, EntryEffectIter, FEATURE_LEVEL},
+    entry_effects::{self, EntryDecodeError, EntryEffect, EntryEffectIter, FEATURE_LEVEL, LoggedOp},
 };
 use sequor_wal::{Entry, EntryId, Log, SegmentTable};
 
@@ -37,17 +37,22 @@ pub fn truncate_entry(entry: Entry, until: Offset) -> Result<(Option<Entry>, boo
         if let EntryEffect::Append(done) = &effect
             && done.assignment.offset.plus(done.op.batch.count().into()) > until
         {
-            // If the batch belongs to a transaction, also drop that transaction's key changes, which immediately
-            // precede it.
-            kept.pop_if(|before| {
-                matches!(before, EntryEffect::Commit(commit) if commit.op.producer == done.op.batch.producer())
-            });
+            // If the batch belongs to a transaction, also drop that transaction's earlier batches and its key changes.
+            kept.truncate(transaction_start(&kept, &done.op.batch).unwrap_or(kept.len()));
             let data = entry_effects::encode(envelope, &kept);
             return Ok(((!kept.is_empty()).then_some(Entry { data, ..entry }), true));
         }
         kept.push(effect);
     }
     Ok((Some(entry), false))
+}
+
+/// Returns the index of the commit that `batch` belongs to, if it is part of a transaction. `before` has the effects
+/// that precede the batch in its entry.
+fn transaction_start(before: &[EntryEffect], batch: &Batch) -> Option<usize> {
+    let start = before.iter().rposition(|effect| !matches!(effect, EntryEffect::Append(_)))?;
+    let EntryEffect::Commit(LoggedOp { op: commit, .. }) = &before[start] else { return None };
+    (commit.producer == batch.producer() && before.len() - start <= commit.batches.into()).then_some(start)
 }
 
 /// Returns when the leader wrote an entry, in milliseconds since the Unix epoch by its wall clock. Returns `None` if

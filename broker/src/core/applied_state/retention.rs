@@ -5,29 +5,28 @@
 //! | reading records | the entry with the first readable offset |
 //! | watching keys | the entry with the first change after the oldest readable revision |
 //! | the values of keys | the entry with the oldest value |
+//! | the records that topics keep | the entry with the oldest extent |
 //! | the next startup | the entry after the *older* of the two latest checkpoints |
 //!
 //! Each checkpoint records the first entry that its state needs ([`LogRetentionBounds`]). A later state never needs an
 //! earlier entry, because a change refers only to entries that are already needed and to new ones. A broker can
 //! therefore delete whatever the older checkpoint does not need.
 //!
-//! A few old values could pin a large part of the log. If they make up less than half of its oldest part, the leader
-//! *relocates* them: it rewrites them to the end of the log, in slices (`ops/rewrite_live_values.rs`). This is a form
-//! of log compaction.
+//! A few old values or records could pin a large part of the log. If they make up less than half of its oldest part,
+//! the leader *relocates* them: it rewrites them to the end of the log (`relocation.rs`). This is a form of log
+//! compaction.
 //!
-//! Only `RelocateValues` and `Trim` are replicated; each broker deletes segments independently, possibly at different
+//! Only relocations and trims are replicated; each broker deletes segments independently, possibly at different
 //! times. `BrokerCore::handle_checkpoint` selects the segments and returns a `DeleteSegmentsTask`, which another thread
 //! runs (`io/storage/checkpoints.rs`). Nothing else deletes a log file while the broker is serving. At startup, it may
 //! replace a log that is corrupt or too far behind (`io/storage/repair.rs`).
 
 use std::collections::VecDeque;
 
-use bytes::{Bytes, BytesMut};
 use sequor_protocol::{Offset, SegmentRetentionReason, TrimRequest};
 use sequor_state::{
     entry_effects::{LOG_TIME_OFFSET, u64_at},
-    keys::kv::version_encoding::{StoredValueRef, ValueReader as _},
-    ops::{Operation, RelocateValues, RelocatedKey},
+    ops::{Operation, RelocateValues},
     state_machine::StateMachine,
 };
 use sequor_wal::{Index, ReadBlockingPolicy, ReadError};
@@ -35,33 +34,29 @@ use sequor_wal::{Index, ReadBlockingPolicy, ReadError};
 use super::{
     indexed_state_machine::AppliedView,
     initial_state::LogRetentionBounds,
+    relocation::Relocation,
     sparse_index::{BYTES_PER_MARK, MS_PER_MARK},
 };
 use crate::core::{
     RetentionPolicy,
-    reads::{DiskReadRetries, DiskReadWaiter, ReadService},
+    reads::{DiskReadWaiter, ReadService},
     time::MonotonicTime,
 };
 
 /// Number of checkpoints that are kept usable for startup.
 pub const CHECKPOINTS_KEPT: usize = 2;
-/// Interval between two slices (batches) of relocated values, in microseconds.
+/// Interval between two slices of a relocation, in microseconds.
 const SLICE_INTERVAL_US: u64 = 10_000;
 const RETENTION_CHECK_INTERVAL_US: u64 = 1_000_000;
 /// Maximum log time between two entries while any session exists, in milliseconds.
 const LOG_TIME_ENTRY_INTERVAL_MS: u64 = 600_000;
-/// Maximum number of keys that the leader scans for one slice (batch) of relocated values.
-const KEYS_PER_SLICE: usize = 1024;
-/// Maximum bytes of keys and values in one slice (batch) of relocated values, unless a single pair is larger. Ensures
-/// that a slice fits into an entry.
-const SLICE_BYTES: usize = 128 << 10;
 
 /// Tracks this broker's checkpoints, and the progress of value relocation and segment deletion.
 #[derive(Debug, Default)]
 pub(in crate::core) struct RetentionTracker {
     /// The log requirements of the latest checkpoints, oldest first.
     checkpoints: VecDeque<LogRetentionBounds>,
-    relocation: Option<ValueRelocation>,
+    relocation: Option<Relocation>,
     /// Whether the relocation is urgent, because the disk is full or a client waits for the space.
     is_relocation_urgent: bool,
     /// The index of the entry that asks all brokers to checkpoint after an urgent relocation.
@@ -74,21 +69,10 @@ pub(in crate::core) struct RetentionTracker {
     next_retention_check_at: MonotonicTime,
 }
 
-/// A relocation in progress: the leader rewrites the values stored before `end_index`.
-#[derive(Clone, Debug)]
-struct ValueRelocation {
-    end_index: Index,
-    /// The first key that has not been scanned yet.
-    next_key: Bytes,
-    retries: DiskReadRetries,
-    /// Whether the next values are being read from disk.
-    is_reading_disk: bool,
-}
-
 /// A saved copy of the relocation progress, for rolling back.
 #[derive(Debug)]
 pub(in crate::core) struct RelocationProgress {
-    relocation: Option<ValueRelocation>,
+    relocation: Option<Relocation>,
     is_relocation_urgent: bool,
     relocated_to: Index,
 }
@@ -182,8 +166,7 @@ impl RetentionTracker {
         Some(older)
     }
 
-    /// Starts moving old values to the end of the log if that is worthwhile, so that the log before `needs.readers` can
-    /// be deleted.
+    /// Starts a relocation if that is worthwhile, so that the log before `needs.readers_first_index` can be deleted.
     fn maybe_start_relocation(
         &mut self,
         needs: LogRetentionBounds,
@@ -200,9 +183,7 @@ impl RetentionTracker {
         let (log, index_range) = (applied.log(), self.relocated_to..needs.readers_first_index);
         let segments = log.segment_first_indexes().filter(|first| index_range.contains(first)).count() as u64;
         if segments * log.settings().segment_bytes > 2 * needs.old_value_bytes {
-            let (goal, next, retries) = (needs.readers_first_index, Bytes::new(), DiskReadRetries::default());
-            self.relocation =
-                Some(ValueRelocation { end_index: goal, next_key: next, retries, is_reading_disk: false });
+            self.relocation = Some(Relocation::new(needs.readers_first_index));
             self.is_relocation_urgent = is_awaited;
         }
     }
@@ -222,7 +203,8 @@ impl RetentionTracker {
         }
         self.next_retention_check_at = now + RETENTION_CHECK_INTERVAL_US;
         let log_time_ms = applied.replica.log_time_ms(now);
-        let mut operations = Vec::from_iter(next_trim(policy, applied, (head.first(), log_time_ms), reads));
+        let mut operations =
+            Vec::from_iter(next_trim(policy, applied, (head.trim_target(), log_time_ms), reads));
         if self.is_relocation_urgent && self.relocation.is_none() {
             self.is_relocation_urgent = false;
             self.checkpoint_request_index = applied.replica.next_index();
@@ -241,59 +223,32 @@ impl RetentionTracker {
         operations
     }
 
-    /// Returns the operation that relocates the next slice of values, if one is due.
+    /// Returns the operations that relocate the next slice, if one is due.
     pub(in crate::core) fn next_slice(
         &mut self,
         now: MonotonicTime,
         applied: AppliedView<'_>,
         head: &StateMachine,
         reads: &mut ReadService,
-    ) -> Result<Option<Operation>, ReadError> {
+    ) -> Result<Vec<Operation>, ReadError> {
         let relocation = self
             .relocation
             .as_mut()
             .filter(|relocation| now >= self.next_slice_at && !relocation.is_reading_disk);
-        let Some(relocation) = relocation else { return Ok(None) };
-        self.next_slice_at = now + SLICE_INTERVAL_US;
-        let values = applied.value_reader(relocation.retries.blocking_policy());
-        let (mut keys, mut data, mut next) = (Vec::new(), BytesMut::new(), None);
-        let mut keys_bytes = 0;
-        for (scanned, (key, version)) in head.kv().iter_live_from(&relocation.next_key).enumerate() {
-            if scanned == KEYS_PER_SLICE {
-                next = Some(key);
-                break;
-            }
-            let StoredValueRef::InLog(location) = version.value else { continue };
-            if !data.is_empty() && keys_bytes + data.len() + key.len() + location.bytes as usize > SLICE_BYTES
-            {
-                next = Some(key);
-                break;
-            }
-            if location.index < relocation.end_index
-                // Ignoring a read error here is safe, because `values` records it.
-                && let Ok(value) = values.value(location)
-            {
-                keys_bytes += key.len();
-                keys.push(RelocatedKey { key, modified: version.modified, bytes: location.bytes });
-                data.extend_from_slice(&value);
-            }
+        let Some(relocation) = relocation else { return Ok(Vec::new()) };
+        let (operations, fetches) = relocation.next_slice(applied, head)?;
+        // A chain of batches may need a disk read for each one, so only a write or a scan starts a pause.
+        if !operations.is_empty() || fetches.is_empty() {
+            self.next_slice_at = now + SLICE_INTERVAL_US;
         }
-        let fetches = values.into_fetches()?;
         if !fetches.is_empty() {
-            (relocation.is_reading_disk, relocation.retries) = (true, relocation.retries.incremented());
+            relocation.is_reading_disk = true;
             reads.wait_for_disk(DiskReadWaiter::Relocation, fetches);
-            return Ok(None);
         }
-        relocation.retries = DiskReadRetries::default();
-        match next {
-            Some(next) => relocation.next_key = next,
-            None => {
-                self.relocated_to = relocation.end_index;
-                self.relocation = None;
-            }
+        if let Some(done) = self.relocation.take_if(|relocation| relocation.is_done()) {
+            self.relocated_to = done.end_index;
         }
-        let relocate = RelocateValues { keys, frees_space: false, values: data.freeze(), values_at: 0 };
-        Ok((!relocate.keys.is_empty()).then_some(Operation::RelocateValues(relocate)))
+        Ok(operations)
     }
 
     /// Resumes the relocation after its values were read from disk.
@@ -304,14 +259,15 @@ impl RetentionTracker {
     }
 }
 
-/// Returns the milliseconds until the leader writes an entry only to record the log time, or `None` if there are no
-/// sessions.
+/// Returns the milliseconds until the leader writes an entry only to record the log time, or `None` if there are
+/// neither sessions nor records with an age limit.
 ///
 /// After a full cluster restart, log time continues from the last entry. Without such entries, a long lease on an idle
 /// cluster would start its TTL again.
 pub(in crate::core) fn time_to_log_time_entry_ms(state: &StateMachine, log_time_ms: u64) -> Option<u64> {
     let due_ms = state.log_time_ms() + LOG_TIME_ENTRY_INTERVAL_MS;
-    (!state.sessions().is_empty()).then(|| due_ms.saturating_sub(log_time_ms))
+    (!state.sessions().is_empty() || state.topics().next_expiry_ms().is_some())
+        .then(|| due_ms.saturating_sub(log_time_ms))
 }
 
 /// Returns the trim that [`RetentionPolicy`] requires, if any. Segments that are already trimmed may still exist while
@@ -323,12 +279,15 @@ fn next_trim(
     reads: &mut ReadService,
 ) -> Option<Operation> {
     let log = applied.log();
-    // The number of segments that hold at least `bytes`. It allows for a trim that extends into the oldest retained
-    // segment, up to the next sparse index mark. One more is kept below, because the newest may be nearly empty.
-    let full =
-        |bytes: u64| bytes.saturating_add(BYTES_PER_MARK as u64).div_ceil(log.settings().segment_bytes);
-    let kept = policy.bytes.map(|bytes| full(bytes) as usize + 1);
-    let first_kept = kept.and_then(|kept| log.segment_first_indexes().rev().nth(kept - 1));
+    // The newest segment may be nearly empty, and relocated data is not recent. Neither counts. A trim can extend into
+    // the oldest retained segment, up to the next sparse index mark.
+    let first_kept = policy.bytes.and_then(|bytes| {
+        let holds_enough = |&(full_segments, first): &(u64, Index)| {
+            let discounted = BYTES_PER_MARK as u64 + applied.state.relocated_bytes().since(first);
+            full_segments * log.settings().segment_bytes >= bytes.saturating_add(discounted)
+        };
+        (0..).zip(log.segment_first_indexes().rev()).find(holds_enough).map(|(_, first)| first)
+    });
     // The first offset that a sparse index mark at or after `index` points to. If there is no such mark, the trim
     // extends to the end of the log.
     let first_from =

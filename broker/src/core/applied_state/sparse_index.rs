@@ -91,6 +91,34 @@ impl SparseIndex {
     }
 }
 
+/// Counts the bytes of relocated values and records in the log.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(in crate::core) struct RelocatedBytes {
+    total: u64,
+    /// The total before each marked entry.
+    totals: SparseIndex,
+}
+
+impl RelocatedBytes {
+    /// Records that the entry at `index` has relocated this many bytes.
+    pub(super) fn record(&mut self, index: Index, bytes: usize) {
+        if bytes > 0 {
+            self.totals.record(self.total, index, bytes);
+            self.total += bytes as u64;
+        }
+    }
+
+    /// Returns how many bytes the entries from `index` on have relocated, to within [`BYTES_PER_MARK`].
+    pub(super) fn since(&self, index: Index) -> u64 {
+        self.totals.first_number_from(index).map_or(0, |before| self.total - before)
+    }
+
+    /// Discards the marks before `index`, the new start of the log.
+    pub(super) fn trim_before(&mut self, index: Index) {
+        self.totals.trim_before(index);
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -172,7 +172,7 @@ impl BrokerCore {
     }
 
     /// Returns the free bytes of the commit window. A follower has no window, because it proposes nothing.
-    fn window_bytes(&self) -> usize {
+    pub(super) fn window_bytes(&self) -> usize {
         self.leader_state.as_ref().map_or(usize::MAX, |leader| leader.window.available_bytes())
     }
 
@@ -188,6 +188,7 @@ impl BrokerCore {
             &self.speculative()?.machine,
             self.replica.next_index(),
             self.replica.log_time_ms(now),
+            u64::try_from(self.replica.agreed_ms()).unwrap_or_default(),
         ))
     }
 
@@ -439,7 +440,10 @@ impl BrokerCore {
         let pending = match allowed.map_or_else(EvaluationResult::Reject, |()| evaluation) {
             EvaluationResult::Write(effect) => PendingResponse::Write(draft.write(effect)),
             EvaluationResult::Commit(effects, response) => {
-                effects.into_iter().for_each(|effect| _ = draft.write(effect));
+                for mut effect in effects {
+                    draft.machine.assign_position(&mut effect);
+                    draft.write(effect);
+                }
                 PendingResponse::Write(response)
             }
             EvaluationResult::AlreadyApplied(response) => PendingResponse::NoWrite(response),
@@ -478,8 +482,7 @@ impl BrokerCore {
             return;
         }
         let expected = (self.replica.next_index(), *term);
-        let wall_ms = u64::try_from(self.replica.agreed_ms()).unwrap_or_default();
-        let envelope = EntryDataHeader { level, log_time_ms, wall_ms };
+        let envelope = EntryDataHeader { level, log_time_ms, wall_ms: draft.machine.wall_ms() };
         let entry = entry_effects::encode(envelope, &draft.effects);
         match self.replica.propose(entry, head.machine.members(), draft.machine.members()) {
             Some(position) => {

@@ -1,4 +1,4 @@
-//! The operations that the leader proposes without a client request: session extensions and expiries, trims, value
+//! The operations that the leader proposes without a client request: session extensions and expiries, trims,
 //! relocations, feature level upgrades, and the final steps of a membership change.
 //!
 //! If an internal operation panics, the leader retries it with backoff (`retry_after_panic.rs`) and continues with the
@@ -40,6 +40,7 @@ impl BrokerCore {
         self.propose_extensions(now);
         self.propose_expiries(now);
         self.propose_retention(now);
+        self.propose_topic_trims(now);
     }
 
     fn may_attempt(&self, now: MonotonicTime, what: InternalOperation) -> bool {
@@ -159,6 +160,25 @@ impl BrokerCore {
         };
         if !is_done {
             self.retention.roll_back_to(progress);
+        }
+    }
+
+    /// Proposes the trims of topics that are due, in an entry of their own.
+    fn propose_topic_trims(&mut self, now: MonotonicTime) {
+        let what = InternalOperation::TopicTrim;
+        let has_room = self.window_bytes() > 0 && self.replica.can_write_essentials();
+        if !has_room || !self.may_attempt(now, what) {
+            return;
+        }
+        let Some(LeaderState { speculative: Some(head), .. }) = &self.leader_state else { return };
+        let applied =
+            AppliedView { state: &self.state, replica: &self.replica, work_units: &self.work_units };
+        let head = (&head.machine, self.replica.log_time_ms(now));
+        match catch_panic::catch(|| self.topic_trimmer.due_operations(applied, head, &mut self.reads)) {
+            Ok(Ok(trims)) if trims.is_empty() => {}
+            Ok(Ok(trims)) => _ = self.propose_one(now, what, &trims),
+            Ok(Err(error)) => self.halt(HaltReason::Log(error)),
+            Err(panic) => self.record_attempt(now, what, Err(panic)),
         }
     }
 

@@ -31,10 +31,10 @@ pub(super) struct EntryDraft {
 }
 
 impl EntryDraft {
-    /// Starts a draft of the entry with this index and log time.
-    pub(super) fn new(head: &StateMachine, index: Index, log_time_ms: u64) -> Self {
+    /// Starts a draft of the entry with this index, log time and wall-clock time.
+    pub(super) fn new(head: &StateMachine, index: Index, log_time_ms: u64, wall_ms: u64) -> Self {
         let mut machine = head.clone();
-        let follows = machine.begin_entry(index, log_time_ms);
+        let follows = machine.begin_entry(index, log_time_ms, wall_ms);
         debug_assert!(follows, "a leader's clock continues from the log time of the last entry");
         let (effects, values, responses, early_acks, renewed) = Default::default();
         Self { machine, effects, bytes: ENTRY_DATA_HEADER_BYTES, values, responses, early_acks, renewed }
@@ -67,7 +67,8 @@ impl EntryDraft {
 
     /// Keeps only the first `kept` effects, and rebuilds the state from `head`. The responses are kept.
     pub(super) fn roll_back(&mut self, kept: usize, head: &StateMachine) {
-        let mut rebuilt = Self::new(head, self.machine.index(), self.machine.log_time_ms());
+        let mut rebuilt =
+            Self::new(head, self.machine.index(), self.machine.log_time_ms(), self.machine.wall_ms());
         self.effects.drain(..).take(kept).for_each(|effect| _ = rebuilt.write(effect));
         if !sequor_wal::injected_bugs::is_injected("draft-not-rebuilt") {
             self.machine = rebuilt.machine;

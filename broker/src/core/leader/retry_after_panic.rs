@@ -18,8 +18,9 @@ pub(super) enum InternalOperation {
     LeaseExpiry(ProducerId),
     /// The extension of the sessions that an earlier leader tracked.
     ExtendSessions,
-    /// Trims, value relocations, and entries that only advance log time.
+    /// Trims of the log, relocations, and entries that only advance log time.
     Retention,
+    TopicTrim,
     RaiseLevel,
     SettleMembers,
 }
@@ -30,6 +31,7 @@ impl InternalOperation {
             Self::LeaseExpiry(_) => "LeaseExpiry",
             Self::ExtendSessions => "ExtendSessions",
             Self::Retention => "Retention",
+            Self::TopicTrim => "TopicTrim",
             Self::RaiseLevel => "RaiseLevel",
             Self::SettleMembers => "SettleMembers",
         }

@@ -39,8 +39,8 @@ const PROGRESS_INTERVAL_US: u64 = 1_000_000;
 /// The data source of a streaming reader: the log or a range of keys.
 #[derive(Debug)]
 pub(super) enum ReaderSource {
-    /// A subscription to the log's records.
-    Log(Subscription),
+    /// A subscription to the records of the log or of a topic.
+    Log(Box<Subscription>),
     /// A watch of key changes.
     Keys(Box<Watcher>),
 }
@@ -76,7 +76,7 @@ impl StreamingReader {
     /// Returns the permission that the reader requires.
     pub(super) fn required_permission(&self) -> RequiredPermission {
         match &self.source {
-            ReaderSource::Log(_) => RequiredPermission::READ_LOG,
+            ReaderSource::Log(subscription) => RequiredPermission::read_records(subscription.topic()),
             ReaderSource::Keys(watcher) => RequiredPermission::read(watcher.keys()),
         }
     }
@@ -117,7 +117,7 @@ impl StreamingReader {
     /// skip in each round, and never get into the index.
     pub(super) fn after_delivery(self, applied: AppliedView<'_>) -> Self {
         let state = match &self.source {
-            ReaderSource::Log(subscription) if subscription.next_entry(applied).is_none() => {
+            ReaderSource::Log(subscription) if subscription.is_caught_up(applied.machine()) => {
                 ReaderState::Idle
             }
             _ => self.state,
@@ -229,26 +229,31 @@ impl ReaderRegistry {
         index: Index,
     ) {
         for key in self.subscription_index.affected(written, state) {
-            self.wake_subscription(key, written.assignment.offset, index);
+            let position = written.assignment;
+            self.wake_subscription(key, index, |topic| {
+                topic.and(position.topic_offset()).unwrap_or(position.offset)
+            });
         }
     }
 
-    /// Wakes an idle subscription, which continues at `offset` in the entry at `index` or a later one.
-    fn wake_subscription(&mut self, key: ReaderId, offset: Offset, index: Index) {
+    /// Wakes an idle subscription, which continues in the entry at `index` or a later one. `offset_in` returns the offset
+    /// at which it continues, given its topic.
+    fn wake_subscription(&mut self, key: ReaderId, index: Index, offset_in: impl Fn(Option<&str>) -> Offset) {
         self.wake(key);
         if let Some(StreamingReader { source: ReaderSource::Log(subscription), .. }) =
             self.readers.get_mut(&key)
         {
-            subscription.advance_to(offset, index);
+            subscription.advance_to(offset_in(subscription.topic()), index);
         }
     }
 
-    /// Returns the idle subscriptions to which no delivery has reported this offset.
-    fn subscriptions_before(&self, offset: Offset) -> impl Iterator<Item = ReaderId> {
+    /// Returns the idle subscriptions that `is_selected` accepts.
+    fn idle_subscriptions(
+        &self,
+        is_selected: impl Fn(&Subscription) -> bool,
+    ) -> impl Iterator<Item = ReaderId> {
         self.readers.iter().filter_map(move |(key, reader)| match (reader.state, &reader.source) {
-            (ReaderState::Idle, ReaderSource::Log(subscription)) => {
-                subscription.needs_progress(offset).then_some(*key)
-            }
+            (ReaderState::Idle, ReaderSource::Log(subscription)) => is_selected(subscription).then_some(*key),
             _ => None,
         })
     }
@@ -262,14 +267,14 @@ impl ReaderRegistry {
         let is_trimmed = std::mem::replace(&mut self.seen_first, first) != first;
         let mut owed = self.subscription_index.awaiting(end);
         if self.handled_progress_round != self.progress_round {
-            owed.extend(self.subscriptions_before(end));
+            owed.extend(self.idle_subscriptions(|it| it.is_outdated(state)));
         } else if is_trimmed {
             // A client could not resubscribe at a position that is trimmed.
-            owed.extend(self.subscriptions_before(first));
+            owed.extend(self.idle_subscriptions(|it| it.topic().is_none() && it.needs_progress(first)));
         }
         owed.sort_unstable();
         owed.dedup();
-        owed.into_iter().for_each(|key| self.wake_subscription(key, end, next));
+        owed.into_iter().for_each(|key| self.wake_subscription(key, next, |topic| state.offsets(topic).end));
         if self.handled_progress_round != self.progress_round {
             self.handled_progress_round = self.progress_round;
             let owed = self.readers.iter_mut().filter_map(|(key, reader)| match &mut reader.source {

@@ -51,8 +51,10 @@ pub(in crate::core) enum DiskReadWaiter {
     /// The parked requests of a producer: see `RequestQueue`.
     Producer(ProducerId),
     Reader(ReaderId),
-    /// The leader's value relocation.
+    /// The leader's relocation of values and records.
     Relocation,
+    /// The leader's search for the offset at which to trim a topic.
+    TopicTrim,
     /// Entries that Raft needs to send to a follower.
     Entries(EntryFetchRequest),
     /// No waiter: the core checks the data again later.

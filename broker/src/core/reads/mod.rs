@@ -9,7 +9,7 @@
 //! | `delivery_scheduler.rs` | the scheduling of subscriptions and watches |
 //! | `subscription.rs`, `watcher.rs` | building the next delivery of a subscription or watch |
 //! | `subscription_index.rs`, `watch_index.rs` | the indexes from records and keys to their idle readers |
-//! | `offset_for_time.rs`, `retry_deduplication.rs` | reads that search the log |
+//! | `offset_for_time.rs`, `topic_offset_search.rs`, `retry_deduplication.rs` | reads that search the log |
 //! | `backup.rs` | backups |
 //! | `read_result.rs`, `disk_reads.rs` | reads that wait for the disk |
 
@@ -23,6 +23,7 @@ mod read_result;
 mod retry_deduplication;
 mod subscription;
 mod subscription_index;
+mod topic_offset_search;
 mod watch_index;
 mod watcher;
 
@@ -36,7 +37,7 @@ pub use disk_reads::{DiskReadCompletion, DiskReadTask};
 use read_queue::ReadQueue;
 pub(crate) use read_request::ReadRequest;
 pub(super) use read_result::{DiskReadRetries, ReadResult};
-use sequor_protocol::{GetEndRequest, OffsetSpec, Request, RequestId, Response, Timeline};
+use sequor_protocol::{GetEndRequest, OffsetSpec, Request, RequestId, Response, SubscribeRequest, Timeline};
 use sequor_state::{
     catch_panic::catch,
     entry_effects::EntryEffect,
@@ -110,7 +111,7 @@ impl ReadService {
     ) -> Result<Option<Response>, HaltReason> {
         let (wait, mut retries) = (retries.blocking_policy(), retries.incremented());
         let found = match &mut read_request {
-            ReadRequest::Plain(Request::GetEnd(GetEndRequest { at: OffsetSpec::Offset(offset) })) => {
+            ReadRequest::Plain(Request::GetEnd(GetEndRequest { at: OffsetSpec::Offset(offset), .. })) => {
                 applied.end_at(*offset, self.timeline, wait)?
             }
             ReadRequest::Plain(Request::BackupChunk(chunk_request)) => {
@@ -123,6 +124,7 @@ impl ReadService {
                 retries = if *search == before { retries } else { DiskReadRetries::default() };
                 found
             }
+            ReadRequest::TopicSearch(search) => search.resume(applied, self.timeline)?,
             ReadRequest::Rebatched(batch) => ReadResult::Ready(applied.compare_rebatched(batch)?),
         };
         Ok(match found {
@@ -153,7 +155,11 @@ impl ReadService {
             return Ok(ReadResult::NeedsDiskRead(fetches));
         }
         let source = match request {
-            Request::Subscribe(subscribe) => Some(ReaderSource::Log(subscribe.clone().into())),
+            Request::Subscribe(subscribe) => {
+                let topic_id =
+                    applied.machine().bounds(subscribe.filter.topic.as_deref(), self.timeline).topic_id;
+                Some(ReaderSource::Log(Box::new(SubscribeRequest { topic_id, ..subscribe.clone() }.into())))
+            }
             Request::Watch(watch) => {
                 Some(ReaderSource::Keys(Watcher::new(watch.clone(), applied.machine()).into()))
             }

@@ -17,7 +17,7 @@
 
 use std::ops::Range;
 
-use sequor_protocol::{LogBounds, Offset, Rejection, Response, Revision, Timeline};
+use sequor_protocol::{LogBounds, Offset, Response, Revision, Timeline};
 use sequor_state::entry_effects::{EntryEffect, EntryEffectIter, WALL_TIME_OFFSET, u64_at};
 use sequor_wal::{Index, ReadBlockingPolicy, ReadError};
 
@@ -118,11 +118,17 @@ impl AppliedView<'_> {
     ) -> Result<ReadResult, HaltReason> {
         let (first, end) = (self.machine().first(), self.machine().end());
         if offset > end || offset < first {
-            let rejection = Rejection::OffsetOutOfRange { requested: offset, first, end };
+            let rejection = self.machine().out_of_range(None, offset);
             return Ok(ReadResult::Ready(Response::Rejected(rejection)));
         }
         let respond = |revision| {
-            Ok(ReadResult::Ready(Response::GetEnd(LogBounds { first, end: offset, revision, timeline })))
+            Ok(ReadResult::Ready(Response::GetEnd(LogBounds {
+                first,
+                end: offset,
+                revision,
+                timeline,
+                topic_id: None,
+            })))
         };
         if offset == end {
             return respond(self.machine().kv().revision());

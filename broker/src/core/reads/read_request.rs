@@ -3,7 +3,7 @@
 use sequor_protocol::{GetEndRequest, OffsetSpec, Request, batch::Batch};
 use sequor_state::cluster::authorization::{RequiredPermission, required_read_access};
 
-use super::offset_for_time::TimestampSearch;
+use super::{offset_for_time::TimestampSearch, topic_offset_search::TopicOffsetSearch};
 
 /// A request that does not change the state.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -12,6 +12,8 @@ pub(crate) enum ReadRequest {
     Plain(Request),
     /// A search for the first record written at or after a point in time.
     TimeSearch(TimestampSearch),
+    /// A search for the offset of a topic at a point in time, or at a log offset.
+    TopicSearch(Box<TopicOffsetSearch>),
     /// A check whether a batch's records are already written under its sequence numbers, in batches with different
     /// boundaries.
     Rebatched(Batch),
@@ -20,7 +22,10 @@ pub(crate) enum ReadRequest {
 impl From<Request> for ReadRequest {
     fn from(request: Request) -> Self {
         match request {
-            Request::GetEnd(GetEndRequest { at: OffsetSpec::Time(time_ms) }) => {
+            Request::GetEnd(GetEndRequest { at, topic: Some(topic) }) if at != OffsetSpec::Now => {
+                Self::TopicSearch(TopicOffsetSearch::new(topic, at).into())
+            }
+            Request::GetEnd(GetEndRequest { at: OffsetSpec::Time(time_ms), .. }) => {
                 Self::TimeSearch(TimestampSearch::new(time_ms))
             }
             other => Self::Plain(other),
@@ -33,7 +38,7 @@ impl ReadRequest {
     pub(in crate::core) fn name(&self) -> &'static str {
         match self {
             Self::Plain(request) => request.name(),
-            Self::TimeSearch(_) => "GetEnd",
+            Self::TimeSearch(_) | Self::TopicSearch(_) => "GetEnd",
             Self::Rebatched(_) => "Append",
         }
     }
@@ -42,8 +47,9 @@ impl ReadRequest {
     pub(in crate::core) fn required_permissions(&self) -> Vec<RequiredPermission> {
         match self {
             Self::Plain(request) => required_read_access(request),
-            Self::TimeSearch(_) => vec![RequiredPermission::READ_LOG],
-            Self::Rebatched(batch) => vec![RequiredPermission::Append(batch.producer())],
+            Self::TimeSearch(_) => vec![RequiredPermission::read_records(None)],
+            Self::TopicSearch(search) => vec![RequiredPermission::read_records(Some(&search.topic))],
+            Self::Rebatched(batch) => RequiredPermission::append(batch),
         }
     }
 

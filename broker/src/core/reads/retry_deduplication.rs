@@ -71,12 +71,12 @@ impl AppliedView<'_> {
                     if skipped >= written.op.batch.count().into() || written.assignment.offset >= end {
                         continue;
                     }
-                    let batch = written.op.batch.decompressed().map_err(unreadable(index))?;
-                    let contents = (written.assignment.offset.0..end.0).zip(batch.contents());
+                    let stored = written.op.batch.decompressed().map_err(unreadable(index))?;
+                    let contents = (written.assignment.offset.0..end.0).zip(stored.contents());
                     for (offset, content) in contents.skip(skipped as usize) {
                         let content = content.map_err(unreadable(index))?;
                         let Some((at, resent)) = sent.next() else { return Ok(None) };
-                        if resent != Ok(content) {
+                        if resent != Ok(content) || stored.topic() != batch.topic() {
                             return Ok(Some((at, Offset(offset))));
                         }
                         next = Offset(offset + 1);

@@ -3,18 +3,32 @@
 //! A subscription remembers the Raft index of its next offset, so it can continue without a search. A delivery consists
 //! of slices of the log itself: for each entry, the runs of adjacent batches. The first batch may start before the
 //! requested offset.
+//!
+//! A subscription to a topic or to one producer does not scan the log. Each of its deliveries reads one chain of that
+//! topic's or producer's batches (`chain_reader.rs`).
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, ops::Range};
 
 use bytes::Bytes;
 use sequor_protocol::{
-    Offset, ProducerId, RecordFilter, Rejection, Response, SubscribeRequest, SubscriptionBatches,
+    Offset, ProducerId, RecordFilter, Response, SubscribeRequest, SubscriptionBatches, TopicError, TopicId,
+    batch::Batch,
 };
-use sequor_state::entry_effects::{AppendOp, EntryEffect, EntryEffectIter, LoggedOp};
-use sequor_wal::Index;
+use sequor_state::{
+    entry_effects::{EntryEffect, EntryEffectIter},
+    state_machine::StateMachine,
+    topics::topic::Topic,
+};
+use sequor_wal::{Index, injected_bugs::is_injected};
 
 use super::ReadResult;
-use crate::core::{HaltReason, applied_state::indexed_state_machine::AppliedView};
+use crate::core::{
+    HaltReason,
+    applied_state::{
+        chain_reader::{ChainKind, ChainRead, ChainReader},
+        indexed_state_machine::AppliedView,
+    },
+};
 
 /// Maximum number of producer names that a subscription remembers having sent. Beyond that, it clears the set and sends
 /// names again.
@@ -29,7 +43,7 @@ const KEY_CHECK_COST_BYTES: usize = 64;
 /// Bytes that each name takes in a delivery in addition to its text.
 const NAME_OVERHEAD_BYTES: usize = 16;
 
-/// A reader's position in the log, and its filter.
+/// A reader's position in the log or in a topic, and its filter.
 #[derive(Debug)]
 pub struct Subscription {
     next_offset: Offset,
@@ -39,10 +53,13 @@ pub struct Subscription {
     sent_names: BTreeSet<ProducerId>,
     filter: RecordFilter,
     progress_at: Option<Offset>,
+    /// The id of the topic, once it exists.
+    topic_id: Option<TopicId>,
+    chain_reader: ChainReader,
 }
 
 impl From<SubscribeRequest> for Subscription {
-    fn from(SubscribeRequest { from, filter, progress_at }: SubscribeRequest) -> Self {
+    fn from(SubscribeRequest { from, filter, progress_at, topic_id }: SubscribeRequest) -> Self {
         Self {
             next_offset: from,
             reported_offset: from,
@@ -50,6 +67,8 @@ impl From<SubscribeRequest> for Subscription {
             sent_names: BTreeSet::new(),
             filter,
             progress_at,
+            topic_id,
+            chain_reader: ChainReader::default(),
         }
     }
 }
@@ -77,6 +96,30 @@ impl Subscription {
         &self.filter
     }
 
+    pub(super) fn topic(&self) -> Option<&str> {
+        self.filter.topic.as_deref()
+    }
+
+    /// Returns whether the subscription has read all records of its topic, or of the log.
+    pub(super) fn is_caught_up(&self, state: &StateMachine) -> bool {
+        self.next_offset >= state.offsets(self.topic()).end
+    }
+
+    /// Returns whether the reader has not been told of the current end offset, or of the deletion of its topic.
+    pub(super) fn is_outdated(&self, state: &StateMachine) -> bool {
+        self.needs_progress(state.offsets(self.topic()).end) || self.is_topic_deleted(state)
+    }
+
+    fn is_topic_deleted(&self, state: &StateMachine) -> bool {
+        let current = self.topic().and_then(|name| state.topics().get(name)).map(Topic::id);
+        self.topic_id.is_some_and(|id| current != Some(id)) && !is_injected("topic-id-ignored")
+    }
+
+    /// Returns whether the subscription follows chains of batches instead of scanning the log.
+    fn uses_index(&self) -> bool {
+        self.topic().or(self.filter.one_producer()).is_some()
+    }
+
     /// Returns the offset that the reader waits for, unless a delivery has reported it.
     pub(super) fn awaited_offset(&self) -> Option<Offset> {
         self.progress_at.filter(|offset| self.needs_progress(*offset))
@@ -95,13 +138,14 @@ impl Subscription {
         }
     }
 
-    /// Returns the index at which to continue reading, or `None` if the subscription is caught up.
+    /// Returns the index at which to continue scanning, or `None` if the subscription is caught up or uses the index.
     pub(super) fn next_entry(&self, applied: AppliedView<'_>) -> Option<Index> {
         let at = || {
             self.scan_index
                 .unwrap_or_else(|| applied.state.offset_index().index_lower_bound(self.next_offset.0))
         };
-        (self.next_offset < applied.machine().end()).then(|| at().max(applied.log().first_index()))
+        (!self.uses_index() && !self.is_caught_up(applied.machine()))
+            .then(|| at().max(applied.log().first_index()))
     }
 
     /// Returns the next committed records: about `bytes_max` bytes, but at least one batch.
@@ -118,17 +162,20 @@ impl Subscription {
         if self.sent_names.len() > SENT_NAMES_MAX {
             self.sent_names.clear();
         }
-        let (next, first, end) = (self.next_offset, applied.machine().first(), applied.machine().end());
-        if next < first {
-            let rejection = Rejection::OffsetOutOfRange { requested: next, first, end };
-            return Ok(ReadResult::Ready(Response::Rejected(rejection)));
+        let (state, next) = (applied.machine(), self.next_offset);
+        let Range { start: first, end } = state.offsets(self.topic());
+        if let Some(name) = self.topic() {
+            if self.is_topic_deleted(state) {
+                return Ok(ReadResult::Ready(Response::Rejected(TopicError::Deleted.for_topic(name))));
+            }
+            self.topic_id = state.topics().get(name).map(Topic::id);
         }
-        let (end, last) = match sequor_wal::injected_bugs::is_injected("follower-serves-uncommitted") {
-            true if !applied.replica.is_leader() => (Offset(u64::MAX), applied.log().last_index()),
-            _ => (end, applied.state.index()),
-        };
-        let mut index = self.next_entry(applied).unwrap_or(applied.state.index() + 1);
+        if next < first {
+            return Ok(ReadResult::Ready(Response::Rejected(state.out_of_range(self.topic(), next))));
+        }
+        let (uses_index, index) = (self.uses_index(), self.next_entry(applied));
         let mut builder = DeliveryBuilder {
+            applied,
             sent_names: &mut self.sent_names,
             filter: &self.filter,
             delivery: SubscriptionBatches { next, end, names: Vec::new(), chunks: Vec::new() },
@@ -138,23 +185,23 @@ impl Subscription {
             has_batch: false,
             is_full: false,
         };
-        while builder.delivery.next < end && index <= last && builder.remaining_bytes > 0 {
-            builder.add_entry(applied, index)?;
-            if builder.is_full {
-                break;
-            }
-            index += 1;
+        if !uses_index {
+            self.scan_index = Some(builder.scan(index.unwrap_or(applied.state.index() + 1))?);
+        } else if next < end
+            && let Err(fetch) = builder.add_chain(&mut self.chain_reader)?
+        {
+            return Ok(ReadResult::NeedsDiskRead(vec![fetch]));
         }
         let DeliveryBuilder { delivery, .. } = builder;
         let has_moved = self.needs_progress(delivery.next);
-        (self.next_offset, self.reported_offset, self.scan_index) =
-            (delivery.next, delivery.next, Some(index));
+        (self.next_offset, self.reported_offset) = (delivery.next, delivery.next);
         Ok(if has_moved { ReadResult::Ready(Response::Delivery(delivery)) } else { ReadResult::Pending })
     }
 }
 
 /// Assembles one delivery.
 struct DeliveryBuilder<'a> {
+    applied: AppliedView<'a>,
     sent_names: &'a mut BTreeSet<ProducerId>,
     filter: &'a RecordFilter,
     delivery: SubscriptionBatches,
@@ -167,25 +214,63 @@ struct DeliveryBuilder<'a> {
 }
 
 impl DeliveryBuilder<'_> {
-    /// Adds a batch that takes `bytes` bytes in the log. Returns `false` if the batch was already delivered or is
-    /// filtered out, or if the delivery is full. The first batch always fits.
-    fn add_batch<'a>(
-        &mut self,
-        written: &LoggedOp<AppendOp>,
-        bytes: usize,
-        name: impl Fn(ProducerId) -> Option<&'a str>,
-    ) -> bool {
-        let after = written.assignment.offset.plus(written.op.batch.count().into());
+    /// Adds the batches of the entries from `index` on. Returns the index at which the next delivery continues.
+    fn scan(&mut self, mut index: Index) -> Result<Index, HaltReason> {
+        let mut last = self.applied.state.index();
+        if is_injected("follower-serves-uncommitted") && !self.applied.replica.is_leader() {
+            (self.delivery.end, last) = (Offset(u64::MAX), self.applied.log().last_index());
+        }
+        while self.delivery.next < self.delivery.end && index <= last && self.remaining_bytes > 0 {
+            self.add_entry(index)?;
+            if self.is_full {
+                break;
+            }
+            index += 1;
+        }
+        Ok(index)
+    }
+
+    /// Adds the batches of the next chain of the filter's topic or producer.
+    fn add_chain(&mut self, reader: &mut ChainReader) -> ChainRead<()> {
+        let (state, from) = (self.applied.machine(), self.delivery.next);
+        let chain = match (&self.filter.topic, self.filter.one_producer()) {
+            (Some(name), _) => {
+                let extent = state.topics().get(name).and_then(|topic| topic.extents_from(from).next());
+                extent.map(|extent| (ChainKind::Topic, extent.last(), Some(extent.end)))
+            }
+            (None, producer) => {
+                let chain = producer.and_then(|name| state.producers().chain_from(name, from));
+                chain.map(|(last, until)| (ChainKind::Producer, last, until))
+            }
+        };
+        let Some((kind, last, until)) = chain else {
+            self.delivery.next = self.delivery.end;
+            return Ok(Ok(()));
+        };
+        Ok(reader.read(self.applied, kind, last, from)?.map(|batches| {
+            for chained in batches {
+                if self.add_batch(&chained.batch, chained.first, chained.stored.len()) {
+                    self.push_chunk(chained.stored);
+                }
+                if self.is_full {
+                    return;
+                }
+            }
+            self.delivery.next = until.unwrap_or(self.delivery.end);
+        }))
+    }
+
+    /// Adds a batch that starts at the offset `first` and takes `bytes` bytes in the log. Returns `false` if the batch
+    /// was already delivered or is filtered out, or if the delivery is full. The first batch always fits.
+    fn add_batch(&mut self, batch: &Batch, first: Offset, bytes: usize) -> bool {
+        let after = first.plus(batch.count().into());
         if after <= self.delivery.next {
             return false;
         }
-        let batch = &written.op.batch;
         let is_wanted = self.filter.matches_all()
-            || match name(batch.producer()) {
-                Some(name) => self.filter.may_match(name, batch, written.assignment.offset),
-                None => {
-                    self.filter.may_match(&format!("#{}", batch.producer()), batch, written.assignment.offset)
-                }
+            || match self.applied.machine().producers().name(batch.producer()) {
+                Some(name) => self.filter.may_match(name, batch, first),
+                None => self.filter.may_match(&format!("#{}", batch.producer()), batch, first),
             };
         if !is_wanted {
             let has_checked_keys = self.filter.keys.is_some() || self.filter.partition.is_some();
@@ -200,7 +285,7 @@ impl DeliveryBuilder<'_> {
         if self.is_full {
             return false;
         }
-        self.add_producer_name(batch.producer(), name);
+        self.add_producer_name(batch.producer());
         self.remaining_bytes = self.remaining_bytes.saturating_sub(bytes);
         self.has_batch = true;
         self.delivery.next = after;
@@ -208,9 +293,9 @@ impl DeliveryBuilder<'_> {
     }
 
     /// Adds the batches of one entry. Adjacent batches become one chunk.
-    fn add_entry(&mut self, applied: AppliedView<'_>, index: Index) -> Result<(), HaltReason> {
+    fn add_entry(&mut self, index: Index) -> Result<(), HaltReason> {
         let undecodable = |cause| HaltReason::UndecodableEntry { index, cause };
-        let data = applied.data_at(index)?;
+        let data = self.applied.data_at(index)?;
         if data.is_empty() {
             return Ok(());
         }
@@ -221,11 +306,10 @@ impl DeliveryBuilder<'_> {
             let Some(effect) = effects.next() else { break };
             let EntryEffect::Append(written) = effect.map_err(undecodable)? else { continue };
             if written.assignment.offset > self.delivery.next {
-                return Err(missing_segment(applied, self.delivery.next));
+                return Err(missing_segment(self.applied, self.delivery.next));
             }
             let end = data.len() - effects.remaining_bytes();
-            let name = |id| applied.machine().producers().name(id);
-            if self.add_batch(&written, end - begin, name) {
+            if self.add_batch(&written.op.batch, written.assignment.offset, end - begin) {
                 if run.end != begin {
                     self.push_chunk(data.slice(run));
                     run = begin..begin;
@@ -243,9 +327,9 @@ impl DeliveryBuilder<'_> {
         }
     }
 
-    fn add_producer_name<'a>(&mut self, producer: ProducerId, name: impl Fn(ProducerId) -> Option<&'a str>) {
+    fn add_producer_name(&mut self, producer: ProducerId) {
         if self.sent_names.insert(producer)
-            && let Some(name) = name(producer)
+            && let Some(name) = self.applied.machine().producers().name(producer)
         {
             self.names_bytes += name.len() + NAME_OVERHEAD_BYTES;
             self.delivery.names.push((producer, name.to_owned()));

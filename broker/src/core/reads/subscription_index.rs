@@ -3,7 +3,7 @@
 //! The broker matches each new batch against all filters at once, so a subscription whose filter matches nothing costs
 //! nothing per append.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use sequor_protocol::{FilterSet, Offset};
 use sequor_state::{
@@ -16,18 +16,23 @@ use super::{Subscription, watch_index::ReaderId};
 
 /// Finds the idle subscriptions that need a delivery after an append.
 ///
-/// Invariant: each subscription is in either `unfiltered` or `filtered`, and does not change while it is there.
+/// Invariant: each subscription is in one of `unfiltered`, `by_topic` and `filtered`, and does not change while it is
+/// there.
 #[derive(Debug, Default)]
 pub(super) struct SubscriptionIndex {
     unfiltered: BTreeSet<ReaderId>,
+    /// The subscriptions that each batch of their topic wakes: those that match all records, or wait for an offset.
+    by_topic: BTreeMap<String, BTreeSet<ReaderId>>,
     filtered: FilterSet<ReaderId>,
-    /// The filtered subscriptions that wait for an offset.
+    /// The filtered subscriptions to the log that wait for an offset.
     by_awaited_offset: BTreeSet<(Offset, ReaderId)>,
 }
 
 impl SubscriptionIndex {
     pub(super) fn add(&mut self, id: ReaderId, subscription: &Subscription) {
-        if subscription.filter().matches_all() {
+        if let Some(topic) = waking_topic(subscription) {
+            self.by_topic.entry(topic.to_owned()).or_default().insert(id);
+        } else if subscription.filter().matches_all() {
             self.unfiltered.insert(id);
         } else {
             self.filtered.insert(id, subscription.filter());
@@ -36,7 +41,11 @@ impl SubscriptionIndex {
     }
 
     pub(super) fn remove(&mut self, id: ReaderId, subscription: &Subscription) {
-        if !self.unfiltered.remove(&id) {
+        if let Some(topic) = waking_topic(subscription) {
+            if self.by_topic.get_mut(topic).is_some_and(|ids| ids.remove(&id) && ids.is_empty()) {
+                self.by_topic.remove(topic);
+            }
+        } else if !self.unfiltered.remove(&id) {
             self.filtered.remove(id, subscription.filter());
         }
         if let Some(offset) = subscription.awaited_offset() {
@@ -47,12 +56,13 @@ impl SubscriptionIndex {
     /// Returns the subscriptions that a batch has a record for. `state` has the name of its producer.
     pub(super) fn affected(&self, written: &LoggedOp<AppendOp>, state: &StateMachine) -> Vec<ReaderId> {
         let mut affected: Vec<_> = self.unfiltered.iter().copied().collect();
+        let (batch, position) = (&written.op.batch, &written.assignment);
+        affected.extend(batch.topic().and_then(|topic| self.by_topic.get(topic)).into_iter().flatten());
         if !self.filtered.is_empty() {
-            let (batch, first) = (&written.op.batch, written.assignment.offset);
             cpu_cost::spend(batch.count().into());
             affected.extend(match state.producers().name(batch.producer()) {
-                Some(name) => self.filtered.matching_filters(name, batch, first),
-                None => self.filtered.matching_filters(&format!("#{}", batch.producer()), batch, first),
+                Some(name) => self.filtered.matching_filters(name, batch, position),
+                None => self.filtered.matching_filters(&format!("#{}", batch.producer()), batch, position),
             });
         }
         affected
@@ -62,4 +72,10 @@ impl SubscriptionIndex {
     pub(super) fn awaiting(&self, end: Offset) -> Vec<ReaderId> {
         self.by_awaited_offset.iter().take_while(|(offset, _)| *offset <= end).map(|(_, id)| *id).collect()
     }
+}
+
+/// Returns the subscription's topic, if each of its batches must wake the subscription.
+fn waking_topic(subscription: &Subscription) -> Option<&str> {
+    let filter = subscription.filter();
+    filter.topic.as_deref().filter(|_| filter.matches_all() || subscription.awaited_offset().is_some())
 }

@@ -23,7 +23,7 @@
 //! the leader may have rejected keep-alives.
 
 use raft::eraftpb::Message;
-use sequor_protocol::{BrokerId, Rejection, SegmentResourceKind};
+use sequor_protocol::{BrokerId, ChangeTopicRequest, Rejection, SegmentResourceKind, TopicChange};
 use sequor_state::{
     cluster::members::ClusterMembership,
     state_machine::{EvaluationResult, Operation},
@@ -139,7 +139,14 @@ impl Replica {
         // Essential operations are those that free space, and those that keep sessions alive or end them.
         let is_essential = matches!(
             operation,
-            Operation::KeepAlive(_) | Operation::Revoke(_) | Operation::Trim(_) | Operation::Retain(_)
+            Operation::KeepAlive(_)
+                | Operation::Revoke(_)
+                | Operation::Trim(_)
+                | Operation::Retain(_)
+                | Operation::ChangeTopic(ChangeTopicRequest {
+                    change: TopicChange::SetRetention(..) | TopicChange::Trim(..) | TopicChange::Delete(_),
+                    ..
+                })
         );
         // A keep-alive without an entry needs no space, but its response would wait for the stalled entry.
         let would_wait = self.is_stalled() && matches!(operation, Operation::KeepAlive(_));

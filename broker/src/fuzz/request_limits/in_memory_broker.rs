@@ -199,7 +199,10 @@ impl SingleNodeBroker {
             }
             let (meter, effects) =
                 (CostMeter::start(), EntryEffectIter::open(data).expect("the entry has an envelope"));
-            assert!(state.begin_entry(index, effects.header.log_time_ms), "log time never decreases");
+            assert!(
+                state.begin_entry(index, effects.header.log_time_ms, effects.header.wall_ms),
+                "log time never decreases"
+            );
             for effect in effects {
                 let applied = state.apply(&effect.expect("the effect is readable"));
                 assert!(applied.is_ok(), "a follower evaluates entry {index} differently");

@@ -201,7 +201,7 @@ impl ResponseChecker {
             open.retain(|completed| !completed.matches_after(index, view_of(&state, timeline, &entries)));
             let matches_later = |completed: &CompletedRequest| {
                 let mut aged = state.clone();
-                aged.begin_entry(index + 1, completed.log_time_ms)
+                aged.begin_entry(index + 1, completed.log_time_ms, 0)
                     && completed.matches_after(index, view_of(&aged, timeline, &entries))
             };
             open.retain(|completed| completed.response_commit_index > index || !matches_later(completed));
@@ -231,7 +231,7 @@ fn apply_last_entry(
     let Some(data) = entries.last().filter(|data| !data.is_empty()) else { return Ok(()) };
     let wrong = |what: &dyn Display| InvariantViolation(format!("entry {index} cannot be replayed: {what}"));
     let effects = EntryEffectIter::open(data.clone()).map_err(|error| wrong(&error))?;
-    if !state.begin_entry(index, effects.header.log_time_ms) {
+    if !state.begin_entry(index, effects.header.log_time_ms, effects.header.wall_ms) {
         return Err(wrong(&"its log time is before that of the previous entry"));
     }
     for (at, effect) in effects.enumerate() {
@@ -398,7 +398,7 @@ mod tests {
         builder.push_value(None, b"x", 0).unwrap();
         let batch = Batch::parse(builder.seal(ProducerId(1), Epoch(1), Sequence(0))).unwrap();
         let mut state = StateMachine::new(&initial_config(1));
-        let write = Operation::Append(AppendOp { batch, first_unacked: Sequence(0) });
+        let write = Operation::Append(AppendOp::new(batch, Sequence(0)));
         let entries = [Operation::OpenProducer(open(1)), write].map(|operation| {
             let EvaluationResult::Write(effect) = state.evaluate(&operation) else {
                 panic!("the operation is valid")
@@ -466,6 +466,7 @@ mod tests {
                 end: Offset(end),
                 revision: Revision(1),
                 timeline: TIMELINE,
+                topic_id: None,
             })
         };
         assert!(

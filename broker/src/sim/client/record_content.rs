@@ -32,6 +32,7 @@ pub(in crate::sim) fn record(producer: &str, sequence: Sequence) -> Record {
         key: has_key(sequence).then(|| Bytes::copy_from_slice(&key(sequence))),
         headers: has_header(sequence).then(header).into_iter().collect(),
         value: has_value(sequence).then(value),
+        topic: None,
     }
 }
 

@@ -14,26 +14,22 @@
 //! An append costs nothing for filters that match none of its records. Groups with the same filter share one counter.
 //! An append updates a group only if it adds the group's first unprocessed record, or a record that the group skips.
 
-use std::{
-    ops::{Bound, Range},
-    sync::Arc,
-};
+use std::{ops::Bound, sync::Arc};
 
 use bytes::Bytes;
 use imbl::{OrdMap, OrdSet};
 use sequor_protocol::{
-    BACKLOG_COUNT_PREFIX, ConsumerGroupState, FilterSet, GROUP_OFFSET_PREFIX, GroupLag, InitialBacklogCount,
-    KeyRange, Offset, RecordFilter, Rejection, Revision, Rpc as _, SubscribeRequest, batch::Batch,
+    BACKLOG_COUNT_PREFIX, BatchPosition, ConsumerGroupState, FilterSet, GROUP_OFFSET_PREFIX, GroupLag,
+    InitialBacklogCount, KeyRange, Offset, RecordFilter, Rejection, Revision, Rpc as _, SubscribeRequest,
+    batch::Batch,
 };
 use serde::{Deserialize, Serialize};
 
 use crate::{
     cpu_cost,
-    keys::{
-        evaluated_txn::Commit,
-        kv::{KeyWrite, KvView},
-    },
+    keys::{evaluated_txn::Commit, kv::KeyWrite},
     state_hash::StateHash,
+    state_machine::StateMachine,
 };
 
 /// Maximum size in bytes of an encoded group, so that it fits into one list page together with its filter.
@@ -80,8 +76,8 @@ struct TrackedGroup {
 /// The progress of a group through the records that match its filter.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct GroupProgress {
-    /// The revision at which the group was created or its offset was last reset. `since` is the log's end offset at
-    /// that time.
+    /// The revision at which the group was created or its offset was last reset. `since` is the end offset of its
+    /// topic, or of the log, at that time.
     placed: Revision,
     since: Offset,
     /// The number of matching records that were already in the log at the last reset, once a client has counted them.
@@ -222,8 +218,14 @@ impl ConsumerGroupTable {
         })
     }
 
-    /// Applies a transaction's writes to the keys of groups. `end` is the end offset before the transaction's records.
-    pub(crate) fn apply_commit(&mut self, commit: &Commit, end: Offset, now_ms: u64) {
+    /// Applies a transaction's writes to the keys of groups. `end_of` returns the end offset of a topic, or of the log,
+    /// before the transaction's records.
+    pub(crate) fn apply_commit(
+        &mut self,
+        commit: &Commit,
+        end_of: impl Fn(Option<&str>) -> Offset,
+        now_ms: u64,
+    ) {
         let (mut values, mut filters_changed) = (&commit.values[..], false);
         for written in &commit.written {
             match written {
@@ -238,9 +240,10 @@ impl ConsumerGroupTable {
                             filters_changed = true;
                         }
                         let placed = commit.at.plus(1);
-                        group
-                            .into_iter()
-                            .for_each(|it| self.apply_group_write(it, *version == 1, placed, end, now_ms));
+                        if let Some(group) = group {
+                            let end = end_of(group.filter.topic.as_deref());
+                            self.apply_group_write(group, *version == 1, placed, end, now_ms);
+                        }
                     } else if let Some(name) = key.strip_prefix(BACKLOG_COUNT_PREFIX) {
                         self.apply_backlog_count([GROUP_OFFSET_PREFIX, name].concat().into(), value);
                     }
@@ -315,10 +318,16 @@ impl ConsumerGroupTable {
         }
     }
 
-    /// Counts the records of a batch that starts at the offset `first`.
-    pub(crate) fn apply_append(&mut self, producer: &str, batch: &Batch, first: Offset, now_ms: u64) {
+    /// Counts the records of a batch at this position.
+    pub(crate) fn apply_append(
+        &mut self,
+        producer: &str,
+        batch: &Batch,
+        position: &BatchPosition,
+        now_ms: u64,
+    ) {
         let filter_set = Arc::clone(&self.filter_set);
-        for (filter_index, matched) in filter_set.0.match_batch(producer, batch, first) {
+        for (filter_index, matched) in filter_set.0.match_batch(producer, batch, position) {
             let filter = &*filter_set.1[filter_index];
             cpu_cost::spend(matched.offsets.len() as u64 / 4);
             let caught_up = self.update_counter(filter, |counter| {
@@ -353,19 +362,19 @@ impl ConsumerGroupTable {
         }
     }
 
-    /// Returns the lag at `now_ms` of each group whose state key is in `keys`. `log` is the range of readable offsets.
+    /// Returns the lag at `now_ms` of each group whose state key is in `keys`.
     pub(crate) fn lags(
         &self,
         keys: &KeyRange,
-        kv: &KvView,
-        log: Range<Offset>,
+        state: &StateMachine,
         now_ms: u64,
     ) -> impl Iterator<Item = GroupLag> {
-        self.groups_in_range(keys).map(move |(_, tracked)| self.lag(tracked, kv, log.clone(), now_ms))
+        self.groups_in_range(keys).map(move |(_, tracked)| self.lag(tracked, state, now_ms))
     }
 
-    fn lag(&self, tracked: &TrackedGroup, kv: &KvView, log: Range<Offset>, log_time_ms: u64) -> GroupLag {
+    fn lag(&self, tracked: &TrackedGroup, state: &StateMachine, log_time_ms: u64) -> GroupLag {
         let TrackedGroup { group, progress, .. } = tracked;
+        let (kv, log) = (state.kv(), state.offsets(group.filter.topic.as_deref()));
         let counter = &self.counters[&group.filter];
         let (earlier, later) =
             (tracked.earlier_backlog(), counter.records.saturating_sub(progress.processed));
@@ -396,6 +405,17 @@ impl ConsumerGroupTable {
         }
     }
 
+    /// Checks that no group reads this topic.
+    pub(crate) fn check_topic_unused(&self, topic: &str) -> Result<(), Rejection> {
+        cpu_cost::spend(self.groups.len() as u64 / 4);
+        match self.groups.values().find(|it| it.group.filter.topic.as_deref() == Some(topic)) {
+            Some(it) => {
+                Err(Rejection::TopicInUse { group: it.group.base_name().to_owned(), topic: topic.to_owned() })
+            }
+            None => Ok(()),
+        }
+    }
+
     /// Checks that every group that filters by the producer `name` has processed all of that producer's records, which
     /// end at `end_offset`.
     ///
@@ -405,17 +425,18 @@ impl ConsumerGroupTable {
         &self,
         name: &str,
         end_offset: Offset,
-        kv: &KvView,
-        log: Range<Offset>,
+        state: &StateMachine,
     ) -> Result<(), Rejection> {
         let reads =
             |it: &&TrackedGroup| it.group.filter.producer.is_some() && it.group.filter.matches_producer(name);
-        for GroupLag { group, records, first_unprocessed: open, until, .. } in
-            self.groups.values().filter(reads).map(|it| self.lag(it, kv, log.clone(), 0))
+        for GroupLag { group, records, first_unprocessed: open, until, first, .. } in
+            self.groups.values().filter(reads).map(|it| self.lag(it, state, 0))
         {
+            // `end_offset` is a log offset, so it is no bound for a group that reads a topic.
+            let (offset, until) =
+                (open.max(first), if group.filter.topic.is_some() { until } else { until.min(end_offset) });
             // A group skips the output records that it appended itself.
-            let offset = open.max(log.start);
-            if records > 0 && offset < end_offset.min(until) && group.producer_name() != name {
+            if records > 0 && offset < until && group.producer_name() != name {
                 return Err(Rejection::ProducerInUse {
                     group: group.base_name().to_owned(),
                     producer: name.to_string(),

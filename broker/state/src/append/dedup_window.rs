@@ -9,7 +9,7 @@
 
 use std::{collections::VecDeque, sync::Arc};
 
-use sequor_protocol::{Epoch, Offset, Sequence};
+use sequor_protocol::{Epoch, Offset, OffsetSpan, Sequence};
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -26,9 +26,10 @@ pub(crate) struct DedupWindowEntry {
     pub(crate) first: Sequence,
     pub(crate) count: u32,
     pub(crate) offset: Offset,
+    pub(crate) topic_offset: Option<Offset>,
     /// The epoch that wrote the batch.
     pub(crate) epoch: Epoch,
-    /// The outcome, if this is a transaction. A transaction's records are the next entry in the window.
+    /// The outcome, if this is a transaction. A transaction's batches are the next entries in the window.
     pub(crate) outcome: Option<TxnOutcome>,
     pub(crate) digest: [u8; 16],
 }
@@ -39,10 +40,26 @@ impl DedupWindowEntry {
         self.first.plus(self.count.into())
     }
 
+    /// Returns the offsets of the batch's records.
+    pub(crate) fn span(&self) -> OffsetSpan {
+        let Self { offset, topic_offset, count, epoch, .. } = *self;
+        OffsetSpan { offset, topic_offset, count, epoch }
+    }
+
     fn state_hash(&self) -> StateHash {
         let [low, high] = split_u128(self.digest);
         let outcome = self.outcome.map_or(0, |outcome| outcome.state_hash().0);
-        StateHash::of([self.first.0, self.count.into(), self.offset.0, self.epoch.0, outcome, low, high])
+        let topic_offset = self.topic_offset.map_or(u64::MAX, |offset| offset.0);
+        StateHash::of([
+            self.first.0,
+            self.count.into(),
+            self.offset.0,
+            topic_offset,
+            self.epoch.0,
+            outcome,
+            low,
+            high,
+        ])
     }
 }
 
@@ -122,7 +139,15 @@ mod tests {
 
     fn slot(first: u64, count: u32) -> DedupWindowEntry {
         let (first, offset) = (Sequence(first), Offset(100 + first));
-        DedupWindowEntry { first, count, offset, epoch: Epoch(1), outcome: None, digest: [0; 16] }
+        DedupWindowEntry {
+            first,
+            count,
+            offset,
+            epoch: Epoch(1),
+            outcome: None,
+            digest: [0; 16],
+            topic_offset: None,
+        }
     }
 
     fn firsts(window: &DedupWindow) -> Vec<u64> {

@@ -2,8 +2,10 @@
 //!
 //! `evaluate_append` in `producer_state.rs` detects duplicates.
 
+pub(crate) mod batch_chain;
 pub(crate) mod consumer_group_lag;
 mod dedup_window;
+pub(crate) mod producer_index;
 pub(crate) mod producer_state;
 mod producer_store;
 pub mod producer_table;

@@ -28,8 +28,8 @@ use std::sync::Arc;
 
 use imbl::OrdMap;
 use sequor_protocol::{
-    self as wire, BatchMetadata, Epoch, Instance, Offset, OffsetSpan, ProducerId, Rejection, ResolveResponse,
-    Sequence,
+    self as wire, BatchMetadata, BatchPosition, Epoch, Instance, Offset, OffsetSpan, ProducerId, Rejection,
+    ResolveResponse, Sequence,
     batch::Batch,
     limits::{
         ABORT_SEQUENCES_MAX, ABORTED_RANGES_MAX, IN_FLIGHT_BATCHES_MAX, REPORTED_ABORTS_MAX,
@@ -38,7 +38,10 @@ use sequor_protocol::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::dedup_window::{DedupWindow, DedupWindowEntry};
+use super::{
+    batch_chain::BatchChain,
+    dedup_window::{DedupWindow, DedupWindowEntry},
+};
 use crate::{
     keys::evaluated_txn::{Commit, TxnOutcome},
     state_hash::{StateHash, split_u128},
@@ -71,6 +74,8 @@ pub(crate) struct ProducerEntry {
     epoch_start: Sequence,
     pub(crate) next: Sequence,
     window: DedupWindow,
+    /// The newest batches of a named producer, as part of the index by producer.
+    pub(super) chain: Option<BatchChain>,
     /// The aborted ranges of sequence numbers, from the start (inclusive) to the end (exclusive).
     aborted: OrdMap<Sequence, Sequence>,
     pub(crate) retired: bool,
@@ -130,6 +135,7 @@ impl ProducerEntry {
             epoch_start: Sequence(0),
             next: Sequence(0),
             window: DedupWindow::default(),
+            chain: None,
             aborted: OrdMap::new(),
             retired: false,
         }
@@ -164,6 +170,15 @@ impl ProducerEntry {
             }) if begin == first && known == digest => Ok(TxnDedupResult::Duplicate { outcome, end: offset }),
             Some(slot) => Err(Rejection::SequenceReused { first, offset: slot.offset }),
         }
+    }
+
+    /// Returns the topic offsets of the written batches with the sequence numbers `first..end` that have a topic.
+    pub(crate) fn topic_offsets(&self, first: Sequence, end: Sequence) -> Vec<Offset> {
+        self.window
+            .iter_from(first)
+            .take_while(|slot| slot.first < end)
+            .filter_map(|slot| slot.topic_offset)
+            .collect()
     }
 
     /// Returns `true` if these are the next sequence numbers, and `false` if all of them are already written. Rejects
@@ -240,11 +255,7 @@ impl ProducerEntry {
         if slot.digest != batch.digest() {
             return Err(Rejection::SequenceReused { first, offset: slot.offset });
         }
-        Ok(AppendDedupResult::Duplicate(OffsetSpan {
-            offset: slot.offset,
-            count: slot.count,
-            epoch: slot.epoch,
-        }))
+        Ok(AppendDedupResult::Duplicate(slot.span()))
     }
 
     /// Returns whether an epoch later than the sender's has written any of these sequence numbers.
@@ -262,7 +273,7 @@ impl ProducerEntry {
             let skipped = first.0.saturating_sub(slot.first.0);
             let taken = end.min(slot.end()).0 - slot.first.0 - skipped;
             let count = u32::try_from(taken).expect("no more than the batch's count, which is a u32");
-            let span = OffsetSpan { offset: slot.offset.plus(skipped), count, epoch: slot.epoch };
+            let span = OffsetSpan { count, ..slot.span().skip(skipped as u32) };
             match spans.last_mut() {
                 Some(last) if last.is_followed_by(&span) => last.count += count,
                 _ => spans.push(span),
@@ -334,18 +345,22 @@ impl ProducerEntry {
         self.epoch_start = self.next;
     }
 
-    pub(crate) fn apply_append(&mut self, batch: &Batch, settled: Sequence, offset: Offset) {
+    pub(crate) fn apply_append(&mut self, batch: &Batch, settled: Sequence, position: &BatchPosition) {
         let (first, count) = (batch.first_sequence(), batch.count());
         debug_assert_eq!(first, self.next, "an applied batch starts at the next sequence number");
         let (epoch, digest) = (batch.epoch(), batch.digest());
-        self.push_batch(DedupWindowEntry { first, count, offset, epoch, outcome: None, digest }, settled);
+        let (offset, topic_offset) = (position.offset, position.topic_offset());
+        self.push_batch(
+            DedupWindowEntry { first, count, offset, topic_offset, epoch, outcome: None, digest },
+            settled,
+        );
     }
 
     pub(crate) fn apply_commit(&mut self, commit: &Commit, offset: Offset) {
         let Commit { first, count, epoch, digest, settled, .. } = *commit;
         let outcome = Some(commit.outcome());
         self.push_batch(
-            DedupWindowEntry { first, count, offset, epoch, outcome, digest },
+            DedupWindowEntry { first, count, offset, topic_offset: None, epoch, outcome, digest },
             settled.min(first),
         );
     }
@@ -411,7 +426,23 @@ impl ProducerEntry {
         let numbers =
             [self.epoch.0, self.opened_at_offset.0, self.epoch_start.0, self.next.0, self.retired.into()];
         let [epoch, opened_at, epoch_start, next, retired] = numbers;
-        StateHash::of([id.0, text, epoch, opened_at, epoch_start, next, retired, low, high, window, aborted])
+        let [index, part, size] = self.chain.map(BatchChain::hash_input).unwrap_or_default();
+        StateHash::of([
+            id.0,
+            text,
+            epoch,
+            opened_at,
+            epoch_start,
+            next,
+            retired,
+            low,
+            high,
+            window,
+            aborted,
+            index,
+            part,
+            size,
+        ])
     }
 
     /// Returns whether the encoded producer takes at most a few kilobytes, so that it fits into a packed block.
@@ -445,6 +476,7 @@ pub(crate) struct EncodedProducer {
     aborted: Vec<(Sequence, Sequence)>,
     retired: bool,
     note: String,
+    chain: Option<BatchChain>,
 }
 
 impl From<&ProducerEntry> for EncodedProducer {
@@ -452,10 +484,17 @@ impl From<&ProducerEntry> for EncodedProducer {
         let slots = producer.window.iter().copied().collect();
         let aborted = producer.aborted.iter().map(|(&first, &end)| (first, end)).collect();
         let ProducerEntry {
-            epoch, instance, opened_at_offset: opened_at, epoch_start, next, retired, ..
+            epoch,
+            instance,
+            opened_at_offset: opened_at,
+            epoch_start,
+            next,
+            retired,
+            chain,
+            ..
         } = *producer;
         let (name, note) = (producer.name.to_string(), producer.annotation.to_string());
-        Self { name, epoch, instance, opened_at, epoch_start, next, slots, aborted, retired, note }
+        Self { name, epoch, instance, opened_at, epoch_start, next, slots, aborted, retired, note, chain }
     }
 }
 
@@ -463,7 +502,7 @@ impl From<EncodedProducer> for ProducerEntry {
     fn from(encoded: EncodedProducer) -> Self {
         let mut producer = Self::new(encoded.name.into(), encoded.opened_at);
         let EncodedProducer { epoch, instance, epoch_start, next, retired, .. } = encoded;
-        producer.epoch = epoch;
+        (producer.epoch, producer.chain) = (epoch, encoded.chain);
         producer.apply_annotation(&encoded.note);
         (producer.instance, producer.epoch_start, producer.next, producer.retired) =
             (instance, epoch_start, next, retired);

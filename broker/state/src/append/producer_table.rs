@@ -19,13 +19,15 @@ use std::borrow::Cow;
 
 use bytes::Bytes;
 use sequor_protocol::{
-    self as wire, Epoch, Instance, Offset, ProducerId, Rejection, RetireResponse, Sequence, batch::Batch,
-    encoding::size_of,
+    self as wire, BatchLocation, BatchPosition, Epoch, Instance, Offset, ProducerId, Rejection,
+    RetireResponse, Sequence, batch::Batch, encoding::size_of,
 };
 use serde::{Deserialize, Serialize};
 
 pub use super::producer_state::{AppendDedupResult, TxnDedupResult};
 use super::{
+    batch_chain::BatchChain,
+    producer_index::{FullChain, ProducerIndex},
     producer_state::ProducerEntry,
     producer_store::{ProducerStore, ProducerStoreCheckpoint},
 };
@@ -39,8 +41,12 @@ use crate::{keys::evaluated_txn::Commit, pagination::take_page, state_hash::Stat
 #[derive(Clone, Debug, Default)]
 pub struct ProducerTable {
     store: ProducerStore,
+    index: ProducerIndex,
     state_hash: StateHash,
 }
+
+/// The table as it is stored in a checkpoint, where the blocks of the store follow.
+pub(crate) type ProducerTableCheckpoint = (ProducerStoreCheckpoint, Vec<FullChain>);
 
 /// The result of evaluating a request to open a producer.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -154,22 +160,47 @@ impl ProducerTable {
         self.len() == 0
     }
 
-    /// Returns the hash of all producers.
+    /// Returns the location of a named producer's newest batch.
+    pub(crate) fn last_batch(&self, id: ProducerId) -> Option<BatchLocation> {
+        Some(self.store.get(id)?.chain?.last)
+    }
+
+    /// Returns the last batch of the producer's first chain that may have a record at or after the offset `from`, and the
+    /// offset at which its next chain starts, if there is one. Returns `None` if the name has no records.
+    #[must_use]
+    pub fn chain_from(&self, name: &str, from: Offset) -> Option<(BatchLocation, Option<Offset>)> {
+        let id = self.store.id(name)?;
+        match self.index.find(id, from) {
+            Some((_, until, last)) => Some((last, Some(until))),
+            None => Some((self.last_batch(id)?, None)),
+        }
+    }
+
+    /// See [`ProducerIndex::remove_trimmed`].
+    pub(crate) fn remove_trimmed_chains(&mut self, first: Offset) {
+        self.index.remove_trimmed(first);
+    }
+
+    /// Returns the hash of all producers and of their index.
     pub(crate) fn state_hash(&self) -> StateHash {
-        self.state_hash
+        StateHash::of([self.state_hash.0, self.index.state_hash().0])
     }
 
     /// Returns the table's metadata and blocks for a checkpoint.
-    pub(crate) fn to_checkpoint(&self) -> (ProducerStoreCheckpoint, Vec<Bytes>) {
-        self.store.to_checkpoint()
+    pub(crate) fn to_checkpoint(&self) -> (ProducerTableCheckpoint, Vec<Bytes>) {
+        let (store, blocks) = self.store.to_checkpoint();
+        ((store, self.index.to_checkpoint()), blocks)
     }
 
     /// Restores the table from a checkpoint. Returns `None` if it is malformed.
-    pub(crate) fn from_checkpoint(checkpoint: ProducerStoreCheckpoint, blocks: Bytes) -> Option<Self> {
+    pub(crate) fn from_checkpoint(
+        (checkpoint, chains): ProducerTableCheckpoint,
+        blocks: Bytes,
+    ) -> Option<Self> {
         let (store, mut state_hash) =
             (ProducerStore::from_checkpoint(checkpoint, blocks)?, StateHash::default());
         store.iter().for_each(|(id, producer)| state_hash += producer.state_hash(id));
-        Some(Self { store, state_hash })
+        Some(Self { store, index: ProducerIndex::from_checkpoint(chains), state_hash })
     }
 
     pub(crate) fn apply_open(
@@ -201,8 +232,28 @@ impl ProducerTable {
         }
     }
 
-    pub(crate) fn apply_append(&mut self, batch: &Batch, settled: Sequence, offset: Offset) {
-        self.update_producer(batch.producer(), |producer| producer.apply_append(batch, settled, offset));
+    pub(crate) fn apply_append(
+        &mut self,
+        batch: &Batch,
+        settled: Sequence,
+        position: &BatchPosition,
+        location: BatchLocation,
+        chain_bytes_max: u32,
+    ) {
+        let full = self.update_producer(batch.producer(), |producer| {
+            producer.apply_append(batch, settled, position);
+            if producer.name.is_empty() {
+                return None;
+            }
+            let extended = producer.chain.and_then(|chain| chain.extended(location, chain_bytes_max));
+            producer
+                .chain
+                .replace(extended.unwrap_or(BatchChain::new(location)))
+                .filter(|_| extended.is_none())
+        });
+        if let Some(full) = full {
+            self.index.insert((batch.producer(), position.offset, full.last));
+        }
     }
 
     pub(crate) fn apply_commit(&mut self, commit: &Commit, offset: Offset) {

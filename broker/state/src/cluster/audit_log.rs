@@ -11,7 +11,8 @@
 //! Actions that the leader takes by itself, such as a trim by age, are not audited.
 
 use sequor_protocol::{
-    ACL_PREFIX, AUDIT_ENTRIES_MAX, AUDIT_PREFIX, AuditEntry, ChangeMemberRequest, KeyRange, MemberChange, Op,
+    ACL_PREFIX, AUDIT_ENTRIES_MAX, AUDIT_PREFIX, AuditEntry, ChangeMemberRequest, ChangeTopicRequest,
+    KeyRange, MemberChange, Op, TopicChange,
 };
 
 use super::authorization::{Principal, is_owned_by};
@@ -102,7 +103,7 @@ impl StateMachine {
                     changes.extend(unfenced.map(|(scope, _)| ("guard removed", scope.to_string())));
                     continue;
                 }
-                EntryEffect::Trim(LoggedOp { op, .. }) if op.before > self.first => {
+                EntryEffect::Trim(LoggedOp { op, .. }) if op.before > self.trim_target => {
                     Some(("log trimmed", format!("before offset {}", op.before)))
                 }
                 EntryEffect::ChangeMember(LoggedOp {
@@ -119,6 +120,16 @@ impl StateMachine {
                         }
                         // A leadership transfer is not written to the log.
                         MemberChange::TransferLeadership => None,
+                    }
+                }
+                EntryEffect::ChangeTopic(LoggedOp { op: ChangeTopicRequest { name, change }, .. }) => {
+                    match change {
+                        TopicChange::Create(_) => None,
+                        TopicChange::SetRetention(..) => Some(("topic altered", name.clone())),
+                        TopicChange::Trim(_, before) => {
+                            Some(("topic trimmed", format!("{name} before offset {before}")))
+                        }
+                        TopicChange::Delete(_) => Some(("topic deleted", name.clone())),
                     }
                 }
                 EntryEffect::Retire(LoggedOp { op, .. }) => {

@@ -18,13 +18,13 @@
 
 use sequor_protocol::{
     AclPermission, AclRule, Compare, FenceScope, Instance, KeyRange, Op, OpenSessionRequest, ProducerId,
-    Rejection, Request, ReservedKeyspace, SessionPurpose, TxnBranch, TxnRequest,
+    Rejection, Request, ReservedKeyspace, SessionPurpose, TopicAccess, batch::Batch,
 };
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::acl::PrincipalGrants;
 pub use super::acl::{AclTable, Principal};
-use crate::{ops::Operation, state_machine::StateMachine};
+use crate::{keys::transaction::Transaction, ops::Operation, state_machine::StateMachine};
 
 /// A permission that a request requires.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -36,7 +36,7 @@ pub enum RequiredPermission {
     },
     /// The principal must hold this grant.
     Grant(AclPermission),
-    /// Permission to append records as this producer or session.
+    /// Permission to append records without a topic as this producer or session.
     Append(ProducerId),
     /// Permission to use the sequence numbers of this producer, or to use this session.
     Producer(ProducerId),
@@ -46,7 +46,7 @@ pub enum RequiredPermission {
 
 impl RequiredPermission {
     /// Permission to read all records.
-    pub const READ_LOG: Self = Self::Grant(AclPermission::ReadLog);
+    const READ_LOG: Self = Self::Grant(AclPermission::ReadLog);
     const READ_STATE: Self = Self::Grant(AclPermission::ReadState);
     const EVERYTHING: Self = Self::Grant(AclPermission::Everything);
 
@@ -54,6 +54,25 @@ impl RequiredPermission {
     #[must_use]
     pub fn read(keys: &KeyRange) -> Self {
         Self::Grant(AclPermission::Keys { keys: keys.clone(), write: false })
+    }
+
+    /// Returns the requirement to read a topic, or the whole log.
+    #[must_use]
+    pub fn read_records(topic: Option<&str>) -> Self {
+        topic.map_or(Self::READ_LOG, |name| Self::topic(TopicAccess::Read, name))
+    }
+
+    /// Returns the requirements to append this batch.
+    #[must_use]
+    pub fn append(batch: &Batch) -> Vec<Self> {
+        match batch.topic() {
+            Some(name) => vec![Self::Producer(batch.producer()), Self::topic(TopicAccess::Append, name)],
+            None => vec![Self::Append(batch.producer())],
+        }
+    }
+
+    fn topic(access: TopicAccess, name: &str) -> Self {
+        Self::Grant(AclPermission::Topics(access, name.into()))
     }
 
     fn write(keys: KeyRange) -> Self {
@@ -84,8 +103,9 @@ impl Operation {
 
     fn resource_access(&self) -> Vec<RequiredPermission> {
         vec![match self {
-            Self::Append(write) => RequiredPermission::Append(write.batch.producer()),
-            Self::Txn(transaction) => return transaction_access(&transaction.request),
+            Self::Append(write) => return RequiredPermission::append(&write.batch),
+            Self::ChangeTopic(request) => RequiredPermission::topic(TopicAccess::Manage, &request.name),
+            Self::Txn(transaction) => return transaction_access(transaction),
             Self::OpenProducer(open) => RequiredPermission::producer_name(&open.name),
             Self::Resolve(request) => RequiredPermission::Producer(request.producer),
             Self::Annotate(request) => RequiredPermission::Producer(request.producer),
@@ -106,6 +126,8 @@ impl Operation {
             | Self::RaiseFeatureLevel(_)
             | Self::Commit(_)
             | Self::RelocateValues(_)
+            | Self::RelocateRecords(_)
+            | Self::TrimTopic(_)
             | Self::LeaveJoint(_) => RequiredPermission::EVERYTHING,
         }]
     }
@@ -117,13 +139,18 @@ pub fn required_read_access(request: &Request) -> Vec<RequiredPermission> {
     vec![match request {
         // No permission is needed: the brokers send their status and members to every client that connects.
         Request::GetStatus(_) | Request::ListMembers(_) => return Vec::new(),
+
         Request::GetEnd(_) => RequiredPermission::any_rule(AclRule::ReadLog),
         Request::ListFences(_) | Request::Retain(_) => RequiredPermission::any_rule(AclRule::ReadState),
         // A client looks up a producer's next sequence number before it opens the producer.
         Request::ListProducers(request) if request.limit == 1 => {
             RequiredPermission::producer_name(&request.from)
         }
-        Request::Subscribe(_) => RequiredPermission::READ_LOG,
+        Request::Subscribe(request) => RequiredPermission::read_records(request.filter.topic.as_deref()),
+        // Like the end offset of the log, the offsets of a topic are no secret from a client that knows its name.
+        Request::ListTopics(request) if request.limit == 1 => {
+            RequiredPermission::any_rule(AclRule::Topic(TopicAccess::Read, (&*request.from).into()))
+        }
         Request::Range(request) => RequiredPermission::read(&request.query.keys),
         Request::Watch(request) => RequiredPermission::read(&request.keys),
         Request::ListGroups(request) => RequiredPermission::read(&request.keys),
@@ -133,7 +160,9 @@ pub fn required_read_access(request: &Request) -> Vec<RequiredPermission> {
         Request::ListLeases(request) if (request.limit, request.keys) == (1, 0) => {
             RequiredPermission::any_rule(AclRule::ReadState)
         }
-        Request::ListProducers(_) | Request::ListLeases(_) => RequiredPermission::READ_STATE,
+        Request::ListProducers(_) | Request::ListLeases(_) | Request::ListTopics(_) => {
+            RequiredPermission::READ_STATE
+        }
         Request::BackupChunk(_) => RequiredPermission::EVERYTHING,
         // Write requests are authorized as operations, not here.
         Request::OpenProducer(_)
@@ -145,14 +174,17 @@ pub fn required_read_access(request: &Request) -> Vec<RequiredPermission> {
         | Request::Revoke(_)
         | Request::Txn(_)
         | Request::Trim(_)
+        | Request::ChangeTopic(_)
         | Request::ChangeMember(_) => RequiredPermission::EVERYTHING,
     }]
 }
 
-fn transaction_access(request: &TxnRequest) -> Vec<RequiredPermission> {
+fn transaction_access(transaction: &Transaction) -> Vec<RequiredPermission> {
+    let request = &transaction.request;
     let of_scope = |scope: &FenceScope| match scope {
         FenceScope::Prefix(prefix) => RequiredPermission::write(KeyRange::prefix(prefix.clone())),
         FenceScope::Producer(name) => RequiredPermission::producer_name(name),
+        FenceScope::Topic(name) => RequiredPermission::topic(TopicAccess::Append, name),
         FenceScope::Log => RequiredPermission::EVERYTHING,
     };
     // A transaction with an idempotency key has no producer.
@@ -161,9 +193,9 @@ fn transaction_access(request: &TxnRequest) -> Vec<RequiredPermission> {
         needs.push(RequiredPermission::Producer(request.producer));
     }
     needs.extend(request.when.iter().filter_map(Compare::keys).map(RequiredPermission::read));
-    for TxnBranch { ops: steps, batch } in [&request.then, &request.otherwise] {
-        needs.extend(batch.iter().map(|_| RequiredPermission::Append(request.producer)));
-        for step in steps {
+    for (branch, batches) in [true, false].map(|holds| transaction.branch(holds)) {
+        needs.extend(batches.iter().flat_map(RequiredPermission::append));
+        for step in &branch.ops {
             match step {
                 Op::Get(query) => needs.push(RequiredPermission::read(&query.keys)),
                 Op::Put { key, lease, .. } => {

@@ -7,7 +7,7 @@
 //! ```text
 //! section        content (postcard)
 //! 1  members     Vec<Member>: id, address, SHA-256 of the certificate
-//! 2  settings    ClusterWideSettings: feature level, maximum number of producer names
+//! 2  settings    ClusterWideSettings: feature level and limits
 //! ```
 //!
 //! Later checkpoints have more sections (`checkpoint.rs`). Each section starts with a version byte. A broker rejects a
@@ -60,6 +60,10 @@ pub struct Member {
 
 /// The default of [`ClusterWideSettings::producers_max`].
 const PRODUCERS_MAX: u64 = 1_000_000;
+/// The default of [`ClusterWideSettings::topics_max`].
+const TOPICS_MAX: u64 = 250_000;
+/// The default of [`ClusterWideSettings::chain_bytes_max`].
+const CHAIN_BYTES_MAX: u32 = 256 << 10;
 
 /// Settings that must be equal on every broker of the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -69,11 +73,21 @@ pub struct ClusterWideSettings {
     /// Maximum number of names in the producer table. The table never evicts a name: when it is full, it rejects new
     /// names.
     pub producers_max: u64,
+    /// Maximum number of topics.
+    pub topics_max: u64,
+    /// Maximum size in bytes of a chain of batches in the index, unless it has one batch. A chain must fit into an entry,
+    /// so only simulations with small segments need another value than the default.
+    pub chain_bytes_max: u32,
 }
 
 impl Default for ClusterWideSettings {
     fn default() -> Self {
-        Self { level: FEATURE_LEVEL, producers_max: PRODUCERS_MAX }
+        Self {
+            level: FEATURE_LEVEL,
+            producers_max: PRODUCERS_MAX,
+            topics_max: TOPICS_MAX,
+            chain_bytes_max: CHAIN_BYTES_MAX,
+        }
     }
 }
 

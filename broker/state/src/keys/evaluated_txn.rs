@@ -13,7 +13,7 @@ use crate::state_hash::StateHash;
 /// The log holds only the transaction's result, not its compares, its reads or the branch that was not taken. The
 /// values come last, as plain bytes, so that the state can refer to each one by its offset in the entry.
 ///
-/// If the transaction appended records, they follow as an ordinary batch in the same entry, so log readers need not
+/// If the transaction appended records, they follow as ordinary batches in the same entry, so log readers need not
 /// know about transactions.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Commit {
@@ -25,6 +25,8 @@ pub struct Commit {
     pub first: Sequence,
     /// Number of sequence numbers that the transaction uses, excluding those of its records.
     pub count: u32,
+    /// Number of batches that the transaction appends. They directly follow this effect.
+    pub batches: u16,
     /// The lowest sequence number that the producer may still retry.
     pub settled: Sequence,
     /// The idempotency key of a transaction without a producer. The fields above are then 0.
@@ -80,6 +82,7 @@ impl Commit {
             epoch: Epoch(0),
             first: Sequence(0),
             count: 0,
+            batches: 0,
             settled: Sequence(0),
             idempotency_key: None,
             digest: [0; 16],

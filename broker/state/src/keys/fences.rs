@@ -111,6 +111,10 @@ impl FenceTable {
         self.by_scope.get_key_value(&FenceScope::Producer(name.to_owned())).map(|(scope, _)| scope)
     }
 
+    pub(super) fn scope_for_topic(&self, name: &str) -> Option<&FenceScope> {
+        self.by_scope.get_key_value(&FenceScope::Topic(name.to_owned())).map(|(scope, _)| scope)
+    }
+
     pub(super) fn whole_log_scope(&self) -> Option<&FenceScope> {
         self.by_scope.get_key_value(&FenceScope::Log).map(|(scope, _)| scope)
     }

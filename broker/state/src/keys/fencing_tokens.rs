@@ -93,8 +93,18 @@ impl StateMachine {
         };
         let named = |id| self.producers.name(id).map(producer);
         match effect {
-            EntryEffect::Append(done) => named(done.op.batch.producer())
-                .unwrap_or_else(|| self.fences.whole_log_scope().into_iter().collect()),
+            EntryEffect::Append(done) => {
+                let mut scopes: Vec<_> = named(done.op.batch.producer())
+                    .unwrap_or_else(|| self.fences.whole_log_scope().into_iter().collect());
+                scopes.extend(done.op.batch.topic().and_then(|name| self.fences.scope_for_topic(name)));
+                scopes
+            }
+            EntryEffect::ChangeTopic(done) => self
+                .fences
+                .scope_for_topic(&done.op.name)
+                .or(self.fences.whole_log_scope())
+                .into_iter()
+                .collect(),
             EntryEffect::OpenProducer(done) => producer(&done.op.name),
             EntryEffect::Resolve(done) => named(done.op.producer).unwrap_or_default(),
             EntryEffect::Retire(done) => named(done.op.producer).unwrap_or_default(),

@@ -8,7 +8,7 @@ use std::{collections::BTreeMap, ops::Bound};
 use bytes::Bytes;
 use sequor_protocol::{
     Compare, CompareOp, FailedCompare, FenceScope, InvalidRequestPart, KeyChange, KeyPage, KeyRange,
-    KeyValue, LimitedResourceKind, Offset, Op, OpResult, ProducerId, RangeQuery, Rejection, Revision,
+    KeyValue, LimitedResourceKind, Op, OpResult, ProducerId, RangeQuery, Rejection, Revision,
     encoding::size_of,
     limits::{
         BULK_DELETIONS_MAX, KV_BYTES_MAX, LEASE_KEYS_BYTES_MAX, TRANSACTION_RESULTS_BYTES_MAX,
@@ -321,14 +321,18 @@ impl<'a> KvReader<'a> {
         Ok(selection)
     }
 
-    /// Returns the first compare that fails, or [`Rejection::TooLarge`] if the budget is exhausted.
+    /// Returns the first compare that fails, or [`Rejection::TooLarge`] if the budget is exhausted. `offset_holds`
+    /// evaluates a compare of an end offset, given its index.
     pub(crate) fn first_failed_compare(
         &mut self,
         when: &[Compare],
-        end: Offset,
+        offset_holds: impl Fn(u32, &Compare) -> bool,
     ) -> Result<Option<FailedCompare>, Rejection> {
         for (at, compare) in (0..).zip(when) {
-            let failure = self.evaluate_compare(compare, end)?;
+            let failure = match compare.keys() {
+                Some(keys) => self.evaluate_compare(compare, keys)?,
+                None => (!offset_holds(at, compare)).then_some(None),
+            };
             self.budget.check()?;
             if let Some(found) = failure {
                 return Ok(Some(FailedCompare { compare: at, found }));
@@ -341,12 +345,8 @@ impl<'a> KvReader<'a> {
     fn evaluate_compare(
         &mut self,
         compare: &Compare,
-        end: Offset,
+        keys: &KeyRange,
     ) -> Result<Option<Option<KeyValue>>, Rejection> {
-        let Some(keys) = compare.keys() else {
-            let Compare::End(is, expected) = compare else { unreachable!("all other compares have keys") };
-            return Ok((!is.holds(&end, expected)).then_some(None));
-        };
         let mut is_empty = true;
         let mut failing = None;
         for (key, found) in self.scan(keys, false).take_while(|_| !self.is_budget_exhausted()) {
@@ -358,7 +358,7 @@ impl<'a> KvReader<'a> {
                 Compare::Created(_, is, revision) => is.holds(&found.created, revision),
                 Compare::Modified(_, is, revision) => is.holds(&found.modified, revision),
                 Compare::Lease(_, is, lease) => is.holds(&found.lease.unwrap_or_default(), lease),
-                Compare::End(..) => unreachable!("an end offset compare has no keys"),
+                Compare::End(..) | Compare::TopicEnd(..) => unreachable!("an end offset compare has no keys"),
             };
             if !holds {
                 failing = Some((key, found));
@@ -376,7 +376,7 @@ impl<'a> KvReader<'a> {
         }
         let holds = !is_empty
             || match compare {
-                Compare::Value(..) | Compare::End(..) => false,
+                Compare::Value(..) | Compare::End(..) | Compare::TopicEnd(..) => false,
                 Compare::Version(_, is, version) => is.holds(&0, version),
                 Compare::Created(_, is, revision) | Compare::Modified(_, is, revision) => {
                     is.holds(&Revision(0), revision)

@@ -1,10 +1,12 @@
 //! A decoded transaction. `ops/txn.rs` evaluates it, `mvcc_reader.rs` executes its ops, and `fencing_tokens.rs` checks
 //! its fencing tokens.
 
-use bytes::Bytes;
 use sequor_protocol::{
     Epoch, FailedCompare, IdempotencyKey, InvalidRequestPart, Offset, Op, OpResult, ProducerId, Rejection,
-    Response, Sequence, TxnBranch, TxnRequest, TxnResponse, batch::Batch, limits::KV_BYTES_MAX,
+    Sequence, TxnBranch, TxnRequest, TxnResponse,
+    batch::Batch,
+    limits::{KV_BYTES_MAX, check_limit},
+    stored_batch::TOPIC_PREFIX_BYTES,
 };
 use xxhash_rust::xxh3::xxh3_128;
 
@@ -26,8 +28,8 @@ pub struct Transaction {
     /// The transaction request as the client sent it.
     pub request: TxnRequest,
     /// The records that the `then` branch appends.
-    then: Option<Batch>,
-    otherwise: Option<Batch>,
+    then: Vec<Batch>,
+    otherwise: Vec<Batch>,
     /// Digest of the compares and both branches, which identifies a retry.
     pub(crate) digest: [u8; 16],
     /// Maximum size in bytes of the transaction in an entry.
@@ -41,10 +43,9 @@ impl Transaction {
     /// Returns [`Rejection::Malformed`] if its producer fields or sequence numbers are inconsistent,
     /// [`Rejection::TooLarge`] if it exceeds the size limit, or the rejection for an invalid batch.
     pub(crate) fn from_request(request: TxnRequest) -> Result<Self, Rejection> {
-        let batch =
-            |branch: &TxnBranch| branch.batch.clone().map(|batch| read_batch(batch, &request)).transpose();
-        let (then, otherwise) = (batch(&request.then)?, batch(&request.otherwise)?);
-        let records = then.iter().chain(&otherwise).map(Batch::count).max().unwrap_or_default();
+        let (then, otherwise) =
+            (read_batches(&request.then, &request)?, read_batches(&request.otherwise, &request)?);
+        let records = record_count(&then).max(record_count(&otherwise));
         let has_no_producer =
             (request.producer, request.epoch, request.first) == (ProducerId(0), Epoch(0), Sequence(0));
         if request.count != records.saturating_add(1)
@@ -61,7 +62,10 @@ impl Transaction {
             Op::Put { keeps_lease: true, .. } => LEASE_BYTES_MAX,
             _ => 0,
         });
-        let bytes_max = bytes + implicit_bytes.sum::<usize>() + WRITE_OVERHEAD_BYTES * (ops + 4) + 80;
+        // The margin of an entry has room for the prefix of one batch.
+        let prefixes = TOPIC_PREFIX_BYTES * then.len().max(otherwise.len()).saturating_sub(1);
+        let bytes_max =
+            bytes + implicit_bytes.sum::<usize>() + WRITE_OVERHEAD_BYTES * (ops + 4) + prefixes + 80;
         if bytes_max > KV_BYTES_MAX {
             let (found, limit) = (bytes_max as u64, KV_BYTES_MAX as u64);
             return Err(Rejection::TooLarge { what: InvalidRequestPart::Transaction, found, limit });
@@ -85,16 +89,16 @@ impl Transaction {
     }
 
     /// Returns the `then` branch if all compares hold, and otherwise the `otherwise` branch, with its records.
-    pub(crate) fn branch(&self, holds: bool) -> (&TxnBranch, Option<&Batch>) {
+    pub(crate) fn branch(&self, holds: bool) -> (&TxnBranch, &[Batch]) {
         match holds {
-            true => (&self.request.then, self.then.as_ref()),
-            false => (&self.request.otherwise, self.otherwise.as_ref()),
+            true => (&self.request.then, &self.then),
+            false => (&self.request.otherwise, &self.otherwise),
         }
     }
 
     /// Builds the commit to log, after `reader` has executed the transaction with the response `response`.
     pub(crate) fn commit(&self, reader: KvReader<'_>, response: &TxnResponse) -> Commit {
-        let (request, (_, batch)) = (&self.request, self.branch(response.failed_compare.is_none()));
+        let (request, (_, batches)) = (&self.request, self.branch(response.failed_compare.is_none()));
         let numeric_result = response.results.iter().find_map(|result| match result {
             OpResult::Deleted { count: numeric_result, .. } | OpResult::Added { sum: numeric_result } => {
                 Some(*numeric_result)
@@ -105,7 +109,8 @@ impl Transaction {
             producer: request.producer,
             epoch: request.epoch,
             first: request.first,
-            count: request.count - batch.map_or(0, Batch::count),
+            count: request.count - record_count(batches),
+            batches: batches.len() as u16,
             settled: request.first_unacked,
             idempotency_key: request.idempotency_key,
             digest: self.digest,
@@ -121,8 +126,8 @@ impl Transaction {
         &self,
         TxnOutcome { at, failed_compare, writes, numeric_result }: TxnOutcome,
         end: Offset,
-    ) -> Response {
-        let ((branch, batch), mut numeric_result) =
+    ) -> TxnResponse {
+        let ((branch, batches), mut numeric_result) =
             (self.branch(failed_compare.is_none()), Some(numeric_result));
         let mut result = |op: &Op| match op {
             Op::Put { previous: false, .. } => Some(OpResult::Put { previous: None }),
@@ -135,25 +140,40 @@ impl Transaction {
             Op::Unfence(_) => Some(OpResult::Unfenced),
             Op::Put { .. } | Op::Get(_) => None,
         };
-        Response::Txn(TxnResponse {
+        TxnResponse {
             failed_compare: failed_compare.map(|compare| FailedCompare { compare, found: None }),
             results: branch.ops.iter().map(|op| result(op).unwrap_or(OpResult::Unavailable)).collect(),
             revision: at.plus(writes.into()),
-            offset: batch.map(|_| end),
-            end: end.plus(batch.map_or(0, Batch::count).into()),
+            offset: batches.first().map(|_| end),
+            topic_offsets: Vec::new(),
+            end: end.plus(record_count(batches).into()),
             duplicate: true,
-        })
+        }
     }
 }
 
-/// Validates a batch of a transaction. The batch must use the last of the transaction's sequence numbers.
-fn read_batch(batch: Bytes, request: &TxnRequest) -> Result<Batch, Rejection> {
-    let batch = validate_batch(batch)?;
-    let end = request.first.plus(request.count.into());
-    let is_same_producer =
-        (batch.producer(), batch.epoch(), batch.end_sequence()) == (request.producer, request.epoch, end);
-    if is_same_producer && batch.first_sequence() > request.first {
-        return Ok(batch);
+/// Returns the number of records in the batches of a branch.
+pub(crate) fn record_count(batches: &[Batch]) -> u32 {
+    batches.iter().map(Batch::count).sum()
+}
+
+/// Validates the batches of a branch. They must use the last of the transaction's sequence numbers, in order.
+fn read_batches(branch: &TxnBranch, request: &TxnRequest) -> Result<Vec<Batch>, Rejection> {
+    let malformed = Rejection::Malformed { what: InvalidRequestPart::Transaction };
+    let (mut batches, mut end, mut bytes) = (Vec::new(), request.first.plus(request.count.into()), 0);
+    for batch in branch.batches.iter().rev() {
+        let (batch, decompressed_bytes) = validate_batch(batch.clone())?;
+        // Compression must not multiply the work of a request by the number of its batches.
+        bytes += decompressed_bytes;
+        check_limit(InvalidRequestPart::Transaction, bytes, KV_BYTES_MAX)?;
+        let is_same_producer =
+            (batch.producer(), batch.epoch(), batch.end_sequence()) == (request.producer, request.epoch, end);
+        if !is_same_producer || batch.first_sequence() <= request.first {
+            return Err(malformed);
+        }
+        end = batch.first_sequence();
+        batches.push(batch);
     }
-    Err(Rejection::Malformed { what: InvalidRequestPart::Transaction })
+    batches.reverse();
+    Ok(batches)
 }

@@ -5,20 +5,18 @@ use std::borrow::Cow;
 
 use bytes::{Bytes, BytesMut};
 use sequor_protocol::{
-    AppendRequest, Epoch, Offset, OffsetSpan, Rejection, Response, Sequence, StoredBatch, batch::Batch,
-    stored_batch,
+    AppendRequest, BatchLocation, BatchPosition, Epoch, OffsetSpan, Rejection, Response, Sequence,
+    StoredBatch, TopicPosition, TopicRetention, batch::Batch, stored_batch,
 };
 use serde::{Serialize, Serializer, ser::SerializeStruct as _};
 
-use super::{LoggedOp, WriteEvaluation, WriteOp};
+use super::{EntryEffect, LoggedOp, WriteEvaluation, WriteOp};
 use crate::{
     append::producer_table::AppendDedupResult,
-    entry_effects::{EFFECT_HEADER_BYTES, EntryDecodeError, u64_at, validate_batch},
+    entry_effects::{EntryDecodeError, validate_batch},
     state_machine::StateMachine,
+    topics::topic::{AppendedBatch, Topic},
 };
-
-/// Length of the effect's body before the batch, in bytes.
-const FIXED_BYTES: usize = stored_batch::PREFIX_BYTES - EFFECT_HEADER_BYTES;
 
 /// An append whose batch has been validated.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -27,13 +25,15 @@ pub struct AppendOp {
     pub batch: Batch,
     /// The lowest sequence number that the producer may still retry.
     pub first_unacked: Sequence,
+    /// Byte offset of the stored batch in the entry's data.
+    pub at: usize,
 }
 
 /// A human-readable summary of the batch, without its records.
 impl Serialize for AppendOp {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let Self { batch, first_unacked: settled } = self;
-        let mut fields = serializer.serialize_struct("Write", 7)?;
+        let Self { batch, first_unacked: settled, .. } = self;
+        let mut fields = serializer.serialize_struct("Write", 8)?;
         fields.serialize_field("producer", &batch.producer())?;
         fields.serialize_field("epoch", &batch.epoch())?;
         fields.serialize_field("first_sequence", &batch.first_sequence())?;
@@ -41,34 +41,74 @@ impl Serialize for AppendOp {
         fields.serialize_field("first_unacked", settled)?;
         fields.serialize_field("records", &batch.count())?;
         fields.serialize_field("bytes", &batch.bytes().len())?;
+        match batch.topic() {
+            Some(topic) => fields.serialize_field("topic", topic)?,
+            None => fields.skip_field("topic")?,
+        }
         fields.end()
     }
 }
 
-/// The offset that the leader assigned to a batch.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-pub struct AssignedOffset {
-    /// Offset of the batch's first record.
-    pub offset: Offset,
-}
-
 impl AppendOp {
+    /// Creates the append of a validated batch that is not in an entry yet.
+    #[must_use]
+    pub fn new(batch: Batch, first_unacked: Sequence) -> Self {
+        Self { batch, first_unacked, at: 0 }
+    }
+
     /// Validates the batch of a request.
     pub(crate) fn from_request(append: AppendRequest) -> Result<Self, Rejection> {
-        Ok(Self { batch: validate_batch(append.batch)?, first_unacked: append.first_unacked })
+        Ok(Self::new(validate_batch(append.batch)?.0, append.first_unacked))
+    }
+
+    /// Returns the size of the batch in the log, in bytes.
+    pub(super) fn stored_bytes(&self) -> usize {
+        let has_topic = self.batch.topic().is_some();
+        self.batch.bytes().len()
+            + if has_topic { stored_batch::TOPIC_PREFIX_BYTES } else { stored_batch::PREFIX_BYTES }
+    }
+}
+
+impl StateMachine {
+    /// Returns the position that this batch gets if it is appended next.
+    pub(super) fn next_position(&self, batch: &Batch) -> BatchPosition {
+        let topic = batch.topic().map(|name| {
+            let topic = self.topics.get(name);
+            TopicPosition {
+                id: topic.map_or(self.topics.next_id(), Topic::id),
+                offset: topic.map(Topic::end).unwrap_or_default(),
+                previous: topic.and_then(Topic::last),
+                written_ms: self.wall_ms,
+            }
+        });
+        BatchPosition { offset: self.end, previous: self.producers.last_batch(batch.producer()), topic }
+    }
+
+    /// Completes an effect of a transaction, after its earlier effects were applied. The position of a batch depends on
+    /// where the batches before it are in the entry, which the evaluation does not know.
+    pub fn assign_position(&self, effect: &mut EntryEffect) {
+        if let EntryEffect::Append(logged) = effect {
+            logged.assignment = self.next_position(&logged.op.batch);
+        }
     }
 }
 
 impl WriteOp for AppendOp {
-    type Assignment = AssignedOffset;
+    type Assignment = BatchPosition;
 
     fn epoch(&self) -> Option<Epoch> {
         Some(self.batch.epoch())
     }
 
-    fn evaluate(&self, state: &StateMachine) -> Result<WriteEvaluation<AssignedOffset>, Rejection> {
+    fn evaluate(&self, state: &StateMachine) -> Result<WriteEvaluation<BatchPosition>, Rejection> {
         Ok(match state.evaluate_append(&self.batch)? {
-            AppendDedupResult::Next => WriteEvaluation::Write(AssignedOffset { offset: state.end }),
+            AppendDedupResult::Next => {
+                let position = state.next_position(&self.batch);
+                if position.topic.is_some_and(|topic| topic.id == state.topics.next_id()) {
+                    state.check_topics_max(1)?;
+                }
+                WriteEvaluation::Write(position)
+            }
             AppendDedupResult::Duplicate(span) => WriteEvaluation::AlreadyApplied(Response::Append(
                 state.append_response(span, true, Vec::new()),
             )),
@@ -76,33 +116,53 @@ impl WriteOp for AppendOp {
         })
     }
 
-    fn apply(&self, AssignedOffset { offset }: AssignedOffset, state: &mut StateMachine) -> Response {
-        debug_assert_eq!(offset, state.end, "offsets have no gaps");
-        let (count, epoch) = (self.batch.count(), self.batch.epoch());
+    fn apply(&self, position: BatchPosition, state: &mut StateMachine) -> Response {
+        debug_assert_eq!(position.offset, state.end, "offsets have no gaps");
+        let (offset, count, epoch) = (position.offset, self.batch.count(), self.batch.epoch());
+        let bytes = position.prefix_bytes() + self.batch.bytes().len();
+        let location = BatchLocation { index: state.index, at: self.at as u32, bytes: bytes as u32 };
         // A sequence number that is not written yet cannot have been acknowledged.
         let first_unacked = self.first_unacked.min(self.batch.first_sequence());
-        state.producers.apply_append(&self.batch, first_unacked, offset);
+        let chain_bytes_max = state.initial_config.settings().chain_bytes_max;
+        state.producers.apply_append(&self.batch, first_unacked, &position, location, chain_bytes_max);
+        if let Some((name, TopicPosition { id, written_ms, .. })) = self.batch.topic().zip(position.topic) {
+            if id == state.topics.next_id() {
+                state.topics.create(name, TopicRetention::Log);
+            }
+            let batch = AppendedBatch {
+                log_offset: offset,
+                count,
+                location,
+                log_time_ms: state.log_time_ms,
+                written_ms,
+            };
+            state.topics.update(name, |topic| topic.append(batch, chain_bytes_max));
+        }
         if !state.groups.is_empty() {
             let id = self.batch.producer();
             let name = state.producers.name(id).map_or_else(|| format!("#{id}").into(), Cow::Borrowed);
-            state.groups.apply_append(&name, &self.batch, offset, state.log_time_ms);
+            state.groups.apply_append(&name, &self.batch, &position, state.log_time_ms);
         }
         state.end = state.end.plus(count.into());
-        Response::Append(state.append_response(OffsetSpan { offset, count, epoch }, false, Vec::new()))
+        let span = OffsetSpan { offset, topic_offset: position.topic_offset(), count, epoch };
+        Response::Append(state.append_response(span, false, Vec::new()))
     }
 }
 
 impl LoggedOp<AppendOp> {
     pub(super) fn encode(&self, out: &mut BytesMut) {
-        StoredBatch::put(out, self.assignment.offset, self.op.first_unacked, self.op.batch.bytes());
+        StoredBatch::put(out, &self.assignment, self.op.first_unacked, self.op.batch.bytes());
     }
 
-    pub(super) fn decode(mut body: Bytes) -> Result<Self, EntryDecodeError> {
-        if body.len() <= FIXED_BYTES {
+    /// Decodes the body of an effect that ends at byte `end` of the entry's data.
+    pub(super) fn decode(has_topic: bool, body: Bytes, end: usize) -> Result<Self, EntryDecodeError> {
+        let StoredBatch { position, first_unacked, batch } =
+            StoredBatch::from_body(has_topic, body).map_err(|_| EntryDecodeError::Malformed)?;
+        let at = end - position.prefix_bytes() - batch.len();
+        let batch = Batch::parse_trusted(batch).map_err(EntryDecodeError::Batch)?;
+        if batch.topic().is_some() != has_topic {
             return Err(EntryDecodeError::Malformed);
         }
-        let batch = Batch::parse_trusted(body.split_off(FIXED_BYTES)).map_err(EntryDecodeError::Batch)?;
-        let (offset, settled) = (Offset(u64_at(&body, 0)), Sequence(u64_at(&body, 8)));
-        Ok(Self { op: AppendOp { batch, first_unacked: settled }, assignment: AssignedOffset { offset } })
+        Ok(Self { op: AppendOp { batch, first_unacked, at }, assignment: position })
     }
 }

@@ -17,6 +17,7 @@ mod annotate_producer;
 mod append;
 mod apply_txn;
 mod change_member;
+mod change_topic;
 mod end_session;
 mod extend_sessions;
 mod get_end_offset;
@@ -28,21 +29,24 @@ mod list_groups;
 mod list_leases;
 mod list_members;
 mod list_producers;
+mod list_topics;
 mod open_producer;
 mod open_session;
 mod query_or_abort_sequence;
 mod raise_feature_level;
 mod range;
+mod relocate_records;
 mod retire_producer;
 mod rewrite_live_values;
 mod subscribe;
 mod trim;
+mod trim_topic;
 mod txn;
 mod watch;
 
 use std::fmt::Debug;
 
-pub use append::{AppendOp, AssignedOffset};
+pub use append::AppendOp;
 use bytes::{Bytes, BytesMut};
 pub use end_session::EndSession;
 pub use extend_sessions::ExtendSessions;
@@ -50,16 +54,18 @@ pub use leave_joint_consensus::LeaveJoint;
 pub use open_session::AssignedSessionId;
 pub use query_or_abort_sequence::FirstAbortedSequence;
 pub use raise_feature_level::RaiseFeatureLevel;
+pub use relocate_records::RelocateRecords;
 pub use rewrite_live_values::{RelocateValues, RelocatedKey};
 use sequor_protocol::{
-    AnnotateRequest, ChangeMemberRequest, Epoch, GetEndRequest, KeepAliveRequest, ListFencesRequest,
-    ListGroupsRequest, ListLeasesRequest, ListMembersRequest, ListProducersRequest, OpenProducerRequest,
-    OpenSessionRequest, ProtocolFeature, RangeRequest, Rejection, Request, ResolveRequest, ResolveResponse,
-    Response, RetainRequest, RetireRequest, Revision, RevokeRequest, Rpc, SubscribeRequest, Timeline,
-    TrimRequest, WatchRequest, batch::Batch, encoding::size_of, limits::LEASE_KEYS_BYTES_MAX,
-    ops::RpcDescriptor, stored_batch,
+    AnnotateRequest, ChangeMemberRequest, ChangeTopicRequest, Epoch, GetEndRequest, KeepAliveRequest,
+    ListFencesRequest, ListGroupsRequest, ListLeasesRequest, ListMembersRequest, ListProducersRequest,
+    ListTopicsRequest, OpenProducerRequest, OpenSessionRequest, ProtocolFeature, RangeRequest, Rejection,
+    Request, ResolveRequest, ResolveResponse, Response, RetainRequest, RetireRequest, Revision,
+    RevokeRequest, Rpc, SubscribeRequest, Timeline, TrimRequest, WatchRequest, batch::Batch,
+    encoding::size_of, limits::LEASE_KEYS_BYTES_MAX, ops::RpcDescriptor, stored_batch,
 };
 use serde::{Serialize, Serializer, de::DeserializeOwned};
+pub use trim_topic::TrimTopic;
 
 use super::{
     entry_effects::{EFFECT_HEADER_BYTES, EntryDecodeError, put_effect, take_effect},
@@ -306,7 +312,7 @@ macro_rules! operations {
             /// Returns the maximum encoded size of the operation in an entry, in bytes.
             pub fn bytes_max(&self) -> usize {
                 match self {
-                    Self::Append(op) => stored_batch::PREFIX_BYTES + op.batch.bytes().len(),
+                    Self::Append(op) => op.stored_bytes(),
                     Self::Txn(transaction) => transaction.bytes_max,
                     Self::Revoke(_) => LEASE_KEYS_BYTES_MAX + 2 * ASSIGNMENT_BYTES_MAX,
                     $(Self::$op(op) => EFFECT_HEADER_BYTES + size_of(op) + ASSIGNMENT_BYTES_MAX,)+
@@ -381,17 +387,19 @@ macro_rules! operations {
             #[must_use]
             pub fn bytes(&self) -> usize {
                 match self {
-                    Self::Append(logged) => stored_batch::PREFIX_BYTES + logged.op.batch.bytes().len(),
+                    Self::Append(logged) => logged.op.stored_bytes(),
                     $(Self::$op(logged) => logged.bytes(),)+
                     $(Self::$internal(logged) => logged.bytes(),)+
                 }
             }
 
-            /// Records the byte offset at which the effect ends in its entry's data, which locates the effect's values.
+            /// Records the byte offset at which the effect ends in its entry's data, which locates its values or batches.
             pub fn set_end_position(&mut self, end: usize) {
                 match self {
                     Self::Commit(logged) => logged.op.values_at = end - logged.op.values.len(),
                     Self::RelocateValues(logged) => logged.op.values_at = end - logged.op.values.len(),
+                    Self::RelocateRecords(logged) => logged.op.batches_at = end - logged.op.batches.len(),
+                    Self::Append(logged) => logged.op.at = end - logged.op.stored_bytes(),
                     _ => {}
                 }
             }
@@ -408,7 +416,8 @@ macro_rules! operations {
             pub(crate) fn decode(opcode: u32, body: Bytes, end: usize) -> Result<Self, EntryDecodeError> {
                 // No operation has opcode 0.
                 match u16::try_from(opcode).unwrap_or_default() {
-                    stored_batch::KIND => LoggedOp::decode(body).map(Self::Append),
+                    stored_batch::KIND => LoggedOp::decode(false, body, end).map(Self::Append),
+                    stored_batch::TOPIC_KIND => LoggedOp::decode(true, body, end).map(Self::Append),
                     $($request::OPCODE => LoggedOp::read(&body, end).map(Self::$op),)+
                     $($internal::OPCODE => LoggedOp::read(&body, end).map(Self::$internal),)+
                     _ => Err(EntryDecodeError::UnknownEffect(opcode)),
@@ -466,12 +475,12 @@ impl EntryEffect {
 operations! {
     writes: OpenProducer(OpenProducerRequest) Resolve(ResolveRequest) Annotate(AnnotateRequest) Retire(RetireRequest)
         OpenSession(OpenSessionRequest) KeepAlive(KeepAliveRequest) Retain(RetainRequest)
-        Trim(TrimRequest) ChangeMember(ChangeMemberRequest);
-    internal: EndSession RaiseFeatureLevel Commit RelocateValues LeaveJoint ExtendSessions;
+        Trim(TrimRequest) ChangeMember(ChangeMemberRequest) ChangeTopic(ChangeTopicRequest);
+    internal: EndSession RaiseFeatureLevel Commit RelocateValues LeaveJoint ExtendSessions TrimTopic RelocateRecords;
     reads: GetEnd(GetEndRequest) Resolve(ResolveRequest) ListProducers(ListProducersRequest)
         Subscribe(SubscribeRequest) Range(RangeRequest) Watch(WatchRequest)
         Retain(RetainRequest) ListLeases(ListLeasesRequest) ListFences(ListFencesRequest)
-        ListMembers(ListMembersRequest) ListGroups(ListGroupsRequest);
+        ListMembers(ListMembersRequest) ListGroups(ListGroupsRequest) ListTopics(ListTopicsRequest);
     broker: GetStatus BackupChunk;
 }
 

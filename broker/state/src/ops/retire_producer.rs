@@ -33,7 +33,7 @@ impl WriteOp for RetireRequest {
             Ok(_) if self.delete => {
                 if let Some(name) = state.producers.name(self.producer) {
                     let reach = state.producer(self.producer)?.end_offset().unwrap_or(state.end);
-                    state.groups.check_processed(name, reach, &state.kv, state.first..state.end)?;
+                    state.groups.check_processed(name, reach, state)?;
                 }
                 Ok(WriteEvaluation::Write(()))
             }

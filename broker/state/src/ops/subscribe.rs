@@ -1,15 +1,21 @@
-//! `SubscribeRequest` checks that the start offset of a subscription is in the log.
+//! `SubscribeRequest` checks that the start offset of a subscription is in the log, or in its topic.
 
-use sequor_protocol::{LogBounds, Rejection, SubscribeRequest};
+use sequor_protocol::{LogBounds, Rejection, SubscribeRequest, TopicError};
 
 use super::{ReadContext, ReadOp};
 
 impl ReadOp for SubscribeRequest {
     fn execute(&self, view: ReadContext<'_>) -> Result<LogBounds, Rejection> {
-        let response @ LogBounds { first, end, .. } = view.state.log_end(view.timeline);
-        if !(first..=end).contains(&self.from) {
-            return Err(Rejection::OffsetOutOfRange { requested: self.from, first, end });
+        let topic = self.filter.topic.as_deref();
+        let bounds = view.state.bounds(topic, view.timeline);
+        if let Some(name) = topic
+            && self.topic_id.is_some_and(|id| bounds.topic_id != Some(id))
+        {
+            return Err(TopicError::Deleted.for_topic(name));
         }
-        Ok(response)
+        if !(bounds.first..=bounds.end).contains(&self.from) {
+            return Err(view.state.out_of_range(topic, self.from));
+        }
+        Ok(bounds)
     }
 }

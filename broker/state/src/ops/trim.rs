@@ -3,6 +3,9 @@
 //!
 //! A trim only advances the first offset. The state machine keeps the sequence numbers of the producers, so retries are
 //! still deduplicated. `retention.rs` reclaims the disk space.
+//!
+//! A topic with the log's retention loses its records at the same time. So the request only sets a target, and the first
+//! offset follows it as the leader trims those topics (`trim_topic.rs`).
 
 use sequor_protocol::{Rejection, Response, TrimRequest, TrimResponse};
 
@@ -13,23 +16,21 @@ impl WriteOp for TrimRequest {
     type Assignment = ();
 
     fn evaluate(&self, state: &StateMachine) -> Result<WriteEvaluation<()>, Rejection> {
-        let (requested, first, end) = (self.before, state.first, state.end);
-        if requested > end {
-            return Err(Rejection::OffsetOutOfRange { requested, first, end });
+        if self.before > state.end {
+            return Err(state.out_of_range(None, self.before));
         }
         // With `reclaim_now`, log an entry even if nothing is trimmed. A broker deletes segments only once two
         // checkpoints cover them, and it needs a new entry for each checkpoint. A client can repeat the request until
         // all brokers have both.
-        Ok(match requested > first || self.reclaim_now {
+        Ok(match self.before > state.trim_target || self.reclaim_now {
             true => WriteEvaluation::Write(()),
-            false => WriteEvaluation::AlreadyApplied(Response::Trim(TrimResponse { first })),
+            false => WriteEvaluation::AlreadyApplied(Response::Trim(TrimResponse { first: state.first })),
         })
     }
 
     fn apply(&self, (): (), state: &mut StateMachine) -> Response {
-        if self.before > state.first {
-            (state.first, state.last_reclaim_index) = (self.before, state.index);
-        }
+        state.trim_target = state.trim_target.max(self.before);
+        state.advance_first();
         state.is_reclaim_urgent = self.reclaim_now;
         Response::Trim(TrimResponse { first: state.first })
     }

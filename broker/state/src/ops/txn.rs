@@ -6,7 +6,7 @@
 //!                                              │          │
 //!                    at the original revision  ▼          ▼  at the current revision
 //!                                           compares ──► a branch ──► its ops ──► results
-//!                                                                        └──────► a Commit and a batch, in one entry
+//!                                                                        └──────► a Commit and batches, in one entry
 //! ```
 //!
 //! The leader evaluates a retry of a committed transaction again, at the original revision. The client therefore gets
@@ -17,12 +17,22 @@
 //! The response size is computed before anything is written. A transaction whose response would not fit in a frame is
 //! rejected, so a committed transaction always has a response.
 
-use sequor_protocol::{FenceScope, Offset, Op, Rejection, Response, TxnResponse, batch::Batch};
+use std::collections::BTreeMap;
 
-use super::{AppendOp, AssignedOffset, EntryEffect, EvaluationResult, LoggedOp};
+use sequor_protocol::{
+    BatchPosition, Compare, FenceScope, Offset, Op, Rejection, Response, TxnResponse, batch::Batch,
+};
+
+use sequor_wal::injected_bugs::is_injected;
+
+use super::{AppendOp, EntryEffect, EvaluationResult, LoggedOp};
 use crate::{
     append::producer_table::TxnDedupResult,
-    keys::{kv::version_encoding::ValueReader, mvcc_reader::KvReader, transaction::Transaction},
+    keys::{
+        kv::version_encoding::ValueReader,
+        mvcc_reader::KvReader,
+        transaction::{Transaction, record_count},
+    },
     state_machine::StateMachine,
 };
 
@@ -45,19 +55,26 @@ impl StateMachine {
         let TxnDedupResult::Duplicate { outcome, end } = status else {
             return self.evaluate_new_txn(transaction, values);
         };
-        let uses_newest_revision =
-            sequor_wal::injected_bugs::is_injected("retry-reevaluated") && outcome.at >= self.kv.oldest();
+        let uses_newest_revision = is_injected("retry-reevaluated") && outcome.at >= self.kv.oldest();
         let (at, log_end) =
             if uses_newest_revision { (self.kv.revision(), self.end) } else { (outcome.at, end) };
         // Reading at an old revision costs more than the first attempt did, so a retry may exceed the CPU budget. The
         // transaction is committed and must not be rejected, so fall back to the stored outcome.
         let replayed = self.kv.resolve_revision(Some(at)).and_then(|at| {
-            execute(transaction, &mut KvReader::new(&self.kv, at, values), log_end, |_| Ok(()))
+            // End offsets have no history, but the outcome says which compare failed.
+            let offset_holds = |index, _: &Compare| outcome.failed_compare != Some(index);
+            execute(transaction, &mut KvReader::new(&self.kv, at, values), log_end, offset_holds, |_| Ok(()))
         });
-        Ok(EvaluationResult::AlreadyApplied(match replayed {
-            Ok(response) => Response::Txn(TxnResponse { duplicate: true, ..response }),
-            Err(_) => transaction.duplicate_response(outcome, end),
-        }))
+        let response = replayed.unwrap_or_else(|_| transaction.duplicate_response(outcome, end));
+        let topic_offsets = match response.offset {
+            Some(_) => self.producer(request.producer)?.topic_offsets(request.first, transaction.end()),
+            None => Vec::new(),
+        };
+        Ok(EvaluationResult::AlreadyApplied(Response::Txn(TxnResponse {
+            duplicate: true,
+            topic_offsets,
+            ..response
+        })))
     }
 
     /// Evaluates a transaction that is not a duplicate.
@@ -67,18 +84,38 @@ impl StateMachine {
         values: &dyn ValueReader,
     ) -> Result<EvaluationResult, Rejection> {
         let mut reader = KvReader::new(&self.kv, self.kv.revision(), values);
-        let response = execute(transaction, &mut reader, self.end, |ops| self.check_leases(ops))?;
+        let offset_holds = |_, compare: &Compare| match compare {
+            Compare::End(is, expected) => is.holds(&self.end, expected),
+            Compare::TopicEnd(name, is, expected) => {
+                is.holds(&self.topics.offsets(name).end, expected) || is_injected("topic-end-not-compared")
+            }
+            _ => unreachable!("all other compares have keys"),
+        };
+        let response =
+            execute(transaction, &mut reader, self.end, offset_holds, |ops| self.check_leases(ops))?;
         reader.check_writes()?;
         let mut effects =
             vec![EntryEffect::Commit(LoggedOp { op: transaction.commit(reader, &response), assignment: () })];
-        if let (_, Some(batch)) = transaction.branch(response.failed_compare.is_none()) {
-            let write = AppendOp { batch: batch.clone(), first_unacked: transaction.request.first_unacked };
-            effects.push(EntryEffect::Append(LoggedOp {
-                op: write,
-                assignment: AssignedOffset { offset: self.end },
-            }));
+        let (_, batches) = transaction.branch(response.failed_compare.is_none());
+        let topic_offsets = self.next_topic_offsets(batches)?;
+        // `StateMachine::assign_position` completes these effects.
+        effects.extend(batches.iter().map(|batch| {
+            let op = AppendOp::new(batch.clone(), transaction.request.first_unacked);
+            EntryEffect::Append(LoggedOp { op, assignment: BatchPosition::default() })
+        }));
+        Ok(EvaluationResult::Commit(effects, Response::Txn(TxnResponse { topic_offsets, ..response })))
+    }
+
+    /// Returns the topic offsets that these batches get if they are appended next, and checks that there is room for
+    /// the topics that they create.
+    fn next_topic_offsets(&self, batches: &[Batch]) -> Result<Vec<Offset>, Rejection> {
+        let (mut ends, mut offsets) = (BTreeMap::new(), Vec::new());
+        for (name, count) in batches.iter().filter_map(|batch| Some((batch.topic()?, batch.count()))) {
+            let end = ends.entry(name).or_insert_with(|| self.topics.offsets(name).end);
+            offsets.push(std::mem::replace(end, end.plus(count.into())));
         }
-        Ok(EvaluationResult::Commit(effects, Response::Txn(response)))
+        self.check_topics_max(ends.keys().filter(|name| self.topics.get(name).is_none()).count())?;
+        Ok(offsets)
     }
 
     /// Checks that the leases in these ops are alive, and that their scopes can be fenced.
@@ -107,21 +144,22 @@ fn execute(
     transaction: &Transaction,
     reader: &mut KvReader<'_>,
     log_end: Offset,
+    offset_holds: impl Fn(u32, &Compare) -> bool,
     check: impl FnOnce(&[Op]) -> Result<(), Rejection>,
 ) -> Result<TxnResponse, Rejection> {
     let request = &transaction.request;
-    let skips_compares =
-        sequor_wal::injected_bugs::is_injected("commit-not-compared") && request.then.batch.is_some();
+    let skips_compares = is_injected("commit-not-compared") && !request.then.batches.is_empty();
     let failed_compare =
-        if skips_compares { None } else { reader.first_failed_compare(&request.when, log_end)? };
-    let (branch, batch) = transaction.branch(failed_compare.is_none());
+        if skips_compares { None } else { reader.first_failed_compare(&request.when, offset_holds)? };
+    let (branch, batches) = transaction.branch(failed_compare.is_none());
     check(&branch.ops)?;
     Ok(TxnResponse {
         results: reader.execute_all(&branch.ops, failed_compare.as_ref())?,
         failed_compare,
         revision: reader.revision_after(),
-        offset: batch.map(|_| log_end),
-        end: log_end.plus(batch.map_or(0, Batch::count).into()),
+        offset: batches.first().map(|_| log_end),
+        topic_offsets: Vec::new(),
+        end: log_end.plus(record_count(batches).into()),
         duplicate: false,
     })
 }

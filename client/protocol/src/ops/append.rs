@@ -50,6 +50,8 @@ pub enum Acks {
 pub struct AppendResponse {
     /// Offset of the first record.
     pub first: Offset,
+    /// The topic offset of the first record, if the batch has a topic.
+    pub topic_offset: Option<Offset>,
     /// Number of records. Their offsets are contiguous, except for those in `rest`.
     pub count: u32,
     /// The epoch that wrote the records from `first` on. It is the sender's epoch, or an older one for sequence numbers
@@ -69,6 +71,8 @@ pub struct AppendResponse {
 pub struct OffsetSpan {
     /// Offset of the first record.
     pub offset: Offset,
+    /// The topic offset of the first record, if the records have a topic.
+    pub topic_offset: Option<Offset>,
     /// Number of records.
     pub count: u32,
     /// The epoch that wrote the records.
@@ -79,6 +83,17 @@ impl OffsetSpan {
     /// Returns whether `next` starts where this span ends and has the same epoch, so that the two can be merged.
     #[must_use]
     pub fn is_followed_by(&self, next: &Self) -> bool {
-        self.offset.plus(self.count.into()) == next.offset && self.epoch == next.epoch
+        Self { count: next.count, ..self.skip(self.count) } == *next
+    }
+
+    /// Returns the span without its first `records` records.
+    #[must_use]
+    pub fn skip(&self, records: u32) -> Self {
+        Self {
+            offset: self.offset.plus(records.into()),
+            topic_offset: self.topic_offset.map(|offset| offset.plus(records.into())),
+            count: self.count - records,
+            epoch: self.epoch,
+        }
     }
 }

@@ -3,13 +3,16 @@
 use serde::{Deserialize, Serialize};
 
 use super::Rpc;
-use crate::{Offset, Rejection, Revision, StreamKind, Timeline};
+use crate::{Offset, Rejection, Revision, StreamKind, Timeline, TopicId, check_topic_name};
 
-/// Requests the end offset of the log at a given point.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+/// Requests the end offset of the log, or of a topic, at a given point.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GetEndRequest {
     /// The point in the history of the log.
     pub at: OffsetSpec,
+    /// The topic whose offsets the response has, or `None` for those of the log. A topic that does not exist counts as
+    /// empty. For a topic, the response always has the current revision.
+    pub topic: Option<String>,
 }
 
 /// A point in the history of the log.
@@ -24,8 +27,8 @@ pub enum OffsetSpec {
     /// not monotonic. The result is then any offset at which they cross the requested time: the record before it was
     /// written earlier, or is trimmed.
     Time(u64),
-    /// The point at which the record at this offset was written, including the key writes of its own transaction. The
-    /// end offset stands for the present.
+    /// The point at which the record at this log offset was written, including the key writes of its own transaction.
+    /// The end offset stands for the present.
     Offset(Offset),
 }
 
@@ -33,7 +36,7 @@ impl GetEndRequest {
     /// Requests the current end offset.
     #[must_use]
     pub fn now() -> Self {
-        Self { at: OffsetSpec::Now }
+        Self { at: OffsetSpec::Now, topic: None }
     }
 }
 
@@ -45,11 +48,11 @@ impl Rpc for GetEndRequest {
     }
 
     fn check(&self) -> Result<(), Rejection> {
-        Ok(())
+        self.topic.as_deref().map_or(Ok(()), check_topic_name)
     }
 }
 
-/// The committed offset range and revision of the log at one point.
+/// The committed offset range of the log or a topic, and the revision, at one point.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogBounds {
     /// The first offset that is currently readable.
@@ -60,4 +63,6 @@ pub struct LogBounds {
     pub revision: Revision,
     /// The timeline of these offsets and this revision.
     pub timeline: Timeline,
+    /// The id of the topic, if the request names one that exists.
+    pub topic_id: Option<TopicId>,
 }

@@ -119,7 +119,7 @@ pub enum SegmentRetentionReason {
     Readers,
     /// The segment has key changes that watchers can still request. See [`RetainRequest`](super::RetainRequest).
     Changes,
-    /// The segment holds current values of keys, and too many to copy to the end of the log.
+    /// The segment holds current values of keys or records that a topic keeps, and too many to relocate.
     Values,
     /// The broker must write more checkpoints before it can delete the segment.
     Checkpoints,

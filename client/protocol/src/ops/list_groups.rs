@@ -34,7 +34,7 @@ pub struct ListGroupsResponse {
     pub next: Option<Bytes>,
 }
 
-/// The lag of a consumer group.
+/// The lag of a consumer group. If the group reads a topic, all offsets are that topic's.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GroupLag {
     /// The stored state of the consumer group.
@@ -48,7 +48,7 @@ pub struct GroupLag {
     pub first_unprocessed: Offset,
     /// An exclusive upper bound for the offsets of the unprocessed records.
     pub until: Offset,
-    /// The first offset of the log that can be read.
+    /// The first offset of the log or topic that can be read.
     pub first: Offset,
     /// How long the group has had unprocessed records without making progress, in milliseconds of log time.
     pub waiting_ms: u64,

@@ -12,6 +12,7 @@ mod append;
 mod backup_chunk;
 mod broker_stats;
 mod change_member;
+mod change_topic;
 mod get_end_offset;
 mod get_status;
 mod health;
@@ -22,6 +23,7 @@ mod list_groups;
 mod list_leases;
 mod list_members;
 mod list_producers;
+mod list_topics;
 mod open_producer;
 mod open_session;
 mod query_or_abort_sequence;
@@ -41,6 +43,7 @@ pub use backup_chunk::{BackupChunkRequest, BackupChunkResponse, CheckpointChunk,
 pub use broker_stats::{BrokerActivityStats, BrokerRates, LatencySummary};
 use bytes::BytesMut;
 pub use change_member::{ChangeMemberRequest, MemberChange};
+pub use change_topic::{ChangeTopicRequest, TopicChange};
 pub use get_end_offset::{GetEndRequest, LogBounds, OffsetSpec};
 pub use get_status::{
     BrokerCounters, BrokerStatus, GetStatusRequest, GetStatusResponse, RaftRole, StateHash,
@@ -59,6 +62,7 @@ pub use list_members::{
     EncodedInitialConfig, ListMembersRequest, ListMembersResponse, MemberInfo, MemberRole,
 };
 pub use list_producers::{ListProducersRequest, ListProducersResponse};
+pub use list_topics::{ListTopicsRequest, ListTopicsResponse};
 pub use open_producer::{BatchMetadata, OpenProducerRequest, ProducerInfo};
 pub use open_session::{OpenSessionRequest, SessionPurpose};
 pub use query_or_abort_sequence::{ResolveRequest, ResolveResponse};
@@ -74,7 +78,7 @@ pub use txn::{
 pub use watch::{KeyChange, WatchBatch, WatchRequest, WatchResponse};
 
 use super::{
-    LeaderChanged, Member, Rejection, StreamKind,
+    LeaderChanged, Member, Rejection, StreamKind, TopicInfo,
     encoding::{decode_exact, decode_prefix, put},
 };
 
@@ -309,6 +313,8 @@ ops! {
     0x0024 ChangeMember(ChangeMemberRequest) => (),
     0x0025 BackupChunk(BackupChunkRequest) => BackupChunkResponse,
     0x0026 ListGroups(ListGroupsRequest) => ListGroupsResponse,
+    0x0027 ChangeTopic(ChangeTopicRequest) => Option<TopicInfo>,
+    0x0028 ListTopics(ListTopicsRequest) => ListTopicsResponse,
 }
 
 impl Response {

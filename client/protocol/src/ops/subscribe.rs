@@ -7,12 +7,16 @@ use serde::{Deserialize, Serialize};
 
 use super::Rpc;
 use crate::{
-    InvalidRequestPart, Offset, ProducerId, Rejection, StoredBatch, StreamKind,
+    InvalidRequestPart, Offset, ProducerId, Rejection, StoredBatch, StreamKind, TopicId,
     batch::Batch,
+    check_topic_name,
     limits::{KEY_BYTES_MAX, check_limit, check_name},
 };
 
 /// Subscribes to the log from an offset. It must be the first frame of its own stream.
+///
+/// If the filter names a topic, all offsets of the subscription and of its deliveries are that topic's. A topic that
+/// does not exist yet is read like an empty one.
 ///
 /// The broker skips batches in which no record matches the filter. A delivery may therefore have gaps or no batches,
 /// and its `next` says how far the broker has scanned. Batches are delivered whole, so the client applies the filter
@@ -25,6 +29,8 @@ pub struct SubscribeRequest {
     pub filter: RecordFilter,
     /// An offset that the reader waits for. The broker reports its progress as soon as the log has reached it.
     pub progress_at: Option<Offset>,
+    /// The id of the filter's topic, if the reader knows it. The subscription fails if that topic was deleted.
+    pub topic_id: Option<TopicId>,
 }
 
 impl SubscribeRequest {
@@ -37,7 +43,7 @@ impl SubscribeRequest {
     /// Subscribes to the records that match a filter, from the given offset.
     #[must_use]
     pub fn filtered(from: Offset, filter: RecordFilter) -> Self {
-        Self { from, filter, progress_at: None }
+        Self { from, filter, progress_at: None, topic_id: None }
     }
 }
 
@@ -78,16 +84,25 @@ pub struct RecordFilter {
     pub keys: Option<Bytes>,
     /// Matches the records of this partition.
     pub partition: Option<HashPartition>,
+    /// Reads this topic instead of the whole log. The reader's offsets are then the topic's own.
+    pub topic: Option<String>,
 }
 
 impl RecordFilter {
-    /// Returns whether the filter matches every record.
+    /// Returns the filter for all records of a topic.
     #[must_use]
-    pub fn matches_all(&self) -> bool {
-        *self == Self::default()
+    pub fn topic(name: impl Into<String>) -> Self {
+        Self { topic: Some(name.into()), ..Self::default() }
     }
 
-    /// Returns whether the filter matches a record with this producer, key and offset.
+    /// Returns whether the filter matches every record of its topic, or of the log if it names no topic. The offsets of
+    /// the matching records then have no gaps.
+    #[must_use]
+    pub fn matches_all(&self) -> bool {
+        self.producer.is_none() && self.keys.is_none() && self.partition.is_none()
+    }
+
+    /// Returns whether the filter matches a record of its topic, or of the log, with this producer, key and offset.
     #[must_use]
     pub fn matches(&self, producer: &str, key: Option<&[u8]>, offset: Offset) -> bool {
         self.matches_producer(producer) && self.matches_key(key, offset)
@@ -136,7 +151,8 @@ impl Rpc for SubscribeRequest {
     }
 
     fn check(&self) -> Result<(), Rejection> {
-        let RecordFilter { producer, keys, partition: _ } = &self.filter;
+        let RecordFilter { producer, keys, partition: _, topic } = &self.filter;
+        topic.as_deref().map_or(Ok(()), check_topic_name)?;
         producer.as_deref().map_or(Ok(()), check_name)?;
         check_limit(InvalidRequestPart::Key, keys.as_ref().map_or(0, Bytes::len), KEY_BYTES_MAX)
     }
@@ -148,7 +164,7 @@ pub struct SubscriptionBatches {
     /// The offset up to which the broker has scanned: the end of the last batch in `chunks`, or later if the filter
     /// skipped batches.
     pub next: Offset,
-    /// End offset of the log as the broker knows it.
+    /// End offset of the log or topic as the broker knows it.
     pub end: Offset,
     /// The id and name of each producer that this subscription has not reported before.
     pub names: Vec<(ProducerId, String)>,
@@ -200,6 +216,7 @@ mod tests {
             producer: producer.map(str::to_owned),
             keys: keys.map(Bytes::from),
             partition: None,
+            topic: None,
         };
         for codec in [CompressionCodec::None, CompressionCodec::Lz4] {
             let batch = batch(&["a/1", "b/1"], codec);

@@ -7,6 +7,9 @@ use crate::{Offset, Rejection, StreamKind};
 
 /// Deletes the records before an offset, and lets the brokers reclaim their disk space. The offsets of the other
 /// records do not change. The request is idempotent.
+///
+/// The topics that have the log's retention are trimmed first, in later entries. Until then, the response has an
+/// earlier offset than was requested. The trim completes without further requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TrimRequest {
     /// The first offset to keep, unless it is already trimmed.

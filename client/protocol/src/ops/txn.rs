@@ -8,7 +8,9 @@ use serde::{Deserialize, Serialize};
 use super::{OpenSessionRequest, Rpc};
 use crate::{
     AUDIT_PREFIX, Epoch, FenceScope, InvalidRequestPart, KeyPage, KeyRange, KeyValue, Offset, ProducerId,
-    RangeQuery, Rejection, Revision, Sequence, StreamKind, Token, kv::check_key,
+    RangeQuery, Rejection, Revision, Sequence, StreamKind, Token, check_topic_name,
+    kv::check_key,
+    limits::{TRANSACTION_BATCHES_MAX, check_limit},
 };
 
 /// Evaluates compares, then executes one of two branches atomically, in a single log entry.
@@ -54,8 +56,9 @@ pub struct IdempotencyKey {
 pub struct TxnBranch {
     /// The ops, executed in order. Each op sees the effects of the earlier ones.
     pub ops: Vec<Op>,
-    /// The records to append, as a batch that ends at the transaction's last sequence number.
-    pub batch: Option<Bytes>,
+    /// The records to append, as up to 1,024 batches with consecutive sequence numbers. The last batch ends at the
+    /// transaction's last sequence number.
+    pub batches: Vec<Bytes>,
 }
 
 /// One operation in a transaction.
@@ -87,7 +90,7 @@ pub enum Op {
     /// that, all writes are rejected until the scope is fenced again or unfenced. The fencing token is the revision of
     /// the transaction, so the transaction must also put a key.
     Fence {
-        /// The keys or producer to fence.
+        /// The keys, producer or topic to fence.
         scope: FenceScope,
         /// The lease of the holder.
         lease: ProducerId,
@@ -174,6 +177,8 @@ pub enum Compare {
     Lease(KeyRange, CompareOp, ProducerId),
     /// Compares the end offset of the log.
     End(CompareOp, Offset),
+    /// Compares the end offset of a topic. It is 0 for a topic that does not exist.
+    TopicEnd(String, CompareOp, Offset),
 }
 
 impl Compare {
@@ -192,7 +197,7 @@ impl Compare {
             | Self::Created(keys, ..)
             | Self::Modified(keys, ..)
             | Self::Lease(keys, ..) => Some(keys),
-            Self::End(..) => None,
+            Self::End(..) | Self::TopicEnd(..) => None,
         }
     }
 }
@@ -233,6 +238,8 @@ pub struct TxnResponse {
     pub revision: Revision,
     /// The offset of the first appended record, if any.
     pub offset: Option<Offset>,
+    /// For each appended batch that has a topic, in order, the topic offset of its first record.
+    pub topic_offsets: Vec<Offset>,
     /// The end offset of the log after the transaction.
     pub end: Offset,
     /// Whether an earlier attempt committed the transaction. This is then the original response.
@@ -294,7 +301,12 @@ impl Rpc for TxnRequest {
     }
 
     fn check(&self) -> Result<(), Rejection> {
-        self.when.iter().filter_map(Compare::keys).try_for_each(KeyRange::check)?;
+        for compare in &self.when {
+            match compare {
+                Compare::TopicEnd(topic, ..) => check_topic_name(topic)?,
+                other => other.keys().map_or(Ok(()), KeyRange::check)?,
+            }
+        }
         self.then.check()?;
         self.otherwise.check()
     }
@@ -303,6 +315,7 @@ impl Rpc for TxnRequest {
 impl TxnBranch {
     /// Validates the ops. A branch may write each key only once, and may not both write and delete it.
     fn check(&self) -> Result<(), Rejection> {
+        check_limit(InvalidRequestPart::Batches, self.batches.len(), TRANSACTION_BATCHES_MAX)?;
         let mut written = BTreeSet::new();
         let audit = KeyRange::prefix(AUDIT_PREFIX);
         for op in &self.ops {

@@ -4,10 +4,11 @@
 //! field under its own name. For client data it prints only lengths and counts, unless `--values` is given: then
 //! [`records`] adds keys and values.
 
+use sequor_client::protocol::BatchPosition;
 use std::fmt;
 
 use sequor_cli_common::record_json::RecordJsonFields;
-use sequor_state::entry_effects::{AppendOp, AssignedOffset, EntryEffect, LoggedOp};
+use sequor_state::entry_effects::{AppendOp, EntryEffect, LoggedOp};
 use serde::{Serialize, Serializer, ser::SerializeMap as _};
 use serde_json::{Map, Value};
 
@@ -64,7 +65,7 @@ fn bytes_as_hex(value: &Value) -> Value {
 
 /// Returns the records of a batch, up to the first one that cannot be decoded.
 fn records(
-    LoggedOp { op: AppendOp { batch, .. }, assignment: AssignedOffset { offset } }: &LoggedOp<AppendOp>,
+    LoggedOp { op: AppendOp { batch, .. }, assignment: BatchPosition { offset, .. } }: &LoggedOp<AppendOp>,
 ) -> Vec<RecordDump> {
     let first = batch.first_sequence();
     let Ok(unpacked) = batch.decompressed() else { return Vec::new() };

@@ -14,12 +14,14 @@
 //! The offset check restarts after a gap in the indexes, because the gap is reported separately.
 
 use sequor_broker::core::CoreStartupState;
-use sequor_client::protocol::{Rejection, batch::Batch};
+use sequor_client::{
+    protocol::BatchPosition,
+    protocol::{Rejection, batch::Batch},
+};
 use sequor_state::{
     catch_panic,
     entry_effects::{
-        AppendOp, AssignedOffset, ENTRY_DATA_HEADER_BYTES, EntryDecodeError, EntryEffect, EntryEffectIter,
-        LoggedOp,
+        AppendOp, ENTRY_DATA_HEADER_BYTES, EntryDecodeError, EntryEffect, EntryEffectIter, LoggedOp,
     },
     state_machine::StateMachine,
 };
@@ -130,7 +132,7 @@ impl<'a> EntryChecker<'a> {
         let (mut state, _) = self.state.take_if(|(_, applied)| *applied + 1 == entry.index)?;
         let applied = catch_panic::catch(|| {
             let Ok(effects) = EntryEffectIter::open(entry.data.clone()) else { return Ok(()) };
-            if !state.begin_entry(entry.index, effects.header.log_time_ms) {
+            if !state.begin_entry(entry.index, effects.header.log_time_ms, effects.header.wall_ms) {
                 return Err("a log time before that of the checkpoint".to_owned());
             }
             effects.flatten().try_for_each(|effect| {
@@ -194,7 +196,7 @@ impl<'a> EntryChecker<'a> {
     fn validate_batch(
         &mut self,
         at: usize,
-        LoggedOp { op: AppendOp { batch, .. }, assignment: AssignedOffset { offset: base } }: &LoggedOp<
+        LoggedOp { op: AppendOp { batch, .. }, assignment: BatchPosition { offset: base, .. } }: &LoggedOp<
             AppendOp,
         >,
     ) -> Vec<EntryProblem> {

@@ -29,13 +29,13 @@ impl DeliveryChecker {
             };
             let stored = stored.map_err(invalid)?;
             let batch = Batch::parse(stored.batch).map_err(invalid)?;
-            let after = stored.offset.plus(batch.count().into());
-            let follows = stored.offset == self.next_offset
-                || (self.is_first && stored.offset < self.next_offset && self.next_offset < after);
+            let after = stored.position.offset.plus(batch.count().into());
+            let follows = stored.position.offset == self.next_offset
+                || (self.is_first && stored.position.offset < self.next_offset && self.next_offset < after);
             if !follows {
                 return Err(InvariantViolation(format!(
                     "offset {} was delivered, but {} was expected",
-                    stored.offset, self.next_offset
+                    stored.position.offset, self.next_offset
                 )));
             }
             (self.next_offset, self.is_first) = (after, false);
@@ -78,7 +78,8 @@ mod tests {
     }
 
     fn delivery(offset: u64, batch: &Bytes) -> SubscriptionBatches {
-        let stored = StoredBatch { offset: Offset(offset), first_unacked: Sequence(0), batch: batch.clone() };
+        let stored =
+            StoredBatch { position: Offset(offset).into(), first_unacked: Sequence(0), batch: batch.clone() };
         let count = Batch::parse(batch.clone()).map_or(0, |batch| batch.count());
         let next = Offset(offset + u64::from(count));
         SubscriptionBatches { next, end: next, names: Vec::new(), chunks: vec![stored.to_bytes()] }

@@ -1,0 +1,95 @@
+//! Decides where the leader trims topics (`sequor_state::ops::TrimTopic`): at their age limits, and where the log is to
+//! be trimmed.
+
+use sequor_protocol::TopicRetention;
+use sequor_state::{
+    ops::{Operation, TrimTopic},
+    state_machine::StateMachine,
+    topics::topic::Topic,
+};
+use sequor_wal::ReadError;
+
+use super::{
+    chain_reader::{ChainRead, ChainReader},
+    indexed_state_machine::AppliedView,
+};
+use crate::core::{
+    WORK_PER_ITERATION_MAX,
+    reads::{DiskReadWaiter, ReadService},
+};
+
+/// Maximum number of topics that one entry trims.
+const TOPICS_PER_ENTRY_MAX: usize = 128;
+/// Maximum number of extents that one operation removes.
+const EXTENTS_PER_TRIM_MAX: usize = 256;
+
+/// Creates the operations that trim topics.
+#[derive(Debug, Default)]
+pub(in crate::core) struct TopicTrimmer {
+    reader: ChainReader,
+    is_reading_disk: bool,
+}
+
+impl TopicTrimmer {
+    /// Returns the trims that are due in the speculative state `head`, as far as they fit into one entry.
+    pub(in crate::core) fn due_operations(
+        &mut self,
+        applied: AppliedView<'_>,
+        (head, log_time_ms): (&StateMachine, u64),
+        reads: &mut ReadService,
+    ) -> Result<Vec<Operation>, ReadError> {
+        let mut operations = Vec::new();
+        for (name, topic) in
+            head.topics().due_for_trim(head.trim_target(), log_time_ms).take(TOPICS_PER_ENTRY_MAX)
+        {
+            if self.is_reading_disk
+                || !operations.is_empty() && applied.work_units.get() >= WORK_PER_ITERATION_MAX
+            {
+                break;
+            }
+            match self.next_trim(applied, (head, log_time_ms), name, topic)? {
+                Ok(trim) => operations.push(Operation::TrimTopic(trim)),
+                Err(fetch) => {
+                    self.is_reading_disk = true;
+                    reads.wait_for_disk(DiskReadWaiter::TopicTrim, vec![fetch]);
+                }
+            }
+        }
+        Ok(operations)
+    }
+
+    /// Continues after a disk read.
+    pub(in crate::core) fn resume(&mut self) {
+        self.is_reading_disk = false;
+    }
+
+    /// Returns the next trim of a topic that is due. It removes whole extents, or else a part of the oldest one.
+    fn next_trim(
+        &mut self,
+        applied: AppliedView<'_>,
+        (head, log_time_ms): (&StateMachine, u64),
+        name: &str,
+        topic: &Topic,
+    ) -> ChainRead<TrimTopic> {
+        let expired = topic.extents_from(topic.first()).take(EXTENTS_PER_TRIM_MAX).take_while(|extent| {
+            match topic.retention() {
+                TopicRetention::Log => extent.end_log_offset <= head.trim_target(),
+                TopicRetention::Own { age_ms, .. } => {
+                    age_ms.is_some_and(|age_ms| extent.last_time_ms.saturating_add(age_ms) <= log_time_ms)
+                }
+            }
+        });
+        let name = name.to_owned();
+        if let Some(last) = expired.last() {
+            applied.work_units.update(|units| units + EXTENTS_PER_TRIM_MAX);
+            return Ok(Ok(TrimTopic { name, before: last.end, located_at: None }));
+        }
+        let oldest = topic.oldest().expect("a topic that is due has records");
+        let found = self.reader.find_log_offset(applied, (topic, oldest), head.trim_target())?;
+        Ok(found.map(|(before, log_offset, index)| TrimTopic {
+            name,
+            before,
+            located_at: Some((log_offset, index)),
+        }))
+    }
+}

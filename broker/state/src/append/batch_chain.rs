@@ -1,0 +1,33 @@
+//! A chain of stored batches, each of which has the location of its predecessor
+//! ([`stored_batch`](sequor_protocol::stored_batch)).
+
+use sequor_protocol::BatchLocation;
+use serde::{Deserialize, Serialize};
+
+/// Maximum number of batches in a chain. It bounds the reads that precede a reader's first record.
+const BATCHES_MAX: u16 = 256;
+
+/// The end and the size of a chain of batches. The state keeps one location per chain, instead of one per batch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct BatchChain {
+    pub(crate) last: BatchLocation,
+    pub(crate) bytes: u32,
+    locations: u16,
+}
+
+impl BatchChain {
+    pub(crate) fn new(first: BatchLocation) -> Self {
+        Self { last: first, bytes: first.bytes, locations: 1 }
+    }
+
+    /// Returns the chain with one more batch, or `None` if that would be too many or exceed `bytes_max`.
+    pub(crate) fn extended(self, next: BatchLocation, bytes_max: u32) -> Option<Self> {
+        let longer = Self { last: next, bytes: self.bytes + next.bytes, locations: self.locations + 1 };
+        (longer.locations <= BATCHES_MAX && longer.bytes <= bytes_max).then_some(longer)
+    }
+
+    pub(crate) fn hash_input(self) -> [u64; 3] {
+        let pair = |high: u32, low: u32| u64::from(high) << 32 | u64::from(low);
+        [self.last.index, pair(self.last.at, self.last.bytes), pair(self.bytes, self.locations.into())]
+    }
+}

@@ -1,0 +1,64 @@
+//! `ChangeTopicRequest` creates, alters, trims or deletes a topic.
+//!
+//! None of these changes the log. The records of a trimmed or deleted topic stay there until the log is trimmed.
+
+use sequor_protocol::{ChangeTopicRequest, Rejection, Response, TopicChange, TopicError};
+
+use super::{WriteEvaluation, WriteOp};
+use crate::state_machine::StateMachine;
+
+impl WriteOp for ChangeTopicRequest {
+    type Assignment = ();
+
+    fn evaluate(&self, state: &StateMachine) -> Result<WriteEvaluation<()>, Rejection> {
+        let (name, topic) = (&self.name, state.topics.get(&self.name));
+        let with_id =
+            |id| topic.filter(|topic| topic.id() == id).ok_or_else(|| TopicError::Deleted.for_topic(name));
+        let is_needed = match self.change {
+            TopicChange::Create(retention) => match topic {
+                None => state.check_topics_max(1).map(|()| true)?,
+                Some(topic) if topic.retention() == retention => false,
+                Some(_) => return Err(TopicError::Exists.for_topic(name)),
+            },
+            TopicChange::SetRetention(id, retention) => with_id(id)?.retention() != retention,
+            TopicChange::Trim(id, before) => {
+                let topic = with_id(id)?;
+                if before > topic.end() {
+                    return Err(state.out_of_range(Some(name), before));
+                }
+                before > topic.first()
+            }
+            TopicChange::Delete(id) if with_id(id).is_err() => {
+                return Ok(WriteEvaluation::AlreadyApplied(Response::ChangeTopic(None)));
+            }
+            TopicChange::Delete(_) => state.groups.check_topic_unused(name).map(|()| true)?,
+        };
+        Ok(if is_needed {
+            WriteEvaluation::Write(())
+        } else {
+            WriteEvaluation::AlreadyApplied(describe(state, name))
+        })
+    }
+
+    fn apply(&self, (): (), state: &mut StateMachine) -> Response {
+        let oldest = state.topics.get(&self.name).and_then(|topic| topic.oldest());
+        if oldest.is_some_and(|oldest| oldest.first_log_offset < state.first) {
+            // Only this topic may have kept the oldest segments.
+            (state.last_reclaim_index, state.is_reclaim_urgent) = (state.index, true);
+        }
+        match self.change {
+            TopicChange::Create(retention) => state.topics.create(&self.name, retention),
+            TopicChange::SetRetention(_, retention) => {
+                state.topics.update(&self.name, |topic| topic.set_retention(retention))
+            }
+            TopicChange::Trim(_, before) => state.topics.update(&self.name, |topic| topic.trim(before)),
+            TopicChange::Delete(_) => state.topics.remove(&self.name),
+        }
+        state.advance_first();
+        describe(state, &self.name)
+    }
+}
+
+fn describe(state: &StateMachine, name: &str) -> Response {
+    Response::ChangeTopic(state.topics.get(name).map(|topic| topic.describe(name)))
+}

@@ -1,0 +1,76 @@
+//! `RelocateRecords` copies one extent of a topic to the end of the log. No client sends it. The leader proposes it
+//! when records that a topic keeps prevent the brokers from deleting the oldest segments (`retention.rs`).
+//!
+//! The copy is the payload of this effect, and not an append. So it gets no new offsets, readers of the log do not see
+//! it, and no consumer group counts it. Readers of the topic find it instead of the original.
+
+use bytes::Bytes;
+use sequor_protocol::{BatchLocation, Offset, Rejection, Response, StoredBatch, batch::Batch};
+use serde::{Deserialize, Serialize};
+
+use super::{WriteEvaluation, WriteOp};
+use crate::{cpu_cost, state_machine::StateMachine, topics::topic::Topic};
+
+/// Rewrites the readable batches of one extent at the end of the log.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RelocateRecords {
+    /// The name of the topic.
+    pub name: String,
+    /// The topic offset of the extent's first readable record.
+    pub first: Offset,
+    /// The stored batches, unchanged and concatenated.
+    #[serde(skip)]
+    pub batches: Bytes,
+    /// Byte offset of the batches in the entry's data.
+    #[serde(skip)]
+    pub batches_at: usize,
+}
+
+impl RelocateRecords {
+    /// The opcode in the log.
+    pub(super) const OPCODE: u16 = 0x4006;
+
+    /// Returns whether the batches are exactly those of `topic` from `first` to the end of their extent.
+    fn is_whole_extent(&self, topic: &Topic) -> Option<bool> {
+        let extent = topic.extents_from(self.first).next()?;
+        let (mut rest, mut next) = (self.batches.clone(), None);
+        while !rest.is_empty() {
+            cpu_cost::spend(1);
+            let stored = StoredBatch::take(&mut rest).ok()?;
+            let start = stored.position.topic.filter(|position| position.id == topic.id())?.offset;
+            let end = start.plus(Batch::parse_trusted(stored.batch).ok()?.count().into());
+            if !next.replace(end).map_or((start..end).contains(&self.first), |next| next == start) {
+                return Some(false);
+            }
+        }
+        Some(self.first == extent.start.max(topic.first()) && next == Some(extent.end))
+    }
+}
+
+impl WriteOp for RelocateRecords {
+    type Assignment = ();
+
+    fn evaluate(&self, state: &StateMachine) -> Result<WriteEvaluation<()>, Rejection> {
+        match state.topics.get(&self.name).and_then(|topic| self.is_whole_extent(topic)) {
+            Some(true) => Ok(WriteEvaluation::Write(())),
+            _ => Err(Rejection::Unavailable),
+        }
+    }
+
+    fn apply(&self, (): (), state: &mut StateMachine) -> Response {
+        let (at, bytes) = (self.batches_at as u32, self.batches.len() as u32);
+        let location = BatchLocation { index: state.index, at, bytes };
+        state.topics.update(&self.name, |topic| topic.relocate(self.first, location));
+        // No client waits for this response.
+        Response::Rejected(Rejection::Unavailable)
+    }
+
+    fn payload(&self) -> &[u8] {
+        &self.batches
+    }
+
+    fn set_payload(&mut self, tail: Bytes, at: usize) -> bool {
+        (self.batches, self.batches_at) = (tail, at);
+        true
+    }
+}

@@ -1,0 +1,39 @@
+//! Listing and looking up topics.
+
+use serde::{Deserialize, Serialize};
+
+use super::Rpc;
+use crate::{
+    InvalidRequestPart, Rejection, StreamKind, TopicInfo,
+    limits::{TOPIC_NAME_BYTES_MAX, check_limit},
+};
+
+/// Requests a page of the topics, ordered by name.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ListTopicsRequest {
+    /// The first name to list, in byte order, or empty to start at the beginning.
+    pub from: String,
+    /// Maximum number of topics. With a limit of 1, the response has only the topic named `from`, if it exists.
+    pub limit: u32,
+}
+
+impl Rpc for ListTopicsRequest {
+    const STREAM: StreamKind = StreamKind::Requests;
+
+    fn is_write(&self) -> bool {
+        false
+    }
+
+    fn check(&self) -> Result<(), Rejection> {
+        check_limit(InvalidRequestPart::Topic, self.from.len(), TOPIC_NAME_BYTES_MAX)
+    }
+}
+
+/// A page of the topics, ordered by name.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ListTopicsResponse {
+    /// The topics.
+    pub topics: Vec<TopicInfo>,
+    /// The first name of the next page, or `None` if this is the last page.
+    pub next: Option<String>,
+}

@@ -1,0 +1,122 @@
+//! Creating, listing, altering and deleting topics. `groups/trim.rs` trims them.
+
+use crate::{
+    client::Client,
+    error::CallError,
+    protocol::{
+        ChangeTopicRequest, GetEndRequest, ListTopicsRequest, LogBounds, Offset, OffsetSpec, TopicChange,
+        TopicError, TopicInfo, TopicRetention, check_topic_name,
+    },
+};
+
+impl Client {
+    /// Creates a topic with this retention, unless it exists with it. Appending a record
+    /// [with a topic](crate::Record::with_topic) also creates the topic, with the log's retention.
+    ///
+    /// ```no_run
+    /// # async fn example(client: sequor_client::Client) -> Result<(), Box<dyn std::error::Error>> {
+    /// use sequor_client::{Offset, Record, TopicRetention};
+    ///
+    /// client.create_topic("audit", TopicRetention::FOREVER).await?;
+    /// let producer = client.producer("shop").open().await?;
+    /// producer.append(Record::new("refund 17").with_topic("audit")).await?;
+    /// let first = client.tail_topic("audit", Offset(0)).await?.recv().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// Returns [`CallError::Rejected`] with [`TopicError::InvalidName`], with [`TopicError::Exists`] if the topic has
+    /// another retention, or with [`TooMany`](crate::protocol::Rejection::TooMany) if there are 250,000 topics. See
+    /// [`Client::call`] for the other errors.
+    pub async fn create_topic(&self, name: &str, retention: TopicRetention) -> Result<TopicInfo, CallError> {
+        self.change_topic(name, TopicChange::Create(retention)).await
+    }
+
+    /// Replaces a topic's retention. Records that the new retention does not keep are removed, even if a consumer group
+    /// has not processed them.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`CallError::Rejected`] with [`TopicError::NotFound`] if the topic does not exist. See [`Client::call`]
+    /// for the other errors.
+    pub async fn set_topic_retention(
+        &self,
+        name: &str,
+        retention: TopicRetention,
+    ) -> Result<TopicInfo, CallError> {
+        let id = self.existing_topic(name).await?.id;
+        self.change_topic(name, TopicChange::SetRetention(id, retention)).await
+    }
+
+    /// Deletes a topic. Returns `false` if it does not exist. Readers of the whole log still get its records until the
+    /// log is trimmed.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`CallError::Rejected`] with [`TopicInUse`](crate::protocol::Rejection::TopicInUse) while a consumer
+    /// group reads the topic. See [`Client::call`] for the other errors.
+    pub async fn delete_topic(&self, name: &str) -> Result<bool, CallError> {
+        let Some(topic) = self.topic(name).await? else { return Ok(false) };
+        self.call(ChangeTopicRequest { name: topic.name, change: TopicChange::Delete(topic.id) }).await?;
+        Ok(true)
+    }
+
+    pub(crate) async fn change_topic(&self, name: &str, change: TopicChange) -> Result<TopicInfo, CallError> {
+        let changed = self.call(ChangeTopicRequest { name: name.to_owned(), change }).await?;
+        changed.ok_or_else(|| CallError::Rejected(TopicError::Deleted.for_topic(name)))
+    }
+
+    /// Returns the state of a topic, or `None` if it does not exist.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`CallError::Rejected`] if the name is invalid. See [`Client::call`] for the other errors.
+    pub async fn topic(&self, name: &str) -> Result<Option<TopicInfo>, CallError> {
+        check_topic_name(name).map_err(CallError::Rejected)?;
+        Ok(self.call(ListTopicsRequest { from: name.to_owned(), limit: 1 }).await?.topics.pop())
+    }
+
+    pub(crate) async fn existing_topic(&self, name: &str) -> Result<TopicInfo, CallError> {
+        self.topic(name).await?.ok_or_else(|| CallError::Rejected(TopicError::NotFound.for_topic(name)))
+    }
+
+    /// Returns the topics whose names start with `prefix`, sorted by name. A long list takes several requests, and is
+    /// not a snapshot.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`CallError::Rejected`] if the client lacks the ACL rule `read state`. See [`Client::call`] for the
+    /// other errors.
+    pub async fn topics(&self, prefix: &str) -> Result<Vec<TopicInfo>, CallError> {
+        let (mut all, mut next) = (Vec::new(), Some(prefix.to_owned()));
+        while let Some(from) = next.filter(|from| from.starts_with(prefix)) {
+            let page = self.call(ListTopicsRequest { from, limit: u32::MAX }).await?;
+            all.extend(page.topics.into_iter().filter(|topic| topic.name.starts_with(prefix)));
+            next = page.next;
+        }
+        Ok(all)
+    }
+
+    /// Returns the offset range of a topic, or of the log if `topic` is `None`. A topic that does not exist counts as
+    /// empty.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`CallError::Rejected`] if the name is invalid. See [`Client::call`] for the other errors.
+    pub async fn bounds(&self, topic: Option<&str>) -> Result<LogBounds, CallError> {
+        self.call(GetEndRequest { at: OffsetSpec::Now, topic: topic.map(str::to_owned) }).await
+    }
+
+    /// Like [`Client::offset_at`], but returns an offset of this topic, or of the log if `topic` is `None`.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`CallError::Rejected`] if the name is invalid, or if the client may not read the topic. See
+    /// [`Client::call`] for the other errors.
+    pub async fn offset_at_in(&self, topic: Option<&str>, time_ms: i64) -> Result<Offset, CallError> {
+        let at = OffsetSpec::Time(u64::try_from(time_ms).unwrap_or_default());
+        Ok(self.call(GetEndRequest { at, topic: topic.map(str::to_owned) }).await?.end)
+    }
+}
