@@ -4,12 +4,13 @@ use bytes::Bytes;
 use sequor_broker::core::ClientId;
 use sequor_client::protocol::{
     ACL_PREFIX, AUDIT_ENTRIES_MAX, AUDIT_PREFIX, AclRule, AnnotateRequest, AuditEntry, BackupChunkRequest,
-    BrokerId, ChangeMemberRequest, Compare, CompareOp, Epoch, FenceScope, GetEndRequest, GetStatusRequest,
-    IdempotencyKey, Instance, InvalidRequestPart, KeepAliveRequest, KeyRange, ListFencesRequest,
-    ListGroupsRequest, ListLeasesRequest, ListMembersRequest, ListProducersRequest, MemberChange, OPERATIONS,
-    Offset, Op, OpenSessionRequest, ProducerId, RangeQuery, RangeRequest, Rejection, Request, ResolveRequest,
-    Response, RetainRequest, RetireRequest, Revision, RevokeRequest, Sequence, SessionPurpose,
-    SubscribeRequest, TrimRequest, TxnBranch, TxnRequest, WatchRequest,
+    BrokerId, ChangeMemberRequest, ChangeTopicRequest, Compare, CompareOp, Epoch, FenceScope, GetEndRequest,
+    GetStatusRequest, IdempotencyKey, Instance, InvalidRequestPart, KeepAliveRequest, KeyRange,
+    ListFencesRequest, ListGroupsRequest, ListLeasesRequest, ListMembersRequest, ListProducersRequest,
+    ListTopicsRequest, MemberChange, OPERATIONS, Offset, Op, OpenSessionRequest, ProducerId, RangeQuery,
+    RangeRequest, Rejection, Request, ResolveRequest, Response, RetainRequest, RetireRequest, Revision,
+    RevokeRequest, Sequence, SessionPurpose, SubscribeRequest, TopicChange, TopicRetention, TrimRequest,
+    TxnBranch, TxnRequest, WatchRequest,
 };
 
 use crate::manual_cluster::*;
@@ -74,6 +75,12 @@ fn operations(producer: ProducerId) -> Vec<(Request, &'static str)> {
         (change.into(), "admin"),
         (BackupChunkRequest::Checkpoint { index: None, at: 0 }.into(), "admin"),
         (ListGroupsRequest { keys: KeyRange::one("\0position\0billing\0") }.into(), "group billing"),
+        (
+            ChangeTopicRequest { name: "orders".into(), change: TopicChange::Create(TopicRetention::Log) }
+                .into(),
+            "manage topic:orders",
+        ),
+        (ListTopicsRequest { from: String::new(), limit: 9 }.into(), "read state"),
     ]
 }
 

@@ -62,5 +62,7 @@ mod slow_links;
 mod state_machine;
 mod state_machine_limits;
 mod subscriptions;
+mod topic_storage;
+mod topics;
 mod wall_clock;
 mod whole_transactions;

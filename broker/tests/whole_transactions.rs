@@ -51,6 +51,7 @@ fn nothing_splits_a_transaction() {
         bank.append_batch([part("debit"), Record::new("credit")]).await.unwrap();
         let builder = client.consumer("g").whole_transactions();
         assert!(matches!(builder.clone().keys("a").join().await, Err(ConsumerError::PartialTransactions)));
+        assert!(matches!(builder.clone().topic("a").join().await, Err(ConsumerError::PartialTransactions)));
         let partitioned = builder.clone().join_partitioned(NonZeroU32::MIN).await;
         assert!(matches!(partitioned, Err(ConsumerError::PartialTransactions)));
 

@@ -2,7 +2,7 @@
 //!
 //! | module | commands |
 //! |---|---|
-//! | `records/` | `append`, `tail`, `producer`, `trim` |
+//! | `records/` | `append`, `tail`, `topic`, `producer`, `trim` |
 //! | `kv/` | `kv`: read, write, compare and watch keys |
 //! | `locks/` | `lock`, `elect`, `lease`, `fence`, `reboot-lock`: mutual exclusion and fencing |
 //! | `consumer/` | `consumer`: consumer groups that process each record once |
@@ -57,7 +57,7 @@ use command_line::{
 };
 use local_cluster::{bench, dev, quickstart};
 use locks::{fence, lease, lock, reboot_lock};
-use records::{append, producer, tail, trim};
+use records::{append, producer, tail, topic, trim};
 use sequor_broker::io::{CONNECTION_LOG_TARGETS, STATE_LOG_TARGETS, process::signals::set_exit_hook};
 use sequor_cli_common::{
     exit_codes::{CliError, CliExitCode},
@@ -100,6 +100,7 @@ fn run(cli: Cli) -> Result<(), CliError> {
         Command::RebootLock(args) => block_on(reboot_lock::run(args, &global)),
         Command::Elect(args) => block_on(lock::elect(args, &global)),
         Command::Lease(args) => block_on(lease::run(args, &global)),
+        Command::Topic(args) => block_on(topic::run(args, &global)),
         Command::Trim(args) => block_on(trim::run(args, &global)),
         Command::Access(args) => block_on(access::run(args, &global, Cli::command())),
         Command::Fence(args) => block_on(fence::run(args, &global)),

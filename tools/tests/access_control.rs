@@ -18,10 +18,13 @@ fn code_as(cluster: &Cluster, client: &str, args: &[&str]) -> i32 {
 const ACK: [&str; 4] = ["--", "sed", "-u", r#"s/^{"offset":\([0-9]*\),.*/{"ack":\1}/"#];
 
 /// For each kind of ACL rule, a command that needs it.
-const COMMANDS: [(&str, &[&str]); 18] = [
+const COMMANDS: [(&str, &[&str]); 21] = [
     ("append log", &["append", "line"]),
     ("append producer:billing/*", &["append", "--producer", "billing/1", "line"]),
     ("read log", &["tail", "--from", "start", "-n", "1"]),
+    ("manage topic:orders", &["topic", "create", "orders"]),
+    ("append topic:orders", &["append", "--topic", "orders", "line"]),
+    ("read state", &["topic", "list"]),
     ("write keys:invoices/", &["kv", "put", "invoices/1", "open"]),
     ("read keys:invoices/", &["kv", "get", "invoices/1"]),
     ("write keys:invoices/", &["kv", "del", "invoices/1"]),
@@ -174,4 +177,29 @@ fn each_command_needs_its_own_acl_rule_and_no_other() {
         sequor().args(["certs", "add-client"]).arg(cluster.path("made")).arg("admin").output().unwrap();
     assert!(created.status.success(), "{created:?}");
     assert_eq!(code_as(&cluster, "admin", &["access", "list"]), 0);
+}
+
+#[test]
+fn client_with_topic_rules_reads_and_consumes_only_its_topic() {
+    let cluster = Cluster::start();
+    assert!(
+        sequor()
+            .args(["certs", "add-client"])
+            .arg(cluster.path("made"))
+            .arg("shop")
+            .output()
+            .unwrap()
+            .status
+            .success()
+    );
+    cluster.ok(&["access", "grant", "shop", "read topic:orders/*, topic-group billing"]);
+    for topic in ["orders/eu", "salaries"] {
+        assert_eq!(cluster.run_with_input(&["append", "--topic", topic], b"1\n").0, 0);
+    }
+    for (source, code) in [(&["--topic", "orders/eu"][..], 0), (&["--topic", "salaries"], 6), (&[], 6)] {
+        assert_eq!(code_as(&cluster, "shop", &[&["tail"], source].concat()), code, "{source:?}");
+        let consume = [&["consumer", "run", "billing", "--until-end"], source, &ACK].concat();
+        assert_eq!(code_as(&cluster, "shop", &consume), code, "{source:?}");
+        cluster.ok(&["consumer", "delete", "billing", "--yes"]);
+    }
 }

@@ -98,7 +98,7 @@ fn help_man_page_and_image_have_the_description_of_the_manifest() {
 #[test]
 fn commands_of_other_systems_get_a_tip_instead_of_a_similar_spelling() {
     for (word, tip) in
-        [("produce", "`sequor append`"), ("consume", "`sequor tail`"), ("topic", "only one log")]
+        [("produce", "`sequor append`"), ("consume", "`sequor tail`"), ("partition", "only one log")]
     {
         let stderr = stderr_of(&sequor().arg(word).output().unwrap());
         assert!(stderr.contains(tip) && !stderr.contains("similar"), "{stderr}");

@@ -37,6 +37,7 @@ mod stalled_stdout;
 mod supervisor;
 mod systemd_service;
 mod top;
+mod topics;
 mod trim;
 mod wal;
 mod zombie_lock_holders;

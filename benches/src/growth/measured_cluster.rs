@@ -49,13 +49,18 @@ impl MeasuredCluster {
         let dir = settings.dir.join("sequor");
         let start = BenchCluster::start(&dir, settings.servers(), latency, &set, settings.global);
         let (brokers, client) = Box::pin(start).await?;
-        if !settings.is_short
-            && let Some(warning) = brokers.wait_until_idle().await
-        {
+        let cluster = Self { leadership: leadership(&client).await?, client, brokers };
+        if !settings.is_short {
+            cluster.wait_until_idle().await;
+        }
+        Ok(cluster)
+    }
+
+    /// Waits until the brokers have finished their background work, such as preallocating segments.
+    pub(super) async fn wait_until_idle(&self) {
+        if let Some(warning) = self.brokers.wait_until_idle().await {
             print_progress(&warning);
         }
-        let leadership = leadership(&client).await?;
-        Ok(Self { client, brokers, leadership })
     }
 
     /// Waits until no broker is preallocating its first segments.

@@ -20,6 +20,10 @@ pub(super) enum Row {
     UnrelatedWatches,
     Paging,
     LogReaders,
+    QuietTopic,
+    QuietProducer,
+    TopicAppends,
+    TopicMemory,
 }
 
 /// The upper limit for a row at its largest size.
@@ -141,6 +145,34 @@ impl Row {
                 "readers",
                 [3, 10, 30],
                 Target::TimesBaseline(0.4),
+            ),
+            Self::QuietTopic => (
+                "Brokers' CPU time for reading the two records of a topic",
+                "µs",
+                "other records",
+                [100_000, 1_000_000, 10_000_000],
+                Target::TimesSmallest(2.0),
+            ),
+            Self::QuietProducer => (
+                "Brokers' CPU time for reading the two records of a producer",
+                "µs",
+                "other records",
+                [100_000, 1_000_000, 10_000_000],
+                Target::TimesSmallest(2.0),
+            ),
+            Self::TopicAppends => (
+                "Time for pipelined batches of 100 records that go to the topics in turn",
+                "µs per batch",
+                "topics",
+                [0, 10, 1000],
+                Target::TimesSmallest(1.11),
+            ),
+            Self::TopicMemory => (
+                "Leader's additional memory for topics with ten records each",
+                "MB",
+                "topics",
+                [10_000, 30_000, 100_000],
+                Target::AtMost(100.0),
             ),
         };
         RowDefinition { title, unit, size_unit, sizes, target }

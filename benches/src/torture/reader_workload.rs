@@ -135,8 +135,12 @@ mod tests {
         assert!(is_violation(SubscriptionFailure::Unreadable { offset, broker, found }));
         let (expected, found) = (Offset(71), Offset(73));
         assert!(is_violation(SubscriptionFailure::UnexpectedOffset { expected, broker, found }));
-        let shorter =
-            Rejection::OffsetOutOfRange { requested: Offset(71), first: Offset(0), end: Offset(70) };
+        let shorter = Rejection::OffsetOutOfRange {
+            requested: Offset(71),
+            first: Offset(0),
+            end: Offset(70),
+            topic: None,
+        };
         assert!(is_violation(SubscriptionFailure::Rejected(shorter)));
     }
 

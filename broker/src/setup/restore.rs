@@ -284,6 +284,7 @@ fn write_data_dirs(
     let mut copies = copies.collect::<Result<Vec<_>, _>>()?;
     let brokers = copies.len();
 
+    let mut full_replay = end_offset.map(|_| restore::FullReplay::new(start.clone()));
     let (mut newest_ms, mut is_done, mut is_truncated) = (None, false, false);
     while !is_done {
         let (mut chunk, mut bytes) = (Vec::new(), 0);
@@ -292,6 +293,7 @@ fn write_data_dirs(
                 is_done = true;
                 break;
             };
+            full_replay.iter_mut().try_for_each(|replay| replay.apply(&entry))?;
             let index = entry.index;
             let kept = match end_offset {
                 Some(end_offset) if index > start.index() => {
@@ -316,7 +318,12 @@ fn write_data_dirs(
         on_progress(copies[0].log.last_index(), last);
     }
 
-    let first = finish(copies, start, into_new_cluster)?;
+    if let Some(replay) = &mut full_replay {
+        entries.try_for_each(|entry| Ok::<_, RestoreError>(replay.apply(&entry?)?))?;
+    }
+    let first = finish(copies, start, |old| {
+        into_new_cluster(full_replay.iter().fold(old, CoreStartupState::without_trimmed))
+    })?;
     let state = first.state();
     let (first, end, revision) = (state.first(), state.end(), state.kv().revision());
     Ok(RestoreSummary {

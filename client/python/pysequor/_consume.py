@@ -29,7 +29,7 @@ def _describe(error: Exception) -> str:
 class ConsumeCall(NamedTuple):
     name: str
     handler: Callable[[TailRecord], object]
-    filter: tuple[str | None, Data | None]
+    filter: tuple[str | None, Data | None, str | None]
     follow: bool
     partitions: int | None
     max_attempts: int | None

@@ -187,21 +187,29 @@ class Client(ClientBase, _Closeable):
         result: T = await drive(steps, partial(run_on_loop, name))
         return result
 
-    def end(self) -> Pending[int]:
-        """Returns the end offset: the offset that the next committed record will get."""
-        return _wait(self._connection.native.end(), int, self)
+    def end(self, topic: str | None = None) -> Pending[int]:
+        """Returns the end offset of the log or of a topic: the offset that the next committed record will get."""
+        return _wait(self._connection.native.end(topic), int, self)
 
     def tail(
-        self, start: int | None = None, *, producer: str | None = None, keys: Data | None = None, follow: bool = True
+        self,
+        start: int | None = None,
+        *,
+        topic: str | None = None,
+        producer: str | None = None,
+        keys: Data | None = None,
+        follow: bool = True,
     ) -> "_TailContext":
         """Reads the log from the offset `start`, or from its first record.
+
+        With `topic`, it reads that topic instead, and all offsets are the topic's own.
 
         `producer` selects the records of one producer, or of a name prefix if it ends with `*`. `keys` selects the
         records whose key has this prefix. With `follow=False`, iteration stops at the current end offset.
         """
 
         async def opening() -> Tail:
-            native = await _wait(self._connection.native.tail(start, producer, keys, follow), identity)
+            native = await _wait(self._connection.native.tail(start, (producer, keys, topic), follow), identity)
             return Tail(self, "the tail", native, follow)
 
         return _TailContext(opening)
@@ -210,6 +218,7 @@ class Client(ClientBase, _Closeable):
         self,
         name: str,
         *,
+        topic: str | None = None,
         producer: str | None = None,
         keys: Data | None = None,
         follow: bool = True,
@@ -218,13 +227,13 @@ class Client(ClientBase, _Closeable):
     ) -> AwaitableContext["Group"]:
         """Joins a consumer group, which processes each record once. Waits until this process is the active member.
 
-        `producer`, `keys` and `follow` are as in `tail`. `state` is the initial state, until a `commit` sets one. For
+        The filters and `follow` are as in `tail`. `state` is the initial state, until a `commit` sets one. For
         retries, dead letters and partitions, use `consume`.
         """
 
         async def opening() -> Group:
             joined = await _wait(
-                self._connection.native.group(name, (producer, keys), follow, ttl, process_name()), identity
+                self._connection.native.group(name, (producer, keys, topic), follow, ttl, process_name()), identity
             )
             return Group(self, name, joined, follow, state)
 
@@ -235,6 +244,7 @@ class Client(ClientBase, _Closeable):
         name: str,
         handler: Callable[[TailRecord], Results | Awaitable[Results]],
         *,
+        topic: str | None = None,
         producer: str | None = None,
         keys: Data | None = None,
         follow: bool = True,
@@ -249,7 +259,7 @@ class Client(ClientBase, _Closeable):
 
         The handler returns None, a record or a list of records, which are appended atomically with the commit. Its side
         effects happen at least once, so wrap them in `once`. After an outage, this call rejoins the group. It returns
-        when the client is closed or, with `follow=False`, at the current end offset. `producer` and `keys` are as in
+        when the client is closed or, with `follow=False`, at the current end offset. The filters are as in
         `tail`. If this process dies, another member takes over after `ttl`.
 
         With `partitions` (at most 60), the members divide the records by key hash. Otherwise one member is active.
@@ -263,7 +273,7 @@ class Client(ClientBase, _Closeable):
         """
         options = follow, partitions, max_attempts, max_consecutive_dead_letters, backoff, max_backoff, ttl
         check_callable(handler, None, allow_async=True)
-        call = ConsumeCall(name, handler, (producer, keys), *options)
+        call = ConsumeCall(name, handler, (producer, keys, topic), *options)
         return await drive(call.steps(self._connection), partial(run_to_end, name))
 
     def dead_letters(self, group: str) -> Pending[list[DeadLetter]]:

@@ -145,24 +145,33 @@ class Client(ClientBase, _Closeable):
         result: T = drive(ElectionCall(name, task, ttl, value).steps(self, ElectedProducer))
         return result
 
-    def end(self) -> int:
-        """Returns the end offset: the offset that the next committed record will get."""
-        return int(_wait(self._connection.native.end()))
+    def end(self, topic: str | None = None) -> int:
+        """Returns the end offset of the log or of a topic: the offset that the next committed record will get."""
+        return int(_wait(self._connection.native.end(topic)))
 
     def tail(
-        self, start: int | None = None, *, producer: str | None = None, keys: Data | None = None, follow: bool = True
+        self,
+        start: int | None = None,
+        *,
+        topic: str | None = None,
+        producer: str | None = None,
+        keys: Data | None = None,
+        follow: bool = True,
     ) -> "Tail":
         """Reads the log from the offset `start`, or from its first record.
+
+        With `topic`, it reads that topic instead, and all offsets are the topic's own.
 
         `producer` selects the records of one producer, or of a name prefix if it ends with `*`. `keys` selects the
         records whose key has this prefix. With `follow=False`, iteration stops at the current end offset.
         """
-        return Tail(self, "the tail", _wait(self._connection.native.tail(start, producer, keys, follow)), follow)
+        return Tail(self, "the tail", _wait(self._connection.native.tail(start, (producer, keys, topic), follow)), follow)
 
     def group(
         self,
         name: str,
         *,
+        topic: str | None = None,
         producer: str | None = None,
         keys: Data | None = None,
         follow: bool = True,
@@ -171,10 +180,10 @@ class Client(ClientBase, _Closeable):
     ) -> "Group":
         """Joins a consumer group, which processes each record once. Waits until this process is the active member.
 
-        `producer`, `keys` and `follow` are as in `tail`. `state` is the initial state, until a `commit` sets one. For
+        The filters and `follow` are as in `tail`. `state` is the initial state, until a `commit` sets one. For
         retries, dead letters and partitions, use `consume`.
         """
-        joined = _wait(self._connection.native.group(name, (producer, keys), follow, ttl, process_name()))
+        joined = _wait(self._connection.native.group(name, (producer, keys, topic), follow, ttl, process_name()))
         return Group(self, name, joined, follow, state)
 
     def consume(
@@ -182,6 +191,7 @@ class Client(ClientBase, _Closeable):
         name: str,
         handler: Callable[[TailRecord], Results],
         *,
+        topic: str | None = None,
         producer: str | None = None,
         keys: Data | None = None,
         follow: bool = True,
@@ -196,7 +206,7 @@ class Client(ClientBase, _Closeable):
 
         The handler returns None, a record or a list of records, which are appended atomically with the commit. Its side
         effects happen at least once, so wrap them in `once`. After an outage, this call rejoins the group. It returns
-        when the client is closed or, with `follow=False`, at the current end offset. `producer` and `keys` are as in
+        when the client is closed or, with `follow=False`, at the current end offset. The filters are as in
         `tail`. If this process dies, another member takes over after `ttl`.
 
         With `partitions` (at most 60), the members divide the records by key hash. Otherwise one member is active.
@@ -208,7 +218,7 @@ class Client(ClientBase, _Closeable):
         """
         options = follow, partitions, max_attempts, max_consecutive_dead_letters, backoff, max_backoff, ttl
         check_callable(handler, None, allow_async=False)
-        return drive(ConsumeCall(name, handler, (producer, keys), *options).steps(self._connection))
+        return drive(ConsumeCall(name, handler, (producer, keys, topic), *options).steps(self._connection))
 
     def dead_letters(self, group: str) -> list[DeadLetter]:
         """Returns the dead letters of a group and of all its partitions, sorted by offset."""

@@ -12,7 +12,7 @@ Data = str | bytes
 Duration = float | timedelta
 """A number is in seconds."""
 
-Row = tuple[bytes | None, bytes | None, list[tuple[bytes, bytes]], int, str, int]
+Row = tuple[bytes | None, bytes | None, list[tuple[bytes, bytes]], int, str, int, str | None, int]
 """The fields of a `TailRecord`."""
 
 
@@ -35,12 +35,14 @@ class Item:
 
 @dataclass(slots=True)
 class Record:
-    """A record with a key or headers. For a record with only a value, pass `str` or `bytes` instead."""
+    """A record with a key, headers or a topic. For a record with only a value, pass `str` or `bytes` instead."""
 
     value: Data | None
     """None is a tombstone."""
     key: Data | None = None
     headers: Sequence[tuple[Data, Data]] = ()
+    topic: str | None = None
+    """The first record creates the topic. An append then returns the record's offset in the topic."""
 
 
 @dataclass(slots=True)
@@ -52,10 +54,13 @@ class TailRecord:
     key: bytes | None
     headers: list[tuple[bytes, bytes]]
     offset: int
+    """The offset in what was read: in the topic for a reader of a topic, and otherwise in the log."""
     producer: str
     """The producer's name. For a record from `Client.append`: `#` followed by a number."""
     timestamp: int
     """Milliseconds since the Unix epoch, by the producer's clock."""
+    topic: str | None
+    log_offset: int
 
     @property
     def text(self) -> str:

@@ -53,18 +53,19 @@ async fn log_if_slow<T>(what: String, acquire: impl Future<Output = T>) -> T {
 }
 
 /// The producer name and the key prefix that select a group's records.
-type GroupFilter = (Option<String>, Option<BytesArg>);
+type ReadFilter = (Option<String>, Option<BytesArg>, Option<String>);
 
 fn group_builder(
     client: &Client,
     name: &str,
-    filter: GroupFilter,
+    filter: ReadFilter,
     ttl: Seconds,
     member: String,
 ) -> ConsumerBuilder {
     let builder = client.consumer(name).ttl(ttl.0).value(member);
     let builder = filter.0.into_iter().fold(builder, |builder, name| builder.producer(name));
-    filter.1.into_iter().fold(builder, |builder, keys| builder.keys(keys.0))
+    let builder = filter.2.into_iter().fold(builder, |builder, name| builder.topic(name));
+filter.1.into_iter().fold(builder, |builder, keys| builder.keys(keys.0))
 }
 
 #[pyclass(frozen, module = "pysequor._native")]
@@ -197,29 +198,29 @@ impl Connection {
     fn tail(
         &self,
         start: Option<u64>,
-        producer: Option<String>,
-        keys: Option<BytesArg>,
-        follow: bool,
+        filter: ReadFilter, follow: bool,
     ) -> PyResult<Call> {
-        let filter = RecordFilter { producer, keys: keys.map(|keys| keys.0), ..RecordFilter::default() };
+        let (producer, keys, topic) = filter;
+let filter = RecordFilter { producer, keys: keys.map(|keys| keys.0), topic, partition: None };
         self.0.spawn_cancellable(|_, runtime| async move {
             let client = runtime.client.client().await?;
-            let log = client.end().await.map_err(BindingError::from_read)?;
+            let log = client.bounds(filter.topic.as_deref()).await.map_err(BindingError::from_read)?;
             let tail = client.tail_filtered(start.map_or(log.first, Offset), filter).await?;
             Ok(Reader::from_tail(&runtime, tail, (!follow).then_some(log.end)))
         })
     }
 
-    fn end(&self) -> PyResult<Call> {
+    #[pyo3(signature = (topic))]
+fn end(&self, topic: Option<String>) -> PyResult<Call> {
         self.0.spawn_cancellable(|_, runtime| async move {
-            Ok(runtime.client.client().await?.end().await.map_err(BindingError::from_read)?.end.0)
+            Ok(runtime.client.client().await?.bounds(topic.as_deref()).await.map_err(BindingError::from_read)?.end.0)
         })
     }
 
     fn group(
         &self,
         name: String,
-        filter: GroupFilter,
+        filter: ReadFilter,
         follow: bool,
         ttl: Seconds,
         member: String,
@@ -229,7 +230,7 @@ impl Connection {
             let join = group_builder(client, &name, filter, ttl, member).join();
             let consumer = log_if_slow(format!("the active member of the group {name}"), join).await?;
             let end =
-                if follow { None } else { Some(client.end().await.map_err(BindingError::from_read)?.end) };
+                if follow { None } else { Some(client.bounds(consumer.group().filter.topic.as_deref()).await.map_err(BindingError::from_read)?.end) };
             let state = consumer.state().cloned();
             Ok((Reader::from_group(&runtime, consumer, end), state))
         })
@@ -238,14 +239,15 @@ impl Connection {
     fn consume(
         &self,
         name: String,
-        filter: GroupFilter,
+        filter: ReadFilter,
         options: ConsumeOptions,
         ttl: Seconds,
         member: String,
     ) -> PyResult<Call> {
         self.0.spawn_cancellable(|_, runtime| async move {
-            let builder = group_builder(runtime.client.client().await?, &name, filter, ttl, member);
-            GroupMember::start(&runtime, name, builder, options).await
+            let topic = filter.2.clone();
+let builder = group_builder(runtime.client.client().await?, &name, filter, ttl, member);
+            GroupMember::start(&runtime, name, builder, topic.as_deref(), options).await
         })
     }
 

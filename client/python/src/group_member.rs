@@ -233,13 +233,13 @@ impl GroupMember {
     pub(crate) async fn start(
         runtime: &Arc<RuntimeThread>,
         name: String,
-        builder: ConsumerBuilder,
-        options: ConsumeOptions,
+        builder: ConsumerBuilder, topic: Option<&str>,
+options: ConsumeOptions,
     ) -> Result<Self, BindingError> {
         let client = runtime.client.client().await?.clone();
         let end = match options.follow {
             true => Offset(u64::MAX),
-            false => client.end().await.map_err(BindingError::from_read)?.end,
+            false => client.bounds(topic).await.map_err(BindingError::from_read)?.end,
         };
         let ((sender, deliveries), mut task) = (mpsc::channel(1), JoinSet::new());
         let processor = Processor { runtime: Arc::clone(runtime), options, end, deliveries: sender };

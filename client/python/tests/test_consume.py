@@ -183,3 +183,18 @@ def test_handler_that_awaits_a_cancelled_task_does_not_end_the_consumer(client, 
     client.append_once(name, ["a"])
     consume = partial(aio.Client(cluster.context).consume, name, handle, producer=name, follow=False, max_attempts=1)
     assert asyncio.run(consume()) == (0, 1)
+
+
+def test_topic_has_its_own_offsets_for_appends_tails_and_groups(client, name):
+    orders, invoices = f"{name}/orders", f"{name}/invoices"
+    client.append("no topic")
+    assert [client.append(sequor.Record(text, topic=orders)) for text in "abc"] == [0, 1, 2]
+    assert client.end(orders) == 3
+    assert [(record.offset, record.topic) for record in client.tail(2, topic=orders, follow=False)] == [(2, orders)]
+
+    def bill(record):
+        return [sequor.Record(record.text.upper(), topic=invoices), record]
+
+    assert client.consume(name, bill, topic=orders, follow=False) == (3, 0)
+    assert texts(client.tail(topic=invoices, follow=False)) == ["A", "B", "C"]
+    assert client.end(orders) == 3, "a copy of an input record has no topic"

@@ -121,7 +121,7 @@ impl ConsumerBuilder {
     ///
     /// The member holds records in memory until their transaction is complete in the log, up to 1 GiB.
     /// [`Consumer::next_batch`] ends only at the end of a transaction, and a commit that ends elsewhere fails with
-    /// [`ConsumerError::SplitTransaction`]. The group can have neither a key filter nor partitions.
+    /// [`ConsumerError::SplitTransaction`]. The group can have no topic, key filter or partitions.
     #[doc(alias = "read_committed")]
     pub fn whole_transactions(mut self) -> Self {
         self.takes_whole_transactions = true;
@@ -183,7 +183,7 @@ impl ConsumerBuilder {
     ///
     /// - [`ConsumerError::FilterMismatch`] or [`ConsumerError::Reconfigured`] if the group has a different filter.
     /// - [`ConsumerError::PartitionCountMismatch`] if the group is partitioned.
-    /// - [`ConsumerError::PartialTransactions`] if the builder has both a key filter and whole transactions.
+    /// - [`ConsumerError::PartialTransactions`] if the builder has whole transactions, and a topic or a key filter.
     /// - [`ConsumerError::NameTaken`] if the name belongs to a partition of another group.
     /// - [`ConsumerError::Trimmed`] if records were trimmed before the group processed them.
     /// - [`ConsumerError::Superseded`] if the group is deleted or moved while this member joins.
@@ -195,7 +195,7 @@ impl ConsumerBuilder {
     }
 
     async fn join_as(&self, known: GroupExistence) -> Result<Consumer, ConsumerError> {
-        if self.takes_whole_transactions && self.filter.keys.is_some() {
+        if self.takes_whole_transactions && (self.filter.keys.is_some() || self.filter.topic.is_some()) {
             return Err(ConsumerError::PartialTransactions);
         }
         self.filter.topic.as_deref().map_or(Ok(()), check_topic_name).map_err(CallError::Rejected)?;

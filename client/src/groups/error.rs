@@ -127,9 +127,9 @@ pub enum ConsumerError {
         /// The maximum size in bytes.
         limit: usize,
     },
-    /// [Whole transactions](crate::ConsumerBuilder::whole_transactions) were requested together with a key filter or
-    /// partitions, which deliver only some records of a transaction.
-    #[error("a group that takes whole transactions cannot filter by key or have partitions")]
+    /// [Whole transactions](crate::ConsumerBuilder::whole_transactions) were requested together with a topic, a key
+    /// filter or partitions, which deliver only some records of a transaction.
+    #[error("a group that takes whole transactions cannot filter by topic or key, or have partitions")]
     PartialTransactions,
     /// The results and the state are too large for one transaction. Nothing was written.
     #[error("the commit is too large: its results and state total {bytes} bytes; the limit is {limit}")]

@@ -7,25 +7,26 @@ use sequor_client::{
     core::Transaction,
     protocol::{
         Acks, AnnotateRequest, AppendRequest, AppendResponse, BackupChunkRequest, BackupChunkResponse,
-        BatchMetadata, BrokerActivityStats, BrokerCounters, BrokerHealth, BrokerId, BrokerReadiness,
-        BrokerStatus, CertificateExpiry, CertificateKind, ChangeMemberRequest, CheckpointChunk, ClientHello,
-        ClockStatus, ClusterId, Compare, CompareOp, CompressionCodec, ConnectionRejectReason,
-        ConnectionStats, ConsumerGroupState, DiskSpace, EncodedInitialConfig, Epoch, FailedCompare,
-        FenceScope, FenceStatus, GetEndRequest, GetStatusRequest, GetStatusResponse, GroupLag, HashPartition,
-        IdempotencyKey, Incarnation, Instance, InvalidRequestPart, KeepAliveRequest, KeepAliveResponse,
-        KeyChange, KeyPage, KeyRange, KeyValue, LastSeenLogPosition, LatencySummary, LeaderChanged,
-        LeaseInfo, LimitedResourceKind, ListFencesRequest, ListFencesResponse, ListGroupsRequest,
-        ListGroupsResponse, ListLeasesRequest, ListLeasesResponse, ListMembersRequest, ListMembersResponse,
-        ListProducersRequest, ListProducersResponse, LogBounds, LogChunk, Member, MemberChange, MemberInfo,
-        MemberRole, MembershipError, Offset, OffsetSpan, OffsetSpec, Op, OpResult, OpenProducerRequest,
-        OpenSessionRequest, OperationPanicCount, ProcessedRecordCounts, ProducerId, ProducerInfo,
-        ProtocolFeature, RaftRole, RangeQuery, RangeRequest, RangeResponse, ReadConsistency, RecordFilter,
-        RejectedClientStats, RejectedPeer, Rejection, Request, RequestMetadata, ResolveRequest,
+        BatchLocation, BatchMetadata, BatchPosition, BrokerActivityStats, BrokerCounters, BrokerHealth,
+        BrokerId, BrokerReadiness, BrokerStatus, CertificateExpiry, CertificateKind, ChangeMemberRequest,
+        ChangeTopicRequest, CheckpointChunk, ClientHello, ClockStatus, ClusterId, Compare, CompareOp,
+        CompressionCodec, ConnectionRejectReason, ConnectionStats, ConsumerGroupState, DiskSpace,
+        EncodedInitialConfig, Epoch, FailedCompare, FenceScope, FenceStatus, GetEndRequest, GetStatusRequest,
+        GetStatusResponse, GroupLag, HashPartition, IdempotencyKey, Incarnation, Instance,
+        InvalidRequestPart, KeepAliveRequest, KeepAliveResponse, KeyChange, KeyPage, KeyRange, KeyValue,
+        LastSeenLogPosition, LatencySummary, LeaderChanged, LeaseInfo, LimitedResourceKind,
+        ListFencesRequest, ListFencesResponse, ListGroupsRequest, ListGroupsResponse, ListLeasesRequest,
+        ListLeasesResponse, ListMembersRequest, ListMembersResponse, ListProducersRequest,
+        ListProducersResponse, ListTopicsRequest, ListTopicsResponse, LogBounds, LogChunk, Member,
+        MemberChange, MemberInfo, MemberRole, MembershipError, Offset, OffsetSpan, OffsetSpec, Op, OpResult,
+        OpenProducerRequest, OpenSessionRequest, OperationPanicCount, ProcessedRecordCounts, ProducerId,
+        ProducerInfo, ProtocolFeature, RaftRole, RangeQuery, RangeRequest, RangeResponse, ReadConsistency,
+        RecordFilter, RejectedClientStats, RejectedPeer, Rejection, Request, RequestMetadata, ResolveRequest,
         ResolveResponse, ResourceUsage, Response, RetainRequest, RetainResponse, RetireRequest,
         RetireResponse, Revision, RevokeRequest, SegmentResourceKind, SegmentRetentionReason, Sequence,
         ServerHello, SessionPurpose, StateHash, StoredBatch, SubscribeRequest, SubscriptionBatches, Timeline,
-        Token, TrimRequest, TrimResponse, TxnBranch, TxnRequest, TxnResponse, WatchBatch, WatchRequest,
-        WatchResponse,
+        Token, TopicChange, TopicError, TopicId, TopicInfo, TopicPosition, TopicRetention, TrimRequest,
+        TrimResponse, TxnBranch, TxnRequest, TxnResponse, WatchBatch, WatchRequest, WatchResponse,
         batch::{BatchBuilder, Record},
     },
 };
@@ -156,6 +157,19 @@ pub(crate) fn requests() -> Vec<(&'static str, RequestMetadata, Request)> {
             "retain",
             plain.clone(),
             Request::Retain(RetainRequest { oldest: Some(Revision(7)), history_ms: Some(86_400_000) }),
+        ),
+        (
+            "change-topic",
+            plain.clone(),
+            Request::ChangeTopic(ChangeTopicRequest {
+                name: "orders".into(),
+                change: TopicChange::SetRetention(TopicId(4), topic().retention),
+            }),
+        ),
+        (
+            "list-topics",
+            plain.clone(),
+            Request::ListTopics(ListTopicsRequest { from: "ord".into(), limit: 20 }),
         ),
         ("revoke", plain.clone(), Request::Revoke(RevokeRequest { session: ProducerId(300) })),
         ("list-members", plain.clone(), Request::ListMembers(ListMembersRequest)),
@@ -465,6 +479,12 @@ pub(crate) fn responses() -> Vec<(&'static str, Response)> {
         ("range", Response::Range(ranged())),
         ("trimmed", Response::Trim(TrimResponse { first: Offset(70_000) })),
         ("retained", Response::Retain(RetainResponse { oldest: Revision(7), history_ms: 86_400_000 })),
+        ("topic-changed", Response::ChangeTopic(Some(topic()))),
+        (
+            "topics",
+            Response::ListTopics(ListTopicsResponse { topics: vec![topic()], next: Some("refunds".into()) }),
+        ),
+        ("topic-delivery", Response::Delivery(topic_delivery())),
         ("revoked", Response::Revoke(())),
         ("members", Response::ListMembers(members())),
         ("member-changed", Response::ChangeMember(())),
@@ -615,6 +635,8 @@ pub(crate) fn rejections() -> Vec<(&'static str, Rejection)> {
         ),
         ("lease-exists", Rejection::LeaseExists { lease: OpenSessionRequest::CLIENT_CHOSEN_IDS.start }),
         ("internal", Rejection::Internal { operation: "Transact".into() }),
+        ("topic", TopicError::Deleted.for_topic("orders")),
+        ("topic-in-use", Rejection::TopicInUse { group: "billing".into(), topic: "orders".into() }),
     ]
 }
 
@@ -641,5 +663,40 @@ fn lag() -> GroupLag {
         dead_letters: 1,
         reset_revision: Revision(4),
         since: Offset(3),
+    }
+}
+
+fn topic() -> TopicInfo {
+    TopicInfo {
+        name: "orders".into(),
+        id: TopicId(4),
+        first: Offset(17),
+        end: Offset(41),
+        retention: TopicRetention::Own { age_ms: Some(86_400_000), bytes: Some(1 << 30) },
+        bytes: 5000,
+        last_write_ms: Some(1_700_000_000_000),
+    }
+}
+
+fn topic_delivery() -> SubscriptionBatches {
+    let mut batch = BatchBuilder::new();
+    batch.push(&Record::new("x").with_topic("orders")).unwrap();
+    let previous = |index| Some(BatchLocation { index, at: 24, bytes: 200 });
+    let topic = TopicPosition {
+        id: TopicId(4),
+        offset: Offset(40),
+        previous: previous(7),
+        written_ms: 1_700_000_000_000,
+    };
+    let stored = StoredBatch {
+        position: BatchPosition { offset: Offset(900), previous: previous(9), topic: Some(topic) },
+        first_unacked: Sequence(520),
+        batch: batch.seal(ProducerId(0x0102), Epoch(3), Sequence(521)),
+    };
+    SubscriptionBatches {
+        next: Offset(41),
+        end: Offset(41),
+        names: Vec::new(),
+        chunks: vec![stored.to_bytes()],
     }
 }

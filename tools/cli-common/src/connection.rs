@@ -191,6 +191,8 @@ fn rejection_exit_code(rejection: &Rejection) -> CliExitCode {
         | Rejection::FencingTokenRequired { .. }
         | Rejection::FenceOverlaps { .. }
         | Rejection::ProducerInUse { .. }
+        | Rejection::Topic { .. }
+        | Rejection::TopicInUse { .. }
         | Rejection::LeaseExists { .. }
         | Rejection::SessionExpired
         | Rejection::MembershipChange { .. }

@@ -15,7 +15,10 @@ use std::{collections::BTreeMap, fmt, str};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
-use sequor_client::{Header, Record, TailRecord, protocol::GROUP_HEADER};
+use sequor_client::{
+    Header, Record, TailRecord,
+    protocol::{GROUP_HEADER, check_topic_name},
+};
 use serde::{
     Deserialize, Deserializer, Serialize,
     de::{Error as _, IgnoredAny},
@@ -148,10 +151,17 @@ struct RecordFields {
     headers: BTreeMap<String, HeaderValues>,
     #[serde(default)]
     headers_encoding: Option<Encoding>,
+    #[serde(default)]
+    topic: Option<String>,
+    #[serde(default)]
+    topic_offset: Option<IgnoredAny>,
     // These fields are accepted so that the output of `tail` can be used as input. They are ignored, because an append
     // assigns new values.
     #[serde(default, rename = "offset")]
     _offset: IgnoredAny,
+
+    #[serde(default, rename = "log_offset")]
+    _log_offset: IgnoredAny,
     #[serde(default, rename = "producer")]
     _producer: IgnoredAny,
     #[serde(default, rename = "sequence")]
@@ -176,7 +186,14 @@ impl<'de> Deserialize<'de> for JsonInputRecord {
             None => Ok(Bytes::from(text)),
             Some(Encoding::Base64) => STANDARD.decode(text).map(Bytes::from).map_err(D::Error::custom),
         };
-        let mut record = Record::new("");
+        if fields.topic.is_some() && fields.topic_offset.is_some() {
+            // A copy of an input record would be appended to the topic that it came from.
+            return Err(D::Error::custom(
+                "a copied record names its topic: remove `topic`, or remove `topic_offset` to append to it",
+            ));
+        }
+        fields.topic.as_deref().map_or(Ok(()), check_topic_name).map_err(D::Error::custom)?;
+        let mut record = Record { topic: fields.topic.map(Into::into), ..Record::default() };
         record.value = fields.value.map(|value| bytes(value, fields.value_encoding)).transpose()?;
         record.key = fields.key.map(|key| bytes(key, fields.key_encoding)).transpose()?;
         for (name, values) in fields.headers {
@@ -196,11 +213,20 @@ impl<'de> Deserialize<'de> for JsonInputRecord {
 #[derive(Debug, Serialize)]
 pub struct RecordJson<'a> {
     offset: u64,
+    #[serde(flatten)]
+    topic: Option<TopicFields<'a>>,
     producer: &'a str,
     sequence: u64,
     timestamp: i64,
     #[serde(flatten)]
     content: RecordJsonFields<'a>,
+}
+
+#[derive(Debug, Serialize)]
+struct TopicFields<'a> {
+    topic: &'a str,
+    topic_offset: u64,
+    log_offset: u64,
 }
 
 impl<'a> RecordJson<'a> {
@@ -209,6 +235,11 @@ impl<'a> RecordJson<'a> {
     pub fn new(record: &'a TailRecord) -> Self {
         Self {
             offset: record.offset.0,
+            topic: record.topic.as_ref().map(|topic| TopicFields {
+                topic: &topic.name,
+                topic_offset: topic.offset.0,
+                log_offset: topic.log_offset.0,
+            }),
             producer: &record.producer,
             sequence: record.sequence.0,
             timestamp: record.timestamp,

@@ -39,7 +39,7 @@ use crate::{
         reboot_lock::RebootLockArgs,
     },
     migrate_and_capture_launcher,
-    records::{append::AppendArgs, producer::ProducerArgs, tail::TailArgs, trim::TrimArgs},
+    records::{append::AppendArgs, producer::ProducerArgs, tail::TailArgs, topic::TopicArgs, trim::TrimArgs},
     register_app_version::InstanceArgs,
     rotate::RotateArgs,
     supervisor::WatchdogArgs,
@@ -92,7 +92,7 @@ impl Cli {
 
 /// The sections of the command list in `sequor --help`. Commands that are not listed here go into the last section.
 const HELP_SECTIONS: [(&str, &[&str]); 8] = [
-    ("Log", &["append", "tail", "consumer", "producer", "kv"]),
+    ("Log", &["append", "tail", "topic", "consumer", "producer", "kv"]),
     ("Sequencer and benchmark", &["ids", "migrate", "bench"]),
     ("Local cluster", &["quickstart", "dev"]),
     ("Locks", &["lock", "elect", "lease", "fence", "reboot-lock"]),
@@ -149,7 +149,7 @@ pub(crate) fn parse() -> Result<Cli, ExitCode> {
 }
 
 /// Words that users of other systems try as commands, each with the tip that replaces clap's suggestion. Clap suggests
-/// by spelling: `producer` for `produce`, and `top` for `topic`.
+/// by spelling: `producer` for `produce`.
 const FOREIGN_COMMANDS: [(&[&str], &str); 6] = [
     (&["produce", "publish", "pub", "send", "write"], "`sequor append` writes records"),
     (
@@ -157,9 +157,8 @@ const FOREIGN_COMMANDS: [(&[&str], &str); 6] = [
         "`sequor tail` prints records, and `sequor consumer run` processes them in a consumer group",
     ),
     (
-        &["topic", "topics", "partition", "partitions", "stream", "streams"],
-        "there is only one log, and no topics. Write with `sequor append --producer NAME`, and read with `sequor tail \
-         --producer NAME`",
+        &["topics", "partition", "partitions", "stream", "streams"],
+        "there is only one log, and a topic has no partitions. `sequor topic list` shows the topics",
     ),
     (&["group", "groups", "consumer-groups", "offsets"], "`sequor consumer list` shows the consumer groups"),
     (&["acl", "acls", "auth", "user", "role"], "`sequor access` manages ACLs"),
@@ -215,6 +214,8 @@ pub(crate) enum Command {
     Tail(TailArgs),
     /// Delete the oldest records to free disk space.
     Trim(TrimArgs),
+    /// Create, list, describe, alter, trim and delete topics.
+    Topic(TopicArgs),
     /// List, inspect and retire producers, and check whether a sequence number was written.
     Producer(ProducerArgs),
     /// Read, write and watch keys, with compare-and-set, transactions and history.

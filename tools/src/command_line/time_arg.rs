@@ -37,12 +37,12 @@ impl TimeArg {
         }
     }
 
-    /// Returns the offset of the first record written at or after this time.
+    /// Returns the offset of the first record written at or after this time, in a topic or in the log.
     ///
     /// # Errors
     /// Fails if reading the cluster's time or [`Client::offset_at`] fails.
-    pub(crate) async fn offset(self, client: &Client) -> Result<Offset, CallError> {
-        client.offset_at(self.time_ms(client.time_ms().await?)).await
+    pub(crate) async fn offset(self, client: &Client, topic: Option<&str>) -> Result<Offset, CallError> {
+        client.offset_at_in(topic, self.time_ms(client.time_ms().await?)).await
     }
 }
 

@@ -35,6 +35,8 @@ const REJOIN_DELAY: Duration = Duration::from_secs(1);
 pub(super) struct GroupMember<'a> {
     pub(super) client: &'a Client,
     pub(super) group: &'a str,
+    /// The topic that the group reads, or `None` for the log.
+    pub(super) topic: Option<&'a str>,
     pub(super) builder: ConsumerBuilder,
     /// Number of partitions, if the group is partitioned.
     pub(super) partitions: Option<NonZeroU32>,
@@ -82,7 +84,8 @@ impl GroupMember<'_> {
         command: (&[OsString], &GlobalArgs),
         interruptions: &mut ShutdownSignalListener,
     ) -> Result<(), CliError> {
-        let (builder, to_failure) = (self.builder.clone(), |error| join_failure(self.group, error));
+        let (builder, to_failure) =
+            (self.builder.clone(), |error| join_failure(self.group, self.topic, error));
         match self.partitions {
             Some(partitions) => {
                 let shared = async { builder.join_partitioned(partitions).await.map_err(to_failure) };
@@ -117,7 +120,7 @@ impl GroupMember<'_> {
         if let Some(options) =
             Arc::get_mut(options).filter(|options| options.until_end && options.end_offset.is_none())
         {
-            options.end_offset = Some(self.client.end().await?.end);
+            options.end_offset = Some(self.client.bounds(self.topic).await?.end);
         }
         Ok(())
     }
@@ -127,7 +130,8 @@ impl GroupMember<'_> {
 fn describe_filter(filter: &RecordFilter) -> String {
     let producer = filter.producer.as_ref().map(|name| format!("--producer {}", sanitize(name)));
     let keys = filter.keys.as_ref().map(|keys| format!("--key {}", sanitize(&String::from_utf8_lossy(keys))));
-    let flags: Vec<_> = producer.into_iter().chain(keys).collect();
+    let topic = filter.topic.as_ref().map(|name| format!("--topic {}", sanitize(name)));
+    let flags: Vec<_> = topic.into_iter().chain(producer).chain(keys).collect();
     if flags.is_empty() {
         "without --producer and --key".to_owned()
     } else {
@@ -136,9 +140,13 @@ fn describe_filter(filter: &RecordFilter) -> String {
 }
 
 /// Converts an error from joining the group into a message for the user.
-fn join_failure(group: &str, error: ConsumerError) -> CliError {
+fn join_failure(group: &str, topic: Option<&str>, error: ConsumerError) -> CliError {
     let display_name = sanitize(group);
     let reason = match error {
+        ConsumerError::FilterMismatch(filter) if filter.topic.as_deref() != topic => format!(
+            "group {display_name} reads {}, and cannot change that. Use a different name for a new group",
+            filter.topic.map_or("the whole log".to_owned(), |name| format!("the topic {name}"))
+        ),
         ConsumerError::FilterMismatch(filter) => format!(
             "group {display_name} was created {}, and has moved past all other records. Use a different name for a new \
              group. Or pass --change-filter to keep this group's position; `sequor consumer seek` can then rewind it",

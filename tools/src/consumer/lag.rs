@@ -77,8 +77,10 @@ pub(crate) async fn group_statuses(
 
 /// Returns the first record that a group still has to process, or `None` if there is none or the scan times out.
 async fn first_unprocessed(client: &Client, lag: &GroupLag) -> Result<Option<TailRecord>, CliError> {
-    let (group, log) =
-        (ConsumerGroupState { position: lag.first_unprocessed, ..lag.group.clone() }, client.end().await?);
+    let (group, log) = (
+        ConsumerGroupState { position: lag.first_unprocessed, ..lag.group.clone() },
+        client.bounds(lag.group.filter.topic.as_deref()).await?,
+    );
     Ok(try_scan(async { Ok(client.first_unprocessed(&group, &log).await?) }).await?.flatten())
 }
 
@@ -86,6 +88,9 @@ async fn first_unprocessed(client: &Client, lag: &GroupLag) -> Result<Option<Tai
 #[derive(Debug, Serialize)]
 struct GroupLagJson<'a> {
     group: &'a str,
+    /// The topic that the group reads. `position` is then one of its offsets.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    topic: Option<&'a str>,
     position: u64,
     /// Number of records that the group still has to process.
     lag: u64,
@@ -131,6 +136,7 @@ impl<'a> GroupLagJson<'a> {
     ) -> Self {
         Self {
             group: &lag.group.name,
+            topic: lag.group.filter.topic.as_deref(),
             position: lag.group.position.0,
             lag: lag.records,
             is_upper_bound: !lag.is_exact || *missed > 0 && !is_missed_counted,

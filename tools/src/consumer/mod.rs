@@ -44,7 +44,7 @@ use self::{
 };
 use crate::{
     command_line::time_arg::{TimeArg, parse_time_arg},
-    records::producer::delete_failure,
+    records::{producer::delete_failure, topic::topic_name},
 };
 
 #[derive(Debug, clap::Args)]
@@ -68,6 +68,8 @@ The command reads records from stdin, one JSON object per line, in the format of
 On stdout, the command acknowledges all records up to an offset, and lists the result records to append:
   {\"ack\":7,\"results\":[\"invoice 7\",{\"key\":\"eu\",\"value\":\"statistics\"}]}
 
+A result with a field such as \"topic\":\"invoices\" is appended to that topic.
+
 sequor commits the results and the group's position in one transaction. After any crash, the results of each record \
 are in the log exactly once. External side effects, such as emails or database writes, can happen twice: the command \
 may crash after the side effect and before its acknowledgement. A command that stores offsets in a database must \
@@ -77,7 +79,7 @@ Without --partitions, one member of the group is active and the others stand by.
 committed position. It skips its own results, and records that other groups derived from them.
 
 A group stores its filter (--producer and --key), because its position has moved past all other records. A member \
-with a different filter is rejected, unless you pass --change-filter.
+with a different filter is rejected, unless you pass --change-filter. A group cannot change its --topic.
 
 With --state, the group stores a JSON value for the command, such as a counter or a sum. The first input line is \
 then {\"state\":1}, and an acknowledgement can set a new state. Results, position and state are committed in one \
@@ -108,6 +110,7 @@ unreachable (with --until-end only).
 
 Examples:
   sequor consumer run billing --producer orders -- ./bill.py
+  sequor consumer run billing --topic orders -- ./bill.py
   sequor consumer run billing --partitions 8 -- ./bill.py       several machines share the work
   sequor consumer run bills --until-end -- ./bill.py  stop at the current end of the log
   sequor consumer run invoices --state 1 -- ./invoices.py
@@ -196,6 +199,9 @@ Examples:
 struct RunArgs {
     /// Name of the group.
     group: String,
+    /// Process this topic instead of the whole log. All offsets of the group are then the topic's own.
+    #[arg(long, value_name = "NAME", value_parser = topic_name)]
+    topic: Option<String>,
     /// Process only records of this producer. `import/*` matches all producers with that prefix.
     #[arg(long, value_name = "NAME")]
     producer: Option<String>,
@@ -215,7 +221,7 @@ struct RunArgs {
     prefetch: Option<u32>,
     /// Send records only once their source transaction, such as a database transaction of `sequor capture`, is complete
     /// in the log. Commit acknowledgements and results only at the end of a transaction.
-    #[arg(long, conflicts_with_all = ["key", "partitions", "max_attempts"])]
+    #[arg(long, conflicts_with_all = ["topic", "key", "partitions", "max_attempts"])]
     whole_transactions: bool,
     /// Start a new group at the end of the log instead of at the start.
     #[arg(long)]
@@ -293,7 +299,10 @@ pub(crate) async fn run(args: ConsumerArgs, global: &GlobalArgs) -> Result<(), C
             ConsumerCommand::Seek { group, skip_trimmed: true, .. } => skip_trimmed(&client, &group).await,
             ConsumerCommand::Seek { group, offset, since, yes, .. } => {
                 let offset = match (offset, since) {
-                    (None, Some(since)) => since.offset(&client).await?,
+                    (None, Some(since)) => {
+                        let topic = find_group(&client, &group).await?.swap_remove(0).filter.topic;
+                        since.offset(&client, topic.as_deref()).await?
+                    }
                     (offset, _) => Offset(offset.expect("clap requires OFFSET or --since")),
                 };
                 seek(&client, group, offset, yes).await
@@ -346,6 +355,7 @@ async fn run_member(
     } = args;
     let builder = client.consumer(&args.group).ttl(ttl).value(connection::process_name());
     let builder = args.producer.into_iter().fold(builder, sequor_client::ConsumerBuilder::producer);
+    let builder = args.topic.iter().fold(builder, sequor_client::ConsumerBuilder::topic);
     let builder = args.key.into_iter().fold(builder, sequor_client::ConsumerBuilder::keys);
     let builder = if args.from_end { builder.from_end() } else { builder };
     let builder = if args.change_filter { builder.change_filter() } else { builder };
@@ -372,7 +382,8 @@ async fn run_member(
         dead_letter_count,
     };
     let partitions = args.partitions.and_then(NonZeroU32::new);
-    let member = GroupMember { client, group: &args.group, builder, partitions };
+    let member =
+        GroupMember { client, group: &args.group, topic: args.topic.as_deref(), builder, partitions };
     member.run(options, (&args.command, global), signals).await
 }
 
@@ -400,16 +411,20 @@ async fn seek(client: &Client, group: String, offset: Offset, yes: bool) -> Resu
 /// Converts an error from moving a group into a failure that names the flag for a trimmed offset.
 fn seek_failure(error: ConsumerError) -> CliError {
     let ConsumerError::Call(CallError::Rejected(Rejection::OffsetOutOfRange {
-        requested, first, end, ..
+        requested,
+        first,
+        end,
+        topic,
     })) = error
     else {
         return error.into();
     };
+    let source = if topic.is_some() { "topic" } else { "log" };
     let problem = if requested > end {
-        format!("the log ends at offset {end}, so offset {requested} does not exist")
+        format!("the {source} ends at offset {end}, so offset {requested} does not exist")
     } else {
         format!(
-            "offset {requested} was trimmed; the log starts at offset {first}. Pass --skip-trimmed to continue there"
+            "offset {requested} was trimmed; the {source} starts at offset {first}. Pass --skip-trimmed to continue there"
         )
     };
     CliExitCode::Precondition.because(format!("the group's offset was not changed: {problem}"))

@@ -259,7 +259,7 @@ impl ActiveMember<'_> {
 async fn commit_past_skipped(client: &Client, consumer: &mut Consumer, end: Offset) -> Result<(), CliError> {
     let end = match consumer.group().filter.partition {
         Some(_) => end,
-        None => client.end().await?.end,
+        None => client.bounds(consumer.group().filter.topic.as_deref()).await?.end,
     };
     match consumer.next_before(end).await {
         // The partition's next owner advances the position.

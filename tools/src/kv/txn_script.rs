@@ -10,6 +10,8 @@ use sequor_client::{
 };
 use serde::Deserialize;
 
+use crate::records::topic::topic_name;
+
 pub(super) const HELP: &str = "\
 If all conditions below `when` hold, the brokers run the operations below `then`. Otherwise they run those below \
 `else`. The transaction is atomic, and is applied only once, even if it is retried.
@@ -22,6 +24,7 @@ If all conditions below `when` hold, the brokers run the operations below `then`
     created KEY = REVISION         the revision that created it
     lease KEY = N                  the lease of the key; 0: none
     end = OFFSET                   the end of the log
+    end = OFFSET --topic NAME      the end of a topic; 0: it does not exist
   then
     put KEY VALUE
     put KEY VALUE --lease N        delete the key when the lease ends
@@ -30,6 +33,7 @@ If all conditions below `when` hold, the brokers run the operations below `then`
     del KEY
     get KEY
     append VALUE                   append a record to the log
+    append VALUE --topic NAME      append a record to a topic
   else
     get KEY
 
@@ -173,8 +177,17 @@ fn add(transaction: Transaction, section: TxnSection, words: &[String]) -> Resul
         return Err(format!("unknown keyword `{name}`; expected one of {}", known.join(", ")));
     };
     let malformed = || format!("expected: {syntax}");
+    let (words, topic) = match words {
+        [rest @ .., flag, topic] if flag == "--topic" && ["end", "append"].contains(&&name[..]) => {
+            (rest, Some(topic_name(topic)?))
+        }
+        _ => (words, None),
+    };
     if section == TxnSection::When {
-        return Ok(transaction.when(parse_condition(words).ok_or_else(malformed)?));
+        return Ok(transaction.when(match (parse_condition(words).ok_or_else(malformed)?, topic) {
+            (Compare::End(is, offset), Some(topic)) => Compare::TopicEnd(topic, is, offset),
+            (compare, _) => compare,
+        }));
     }
     if let [_, flag, prefix] = words
         && (name, &flag[..], &prefix[..]) == ("del", "--prefix", "")
@@ -185,7 +198,7 @@ fn add(transaction: Transaction, section: TxnSection, words: &[String]) -> Resul
     if let [_, value] = words
         && name == "append"
     {
-        let record = Record::new(value.clone());
+        let record = Record { topic: topic.map(Into::into), ..Record::new(value.clone()) };
         let added = match section {
             TxnSection::Else => transaction.append_otherwise(&record),
             _ => transaction.append(&record),

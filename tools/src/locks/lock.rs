@@ -44,6 +44,7 @@ SEQUOR_FENCING_TOKEN.
 
   --fence deploy/          all keys with this prefix; also keys:deploy/
   --fence producer:orders  the producer with this name
+  --fence topic:orders     the topic with this name
   --fence log              every key and every record
 
 The fence stays after the command exits: the scope rejects all writes until the lock is acquired again with the same \
@@ -127,7 +128,7 @@ struct AcquireArgs {
     #[arg(long, value_name = "TIME", default_value = "10s", value_parser = session_ttl)]
     ttl: Duration,
 
-    /// Allow only the holder to write to this scope: a key prefix, producer:NAME or log. Can be repeated.
+    /// Allow only the holder to write to this scope: a key prefix, producer:NAME, topic:NAME or log. Can be repeated.
     #[arg(long, value_name = "SCOPE", value_parser = scope)]
     fence: Vec<FenceScope>,
 

@@ -92,6 +92,9 @@ pub(crate) enum AppendMode {
 struct BatchAckJson {
     first_offset: Option<u64>,
     last_offset: Option<u64>,
+    /// The log offset of the first record, if the other offsets are a topic's.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    log_offset: Option<u64>,
     records: u32,
     duplicate: bool,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
@@ -101,8 +104,9 @@ struct BatchAckJson {
 impl BatchAckJson {
     fn new(records: u32, receipt: Option<&AppendAck>) -> Self {
         Self {
-            first_offset: receipt.map(|receipt| receipt.first_offset.0),
-            last_offset: receipt.map(|receipt| receipt.last_offset.0),
+            first_offset: receipt.map(|receipt| printed_offsets(receipt).0),
+            last_offset: receipt.map(|receipt| printed_offsets(receipt).1),
+            log_offset: receipt.and_then(|receipt| receipt.topic_offset.and(Some(receipt.first_offset.0))),
             records,
             duplicate: receipt.is_some_and(|receipt| receipt.duplicate),
             provisional: receipt.is_none_or(|receipt| receipt.provisional),
@@ -208,8 +212,8 @@ impl AckTracker {
         self.batches += 1;
         let Some(receipt) = receipt else { return };
         self.duplicates += u64::from(receipt.duplicate);
-        let first = self.offsets.map_or(receipt.first_offset.0, |(first, _)| first);
-        self.offsets = Some((first, receipt.last_offset.0));
+        let (first, last) = printed_offsets(receipt);
+        self.offsets = Some((self.offsets.map_or(first, |(first, _)| first), last));
     }
 
     /// Returns the error for records that were acknowledged early (`--acks leader` or `none`) and then lost.
@@ -465,6 +469,12 @@ fn progress(bytes: Option<u64>) -> ProgressBar {
         Some(_) => "{bar:40} {binary_bytes} of {binary_total_bytes}, {elapsed}, {eta} to go",
         None => "{spinner} {binary_bytes} appended, {elapsed}",
     }))
+}
+
+/// Returns the first and the last offset of a batch: those in its topic, if it has one.
+fn printed_offsets(ack: &AppendAck) -> (u64, u64) {
+    let last_in_topic = ack.spans().last().and_then(|span| span.skip(span.count - 1).topic_offset);
+    (ack.topic_offset.unwrap_or(ack.first_offset).0, last_in_topic.unwrap_or(ack.last_offset).0)
 }
 
 #[cfg(test)]

@@ -27,7 +27,9 @@ pub(crate) fn first_difference(input_records: &[Record], written: &[Record]) -> 
 /// Returns whether an input record equals a written record, ignoring a missing newline.
 pub(crate) fn is_same_record(input_record: &Record, written: &Record) -> bool {
     let has_own_headers = written.headers.len() > usize::from(is_partial_line(written));
-    (&input_record.key, &input_record.value) == (&written.key, &written.value) && !has_own_headers
+    (&input_record.topic, &input_record.key, &input_record.value)
+        == (&written.topic, &written.key, &written.value)
+        && !has_own_headers
 }
 
 #[cfg(test)]

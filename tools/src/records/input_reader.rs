@@ -21,6 +21,7 @@ use std::{
     os::{fd::AsFd as _, unix::fs::FileTypeExt as _},
     path::Path,
     rc::Rc,
+    sync::Arc,
 };
 
 use bytes::{Bytes, BytesMut};
@@ -100,6 +101,7 @@ impl SkippedRecords {
 pub(crate) struct InputReader<R> {
     input: R,
     framing: RecordFraming,
+    topic: Option<Arc<str>>,
     next_sequence: u64,
     bytes_read: u64,
     /// The bytes of the current record that have been read so far.
@@ -122,6 +124,7 @@ impl<R: AsyncBufRead + Unpin> InputReader<R> {
         Self {
             input,
             framing,
+            topic: None,
             next_sequence: 0,
             bytes_read: 0,
             partial,
@@ -134,6 +137,11 @@ impl<R: AsyncBufRead + Unpin> InputReader<R> {
     /// Sets the policy. By default, a partial last line is accepted and a record that is too long is an error.
     pub(crate) fn with_policy(self, policy: MalformedInputPolicy) -> Self {
         Self { policy, ..self }
+    }
+
+    /// Gives every record this topic.
+    pub(crate) fn with_topic(self, topic: Option<&str>) -> Self {
+        Self { topic: topic.map(Arc::from), ..self }
     }
 
     /// Returns a shared handle to the list of skipped records, which also reflects later skips.
@@ -315,7 +323,7 @@ impl<R: AsyncBufRead + Unpin> InputReader<R> {
             ));
         }
         self.next_sequence += 1;
-        let record = Record { key, ..Record::new(value) };
+        let record = Record { key, topic: self.topic.clone(), ..Record::new(value) };
         ReadOutcome::Record(if ended { record } else { mark_partial_line(record) })
     }
 }

@@ -1,4 +1,4 @@
-//! The commands for records: `append`, `tail`, `producer` and `trim`.
+//! The commands for records: `append`, `tail`, `topic`, `producer` and `trim`.
 //!
 //! | file | contents |
 //! |---|---|
@@ -6,7 +6,7 @@
 //! | `changed_input_check.rs`, `producer_history.rs` | check that the input matches what the producer wrote before |
 //! | `framing.rs`, `input_reader.rs` | the framing of records in a byte stream, and the reader that splits an input |
 //! | `tail.rs`, `record_table.rs` | `tail`: prints the log as a table, as bytes or as JSON |
-//! | `producer.rs`, `trim.rs` | inspect and retire producers; delete the oldest records |
+//! | `topic.rs`, `producer.rs`, `trim.rs` | manage topics; inspect and retire producers; delete the oldest records |
 
 pub(crate) mod acks;
 pub(crate) mod append;
@@ -17,4 +17,5 @@ pub(crate) mod producer;
 pub(crate) mod producer_history;
 pub(crate) mod record_table;
 pub mod tail;
+pub(crate) mod topic;
 pub(crate) mod trim;

@@ -1,14 +1,14 @@
 //! Reads the whole history of a producer, from the start of the log.
 //!
-//! All producers share one log, so the reader scans the whole log and skips the batches of other producers. It stops at
-//! the current end offset, and never waits for new records.
+//! The brokers find the producer's batches in their index. The reader stops at the current end offset, and never waits
+//! for new records.
 
 use std::{collections::VecDeque, time::Duration};
 
 use sequor_cli_common::{connection, exit_codes::CliError};
 use sequor_client::{
     Client, Tail, TailRecord,
-    protocol::{Offset, ProducerId},
+    protocol::{Offset, ProducerInfo, RecordFilter, Sequence, batch::Record},
 };
 
 /// Reads a producer's records in order.
@@ -19,6 +19,8 @@ pub(crate) struct ProducerRecordReader<'a> {
     tail: Option<Tail>,
     /// The end offset of the log when it was last requested.
     end: Offset,
+    /// The producer's records before this sequence number are before `end`.
+    next_sequence: Sequence,
     /// The remaining records of the last batch read.
     records: VecDeque<TailRecord>,
 }
@@ -26,32 +28,53 @@ pub(crate) struct ProducerRecordReader<'a> {
 impl<'a> ProducerRecordReader<'a> {
     /// Creates a reader without reading anything yet. `request_timeout` applies to each read.
     pub(crate) fn new(client: &'a Client, request_timeout: Duration) -> Self {
-        Self { client, request_timeout, tail: None, end: Offset(0), records: VecDeque::new() }
+        Self {
+            client,
+            request_timeout,
+            tail: None,
+            end: Offset(0),
+            next_sequence: Sequence(0),
+            records: VecDeque::new(),
+        }
     }
 
-    /// Returns the next record of `producer`, or `None` at the end of the log. Every call must pass the same producer.
+    /// Returns the next record of `producer`, or `None` after those that its state includes. Every call must pass the
+    /// same producer.
     ///
     /// # Errors
     /// Fails if the log cannot be read.
-    pub(crate) async fn next(&mut self, producer: ProducerId) -> Result<Option<TailRecord>, CliError> {
+    pub(crate) async fn next(&mut self, producer: &ProducerInfo) -> Result<Option<TailRecord>, CliError> {
         loop {
             if let Some(record) = self.records.pop_front() {
                 return Ok(Some(record));
             }
             let tail = match &mut self.tail {
                 Some(tail) => tail,
-                none => none.insert(self.client.tail(self.client.end().await?.first).await?),
+                none => {
+                    let filter =
+                        RecordFilter { producer: Some(producer.name.clone()), ..RecordFilter::default() };
+                    none.insert(self.client.tail_filtered(self.client.end().await?.first, filter).await?)
+                }
             };
-            if tail.position() >= self.end {
+            if tail.position() >= self.end && self.next_sequence < producer.next {
                 self.end = self.client.end().await?.end;
+                self.next_sequence = producer.next;
             }
             if tail.position() >= self.end {
                 return Ok(None);
             }
-            let batch = connection::with_timeout(self.request_timeout, tail.next_batch()).await??;
-            if batch.batch.producer() == producer {
+            let batch =
+                connection::with_timeout(self.request_timeout, tail.next_batch_before(self.end)).await??;
+            let Some(batch) = batch else { continue };
+            // A name that ends with `*` also matches other producers.
+            if batch.batch.producer() == producer.id {
                 self.records.extend(batch.records());
             }
         }
     }
+}
+
+/// Returns a record as its producer wrote it, with its topic.
+pub(crate) fn as_written(record: TailRecord) -> Record {
+    Record { topic: record.topic.as_ref().map(|topic| topic.name.clone()), ..record.into() }
 }

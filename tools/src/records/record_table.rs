@@ -6,7 +6,9 @@
 use sequor_cli_common::terminal::{humanize::format_timestamp, sanitize::sanitize};
 use sequor_client::TailRecord;
 
-const HEADER: [&str; 5] = ["offset", "time", "producer", "key", "value"];
+const HEADER: [&str; 6] = ["offset", "time", "topic", "producer", "key", "value"];
+/// The column that appears with the first record that has a topic.
+const TOPIC_COLUMN: usize = 2;
 /// Maximum width of a column in characters. A longer cell shifts only the rest of its own row.
 const COLUMN_CHARACTERS_MAX: usize = 32;
 
@@ -14,9 +16,10 @@ const COLUMN_CHARACTERS_MAX: usize = 32;
 #[derive(Debug, Default)]
 pub(crate) struct RecordTable {
     /// The rows that were not rendered yet.
-    pending: Vec<[String; 5]>,
+    pending: Vec<[String; 6]>,
     /// The widths of the columns before the value, as last rendered.
-    widths: [usize; 4],
+    widths: [usize; 5],
+    has_topics: bool,
 }
 
 impl RecordTable {
@@ -24,9 +27,11 @@ impl RecordTable {
     pub(crate) fn push(&mut self, record: &TailRecord) {
         let text = |bytes: &[u8]| sanitize(&String::from_utf8_lossy(bytes));
         let is_anonymous = record.producer.strip_prefix('#').is_some_and(|id| id.parse::<u64>().is_ok());
+        self.has_topics |= record.topic.is_some();
         self.pending.push([
             record.offset.to_string(),
             if record.timestamp == 0 { "-".to_owned() } else { format_timestamp(record.timestamp) },
+            record.topic.as_ref().map_or_else(|| "-".to_owned(), |topic| sanitize(&topic.name)),
             format!("{}{}", if is_anonymous { "anonymous " } else { "" }, sanitize(&record.producer)),
             record.key.as_deref().map_or_else(|| "-".to_owned(), text),
             record.value.as_deref().map_or_else(|| "(tombstone)".to_owned(), text),
@@ -44,15 +49,17 @@ impl RecordTable {
         let header = HEADER.map(str::to_owned);
         let widths = std::array::from_fn(|column| {
             let cells = rows.iter().chain([&header]).map(|row| row[column].chars().count());
-            cells.fold(self.widths[column], usize::max).min(COLUMN_CHARACTERS_MAX)
+            let width = cells.fold(self.widths[column], usize::max).min(COLUMN_CHARACTERS_MAX);
+            if column == TOPIC_COLUMN && !self.has_topics { 0 } else { width }
         });
         if !rows.is_empty() && std::mem::replace(&mut self.widths, widths) != widths {
             rows.insert(0, header);
         }
-        let [offset_width, time_width, producer_width, key_width] = widths;
-        let line = |[offset, time, producer, key, value]: [String; 5]| {
+        let [offset_width, time_width, topic_width, producer_width, key_width] = widths;
+        let line = |[offset, time, topic, producer, key, value]: [String; 6]| {
+            let topic = if self.has_topics { format!("{topic:topic_width$}  ") } else { String::new() };
             format!(
-                "{offset:>offset_width$}  {time:time_width$}  {producer:producer_width$}  {key:key_width$}  {value}"
+                "{offset:>offset_width$}  {time:time_width$}  {topic}{producer:producer_width$}  {key:key_width$}  {value}"
             )
         };
         rows.into_iter().map(line).collect()

@@ -7,6 +7,7 @@
 //! --from OFFSET          start at this record; also start, end, and -N for the newest N
 //! --from OFFSET -n N     N records starting there
 //! --since TIME           like --from, at the first record written at or after that time
+//! --topic NAME           read this topic instead of the log; all offsets are then the topic's
 //! --producer, --key      only matching records: the newest ones, or those from the start position on
 //! ```
 //!
@@ -28,7 +29,8 @@
 //!
 //! `producer` is a name, or `#` and the id of an anonymous producer. `timestamp` is set by the producer, in
 //! milliseconds since the Unix epoch. A key or value that is not UTF-8 is base64-encoded, and marked by `key_encoding`
-//! or `value_encoding`. An absent key and the value of a tombstone are `null`.
+//! or `value_encoding`. An absent key and the value of a tombstone are `null`. A record with a topic also has `topic`,
+//! `topic_offset` and `log_offset`.
 
 use std::{
     collections::VecDeque,
@@ -45,7 +47,7 @@ use sequor_cli_common::{
     record_json::RecordJson,
     terminal::{
         buffered_stdout::{BufferedStdout, StdoutCloseWatcher},
-        cluster_wait_notice::{self, WaitNoticeDelay},
+        cluster_wait_notice::{self, WaitNoticeDelay, notice},
     },
 };
 use sequor_client::{
@@ -60,6 +62,7 @@ use crate::{
         framing::{FramedWriter, RecordFraming},
         producer::find_producer,
         record_table::RecordTable,
+        topic::{find_topic, topic_name},
     },
 };
 
@@ -89,6 +92,7 @@ Examples:
   sequor tail --since 10m                             what was written in the last ten minutes
   sequor tail --since 2026-12-20T12:00:00Z -n 1       the first record from then on
   sequor tail --from end -f -o json | jq .value       only new records
+  sequor tail --topic orders --from 1000              a topic, from its own offset 1000
   sequor tail --producer import -n 1                  the newest record of this producer
   sequor tail --producer import --from start          all that it has written
   sequor tail --from end -f --key orders/             new records whose key starts with orders/
@@ -112,6 +116,10 @@ pub(crate) struct TailArgs {
     /// a time zone, such as 2026-12-20T12:00:00Z. Write times come from the clock of the broker that was the leader.
     #[arg(long, value_name = "TIME", value_parser = parse_time_arg, group = "begin")]
     since: Option<TimeArg>,
+
+    /// Read this topic instead of the whole log. All offsets are then the topic's own.
+    #[arg(long, value_name = "NAME", value_parser = topic_name)]
+    topic: Option<String>,
 
     /// Only records of this producer. `import/*` matches all producers with that prefix. For an anonymous producer,
     /// use # and its id.
@@ -179,7 +187,7 @@ fn parse_count(text: &str) -> Result<u64, String> {
 fn parse_negative_count(text: &str) -> Result<u64, String> {
     let count = text.strip_prefix('-').and_then(|count| count.parse().ok());
     count.ok_or_else(|| {
-        "there is only one log, so `tail` takes no name; for the newest 3 records, use -3".to_owned()
+        "`tail` takes no name: for a topic, use --topic NAME; for the newest 3 records, use -3".to_owned()
     })
 }
 
@@ -196,8 +204,9 @@ impl StartPosition {
             Self::Offset(offset) if (first.0..=end.0).contains(&offset) => Ok(Offset(offset)),
             // Use the same exit code as when a broker rejects the offset.
             Self::Offset(requested) => Err(CliExitCode::Precondition.because(format!(
-                "the log has no offset {requested}: it starts at offset {first}, and its end offset is {end}. \
-                 `--from start` starts at its first record"
+                "the {} has no offset {requested}: it starts at offset {first}, and its end offset is {end}. \
+                 `--from start` starts at its first record",
+                if log.topic_id.is_some() { "topic" } else { "log" }
             ))),
             Self::Newest(count) => Ok(Offset(end.0.saturating_sub(count)).max(first)),
         }
@@ -234,7 +243,7 @@ impl TailArgs {
 
     fn filter(&self) -> RecordFilter {
         let (producer, keys) = (self.producer.clone(), self.key.clone().map(Into::into));
-        RecordFilter { producer, keys, partition: None, topic: None }
+        RecordFilter { producer, keys, partition: None, topic: self.topic.clone() }
     }
 }
 
@@ -287,7 +296,7 @@ pub(crate) async fn run(args: TailArgs, global: &GlobalArgs) -> Result<(), CliEr
     let client = connection::connect(global).await?;
     let work = async {
         let since = match args.since {
-            Some(since) => Some(since.offset(&client).await?),
+            Some(since) => Some(since.offset(&client, args.topic.as_deref()).await?),
             None => None,
         };
         // Record the producer's next sequence number, to detect later whether a trim removed unread records. Ignore
@@ -296,7 +305,13 @@ pub(crate) async fn run(args: TailArgs, global: &GlobalArgs) -> Result<(), CliEr
             Some(name) => client.lookup(name).await.ok().flatten().map(|it| (it.id, it.next)),
             None => None,
         };
-        let log = client.end().await?;
+        let log = client.bounds(args.topic.as_deref()).await?;
+        if let Some(name) = args.topic.as_deref().filter(|_| log.topic_id.is_none()) {
+            match args.follow {
+                true => notice(&format!("waiting for the topic {name}, which does not exist yet")),
+                false => _ = find_topic(&client, name).await?,
+            }
+        }
         let mut range = args.print_range(&log, since)?;
         if let (StartPosition::Newest(count), false) = (args.start(&log, since), args.filter().matches_all())
         {
@@ -442,7 +457,7 @@ async fn continues_without_gap(
     if client.lookup(name).await.ok().flatten().is_some_and(|it| (it.id, it.next) == next) {
         return Ok(true);
     }
-    let end = client.end().await?.end;
+    let end = client.bounds(filter.topic.as_deref()).await?.end;
     let mut all = client.tail_filtered(first, RecordFilter { keys: None, ..filter.clone() }).await?;
     let following = all.next_batch_before(end).await?;
     Ok(following

@@ -37,7 +37,7 @@ const REPEAT_INTERVAL: Duration = Duration::from_secs(2);
 #[command(after_help = "\
 Trimmed records can no longer be read. If a consumer group has not processed all of them, the command does nothing, \
 lists the groups, and requires --keep-unread or --yes. Nothing else changes: offsets stay the same, and the brokers \
-still deduplicate the writes of each producer.
+still deduplicate the writes of each producer. A topic with its own retention keeps its records.
 
 The command waits until the brokers have deleted the unneeded segments, and prints the freed space on stderr. \
 Brokers delete only whole segments (`segment_bytes`, 64 MiB by default), and never the newest one. With `--no-wait`, \
@@ -55,15 +55,41 @@ pub(crate) struct TrimArgs {
     /// Delete the records before this offset.
     #[arg(long, value_name = "OFFSET", value_parser = number)]
     before: u64,
+    #[command(flatten)]
+    unprocessed: UnprocessedArgs,
+    /// Do not wait until the disk space is free.
+    #[arg(long)]
+    no_wait: bool,
+}
+
+/// The flags that say what a trim does with unprocessed records.
+#[derive(Debug, clap::Args)]
+pub(super) struct UnprocessedArgs {
     /// Keep the records that a consumer group has not processed yet.
     #[arg(long, conflicts_with = "yes")]
     keep_unread: bool,
     /// Delete the records even if a consumer group has not processed them.
     #[arg(long)]
     yes: bool,
-    /// Do not wait until the disk space is free.
-    #[arg(long)]
-    no_wait: bool,
+}
+
+impl UnprocessedArgs {
+    pub(super) fn policy(&self) -> UnprocessedPolicy {
+        match (self.yes, self.keep_unread) {
+            (true, _) => UnprocessedPolicy::Delete,
+            (false, true) => UnprocessedPolicy::Keep,
+            (false, false) => UnprocessedPolicy::Reject,
+        }
+    }
+
+    /// Prints which records a trim has kept for consumer groups, and returns the new first offset.
+    pub(super) fn report(&self, trimmed: Result<TrimResult, ConsumerError>) -> Result<Offset, CliError> {
+        let TrimResult { first, unprocessed } = trimmed.map_err(trim_failure)?;
+        if self.keep_unread {
+            unprocessed.iter().for_each(|kept| notice(&describe_retained(kept)));
+        }
+        Ok(first)
+    }
 }
 
 pub(crate) async fn run(args: TrimArgs, global: &GlobalArgs) -> Result<(), CliError> {
@@ -73,17 +99,8 @@ pub(crate) async fn run(args: TrimArgs, global: &GlobalArgs) -> Result<(), CliEr
     let work = async {
         // Clamp to the end offset: no group can miss records that do not exist yet.
         let before = Offset(args.before).min(client.end().await?.end);
-        let policy = match (args.yes, args.keep_unread) {
-            (true, _) => UnprocessedPolicy::Delete,
-            (false, true) => UnprocessedPolicy::Keep,
-            (false, false) => UnprocessedPolicy::Reject,
-        };
         let initial = fetch_progress(&client).await?;
-        let TrimResult { first, unprocessed } =
-            client.trim_with(before, policy).await.map_err(trim_failure)?;
-        if args.keep_unread {
-            unprocessed.iter().for_each(|kept| notice(&describe_retained(kept)));
-        }
+        let first = args.unprocessed.report(client.trim_with(before, args.unprocessed.policy()).await)?;
         output.line(&first.to_string());
         output.flush().await?;
         if !args.no_wait {
@@ -141,7 +158,8 @@ impl TrimProgress {
                     + ". It retains older segments for key history: see `sequor kv retain`, `sequor kv compact`"
             }
             SegmentRetentionReason::Values => {
-                freed + ". It retains older segments because they store the values of keys"
+                freed
+                    + ". It retains older segments because they store the values of keys, or records that topics keep"
             }
             SegmentRetentionReason::Checkpoints => freed + " so far, and continues in the background",
         }

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use sequor_client::{
     Record,
     protocol::{
-        CompressionCodec, Epoch, Instance, Offset, OpenProducerRequest, ProducerId, Sequence,
+        BatchLocation, CompressionCodec, Epoch, Instance, Offset, OpenProducerRequest, ProducerId, Sequence,
         batch::{Batch, BatchBuilder},
     },
 };
@@ -46,6 +46,7 @@ pub(crate) struct LogBuilder {
     pub(crate) term: u64,
     end: u64,
     log_time_ms: u64,
+    last_batch: Option<BatchLocation>,
 }
 
 impl ClusterFixture {
@@ -94,7 +95,7 @@ impl ClusterFixture {
             identity.set_incarnation(&disk, [broker as u8; 16]).unwrap();
         }
         let log = open(Arc::new(disk.clone()), &identity, small()).unwrap().log;
-        LogBuilder { directory, disk, log, term: 1, end: 0, log_time_ms: 0 }
+        LogBuilder { directory, disk, log, term: 1, end: 0, log_time_ms: 0, last_batch: None }
     }
 }
 
@@ -139,12 +140,22 @@ impl LogBuilder {
         self.sync_all();
     }
 
-    /// Encodes an entry with these effects, one millisecond of log time after the previous one.
+    /// Encodes the next entry with these effects, one millisecond of log time after the previous one. Links each batch to
+    /// the previous one.
     pub(crate) fn data(&mut self, effects: &[EntryEffect]) -> Bytes {
         self.log_time_ms += 1;
+        let (mut effects, mut at) = (effects.to_vec(), entry_effects::ENTRY_DATA_HEADER_BYTES as u32);
+        for effect in &mut effects {
+            let location =
+                BatchLocation { index: self.log.last_index() + 1, at, bytes: effect.bytes() as u32 };
+            at += location.bytes;
+            if let EntryEffect::Append(written) = effect {
+                written.assignment.previous = self.last_batch.replace(location);
+            }
+        }
         entry_effects::encode(
             EntryDataHeader { level: 1, log_time_ms: self.log_time_ms, wall_ms: 0 },
-            effects,
+            &effects,
         )
     }
 

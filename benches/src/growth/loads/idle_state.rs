@@ -13,10 +13,10 @@ use super::{MeasuredCluster, PointSettings, RECORD_VALUE, repeat};
 /// be extrapolated. The write session of a lock has the longest TTL, and is first renewed after 10 s.
 const FIRST_RENEWALS_TIME: Duration = Duration::from_secs(12);
 /// How long the allocator gets to return the memory of finished requests.
-const MEMORY_RELEASE_TIME: Duration = Duration::from_secs(2);
+pub(super) const MEMORY_RELEASE_TIME: Duration = Duration::from_secs(2);
 const CONCURRENT_PRODUCERS: u64 = 256;
 const DAY_S: f64 = 86_400.0;
-const MEGABYTE: f64 = 1e6;
+pub(super) const MEGABYTE: f64 = 1e6;
 
 /// Returns the leader's log growth beside `size` each of lock holders, waiters and consumer groups. Each of them has
 /// its own client and the default TTL.

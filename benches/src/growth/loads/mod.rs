@@ -6,6 +6,7 @@
 //! | `readers.rs` | `filtered-readers`, `log-readers` |
 //! | `jobs.rs` | `once-entries`, `once-cpu`, `check-tasks`, `check-schedules` |
 //! | `separate_clients.rs` | `clients` |
+//! | `topics.rs` | `quiet-topic`, `quiet-producer`, `topic-appends`, `topic-memory` |
 //! | `etcd_api.rs` | `watch-creation`, `unrelated-watches`, `paging` |
 
 mod etcd_api;
@@ -13,6 +14,7 @@ mod idle_state;
 mod jobs;
 mod readers;
 mod separate_clients;
+mod topics;
 
 use std::{path::Path, time::Duration};
 
@@ -92,6 +94,12 @@ async fn measure_sequor(row: Row, settings: &PointSettings<'_>) -> Result<f64, C
         Row::CheckTasks => jobs::check_cpu_ms_beside_tasks(&cluster, settings).boxed_local(),
         Row::CheckSchedules => jobs::check_cpu_ms_beside_schedules(&cluster, settings).boxed_local(),
         Row::Clients => separate_clients::cpu_us_per_append(&cluster, settings).boxed_local(),
+        Row::QuietTopic => topics::quiet_read_cpu_us(&cluster, settings, topics::quiet_topic()).boxed_local(),
+        Row::QuietProducer => {
+            topics::quiet_read_cpu_us(&cluster, settings, topics::quiet_producer()).boxed_local()
+        }
+        Row::TopicAppends => topics::us_per_batch(&cluster, settings).boxed_local(),
+        Row::TopicMemory => topics::added_megabytes(&cluster, settings).boxed_local(),
         Row::WatchCreation | Row::UnrelatedWatches | Row::Paging => {
             let gateway = EtcdApiServers::start_gateway(&cluster, settings).await?;
             etcd_api::measure(row, gateway, settings).boxed_local()

@@ -62,7 +62,34 @@ pub fn written_at(entry: &Entry) -> Option<u64> {
     EntryEffectIter::open(entry.data.clone()).ok().map(|effects| effects.header.wall_ms)
 }
 
+/// Applies a whole log in memory, including the entries that a restore cuts off, to learn which records they removed.
+#[derive(Debug)]
+pub struct FullReplay(AppliedState);
+
+impl FullReplay {
+    /// Starts after the last entry of `start`.
+    #[must_use]
+    pub fn new(start: CoreStartupState) -> Self {
+        Self(AppliedState::new(start, 0, FEATURE_LEVEL))
+    }
+
+    /// Applies the next entry, unless the start state includes it.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`HaltReason`] if the entry cannot be decoded, or if applying it gives a different result than it records.
+    pub fn apply(&mut self, entry: &Entry) -> Result<(), HaltReason> {
+        if entry.index <= self.0.index() { Ok(()) } else { self.0.apply(entry, None, |_, _| {}) }
+    }
+}
+
 impl CoreStartupState {
+    /// Removes the records that were trimmed later from the log, unless a topic has kept them.
+    #[must_use]
+    pub fn without_trimmed(mut self, later: &FullReplay) -> Self {
+        self.state.apply_later_trims(later.0.machine());
+        self
+    }
     /// Returns this initial state with its log position moved past an empty entry. An empty entry does not change the
     /// state.
     #[must_use]

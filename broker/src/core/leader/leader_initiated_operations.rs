@@ -166,8 +166,9 @@ impl BrokerCore {
     /// Proposes the trims of topics that are due, in an entry of their own.
     fn propose_topic_trims(&mut self, now: MonotonicTime) {
         let what = InternalOperation::TopicTrim;
+        let has_topics = self.speculative().is_some_and(|head| !head.machine.topics().is_empty());
         let has_room = self.window_bytes() > 0 && self.replica.can_write_essentials();
-        if !has_room || !self.may_attempt(now, what) {
+        if !has_topics || !has_room || !self.may_attempt(now, what) {
             return;
         }
         let Some(LeaderState { speculative: Some(head), .. }) = &self.leader_state else { return };

@@ -199,6 +199,7 @@ impl MetricsBuilder {
                     LimitedResourceKind::Locks => "locks",
                     LimitedResourceKind::Writers => "anonymous_producers",
                     LimitedResourceKind::Names => "producer_names",
+                    LimitedResourceKind::Topics => "topics",
                     LimitedResourceKind::Fences => "fences",
                     LimitedResourceKind::IdempotencyKeys => "idempotency_keys",
                     LimitedResourceKind::KeyBytes => "key_bytes",

@@ -9,6 +9,8 @@
 //! | fencing tokens, which are revisions | revisions continue far higher: see `revision_bump` |
 //! | session and producer ids | ids continue far higher too |
 
+use sequor_protocol::TopicRetention;
+
 use super::initial_state::{ClusterWideSettings, InitialClusterConfig, InitialConfigError, Member};
 use crate::{
     ops::{EndSession, EntryEffect, LoggedOp},
@@ -41,6 +43,27 @@ impl StateMachine {
     ) -> Result<InitialClusterConfig, InitialConfigError> {
         let settings = ClusterWideSettings { level: self.level, ..*self.initial_config.settings() };
         InitialClusterConfig::new(members, settings)
+    }
+
+    /// Removes the records that `later`, a later state of the same cluster, has trimmed from its log and keeps in no
+    /// topic. A restore to an earlier point must not bring them back. It does undo a later trim or deletion of a topic for
+    /// the extents that are still in the log.
+    pub fn apply_later_trims(&mut self, later: &Self) {
+        let first = later.first.min(self.end);
+        for (name, topic) in self.topics.clone().iter_from("") {
+            let trimmed =
+                topic.extents_from(topic.first()).take_while(|extent| extent.first_log_offset < first);
+            let Some(last_trimmed) = trimmed.last() else { continue };
+            let kept = later.topics.get(name).filter(|kept| kept.id() == topic.id());
+            self.topics.update(name, |topic| {
+                topic.trim(kept.map_or(last_trimmed.end, |kept| kept.first().min(last_trimmed.end)));
+                // The topic may have kept its records only because of a later change of its retention.
+                if let Some(kept) = kept.filter(|_| topic.retention() == TopicRetention::Log) {
+                    topic.set_retention(kept.retention());
+                }
+            });
+        }
+        (self.first, self.trim_target) = (self.first.max(first), self.trim_target.max(first));
     }
 
     /// Turns this state into the initial state of a new cluster with this configuration: ends all sessions, and

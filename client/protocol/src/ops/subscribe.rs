@@ -179,7 +179,7 @@ impl SubscriptionBatches {
     /// Iterates over the batches. The iterator ends after the first error.
     ///
     /// # Errors
-    /// Yields an error if a batch has a malformed prefix or an unknown kind: see [`StoredBatch::take`].
+    /// Yields an error if a batch has a malformed or corrupt prefix, or an unknown kind.
     pub fn batches(&self) -> impl Iterator<Item = Result<StoredBatch, Rejection>> {
         let mut chunks = self.chunks.iter().cloned();
         let mut chunk = Bytes::new();
@@ -187,8 +187,9 @@ impl SubscriptionBatches {
             while chunk.is_empty() {
                 chunk = chunks.next()?;
             }
-            let stored = StoredBatch::take(&mut chunk);
+            let stored = StoredBatch::take_verified(&mut chunk);
             if stored.is_err() {
+                chunk.clear();
                 chunks = [].iter().cloned();
             }
             Some(stored)

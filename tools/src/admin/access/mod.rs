@@ -36,6 +36,10 @@ Rules:
   read log                      read all records
   append log                    append records without a producer name
   append producer:billing/*     append as these producers
+  read topic:orders             read these topics
+  append topic:orders/*         append to these topics, and create them
+  manage topic:orders           create, alter, trim and delete these topics
+  topic-group billing           use these consumer groups, without `read log`
   read keys:invoices/           read and watch the keys with this prefix
   write keys:invoices/          read, write and delete the keys with this prefix
   lock deploy                   acquire this lock, or take part in this election

@@ -15,8 +15,10 @@ use sequor_client::protocol::AclRule;
 /// The rule templates of each command. `{key}` stands for the argument with that name. The first template whose
 /// argument is given applies.
 const RULE_TEMPLATES: &[(&str, &[&str])] = &[
-    ("append", &["append producer:{producer}", "append log"]),
-    ("tail", &["read log"]),
+    ("append", &["append topic:{topic}", "append producer:{producer}", "append log"]),
+    ("tail", &["read topic:{topic}", "read log"]),
+    ("topic create", &["manage topic:{name}"]),
+    ("topic list", &["read state"]),
     ("kv put", &["write keys:{key}"]),
     ("kv get", &["read keys:{key}", "read keys:{prefix}"]),
     ("kv del", &["write keys:{key}", "write keys:{prefix}"]),
@@ -46,8 +48,9 @@ pub(super) fn required_rule(program: clap::Command, command: &[OsString]) -> Res
         arguments = below;
     }
     let name = name.trim_start();
-    // A command with `--fence` needs a second ACL rule, so no single rule can be derived for it.
-    let is_simple = arg_value(arguments, "fence").is_none();
+    // A command with `--fence` needs a second ACL rule, and so does a named producer that appends to a topic.
+    let has = |argument| arg_value(arguments, argument).is_some();
+    let is_simple = !(has("fence") || name == "append" && has("topic") && has("producer"));
     let known = RULE_TEMPLATES.iter().find(|(command, _)| *command == name && is_simple);
     let rule = known.and_then(|(_, rules)| rules.iter().find_map(|rule| fill_template(rule, arguments)));
     rule.and_then(|rule| rule.parse().ok()).ok_or_else(|| {

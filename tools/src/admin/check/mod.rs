@@ -35,6 +35,7 @@ use sequor_client::{
     BrokerConnectionError, CarrierKind, Client, Config, ConnectError, RelayRoute,
     protocol::{
         BrokerHealth, BrokerId, BrokerReadiness, CertificateKind, Member, OperationPanicCount, ResourceUsage,
+        SegmentRetentionReason,
     },
 };
 use serde::Serialize;
@@ -147,6 +148,7 @@ async fn run_checks(args: &CheckArgs, global: &GlobalArgs) -> Result<CheckReport
                     Err(error) => return Err(error),
                 }
             }
+            findings.extend(healths.values().find_map(|health| check_retention(health.retention_reason)));
             healthy_summary(&rows) + &describe_relays(&client.health().borrow().relays)
         }
         // Without valid credentials or a broker address, the cluster's status is unknown.
@@ -341,7 +343,16 @@ fn check_health_reports(
     let clocks = healths.iter().map(|(id, health)| (format!("broker {id}"), health.clock.ahead_ms));
     findings.extend(clocks.chain(own).filter_map(|(subject, ahead_ms)| check_clock(&subject, ahead_ms)));
     findings.extend(reference.into_iter().flat_map(|health| &health.usage).filter_map(check_usage));
+
     findings
+}
+
+/// Reports trimmed segments that the brokers cannot delete yet. That needs no action while the disks have space.
+fn check_retention(reason: SegmentRetentionReason) -> Option<Finding> {
+    let message = "trimmed segments are still on disk: records that topics keep, or values of keys, fill more than half of them";
+    let advice = "the leader relocates those once that frees twice their size. To free the space now, trim a topic: see \
+         `sequor topic list`";
+    (reason == SegmentRetentionReason::Values).then(|| Finding::new(Severity::Ok, message, advice))
 }
 
 /// Reports the operations that panicked in a broker, and a failed checkpoint.

@@ -1,4 +1,5 @@
-//! `sequor append --expect-end N`: appends the whole input atomically, if the end offset of the log is N.
+//! `sequor append --expect-end N` and `--expect-offset N`: append the whole input atomically, if the end offset of the
+//! log or of the topic is N.
 
 use sequor_cli_common::{
     exit_codes::{CliError, CliExitCode, ErrorContext as _},
@@ -15,17 +16,21 @@ use crate::records::input_reader::InputReader;
 /// Appends all input records in one transaction, or none of them.
 ///
 /// # Errors
-/// Fails if the log has another end offset, or if the input does not fit into one transaction.
+/// Fails if the topic, or else the log, has another end offset, or if the input does not fit into one transaction.
 pub(crate) async fn append<R: AsyncBufRead + Unpin>(
     client: Client,
     input: &mut InputReader<R>,
+    topic: Option<&str>,
     expected: Offset,
 ) -> Result<(), CliError> {
-    let mut transaction = Transaction::new().when(Compare::End(CompareOp::Equal, expected));
+    let mut transaction = Transaction::new().when(match topic {
+        Some(name) => Compare::TopicEnd(name.to_owned(), CompareOp::Equal, expected),
+        None => Compare::End(CompareOp::Equal, expected),
+    });
     while let Some(record) = input.next().await.context(|| "nothing was written".to_owned())? {
         transaction = transaction.append(&record).map_err(|_too_long| {
             CliExitCode::Error.because(format!(
-                "nothing was written: with --expect-end, the whole input must fit into {KV_BYTES_MAX} bytes"
+                "nothing was written: for a conditional append, the whole input must fit into {KV_BYTES_MAX} bytes"
             ))
         })?;
     }
@@ -33,12 +38,16 @@ pub(crate) async fn append<R: AsyncBufRead + Unpin>(
     let writing = async { Ok(kv.transact(transaction).await?) };
     let done =
         cluster_wait_notice::with_outage_notices(&client, WaitNoticeDelay::Interactive, writing).await?;
+    let end = match (&done.failed_compare, topic) {
+        (None, _) => None,
+        (Some(_), None) => Some(done.end),
+        (Some(_), Some(_)) => {
+            Some(client.bounds(topic).await.context(|| "nothing was written".to_owned())?.end)
+        }
+    };
     client.close_without_flush().await;
-    match done.failed_compare {
-        None => Ok(()),
-        Some(_) => Err(CliExitCode::Precondition.because(format!(
-            "nothing was written: the next record would get offset {}, not {expected}",
-            done.end
-        ))),
-    }
+    end.map_or(Ok(()), |end| {
+        Err(CliExitCode::Precondition
+            .because(format!("nothing was written: the next record would get offset {end}, not {expected}")))
+    })
 }

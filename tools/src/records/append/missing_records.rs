@@ -26,7 +26,9 @@ use tokio::io::AsyncBufRead;
 use xxhash_rust::xxh3::Xxh3Default;
 
 use crate::records::{
-    framing::is_partial_line, input_reader::InputReader, producer_history::ProducerRecordReader,
+    framing::is_partial_line,
+    input_reader::InputReader,
+    producer_history::{ProducerRecordReader, as_written},
 };
 
 /// Maximum number of distinct records of a producer that are held in memory (about 1 GB).
@@ -73,7 +75,7 @@ impl WrittenRecords {
         history: &mut ProducerRecordReader<'_>,
         producer_info: &ProducerInfo,
     ) -> Result<(), CliError> {
-        while let Some(written) = history.next(producer_info.id).await? {
+        while let Some(written) = history.next(producer_info).await? {
             if self.contents.len() >= RECORDS_MAX {
                 return Err(CliExitCode::Error.because(format!(
                     "nothing was written: the producer has too many records for --missing, which compares up to \
@@ -81,7 +83,7 @@ impl WrittenRecords {
                 )));
             }
             self.oldest_sequence.get_or_insert(written.sequence.0);
-            self.add(&written.into());
+            self.add(&as_written(written));
         }
         Ok(())
     }
@@ -211,9 +213,11 @@ pub(super) fn trimmed_input_hint(word: &str) -> String {
     )
 }
 
-/// Hashes the key and the value. A line has the same hash with and without its newline.
+/// Hashes the topic, the key and the value. A line has the same hash with and without its newline.
 fn digest(record: &Record) -> [u8; 16] {
     let mut hasher = Xxh3Default::new();
+    hasher.update(record.topic.as_deref().unwrap_or_default().as_bytes());
+    hasher.update(&[0]);
     for part in [&record.key, &record.value] {
         hasher.update(&part.as_ref().map_or(u64::MAX, |bytes| bytes.len() as u64).to_le_bytes());
         hasher.update(part.as_deref().unwrap_or_default());

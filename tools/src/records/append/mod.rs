@@ -68,7 +68,8 @@ use crate::records::{
     changed_input_check::{differs_only_in_line_end, first_difference, is_same_record},
     framing::{RecordFraming, is_partial_line},
     input_reader::{InputReader, MalformedInputPolicy, PartialLinePolicy, SkippedRecords, is_pipe},
-    producer_history::ProducerRecordReader,
+    producer_history::{ProducerRecordReader, as_written},
+    topic::topic_name,
 };
 
 /// TTL of the session of a run without `--producer`. Longer than an election.
@@ -125,12 +126,18 @@ Examples:
   psql -Atc 'TABLE orders' | sequor append --producer orders --missing
   ./encode | sequor append --producer frames --length-prefixed
   date | sequor append --producer audit --continue
-  date | sequor append --expect-end 42                only if the record gets offset 42")]
+  date | sequor append --expect-end 42                only if the record gets offset 42
+  sequor append --topic orders --producer import/7 lines.txt
+  sequor append --topic account/42 --expect-offset 17 event.json")]
 pub(crate) struct AppendArgs {
     /// Name of the producer, 1 to 255 bytes. Use one name per input: a later run with the same name resumes where this
     /// one stopped. Default: an anonymous producer for this run only.
     #[arg(long, env = env_unless_empty(PRODUCER_ENV_VAR), value_name = "NAME", value_parser = FlagOrEnvParser(name))]
     producer: Option<FlagOrEnvValue<String>>,
+
+    /// Append to this topic, and create it if it does not exist. Printed offsets are then the topic's own.
+    #[arg(long, value_name = "NAME", value_parser = topic_name)]
+    topic: Option<String>,
 
     /// Maximum number of records per batch. A batch is smaller if no more input is available yet, or on a slow link.
     #[arg(long, default_value_t = 100, value_parser = up_to(BATCH_RECORDS_MAX))]
@@ -143,7 +150,7 @@ pub(crate) struct AppendArgs {
     #[command(flatten)]
     form: RecordFraming,
 
-    /// Before writing, compare everything that the producer ever wrote with the input. This reads the whole log.
+    /// Before writing, compare everything that the producer ever wrote with the input.
     #[arg(long, conflicts_with = "continues", requires = "producer")]
     verify: bool,
 
@@ -151,7 +158,7 @@ pub(crate) struct AppendArgs {
     #[arg(long = "continue", requires = "producer")]
     continues: bool,
 
-    /// Append the lines that the producer has not written, wherever they are in the input. This reads the whole log.
+    /// Append the lines that the producer has not written, wherever they are in the input.
     #[arg(long, conflicts_with_all = ["continues", "verify"], requires = "producer")]
     missing: bool,
 
@@ -167,6 +174,12 @@ pub(crate) struct AppendArgs {
     /// another end offset.
     #[arg(long, value_name = "OFFSET", value_parser = number, conflicts_with_all = ["producer", "output"])]
     expect_end: Option<u64>,
+
+    /// Append the whole input atomically, and only if its first record gets this topic offset. Exit code 3: the topic
+    /// has another end offset.
+    #[arg(long, value_name = "OFFSET", value_parser = number, requires = "topic",
+          conflicts_with_all = ["producer", "output", "expect_end"])]
+    expect_offset: Option<u64>,
 
     /// When a batch counts as acknowledged. In every mode, exit code 0 means that a quorum has stored all records.
     #[arg(long, default_value = "quorum")]
@@ -286,10 +299,12 @@ pub(crate) async fn run(args: AppendArgs, global: &GlobalArgs) -> Result<(), Cli
     }
     let (input, bytes) = open(args.file()).await?;
     let mut input_records = InputReader::new(BufReader::with_capacity(READ_BYTES, input), args.form.clone())
-        .with_policy(args.input_policy());
+        .with_policy(args.input_policy())
+        .with_topic(args.topic.as_deref());
     let client = connection::connect(global).await?;
-    if let Some(end) = args.expect_end {
-        return conditional::append(client, &mut input_records, protocol::Offset(end)).await;
+    if let Some(end) = args.expect_end.or(args.expect_offset) {
+        let topic = args.topic.as_deref().filter(|_| args.expect_offset.is_some());
+        return conditional::append(client, &mut input_records, topic, protocol::Offset(end)).await;
     }
     let opening = prepare_append(&args, (name.as_deref(), global), &client, &mut input_records);
     let PreparedAppend { producer, compared, mut written } =
@@ -436,8 +451,16 @@ async fn prepare_append<R: AsyncBufRead + Unpin>(
     let history = (args.verify || args.missing).then(|| ProducerRecordReader::new(client, request_timeout));
     let (noun, skipped, written) =
         (input_records.record_noun(), input_records.skipped(), args.missing.then(WrittenRecords::default));
-    let mut checker =
-        ResumeCheck { client, producer: name, request_timeout, noun, skipped, history, written };
+    let mut checker = ResumeCheck {
+        client,
+        producer: name,
+        topic: args.topic.as_deref(),
+        request_timeout,
+        noun,
+        skipped,
+        history,
+        written,
+    };
     let mut compared_from = None;
     if !args.continues
         && let Some(producer_info) = client.lookup(name).await?
@@ -498,6 +521,7 @@ fn hint_if_interactive() {
 struct ResumeCheck<'a> {
     client: &'a Client,
     producer: &'a str,
+    topic: Option<&'a str>,
     request_timeout: Duration,
     /// The noun for an input record in messages: "line" or "record".
     noun: &'static str,
@@ -566,9 +590,8 @@ impl ResumeCheck<'_> {
                     _ => continue,
                 }
             };
-            let written =
-                history.next(producer_info.id).await?.filter(|written| written.sequence.0 == number);
-            match written.map(|written| (written.offset, Record::from(written))) {
+            let written = history.next(producer_info).await?.filter(|written| written.sequence.0 == number);
+            match written.map(|written| (written.offset, as_written(written))) {
                 Some((_, written)) if is_same_record(&input_record, &written) => {}
                 Some((offset, written)) => return Err(self.mismatch_error(number, offset, &written)),
                 None => {
@@ -599,7 +622,7 @@ impl ResumeCheck<'_> {
         let mut tail = self.client.tail(offset).await?;
         let mut written = Vec::new();
         while written.len() < count as usize {
-            written.push(connection::with_timeout(self.request_timeout, tail.recv()).await??.into());
+            written.push(as_written(connection::with_timeout(self.request_timeout, tail.recv()).await??));
         }
         // If all keys and values match, the difference must be in a timestamp or a header.
         let at = (first_difference(&mismatch.records, &written) as u64).min(u64::from(count) - 1);
@@ -608,10 +631,16 @@ impl ResumeCheck<'_> {
 
     /// Returns the error for an input record that differs from the record in the log.
     fn mismatch_error(&self, number: u64, offset: protocol::Offset, written: &Record) -> CliError {
-        let cut = if is_partial_line(written) {
-            ". That line had no newline, and may have been truncated"
-        } else {
-            ""
+        let cut = match &written.topic {
+            topic if topic.as_deref() != self.topic => {
+                topic.as_ref().map_or(". That record has no topic".to_owned(), |topic| {
+                    format!(". That record has the topic {topic}")
+                })
+            }
+            _ if is_partial_line(written) => {
+                ". That line had no newline, and may have been truncated".to_owned()
+            }
+            _ => String::new(),
         };
         CliExitCode::Precondition.because(format!(
             "the input has changed: {} {} is not what producer {:?} wrote as sequence {number} (offset \
@@ -626,7 +655,7 @@ impl ResumeCheck<'_> {
     /// Returns advice for a user whose input has changed.
     fn changed_input_hint(&self) -> String {
         format!(
-            "If this is the same import with additional {0}s, and --key-separator is unchanged, add --missing: it \
+            "If this is the same import with additional {0}s, and --topic and --key-separator are unchanged, add --missing: it \
              appends each missing {0} once. A new producer would write all {0}s, including those already in the log",
             self.noun
         )

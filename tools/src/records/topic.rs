@@ -1,0 +1,319 @@
+//! `sequor topic`: creates, lists, describes, alters, trims and deletes topics.
+
+use std::time::Duration;
+
+use bytesize::ByteSize;
+use sequor_cli_common::{
+    connection,
+    exit_codes::{CliError, CliExitCode},
+    global_flags::{GlobalArgs, OutputFormat, number},
+    terminal::{
+        buffered_stdout::{self, BufferedStdout},
+        cluster_wait_notice::{self, WaitNoticeDelay},
+        humanize::{self, format_timestamp, plain_count},
+        sanitize::sanitize,
+        table::{RowStyle, Table},
+    },
+};
+use sequor_client::{
+    CallError, Client, Offset, TopicInfo, TopicRetention,
+    protocol::{TopicError, check_topic_name},
+};
+use serde::Serialize;
+
+use super::trim::UnprocessedArgs;
+
+const RETENTION_HELP: &str = "How long the topic keeps its records: `log` (as long as the log does), `forever`, an age \
+such as 7d, a size such as 10GB, or both, as in 7d,10GB";
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+A topic is a label on records in the one log. It has its own offsets, from 0 and without gaps, and can have its own \
+retention. `sequor append --topic` creates a topic with the log's retention.
+
+Examples:
+  sequor topic create audit --retention forever
+  sequor topic list
+  sequor topic describe audit")]
+pub(crate) struct TopicArgs {
+    #[command(subcommand)]
+    command: TopicCommand,
+}
+
+#[derive(Debug, clap::Subcommand)]
+enum TopicCommand {
+    /// Create a topic, unless it exists with this retention.
+    #[command(after_help = "\
+Exit code 3: the topic exists with another retention.
+
+Examples:
+  sequor topic create audit --retention forever
+  sequor topic create clicks --retention 7d,10GB")]
+    Create {
+        /// Name of the topic: 1 to 255 bytes without spaces, control characters or `*`.
+        #[arg(value_parser = topic_name)]
+        name: String,
+        #[arg(long, help = RETENTION_HELP, default_value = "log", value_parser = parse_retention)]
+        retention: TopicRetention,
+    },
+    /// List the topics, sorted by name.
+    #[command(after_help = "\
+Examples:
+  sequor topic list
+  sequor topic list account/ -o json | jq .records")]
+    List {
+        /// List only the topics whose names start with this prefix.
+        prefix: Option<String>,
+        /// Output format: a table, or one JSON object per line.
+        #[arg(short, long, default_value = "table")]
+        output: OutputFormat,
+    },
+    /// Show the offsets, size and retention of a topic.
+    #[command(after_help = "\
+Exit code 3: there is no such topic.
+
+Examples:
+  sequor topic describe orders -o json | jq .end_offset")]
+    Describe {
+        /// Name of the topic.
+        #[arg(value_parser = topic_name)]
+        name: String,
+        /// Output format.
+        #[arg(short, long, default_value = "table")]
+        output: OutputFormat,
+    },
+    /// Change the retention of a topic.
+    #[command(after_help = "\
+Records that the new retention does not keep are removed, even if a consumer group has not processed them. So every \
+retention except `forever` requires --yes.
+
+Exit code 3: there is no such topic.
+
+Examples:
+  sequor topic alter audit --retention forever
+  sequor topic alter clicks --retention 1d --yes")]
+    Alter {
+        /// Name of the topic.
+        #[arg(value_parser = topic_name)]
+        name: String,
+        #[arg(long, help = RETENTION_HELP, value_parser = parse_retention)]
+        retention: TopicRetention,
+        /// Confirm a retention that may remove records.
+        #[arg(long)]
+        yes: bool,
+    },
+    /// Remove the oldest records of a topic, and print its new first offset.
+    #[command(after_help = "\
+Readers of the whole log still get the records until the log is trimmed.
+
+Exit code 3: there is no such topic or offset, or a consumer group has not processed the records.
+
+Examples:
+  sequor topic trim orders --before 1000")]
+    Trim {
+        /// Name of the topic.
+        #[arg(value_parser = topic_name)]
+        name: String,
+        /// Remove the records before this topic offset.
+        #[arg(long, value_name = "OFFSET", value_parser = number)]
+        before: u64,
+        #[command(flatten)]
+        unprocessed: UnprocessedArgs,
+    },
+    /// Delete a topic. A later append creates a new one, which starts at offset 0.
+    #[command(after_help = "\
+Readers of the whole log still get the records until the log is trimmed.
+
+Exit code 3: there is no such topic, or a consumer group reads it.
+
+Examples:
+  sequor topic delete orders --yes")]
+    Delete {
+        /// Name of the topic.
+        #[arg(value_parser = topic_name)]
+        name: String,
+        /// Confirm the deletion, which cannot be undone.
+        #[arg(long)]
+        yes: bool,
+    },
+}
+
+/// Validates a topic name on the command line.
+pub(crate) fn topic_name(text: &str) -> Result<String, String> {
+    check_topic_name(text).map(|()| text.to_owned()).map_err(|rejection| rejection.to_string())
+}
+
+fn parse_retention(text: &str) -> Result<TopicRetention, String> {
+    match text {
+        "log" => return Ok(TopicRetention::Log),
+        "forever" => return Ok(TopicRetention::FOREVER),
+        _ => {}
+    }
+    let (mut age_ms, mut bytes) = (None, None);
+    for limit in text.split(',').map(str::trim) {
+        let (slot, value) = match limit.ends_with('B') {
+            true => (&mut bytes, limit.parse::<ByteSize>().ok().map(|size| size.as_u64())),
+            // humantime reads `M` as months, but a user is more likely to mean megabytes.
+            false if limit.ends_with('M') => (&mut age_ms, None),
+            false => (
+                &mut age_ms,
+                humantime::parse_duration(limit).ok().and_then(|age| age.as_millis().try_into().ok()),
+            ),
+        };
+        if value.is_none_or(|value| value == 0 || slot.replace(value).is_some()) {
+            return Err(
+                "expected log, forever, an age such as 7d, a size such as 10GB, or both, as in 7d,10GB"
+                    .into(),
+            );
+        }
+    }
+    Ok(TopicRetention::Own { age_ms, bytes })
+}
+
+fn format_retention(retention: TopicRetention) -> String {
+    let age = retention.age_ms().map(|ms| humantime::format_duration(Duration::from_millis(ms)).to_string());
+    let limits: Vec<_> = age.into_iter().chain(retention.bytes().map(humanize::bytes)).collect();
+    match retention {
+        TopicRetention::Log => "log".to_owned(),
+        _ if limits.is_empty() => "forever".to_owned(),
+        _ => limits.join(", "),
+    }
+}
+
+/// The JSON output for a topic.
+#[derive(Debug, Serialize)]
+struct TopicJson<'a> {
+    name: &'a str,
+    id: u64,
+    first_offset: u64,
+    end_offset: u64,
+    records: u64,
+    bytes: u64,
+    retention: String,
+    retention_ms: Option<u64>,
+    retention_bytes: Option<u64>,
+    last_write_ms: Option<u64>,
+}
+
+impl<'a> TopicJson<'a> {
+    fn new(topic: &'a TopicInfo) -> Self {
+        Self {
+            name: &topic.name,
+            id: topic.id.0,
+            first_offset: topic.first.0,
+            end_offset: topic.end.0,
+            records: topic.records(),
+            bytes: topic.bytes,
+            retention: format_retention(topic.retention),
+            retention_ms: topic.retention.age_ms(),
+            retention_bytes: topic.retention.bytes(),
+            last_write_ms: topic.last_write_ms,
+        }
+    }
+}
+
+const COLUMNS: [&str; 7] =
+    ["name", "first offset", "end offset", "records", "size", "retention", "last write"];
+
+fn row(topic: &TopicInfo) -> [String; 7] {
+    [
+        sanitize(&topic.name),
+        topic.first.to_string(),
+        topic.end.to_string(),
+        topic.records().to_string(),
+        humanize::bytes(topic.bytes),
+        format_retention(topic.retention),
+        topic.last_write_ms.map_or_else(|| "-".to_owned(), |ms| format_timestamp(ms.cast_signed())),
+    ]
+}
+
+pub(crate) async fn run(args: TopicArgs, global: &GlobalArgs) -> Result<(), CliError> {
+    let client = connection::connect(global).await?;
+    let work = async {
+        match args.command {
+            TopicCommand::Create { name, retention } => {
+                Ok(client.create_topic(&name, retention).await.map(drop)?)
+            }
+            TopicCommand::List { prefix, output } => list(&client, &prefix.unwrap_or_default(), output).await,
+            TopicCommand::Describe { name, output } => describe(&find_topic(&client, &name).await?, output),
+            TopicCommand::Alter { name, retention, yes } => {
+                let topic = find_topic(&client, &name).await?;
+                if !yes && ![TopicRetention::FOREVER, topic.retention].contains(&retention) {
+                    return Err(unconfirmed("altered: the new retention may remove some of", &topic));
+                }
+                Ok(client.set_topic_retention(&name, retention).await.map(drop)?)
+            }
+            TopicCommand::Trim { name, before, unprocessed } => {
+                let trimmed = client.trim_topic(&name, Offset(before), unprocessed.policy()).await;
+                buffered_stdout::print(&format!("{}\n", unprocessed.report(trimmed)?))
+            }
+            TopicCommand::Delete { name, yes } => {
+                let topic = find_topic(&client, &name).await?;
+                if !yes {
+                    return Err(unconfirmed("deleted: that would remove", &topic));
+                }
+                // Succeed even if the topic no longer exists: another client may have deleted it first.
+                Ok(client.delete_topic(&name).await.map(drop)?)
+            }
+        }
+    };
+    cluster_wait_notice::with_outage_notices(&client, WaitNoticeDelay::Interactive, work).await?;
+    client.close_without_flush().await;
+    Ok(())
+}
+
+fn unconfirmed(what: &str, topic: &TopicInfo) -> CliError {
+    let (name, records) = (sanitize(&topic.name), plain_count(topic.records(), "record"));
+    CliExitCode::Usage
+        .because(format!("the topic {name} was not {what} its {records}. Pass --yes to confirm"))
+}
+
+/// Returns the state of the topic with this name.
+///
+/// # Errors
+/// Fails if there is no such topic.
+pub(crate) async fn find_topic(client: &Client, name: &str) -> Result<TopicInfo, CliError> {
+    client.topic(name).await?.ok_or_else(|| CallError::Rejected(TopicError::NotFound.for_topic(name)).into())
+}
+
+async fn list(client: &Client, prefix: &str, format: OutputFormat) -> Result<(), CliError> {
+    let (topics, mut output) = (client.topics(prefix).await?, BufferedStdout::new());
+    match format {
+        OutputFormat::Json => topics.iter().for_each(|topic| output.push_json(&TopicJson::new(topic))),
+        OutputFormat::Table => {
+            let mut table = Table::new(COLUMNS);
+            topics.iter().for_each(|topic| table.row(RowStyle::Plain, row(topic)));
+            output.buffer().extend_from_slice(table.text(1..5).as_bytes());
+        }
+    }
+    output.flush().await
+}
+
+fn describe(topic: &TopicInfo, format: OutputFormat) -> Result<(), CliError> {
+    buffered_stdout::print(&match format {
+        OutputFormat::Json => {
+            serde_json::to_string(&TopicJson::new(topic)).expect("a topic has no maps") + "\n"
+        }
+        OutputFormat::Table => {
+            COLUMNS.iter().zip(row(topic)).map(|(label, value)| format!("{label:<14}{value}\n")).collect()
+        }
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn retention_is_a_word_or_one_limit_of_each_kind() {
+        let own = |age_ms, bytes| Ok(TopicRetention::Own { age_ms, bytes });
+        assert_eq!(parse_retention("7d"), own(Some(604_800_000), None));
+        assert_eq!(parse_retention("2MiB,1m"), own(Some(60_000), Some(2 << 20)));
+        for text in ["log", "forever", "7days, 2.00 MiB"] {
+            assert_eq!(format_retention(parse_retention(text).unwrap()), text);
+        }
+        for ambiguous in ["", "100", "0s", "10M", "1d,2d", "-1", "forever,1d", "1XB"] {
+            assert!(parse_retention(ambiguous).is_err(), "{ambiguous}");
+        }
+    }
+}

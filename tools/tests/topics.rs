@@ -1,0 +1,104 @@
+//! `sequor topic`, and the `--topic` flag of the other commands, against real brokers.
+
+use serde_json::{Value, json};
+
+use crate::cluster::{Cluster, free_listen, sequor};
+
+/// Runs a command whose words are separated by spaces. Returns its exit code, stdout and stderr.
+fn run(cluster: &Cluster, command: &str, input: &str) -> (i32, String, String) {
+    cluster.run_with_input(&command.split(' ').collect::<Vec<_>>(), input.as_bytes())
+}
+
+fn ok(cluster: &Cluster, command: &str, input: &str) -> String {
+    let (code, stdout, stderr) = run(cluster, command, input);
+    assert_eq!(code, 0, "{command}: {stderr}");
+    stdout
+}
+
+/// Runs a command that must exit with `code`, and print `expected` on stderr. Returns its stderr.
+fn fails(cluster: &Cluster, (command, input): (&str, &str), code: i32, expected: &str) -> String {
+    let (found, _, stderr) = run(cluster, command, input);
+    assert!(found == code && stderr.contains(expected), "{command}: exit code {found}: {stderr}");
+    stderr
+}
+
+#[test]
+fn commands_write_read_consume_and_manage_a_topic() {
+    let cluster = Cluster::start();
+    ok(&cluster, "append", "no topic\n");
+    for _ in 0..2 {
+        ok(&cluster, "append --topic orders --producer import --verify", "a\nb\nc\n");
+    }
+    fails(&cluster, ("append --topic other --producer import", "a\nb\nc\nd\n"), 3, "has the topic orders");
+    fails(
+        &cluster,
+        ("append --topic other --producer import --missing", "a\nb\nc\n"),
+        3,
+        "nothing was written",
+    );
+    fails(&cluster, ("append --topic orders --expect-offset 2", "d\n"), 3, "would get offset 3, not 2");
+    ok(&cluster, "append --topic orders --expect-offset 3", "d\n");
+    let script = "when\n end = 4 --topic orders\nthen\n append e --topic orders\n append f --topic audit\n";
+    ok(&cluster, "kv txn", script);
+    fails(&cluster, ("kv txn", script), 3, "end = 4 --topic orders");
+
+    assert_eq!(ok(&cluster, "tail --topic orders --from 2", ""), "c\nd\ne\n");
+    assert_eq!(ok(&cluster, "tail --topic orders --since 1h -n 1", ""), "a\n");
+    let newest: Value = serde_json::from_str(&ok(&cluster, "tail --topic orders -1 -o json", "")).unwrap();
+    assert_eq!(
+        ["offset", "topic", "log_offset"].map(|field| newest[field].clone()),
+        [json!(4), json!("orders"), json!(5)]
+    );
+    fails(&cluster, ("tail --topic missing", ""), 3, "does not exist");
+    fails(&cluster, ("tail --topic a*", ""), 2, "invalid name");
+
+    let bill =
+        r#"sed -u 's/^{"offset":\([0-9]*\).*/{"ack":\1,"results":[{"topic":"invoices","value":"\1"}]}/'"#;
+    cluster.ok(&["consumer", "run", "billing", "--topic", "orders", "--until-end", "--", "sh", "-c", bill]);
+    assert_eq!(ok(&cluster, "tail --topic invoices", ""), "0\n1\n2\n3\n4\n");
+    fails(&cluster, ("consumer run billing --change-filter -- cat", ""), 3, "reads the topic orders");
+
+    assert_eq!(ok(&cluster, "topic trim orders --before 4", ""), "4\n");
+    fails(&cluster, ("tail --topic orders --from 3", ""), 3, "starts at offset 4");
+    fails(&cluster, ("topic create orders --retention 1d", ""), 3, "sequor topic alter");
+    fails(&cluster, ("topic alter orders --retention 1d", ""), 2, "--yes");
+    ok(&cluster, "topic alter orders --retention 1d --yes", "");
+    let listed: Value = serde_json::from_str(&ok(&cluster, "topic list ord -o json", "")).unwrap();
+    assert_eq!([&listed["records"], &listed["retention_ms"]], [1, 86_400_000]);
+    let in_use = fails(&cluster, ("topic delete orders --yes", ""), 3, "group billing");
+    ok(&cluster, &format!("{} --yes", in_use.split('`').nth(1).unwrap().trim_start_matches("sequor ")), "");
+    ok(&cluster, "topic delete orders --yes", "");
+    fails(&cluster, ("topic describe orders", ""), 3, "does not exist");
+}
+
+#[test]
+fn restore_to_an_earlier_offset_keeps_trimmed_records_removed() {
+    let mut cluster = Cluster::start();
+    ok(&cluster, "topic create audit --retention forever", "");
+    for topic in ["audit", "secrets", "deleted", "secrets"] {
+        ok(&cluster, &format!("append --topic {topic}"), "1\n2\n");
+    }
+    ok(&cluster, "trim --before 3 --no-wait", "");
+    ok(&cluster, "topic delete deleted --yes", "");
+    let backup = cluster.path("backup");
+    cluster.ok(&["backup", backup.to_str().unwrap()]);
+    cluster.kill_all();
+    std::fs::rename(cluster.path("made"), cluster.path("old")).unwrap();
+    let mut restore = sequor();
+    restore
+        .args(["restore", "--until", "6", "--listen", &free_listen(3)])
+        .arg(backup)
+        .arg(cluster.path("made"));
+    assert!(restore.output().unwrap().status.success());
+    (0..3).for_each(|broker| cluster.launch(broker));
+    cluster.leader();
+
+    assert_eq!(ok(&cluster, "tail --from start", ""), "2\n1\n2\n");
+    assert_eq!(ok(&cluster, "tail --from start --topic secrets", ""), "2\n");
+    assert_eq!(ok(&cluster, "tail --from start --topic audit", ""), "1\n2\n");
+    assert_eq!(
+        ok(&cluster, "tail --from start --topic deleted", ""),
+        "1\n2\n",
+        "its records were still in the log"
+    );
+}
