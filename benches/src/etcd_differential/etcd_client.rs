@@ -125,7 +125,7 @@ fn compare(compare: &Compare) -> Value {
             ("MOD", "mod_revision", compare_op, revision.to_string())
         }
         Compare::Lease(_, compare_op, lease) => ("LEASE", "lease", compare_op, lease.to_string()),
-        Compare::End(..) => unreachable!("etcd has no log to append to"),
+        Compare::End(..) | Compare::TopicEnd(..) => unreachable!("etcd has no log to append to"),
     };
     let result = match compare_op {
         CompareOp::Equal => "EQUAL",
