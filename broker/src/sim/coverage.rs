@@ -6,8 +6,8 @@
 
 use std::collections::BTreeMap;
 
-use sequor_client::core::{BatchOutcome, ClientCoreEvent, NotAppliedError};
-use sequor_protocol::{Rejection, ResolveResponse, Response};
+use sequor_client::core::{BatchOutcome, ClientCoreEvent, NotAppliedError, SubscriptionFailure};
+use sequor_protocol::{Rejection, ResolveResponse, Response, TopicError};
 use sequor_state::ops::EntryEffect;
 
 use super::faults::FaultProfile;
@@ -85,6 +85,8 @@ const MEMBERS: &[&str] = &[
     "stopped after removal",
     "announced a membership change",
     "wrote Append",
+    "wrote RelocateRecords",
+    "wrote TrimTopic",
 ];
 
 const LOSS: &[&str] = &[
@@ -201,6 +203,14 @@ const SWARM: &[&str] = &[
     "wrote Retain",
     "wrote Retire",
     "wrote Resolve",
+    "wrote ChangeTopic",
+    "wrote RelocateRecords",
+    "wrote TrimTopic",
+    "leader delivered relocated records",
+    "follower delivered relocated records",
+    "duplicate append to a topic",
+    "transaction on several topics",
+    "topic deleted under a reader",
 ];
 
 /// Counts how often a simulation reached each named state.
@@ -236,6 +246,12 @@ impl StateCoverageCounters {
             Response::Append(appended) if !appended.rest.is_empty() => {
                 self.record("append with several offset ranges");
             }
+            Response::Append(appended) if appended.duplicate && appended.topic_offset.is_some() => {
+                self.record("duplicate append to a topic");
+            }
+            Response::Txn(done) if done.topic_offsets.len() > 1 => {
+                self.record("transaction on several topics")
+            }
             Response::Append(appended) if appended.duplicate => self.record("duplicate append"),
             Response::Accepted(_) => self.record("accepted before commit"),
             Response::Rejected(rejection) => self.record_rejection(rejection),
@@ -265,6 +281,10 @@ impl StateCoverageCounters {
     pub(super) fn record_client_event(&mut self, event: &ClientCoreEvent) {
         match event {
             ClientCoreEvent::WriteFinished { outcome, .. } => self.record_outcome(outcome),
+            ClientCoreEvent::SubscriptionEnded {
+                reason: SubscriptionFailure::Rejected(Rejection::Topic { reason: TopicError::Deleted, .. }),
+                ..
+            } => self.record("topic deleted under a reader"),
             ClientCoreEvent::Changes { changes, .. } if changes.starts_snapshot => {
                 self.record("watch restarted from a snapshot");
             }

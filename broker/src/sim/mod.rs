@@ -8,7 +8,7 @@
 //! | `client/` | clients that write and read with the real client core, and record their results |
 //! | `network/` | connections, and bandwidth, delay, loss, duplication, reordering, full queues and partitions |
 //! | `faults/` | the fault schedule, bit rot, and lost files |
-//! | `checks/` | checkers for the invariants among brokers, their responses, session lifetimes, and flow control |
+//! | `checks/` | checkers for the invariants among brokers, their responses, sessions, topics, and flow control |
 //! | `membership_change_workload.rs` | adds, removes and replaces brokers |
 //! | `coverage.rs` | which states were reached, and how often |
 //! | `embedded_cluster.rs` | a simulated cluster without built-in clients, for external programs |

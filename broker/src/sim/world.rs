@@ -16,7 +16,7 @@ use rand_chacha::{
 };
 use sequor_protocol::{BrokerId, BrokerStatus};
 use sequor_state::{
-    cluster::initial_state::{InitialClusterConfig, Member},
+    cluster::initial_state::{ClusterWideSettings, InitialClusterConfig, Member},
     cpu_cost::CostMeter,
 };
 
@@ -67,6 +67,9 @@ const STABLE_LEADER_FROM: MonotonicTime = MonotonicTime::from_ms(15_000);
 const NARROW_STABLE_LEADER_FROM: MonotonicTime = MonotonicTime::from_ms(2_000);
 /// Maximum number of messages in flight from one broker to another. It is low, so that runs actually reach it.
 const PEER_QUEUE_MAX: usize = 32;
+/// Maximum size of a chain of batches in the index, in bytes. It is small, so that a chain fits into a small segment,
+/// and a topic has many extents.
+const CHAIN_BYTES_MAX: u32 = 4 << 10;
 /// Maximum number of events in a run: more than a hundred times the average.
 const EVENTS_MAX: u64 = 50_000_000;
 /// Time after the last fault within which the cluster must be quiescent, in microseconds.
@@ -254,7 +257,9 @@ impl SimWorld {
             (FaultProfile::Loss | FaultProfile::Congested, _) => 3,
             _ => 1,
         };
-        let initial = initial_config(brokers);
+        let settings =
+            ClusterWideSettings { chain_bytes_max: CHAIN_BYTES_MAX, ..ClusterWideSettings::default() };
+        let initial = initial_config_with(brokers, settings);
         let new_brokers = if profile == FaultProfile::Members { NEW_BROKERS } else { 0 };
         let has_import = matches!(profile, FaultProfile::Narrow | FaultProfile::Congested);
         let config = if has_import || matches!(profile, FaultProfile::Busy | FaultProfile::Limits) {
@@ -402,6 +407,7 @@ impl SimWorld {
         self.flow_control_checker.take().map_or(Ok(()), FlowControlChecker::check)?;
         self.clear_faults()?;
         self.response_checker.require_responses();
+        self.recorder.topics.require_trims();
         let committed = self.statuses().map(|status| status.commit).max().unwrap_or_default();
         while self.now < self.fault_phase_end + healthy_within_us {
             self.run_recovery_slice()?;
@@ -534,7 +540,7 @@ impl SimWorld {
         all_running
             && self.losses.all_detected()
             && self.statuses().all(|status| status.applied == commit)
-            && self.clients.iter().all(|client| client.is_done(end, newest))
+            && self.clients.iter().all(|client| client.is_done(end, newest, &self.recorder.topics))
     }
 
     fn run_final_checks(mut self) -> Result<SimulationSummary, InvariantViolation> {
@@ -703,16 +709,16 @@ impl SimWorld {
     }
 }
 
-/// Returns the initial members and settings of a cluster with this number of brokers.
+/// Returns the initial members and the default settings of a cluster with this number of brokers.
 pub(super) fn initial_config(brokers: u64) -> InitialClusterConfig {
+    initial_config_with(brokers, ClusterWideSettings::default())
+}
+
+fn initial_config_with(brokers: u64, settings: ClusterWideSettings) -> InitialClusterConfig {
     let members = (1..=brokers).map(|id| Member {
         id: BrokerId(id),
         address: format!("broker-{id}:7400"),
         certificate: [u8::try_from(id).expect("there are few brokers"); 32],
     });
-    InitialClusterConfig::new(
-        members.collect(),
-        sequor_state::cluster::initial_state::ClusterWideSettings::default(),
-    )
-    .expect("the genesis is valid")
+    InitialClusterConfig::new(members.collect(), settings).expect("the genesis is valid")
 }

@@ -295,6 +295,9 @@ impl SimWorld {
         let machine = &self.machines[machine_index(broker)];
         let Some(core) = &machine.core else { return Ok(()) };
         self.checker.check_broker(broker, core, &self.machines, &mut self.coverage)?;
+        if !self.checker.skip_archive {
+            self.recorder.topics.check_broker(broker, core, self.checker.archive())?;
+        }
         // Check log matching against one other broker, which rotates from event to event.
         let all = self.machines.len();
         let other = &self.machines

@@ -5,3 +5,5 @@ pub(super) mod invariants;
 pub(super) mod membership_history;
 pub(super) mod response_checker;
 pub(super) mod session_expiry;
+pub(super) mod topic_checker;
+mod topic_model;

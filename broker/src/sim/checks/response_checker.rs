@@ -334,6 +334,10 @@ impl CompletedRequest {
                 (DecodedRequest::Write(Operation::Revoke(revoke)), Operation::EndSession(end)) => {
                     end.revoked && end.session == revoke.session
                 }
+                // A request does not know its position in the entry.
+                (DecodedRequest::Write(Operation::Append(requested)), Operation::Append(logged)) => {
+                    (&requested.batch, requested.first_unacked) == (&logged.batch, logged.first_unacked)
+                }
                 (DecodedRequest::Write(requested), operation) => requested == operation,
                 _ => false,
             }

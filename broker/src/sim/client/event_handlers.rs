@@ -28,6 +28,7 @@ impl SimClient {
         if self.limit_probe.as_mut().is_some_and(|limits| limits.handle_event(&event)) {
             return Ok(());
         }
+        let Some(event) = self.handle_topic_event(now, event, recorder)? else { return Ok(()) };
         let Some(event) = self.handle_kv_event(now, event, recorder)? else { return Ok(()) };
         match event {
             ClientCoreEvent::Opened { producer, state } => {
@@ -105,7 +106,12 @@ impl SimClient {
         recorder: &mut HistoryRecorder,
     ) -> Result<(), InvariantViolation> {
         match outcome {
-            BatchOutcome::Written(AppendResponse { first: offset, duplicate, rest, .. }) => {
+            BatchOutcome::Written(AppendResponse {
+                first: offset, topic_offset, duplicate, rest, ..
+            }) => {
+                recorder.topics.record_acknowledged(offset, topic_offset);
+                rest.iter()
+                    .for_each(|span| recorder.topics.record_acknowledged(span.offset, span.topic_offset));
                 recorder.record(&HistoryEvent::Written {
                     id,
                     ranges: offset_ranges(count, offset, &rest),

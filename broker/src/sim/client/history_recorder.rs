@@ -22,13 +22,18 @@ use crate::{
         LogEventConverter, OffsetRange,
     },
     core::BrokerCore,
-    sim::{checks::invariants::InvariantViolation, coverage::StateCoverageCounters},
+    sim::{
+        checks::{invariants::InvariantViolation, topic_checker::TopicChecker},
+        coverage::StateCoverageCounters,
+    },
 };
 
 /// Feeds the events of a run into the history checker.
 #[derive(Debug, Default)]
 pub(in crate::sim) struct HistoryRecorder {
     checker: HistoryChecker,
+    /// Checks the results that concern topics, which a history does not have.
+    pub(in crate::sim) topics: TopicChecker,
     last_id: u64,
     /// Number of batches that the client library has split.
     splits: u64,
@@ -81,6 +86,7 @@ impl HistoryRecorder {
         for core in cores {
             self.record_log(core, archive, coverage)?;
         }
+        self.topics.check_final()?;
         let verdict = self.checker.finish();
         verdict.violations.first().map_or(Ok(verdict.stats), |violation| Err(violation.into()))
     }

@@ -124,6 +124,12 @@ impl KvWorkload {
         (self.next_request_at, self.wrote_after_faults) = (now, false);
     }
 
+    /// Returns the session and its next sequence number, if it is open.
+    pub(super) fn open_session(&self) -> Option<(LocalProducerId, ProducerId, Sequence)> {
+        let SessionState::Open { key, id, next } = self.session else { return None };
+        Some((key, id, next))
+    }
+
     fn owns(&self, producer: LocalProducerId) -> bool {
         self.sessions.contains(&producer)
     }
@@ -279,23 +285,17 @@ impl SimClient {
         if let Some(record) = &record {
             transaction = transaction.append(record).expect("a small record fits");
         }
-        let (sequence_count, deadline) = (transaction.sequence_count(), self.deadline(now, TIMEOUT_US));
         if !has_record && chance(&mut self.random, IDEMPOTENCY_KEY_PER_MILLE) {
+            let deadline = self.deadline(now, TIMEOUT_US);
             let call = self.core.transact_once(self.time(now), transaction, deadline);
             self.kv_workload.wrote_after_faults = self.stopping;
             recorder.record(&HistoryEvent::Keys(KvHistoryEvent::Request { id, request: request.clone() }))?;
             self.kv_workload.calls.insert(call, PendingRequest { id, request, record: None });
             return Ok(());
         }
-        match self.core.transact(self.time(now), key, transaction, deadline) {
-            Ok(first) => assert_eq!(first, next, "the library assigns sequence numbers without gaps"),
-            Err(_) => {
-                self.reopen_kv_session(now);
-                return Ok(());
-            }
+        if !self.transact_in_session(now, transaction) {
+            return Ok(());
         }
-        self.kv_workload.session =
-            SessionState::Open { key, id: producer, next: next.plus(sequence_count.into()) };
         self.kv_workload.wrote_after_faults = self.stopping;
         recorder.record(&HistoryEvent::Keys(KvHistoryEvent::Request { id, request: request.clone() }))?;
         let record = record.map(|record| {
@@ -308,6 +308,19 @@ impl SimClient {
         let record = record.transpose()?;
         self.kv_workload.in_flight.insert((key, next), PendingRequest { id, request, record });
         Ok(())
+    }
+
+    /// Sends a transaction with the next sequence numbers of the session. Returns `false` if the session has ended.
+    pub(super) fn transact_in_session(&mut self, now: MonotonicTime, transaction: Transaction) -> bool {
+        let SessionState::Open { key, id, next } = self.kv_workload.session else { return false };
+        let (sequence_count, deadline) = (transaction.sequence_count(), self.deadline(now, TIMEOUT_US));
+        let Ok(first) = self.core.transact(self.time(now), key, transaction, deadline) else {
+            self.reopen_kv_session(now);
+            return false;
+        };
+        assert_eq!(first, next, "the library assigns sequence numbers without gaps");
+        self.kv_workload.session = SessionState::Open { key, id, next: next.plus(sequence_count.into()) };
+        true
     }
 
     /// Abandons the session, and opens a new one after a pause. The outcomes of its transactions in flight stay

@@ -22,6 +22,7 @@ mod large_requests;
 pub(super) mod offset_and_sequence_queries;
 pub(super) mod record_content;
 mod size_limit_workload;
+mod topic_workload;
 mod txn_generator;
 
 use std::{collections::BTreeMap, time::Duration};
@@ -42,10 +43,10 @@ use sequor_protocol::{
     RetireRequest, Revision, RevokeRequest, Sequence, batch::BatchBuilder,
 };
 
-use self::{kv_workload::KvWorkload, size_limit_workload::LimitProbe};
+use self::{kv_workload::KvWorkload, size_limit_workload::LimitProbe, topic_workload::TopicWorkload};
 use super::{
     brokers::{clock::SimClock, machine::CLUSTER},
-    checks::invariants::InvariantViolation,
+    checks::{invariants::InvariantViolation, topic_checker::TopicChecker},
     random::{chance, within},
 };
 use crate::{
@@ -90,7 +91,7 @@ const IMPORT_BATCH_RECORDS: usize = 4;
 /// Maximum number of batches that an import has in flight: 2 MiB, which take several seconds on a narrow link.
 const IMPORT_IN_FLIGHT_BATCHES: usize = 32;
 
-/// A simulated client: a producer, a log reader and a key-value workload on one client core.
+/// A simulated client: a producer, a log reader, a key-value workload and a topic workload on one client core.
 #[derive(Debug)]
 pub(super) struct SimClient {
     name: String,
@@ -117,6 +118,7 @@ pub(super) struct SimClient {
     in_flight_batches: InFlightBatches,
     queries: PendingQueries,
     kv_workload: KvWorkload,
+    topic_workload: TopicWorkload,
     /// The brokers that the client is configured with at startup.
     pub(super) brokers: Vec<u64>,
     subscription: LocalSubscriptionId,
@@ -222,6 +224,7 @@ impl SimClient {
             in_flight_batches: InFlightBatches::default(),
             queries: PendingQueries::default(),
             kv_workload: KvWorkload::default(),
+            topic_workload: TopicWorkload::default(),
             brokers: brokers.to_vec(),
             subscription,
             reader: reader << 32,
@@ -252,6 +255,7 @@ impl SimClient {
         self.in_flight_batches.clear();
         self.queries.clear();
         self.kv_workload.reset(now);
+        self.topic_workload = TopicWorkload::default();
         self.limit_probe.iter_mut().for_each(LimitProbe::clear_calls);
         self.generation += 1;
         self.reader += 1;
@@ -324,14 +328,18 @@ impl SimClient {
         if next == NEVER.0 { NEVER } else { self.clock.to_sim_time(MonotonicTime(next), now) }
     }
 
-    /// Returns whether the client has nothing more to write, has read up to `end`, and has seen all key changes.
-    pub(super) fn is_done(&self, end: Offset, newest: Revision) -> bool {
+    /// Returns whether the client has nothing more to write, has read up to `end`, and has seen all key changes and
+    /// all records of the topic or producer that it reads.
+    pub(super) fn is_done(&self, end: Offset, newest: Revision, topics: &TopicChecker) -> bool {
         let written = match self.writer {
             WriterState::Open { in_flight, .. } => in_flight == 0 && self.written_after_faults,
             WriterState::Retired => true,
             WriterState::Closed { .. } | WriterState::Opening { .. } => false,
         };
-        written && self.core.position(self.subscription) == Some(end) && self.kv_workload.is_done(newest)
+        written
+            && self.core.position(self.subscription) == Some(end)
+            && self.kv_workload.is_done(newest)
+            && self.topic_workload.is_done(topics)
     }
 
     /// Returns whether a batch that the client started after the faults ended has been written.
@@ -342,11 +350,11 @@ impl SimClient {
     /// Describes the client's state for a failure report.
     pub(super) fn describe_state(&self) -> String {
         let position = self.core.position(self.subscription);
-        let Self { name, writer, kv_workload, .. } = self;
+        let Self { name, writer, kv_workload, topic_workload, .. } = self;
         let known: Vec<u64> = self.core.brokers().map(|broker| broker.id.0).collect();
         format!(
             "{name}: known brokers {known:?}, writer {writer:?}, read position {position:?}, key-value workload \
-             {kv_workload:?}"
+             {kv_workload:?}, topic workload {topic_workload:?}"
         )
     }
 
@@ -356,7 +364,8 @@ impl SimClient {
         now: MonotonicTime,
         recorder: &mut HistoryRecorder,
     ) -> Result<MonotonicTime, InvariantViolation> {
-        Ok(self.run_kv_workload(now, recorder)?.min(self.write(now, recorder)?).min(self.send_at_limits(now)))
+        let next = self.run_kv_workload(now, recorder)?.min(self.run_topic_workload(now, recorder)?);
+        Ok(next.min(self.write(now, recorder)?).min(self.send_at_limits(now)))
     }
 
     fn write(
@@ -432,6 +441,9 @@ impl SimClient {
         let records = if is_import { IMPORT_BATCH_RECORDS } else { draw_batch_size(&mut self.random) };
         for sequence in (next.0..).map(Sequence).take(records) {
             let record = record_content::record(&self.name, sequence);
+            if !builder.is_empty() && builder.topic() != record.topic.as_ref() {
+                break;
+            }
             builder.push(&record).expect("a dozen small records fit a batch");
             digest = digest + record_content::digest(&self.name, sequence, &record);
         }

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use sequor_client::{Header, Record};
 use sequor_protocol::{Offset, Sequence, batch::Batch};
 
+use super::topic_workload::TOPICS;
 use crate::{
     consistency_check::{BatchSummary, RecordDigest},
     sim::checks::invariants::InvariantViolation,
@@ -21,10 +22,15 @@ pub(in crate::sim) const IDENTICAL_RECORDS_PREFIX: &str = "tick";
 pub(in crate::sim) const BULK_RECORDS_PREFIX: &str = "bulk";
 /// The additional padding of a large record, in bytes.
 const BULK_PADDING_BYTES: usize = 16 << 10;
+/// Number of consecutive records that either all have a topic, or all have none. It allows for the largest batch.
+const TOPIC_BLOCK_RECORDS: u64 = 256;
+/// Number of consecutive records that have the same topic.
+const TOPIC_RUN_RECORDS: u64 = 32;
 
 /// Returns the record of a producer at a sequence number. Some records have a key. Some of those have no value, and
 /// some have a header.
 pub(in crate::sim) fn record(producer: &str, sequence: Sequence) -> Record {
+    let topic = topic(producer, sequence).map(Into::into);
     let sequence = variant(producer, sequence);
     let value = || (format!("{producer}/{sequence}/") + &".".repeat(padding(producer, sequence))).into();
     Record {
@@ -32,8 +38,16 @@ pub(in crate::sim) fn record(producer: &str, sequence: Sequence) -> Record {
         key: has_key(sequence).then(|| Bytes::copy_from_slice(&key(sequence))),
         headers: has_header(sequence).then(header).into_iter().collect(),
         value: has_value(sequence).then(value),
-        topic: None,
+        topic,
     }
+}
+
+/// Returns the topic of a record. Half of the records have one, but no large record does.
+fn topic(producer: &str, Sequence(sequence): Sequence) -> Option<&'static str> {
+    let salt = u64::from(crc32fast::hash(producer.as_bytes()));
+    let has_topic = (salt + sequence / TOPIC_BLOCK_RECORDS).is_multiple_of(2);
+    let (name, _) = TOPICS[(salt + sequence / TOPIC_RUN_RECORDS) as usize % TOPICS.len()];
+    (has_topic && !producer.starts_with(BULK_RECORDS_PREFIX)).then_some(name)
 }
 
 /// Returns the number from which a record's content is derived: its sequence number, or a constant if the producer
@@ -73,9 +87,11 @@ fn padding(producer: &str, sequence: Sequence) -> usize {
     bulk + usize::try_from((sequence.0.wrapping_mul(2_654_435_761) >> 7) % 90).expect("below 90")
 }
 
-/// Returns the digest of this record.
+/// Returns the digest of this record, including its topic.
 pub(in crate::sim) fn digest(producer: &str, sequence: Sequence, record: &Record) -> RecordDigest {
+    let topic = record.topic.as_deref().map(|topic| RecordDigest::of_record(topic, sequence.0, None, None));
     RecordDigest::of_record(producer, sequence.0, record.key.as_deref(), record.value.as_deref())
+        + topic.unwrap_or_default()
 }
 
 /// Validates a batch from a log and returns its summary, without the first `skip` records.
@@ -111,8 +127,8 @@ pub(in crate::sim) fn summarize(
     Ok(summary)
 }
 
-/// Returns whether this is the record that [`record`] generates. Does not build that record, because this check runs
-/// more often than any other.
+/// Returns whether this is the record that [`record`] generates, except for its topic, which the digest covers. Does
+/// not build that record, because this check runs more often than any other.
 fn is_expected_record(record: &Record, producer: &str, sequence: Sequence) -> bool {
     let sequence = variant(producer, sequence);
     let (key, headers) = (key(sequence), usize::from(has_header(sequence)));

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use imbl::OrdMap;
 use sequor_protocol::{BatchLocation, Offset, TopicId, TopicInfo, TopicRetention};
-use sequor_wal::Index;
+use sequor_wal::{Index, injected_bugs::is_injected};
 use serde::{Deserialize, Serialize};
 
 use super::extent::Extent;
@@ -197,6 +197,7 @@ impl Topic {
             self.bytes -= oldest.bytes();
             match self.older.remove(&oldest.end) {
                 Some(_) => self.older_hash -= oldest.state_hash(),
+                None if is_injected("topic-offset-reused") => *self = Self::new(self.id, self.retention),
                 None => self.newest = None,
             }
         }

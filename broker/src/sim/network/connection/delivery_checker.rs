@@ -3,22 +3,30 @@
 //! If a delivery is invalid or out of order, the client library assumes that one broker is faulty, and switches to
 //! another. Without this check, such a bug would go unnoticed.
 
-use sequor_protocol::{Offset, SubscriptionBatches, batch::Batch};
+use sequor_protocol::{Offset, SubscribeRequest, SubscriptionBatches, TopicId, batch::Batch};
 
 use crate::sim::checks::invariants::InvariantViolation;
 
-/// Checks that the deliveries of one subscription are valid and contiguous.
+/// Checks that the deliveries of one subscription are valid and contiguous, and never switch to another topic.
 #[derive(Debug)]
 pub(super) struct DeliveryChecker {
     /// The next offset that should arrive.
     next_offset: Offset,
     /// Nothing has arrived yet. The first batch may start before the requested offset.
     is_first: bool,
+    topic: Option<String>,
+    /// The id of the topic, once the request or a batch has named it.
+    topic_id: Option<TopicId>,
 }
 
 impl DeliveryChecker {
-    pub(super) fn new(from: Offset) -> Self {
-        Self { next_offset: from, is_first: true }
+    pub(super) fn new(SubscribeRequest { from, filter, topic_id, .. }: &SubscribeRequest) -> Self {
+        Self { next_offset: *from, is_first: true, topic: filter.topic.clone(), topic_id: *topic_id }
+    }
+
+    /// Returns the topic that the subscription reads.
+    pub(super) fn topic(&self) -> Option<&str> {
+        self.topic.as_deref()
     }
 
     /// Checks the next delivery.
@@ -29,13 +37,23 @@ impl DeliveryChecker {
             };
             let stored = stored.map_err(invalid)?;
             let batch = Batch::parse(stored.batch).map_err(invalid)?;
-            let after = stored.position.offset.plus(batch.count().into());
-            let follows = stored.position.offset == self.next_offset
-                || (self.is_first && stored.position.offset < self.next_offset && self.next_offset < after);
+            let offset = match (&self.topic, stored.position.topic) {
+                (None, _) => stored.position.offset,
+                (Some(_), Some(topic)) if *self.topic_id.get_or_insert(topic.id) == topic.id => topic.offset,
+                (Some(name), found) => {
+                    let (expected, found) = (self.topic_id, found.map(|topic| topic.id));
+                    return Err(InvariantViolation(format!(
+                        "a reader of topic {name} with the id {expected:?} got a batch with the id {found:?}"
+                    )));
+                }
+            };
+            let after = offset.plus(batch.count().into());
+            let follows = offset == self.next_offset
+                || (self.is_first && offset < self.next_offset && self.next_offset < after);
             if !follows {
                 return Err(InvariantViolation(format!(
                     "offset {} was delivered, but {} was expected",
-                    stored.position.offset, self.next_offset
+                    offset, self.next_offset
                 )));
             }
             (self.next_offset, self.is_first) = (after, false);
@@ -67,7 +85,7 @@ pub(super) fn check_committed(
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use sequor_protocol::{Epoch, ProducerId, Sequence, StoredBatch, batch::BatchBuilder};
+    use sequor_protocol::{Epoch, ProducerId, RecordFilter, Sequence, StoredBatch, batch::BatchBuilder};
 
     use super::*;
 
@@ -87,7 +105,8 @@ mod tests {
 
     /// Returns whether a checker that starts at `from` accepts these batches, each in its own delivery.
     fn accepts(from: u64, batches: &[(u64, Bytes)]) -> bool {
-        let mut checker = DeliveryChecker::new(Offset(from));
+        let mut checker =
+            DeliveryChecker::new(&SubscribeRequest::filtered(Offset(from), RecordFilter::default()));
         batches.iter().all(|(offset, batch)| checker.check(&delivery(*offset, batch)).is_ok())
     }
 
@@ -108,7 +127,8 @@ mod tests {
 
     #[test]
     fn detects_wrong_next_offset() {
-        let mut checker = DeliveryChecker::new(Offset(0));
+        let mut checker =
+            DeliveryChecker::new(&SubscribeRequest::filtered(Offset(0), RecordFilter::default()));
         let delivery = SubscriptionBatches { next: Offset(4), ..delivery(0, &batch(3)) };
         assert!(checker.check(&delivery).is_err());
     }

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use rand_chacha::{ChaCha8Rng, rand_core::Rng};
 use sequor_protocol::{
     Acks, AppendRequest, Epoch, ProducerId, Request, RequestId, RequestMetadata, Response, Sequence,
-    ServerHello, SubscribeRequest,
+    ServerHello,
     batch::BatchBuilder,
     frame::{self, Frame, FrameDecoder, RawFrame},
     limits::DELIVERY_BYTES_MAX,
@@ -28,7 +28,7 @@ use super::Endpoint;
 use crate::{
     core::{BrokerCore, OutgoingResponse, RequestOrigin, StreamId, time::MonotonicTime},
     sim::{
-        brokers::cluster::charge_send,
+        brokers::cluster::{charge_send, machine_index},
         checks::{invariants::InvariantViolation, response_checker::ArrivalIndexes},
         faults::Fault,
         random::{chance, within},
@@ -130,6 +130,11 @@ impl Connections {
     /// Returns the broker at the other end of a connection, or `None` if the broker has closed the connection.
     pub(in crate::sim) fn broker_of(&self, connection: u64) -> Option<u64> {
         self.open.get(&connection).filter(|open| !open.closed_by_broker).map(|open| open.broker)
+    }
+
+    /// Returns the topic of a subscription, if it reads all records of one.
+    fn topic_of(&self, subscription: RequestOrigin) -> Option<&str> {
+        self.open.get(&subscription.stream.0)?.subscriptions.get(&subscription.id)?.as_ref()?.topic()
     }
 
     fn of_broker(&self, broker: u64) -> Vec<u64> {
@@ -325,8 +330,8 @@ impl SimWorld {
     ) -> Result<(), InvariantViolation> {
         let (id, context, request) = frame.request().map_err(|(_, rejection)| unreadable(&rejection))?;
         let reader = match &request {
-            Request::Subscribe(SubscribeRequest { from, filter, .. }) => {
-                Some(filter.matches_all().then(|| DeliveryChecker::new(*from)))
+            Request::Subscribe(subscribe) => {
+                Some(subscribe.filter.matches_all().then(|| DeliveryChecker::new(subscribe)))
             }
             Request::Watch(_) => Some(None),
             _ => None,
@@ -467,8 +472,14 @@ impl SimWorld {
     /// Sends the next deliveries to the readers.
     pub(in crate::sim) fn deliver(&mut self, broker: u64) -> Result<(), InvariantViolation> {
         while let Some(delivery) = self.core(broker).and_then(|core| core.poll_delivery(DELIVERY_BYTES)) {
-            if let (Response::Delivery(records), Some(core)) = (&delivery.response, self.core(broker)) {
-                delivery_checker::check_committed(records, core.end())?;
+            if let (Response::Delivery(records), Some(core)) =
+                (&delivery.response, &self.machines[machine_index(broker)].core)
+            {
+                let topic = self.connections.topic_of(delivery.caller);
+                delivery_checker::check_committed(records, core.state().offsets(topic).end)?;
+                if let Some(name) = topic {
+                    self.recorder.topics.check_delivery(core, name, records, &mut self.coverage)?;
+                }
             }
             if self.core(broker).is_some_and(|core| !core.is_leader()) {
                 self.coverage.record(match delivery.response {
