@@ -211,6 +211,7 @@ const SWARM: &[&str] = &[
     "duplicate append to a topic",
     "transaction on several topics",
     "topic deleted under a reader",
+    "searched a topic",
 ];
 
 /// Counts how often a simulation reached each named state.
@@ -253,6 +254,7 @@ impl StateCoverageCounters {
                 self.record("transaction on several topics")
             }
             Response::Append(appended) if appended.duplicate => self.record("duplicate append"),
+            Response::GetEnd(bounds) if bounds.topic_id.is_some() => self.record("searched a topic"),
             Response::Accepted(_) => self.record("accepted before commit"),
             Response::Rejected(rejection) => self.record_rejection(rejection),
             _ => {}

@@ -157,6 +157,8 @@ impl ResponseChecker {
         };
         let response = reply.response.clone();
         match request.check().and_then(|()| DecodedRequest::decode(request)) {
+            // A search reads the log, not only the state. `topic_checker.rs` checks its response.
+            Ok(DecodedRequest::Read(ReadRequest::TopicSearch(_))) => {}
             Ok(request) if depends_on_state(&response) => {
                 self.completed.push(CompletedRequest {
                     request,

@@ -9,6 +9,7 @@
 //! | a broker deletes segments | Its log still has a copy of each record that a topic keeps |
 //! | a broker delivers a topic | The records are not trimmed |
 //! | a reader gets records | They are the next ones of its topic or producer, with the right offsets |
+//! | a client searches a topic | The result is the first record at the requested log offset or time |
 //! | the run ends | Each acknowledged topic offset is the record's own. Retention has removed what was due |
 
 use std::collections::BTreeMap;
@@ -16,7 +17,8 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use sequor_client::core::DeliveredBatch;
 use sequor_protocol::{
-    Offset, ProducerId, RecordFilter, Sequence, SubscriptionBatches, TopicId, TopicRetention,
+    LogBounds, Offset, OffsetSpec, ProducerId, RecordFilter, Sequence, SubscriptionBatches, TopicId,
+    TopicInfo, TopicRetention,
 };
 use sequor_state::state_machine::StateMachine;
 use sequor_wal::Index;
@@ -247,6 +249,32 @@ impl TopicChecker {
                 )
             }
         }
+    }
+
+    /// Checks the result of a search in a topic. The client had listed the topic before it searched for `at`.
+    pub(in crate::sim) fn check_search(
+        &self,
+        listed: &TopicInfo,
+        at: OffsetSpec,
+        found: LogBounds,
+    ) -> Result<(), InvariantViolation> {
+        let topic = self.model.topic_with_id(listed.id).filter(|topic| found.topic_id == Some(topic.id));
+        let Some(topic) = topic else { return Ok(()) };
+        let is_reached = |offset| {
+            topic.record(offset).map(|(batch, log_offset)| match at {
+                OffsetSpec::Now => false,
+                OffsetSpec::Offset(wanted) => log_offset >= wanted,
+                OffsetSpec::Time(wanted) => batch.position.topic.is_some_and(|it| it.written_ms >= wanted),
+            })
+        };
+        // Only the listed records are known to have existed at the time of the search.
+        let is_early =
+            found.end < found.first || found.end < listed.end && is_reached(found.end) != Some(true);
+        let is_late = found.end > found.first && is_reached(Offset(found.end.0 - 1)) != Some(false);
+        if is_early || is_late {
+            return violated(format!("the search for {at:?} in topic {} found {found:?}", listed.name));
+        }
+        Ok(())
     }
 
     /// Returns whether the topic that a reader has read from was deleted, or `None` if it has not read from any.

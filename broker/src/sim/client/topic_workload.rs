@@ -1,5 +1,6 @@
-//! The topic workload of a simulated client. It changes topics, appends to several of them in one transaction, and
-//! reads one topic or one producer at a time. The client's producer also writes to the topics (`record_content.rs`).
+//! The topic workload of a simulated client. It changes topics, appends to several of them in one transaction,
+//! searches them, and reads one topic or one producer at a time. The client's producer also writes to the topics
+//! (`record_content.rs`).
 //!
 //! All clients share a few topics, so that their changes conflict. `checks/topic_checker.rs` checks the results.
 
@@ -7,11 +8,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use rand_chacha::ChaCha8Rng;
 use sequor_client::core::{
-    BatchOutcome, ClientCoreEvent, LocalProducerId, LocalSubscriptionId, SubscriptionFailure, Transaction,
+    BatchOutcome, CallId, ClientCoreEvent, LocalProducerId, LocalSubscriptionId, SubscriptionFailure,
+    TargetBroker, Transaction,
 };
 use sequor_protocol::{
-    ChangeTopicRequest, Compare, CompareOp, ListTopicsRequest, Offset, Rejection, Response, Sequence,
-    TopicChange, TopicError, TopicInfo, TopicRetention,
+    ChangeTopicRequest, Compare, CompareOp, GetEndRequest, ListTopicsRequest, Offset, OffsetSpec, Rejection,
+    Response, Sequence, TopicChange, TopicError, TopicInfo, TopicRetention,
 };
 
 use super::{NEVER, SimClient, TIMEOUT_US, history_recorder::HistoryRecorder, record_content};
@@ -40,10 +42,13 @@ const OFTEN_DELETED_TOPIC: &str = "temporary";
 const PAUSE_US: (u64, u64) = (0, 2_000_000);
 /// Share of the actions, per mille, that replace the reader.
 const NEW_READERS_PER_MILLE: u64 = 300;
-/// Share of the actions, per mille, that are transactions. The remaining ones list the topics, and then change one.
+/// Share of the actions, per mille, that are transactions. The remaining ones list the topics, and then change
+/// and search them.
 const TRANSACTIONS_PER_MILLE: u64 = 300;
 /// Share of the readers, per mille, that read a producer instead of a topic.
 const PRODUCER_READERS_PER_MILLE: u64 = 200;
+/// Maximum time that a search goes back from the last write of its topic, in milliseconds.
+const SEARCH_BACK_MS_MAX: u64 = 30_000;
 const TRANSACTION_RECORDS: (u64, u64) = (1, 4);
 
 /// The state of a client's topic workload.
@@ -54,6 +59,8 @@ pub(super) struct TopicWorkload {
     subscriptions: BTreeSet<LocalSubscriptionId>,
     /// The transactions without an outcome. Each record has an attempt ID in the history, and a topic.
     in_flight: BTreeMap<(LocalProducerId, Sequence), Vec<(u64, &'static str)>>,
+    /// The searches in flight, each with its topic and the point to find.
+    searches: BTreeMap<CallId, (TopicInfo, OffsetSpec)>,
     /// The topics, as the client has last listed them.
     listed: Vec<TopicInfo>,
     next_action_at: MonotonicTime,
@@ -172,6 +179,22 @@ impl SimClient {
         }
     }
 
+    /// Asks any broker for the offset of a random topic at a past time, or at a log offset.
+    fn search_topic(&mut self, now: MonotonicTime) {
+        let Some(info) = self.topic_workload.info(pick(&mut self.random, &TOPICS).0).cloned() else { return };
+        let read = self.core.position(self.subscription).unwrap_or_default();
+        let at = match info.last_write_ms.filter(|_| chance(&mut self.random, 500)) {
+            Some(last) => {
+                OffsetSpec::Time(last.saturating_sub(within(&mut self.random, (0, SEARCH_BACK_MS_MAX))))
+            }
+            None => OffsetSpec::Offset(Offset(within(&mut self.random, (0, read.0)))),
+        };
+        let (request, deadline) =
+            (GetEndRequest { at, topic: Some(info.name.clone()) }, self.deadline(now, TIMEOUT_US));
+        let call = self.core.call_to(self.time(now), TargetBroker::Any { stale: false }, request, deadline);
+        self.topic_workload.searches.insert(call, (info, at));
+    }
+
     /// Handles an event of the topic workload. Returns the event if another part of the client needs it.
     pub(super) fn handle_topic_event(
         &mut self,
@@ -179,14 +202,22 @@ impl SimClient {
         event: ClientCoreEvent,
         recorder: &mut HistoryRecorder,
     ) -> Result<Option<ClientCoreEvent>, InvariantViolation> {
-        let TopicWorkload { reader, subscriptions, in_flight, listed, .. } = &mut self.topic_workload;
+        let TopicWorkload { reader, subscriptions, in_flight, searches, listed, .. } =
+            &mut self.topic_workload;
         match event {
             ClientCoreEvent::CallSucceeded { response: Response::ListTopics(page), .. } => {
                 *listed = page.topics;
                 if !self.stopping {
                     self.change_topics(now);
+                    self.search_topic(now);
                 }
             }
+            ClientCoreEvent::CallSucceeded { call, response: Response::GetEnd(found) }
+                if let Some((info, at)) = searches.remove(&call) =>
+            {
+                recorder.topics.check_search(&info, at, found)?;
+            }
+            ClientCoreEvent::CallFailed { call, .. } if searches.remove(&call).is_some() => {}
             ClientCoreEvent::Records { subscription, batches, next, .. }
                 if subscriptions.contains(&subscription) =>
             {
