@@ -157,6 +157,8 @@ impl ResponseChecker {
         };
         let response = reply.response.clone();
         match request.check().and_then(|()| DecodedRequest::decode(request)) {
+            // A search reads the log, not only the state. `topic_checker.rs` checks its response.
+            Ok(DecodedRequest::Read(ReadRequest::TopicSearch(_))) => {}
             Ok(request) if depends_on_state(&response) => {
                 self.completed.push(CompletedRequest {
                     request,
@@ -333,6 +335,10 @@ impl CompletedRequest {
             && match (&self.request, operation) {
                 (DecodedRequest::Write(Operation::Revoke(revoke)), Operation::EndSession(end)) => {
                     end.revoked && end.session == revoke.session
+                }
+                // A request does not know its position in the entry.
+                (DecodedRequest::Write(Operation::Append(requested)), Operation::Append(logged)) => {
+                    (&requested.batch, requested.first_unacked) == (&logged.batch, logged.first_unacked)
                 }
                 (DecodedRequest::Write(requested), operation) => requested == operation,
                 _ => false,
