@@ -511,7 +511,7 @@ proptest! {
         let batch = batch(7, 3, 2, &values);
         let open = OpenProducerRequest { name, instance, expected_epoch: Epoch(2) };
         let abort_request = ResolveRequest { producer: id, epoch, sequence: Sequence(8), abort: true };
-        let effects = [
+        let mut effects = [
             EntryEffect::OpenProducer(LoggedOp { op: open, assignment: entry_effects::AssignedProducerEpoch { id, epoch } }),
             EntryEffect::Append(LoggedOp {
                 op: AppendOp::new(batch, Sequence(2)),
@@ -526,6 +526,11 @@ proptest! {
             EntryEffect::KeepAlive(LoggedOp { op: KeepAliveRequest { sessions: vec![id] }, assignment: () }),
             EntryEffect::EndSession(LoggedOp { op: EndSession::expired(id), assignment: () }),
         ];
+        let mut end = entry_effects::ENTRY_DATA_HEADER_BYTES;
+        for effect in &mut effects {
+            end += effect.bytes();
+            effect.set_end_position(end);
+        }
         let envelope = EntryDataHeader { level, log_time_ms: time, wall_ms: wall };
         let data = entry_effects::encode(envelope, &effects);
         let read = EntryEffectIter::open(data).unwrap();
