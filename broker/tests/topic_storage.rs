@@ -5,7 +5,7 @@ use sequor_client::{
     Record, Transaction,
     protocol::{
         Acks, AppendRequest, ChangeTopicRequest, Epoch, LimitedResourceKind, Offset, ProducerId,
-        RecordFilter, Rejection, Request, Response, Sequence, TopicChange, TopicRetention,
+        RecordFilter, Rejection, Request, Response, RetainRequest, Sequence, TopicChange, TopicRetention,
         batch::BatchBuilder,
     },
 };
@@ -72,11 +72,14 @@ fn kept_records_are_relocated_with_both_offsets_and_the_old_segments_are_deleted
         next = fill_segments(&mut cluster, noise, next);
         let end = cluster.core(1).end();
         trim(&mut cluster, end.0);
+        // The audit record of a trim is a key, whose history would retain the log.
+        let oldest = Some(cluster.core(1).state().kv().revision());
+        cluster.call(RetainRequest { oldest, history_ms: None }.into());
         cluster.disks[0].set_cold(true);
         free_space(&mut cluster);
         cluster.disks[0].set_cold(false);
 
-        assert!(cluster.core(1).log().first_index() > written, "the segment with the originals is deleted");
+        assert!(cluster.core(1).log().first_index() > written, "round {round}: the originals are deleted");
         assert_eq!(read_topic(&mut cluster, "audit"), expected);
         assert_eq!(cluster.core(1).end(), end, "a relocation appends no record");
         assert_eq!(cluster.core(1).deliver(&mut Subscription::new(end), 1 << 20), Ok(None));

@@ -202,7 +202,7 @@ fn unknown_format_features_are_rejected_as_unsupported() {
     let valid = seal(&[Record::new("a")]);
     for (at, value, what) in [
         (0, 2, ProtocolFeature::BatchFormat(2)),
-        (1, 4, ProtocolFeature::Flags(4)),
+        (1, 8, ProtocolFeature::Flags(8)),
         (2, 2, ProtocolFeature::Codec(2)),
         (3, 2, ProtocolFeature::DigestHash(2)),
     ] {

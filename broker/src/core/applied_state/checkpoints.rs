@@ -3,7 +3,7 @@
 use sequor_wal::{Checkpoint, DeleteSegmentsTask, Index};
 
 use super::indexed_state_machine::AppliedView;
-use crate::core::{BrokerCore, CoreStartupState, HaltReason, LogRetentionBounds};
+use crate::core::{BrokerCore, CoreStartupState, HaltReason, LogRetentionBounds, RetentionPolicy};
 
 impl BrokerCore {
     /// Returns an immutable copy of the state as of [`BrokerCore::applied_index`]. It shares memory with the core.
@@ -28,6 +28,12 @@ impl BrokerCore {
     /// Returns [`HaltReason::Log`] if the last applied entry cannot be read from the log.
     pub fn checkpoint(&self) -> Result<Checkpoint, HaltReason> {
         Ok(self.freeze()?.checkpoint())
+    }
+
+    /// Returns the retention policy that this broker applies as the leader.
+    #[must_use]
+    pub fn retention_policy(&self) -> RetentionPolicy {
+        self.settings.retention
     }
 
     /// Returns whether a checkpoint is due, given that the latest one is at index `newest`. One is due after `every`

@@ -33,6 +33,9 @@ use crate::{
 /// A checkpoint is due after this many bytes of log, regardless of the number of entries, because startup reads the log
 /// after the checkpoint.
 const CHECKPOINT_INTERVAL_BYTES: u64 = 256 << 20;
+/// With `keep_bytes`, a checkpoint is due after that size divided by this, or after a segment if that is larger. A trimmed
+/// segment stays for two checkpoints, and for two more if it needs a relocation.
+const CHECKPOINTS_PER_WINDOW: u64 = 16;
 /// Between two checkpoints, the log must grow by this multiple of the last checkpoint's size, so that a large state is
 /// written less often.
 const LOG_TO_CHECKPOINT_SIZE_RATIO: u64 = 2;
@@ -47,7 +50,8 @@ pub(in crate::io) struct Checkpointer {
     newest_index: Index,
     /// The total bytes that this broker had written to the log when it started the newest checkpoint.
     log_bytes_at_checkpoint: u64,
-    interval_bytes: u64,
+    /// The size of the last checkpoint in bytes.
+    checkpoint_bytes: u64,
     is_busy: bool,
     /// Whether a checkpoint on disk is corrupt.
     has_corrupt: bool,
@@ -72,14 +76,13 @@ impl Checkpointer {
     ) -> io::Result<Self> {
         let CheckpointSchedule { disk, interval_entries: every, newest_index: newest, has_corrupt } =
             schedule;
-        let (worker, interval_bytes) = (WorkerThread::start(on_failure)?, CHECKPOINT_INTERVAL_BYTES);
         Ok(Self {
-            worker,
+            worker: WorkerThread::start(on_failure)?,
             disk,
             interval_entries: every,
             newest_index: newest,
             log_bytes_at_checkpoint: 0,
-            interval_bytes,
+            checkpoint_bytes: 0,
             is_busy: false,
             has_corrupt,
             error: None,
@@ -91,6 +94,14 @@ impl Checkpointer {
     pub(in crate::io) fn handle_corruption(&mut self, core: &mut BrokerCore) {
         self.has_corrupt = true;
         core.invalidate_checkpoints();
+    }
+
+    /// Returns after how many bytes of log the next checkpoint is due.
+    fn interval_bytes(&self, core: &BrokerCore) -> u64 {
+        let of_window =
+            core.retention_policy().bytes.map_or(u64::MAX, |bytes| bytes / CHECKPOINTS_PER_WINDOW);
+        let interval = of_window.max(core.log().settings().segment_bytes).min(CHECKPOINT_INTERVAL_BYTES);
+        interval.max(self.checkpoint_bytes * LOG_TO_CHECKPOINT_SIZE_RATIO)
     }
 
     /// Handles the results of the checkpoint thread, deletes log segments that are no longer needed, and starts a
@@ -111,13 +122,13 @@ impl Checkpointer {
                 Err(_) => continue,
             };
             self.error = None;
-            self.interval_bytes = CHECKPOINT_INTERVAL_BYTES.max(bytes * LOG_TO_CHECKPOINT_SIZE_RATIO);
+            self.checkpoint_bytes = bytes;
             if let Some(removal) = core.handle_checkpoint(needs) {
                 self.submit(CheckpointTask::Remove(removal));
             }
         }
         let written = core.log().counters().block_bytes;
-        let every = if written >= self.log_bytes_at_checkpoint + self.interval_bytes {
+        let every = if written >= self.log_bytes_at_checkpoint + self.interval_bytes(core) {
             1
         } else {
             self.interval_entries
