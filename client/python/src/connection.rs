@@ -65,7 +65,7 @@ fn group_builder(
     let builder = client.consumer(name).ttl(ttl.0).value(member);
     let builder = filter.0.into_iter().fold(builder, |builder, name| builder.producer(name));
     let builder = filter.2.into_iter().fold(builder, |builder, name| builder.topic(name));
-filter.1.into_iter().fold(builder, |builder, keys| builder.keys(keys.0))
+    filter.1.into_iter().fold(builder, |builder, keys| builder.keys(keys.0))
 }
 
 #[pyclass(frozen, module = "pysequor._native")]
@@ -195,13 +195,9 @@ impl Connection {
         Ok(Producer::start(self.0.get()?.1, None, None))
     }
 
-    fn tail(
-        &self,
-        start: Option<u64>,
-        filter: ReadFilter, follow: bool,
-    ) -> PyResult<Call> {
+    fn tail(&self, start: Option<u64>, filter: ReadFilter, follow: bool) -> PyResult<Call> {
         let (producer, keys, topic) = filter;
-let filter = RecordFilter { producer, keys: keys.map(|keys| keys.0), topic, partition: None };
+        let filter = RecordFilter { producer, keys: keys.map(|keys| keys.0), topic, partition: None };
         self.0.spawn_cancellable(|_, runtime| async move {
             let client = runtime.client.client().await?;
             let log = client.bounds(filter.topic.as_deref()).await.map_err(BindingError::from_read)?;
@@ -211,9 +207,17 @@ let filter = RecordFilter { producer, keys: keys.map(|keys| keys.0), topic, part
     }
 
     #[pyo3(signature = (topic))]
-fn end(&self, topic: Option<String>) -> PyResult<Call> {
+    fn end(&self, topic: Option<String>) -> PyResult<Call> {
         self.0.spawn_cancellable(|_, runtime| async move {
-            Ok(runtime.client.client().await?.bounds(topic.as_deref()).await.map_err(BindingError::from_read)?.end.0)
+            Ok(runtime
+                .client
+                .client()
+                .await?
+                .bounds(topic.as_deref())
+                .await
+                .map_err(BindingError::from_read)?
+                .end
+                .0)
         })
     }
 
@@ -229,8 +233,17 @@ fn end(&self, topic: Option<String>) -> PyResult<Call> {
             let client = runtime.client.client().await?;
             let join = group_builder(client, &name, filter, ttl, member).join();
             let consumer = log_if_slow(format!("the active member of the group {name}"), join).await?;
-            let end =
-                if follow { None } else { Some(client.bounds(consumer.group().filter.topic.as_deref()).await.map_err(BindingError::from_read)?.end) };
+            let end = if follow {
+                None
+            } else {
+                Some(
+                    client
+                        .bounds(consumer.group().filter.topic.as_deref())
+                        .await
+                        .map_err(BindingError::from_read)?
+                        .end,
+                )
+            };
             let state = consumer.state().cloned();
             Ok((Reader::from_group(&runtime, consumer, end), state))
         })
@@ -246,7 +259,7 @@ fn end(&self, topic: Option<String>) -> PyResult<Call> {
     ) -> PyResult<Call> {
         self.0.spawn_cancellable(|_, runtime| async move {
             let topic = filter.2.clone();
-let builder = group_builder(runtime.client.client().await?, &name, filter, ttl, member);
+            let builder = group_builder(runtime.client.client().await?, &name, filter, ttl, member);
             GroupMember::start(&runtime, name, builder, topic.as_deref(), options).await
         })
     }

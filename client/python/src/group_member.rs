@@ -233,8 +233,9 @@ impl GroupMember {
     pub(crate) async fn start(
         runtime: &Arc<RuntimeThread>,
         name: String,
-        builder: ConsumerBuilder, topic: Option<&str>,
-options: ConsumeOptions,
+        builder: ConsumerBuilder,
+        topic: Option<&str>,
+        options: ConsumeOptions,
     ) -> Result<Self, BindingError> {
         let client = runtime.client.client().await?.clone();
         let end = match options.follow {

@@ -315,9 +315,9 @@ async fn complete_loop(
     shared: Arc<ProducerSharedState>,
 ) {
     let offset = async |sent: SendResult| {
-let ack = sent?.await?;
-Ok::<_, BindingError>(ack.topic_offset.unwrap_or(ack.first_offset).0)
-};
+        let ack = sent?.await?;
+        Ok::<_, BindingError>(ack.topic_offset.unwrap_or(ack.first_offset).0)
+    };
     while let Some((work, PendingWrite { completer: reply, bytes, _write })) = submitted.recv().await {
         match work {
             SubmittedWrite::One(sent) => shared.complete(reply, offset(sent).await),

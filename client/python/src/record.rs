@@ -51,12 +51,13 @@ impl FromPyObject<'_, '_> for RecordArg {
         let headers =
             headers.into_iter().map(|(name, value)| Header { name: name.0, value: value.0 }).collect();
         // A record that was read loses its topic, so that a consumer does not append to its own input by mistake.
-let topic: Option<String> = match object.getattr_opt(intern!(py, "topic"))? {
-Some(topic) if !object.hasattr(intern!(py, "offset"))? => topic.extract()?,
-_ => None,
-};
-Ok(Self(Record {
-topic: topic.map(Into::into), timestamp: 0,
+        let topic: Option<String> = match object.getattr_opt(intern!(py, "topic"))? {
+            Some(topic) if !object.hasattr(intern!(py, "offset"))? => topic.extract()?,
+            _ => None,
+        };
+        Ok(Self(Record {
+            topic: topic.map(Into::into),
+            timestamp: 0,
             key: data(intern!(py, "key"))?,
             headers,
             value: data(intern!(py, "value"))?,
@@ -98,10 +99,20 @@ pub(crate) fn to_item_tuple(found: KeyValue) -> KvItemTuple {
 }
 
 /// The fields of a `pysequor.TailRecord`: value, key, headers, offset, producer, timestamp, topic, log offset.
-pub(crate) type TailRecordTuple = (Option<Bytes>, Option<Bytes>, Vec<(Bytes, Bytes)>, u64, String, i64, Option<String>, u64);
+pub(crate) type TailRecordTuple =
+    (Option<Bytes>, Option<Bytes>, Vec<(Bytes, Bytes)>, u64, String, i64, Option<String>, u64);
 
 pub(crate) fn to_record_tuple(record: TailRecord) -> TailRecordTuple {
     let (log_offset, topic) = (record.log_offset().0, record.topic.map(|topic| topic.name.to_string()));
-let headers = record.headers.into_iter().map(|header| (header.name, header.value)).collect();
-    (record.value, record.key, headers, record.offset.0, record.producer.to_string(), record.timestamp, topic, log_offset)
+    let headers = record.headers.into_iter().map(|header| (header.name, header.value)).collect();
+    (
+        record.value,
+        record.key,
+        headers,
+        record.offset.0,
+        record.producer.to_string(),
+        record.timestamp,
+        topic,
+        log_offset,
+    )
 }

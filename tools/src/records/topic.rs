@@ -172,7 +172,15 @@ fn parse_retention(text: &str) -> Result<TopicRetention, String> {
 
 fn format_retention(retention: TopicRetention) -> String {
     let age = retention.age_ms().map(|ms| humantime::format_duration(Duration::from_millis(ms)).to_string());
-    let limits: Vec<_> = age.into_iter().chain(retention.bytes().map(humanize::bytes)).collect();
+    // Print a size in the kind of unit in which it was given.
+    let size = |bytes: u64| {
+        if bytes.is_multiple_of(1000) {
+            ByteSize(bytes).display().si().to_string()
+        } else {
+            humanize::bytes(bytes)
+        }
+    };
+    let limits: Vec<_> = age.into_iter().chain(retention.bytes().map(size)).collect();
     match retention {
         TopicRetention::Log => "log".to_owned(),
         _ if limits.is_empty() => "forever".to_owned(),
@@ -309,7 +317,7 @@ mod tests {
         let own = |age_ms, bytes| Ok(TopicRetention::Own { age_ms, bytes });
         assert_eq!(parse_retention("7d"), own(Some(604_800_000), None));
         assert_eq!(parse_retention("2MiB,1m"), own(Some(60_000), Some(2 << 20)));
-        for text in ["log", "forever", "7days, 2.00 MiB"] {
+        for text in ["log", "forever", "7days, 2.00 MiB", "10.0 GB"] {
             assert_eq!(format_retention(parse_retention(text).unwrap()), text);
         }
         for ambiguous in ["", "100", "0s", "10M", "1d,2d", "-1", "forever,1d", "1XB"] {
