@@ -11,7 +11,7 @@ use sequor_client::{
 };
 use tokio::time::sleep;
 
-fn record(topic: &str, value: impl ToString) -> Record {
+fn record(topic: &str, value: u64) -> Record {
     Record::new(value.to_string()).with_topic(topic)
 }
 
@@ -35,7 +35,7 @@ async fn offsets(client: &Client, topic: &str) -> Vec<(u64, u64)> {
 async fn append_to(client: &Client, topics: impl IntoIterator<Item = &'static str>) {
     let producer = client.producer("writer").open().await.unwrap();
     for topic in topics {
-        drop(producer.send(record(topic, "x")).await.unwrap());
+        drop(producer.send(record(topic, 0)).await.unwrap());
     }
     producer.flush().await.unwrap();
 }

@@ -251,7 +251,7 @@ impl StateCoverageCounters {
                 self.record("duplicate append to a topic");
             }
             Response::Txn(done) if done.topic_offsets.len() > 1 => {
-                self.record("transaction on several topics")
+                self.record("transaction on several topics");
             }
             Response::Append(appended) if appended.duplicate => self.record("duplicate append"),
             Response::GetEnd(bounds) if bounds.topic_id.is_some() => self.record("searched a topic"),

@@ -19,9 +19,9 @@
 //!       topic              the name, then its length as a u8; only with flag TOPIC
 //! ```
 //!
-//! The timestamps follow the records and are not covered by the digest. A builder can therefore append records to one buffer,
-//! and nothing moves when the batch is sealed. Also, the same records have the same digest when a restarted process
-//! resends them with new timestamps. This lets a broker distinguish a duplicate from a reused sequence number.
+//! The timestamps follow the records and are not covered by the digest. A builder can therefore append records to one
+//! buffer, and nothing moves when the batch is sealed. Also, the same records have the same digest when a restarted
+//! process resends them with new timestamps. This lets a broker distinguish a duplicate from a reused sequence number.
 //!
 //! The header has fields for future codecs, digests and formats. A reader rejects unknown values and names them in the
 //! error.

@@ -64,7 +64,12 @@ class Connection:
         self, name: str, filter: tuple[str | None, Data | None, str | None], follow: bool, ttl: Duration, member: str
     ) -> Call: ...
     def consume(
-        self, name: str, filter: tuple[str | None, Data | None, str | None], options: ConsumeCall, ttl: Duration, member: str
+        self,
+        name: str,
+        filter: tuple[str | None, Data | None, str | None],
+        options: ConsumeCall,
+        ttl: Duration,
+        member: str,
     ) -> Call: ...
     def dead_letters(self, group: str) -> Call: ...
     def retry_dead_letter(self, partition: str, offset: int) -> Call: ...

@@ -165,7 +165,8 @@ class Client(ClientBase, _Closeable):
         `producer` selects the records of one producer, or of a name prefix if it ends with `*`. `keys` selects the
         records whose key has this prefix. With `follow=False`, iteration stops at the current end offset.
         """
-        return Tail(self, "the tail", _wait(self._connection.native.tail(start, (producer, keys, topic), follow)), follow)
+        native = _wait(self._connection.native.tail(start, (producer, keys, topic), follow))
+        return Tail(self, "the tail", native, follow)
 
     def group(
         self,

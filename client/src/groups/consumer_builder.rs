@@ -77,8 +77,8 @@ pub(crate) enum GroupExistence {
 }
 
 impl ConsumerBuilder {
-    /// Consumes this topic instead of the whole log. The group's offsets are then the topic's. A group cannot change its
-    /// topic, and a topic cannot be deleted while a group reads it.
+    /// Consumes this topic instead of the whole log. The group's offsets are then the topic's. A group cannot change
+    /// its topic, and a topic cannot be deleted while a group reads it.
     #[doc(alias = "subscribe")]
     pub fn topic(mut self, name: impl Into<String>) -> Self {
         self.filter.topic = Some(name.into());
@@ -86,7 +86,6 @@ impl ConsumerBuilder {
     }
 
     /// Consumes only the records of this producer. A trailing `*` matches a name prefix. Default: the whole log.
-
     pub fn producer(mut self, name: impl Into<String>) -> Self {
         self.filter.producer = Some(name.into());
         self

@@ -79,13 +79,13 @@ impl Client {
         self.tail_filtered(from, RecordFilter::default()).await
     }
 
-    /// Reads a topic from one of its own offsets. At the end of the topic, or if it does not exist yet, the tail waits for
-    /// new records. All offsets of the tail are the topic's.
+    /// Reads a topic from one of its own offsets. At the end of the topic, or if it does not exist yet, the tail waits
+    /// for new records. All offsets of the tail are the topic's.
     ///
     /// # Errors
     ///
-    /// Fails like [`Client::tail`]. The tail itself fails with [`TopicError::Deleted`](crate::protocol::TopicError) if the
-    /// topic is deleted, even if it is created again.
+    /// Fails like [`Client::tail`]. The tail itself fails with [`TopicError::Deleted`](crate::protocol::TopicError) if
+    /// the topic is deleted, even if it is created again.
     pub async fn tail_topic(&self, topic: impl Into<String>, from: Offset) -> Result<Tail, TailError> {
         self.tail_filtered(from, RecordFilter::topic(topic)).await
     }

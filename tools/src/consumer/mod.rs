@@ -424,7 +424,8 @@ fn seek_failure(error: ConsumerError) -> CliError {
         format!("the {source} ends at offset {end}, so offset {requested} does not exist")
     } else {
         format!(
-            "offset {requested} was trimmed; the {source} starts at offset {first}. Pass --skip-trimmed to continue there"
+            "offset {requested} was trimmed; the {source} starts at offset {first}. Pass --skip-trimmed to \
+             continue there"
         )
     };
     CliExitCode::Precondition.because(format!("the group's offset was not changed: {problem}"))

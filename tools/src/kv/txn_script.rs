@@ -178,7 +178,7 @@ fn add(transaction: Transaction, section: TxnSection, words: &[String]) -> Resul
     };
     let malformed = || format!("expected: {syntax}");
     let (words, topic) = match words {
-        [rest @ .., flag, topic] if flag == "--topic" && ["end", "append"].contains(&&name[..]) => {
+        [rest @ .., flag, topic] if flag == "--topic" && ["end", "append"].contains(&name) => {
             (rest, Some(topic_name(topic)?))
         }
         _ => (words, None),

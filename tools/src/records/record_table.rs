@@ -59,7 +59,8 @@ impl RecordTable {
         let line = |[offset, time, topic, producer, key, value]: [String; 6]| {
             let topic = if self.has_topics { format!("{topic:topic_width$}  ") } else { String::new() };
             format!(
-                "{offset:>offset_width$}  {time:time_width$}  {topic}{producer:producer_width$}  {key:key_width$}  {value}"
+                "{offset:>offset_width$}  {time:time_width$}  {topic}{producer:producer_width$}  \
+                 {key:key_width$}  {value}"
             )
         };
         rows.into_iter().map(line).collect()

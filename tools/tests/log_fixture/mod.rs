@@ -140,8 +140,8 @@ impl LogBuilder {
         self.sync_all();
     }
 
-    /// Encodes the next entry with these effects, one millisecond of log time after the previous one. Links each batch to
-    /// the previous one.
+    /// Encodes the next entry with these effects, one millisecond of log time after the previous one. Links each batch
+    /// to the previous one.
     pub(crate) fn data(&mut self, effects: &[EntryEffect]) -> Bytes {
         self.log_time_ms += 1;
         let (mut effects, mut at) = (effects.to_vec(), entry_effects::ENTRY_DATA_HEADER_BYTES as u32);

@@ -70,7 +70,8 @@ pub(super) async fn us_per_batch(
     Ok(start.elapsed().as_secs_f64() * 1e6 / batches as f64)
 }
 
-/// Returns by how much the leader's memory grows for `size` topics with ten records each. A short run returns all of it.
+/// Returns by how much the leader's memory grows for `size` topics with ten records each. A short run returns all of
+/// it.
 pub(super) async fn added_megabytes(
     cluster: &MeasuredCluster,
     settings: &PointSettings<'_>,

@@ -77,7 +77,8 @@ impl FullReplay {
     ///
     /// # Errors
     ///
-    /// Returns a [`HaltReason`] if the entry cannot be decoded, or if applying it gives a different result than it records.
+    /// Returns a [`HaltReason`] if the entry cannot be decoded, or if applying it gives a different result than it
+    /// records.
     pub fn apply(&mut self, entry: &Entry) -> Result<(), HaltReason> {
         if entry.index <= self.0.index() { Ok(()) } else { self.0.apply(entry, None, |_, _| {}) }
     }

@@ -236,8 +236,8 @@ impl ReaderRegistry {
         }
     }
 
-    /// Wakes an idle subscription, which continues in the entry at `index` or a later one. `offset_in` returns the offset
-    /// at which it continues, given its topic.
+    /// Wakes an idle subscription, which continues in the entry at `index` or a later one. `offset_in` returns the
+    /// offset at which it continues, given its topic.
     fn wake_subscription(&mut self, key: ReaderId, index: Index, offset_in: impl Fn(Option<&str>) -> Offset) {
         self.wake(key);
         if let Some(StreamingReader { source: ReaderSource::Log(subscription), .. }) =

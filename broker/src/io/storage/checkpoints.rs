@@ -33,8 +33,8 @@ use crate::{
 /// A checkpoint is due after this many bytes of log, regardless of the number of entries, because startup reads the log
 /// after the checkpoint.
 const CHECKPOINT_INTERVAL_BYTES: u64 = 256 << 20;
-/// With `keep_bytes`, a checkpoint is due after that size divided by this, or after a segment if that is larger. A trimmed
-/// segment stays for two checkpoints, and for two more if it needs a relocation.
+/// With `keep_bytes`, a checkpoint is due after that size divided by this, or after a segment if that is larger. A
+/// trimmed segment stays for two checkpoints, and for two more if it needs a relocation.
 const CHECKPOINTS_PER_WINDOW: u64 = 16;
 /// Between two checkpoints, the log must grow by this multiple of the last checkpoint's size, so that a large state is
 /// written less often.

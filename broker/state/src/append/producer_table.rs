@@ -165,8 +165,8 @@ impl ProducerTable {
         Some(self.store.get(id)?.chain?.last)
     }
 
-    /// Returns the last batch of the producer's first chain that may have a record at or after the offset `from`, and the
-    /// offset at which its next chain starts, if there is one. Returns `None` if the name has no records.
+    /// Returns the last batch of the producer's first chain that may have a record at or after the offset `from`, and
+    /// the offset at which its next chain starts, if there is one. Returns `None` if the name has no records.
     #[must_use]
     pub fn chain_from(&self, name: &str, from: Offset) -> Option<(BatchLocation, Option<Offset>)> {
         let id = self.store.id(name)?;

@@ -75,8 +75,8 @@ pub struct ClusterWideSettings {
     pub producers_max: u64,
     /// Maximum number of topics.
     pub topics_max: u64,
-    /// Maximum size in bytes of a chain of batches in the index, unless it has one batch. A chain must fit into an entry,
-    /// so only simulations with small segments need another value than the default.
+    /// Maximum size in bytes of a chain of batches in the index, unless it has one batch. A chain must fit into an
+    /// entry, so only simulations with small segments need another value than the default.
     pub chain_bytes_max: u32,
 }
 

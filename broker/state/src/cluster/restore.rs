@@ -46,8 +46,8 @@ impl StateMachine {
     }
 
     /// Removes the records that `later`, a later state of the same cluster, has trimmed from its log and keeps in no
-    /// topic. A restore to an earlier point must not bring them back. It does undo a later trim or deletion of a topic for
-    /// the extents that are still in the log.
+    /// topic. A restore to an earlier point must not bring them back. It does undo a later trim or deletion of a topic
+    /// for the extents that are still in the log.
     pub fn apply_later_trims(&mut self, later: &Self) {
         let first = later.first.min(self.end);
         for (name, topic) in self.topics.clone().iter_from("") {

@@ -49,7 +49,7 @@ impl WriteOp for ChangeTopicRequest {
         match self.change {
             TopicChange::Create(retention) => state.topics.create(&self.name, retention),
             TopicChange::SetRetention(_, retention) => {
-                state.topics.update(&self.name, |topic| topic.set_retention(retention))
+                state.topics.update(&self.name, |topic| topic.set_retention(retention));
             }
             TopicChange::Trim(_, before) => state.topics.update(&self.name, |topic| topic.trim(before)),
             TopicChange::Delete(_) => state.topics.remove(&self.name),

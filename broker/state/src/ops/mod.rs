@@ -393,7 +393,8 @@ macro_rules! operations {
                 }
             }
 
-            /// Records the byte offset at which the effect ends in its entry's data, which locates its values or batches.
+            /// Records the byte offset at which the effect ends in its entry's data, which locates its values or
+            /// batches.
             pub fn set_end_position(&mut self, end: usize) {
                 match self {
                     Self::Commit(logged) => logged.op.values_at = end - logged.op.values.len(),

@@ -4,8 +4,8 @@
 //! A trim only advances the first offset. The state machine keeps the sequence numbers of the producers, so retries are
 //! still deduplicated. `retention.rs` reclaims the disk space.
 //!
-//! A topic with the log's retention loses its records at the same time. So the request only sets a target, and the first
-//! offset follows it as the leader trims those topics (`trim_topic.rs`).
+//! A topic with the log's retention loses its records at the same time. So the request only sets a target, and the
+//! first offset follows it as the leader trims those topics (`trim_topic.rs`).
 
 use sequor_protocol::{Rejection, Response, TrimRequest, TrimResponse};
 

@@ -206,14 +206,14 @@ impl Topic {
     /// Records the log offset of the first readable record and the entry that holds it.
     pub(crate) fn locate_first(&mut self, log_offset: Offset, index: Index) {
         self.update_extent(self.first, |oldest| {
-            (oldest.first_log_offset, oldest.first_index) = (log_offset, index)
+            (oldest.first_log_offset, oldest.first_index) = (log_offset, index);
         });
     }
 
     /// Records that the readable batches of the extent that contains `offset` were copied to this location.
     pub(crate) fn relocate(&mut self, offset: Offset, location: BatchLocation) {
         self.update_extent(offset, |extent| {
-            (extent.chain, extent.first_index) = (BatchChain::new(location), location.index)
+            (extent.chain, extent.first_index) = (BatchChain::new(location), location.index);
         });
     }
 

@@ -349,9 +349,10 @@ fn check_health_reports(
 
 /// Reports trimmed segments that the brokers cannot delete yet. That needs no action while the disks have space.
 fn check_retention(reason: SegmentRetentionReason) -> Option<Finding> {
-    let message = "trimmed segments are still on disk: records that topics keep, or values of keys, fill more than half of them";
-    let advice = "the leader relocates those once that frees twice their size. To free the space now, trim a topic: see \
-         `sequor topic list`";
+    let message = "trimmed segments are still on disk: records that topics keep, or values of keys, fill more \
+         than half of them";
+    let advice = "the leader relocates those once that frees twice their size. To free the space now, trim a \
+         topic: see `sequor topic list`";
     (reason == SegmentRetentionReason::Values).then(|| Finding::new(Severity::Ok, message, advice))
 }
 

@@ -655,8 +655,9 @@ impl ResumeCheck<'_> {
     /// Returns advice for a user whose input has changed.
     fn changed_input_hint(&self) -> String {
         format!(
-            "If this is the same import with additional {0}s, and --topic and --key-separator are unchanged, add --missing: it \
-             appends each missing {0} once. A new producer would write all {0}s, including those already in the log",
+            "If this is the same import with additional {0}s, and --topic and --key-separator are unchanged, add \
+             --missing: it appends each missing {0} once. A new producer would write all {0}s, including those already \
+             in the log",
             self.noun
         )
     }
