@@ -348,7 +348,7 @@ mod tests {
     fn golden_bytes() {
         let file = file();
         assert_eq!(&file[..8], b"sqBK\x01\x00\x00\x00");
-        assert_eq!((file.len(), crc32fast::hash(&file)), (144, 0x89b8_3025));
+        assert_eq!((file.len(), crc32fast::hash(&file)), (145, 0x362d_b0c3));
     }
 
     #[test]

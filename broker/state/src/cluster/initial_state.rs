@@ -316,10 +316,9 @@ mod tests {
         members.extend_from_slice(b"127.0.0.1:7401");
         members.extend_from_slice(&[1; 32]);
         assert_eq!(sections[0], (MEMBERS, Bytes::from(members)));
-        assert_eq!(
-            sections[1],
-            (SETTINGS, Bytes::copy_from_slice(&[1, FEATURE_LEVEL.to_le_bytes()[0], 0xc0, 0x84, 0x3d]))
-        );
+        let level = FEATURE_LEVEL.to_le_bytes()[0];
+        let settings = [1, level, 0xc0, 0x84, 0x3d, 0x90, 0xa1, 0x0f, 0x80, 0x80, 0x10];
+        assert_eq!(sections[1], (SETTINGS, Bytes::copy_from_slice(&settings)));
     }
 
     #[test]
