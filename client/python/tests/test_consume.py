@@ -196,5 +196,5 @@ def test_topic_has_its_own_offsets_for_appends_tails_and_groups(client, name):
         return [sequor.Record(record.text.upper(), topic=invoices), record]
 
     assert client.consume(name, bill, topic=orders, follow=False) == (3, 0)
-    assert texts(client.tail(topic=invoices, follow=False)) == ["A", "B", "C"]
+    assert [record.text for record in client.tail(topic=invoices, follow=False)] == ["A", "B", "C"]
     assert client.end(orders) == 3, "a copy of an input record has no topic"
