@@ -17,6 +17,7 @@ mod counters_and_unique_ids;
 mod disk_faults;
 mod disk_space;
 mod elected_producers;
+mod erasure;
 mod failover;
 mod feature_levels;
 mod follower_subscriptions;

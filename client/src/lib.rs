@@ -104,7 +104,7 @@ pub use sequor_transport::address::Address;
 
 pub use self::protocol::{
     Compare, CompareOp, ConsumerGroupState, GroupLag, KeyRange, KeyValue, Offset, Op, RangeQuery,
-    RecordFilter, TopicInfo, TopicRetention, WatchRequest,
+    RecordFilter, TopicErasure, TopicInfo, TopicRetention, WatchRequest,
     batch::{Header, Record, RecordRef},
 };
 #[cfg(feature = "driver")]

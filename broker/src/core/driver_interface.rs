@@ -71,6 +71,11 @@ impl BrokerCore {
         let internal = |panic| Ok(Some(Response::Rejected(self.panics.fail_request(name, panic))));
         match result.unwrap_or_else(internal) {
             Ok(Some(mut response)) => {
+                if let Response::ListTopics(page) = &mut response
+                    && let [topic] = &page.topics[..]
+                {
+                    page.erasure = self.estimate_erasure(now, &topic.name);
+                }
                 if let Response::ListMembers(members) = &mut response {
                     self.add_replication_status(now, members);
                 }

@@ -39,6 +39,9 @@ impl BrokerCore {
             .chain(state.sessions().first_deadline_ms())
             .chain(state.topics().next_expiry_ms());
         let until_ms = deadlines_ms.map(|deadline_ms| deadline_ms.saturating_sub(log_time_ms));
-        Some(until_ms.fold(time_to_log_time_entry_ms(state, log_time_ms)?, u64::min) * 1000)
+        Some(
+            until_ms.fold(time_to_log_time_entry_ms(state, self.settings.retention, log_time_ms)?, u64::min)
+                * 1000,
+        )
     }
 }

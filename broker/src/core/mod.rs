@@ -342,6 +342,7 @@ impl BrokerCore {
             let ready = self.pending_responses.take_confirmed(self.state.index());
             self.dispatch(ready);
             self.replica.send_commit_notices(now);
+            self.check_segment_ages();
         }
         self.check_subscriptions();
     }

@@ -35,8 +35,8 @@ pub struct RaftTiming {
     pub election_ticks: u32,
 }
 
-/// The retention policy for records. The leader trims older records one segment at a time. By default, all records are
-/// retained.
+/// The retention policy for records. The leader trims by size one segment at a time, and by age every ten minutes. By
+/// default, all records are retained.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RetentionPolicy {
     /// Retain at least this many bytes of the most recent log.

@@ -34,8 +34,7 @@ pub use super::ops::{
 pub const FEATURE_LEVEL: u16 = 1;
 /// Size in bytes of the header before the first effect of an entry.
 pub const ENTRY_DATA_HEADER_BYTES: usize = 24;
-/// Byte offset of the log time in the entry header.
-pub const LOG_TIME_OFFSET: usize = 8;
+
 /// Byte offset of the wall-clock time in the entry header.
 pub const WALL_TIME_OFFSET: usize = 16;
 const FORMAT: u16 = 1;

@@ -170,6 +170,20 @@ impl Batch {
         Self::parse_trusted(bytes.freeze())
     }
 
+    /// Returns a batch with the same records except the first `count`, or `None` if none remains or one is malformed.
+    /// The records keep their sequence numbers.
+    #[must_use]
+    pub fn without_first(&self, count: u32) -> Option<Bytes> {
+        let codec = if self.is_compressed() { CompressionCodec::Lz4 } else { CompressionCodec::None };
+        let mut rest = BatchBuilder::new().with_codec(codec).with_topic(self.topic().map(Arc::from));
+        for record in self.decompressed().ok()?.records().skip(count as usize) {
+            let record = record.ok()?;
+            rest.push_parts(record.parts(), record.timestamp).ok()?;
+        }
+        let first = self.first_sequence().plus(count.into());
+        (!rest.is_empty()).then(|| rest.seal(self.producer(), self.epoch(), first))
+    }
+
     /// Returns whether `is_wanted` accepts the index and key of any record. The batch must be uncompressed. Only the
     /// keys are read, because a broker calls this for millions of records.
     pub(crate) fn has_key(

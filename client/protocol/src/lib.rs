@@ -65,4 +65,4 @@ pub use message::*;
 pub use ops::*;
 pub use record_filter_index::{FilterSet, MatchedRecordOffsets, entries_at_prefixes};
 pub use stored_batch::{BatchLocation, BatchPosition, StoredBatch, TopicPosition};
-pub use topic::{TopicError, TopicInfo, TopicRetention, check_topic_name};
+pub use topic::{TopicErasure, TopicError, TopicInfo, TopicRetention, check_topic_name};

@@ -73,6 +73,23 @@ impl TopicInfo {
     }
 }
 
+/// When the bytes of a topic's removed records leave a broker's disk, and therefore its new backups. That happens when
+/// the broker deletes the last segment with a copy of them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum TopicErasure {
+    /// No removed record is on disk.
+    Done,
+    /// The segment will be deleted within about this many milliseconds of log time.
+    Within(u64),
+    /// The segment will be deleted when new records have pushed it out of the log's size limit.
+    AfterAppends,
+    /// Never, unless the log is trimmed to this offset. The log has no retention limit.
+    AfterTrim(Offset),
+    /// Never, unless more is removed: most of the trimmed segments are records of topics or values of keys that are
+    /// still kept.
+    Blocked,
+}
+
 /// Why a request for a topic was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]

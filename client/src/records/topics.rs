@@ -5,7 +5,7 @@ use crate::{
     error::CallError,
     protocol::{
         ChangeTopicRequest, GetEndRequest, ListTopicsRequest, LogBounds, Offset, OffsetSpec, TopicChange,
-        TopicError, TopicInfo, TopicRetention, check_topic_name,
+        TopicErasure, TopicError, TopicInfo, TopicRetention, check_topic_name,
     },
 };
 
@@ -76,6 +76,17 @@ impl Client {
     pub async fn topic(&self, name: &str) -> Result<Option<TopicInfo>, CallError> {
         check_topic_name(name).map_err(CallError::Rejected)?;
         Ok(self.call(ListTopicsRequest { from: name.to_owned(), limit: 1 }).await?.topics.pop())
+    }
+
+    /// Returns when the bytes of the topic's removed records leave the leader's disk and new backups.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`CallError::Rejected`] with [`TopicError::NotFound`] if the topic does not exist. See [`Client::call`]
+    /// for the other errors.
+    pub async fn topic_erasure(&self, name: &str) -> Result<TopicErasure, CallError> {
+        let found = self.call(ListTopicsRequest { from: name.to_owned(), limit: 1 }).await?;
+        found.erasure.ok_or_else(|| CallError::Rejected(TopicError::NotFound.for_topic(name)))
     }
 
     pub(crate) async fn existing_topic(&self, name: &str) -> Result<TopicInfo, CallError> {

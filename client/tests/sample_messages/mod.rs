@@ -25,8 +25,9 @@ use sequor_client::{
         ResolveResponse, ResourceUsage, Response, RetainRequest, RetainResponse, RetireRequest,
         RetireResponse, Revision, RevokeRequest, SegmentResourceKind, SegmentRetentionReason, Sequence,
         ServerHello, SessionPurpose, StateHash, StoredBatch, SubscribeRequest, SubscriptionBatches, Timeline,
-        Token, TopicChange, TopicError, TopicId, TopicInfo, TopicPosition, TopicRetention, TrimRequest,
-        TrimResponse, TxnBranch, TxnRequest, TxnResponse, WatchBatch, WatchRequest, WatchResponse,
+        Token, TopicChange, TopicErasure, TopicError, TopicId, TopicInfo, TopicPosition, TopicRetention,
+        TrimRequest, TrimResponse, TxnBranch, TxnRequest, TxnResponse, WatchBatch, WatchRequest,
+        WatchResponse,
         batch::{BatchBuilder, Record},
     },
 };
@@ -482,7 +483,11 @@ pub(crate) fn responses() -> Vec<(&'static str, Response)> {
         ("topic-changed", Response::ChangeTopic(Some(topic()))),
         (
             "topics",
-            Response::ListTopics(ListTopicsResponse { topics: vec![topic()], next: Some("refunds".into()) }),
+            Response::ListTopics(ListTopicsResponse {
+                topics: vec![topic()],
+                next: Some("refunds".into()),
+                erasure: Some(TopicErasure::Within(3_600_000)),
+            }),
         ),
         ("topic-delivery", Response::Delivery(topic_delivery())),
         ("revoked", Response::Revoke(())),

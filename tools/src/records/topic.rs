@@ -16,7 +16,7 @@ use sequor_cli_common::{
     },
 };
 use sequor_client::{
-    CallError, Client, Offset, TopicInfo, TopicRetention,
+    CallError, Client, Offset, TopicErasure, TopicInfo, TopicRetention,
     protocol::{TopicError, check_topic_name},
 };
 use serde::Serialize;
@@ -68,7 +68,7 @@ Examples:
         #[arg(short, long, default_value = "table")]
         output: OutputFormat,
     },
-    /// Show the offsets, size and retention of a topic.
+    /// Show the offsets, size and retention of a topic, and when its removed records leave the disks.
     #[command(after_help = "\
 Exit code 3: there is no such topic.
 
@@ -235,6 +235,11 @@ fn row(topic: &TopicInfo) -> [String; 7] {
     ]
 }
 
+fn name_last<T>(mut columns: [T; 7]) -> [T; 7] {
+    columns.rotate_left(1);
+    columns
+}
+
 pub(crate) async fn run(args: TopicArgs, global: &GlobalArgs) -> Result<(), CliError> {
     let client = connection::connect(global).await?;
     let work = async {
@@ -243,7 +248,9 @@ pub(crate) async fn run(args: TopicArgs, global: &GlobalArgs) -> Result<(), CliE
                 Ok(client.create_topic(&name, retention).await.map(drop)?)
             }
             TopicCommand::List { prefix, output } => list(&client, &prefix.unwrap_or_default(), output).await,
-            TopicCommand::Describe { name, output } => describe(&find_topic(&client, &name).await?, output),
+            TopicCommand::Describe { name, output } => {
+                describe(&find_topic(&client, &name).await?, client.topic_erasure(&name).await?, output)
+            }
             TopicCommand::Alter { name, retention, yes } => {
                 let topic = find_topic(&client, &name).await?;
                 if !yes && ![TopicRetention::FOREVER, topic.retention].contains(&retention) {
@@ -289,21 +296,62 @@ async fn list(client: &Client, prefix: &str, format: OutputFormat) -> Result<(),
     match format {
         OutputFormat::Json => topics.iter().for_each(|topic| output.push_json(&TopicJson::new(topic))),
         OutputFormat::Table => {
-            let mut table = Table::new(COLUMNS);
-            topics.iter().for_each(|topic| table.row(RowStyle::Plain, row(topic)));
-            output.buffer().extend_from_slice(table.text(1..5).as_bytes());
+            // The name is the last column, so that a long one does not widen every row.
+            let mut table = Table::new(name_last(COLUMNS));
+            topics.iter().for_each(|topic| table.row(RowStyle::Plain, name_last(row(topic))));
+            output.buffer().extend_from_slice(table.text(0..4).as_bytes());
         }
     }
     output.flush().await
 }
 
-fn describe(topic: &TopicInfo, format: OutputFormat) -> Result<(), CliError> {
+/// The JSON output of `describe`.
+#[derive(Debug, Serialize)]
+struct DescriptionJson<'a> {
+    #[serde(flatten)]
+    topic: TopicJson<'a>,
+    erasure: &'static str,
+    erasure_within_ms: Option<u64>,
+}
+
+/// Returns a word for machines and a sentence that say when removed records leave the disks.
+fn explain_erasure(topic: &TopicInfo, erasure: TopicErasure) -> (&'static str, String) {
+    let stays = "removed records stay on disk and in new backups";
+    match erasure {
+        TopicErasure::Done if topic.first == Offset(0) => ("done", "no record was removed".to_owned()),
+        TopicErasure::Done => ("done", "done: removed records are no longer on disk".to_owned()),
+        TopicErasure::Within(ms) => {
+            let time = match ms.div_ceil(3_600_000) {
+                hours @ ..=48 => plain_count(hours, "hour"),
+                hours => plain_count(hours.div_ceil(24), "day"),
+            };
+            ("scheduled", format!("{stays} for up to about {time}"))
+        }
+        TopicErasure::AfterAppends => {
+            ("after-appends", format!("{stays} until new records push them out of `keep_bytes`"))
+        }
+        TopicErasure::AfterTrim(offset) => (
+            "never",
+            format!("never: {stays}, unless you set `keep_hours` or run `sequor trim --before {offset}`"),
+        ),
+        TopicErasure::Blocked => (
+            "never",
+            format!("never: {stays}, because their segments hold data that is kept. See `sequor check`"),
+        ),
+    }
+}
+
+fn describe(topic: &TopicInfo, erasure: TopicErasure, format: OutputFormat) -> Result<(), CliError> {
+    let (word, sentence) = explain_erasure(topic, erasure);
     buffered_stdout::print(&match format {
         OutputFormat::Json => {
-            serde_json::to_string(&TopicJson::new(topic)).expect("a topic has no maps") + "\n"
+            let erasure_within_ms = if let TopicErasure::Within(ms) = erasure { Some(ms) } else { None };
+            let json = DescriptionJson { topic: TopicJson::new(topic), erasure: word, erasure_within_ms };
+            serde_json::to_string(&json).expect("a description has only string keys") + "\n"
         }
         OutputFormat::Table => {
-            COLUMNS.iter().zip(row(topic)).map(|(label, value)| format!("{label:<14}{value}\n")).collect()
+            let lines = COLUMNS.into_iter().zip(row(topic)).chain([("erasure", sentence)]);
+            lines.map(|(label, value)| format!("{label:<14}{value}\n")).collect()
         }
     })
 }

@@ -54,7 +54,7 @@ pub enum BlockKind {
     Follows = 0,
     /// The block is the first of the log.
     First = 1,
-    /// The block starts a new segment because the previous segment was full.
+    /// The block starts a new segment because the previous segment was full or old.
     Roll = 2,
     /// The block starts a new segment and truncates the log: it hides all entries from its `first_index` on in older
     /// segments.

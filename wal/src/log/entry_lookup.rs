@@ -160,6 +160,13 @@ impl SegmentExtents {
         self.extents.iter().map(|extent| extent.first)
     }
 
+    /// Returns the first index of each extent, and the bytes between its first and its last indexed block.
+    pub(crate) fn sizes(&self) -> impl DoubleEndedIterator<Item = (Index, u64)> {
+        self.extents.iter().map(|SegmentExtent { first, sparse_index: blocks, .. }| {
+            (*first, blocks[blocks.len() - 1].position - blocks[0].position)
+        })
+    }
+
     /// Adds a block that has visible entries.
     pub(crate) fn push(&mut self, block: BlockLocation) {
         let BlockLocation { handle, segment, alignment, position, first, last } = block;

@@ -80,6 +80,8 @@ pub struct Log {
     /// Whether the active segment holds bytes after `written` that are not part of the log. The next block must then be
     /// a truncation that hides them.
     truncation_pending: bool,
+    /// Whether the next block with entries should start a new segment.
+    roll_requested: bool,
     /// Whether the last block holds entries and no later block proves yet that it was synced. Until one does, recovery
     /// would mistake its corruption for a torn write.
     is_last_block_unproven: bool,
@@ -136,6 +138,7 @@ impl Log {
             commit: replay.commit,
             active: replay.active,
             truncation_pending,
+            roll_requested: false,
             is_last_block_unproven: replay.is_last_block_unproven,
             highest_term_entry: replay.highest_term_entry,
             sync_marker_requested: false,
@@ -372,6 +375,17 @@ impl Log {
     /// durable entry.
     pub fn segment_first_indexes(&self) -> impl DoubleEndedIterator<Item = Index> {
         self.extents.first_indexes()
+    }
+
+    /// Returns the first index of each segment with a lower bound for the bytes that it holds, in ascending order.
+    pub fn segment_sizes(&self) -> impl DoubleEndedIterator<Item = (Index, u64)> {
+        self.extents.sizes()
+    }
+
+    /// Starts a new segment with the next entry, so that the active one can be deleted later. The roll is postponed
+    /// while a spare segment is missing, so it neither delays a write nor uses the reserve for a full disk.
+    pub fn roll_segment(&mut self) {
+        self.roll_requested = true;
     }
 
     /// Trims the log: drops the segments that hold only entries before `index`, but never the last segment. Returns a

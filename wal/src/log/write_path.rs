@@ -103,17 +103,19 @@ impl Log {
     /// Ensures that `bytes` fit into the active segment, switching to a spare segment if needed. Returns the kind of
     /// the next block, or `None` if it needs a spare segment and none is ready.
     fn ensure_capacity(&mut self, bytes: usize) -> Option<BlockKind> {
+        let may_roll = bytes > BLOCK_HEADER_BYTES && self.spares.are_ready(self.settings.spares);
         let reason = match &self.active {
             _ if self.truncation_pending => BlockKind::Truncation,
             None => BlockKind::First,
             Some(active) if active.header.bytes - active.position < bytes as u64 => BlockKind::Roll,
+            Some(_) if self.roll_requested && may_roll => BlockKind::Roll,
             Some(_) => return Some(BlockKind::Follows),
         };
         let SpareSegment { handle, header } = self.spares.take()?;
         self.votes.set_newest_segment(header.segment);
         let position = header.first_position();
         self.active = Some(ActiveSegment { handle, header, position });
-        self.truncation_pending = false;
+        (self.truncation_pending, self.roll_requested) = (false, false);
         Some(reason)
     }
 

@@ -5,7 +5,9 @@
 //! the entry's.
 
 use bytes::Bytes;
-use sequor_protocol::{BatchLocation, BatchPosition, Offset, Rejection, StoredBatch, batch::Batch};
+use sequor_protocol::{
+    BatchLocation, BatchPosition, Offset, Rejection, StoredBatch, TopicPosition, batch::Batch,
+};
 use sequor_state::topics::{extent::Extent, topic::Topic};
 use sequor_wal::{Index, PrefetchTask, ReadError};
 
@@ -36,6 +38,19 @@ pub(in crate::core) struct ChainedBatch {
     /// The prefix and the batch, as stored.
     pub(in crate::core) stored: Bytes,
     previous: Option<BatchLocation>,
+}
+
+impl ChainedBatch {
+    /// Returns the batch as it is stored, but without its records before the topic offset `first`.
+    pub(super) fn stored_from(&self, first: Offset) -> Bytes {
+        let count = first.0.saturating_sub(self.first.0);
+        let Some(batch) = (count > 0).then(|| self.batch.without_first(count as u32)).flatten() else {
+            return self.stored.clone();
+        };
+        let topic = self.position.topic.map(|topic| TopicPosition { offset: first, ..topic });
+        let position = BatchPosition { offset: self.position.offset.plus(count), topic, ..self.position };
+        StoredBatch { position, first_unacked: self.batch.first_sequence(), batch }.to_bytes()
+    }
 }
 
 /// The batches of a chain in ascending order, or the disk read that is needed to continue.

@@ -1,9 +1,12 @@
 //! The driver's interface for writing checkpoints and deleting the log before them (`retention.rs`).
 
+use sequor_protocol::TopicErasure;
 use sequor_wal::{Checkpoint, DeleteSegmentsTask, Index};
 
-use super::indexed_state_machine::AppliedView;
-use crate::core::{BrokerCore, CoreStartupState, HaltReason, LogRetentionBounds, RetentionPolicy};
+use super::{erasure, indexed_state_machine::AppliedView};
+use crate::core::{
+    BrokerCore, CoreStartupState, HaltReason, LogRetentionBounds, RetentionPolicy, time::MonotonicTime,
+};
 
 impl BrokerCore {
     /// Returns an immutable copy of the state as of [`BrokerCore::applied_index`]. It shares memory with the core.
@@ -37,14 +40,16 @@ impl BrokerCore {
     }
 
     /// Returns whether a checkpoint is due, given that the latest one is at index `newest`. One is due after `every`
-    /// entries, or immediately if it would free disk space.
+    /// entries, or earlier if it would free disk space.
     #[must_use]
     pub fn is_checkpoint_due(&self, newest: Index, every: u64) -> bool {
         // Wait until the last applied entry is durable, so that the log still contains it after a power failure.
         let is_durable = self.state.index() <= self.log().durable();
         is_durable
             && self.state.index() > newest
-            && (self.state.index() - newest >= every || self.needs_checkpoint_to_free_space())
+            && (self.state.index() - newest >= every
+                || newest < self.retention.wanted_checkpoint_index()
+                || self.needs_checkpoint_to_free_space())
     }
 
     /// Returns whether a new checkpoint is urgently needed to delete old segments, because the disk is full or a client
@@ -52,6 +57,27 @@ impl BrokerCore {
     #[must_use]
     pub fn needs_checkpoint_to_free_space(&self) -> bool {
         self.retention.needs_checkpoint_to_free_space(self.applied())
+    }
+
+    /// Rolls the active segment if it is old (`erasure.rs`), and requests the checkpoints that a quiet log needs.
+    pub(in crate::core) fn check_segment_ages(&mut self) {
+        let applied =
+            AppliedView { state: &self.state, replica: &self.replica, work_units: &self.work_units };
+        if self.retention.check_segment_ages(applied, self.settings.retention) {
+            self.roll_segment();
+        }
+    }
+
+    /// Estimates when the removed records of a topic leave this broker's disk. Returns `None` for an unknown topic.
+    pub(in crate::core) fn estimate_erasure(&self, now: MonotonicTime, name: &str) -> Option<TopicErasure> {
+        let (topic, applied) = (self.state.machine().topics().get(name)?, self.applied());
+        let retention = (self.settings.retention, self.retention.is_blocked(applied));
+        Some(erasure::estimate(topic, applied, retention, self.replica.log_time_ms(now)))
+    }
+
+    /// Starts a new segment with the next entry.
+    pub(crate) fn roll_segment(&mut self) {
+        self.replica.log_mut().roll_segment();
     }
 
     /// Records that a checkpoint is durable. `needs` names the earliest log entries that it depends on. The log is

@@ -6,7 +6,7 @@
 use std::cell::Cell;
 
 use bytes::Bytes;
-use sequor_protocol::{Revision, StateHash};
+use sequor_protocol::{Offset, Revision, StateHash};
 use sequor_state::{
     entry_effects::{EntryDataHeader, EntryDecodeError, EntryEffect, EntryEffectIter},
     keys::kv::KvView,
@@ -16,7 +16,8 @@ use sequor_wal::{Entry, Index, Log, PrefetchTask, ReadBlockingPolicy};
 
 use super::{
     initial_state::{CoreStartupState, LogRetentionBounds, first_needed_indexes},
-    sparse_index::{MS_PER_MARK, RelocatedBytes, SparseIndex},
+    record_times::RecordTimes,
+    sparse_index::{LogIndexes, MS_PER_MARK, RelocatedBytes, SparseIndex},
     value_reader::LogValueReader,
 };
 use crate::core::{
@@ -38,11 +39,7 @@ const HASHES_MAX: usize = 16;
 pub(in crate::core) struct AppliedState {
     machine: StateMachine,
     index: Index,
-    /// The sparse index from offsets to entries.
-    offset_index: SparseIndex,
-    /// The sparse index from revisions to entries.
-    revision_index: SparseIndex,
-    relocated_bytes: RelocatedBytes,
+    indexes: LogIndexes,
     /// The latest state hashes, each with its index.
     hashes: Vec<StateHash>,
     /// The log requirements of the checkpoint that last allowed segments to be deleted. States older than that
@@ -56,26 +53,9 @@ impl AppliedState {
     /// Creates the applied state from `start`, for a log that starts at index `first`.
     pub(in crate::core) fn new(start: CoreStartupState, first: Index, known_level: u16) -> Self {
         let index = start.index();
-        let CoreStartupState {
-            state: machine,
-            offset_index: positions,
-            revision_index: revisions,
-            relocated_bytes,
-            ..
-        } = start;
-        let (hashes, cut_by) = (Vec::new(), None);
-        let mut state = Self {
-            machine,
-            index,
-            offset_index: positions,
-            revision_index: revisions,
-            relocated_bytes,
-            hashes,
-            trimmed_by: cut_by,
-            supported_level: known_level,
-        };
-        state.trim_indexes(first);
-        state
+        let CoreStartupState { state: machine, mut indexes, .. } = start;
+        indexes.trim_before(first);
+        Self { machine, index, indexes, hashes: Vec::new(), trimmed_by: None, supported_level: known_level }
     }
 
     /// Returns the state machine.
@@ -89,15 +69,19 @@ impl AppliedState {
     }
 
     pub(in crate::core) fn offset_index(&self) -> &SparseIndex {
-        &self.offset_index
+        &self.indexes.offsets
     }
 
     pub(in crate::core) fn revision_index(&self) -> &SparseIndex {
-        &self.revision_index
+        &self.indexes.revisions
     }
 
     pub(in crate::core) fn relocated_bytes(&self) -> &RelocatedBytes {
-        &self.relocated_bytes
+        &self.indexes.relocated_bytes
+    }
+
+    pub(super) fn record_times(&self) -> &RecordTimes {
+        &self.indexes.record_times
     }
 
     pub(in crate::core) fn hashes(&self) -> &[StateHash] {
@@ -116,14 +100,12 @@ impl AppliedState {
         removes_before: Index,
     ) -> Result<CoreStartupState, HaltReason> {
         let position = log.position(self.index)?.expect("applied entries are in the log");
-        let (positions, revisions) = (self.offset_index().clone(), self.revision_index().clone());
+
         let (state, segments) = (self.machine().clone(), Some(log.segment_table(self.index)));
         Ok(CoreStartupState {
             position,
             state,
-            offset_index: positions,
-            revision_index: revisions,
-            relocated_bytes: self.relocated_bytes.clone(),
+            indexes: self.indexes.clone(),
             segments,
             log_start_upper_bound: removes_before,
         })
@@ -131,20 +113,14 @@ impl AppliedState {
 
     /// Returns the first indexes that record readers and watchers currently need: see [`first_needed_indexes`].
     pub(super) fn first_needed_now(&self) -> (Index, Index) {
-        first_needed_indexes(&self.machine, &self.offset_index, &self.revision_index, self.index + 1)
+        first_needed_indexes(&self.machine, &self.indexes, self.index + 1)
     }
 
     /// Records that the log now starts at index `first`. `by` holds the requirements of the checkpoint that allowed the
     /// earlier entries to be deleted.
     pub(in crate::core) fn on_log_trimmed(&mut self, first: Index, by: LogRetentionBounds) {
         self.trimmed_by = Some(by);
-        self.trim_indexes(first);
-    }
-
-    fn trim_indexes(&mut self, first: Index) {
-        self.offset_index.trim_before(first);
-        self.revision_index.trim_before(first);
-        self.relocated_bytes.trim_before(first);
+        self.indexes.trim_before(first);
     }
 
     /// Applies the next committed entry, and calls `on_effect` for each effect. `keys` is the key-value view after the
@@ -189,7 +165,8 @@ impl AppliedState {
             return Err(undecodable(EntryDecodeError::NewerLevel(level)));
         }
         if log_time_ms / MS_PER_MARK > self.machine.log_time_ms() / MS_PER_MARK {
-            self.offset_index.mark_next();
+            self.indexes.offsets.mark_next();
+            self.indexes.revisions.mark_next();
         }
         if !self.machine.begin_entry(index, log_time_ms, wall_ms) {
             return Err(HaltReason::LogTimeDecreased {
@@ -198,7 +175,7 @@ impl AppliedState {
                 found: log_time_ms,
             });
         }
-        let mut relocated_bytes = 0;
+        let (mut relocated_bytes, mut may_remove_records) = (0, false);
         for effect in effects {
             let effect = effect.map_err(undecodable)?;
             let applied = match &keys {
@@ -207,23 +184,27 @@ impl AppliedState {
             };
             applied.map_err(|cause| HaltReason::Mismatch { index, cause })?;
             on_effect(&effect, &self.machine);
+            may_remove_records |= matches!(effect, EntryEffect::ChangeTopic(_) | EntryEffect::TrimTopic(_));
             relocated_bytes += match &effect {
                 EntryEffect::RelocateValues(done) => done.op.values.len(),
                 EntryEffect::RelocateRecords(done) => done.op.batches.len(),
                 _ => 0,
             };
         }
-        self.relocated_bytes.record(index, relocated_bytes);
+        self.indexes.relocated_bytes.record(index, relocated_bytes);
         if let Some(keys) = keys {
             self.machine.set_keys(keys);
         }
+        if may_remove_records || self.machine.end() > end {
+            self.indexes.record_times.record(log_time_ms, index, end);
+        }
         match self.machine.end() > end {
-            true => self.offset_index.record(end.0, index, bytes),
-            false => self.offset_index.skip(bytes),
+            true => self.indexes.offsets.record(end.0, index, bytes),
+            false => self.indexes.offsets.skip(bytes),
         }
         match self.machine.kv().revision() > revision {
-            true => self.revision_index.record(revision.0 + 1, index, bytes),
-            false => self.revision_index.skip(bytes),
+            true => self.indexes.revisions.record(revision.0 + 1, index, bytes),
+            false => self.indexes.revisions.skip(bytes),
         }
         Ok(())
     }
@@ -264,10 +245,15 @@ impl<'a> AppliedView<'a> {
     /// Returns the first revision from which the log has all changes, even if they are compacted.
     pub(in crate::core) fn first_logged_revision(self) -> Revision {
         // The very first change creates revision 2.
-        let marked = self.state.revision_index.first_number_from(self.log().first_index());
+        let marked = self.state.indexes.revisions.first_number_from(self.log().first_index());
         marked
             .map_or(Revision(u64::MAX), |first| Revision(if first > 2 { first } else { 0 }))
             .min(self.first_watchable_revision())
+    }
+
+    /// Returns the offset of the first mark at or after the entry `index`, or else the end offset.
+    pub(super) fn first_offset_from(self, index: Index) -> Offset {
+        self.state.offset_index().first_number_from(index).map_or(self.machine().end(), Offset)
     }
 
     /// Returns whether entries that the state at `index` needs may have been deleted.

@@ -6,7 +6,7 @@
 //!
 //! ```text
 //! section          content (postcard)
-//! 6  positions     sparse indexes into the log: by offset, by revision, and of relocated bytes
+//! 6  indexes       sparse indexes into the log: by offset, by revision, of relocated bytes, and by time
 //! 11 log           Index: this broker's log starts at or before this entry, unless it has lost files
 //! ```
 //!
@@ -25,7 +25,7 @@ use sequor_wal::{
 };
 use thiserror::Error;
 
-use super::sparse_index::{RelocatedBytes, SparseIndex};
+use super::sparse_index::LogIndexes;
 
 const SPARSE_INDEXES_SECTION: u32 = 6;
 const LOG_START_SECTION: u32 = 11;
@@ -35,9 +35,7 @@ const LOG_START_SECTION: u32 = 11;
 pub struct CoreStartupState {
     pub(super) position: EntryId,
     pub(super) state: StateMachine,
-    pub(in crate::core) offset_index: SparseIndex,
-    pub(in crate::core) revision_index: SparseIndex,
-    pub(super) relocated_bytes: RelocatedBytes,
+    pub(in crate::core) indexes: LogIndexes,
     /// The table of this broker's log segments, up to about the last entry that the state includes.
     pub(super) segments: Option<SegmentTable>,
     /// An upper bound for the first index of this broker's log. A log that starts later has lost files.
@@ -86,16 +84,15 @@ impl LogRetentionBounds {
 /// `next` is the applied index plus one.
 pub(super) fn first_needed_indexes(
     state: &StateMachine,
-    positions: &SparseIndex,
-    revisions: &SparseIndex,
+    indexes: &LogIndexes,
     next: Index,
 ) -> (Index, Index) {
     let records = match state.first() < state.end() {
-        true => positions.index_lower_bound(state.first().0),
+        true => indexes.offsets.index_lower_bound(state.first().0),
         false => next,
     };
     let changes = match state.kv().oldest() < state.kv().revision() {
-        true => revisions.index_lower_bound(state.kv().oldest().0 + 1),
+        true => indexes.revisions.index_lower_bound(state.kv().oldest().0 + 1),
         false => next,
     };
     (records, changes)
@@ -106,14 +103,12 @@ impl CoreStartupState {
     #[must_use]
     pub fn initial(cluster: ClusterId, genesis: &InitialClusterConfig) -> Self {
         let position = EntryId::start(&cluster.0);
-        let (positions, revisions, relocated_bytes) = Default::default();
+        let indexes = LogIndexes::default();
         let begins_by = Index::MAX;
         Self {
             position,
             state: StateMachine::new(genesis),
-            offset_index: positions,
-            revision_index: revisions,
-            relocated_bytes,
+            indexes,
             segments: None,
             log_start_upper_bound: begins_by,
         }
@@ -129,9 +124,9 @@ impl CoreStartupState {
         let others = [SPARSE_INDEXES_SECTION, LOG_START_SECTION, SegmentTable::SECTION];
         let sections = checkpoint.sections.iter().filter(|section| !others.contains(&section.id));
         let state = StateMachine::decode(sections.map(|section| (section.id, section.content())))?;
-        let (positions, revisions, relocated_bytes) = match checkpoint.section(SPARSE_INDEXES_SECTION) {
+        let indexes = match checkpoint.section(SPARSE_INDEXES_SECTION) {
             Some(content) => decode_section(SPARSE_INDEXES_SECTION, &content)?,
-            None if checkpoint.index == 0 => Default::default(),
+            None if checkpoint.index == 0 => LogIndexes::default(),
             None => return Err(InitialConfigError::Missing { id: SPARSE_INDEXES_SECTION }.into()),
         };
         let segments = SegmentTable::read(checkpoint);
@@ -141,9 +136,7 @@ impl CoreStartupState {
         Ok(Self {
             position: checkpoint.position(),
             state,
-            offset_index: positions,
-            revision_index: revisions,
-            relocated_bytes,
+            indexes,
             segments,
             log_start_upper_bound: begins_by,
         })
@@ -153,8 +146,7 @@ impl CoreStartupState {
     #[must_use]
     pub fn log_requirements(&self) -> LogRetentionBounds {
         let (kv, next) = (self.state.kv(), self.index() + 1);
-        let (records, changes) =
-            first_needed_indexes(&self.state, &self.offset_index, &self.revision_index, next);
+        let (records, changes) = first_needed_indexes(&self.state, &self.indexes, next);
         let readers = records.min(changes);
         let (mut values, mut old_value_bytes) = (next, 0);
         let (live, past) = kv.value_locations();
@@ -213,10 +205,7 @@ impl CoreStartupState {
 
     fn checkpoint_with(&self, requirements: &LogRetentionBounds) -> Checkpoint {
         let mut sections = self.state.encode();
-        sections.push(FileSection::new(
-            SPARSE_INDEXES_SECTION,
-            encode_section(&(&self.offset_index, &self.revision_index, &self.relocated_bytes)),
-        ));
+        sections.push(FileSection::new(SPARSE_INDEXES_SECTION, encode_section(&self.indexes)));
         let begins = self.segments.as_ref().map_or(0, |table| table.start().index + 1);
         sections.push(FileSection::new(
             LOG_START_SECTION,

@@ -2,9 +2,11 @@
 
 pub(super) mod chain_reader;
 mod checkpoints;
+mod erasure;
 pub(super) mod indexed_state_machine;
 pub(super) mod initial_state;
 pub mod kv_import;
+mod record_times;
 mod relocation;
 pub mod restore;
 pub(super) mod retention;

@@ -140,9 +140,12 @@ impl Relocation {
                     (false, false) => continue,
                 };
                 let batches = match read {
-                    Ok(batches) => {
-                        batches.iter().map(|it| &it.stored[..]).collect::<Vec<_>>().concat().into()
-                    }
+                    Ok(batches) => batches
+                        .iter()
+                        .map(|it| it.stored_from(topic.first()))
+                        .collect::<Vec<_>>()
+                        .concat()
+                        .into(),
                     Err(fetch) => {
                         self.next = Cursor::Extent(Arc::clone(name), extent.start, reader);
                         return Ok((operations, Vec::from_iter(fetch)));

@@ -135,8 +135,8 @@ impl CoreStartupState {
         self.state.reset_for_new_cluster(&genesis, now_s);
         // Force a sparse index mark for the next record, so that lookups do not scan the old log, whose revisions
         // belong to the old cluster.
-        self.offset_index.mark_next();
-        self.revision_index = SparseIndex::default();
+        self.indexes.offsets.mark_next();
+        self.indexes.revisions = SparseIndex::default();
         Ok(self)
     }
 }

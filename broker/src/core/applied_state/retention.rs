@@ -25,13 +25,13 @@ use std::collections::VecDeque;
 
 use sequor_protocol::{Offset, SegmentRetentionReason, TrimRequest};
 use sequor_state::{
-    entry_effects::{LOG_TIME_OFFSET, u64_at},
     ops::{Operation, RelocateValues},
     state_machine::StateMachine,
 };
-use sequor_wal::{Index, ReadBlockingPolicy, ReadError};
+use sequor_wal::{Index, ReadError};
 
 use super::{
+    erasure::{HOUR_MS, roll_time_ms},
     indexed_state_machine::AppliedView,
     initial_state::LogRetentionBounds,
     relocation::Relocation,
@@ -48,8 +48,6 @@ pub const CHECKPOINTS_KEPT: usize = 2;
 /// Interval between two slices of a relocation, in microseconds.
 const SLICE_INTERVAL_US: u64 = 10_000;
 const RETENTION_CHECK_INTERVAL_US: u64 = 1_000_000;
-/// Maximum log time between two entries while any session exists, in milliseconds.
-const LOG_TIME_ENTRY_INTERVAL_MS: u64 = 600_000;
 
 /// Tracks this broker's checkpoints, and the progress of value relocation and segment deletion.
 #[derive(Debug, Default)]
@@ -65,6 +63,10 @@ pub(in crate::core) struct RetentionTracker {
     is_removing: bool,
     /// The index up to which old values were last relocated.
     relocated_to: Index,
+    /// The log time of the entry at which [`RetentionTracker::check_segment_ages`] last ran.
+    ages_checked_ms: u64,
+    /// A checkpoint at or after this index would help to delete the oldest segment.
+    wanted_checkpoint_index: Index,
     next_slice_at: MonotonicTime,
     next_retention_check_at: MonotonicTime,
 }
@@ -137,6 +139,38 @@ impl RetentionTracker {
         }
     }
 
+    /// Returns whether the trimmed segments stay because too much of them would have to be relocated.
+    pub(super) fn is_blocked(&self, applied: AppliedView<'_>) -> bool {
+        self.retention_reason(applied) == SegmentRetentionReason::Values
+            && self.checkpoints.back().is_some_and(|needs| !is_relocation_worthwhile(*needs, 0, applied))
+    }
+
+    /// Lets a log with few writes delete its segments. At the first entry in each ten minutes of log time, requests a
+    /// checkpoint if the oldest segment waits for one, and returns whether the active segment is to be rolled.
+    pub(super) fn check_segment_ages(&mut self, applied: AppliedView<'_>, policy: RetentionPolicy) -> bool {
+        let now_ms = applied.machine().log_time_ms();
+        let before_ms = std::mem::replace(&mut self.ages_checked_ms, now_ms);
+        let is_first_in = |interval_ms| now_ms / interval_ms > before_ms / interval_ms;
+        if !is_first_in(MS_PER_MARK) {
+            return false;
+        }
+        let is_wanted = match self.retention_reason(applied) {
+            SegmentRetentionReason::Checkpoints => true,
+            // Only a checkpoint shows whether the values were relocated. They may also stay for ever.
+            SegmentRetentionReason::Values => is_first_in(HOUR_MS),
+            SegmentRetentionReason::Readers | SegmentRetentionReason::Changes => false,
+        };
+        if is_wanted {
+            self.wanted_checkpoint_index = applied.state.index();
+        }
+        roll_time_ms(applied, policy).is_some_and(|roll_ms| roll_ms <= now_ms)
+    }
+
+    /// Returns the index at or after which a checkpoint would help to delete the oldest segment, or an earlier one.
+    pub(super) fn wanted_checkpoint_index(&self) -> Index {
+        self.wanted_checkpoint_index
+    }
+
     /// Records whether segments are being deleted.
     pub(super) fn set_removing(&mut self, is_removing: bool) {
         self.is_removing = is_removing;
@@ -180,9 +214,7 @@ impl RetentionTracker {
         if needs.oldest_value_index >= needs.readers_first_index || !applied.replica.is_leader() {
             return;
         }
-        let (log, index_range) = (applied.log(), self.relocated_to..needs.readers_first_index);
-        let segments = log.segment_first_indexes().filter(|first| index_range.contains(first)).count() as u64;
-        if segments * log.settings().segment_bytes > 2 * needs.old_value_bytes {
+        if is_relocation_worthwhile(needs, self.relocated_to, applied) {
             self.relocation = Some(Relocation::new(needs.readers_first_index));
             self.is_relocation_urgent = is_awaited;
         }
@@ -196,15 +228,13 @@ impl RetentionTracker {
         applied: AppliedView<'_>,
         head: &StateMachine,
         policy: RetentionPolicy,
-        reads: &mut ReadService,
     ) -> Vec<Operation> {
         if now < self.next_retention_check_at {
             return Vec::new();
         }
         self.next_retention_check_at = now + RETENTION_CHECK_INTERVAL_US;
         let log_time_ms = applied.replica.log_time_ms(now);
-        let mut operations =
-            Vec::from_iter(next_trim(policy, applied, (head.trim_target(), log_time_ms), reads));
+        let mut operations = Vec::from_iter(next_trim(policy, applied, head.trim_target(), log_time_ms));
         if self.is_relocation_urgent && self.relocation.is_none() {
             self.is_relocation_urgent = false;
             self.checkpoint_request_index = applied.replica.next_index();
@@ -216,7 +246,7 @@ impl RetentionTracker {
             self.checkpoints.back().is_some_and(|needs| needs.applied_index == applied.state.index());
         let is_past_due =
             applied.replica.exhausted_resource().is_some() && head.kv().is_compaction_due(log_time_ms);
-        let is_time_unwritten = time_to_log_time_entry_ms(head, log_time_ms) == Some(0);
+        let is_time_unwritten = time_to_log_time_entry_ms(head, policy, log_time_ms) == Some(0);
         if is_past_due || is_time_unwritten || is_saved && self.needs_checkpoint_to_free_space(applied) {
             operations.push(Operation::RelocateValues(RelocateValues::empty(false)));
         }
@@ -259,66 +289,61 @@ impl RetentionTracker {
     }
 }
 
-/// Returns the milliseconds until the leader writes an entry only to record the log time, or `None` if there are
-/// neither sessions nor records with an age limit.
-///
-/// After a full cluster restart, log time continues from the last entry. Without such entries, a long lease on an idle
-/// cluster would start its TTL again.
-pub(in crate::core) fn time_to_log_time_entry_ms(state: &StateMachine, log_time_ms: u64) -> Option<u64> {
-    let due_ms = state.log_time_ms() + LOG_TIME_ENTRY_INTERVAL_MS;
-    (!state.sessions().is_empty() || state.topics().next_expiry_ms().is_some())
-        .then(|| due_ms.saturating_sub(log_time_ms))
+/// Returns whether relocating frees more than twice what it writes, counting the segments from index `from` on.
+fn is_relocation_worthwhile(needs: LogRetentionBounds, from: Index, applied: AppliedView<'_>) -> bool {
+    let (log, index_range) = (applied.log(), from..needs.readers_first_index);
+    let segments = log.segment_first_indexes().filter(|first| index_range.contains(first)).count() as u64;
+    segments * log.settings().segment_bytes > 2 * needs.old_value_bytes
 }
 
-/// Returns the trim that [`RetentionPolicy`] requires, if any. Segments that are already trimmed may still exist while
-/// they wait for checkpoints.
+/// Returns the milliseconds until the leader writes an entry only to record the log time, or `None` if nothing depends
+/// on that time: there are no sessions, no records with an age limit, and no trimmed records.
+///
+/// After a full cluster restart, log time continues from the last entry. Without such entries, a long lease on an idle
+/// cluster would start its TTL again. Brokers also need entries to roll segments and to write checkpoints.
+pub(in crate::core) fn time_to_log_time_entry_ms(
+    state: &StateMachine,
+    policy: RetentionPolicy,
+    log_time_ms: u64,
+) -> Option<u64> {
+    let is_needed = !state.sessions().is_empty()
+        || state.topics().next_expiry_ms().is_some()
+        || state.first() > Offset(0)
+        || policy.age_ms.is_some() && state.end() > Offset(0);
+    is_needed.then(|| (state.log_time_ms() + MS_PER_MARK).saturating_sub(log_time_ms))
+}
+
+/// Returns the trim that [`RetentionPolicy`] requires, if it goes beyond the offset `first`. Segments that are already
+/// trimmed may still exist while they wait for checkpoints.
 fn next_trim(
     policy: RetentionPolicy,
     applied: AppliedView<'_>,
-    (first, log_time_ms): (Offset, u64),
-    reads: &mut ReadService,
+    first: Offset,
+    log_time_ms: u64,
 ) -> Option<Operation> {
-    let log = applied.log();
-    // The newest segment may be nearly empty, and relocated data is not recent. Neither counts. A trim can extend into
-    // the oldest retained segment, up to the next sparse index mark.
-    let first_kept = policy.bytes.and_then(|bytes| {
-        let holds_enough = |&(full_segments, first): &(u64, Index)| {
-            let discounted = BYTES_PER_MARK as u64 + applied.state.relocated_bytes().since(first);
-            full_segments * log.settings().segment_bytes >= bytes.saturating_add(discounted)
+    // An age limit of 0 keeps only the active segment.
+    let bytes = if policy.age_ms == Some(0) { Some(0) } else { policy.bytes };
+    // Relocated data is not recent, so it does not count. A trim can extend into the oldest retained segment, up to the
+    // next sparse index mark.
+    let by_size = bytes.and_then(|bytes| {
+        let mut kept_bytes = 0;
+        let holds_enough = |&(first, size): &(Index, u64)| {
+            kept_bytes += size;
+            kept_bytes
+                >= bytes.saturating_add(BYTES_PER_MARK as u64 + applied.state.relocated_bytes().since(first))
         };
-        (0..).zip(log.segment_first_indexes().rev()).find(holds_enough).map(|(_, first)| first)
+        applied
+            .log()
+            .segment_sizes()
+            .rev()
+            .find(holds_enough)
+            .map(|(first, _)| applied.first_offset_from(first))
     });
-    // The first offset that a sparse index mark at or after `index` points to. If there is no such mark, the trim
-    // extends to the end of the log.
-    let first_from =
-        |index| applied.state.offset_index().first_number_from(index).map_or(applied.machine().end(), Offset);
-    if let Some(before) = first_kept.map(first_from).filter(|before| *before > first) {
-        return Some(Operation::Trim(TrimRequest { before, reclaim_now: false }));
-    }
-
-    // The oldest segment with readable records can be trimmed if the next segment's first entry is old enough.
-    let age_ms = policy.age_ms?;
-    let mut later = log.segment_first_indexes().skip(1).map(|index| (index, first_from(index)));
-    let (next, before) = later.find(|(_, before)| *before > first)?;
-    // Read the log time of the segment's first two entries: an empty entry has none, but two empty entries are never
-    // adjacent.
-    let location = LOG_TIME_OFFSET..LOG_TIME_OFFSET + size_of::<u64>();
-    let (mut time, mut fetches) = (None, Vec::new());
-    for index in next..=next + 1 {
-        match log.read_range(index, location.clone(), ReadBlockingPolicy::Never) {
-            Ok(found) if found.len() == size_of::<u64>() => time = time.or(Some(found)),
-            Err(ReadError::NotInMemory { .. }) => fetches.push(log.prefetch_task(index, location.clone())),
-            _ => {}
-        }
-    }
-    if !fetches.is_empty() {
-        // Prefetch the data from disk, so that the next retention check finds it in memory.
-        reads.wait_for_disk(DiskReadWaiter::Prefetch, fetches);
-    }
-    let time = time?;
-    // The trim extends to the next sparse index mark, so it can include records that are up to `MS_PER_MARK` newer.
-    let is_old = age_ms == 0 || (u64_at(&time, 0) + MS_PER_MARK).saturating_add(age_ms) < log_time_ms;
-    is_old.then_some(Operation::Trim(TrimRequest { before, reclaim_now: false }))
+    let by_age = policy.age_ms.and_then(|age_ms| log_time_ms.checked_sub(age_ms)).map(|since_ms| {
+        applied.state.record_times().first_offset_since(since_ms).unwrap_or(applied.machine().end())
+    });
+    let before = by_size.max(by_age).filter(|before| *before > first)?;
+    Some(Operation::Trim(TrimRequest { before, reclaim_now: false }))
 }
 
 /// Returns the first index of the second segment. The first segment can be deleted once no earlier entry is needed.

@@ -4,8 +4,8 @@
 //! bound, so a broker keeps one *mark* per 64 KiB of log. A reader starts at the last mark at or before its offset and
 //! scans the log from there, which covers at most the distance between two marks.
 //!
-//! The first record in each ten minutes of log time also gets a mark, so all records between two adjacent marks have
-//! about the same age.
+//! The first record and the first revision in each ten minutes of log time also get a mark, so everything between two
+//! adjacent marks has about the same age.
 //!
 //! ```text
 //!   entries   | marked, any size | … under 64 KiB, with records … | … without records … | marked | …
@@ -16,11 +16,32 @@
 use sequor_wal::Index;
 use serde::{Deserialize, Serialize};
 
+use super::record_times::RecordTimes;
+
 /// Bytes of log between two marks of the sparse index.
 pub(in crate::core) const BYTES_PER_MARK: usize = 64 << 10;
 /// Interval of log time, in milliseconds, after which the sparse index gets a new mark. The records between two
 /// adjacent marks all fall into one such interval.
 pub(super) const MS_PER_MARK: u64 = 600_000;
+
+/// All of a broker's indexes into its log.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(in crate::core) struct LogIndexes {
+    pub(in crate::core) offsets: SparseIndex,
+    pub(in crate::core) revisions: SparseIndex,
+    pub(super) relocated_bytes: RelocatedBytes,
+    pub(super) record_times: RecordTimes,
+}
+
+impl LogIndexes {
+    /// Discards the marks before `index`, the new start of the log.
+    pub(super) fn trim_before(&mut self, index: Index) {
+        self.offsets.trim_before(index);
+        self.revisions.trim_before(index);
+        self.relocated_bytes.totals.trim_before(index);
+        self.record_times.trim_before(index);
+    }
+}
 
 /// A sparse index into the log. Each mark pairs the first offset (or revision) of an entry with the entry's Raft index.
 ///
@@ -111,11 +132,6 @@ impl RelocatedBytes {
     /// Returns how many bytes the entries from `index` on have relocated, to within [`BYTES_PER_MARK`].
     pub(super) fn since(&self, index: Index) -> u64 {
         self.totals.first_number_from(index).map_or(0, |before| self.total - before)
-    }
-
-    /// Discards the marks before `index`, the new start of the log.
-    pub(super) fn trim_before(&mut self, index: Index) {
-        self.totals.trim_before(index);
     }
 }
 

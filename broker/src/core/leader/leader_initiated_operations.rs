@@ -196,13 +196,7 @@ impl BrokerCore {
         let machine: &StateMachine = machine;
         let applied =
             AppliedView { state: &self.state, replica: &self.replica, work_units: &self.work_units };
-        let mut due = self.retention.periodic_operations(
-            now,
-            applied,
-            machine,
-            self.settings.retention,
-            &mut self.reads,
-        );
+        let mut due = self.retention.periodic_operations(now, applied, machine, self.settings.retention);
         // Propose a no-op entry for pending bulk deletions: they advance only when entries are applied, and the clients
         // that wait for them may write nothing.
         *is_deletion_blocked &= machine.kv().pending_bulk_deletions() > 0;

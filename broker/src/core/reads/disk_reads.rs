@@ -57,8 +57,6 @@ pub(in crate::core) enum DiskReadWaiter {
     TopicTrim,
     /// Entries that Raft needs to send to a follower.
     Entries(EntryFetchRequest),
-    /// No waiter: the core checks the data again later.
-    Prefetch,
 }
 
 /// The pending disk reads and their waiters.

@@ -34,7 +34,7 @@ impl DataLossEstimate {
     ) -> Self {
         let mut loss = Self::default();
         for (lost, marks) in
-            [(&mut loss.offsets, &start.offset_index), (&mut loss.revisions, &start.revision_index)]
+            [(&mut loss.offsets, &start.indexes.offsets), (&mut loss.revisions, &start.indexes.revisions)]
         {
             lost.first = marks.mark_at_or_before(first).map_or(0, |(number, _)| number);
             lost.end = marks.first_number_from(last + 1);

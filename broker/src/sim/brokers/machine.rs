@@ -469,6 +469,10 @@ impl SimMachine {
             && core.is_checkpoint_due(self.newest_checkpoint, every.max(share))
         {
             self.pending_checkpoint = core.freeze().ok();
+            // A run is too short for a segment to grow old.
+            if core.applied_index().is_multiple_of(5) {
+                core.roll_segment();
+            }
         }
         if self.write_task.is_some() {
             return None;

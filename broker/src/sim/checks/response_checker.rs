@@ -155,7 +155,11 @@ impl ResponseChecker {
         else {
             return;
         };
-        let response = reply.response.clone();
+        let mut response = reply.response.clone();
+        if let Response::ListTopics(page) = &mut response {
+            // The estimate depends on the broker's segments.
+            page.erasure = None;
+        }
         match request.check().and_then(|()| DecodedRequest::decode(request)) {
             // A search reads the log, not only the state. `topic_checker.rs` checks its response.
             Ok(DecodedRequest::Read(ReadRequest::TopicSearch(_))) => {}

@@ -14,6 +14,7 @@ impl ReadOp for ListTopicsRequest {
             .iter_from(&self.from)
             .take_while(|(name, _)| self.limit != 1 || ***name == self.from);
         let (topics, next) = take_page(all.map(|(name, topic)| topic.describe(name)), self.limit, size_of);
-        Ok(ListTopicsResponse { topics, next: next.map(|next| next.name) })
+        // The broker adds the erasure, which depends on its segments.
+        Ok(ListTopicsResponse { topics, next: next.map(|next| next.name), erasure: None })
     }
 }

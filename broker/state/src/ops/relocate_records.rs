@@ -18,7 +18,7 @@ pub struct RelocateRecords {
     pub name: String,
     /// The topic offset of the extent's first readable record.
     pub first: Offset,
-    /// The stored batches, unchanged and concatenated.
+    /// The stored batches, concatenated. They are unchanged, except that the first one has lost its trimmed records.
     #[serde(skip)]
     pub batches: Bytes,
     /// Byte offset of the batches in the entry's data.

@@ -26,6 +26,7 @@ pub struct Topic {
     first: Offset,
     end: Offset,
     bytes: u64,
+    removed_index: Index,
     older: OrdMap<Offset, Arc<Extent>>,
     newest: Option<Extent>,
     older_hash: StateHash,
@@ -57,13 +58,14 @@ pub(super) struct EncodedTopic {
     retention: TopicRetention,
     first: Offset,
     end: Offset,
+    removed_index: Index,
     extents: Vec<Extent>,
 }
 
 impl Topic {
     pub(super) fn new(id: TopicId, retention: TopicRetention) -> Self {
         let (first, end, older, older_hash) = Default::default();
-        Self { id, retention, first, end, bytes: 0, older, newest: None, older_hash }
+        Self { id, retention, first, end, bytes: 0, removed_index: 0, older, newest: None, older_hash }
     }
 
     /// Returns the id, which no other topic has ever had.
@@ -88,6 +90,12 @@ impl Topic {
     #[must_use]
     pub fn end(&self) -> Offset {
         self.end
+    }
+
+    /// Returns an upper bound for the entries that hold a copy of a removed record, or 0 if none was removed.
+    #[must_use]
+    pub fn removed_index(&self) -> Index {
+        self.removed_index
     }
 
     /// Returns the location of the newest batch, unless the topic is empty.
@@ -191,7 +199,10 @@ impl Topic {
 
     /// Removes the records before the topic offset `before`, which is at most the end offset.
     pub(crate) fn trim(&mut self, before: Offset) {
-        self.first = self.first.max(before);
+        let first = self.first;
+        self.first = first.max(before);
+        let removed = self.extents_from(first).take_while(|extent| extent.start.max(first) < before);
+        self.removed_index = removed.map(|extent| extent.last().index).fold(self.removed_index, Index::max);
         while let Some(&oldest) = self.oldest().filter(|oldest| oldest.end <= before) {
             cpu_cost::spend(2);
             self.bytes -= oldest.bytes();
@@ -239,21 +250,29 @@ impl Topic {
         let mut extents = self.older_hash;
         extents += self.newest.as_ref().map(Extent::state_hash).unwrap_or_default();
         let is_own = u64::from(self.retention != TopicRetention::Log);
-        StateHash::of([self.id.0, is_own, age, size, self.first.0, self.end.0, self.bytes, extents.0])
+        let Self { id, first, end, bytes, removed_index, .. } = *self;
+        StateHash::of([id.0, is_own, age, size, first.0, end.0, bytes, removed_index, extents.0])
     }
 }
 
 impl From<&Topic> for EncodedTopic {
     fn from(topic: &Topic) -> Self {
-        let Topic { id, retention, first, end, .. } = *topic;
-        Self { id, retention, first, end, extents: topic.extents_from(first).copied().collect() }
+        let Topic { id, retention, first, end, removed_index, .. } = *topic;
+        Self {
+            id,
+            retention,
+            first,
+            end,
+            removed_index,
+            extents: topic.extents_from(first).copied().collect(),
+        }
     }
 }
 
 impl From<EncodedTopic> for Topic {
-    fn from(EncodedTopic { id, retention, first, end, extents }: EncodedTopic) -> Self {
+    fn from(EncodedTopic { id, retention, first, end, removed_index, extents }: EncodedTopic) -> Self {
         let bytes = extents.iter().map(Extent::bytes).sum();
-        let mut topic = Self { first, end, bytes, ..Self::new(id, retention) };
+        let mut topic = Self { first, end, bytes, removed_index, ..Self::new(id, retention) };
         extents.into_iter().for_each(|extent| topic.push(extent));
         topic
     }

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Rpc;
 use crate::{
-    InvalidRequestPart, Rejection, StreamKind, TopicInfo,
+    InvalidRequestPart, Rejection, StreamKind, TopicErasure, TopicInfo,
     limits::{TOPIC_NAME_BYTES_MAX, check_limit},
 };
 
@@ -36,4 +36,6 @@ pub struct ListTopicsResponse {
     pub topics: Vec<TopicInfo>,
     /// The first name of the next page, or `None` if this is the last page.
     pub next: Option<String>,
+    /// If the page has exactly one topic: when its removed records leave the disk of the responding broker.
+    pub erasure: Option<TopicErasure>,
 }

@@ -1,0 +1,70 @@
+//! When the bytes of removed records leave the disk: when a broker rolls its active segment by age, and how long it
+//! takes until a segment is deleted. `retention.rs` deletes segments.
+//!
+//! ```text
+//!   first record ── roll age ──► roll ── age limit ──► last record trimmed ── checkpoints, relocation ──► deleted
+//! ```
+
+use sequor_protocol::{Offset, TopicErasure};
+use sequor_state::topics::topic::Topic;
+
+use super::indexed_state_machine::AppliedView;
+use crate::core::RetentionPolicy;
+
+pub(super) const HOUR_MS: u64 = 3_600_000;
+/// Minimum age of a segment that is rolled before it is full. Each roll preallocates a whole segment.
+const ROLL_AGE_MS_MIN: u64 = HOUR_MS;
+/// With an age limit, a segment is rolled after that age divided by this.
+const SEGMENTS_PER_AGE_LIMIT: u64 = 4;
+/// An upper estimate for the time from the trim of a segment's last record to its deletion: an hour of key history, two
+/// checkpoints ten minutes apart, and two hourly checkpoints after a relocation.
+const DELETION_DELAY_MS: u64 = 4 * HOUR_MS;
+
+fn roll_age_ms(age_limit_ms: u64) -> u64 {
+    (age_limit_ms / SEGMENTS_PER_AGE_LIMIT).max(ROLL_AGE_MS_MIN)
+}
+
+/// Returns the log time at which the active segment is to be rolled. Returns `None` if that would not help to delete
+/// any record: none was appended or removed since the last roll, or none is trimmed or will be trimmed by age.
+pub(super) fn roll_time_ms(applied: AppliedView<'_>, policy: RetentionPolicy) -> Option<u64> {
+    let times = applied.state.record_times();
+    let active =
+        applied.log().segment_first_indexes().next_back().filter(|first| *first <= times.last_index())?;
+    let (first_readable, _) = applied.state.first_needed_now();
+    let has_trimmed = applied.machine().first() > Offset(0) && first_readable > active;
+    let age_ms = if has_trimmed { ROLL_AGE_MS_MIN } else { roll_age_ms(policy.age_ms?) };
+    Some(times.time_ms_at(active)?.saturating_add(age_ms))
+}
+
+/// Estimates when this broker deletes the last segment with a removed record of `topic`. `is_blocked` tells whether too
+/// much is kept in the trimmed segments for a relocation.
+pub(super) fn estimate(
+    topic: &Topic,
+    applied: AppliedView<'_>,
+    (policy, is_blocked): (RetentionPolicy, bool),
+    log_time_ms: u64,
+) -> TopicErasure {
+    let (log, state) = (applied.log(), applied.state);
+    if topic.removed_index() < log.first_index() {
+        return TopicErasure::Done;
+    }
+    let next_segment = log.segment_first_indexes().find(|first| *first > topic.removed_index());
+    let roll_ms = next_segment.map_or_else(|| roll_time_ms(applied, policy), |_| None);
+    let after = |time_ms: u64| {
+        TopicErasure::Within(time_ms.saturating_sub(log_time_ms).saturating_add(DELETION_DELAY_MS))
+    };
+    let (first_readable, _) = state.first_needed_now();
+    let end_index = next_segment.unwrap_or(state.index() + 1);
+    let is_trimmed = first_readable >= end_index;
+    match policy {
+        _ if is_trimmed && is_blocked => TopicErasure::Blocked,
+        // The active segment may get more records until it is rolled.
+        RetentionPolicy { age_ms: Some(age_ms), .. } if !is_trimmed || next_segment.is_none() => {
+            let last_write_ms = roll_ms.or_else(|| state.record_times().time_ms_at(end_index - 1));
+            after(last_write_ms.unwrap_or(log_time_ms).saturating_add(age_ms))
+        }
+        _ if is_trimmed => after(roll_ms.unwrap_or(log_time_ms)),
+        RetentionPolicy { bytes: Some(_), .. } => TopicErasure::AfterAppends,
+        _ => TopicErasure::AfterTrim(applied.first_offset_from(end_index)),
+    }
+}

@@ -1,0 +1,169 @@
+//! The bytes of removed records leave the disks, also if the log gets no further writes.
+
+use sequor_broker::core::{CoreStartupState, RetentionPolicy, Subscription};
+use sequor_client::{
+    Record,
+    protocol::{
+        Acks, AppendRequest, ChangeTopicRequest, Epoch, ListTopicsRequest, Offset, ProducerId, RecordFilter,
+        Response, Sequence, TopicChange, TopicErasure, TopicRetention,
+        batch::{Batch, BatchBuilder},
+    },
+};
+use sequor_state::entry_effects::FEATURE_LEVEL;
+use sequor_wal::Disk as _;
+
+use crate::{
+    manual_cluster::*,
+    retention::{trim, write_checkpoint},
+};
+
+const MINUTE_MS: u64 = 60_000;
+const HOUR_MS: u64 = 60 * MINUTE_MS;
+
+/// A cluster in which time passes, and whose brokers write the checkpoints that they request.
+struct QuietCluster {
+    cluster: ManualCluster,
+    newest_checkpoints: [u64; 3],
+    producer: ProducerId,
+    next_sequence: u64,
+}
+
+impl QuietCluster {
+    fn start(retention: RetentionPolicy) -> Self {
+        let mut cluster = ManualCluster::start();
+        for id in 1..=3 {
+            let (start, disk) =
+                (CoreStartupState::initial(CLUSTER, &genesis()), cluster.disks[id - 1].clone());
+            cluster.cores[id - 1] = restart_with_retention(retention, start, &disk, id as u64, FEATURE_LEVEL);
+        }
+        cluster.elect_first();
+        let producer = cluster.open("p");
+        Self { cluster, newest_checkpoints: [0; 3], producer, next_sequence: 0 }
+    }
+
+    fn change(&mut self, topic: &str, change: TopicChange) {
+        let response = self.cluster.call(ChangeTopicRequest { name: topic.into(), change }.into());
+        assert!(matches!(response, Response::ChangeTopic(_)), "{response:?}");
+    }
+
+    fn trim_topic(&mut self, topic: &str, before: u64) {
+        let id = self.cluster.core(1).state().topics().get(topic).unwrap().id();
+        self.change(topic, TopicChange::Trim(id, Offset(before)));
+    }
+
+    /// Appends the values as one batch.
+    fn append(&mut self, topic: &str, values: &[&'static str]) {
+        let (mut batch, first) = (BatchBuilder::new(), Sequence(self.next_sequence));
+        values.iter().for_each(|value| batch.push(&Record::new(*value).with_topic(topic)).unwrap());
+        let batch = batch.seal(self.producer, Epoch(1), first);
+        self.cluster.call(AppendRequest { acks: Acks::Quorum, first_unacked: first, batch }.into());
+        self.next_sequence += values.len() as u64;
+    }
+
+    fn wait(&mut self, ms: u64) {
+        for _ in 0..ms.div_ceil(10 * MINUTE_MS) {
+            self.cluster.now = self.cluster.now + 10 * MINUTE_MS * 1000;
+            self.cluster.advance_ticks(5);
+            for (id, newest) in (1..).zip(&mut self.newest_checkpoints) {
+                if self.cluster.core(id).is_checkpoint_due(*newest, u64::MAX) {
+                    *newest = self.cluster.core(id).applied_index();
+                    write_checkpoint(&mut self.cluster, id);
+                }
+            }
+        }
+    }
+
+    fn erasure(&mut self, topic: &str) -> TopicErasure {
+        match self.cluster.call(ListTopicsRequest { from: topic.into(), limit: 1 }.into()) {
+            Response::ListTopics(page) => page.erasure.unwrap(),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    /// Waits as long as the leader estimates. Returns that time.
+    fn wait_for_erasure(&mut self, topic: &str) -> u64 {
+        let erasure = self.erasure(topic);
+        let TopicErasure::Within(ms) = erasure else { panic!("{erasure:?}") };
+        self.wait(ms);
+        assert_eq!(self.erasure(topic), TopicErasure::Done);
+        ms
+    }
+
+    /// Returns how many brokers have this text in a file.
+    fn disks_with(&self, text: &str) -> usize {
+        let has_text = |image: Vec<u8>| String::from_utf8_lossy(&image).contains(text);
+        let disks = self.cluster.disks.iter();
+        disks
+            .filter(|disk| disk.list().unwrap().iter().filter_map(|name| disk.image(name)).any(has_text))
+            .count()
+    }
+}
+
+#[test]
+fn trimmed_record_leaves_all_disks_in_the_estimated_time_and_the_rest_of_its_batch_stays() {
+    let mut quiet = QuietCluster::start(RetentionPolicy { bytes: None, age_ms: Some(8 * HOUR_MS) });
+    quiet.change("audit", TopicChange::Create(TopicRetention::FOREVER));
+    quiet.append("other", &["expiring value"]);
+    quiet.append("audit", &["removed value", "kept value"]);
+    quiet.trim_topic("audit", 1);
+    assert_eq!(quiet.disks_with("removed value"), 3);
+
+    assert!(quiet.wait_for_erasure("audit") < 15 * HOUR_MS);
+    let found = ["expiring value", "removed value", "kept value"].map(|text| quiet.disks_with(text));
+    assert_eq!(found, [0, 0, 3]);
+    let mut reader = Subscription::filtered(Offset(1), RecordFilter::topic("audit"));
+    let delivery = quiet.cluster.core(1).deliver(&mut reader, 1 << 20).unwrap().unwrap();
+    let stored = delivery.batches().next().unwrap().unwrap();
+    assert_eq!((stored.position.offset, stored.position.topic_offset()), (Offset(2), Some(Offset(1))));
+    let batch = Batch::parse(stored.batch).unwrap();
+    assert_eq!(batch.first_sequence(), Sequence(2));
+    assert_eq!(
+        batch.records().map(|record| record.unwrap().value.unwrap()).collect::<Vec<_>>(),
+        ["kept value"]
+    );
+
+    let segments: Vec<_> = quiet.cluster.core(1).log().segment_first_indexes().collect();
+    quiet.wait(24 * HOUR_MS);
+    let later: Vec<_> = quiet.cluster.core(1).log().segment_first_indexes().collect();
+    assert_eq!(later, segments, "an idle log stops rolling and relocating");
+}
+
+#[test]
+fn age_limit_trims_a_quiet_log_within_twenty_minutes_and_never_early() {
+    let mut quiet = QuietCluster::start(RetentionPolicy { bytes: None, age_ms: Some(2 * HOUR_MS) });
+    quiet.append("events", &["first"]);
+    quiet.wait(HOUR_MS);
+    quiet.append("events", &["second"]);
+    quiet.wait(50 * MINUTE_MS);
+    assert_eq!(quiet.cluster.core(1).first_offset(), Offset(0));
+    quiet.wait(30 * MINUTE_MS);
+    assert_eq!(quiet.cluster.core(1).first_offset(), Offset(1));
+}
+
+#[test]
+fn segments_that_were_rolled_by_age_count_with_their_content_towards_the_size_limit() {
+    let mut quiet = QuietCluster::start(RetentionPolicy { bytes: Some(1 << 20), age_ms: Some(8 * HOUR_MS) });
+    for _ in 0..6 {
+        quiet.append("events", &["small"]);
+        quiet.wait(HOUR_MS);
+    }
+    assert!(quiet.cluster.core(1).log().segment_first_indexes().count() > 2);
+    assert_eq!(quiet.cluster.core(1).first_offset(), Offset(0));
+}
+
+#[test]
+fn without_retention_a_removed_record_stays_until_the_advised_trim() {
+    let mut quiet = QuietCluster::start(RetentionPolicy::default());
+    quiet.append("events", &["removed value", "second"]);
+    assert_eq!(quiet.erasure("events"), TopicErasure::Done);
+    quiet.trim_topic("events", 1);
+    quiet.wait(6 * HOUR_MS);
+    assert_eq!(
+        (quiet.erasure("events"), quiet.disks_with("removed value")),
+        (TopicErasure::AfterTrim(Offset(2)), 3)
+    );
+
+    trim(&mut quiet.cluster, 2);
+    quiet.wait_for_erasure("events");
+    assert_eq!(quiet.disks_with("removed value"), 0);
+}
