@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 from . import _native
 from ._handles import Batch, GroupRecord
 from ._once import Done, OnceOptions, OnceResult, token
+from ._topics import Retention, Topic
 from .client import Acknowledgement, Client, ElectedProducer, Group, Lock, Producer, Settings, Tail, connect
 from .errors import (
     Closed,
@@ -62,12 +63,14 @@ __all__ = [
     "PartlyWritten",
     "Producer",
     "Record",
+    "Retention",
     "Settings",
     "Superseded",
     "Tail",
     "TailRecord",
     "TaskSummary",
     "Timeout",
+    "Topic",
     "Unknown",
     "UnknownOutcome",
     "connect",

@@ -23,6 +23,7 @@ from ._loop import wait as _wait
 from ._once import MISSING, CheckAnswer, OnceCall, OnceOptions, OnceResult, to_resolution
 from ._steps import check_callable
 from ._threads import ThreadScope
+from ._topics import Topic, TopicRetention, to_limits, to_optional_topic, to_topic, to_topics
 from .errors import Closed, LockHeld, NotWritten
 from .values import (
     AppendOnceResult,
@@ -190,6 +191,43 @@ class Client(ClientBase, _Closeable):
     def end(self, topic: str | None = None) -> Pending[int]:
         """Returns the end offset of the log or of a topic: the offset that the next committed record will get."""
         return _wait(self._connection.native.end(topic), int, self)
+
+    def create_topic(self, name: str, retention: TopicRetention = "log") -> Pending[Topic]:
+        """Creates a topic, unless it exists with this retention. Raises `Conflict` if it has another one.
+
+        A name has 1 to 255 bytes, without spaces, control characters or `*`: any other raises `ValueError`. Raises
+        `NotWritten` if the cluster has 250,000 topics.
+        """
+        return _wait(self._connection.native.create_topic(name, to_limits(retention)), to_topic)
+
+    def alter_topic(self, name: str, retention: TopicRetention) -> Pending[Topic]:
+        """Replaces a topic's retention. Raises `Conflict` if the topic does not exist.
+
+        Records that the new retention does not keep are removed, even if a consumer group has not processed them.
+        """
+        return _wait(self._connection.native.alter_topic(name, to_limits(retention)), to_topic)
+
+    def topic(self, name: str) -> Pending[Topic | None]:
+        """Describes a topic, or returns None if it does not exist. Raises `ValueError` if the name is invalid."""
+        return _wait(self._connection.native.topic(name), to_optional_topic, self)
+
+    def topics(self, prefix: str = "") -> Pending[list[Topic]]:
+        """Returns the topics whose names start with `prefix`, sorted by name. A long list is not a snapshot."""
+        return _wait(self._connection.native.topics(prefix), to_topics, self)
+
+    def trim_topic(
+        self, name: str, before: int, *, unprocessed: Literal["reject", "keep", "delete"] = "reject"
+    ) -> Pending[int]:
+        """Removes a topic's records before one of its offsets, and returns its first readable offset.
+
+        If a consumer group has not processed some of them, "reject" raises `Conflict`, "keep" trims only up to them,
+        and "delete" removes them. Also raises `Conflict` if the topic does not exist, or ends before `before`.
+        """
+        return _wait(self._connection.native.trim_topic(name, before, unprocessed), int)
+
+    def delete_topic(self, name: str) -> Pending[bool]:
+        """Deletes a topic. Returns whether it existed. Raises `Conflict` while a consumer group reads it."""
+        return _wait(self._connection.native.delete_topic(name), bool)
 
     def tail(
         self,

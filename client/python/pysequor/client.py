@@ -15,6 +15,7 @@ from ._election import ElectedProducerBase, ElectionCall
 from ._handles import READ_BATCH_RECORDS, Batch, GroupRecord
 from ._once import MISSING, CheckAnswer, OnceCall, OnceOptions, OnceResult, to_resolution
 from ._steps import check_callable
+from ._topics import Topic, TopicRetention, to_limits, to_optional_topic, to_topic, to_topics
 from ._wait import drive, wait
 from ._wait import wait_for_result as _wait
 from .errors import Closed, LockHeld, Unknown
@@ -148,6 +149,41 @@ class Client(ClientBase, _Closeable):
     def end(self, topic: str | None = None) -> int:
         """Returns the end offset of the log or of a topic: the offset that the next committed record will get."""
         return int(_wait(self._connection.native.end(topic)))
+
+    def create_topic(self, name: str, retention: TopicRetention = "log") -> Topic:
+        """Creates a topic, unless it exists with this retention. Raises `Conflict` if it has another one.
+
+        A name has 1 to 255 bytes, without spaces, control characters or `*`: any other raises `ValueError`. Raises
+        `NotWritten` if the cluster has 250,000 topics.
+        """
+        return to_topic(_wait(self._connection.native.create_topic(name, to_limits(retention))))
+
+    def alter_topic(self, name: str, retention: TopicRetention) -> Topic:
+        """Replaces a topic's retention. Raises `Conflict` if the topic does not exist.
+
+        Records that the new retention does not keep are removed, even if a consumer group has not processed them.
+        """
+        return to_topic(_wait(self._connection.native.alter_topic(name, to_limits(retention))))
+
+    def topic(self, name: str) -> Topic | None:
+        """Describes a topic, or returns None if it does not exist. Raises `ValueError` if the name is invalid."""
+        return to_optional_topic(_wait(self._connection.native.topic(name)))
+
+    def topics(self, prefix: str = "") -> list[Topic]:
+        """Returns the topics whose names start with `prefix`, sorted by name. A long list is not a snapshot."""
+        return to_topics(_wait(self._connection.native.topics(prefix)))
+
+    def trim_topic(self, name: str, before: int, *, unprocessed: Literal["reject", "keep", "delete"] = "reject") -> int:
+        """Removes a topic's records before one of its offsets, and returns its first readable offset.
+
+        If a consumer group has not processed some of them, "reject" raises `Conflict`, "keep" trims only up to them,
+        and "delete" removes them. Also raises `Conflict` if the topic does not exist, or ends before `before`.
+        """
+        return int(_wait(self._connection.native.trim_topic(name, before, unprocessed)))
+
+    def delete_topic(self, name: str) -> bool:
+        """Deletes a topic. Returns whether it existed. Raises `Conflict` while a consumer group reads it."""
+        return bool(_wait(self._connection.native.delete_topic(name)))
 
     def tail(
         self,

@@ -8,9 +8,10 @@ use std::{
     time::Duration,
 };
 
-use pyo3::prelude::*;
+use pyo3::{exceptions::PyValueError, prelude::*};
 use sequor_client::{
-    CasBackoff, CasResult, Client, Config, ConsumerBuilder, KeyRange, RangeQuery, WatchRequest,
+    CasBackoff, CasResult, Client, Config, ConsumerBuilder, KeyRange, RangeQuery, UnprocessedPolicy,
+    WatchRequest,
     durable_jobs::{self, TaskResolution, TaskUpdateError},
     protocol::{FenceScope, Offset, RecordFilter, Revision},
 };
@@ -28,6 +29,7 @@ use crate::{
     reader::Reader,
     record::{BytesArg, RecordArg, Seconds, to_item_tuple, to_record_tuple},
     runtime::{ProcessLocal, RuntimeThread},
+    topic::{self, RetentionTuple, to_retention, to_topic_tuple},
     watch_cache::Settings,
 };
 
@@ -218,6 +220,55 @@ impl Connection {
                 .map_err(BindingError::from_read)?
                 .end
                 .0)
+        })
+    }
+
+    fn create_topic(&self, name: String, retention: RetentionTuple) -> PyResult<Call> {
+        self.0.spawn_write(|_, runtime| async move {
+            let created = runtime.client.client().await?.create_topic(&name, to_retention(retention)).await;
+            created.map(to_topic_tuple).map_err(topic::from_change)
+        })
+    }
+
+    fn alter_topic(&self, name: String, retention: RetentionTuple) -> PyResult<Call> {
+        self.0.spawn_write(|_, runtime| async move {
+            let client = runtime.client.client().await?;
+            let altered = client.set_topic_retention(&name, to_retention(retention)).await;
+            altered.map(to_topic_tuple).map_err(topic::from_change)
+        })
+    }
+
+    fn topic(&self, name: String) -> PyResult<Call> {
+        self.0.spawn_cancellable(|_, runtime| async move {
+            let found = runtime.client.client().await?.topic(&name).await.map_err(topic::from_describe)?;
+            Ok(found.map(to_topic_tuple))
+        })
+    }
+
+    fn topics(&self, prefix: String) -> PyResult<Call> {
+        self.0.spawn_cancellable(|_, runtime| async move {
+            let all =
+                runtime.client.client().await?.topics(&prefix).await.map_err(BindingError::from_read)?;
+            Ok(all.into_iter().map(to_topic_tuple).collect::<Vec<_>>())
+        })
+    }
+
+    fn trim_topic(&self, name: String, before: u64, unprocessed: String) -> PyResult<Call> {
+        let policy = match &*unprocessed {
+            "reject" => UnprocessedPolicy::Reject,
+            "keep" => UnprocessedPolicy::Keep,
+            "delete" => UnprocessedPolicy::Delete,
+            _ => return Err(PyValueError::new_err("`unprocessed` must be 'reject', 'keep' or 'delete'")),
+        };
+        self.0.spawn_write(|_, runtime| async move {
+            let trimmed = runtime.client.client().await?.trim_topic(&name, Offset(before), policy).await;
+            Ok(trimmed.map_err(topic::from_trim)?.first.0)
+        })
+    }
+
+    fn delete_topic(&self, name: String) -> PyResult<Call> {
+        self.0.spawn_write(|_, runtime| async move {
+            runtime.client.client().await?.delete_topic(&name).await.map_err(topic::from_change)
         })
     }
 

@@ -177,7 +177,7 @@ pub(crate) fn is_fenced(error: &AppendOnceError) -> bool {
     ) || matches!(rejection(error), Some(Rejection::Fenced { .. }))
 }
 
-fn rejection<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a Rejection> {
+pub(crate) fn rejection<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a Rejection> {
     iter::successors(Some(error), |&error| error.source()).find_map(<dyn Error>::downcast_ref)
 }
 

@@ -21,6 +21,7 @@
 //! | `error.rs`, `record.rs`, `log_forwarding.rs` | conversion of errors, records and log lines for Python |
 //! | `connection.rs` | key-value operations, and the constructors of all other handles |
 //! | `producer.rs`, `election.rs`, `reader.rs`, `lock.rs`, `watch_cache.rs` | long-lived handles |
+//! | `topic.rs` | conversion of topics, their retention and their errors |
 //! | `group_member.rs`, `once.rs` | the native parts of `consume` and `once` |
 
 mod connection;
@@ -35,6 +36,7 @@ mod producer;
 mod reader;
 mod record;
 mod runtime;
+mod topic;
 mod watch_cache;
 
 #[pyo3::pymodule]

@@ -1,0 +1,55 @@
+//! Conversions of topics, their retention and their errors from and to Python.
+
+use std::error::Error;
+
+use sequor_client::{
+    CallError, ConsumerError, TopicRetention,
+    protocol::{Rejection, TopicError, TopicInfo},
+};
+
+use crate::error::{BindingError, ExceptionKind, rejection};
+
+/// A topic's own limits: the age in milliseconds, and the size in bytes. `None` is the log's retention.
+pub(crate) type RetentionTuple = Option<(Option<u64>, Option<u64>)>;
+
+pub(crate) fn to_retention(limits: RetentionTuple) -> TopicRetention {
+    limits.map_or(TopicRetention::Log, |(age_ms, bytes)| TopicRetention::Own { age_ms, bytes })
+}
+
+/// The fields of a `pysequor.Topic`: name, first offset, end offset, retention, bytes, time of the last write.
+type TopicTuple = (String, u64, u64, RetentionTuple, u64, Option<u64>);
+
+pub(crate) fn to_topic_tuple(topic: TopicInfo) -> TopicTuple {
+    let retention = topic.retention;
+    let limits = (retention != TopicRetention::Log).then(|| (retention.age_ms(), retention.bytes()));
+    (topic.name, topic.first.0, topic.end.0, limits, topic.bytes, topic.last_write_ms)
+}
+
+/// Converts an error that the topic's name or state has caused.
+fn from_rejection(error: &(dyn Error + 'static)) -> Option<BindingError> {
+    let kind = match rejection(error)? {
+        Rejection::Topic { reason: TopicError::InvalidName, .. } => ExceptionKind::Value,
+        Rejection::Topic { .. } | Rejection::TopicInUse { .. } | Rejection::OffsetOutOfRange { .. } => {
+            ExceptionKind::Conflict
+        }
+        _ => return None,
+    };
+    Some(BindingError::from_error(kind, error))
+}
+
+pub(crate) fn from_describe(error: CallError) -> BindingError {
+    from_rejection(&error).unwrap_or_else(|| BindingError::from_read(error))
+}
+
+pub(crate) fn from_change(error: CallError) -> BindingError {
+    from_rejection(&error).unwrap_or_else(|| BindingError::from_write(error.outcome(), &error))
+}
+
+pub(crate) fn from_trim(error: ConsumerError) -> BindingError {
+    match error {
+        ConsumerError::Unprocessed(_) => BindingError::from_error(ExceptionKind::Conflict, &error),
+        ConsumerError::Call(error) => from_change(error),
+        // Reading the groups has failed, which precedes the trim.
+        _ => BindingError::from_error(ExceptionKind::NotWritten, &error),
+    }
+}

@@ -1,0 +1,58 @@
+"""Creating, altering, describing, listing, trimming and deleting topics."""
+
+import asyncio
+from datetime import timedelta
+
+import pytest
+
+import pysequor as sequor
+
+WEEK = sequor.Retention(age=timedelta(days=7), bytes=10**9)
+
+
+def test_topic_is_created_once_altered_and_deleted(client, name):
+    assert client.topic(name) is None
+    assert client.create_topic(name, WEEK) == client.create_topic(name, WEEK) == sequor.Topic(name, 0, 0, WEEK, 0, None)
+    with pytest.raises(sequor.Conflict, match="another retention"):
+        client.create_topic(name)
+    assert [client.alter_topic(name, it).retention for it in ("forever", "log")] == ["forever", "log"]
+    assert client.topics(name) == [client.topic(name)]
+    assert [client.delete_topic(name), client.delete_topic(name)] == [True, False]
+    with pytest.raises(sequor.Conflict, match="does not exist"):
+        client.alter_topic(name, "log")
+
+
+def test_consumer_group_protects_its_topic(client, name):
+    client.append(sequor.Record("a", topic=name))
+    client.consume(name, lambda _: None, topic=name, follow=False)
+    client.append(sequor.Record("b", topic=name))
+    for change in lambda: client.trim_topic(name, 2), lambda: client.delete_topic(name):
+        with pytest.raises(sequor.Conflict, match="group"):
+            change()
+    assert [client.trim_topic(name, 2, unprocessed=it) for it in ("keep", "delete")] == [1, 2]
+
+
+def test_invalid_arguments_raise_value_error(client, name):
+    for call in (
+        lambda: client.create_topic("a b"),
+        lambda: client.topic("*"),
+        lambda: client.create_topic(name, "7d"),
+        lambda: client.trim_topic(name, 0, unprocessed="skip"),
+        lambda: sequor.Retention(bytes=0),
+    ):
+        with pytest.raises(ValueError):
+            call()
+
+
+def test_asyncio_client_manages_topics(cluster, name):
+    async def scenario():
+        async with sequor.aio.connect(cluster.context) as client:
+            await client.create_topic(name, "forever")
+            await client.append(sequor.Record("a", topic=name))
+            assert await client.trim_topic(name, 1) == 1
+            topic = await client.alter_topic(name, WEEK)
+            assert (topic.first, topic.end, topic.retention) == (1, 1, WEEK)
+            assert await client.topics(name) == [await client.topic(name)]
+            assert await client.delete_topic(name)
+
+    asyncio.run(scenario())
