@@ -177,6 +177,10 @@ pub(super) async fn append(reader: &mut ReplicationReader<'_, '_>) -> Result<(),
                     // The user may have excluded another column since the copy, to get past a large value.
                     let copied = schema.clone();
                     exclude_columns(&reader.writer.capture, &mut schema, &copied, None);
+                    // The table may have been renamed before the copy. Its topic changes when the stream gets there.
+                    if let Some(stored) = reader.writer.tables().get(&schema.id) {
+                        schema.topic.clone_from(&stored.schema.topic);
+                    }
                     table = Some(schema);
                     continue;
                 };

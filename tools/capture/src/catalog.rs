@@ -55,6 +55,8 @@ pub(super) struct CatalogTable {
     pub(super) id: u32,
     /// The qualified name as it appears in the stream.
     pub(super) name: String,
+    /// The PostgreSQL schema that the table is in.
+    pub(super) namespace: String,
     /// The qualified name, quoted for SQL.
     pub(super) quoted: String,
     pub(super) is_partitioned: bool,

@@ -27,6 +27,7 @@ SELECT json_build_object(
         SELECT json_build_object(
             'id', t.oid::int8,
             'name', nspname || '.' || relname,
+            'namespace', nspname,
             'quoted', format('%I.%I', nspname, relname),
             'is_partitioned', relkind = 'p',
             'is_owned', pg_has_role(relowner, 'USAGE'),

@@ -20,7 +20,7 @@ use sequor_cli_common::{
     exit_codes::{CliError, ErrorContext as _},
     terminal::humanize::format_timestamp,
 };
-use sequor_client::{Client, protocol::RecordFilter};
+use sequor_client::{Client, TailRecord, protocol::RecordFilter};
 use sequor_jobs::{CdcGap, CdcState, CdcTable, LastCapturedTransaction, SourceWalPosition};
 
 use super::{
@@ -170,34 +170,52 @@ pub(super) struct ReplayDeduplicator {
 impl ReplayDeduplicator {
     pub(super) async fn new(
         client: &Client,
-        name: &str,
+        capture: &CdcState,
         position: &SourceWalPosition,
         slot: &ReplicationSlot,
     ) -> Result<Self, CliError> {
         let awaited = position.last.filter(|last| slot.confirmed_lsn <= last.commit);
         let mut replay = Self { last_in_log: awaited, records_in_log: HashMap::new() };
         if slot.confirmed_lsn < position.uncertain_until {
-            let read = replay.read_log(client, name, slot.confirmed_lsn).await;
+            let read = replay.read_log(client, capture, slot.confirmed_lsn).await;
             read.context(|| "cannot scan the log for changes from the database's new history".to_owned())?;
         }
         Ok(replay)
     }
 
-    async fn read_log(&mut self, client: &Client, name: &str, from: u64) -> Result<(), CliError> {
+    /// Finds the capture's changes that commit at or after the LSN `from`.
+    async fn read_log(&mut self, client: &Client, capture: &CdcState, from: u64) -> Result<(), CliError> {
         let log = client.end().await?;
-        let filter =
-            RecordFilter { producer: Some(CdcState::resource_name(name)), ..RecordFilter::default() };
-        let mut tail = client.tail_filtered(log.first, filter).await?;
+        let producer = Some(CdcState::resource_name(&capture.name));
+        let filter = RecordFilter { producer, ..RecordFilter::default() };
+        let mut tail = client.tail_filtered(log.first, filter.clone()).await?;
         while let Some(found) = tail.next_before(log.end).await? {
-            let position = found.header("at").and_then(|at| {
-                let (commit, number) = str::from_utf8(at).ok()?.rsplit_once('/')?;
-                Some((commit.parse::<Lsn>().ok()?.0, number.parse().ok()?))
-            });
-            if let Some((commit, number)) = position.filter(|(commit, _)| *commit >= from) {
-                self.records_in_log.insert((commit, found.timestamp), number);
+            self.note(&found, from);
+        }
+        // A topic can keep records that were trimmed from the log, and its readers must not get them again.
+        let Some(prefix) = &capture.topic_prefix else { return Ok(()) };
+        for topic in client.topics(&format!("{prefix}.")).await? {
+            let filter = RecordFilter { topic: Some(topic.name), ..filter.clone() };
+            let mut tail = client.tail_filtered(topic.first, filter).await?;
+            while let Some(found) = tail.next_before(topic.end).await?
+                && found.log_offset() < log.first
+            {
+                self.note(&found, from);
             }
         }
         Ok(())
+    }
+
+    /// Notes that the log has a record and all earlier ones of its transaction, unless that commits before `from`.
+    fn note(&mut self, found: &TailRecord, from: u64) {
+        let position = found.header("at").and_then(|at| {
+            let (commit, number) = str::from_utf8(at).ok()?.rsplit_once('/')?;
+            Some((commit.parse::<Lsn>().ok()?.0, number.parse().ok()?))
+        });
+        if let Some((commit, number)) = position.filter(|(commit, _)| *commit >= from) {
+            let in_log = self.records_in_log.entry((commit, found.timestamp)).or_default();
+            *in_log = (*in_log).max(number);
+        }
     }
 
     /// Returns whether the stream has reached the log's last transaction. Until then, no LSN may be confirmed.

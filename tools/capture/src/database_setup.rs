@@ -26,6 +26,7 @@ pub(super) const NAME_PREFIX: &str = "sequor_";
 pub(super) struct CaptureConfig {
     pub(super) source: CdcSource,
     pub(super) mapping: RecordMapping,
+    pub(super) topic_prefix: Option<String>,
     pub(super) slot: String,
     pub(super) publication: String,
     /// Whether to backfill the rows that are already in an outbox.

@@ -9,6 +9,7 @@
 //! | `database_log_divergence.rs` | checks that the histories of the database and the log have not diverged |
 //! | `replication_reader.rs`, `record_mapping.rs` | read the stream, and map changes to records |
 //! | `table_tracker.rs`, `table_schema.rs` | follow the tables as they are added, altered and dropped |
+//! | `table_topics.rs` | gives each table a topic |
 //! | `column_exclusion.rs` | keeps excluded columns out of the log under any name |
 //! | `text_encoding.rs`, `undecodable_wal.rs` | get past changes at which the server ends the stream |
 //! | `log_writer.rs` | appends the records to the log |
@@ -31,6 +32,7 @@ mod replication_reader;
 mod run_command;
 mod table_prerequisites;
 mod table_schema;
+mod table_topics;
 mod table_tracker;
 mod text_encoding;
 mod undecodable_wal;
@@ -57,6 +59,7 @@ use self::{
     connection::{Connection, SourceDatabase},
     database_setup::{CaptureConfig, NAME_PREFIX, ReplicationSlot, SetupIssue},
     record_mapping::RecordMapping,
+    table_topics::parse_topic_prefix,
 };
 
 /// Maximum length of a PostgreSQL identifier, in bytes.
@@ -169,6 +172,11 @@ struct SourceArgs {
     #[command(flatten)]
     mapping: RecordMapping,
 
+    /// Give the records of each table the topic PREFIX.SCHEMA.TABLE. The prefix of a capture cannot be changed later.
+    /// Default: no topics.
+    #[arg(long, value_name = "PREFIX", value_parser = parse_topic_prefix, conflicts_with = "messages")]
+    topic_prefix: Option<String>,
+
     /// Skip the rows that are already in an outbox when the capture first starts with it.
     #[arg(long)]
     from_now: bool,
@@ -200,6 +208,7 @@ impl SourceArgs {
             backfill: matches!(source, CdcSource::Outbox(_)) && !self.from_now,
             source,
             mapping: self.mapping,
+            topic_prefix: self.topic_prefix,
             slot: self.slot.unwrap_or_else(default_name),
             publication: self.publication.unwrap_or_else(default_name),
             skips_unfit,

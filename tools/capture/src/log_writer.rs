@@ -4,14 +4,16 @@
 //! One transaction is in flight while the next one is buffered. Each commits only if this process still holds the
 //! capture's lock, and if no other process has changed the capture's stored state.
 
-use std::{collections::BTreeMap, future::pending, mem, sync::Arc};
+use std::{collections::BTreeMap, future::pending, mem, slice, sync::Arc};
 
 use sequor_cli_common::exit_codes::{CliError, CliExitCode, cannot};
 use sequor_client::{
     AppendError, Lock, Op, Producer, Record, Transaction,
     protocol::{
         CdcProgress, Revision, TxnResponse,
-        limits::{HEADERS_MAX, KEY_BYTES_MAX, KV_BYTES_MAX},
+        batch::HEADER_BYTES,
+        limits::{HEADERS_MAX, KEY_BYTES_MAX, KV_BYTES_MAX, TRANSACTION_BATCHES_MAX},
+        stored_batch::TOPIC_PREFIX_BYTES,
     },
 };
 use sequor_jobs::{CdcState, CdcTable, SourceWalPosition};
@@ -50,13 +52,18 @@ pub(super) struct CaptureWriter<'a> {
     producer: Arc<Producer>,
     revision: Revision,
     buffered: Transaction,
+    /// How often the topic changes in the buffered transaction, and the topic of its last record. Each change starts a
+    /// new batch.
+    topic_changes: usize,
+    last_topic: Option<Arc<str>>,
     in_flight: Option<JoinHandle<Result<TxnResponse, AppendError>>>,
 }
 
-/// Returns an upper bound for the encoded size of a record, in bytes.
+/// Returns an upper bound for the encoded size of a record, in bytes. A record with a topic may start a batch.
 fn size_upper_bound(record: &Record) -> usize {
     let parts = record.headers.iter().flat_map(|header| [&header.name, &header.value]);
-    32 + parts.chain(&record.key).chain(&record.value).map(|part| 4 + part.len()).sum::<usize>()
+    let batch = record.topic.as_ref().map_or(0, |topic| TOPIC_PREFIX_BYTES + HEADER_BYTES + topic.len() + 1);
+    32 + batch + parts.chain(&record.key).chain(&record.value).map(|part| 4 + part.len()).sum::<usize>()
 }
 
 /// Returns a description of the limit that a record exceeds, if any. The record has no position yet.
@@ -96,6 +103,8 @@ impl<'a> CaptureWriter<'a> {
             producer,
             revision,
             buffered,
+            topic_changes: 0,
+            last_topic: None,
             in_flight: None,
         }
     }
@@ -112,9 +121,12 @@ impl<'a> CaptureWriter<'a> {
         self.tables.keys().copied().collect()
     }
 
-    /// Sends the buffered transaction if another `bytes` do not fit into it.
-    async fn reserve(&mut self, bytes: usize) -> Result<(), CliError> {
-        if self.buffered.bytes() + self.table_bytes + bytes > RECORDS_BYTES_MAX {
+    /// Sends the buffered transaction unless `records` and another `bytes` fit into it.
+    async fn reserve(&mut self, records: &[Record], bytes: usize) -> Result<(), CliError> {
+        let bytes = bytes + records.iter().map(size_upper_bound).sum::<usize>();
+        if self.buffered.bytes() + self.table_bytes + bytes > RECORDS_BYTES_MAX
+            || 1 + self.topic_changes + records.len() > TRANSACTION_BATCHES_MAX
+        {
             self.wait_until_idle().await?;
             self.send_buffered();
         }
@@ -123,12 +135,15 @@ impl<'a> CaptureWriter<'a> {
 
     fn buffer(&mut self, record: &Record) -> Result<(), CliError> {
         self.buffered = mem::take(&mut self.buffered).append(record).map_err(cannot("append a change"))?;
+        if record.topic != self.last_topic {
+            (self.topic_changes, self.last_topic) = (self.topic_changes + 1, record.topic.clone());
+        }
         Ok(())
     }
 
     /// Buffers a record that has passed [`exceeded_limit`]. The caller advances the position afterwards.
     pub(super) async fn push(&mut self, record: &Record) -> Result<(), CliError> {
-        self.reserve(size_upper_bound(record)).await?;
+        self.reserve(slice::from_ref(record), 0).await?;
         self.buffer(record)
     }
 
@@ -144,7 +159,7 @@ impl<'a> CaptureWriter<'a> {
         }
         let (write, bytes) = CdcTable::write(&self.capture.name, id, table.as_ref());
         let records: Vec<_> = records.into_iter().map(|record| record.with_header("txn", txn)).collect();
-        self.reserve(bytes + records.iter().map(size_upper_bound).sum::<usize>()).await?;
+        self.reserve(&records, bytes).await?;
         records.iter().try_for_each(|record| self.buffer(record))?;
         self.table_writes.insert(id, write);
         self.table_bytes += bytes + OP_OVERHEAD_BYTES_MAX;
@@ -182,7 +197,7 @@ impl<'a> CaptureWriter<'a> {
         assert!(self.is_idle(), "each transaction needs the revision of the previous one");
         let buffered = mem::replace(&mut self.buffered, self.lock.transaction());
         let buffered = mem::take(&mut self.table_writes).into_values().fold(buffered, Transaction::then);
-        self.table_bytes = 0;
+        (self.table_bytes, self.topic_changes) = (0, 0);
         let transaction = self.capture.write(self.revision, self.heartbeat.take(), buffered);
         let producer = Arc::clone(&self.producer);
         self.sent_lsn = self.read_lsn;

@@ -190,8 +190,9 @@ impl RecordMapping {
     }
 }
 
-/// Adds the `op` and `table` headers.
+/// Adds the `op` and `table` headers, and the table's topic.
 pub(super) fn with_change_headers(record: Record, op: &'static str, table: &CdcSchema) -> Record {
+    let record = Record { topic: table.topic.as_deref().map(Into::into), ..record };
     record.with_header("op", op).with_header("table", table.name.clone())
 }
 

@@ -43,6 +43,7 @@ use super::{
     pgoutput::Lsn,
     record_mapping::RecordMapping,
     replication_reader::ReplicationReader,
+    table_topics::{ensure_topics_are_unused, push_to_each_topic},
     table_tracker::{add_tables, removal_reason},
     take_over_slot, undecodable_wal,
 };
@@ -65,7 +66,8 @@ Examples:
   sequor capture run orders --database postgres://shop@db/shop --outbox events
   sequor capture run orders --database postgres://shop@db/shop --outbox events --key customer --value payload
   sequor capture run orders --database postgres://shop@db/shop --messages
-  sequor capture run shop --database postgres://shop@db/shop --table orders --table customers")]
+  sequor capture run shop --database postgres://shop@db/shop --table orders --table customers
+  sequor capture run shop --database postgres://shop@db/shop --table orders --table customers --topic-prefix shop")]
 #[command(mut_group("source", |group| group.required(true)))]
 pub(super) struct RunArgs {
     /// The name of the capture. Its records are written by the producer capture/NAME.
@@ -316,7 +318,8 @@ impl CaptureRunner<'_> {
 
     /// Checks the database's prerequisites, and returns the state of a new capture.
     async fn new_capture(&self, existed_before: bool) -> Result<CdcState, CliError> {
-        let CaptureConfig { source, mapping, slot, publication, backfill, .. } = self.config.clone();
+        let CaptureConfig { source, mapping, topic_prefix, slot, publication, backfill, .. } =
+            self.config.clone();
         let (issues, sql, catalog) = check_prerequisites(&self.database, Some(&self.config)).await?;
         ensure_ready(&issues)?;
         let mut sql = sql.expect("a missing replication connection is an unmet prerequisite");
@@ -329,6 +332,9 @@ impl CaptureRunner<'_> {
             return Err(CliExitCode::Precondition.because(format!(
                 "the capture {other} already reads the slot {slot}: pass a different --slot"
             )));
+        }
+        if let Some(prefix) = &topic_prefix {
+            ensure_topics_are_unused(self.client, prefix, &catalog, &others, existed_before).await?;
         }
         for quoted in catalog.tables.iter().map(|table| &table.quoted).filter(|_| existed_before && backfill)
         {
@@ -360,6 +366,7 @@ impl CaptureRunner<'_> {
             key,
             value,
             excluded_columns,
+            topic_prefix,
             database,
             slot,
             publication,
@@ -402,7 +409,7 @@ impl CaptureRunner<'_> {
         let config = self.config.clone();
         let slot = ReplicationSlot::find(&mut sql, &config.slot).await?;
         let slot = database_log_divergence::check_slot(slot, &config.slot, &position)?;
-        let replay = ReplayDeduplicator::new(self.client, self.name, &position, &slot).await?;
+        let replay = ReplayDeduplicator::new(self.client, &writer.capture, &position, &slot).await?;
         // After a failover, the database reuses the LSNs from the position on.
         for table in
             writer.tables().values().filter(|it| it.since > position.end).cloned().collect::<Vec<_>>()
@@ -476,6 +483,13 @@ impl CaptureRunner<'_> {
         if (&capture.slot, &capture.publication) != (slot, publication) {
             let CdcState { name, slot, publication, .. } = capture;
             return mismatch(format!("the capture {name} needs --slot {slot} --publication {publication}"));
+        }
+        if capture.topic_prefix != self.config.topic_prefix {
+            return mismatch(format!(
+                "the capture has so far run with `{}`. With a different --topic-prefix, the readers of its topics \
+                 would miss changes. Start a second capture with another name instead",
+                capture.to_flags()
+            ));
         }
         let is_same_kind = matches!(
             (&capture.source, source),
@@ -615,6 +629,7 @@ impl CaptureRunner<'_> {
             let record =
                 Record::new(value.to_string()).with_header("op", "new-history").with_header("txn", "end");
             writer.push(&record).await?;
+            push_to_each_topic(writer, &record).await?;
             print_progress(&format!("resuming at {from}, and appending a record that marks the gap: {what}"));
             self.accepts_gap = false;
         }

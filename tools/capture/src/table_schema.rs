@@ -19,6 +19,7 @@ use super::{
     connection::{Connection, columns},
     pgoutput::{Relation, RelationColumn, mapped_type_id},
     record_mapping::{is_excluded, json_value, with_change_headers},
+    table_topics::table_topic,
 };
 
 /// Returns the schema that a table has now.
@@ -39,8 +40,9 @@ pub(super) fn current_schema(
         is_key: table.root().key.contains(&column.name),
         excluded_by: None,
     };
+    let topic = capture.topic_prefix.as_ref().map(|it| table_topic(it, &table.namespace, &table.name));
     let mut schema =
-        CdcSchema { id: table.id, name: table.name.clone(), columns: published.map(column).collect() };
+        CdcSchema { id: table.id, name: table.name.clone(), topic, columns: published.map(column).collect() };
     exclude_columns(capture, &mut schema, stored, Some(table));
     schema
 }
@@ -147,7 +149,9 @@ pub(super) fn schema_at(
         excluded_by: None,
     };
     let columns = relation.columns.iter().zip(&ids).map(column).collect();
-    let mut schema = CdcSchema { id: relation.id, name: relation.qualified_name(), columns };
+    let (namespace, name) = (String::from_utf8_lossy(&relation.namespace), relation.qualified_name());
+    let topic = capture.topic_prefix.as_ref().map(|it| table_topic(it, &namespace, &name));
+    let mut schema = CdcSchema { id: relation.id, name, topic, columns };
     exclude_columns(capture, &mut schema, &stored.schema, now);
     let upcoming = alterations.into_iter().filter(|other| !precedes(*other, xid));
     (schema, upcoming.min_by_key(|other| other.wrapping_sub(xid)))

@@ -26,6 +26,7 @@ use super::{
     log_writer::CaptureWriter,
     pgoutput::Relation,
     table_schema::{current_schema, has_ambiguous_column, schema_at, schema_record, table_record},
+    table_topics::renamed_record,
 };
 
 /// How often and how long to wait for a transaction of the stream to become visible to queries. It normally is at once.
@@ -288,7 +289,7 @@ impl<'a> TableTracker<'a> {
             // The workers of an outbox expect events, so they only get a record if the format of the events changes.
             _ => stored.is_announced && stored.schema != schema && self.config.mapping.value.is_none(),
         };
-        let mut records = Vec::new();
+        let mut records = Vec::from_iter(renamed_record(&stored.schema, &schema));
         if needs_record {
             records.push(schema_record(sql, &schema, &stored, now).await?);
         }

@@ -31,7 +31,7 @@ impl CaptureEnv {
         Some(shop)
     }
 
-    fn restore_copy(&mut self, as_standby: bool) {
+    pub(super) fn restore_copy(&mut self, as_standby: bool) {
         self.stop(Signal::QUIT);
         self.shell(&format!("rm -r data; mv copy data; ! {as_standby} || touch data/standby.signal"));
         self.start();

@@ -16,6 +16,7 @@ mod lost_changes;
 mod postgres_tls;
 mod running_conditions;
 mod schema_changes;
+mod table_topics;
 
 use std::{
     env, fs,

@@ -46,6 +46,8 @@ pub struct CdcState {
     pub excluded_columns: Vec<String>,
     /// The names that excluded columns have had since, the most recently used one last.
     pub exclusion_aliases: Vec<ExclusionAlias>,
+    /// The prefix of the tables' topics. Without it, the records have no topic.
+    pub topic_prefix: Option<String>,
     /// The host and name of the database, for display.
     pub database: String,
     /// The name of the capture's replication slot.
@@ -191,15 +193,16 @@ impl CdcState {
         format!("capture/{name}")
     }
 
-    /// Formats the source and the column options as command-line flags.
+    /// Formats the source, the column options and the topic prefix as command-line flags.
     #[must_use]
     pub fn to_flags(&self) -> String {
-        let option = |name, column: &Option<String>| {
-            column.as_ref().map(|it| format!(" --{name} {it}")).unwrap_or_default()
+        let option = |name, value: &Option<String>| {
+            value.as_ref().map(|it| format!(" --{name} {it}")).unwrap_or_default()
         };
         let excluded: String =
             self.excluded_columns.iter().map(|it| format!(" --exclude-column {it}")).collect();
-        format!("{}{}{}{excluded}", self.source, option("key", &self.key), option("value", &self.value))
+        let (key, value) = (option("key", &self.key), option("value", &self.value));
+        format!("{}{key}{value}{excluded}{}", self.source, option("topic-prefix", &self.topic_prefix))
     }
 
     /// Reads the capture `name` and the revision of its last modification. Returns `None` if it does not exist.

@@ -45,6 +45,8 @@ pub struct CdcSchema {
     pub id: u32,
     /// The schema-qualified name, such as `public.orders`.
     pub name: String,
+    /// The topic of the table's records, if the capture has a topic prefix.
+    pub topic: Option<String>,
     /// The columns, in the order of their values in a change.
     pub columns: Vec<CdcColumn>,
 }
