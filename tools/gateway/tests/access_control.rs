@@ -20,7 +20,7 @@ const TOKENS: &str = "shop 0123456789abcdef0123\nops fedcba9876543210fedc\n";
 
 /// The requests under test. Each entry is a method, a path, a body, the ACL rules that the request needs, and ACL rules
 /// that are not sufficient. `N` stands for a unique number.
-const REQUESTS: [(&str, &str, &str, &str, &str); 15] = [
+const REQUESTS: [(&str, &str, &str, &str, &str); 19] = [
     ("PUT", "stream/orders/new-N", "", "write stream:orders/*", "read stream:*"),
     ("PUT", "stream/orders/fork-N", "fork", "write stream:orders/*", "write stream:orders/fork-N"),
     ("POST", "stream/orders/all", "1", "write stream:orders/all", "write stream:orders"),
@@ -34,6 +34,10 @@ const REQUESTS: [(&str, &str, &str, &str, &str); 15] = [
     ("GET", "log?offset=now&live=sse", "", "read log", "append log"),
     ("POST", "log", "1", "append log", "write stream:*"),
     ("POST", "log", "numbered", "append producer:p*", "append log"),
+    ("POST", "log/a/b", "1", "append topic:a/b", "append log, append topic:a"),
+    ("POST", "log/a/b", "numbered", "append producer:p*, append topic:a/*", "append producer:p*"),
+    ("GET", "log/a/b", "", "read topic:a/b", "read topic:a, append topic:a/b"),
+    ("GET", "log/a/b?offset=now&live=sse", "", "read topic:a/*", "read topic:b"),
     (
         "PUT",
         "stream/__ds/subscriptions/N",

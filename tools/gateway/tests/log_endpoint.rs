@@ -20,7 +20,7 @@ async fn http_and_native_producers_share_one_name_and_fence_each_other() {
         (response.status.as_u16(), response.header("producer-epoch").map(str::to_owned))
     };
     let current = |epoch: u64| Some(epoch.to_string());
-    // Gateways do not fence each other. Send enough requests to trigger a producer summary.
+    // Gateways do not fence each other. Send enough requests to reopen the producer.
     for number in 0..150 {
         assert_eq!(send(number as usize % 2, 0, number, "\"http\"").await, (200, current(0)), "{number}");
     }
@@ -31,12 +31,14 @@ async fn http_and_native_producers_share_one_name_and_fence_each_other() {
     // A native client that opens the same producer continues after these records, and fences the HTTP producer.
     let own = client.producer("shop/eu").open().await.unwrap();
     own.append(Record::new("cluster")).await.unwrap();
-    assert_eq!(send(0, 0, 150, "\"late\"").await, (403, current(0)));
-    assert_eq!(send(1, 0, 150, "\"late\"").await, (403, current(0)));
-    assert_eq!(send(0, 0, 149, "\"http\"").await, (204, current(0)), "a duplicate of a committed write");
-    // With a new epoch, the HTTP producer takes the name back.
-    assert_eq!(send(1, 1, 0, "\"back\"").await, (200, current(1)));
-    assert_eq!(send(0, 1, 1, "\"end\"").await, (200, current(1)));
+    // The 150 requests used ten epochs of the producer, and the native client has the next one.
+    for (at, number) in [(0, 150), (1, 150), (0, 149), (0, 0)] {
+        assert_eq!(send(at, 0, number, "\"http\"").await, (403, current(10)), "{number}");
+    }
+    // With a higher epoch, the HTTP producer takes the name back.
+    assert_eq!(send(1, 11, 0, "\"back\"").await, (200, current(11)));
+    assert_eq!(send(0, 11, 1, "\"end\"").await, (200, current(11)));
+    assert_eq!(send(0, 10, 0, "1").await, (403, current(11)));
     assert!(own.append(Record::new("late, too")).await.is_err());
 
     let mut tail = client.tail(Offset(0)).await.unwrap();
@@ -52,7 +54,7 @@ async fn http_and_native_producers_share_one_name_and_fence_each_other() {
 
     let shop = client.lookup("shop/eu").await.unwrap().unwrap();
     client.retire(shop.id, shop.epoch).await.unwrap();
-    assert_eq!(send(0, 1, 2, "1").await.0, 410);
+    assert_eq!(send(0, 11, 2, "1").await.0, 410);
 
     // After the producer is deleted, the same request counts as a new write.
     assert!(client.delete_producer("shop/eu").await.unwrap());
@@ -80,7 +82,7 @@ async fn fenced_log_requires_the_current_fencing_token() {
             }
             http.send(request, "1").await.status.as_u16()
         };
-        // Enough requests to trigger a producer summary, whose write needs the fencing token too.
+        // Enough requests to reopen the producer, which needs the fencing token too.
         for number in 0..100 {
             let token = first.token().0;
             assert_eq!(send(None, Some("shop"), number).await, 423, "{scope} {number}");

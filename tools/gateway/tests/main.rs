@@ -18,4 +18,5 @@ mod nginx_proxy;
 mod overload;
 mod restore_from_backup;
 mod stream_lifecycle;
+mod topics;
 mod web_ui;

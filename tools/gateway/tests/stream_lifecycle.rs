@@ -163,15 +163,16 @@ async fn log_can_be_written_and_read_like_a_stream() {
     let mut reader =
         http.open(Request::get(format!("{url}?offset=-1&live=sse")), "").await.unwrap().into_body();
     read_until(&mut reader, "upToDate").await;
-    // Enough requests to trigger a producer summary.
     for number in 0..150 {
         let stored = http.send(producer_append(&url, "shop", 0, number), &format!("[{number}, \"x\"]")).await;
         assert_eq!(stored.status, 200, "{stored:?}");
         let next = format!("{:016}_", 4 + 2 * number);
         assert!(stored.header("stream-next-offset").unwrap().starts_with(&next), "{stored:?}");
     }
-    assert_eq!(http.send(producer_append(&url, "shop", 0, 3), "[3, \"x\"]").await.status, 204);
-    assert_eq!(http.send(producer_append(&url, "shop", 0, 3), "4").await.status, 403);
+    assert_eq!(http.send(producer_append(&url, "shop", 0, 134), "[134, \"x\"]").await.status, 204);
+    let too_old = http.send(producer_append(&url, "shop", 0, 133), "[133, \"x\"]").await;
+    assert_eq!((too_old.status.as_u16(), too_old.header("producer-expected-seq")), (409, Some("150")));
+    assert_eq!(http.send(producer_append(&url, "shop", 0, 140), "4").await.status, 403);
     let read = http.read(&url).await;
     assert_eq!(read.len(), 302);
     assert_eq!(read[..4], ["a line".into(), serde_json::json!({"id": 1}), 0.into(), "x".into()]);

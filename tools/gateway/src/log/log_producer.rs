@@ -1,113 +1,205 @@
-//! The producer that appends records received over HTTP to the log. The request's `Producer-Id` is used as the producer
-//! name, as with `sequor append --producer`. Requests without a `Producer-Id` use an anonymous session.
+//! Appends a request with a `Producer-Id` as one batch of the producer with that name. The brokers deduplicate it, and
+//! the gateway stores nothing.
 //!
-//! | over HTTP | in the cluster |
-//! |---|---|
-//! | a new `Producer-Epoch` | opens the producer, which fences its previous writer |
-//! | the same epoch, through any gateway | reuses that open producer: all gateways derive the same instance ID |
-//! | another client has opened the producer since | 403. The next `Producer-Epoch` takes it back |
+//! `Producer-Seq` counts requests, but the brokers' sequence numbers count records. A gateway derives the mapping from
+//! the producer's state. The instance ID holds the `Producer-Epoch` and the `Producer-Seq` at which the producer was
+//! opened, and each batch of the current epoch is one request since then. The brokers report only the newest 16
+//! batches, so a gateway opens the producer again after every 16 requests.
 //!
-//! Deduplication uses the stream's chunks, as for any other stream (`streams/write/writer_state/`).
+//! A gateway that acts on an outdated state sends a used sequence number or an old epoch. The brokers then report a
+//! duplicate, or reject the batch, and the gateway reads the state again.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Mutex, PoisonError},
+    time::Duration,
+};
 
 use sequor_client::{
-    CallError, Client, Transaction,
+    CallError, Client,
     protocol::{
-        Epoch, Instance, OpenProducerRequest, OpenSessionRequest, ProducerId, ProducerInfo, Rejection,
-        Sequence, SessionPurpose, Token, TxnRequest, TxnResponse,
+        Acks, AppendRequest, AppendResponse, Epoch, Instance, OpenProducerRequest, ProducerInfo, Rejection,
+        Token,
+        batch::BatchBuilder,
+        limits::{NAME_BYTES_MAX, REPORTED_BATCHES_MAX},
     },
 };
-use xxhash_rust::xxh3::xxh3_128;
+use tokio::{sync::watch, time::timeout};
 
-use crate::streams::storage::message_chunk::ProducerSeq;
+use crate::{
+    server::error_response::HttpError,
+    streams::{
+        storage::{
+            message_chunk::ProducerSeq,
+            producer_state::{ProducerState, SequenceCheck},
+        },
+        write::writer_state::{sequence_error, with_sequence_headers},
+    },
+};
 
-/// The TTL of an anonymous session in milliseconds. The session is never renewed: after it expires, the next request
-/// opens a new one.
-const SESSION_TTL_MS: u64 = 60_000;
+/// Number of bits of an epoch or sequence number over HTTP.
+const NUMBER_BITS: u32 = 53;
+/// The remaining bits of an instance ID that a gateway has chosen.
+const INSTANCE_TAG: u128 = 0x2b_17c5;
+/// Maximum number of times that one request reads the producer's state.
+const ATTEMPTS_MAX: usize = 8;
+/// How long a request waits for the earlier requests of its producer.
+const TURN_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A named producer or an anonymous session that appends to the log.
-#[derive(Clone, Debug)]
-pub(crate) struct LogProducer {
-    id: ProducerId,
-    epoch: Epoch,
-    next_sequence: Sequence,
+fn instance(request: &ProducerSeq) -> Instance {
+    let high = INSTANCE_TAG << NUMBER_BITS | u128::from(request.epoch);
+    Instance((high << NUMBER_BITS | u128::from(request.sequence)).to_le_bytes())
 }
 
-impl From<ProducerInfo> for LogProducer {
-    fn from(opened: ProducerInfo) -> Self {
-        Self { id: opened.id, epoch: opened.epoch, next_sequence: opened.next }
-    }
+/// Returns the number of batches of the producer's current epoch.
+fn batches_in_epoch(producer: &ProducerInfo) -> usize {
+    producer.batches.iter().filter(|batch| batch.epoch == producer.epoch).count()
 }
 
-impl LogProducer {
-    /// Opens or reuses the producer for a request. `is_new` means that the request's epoch has not written anything
-    /// yet, so it may fence the current writer. Otherwise, returns `None` if another client has opened the producer.
-    ///
-    /// # Errors
-    /// Fails if the cluster rejects the request, or does not respond.
-    pub(crate) async fn for_request(
-        client: &Client,
-        request: Option<&ProducerSeq>,
-        is_new: bool,
-        tokens: Vec<Token>,
-    ) -> Result<Option<Self>, CallError> {
-        let Some(ProducerSeq { producer, epoch, .. }) = request else {
-            let instance = Instance(rand::random());
-            let session = OpenSessionRequest {
-                instance,
-                ttl_ms: SESSION_TTL_MS,
-                purpose: SessionPurpose::Writer,
-                requested_id: None,
-            };
-            return Ok(Some(client.call(session).await?.into()));
-        };
-        let instance = Instance(xxh3_128(format!("http/{epoch}/{producer}").as_bytes()).to_le_bytes());
-        let expected_epoch = match client.lookup(&**producer).await? {
-            Some(known) if known.instance == instance => return Ok(Some(known.into())),
-            Some(known) if is_new => known.epoch,
-            Some(_) => return Ok(None),
-            None => Epoch(0),
-        };
-        let open = OpenProducerRequest { name: producer.clone(), instance, expected_epoch };
-        match client.call_with_tokens(open, tokens).await {
-            Ok(opened) => Ok(Some(opened.into())),
-            // Another client opened the producer concurrently.
-            Err(CallError::Rejected(Rejection::Fenced { .. })) => Ok(None),
-            Err(error) => Err(error),
+/// Returns the `Producer-Epoch` and the next `Producer-Seq`, or `None` if no gateway opened the current epoch.
+fn position(producer: &ProducerInfo) -> Option<(u64, u64)> {
+    let bits = u128::from_le_bytes(producer.instance.0);
+    let number = |shift: u32| (bits >> shift) as u64 & ((1 << NUMBER_BITS) - 1);
+    (bits >> (2 * NUMBER_BITS) == INSTANCE_TAG)
+        .then(|| (number(NUMBER_BITS), number(0) + batches_in_epoch(producer) as u64))
+}
+
+fn fenced(epoch: u64) -> HttpError {
+    let text = format!(
+        "another program has opened this producer: to take it back, use a Producer-Epoch above {epoch}"
+    );
+    HttpError::new(403, text).with_header("producer-epoch", epoch)
+}
+
+/// Checks the request's epoch and sequence number. Returns the next `Producer-Seq` of its epoch.
+fn check_order(producer: Option<&ProducerInfo>, request: &ProducerSeq) -> Result<u64, HttpError> {
+    let ProducerSeq { epoch, sequence, .. } = *request;
+    let check = match producer.map(|producer| (producer, position(producer))) {
+        Some((producer, _)) if producer.retired => {
+            return Err(HttpError::from_call_error(CallError::Rejected(Rejection::Retired)));
         }
-    }
+        Some((_, Some((current, _)))) if epoch < current => return Err(fenced(current)),
+        Some((_, Some((current, next)))) if epoch == current && sequence <= next => return Ok(next),
+        Some((_, Some((current, next)))) if epoch == current => Some(SequenceCheck::Gap { expected: next }),
+        // A native client has replaced the instance ID. The brokers' epoch is above every earlier `Producer-Epoch` of
+        // a client that counts its epochs from 0.
+        Some((producer, None)) if sequence > 0 || epoch < producer.epoch.0 => {
+            return Err(fenced(epoch.max(producer.epoch.0 - 1)));
+        }
+        Some(_) => (sequence > 0).then_some(SequenceCheck::NonZeroStart),
+        None => ProducerState::check_order(None, epoch, sequence),
+    };
+    check.and_then(|check| sequence_error(check, sequence, epoch)).map_or(Ok(0), Err)
+}
 
-    /// Executes a transaction with this producer's next sequence numbers. Returns `None` if another writer has used
-    /// those numbers or fenced the producer; this attempt then changed nothing, but an earlier one may have.
-    ///
-    /// # Errors
-    /// Fails if the cluster rejects the transaction for another reason, or does not respond.
-    pub(crate) async fn write(
-        &mut self,
-        client: &Client,
-        transaction: Transaction,
-        tokens: Vec<Token>,
-    ) -> Result<Option<TxnResponse>, CallError> {
-        let transaction = transaction.into_request(self.id, self.epoch, self.next_sequence);
-        let next = self.next_sequence.plus(transaction.count.into());
-        match client
-            .call_with_tokens(TxnRequest { first_unacked: self.next_sequence, ..transaction }, tokens)
-            .await
-        {
-            Ok(done) => {
-                self.next_sequence = next;
-                Ok(Some(done))
+/// Appends a request, unless it is stored already. Returns the brokers' response and the last `Producer-Seq`.
+///
+/// # Errors
+/// 403 if the producer is fenced or the sequence number was used for other records, and 409 if the sequence number is
+/// too far ahead or too old to compare. Also fails if the brokers reject the batch, or if the outcome is unknown.
+pub(super) async fn append(
+    client: &Client,
+    request: &ProducerSeq,
+    batch: &BatchBuilder,
+    tokens: &[Token],
+) -> Result<(AppendResponse, u64), HttpError> {
+    if request.producer.len() > NAME_BYTES_MAX {
+        return Err(HttpError::malformed(format!(
+            "a Producer-Id for the log is limited to {NAME_BYTES_MAX} bytes"
+        )));
+    }
+    let (epoch, sequence) = (request.epoch, request.sequence);
+    let reused = || sequence_error(SequenceCheck::Reused, sequence, epoch).expect("a reuse is an error");
+    for _ in 0..ATTEMPTS_MAX {
+        let producer = client.lookup(&*request.producer).await.map_err(HttpError::from_read_error)?;
+        let next = check_order(producer.as_ref(), request)?;
+        let is_retry = sequence < next;
+        let has_room = |producer: &ProducerInfo| {
+            position(producer).is_some_and(|(current, _)| current == epoch)
+                && batches_in_epoch(producer) < REPORTED_BATCHES_MAX
+        };
+        let producer = match producer {
+            Some(producer) if is_retry || has_room(&producer) => producer,
+            other => {
+                let expected_epoch = other.map_or(Epoch(0), |producer| producer.epoch);
+                let open = OpenProducerRequest {
+                    name: request.producer.clone(),
+                    instance: instance(request),
+                    expected_epoch,
+                };
+                match client.call_with_tokens(open, tokens.to_vec()).await {
+                    Ok(_) | Err(CallError::Rejected(Rejection::Fenced { .. })) => continue,
+                    Err(error) => return Err(HttpError::from_call_error(error)),
+                }
             }
+        };
+        let first = match (sequence + 1..=next).rev().zip(producer.batches.iter().rev()).last() {
+            _ if !is_retry => producer.next,
+            Some((after, stored)) if after == sequence + 1 && stored.count as usize == batch.count() => {
+                stored.first
+            }
+            Some((after, _)) if after == sequence + 1 => return Err(reused()),
+            _ => {
+                let text = format!(
+                    "Producer-Seq {sequence} is already stored, and too old to compare with this request: continue \
+                     with {next}, or use the next Producer-Epoch for new work"
+                );
+                return Err(with_sequence_headers(HttpError::conflict(text), next, sequence));
+            }
+        };
+        let append = AppendRequest {
+            acks: Acks::Quorum,
+            first_unacked: producer.batches.first().map_or(first, |oldest| oldest.first),
+            batch: batch.clone().seal(producer.id, producer.epoch, first),
+        };
+        match client.call_with_tokens(append, tokens.to_vec()).await {
+            Ok(written) => return Ok((written, sequence.max(next.saturating_sub(1)))),
+            Err(CallError::Rejected(Rejection::SequenceReused { .. })) => return Err(reused()),
             Err(CallError::Rejected(
                 Rejection::Fenced { .. }
-                | Rejection::SequenceGap { .. }
-                | Rejection::SequenceReused { .. }
-                | Rejection::AlreadyCommitted { .. }
                 | Rejection::PartlyCommitted { .. }
-                | Rejection::Aborted { .. }
-                | Rejection::SessionExpired
+                | Rejection::AlreadyCommitted { .. }
                 | Rejection::UnknownProducer,
-            )) => Ok(None),
-            Err(error) => Err(error),
+            )) => {}
+            Err(error) => return Err(HttpError::from_call_error(error)),
         }
+    }
+    Err(HttpError::unavailable(
+        "other requests keep changing this producer: retry with the same Producer-Seq",
+    ))
+}
+
+/// A producer, an epoch, a sequence number, and a random number that distinguishes retries.
+type RequestId = (String, u64, u64, u64);
+
+/// The requests of one user that are in progress. Clients pipeline their requests, so each one waits for those of its
+/// producer with lower sequence numbers. That only avoids rejections: the brokers enforce the order.
+#[derive(Debug, Default)]
+pub(crate) struct RequestOrder(Mutex<BTreeMap<RequestId, watch::Sender<()>>>);
+
+/// Makes later requests of the producer wait until it is dropped.
+pub(super) struct Turn<'a>(&'a RequestOrder, RequestId);
+
+impl RequestOrder {
+    /// Waits until no earlier request of the producer is in progress, or until the timeout.
+    pub(super) async fn wait_for_turn(&self, request: &ProducerSeq) -> Turn<'_> {
+        let requests = || self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let turn = Turn(self, (request.producer.clone(), request.epoch, request.sequence, rand::random()));
+        requests().insert(turn.1.clone(), watch::Sender::new(()));
+        let oldest = (request.producer.clone(), 0, 0, 0);
+        let previous = || requests().range(&oldest..&turn.1).next_back().map(|(_, done)| done.subscribe());
+        let wait = async {
+            while let Some(mut previous) = previous() {
+                let _closed = previous.changed().await;
+            }
+        };
+        let _elapsed = timeout(TURN_TIMEOUT, wait).await;
+        turn
+    }
+}
+
+impl Drop for Turn<'_> {
+    fn drop(&mut self) {
+        self.0.0.lock().unwrap_or_else(PoisonError::into_inner).remove(&self.1);
     }
 }

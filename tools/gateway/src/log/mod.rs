@@ -2,25 +2,27 @@
 //! of `sequor append`, and records appended to the stream appear in `sequor tail`.
 //!
 //! A record whose value is JSON becomes that message; any other value becomes a JSON string. With `show=records`, a
-//! message is the whole record, as `sequor tail -o json` prints it. An offset consists of the log offset and the
-//! cluster's timeline, which a restore changes.
+//! message is the whole record, as `sequor tail -o json` prints it. `/v1/log/NAME` is the same for one topic, in the
+//! topic's own offsets. The generation of an offset changes with a restore, and when a topic is created again.
 //!
-//! A producer's sequence numbers are stored as for any stream: the transaction that appends the records also writes a
-//! chunk without data to a hidden stream. Each producer has its own hidden stream.
+//! Each request becomes one batch, which the brokers deduplicate (`log_producer.rs`).
 
+pub(crate) mod anonymous_sessions;
+mod append;
 pub(crate) mod log_producer;
 
-use std::{collections::HashMap, sync::Arc};
+use std::{collections::HashMap, ops::Range, sync::Arc};
 
 use axum::http::HeaderMap;
 use bytes::Bytes;
+use percent_encoding::percent_decode_str;
 use sequor_cli_common::record_json::RecordJson;
 use sequor_client::{
-    Record, TailBatch, TailError, TailRecord,
+    Record, Tail, TailBatch, TailError, TailRecord,
     core::SubscriptionFailure,
     protocol::{
-        LogBounds, Offset as LogOffset, Revision,
-        limits::{KEY_BYTES_MAX, NAME_BYTES_MAX},
+        Offset as LogOffset, RecordFilter, Rejection, Revision, TopicError, TopicId, check_topic_name,
+        limits::KEY_BYTES_MAX,
     },
 };
 use serde_json::value::RawValue;
@@ -30,7 +32,7 @@ use crate::{
     server::error_response::{HttpError, error_chain},
     streams::{
         StreamHandle, StreamStore,
-        offset::{self, StreamOffset},
+        offset::{OFFSET_PART_LIMIT, ReadStartPosition},
         read::catch_up_read::{PAGE_BYTES, StreamPage},
         storage::{
             key_layout::StreamKeys,
@@ -38,127 +40,160 @@ use crate::{
             metadata::StreamMetadata,
         },
         stream_name::StreamName,
-        write::{
-            append::{AppendRequest, AppendResult, StreamAppendAck},
-            writer::StreamWriters,
-        },
     },
 };
 
 /// The content type of the log's messages.
 const JSON: &str = "application/json";
 
-/// The stream ID for reading the log as whole records (`show=records`). These readers have their own feed.
-pub(crate) const WHOLE_RECORDS_ID: u64 = 1;
+/// Parses the part of a path after `/v1/log/`. `None` stands for the whole log.
+///
+/// # Errors
+/// 400 if the topic name is invalid.
+pub(crate) fn parse_name(path: Option<&str>) -> Result<StreamName, HttpError> {
+    let Some(path) = path else { return Ok(StreamName::log(None)) };
+    let topic = percent_decode_str(path).decode_utf8();
+    let topic = topic.map_err(|_| HttpError::malformed("a topic name must be valid UTF-8"))?;
+    check_topic_name(&topic).map_err(|rejection| HttpError::malformed(rejection.to_string()))?;
+    Ok(StreamName::log(Some(&topic)))
+}
+
+/// Returns 404 for a topic that does not exist.
+pub(crate) fn not_found(name: &StreamName) -> HttpError {
+    HttpError::new(404, TopicError::NotFound.for_topic(name.topic().unwrap_or_default()).to_string())
+}
+
+fn deleted(name: &StreamName) -> HttpError {
+    HttpError::new(410, TopicError::Deleted.for_topic(name.topic().unwrap_or_default()).to_string())
+}
+
+fn trimmed(first: u64) -> HttpError {
+    HttpError::new(410, format!("the records before offset {first} were trimmed: read from `offset=-1`"))
+}
+
+fn tail_error(error: TailError) -> HttpError {
+    let rejected = match &error {
+        TailError::Failed(SubscriptionFailure::Rejected(
+            gone @ (Rejection::OffsetOutOfRange { .. } | Rejection::Topic { .. }),
+        )) => Some(HttpError::new(410, gone.to_string())),
+        TailError::Failed(SubscriptionFailure::Rejected(other)) => HttpError::from_permission_denied(other),
+        _ => None,
+    };
+    rejected
+        .unwrap_or_else(|| HttpError::new(503, format!("the log cannot be read: {}", error_chain(&error))))
+}
 
 impl StreamStore {
-    /// Returns the log as a stream, with its current bounds.
+    /// Returns the generation of the offsets of a topic, or of the log.
+    fn generation(&self, topic: Option<TopicId>) -> u64 {
+        let timeline = self.shared.timeline;
+        topic.map_or(timeline, |id| xxh3_64_with_seed(&id.0.to_le_bytes(), timeline) % OFFSET_PART_LIMIT)
+    }
+
+    /// Returns the log or a topic as a stream, with its current offsets. Returns `None` if there is no such topic.
     ///
     /// # Errors
     /// Fails if the cluster does not respond.
-    pub(crate) async fn log(&self) -> Result<(StreamHandle, LogBounds), HttpError> {
-        let end = self.shared.client.end().await.map_err(HttpError::from_read_error)?;
-        let metadata = StreamMetadata {
-            line: self.shared.timeline,
-            ..StreamMetadata::new(0, self.shared.timeline, JSON.to_owned())
-        };
-        let stream = StreamHandle {
-            keys: StreamKeys { name: StreamName::log(), id: 0 },
-            metadata: Arc::new(metadata),
-            mod_revision: Revision(0),
-        };
-        Ok((stream, end))
+    pub(crate) async fn log(
+        &self,
+        name: &StreamName,
+    ) -> Result<Option<(StreamHandle, Range<u64>)>, HttpError> {
+        let bounds = self.shared.client.bounds(name.topic()).await.map_err(HttpError::from_read_error)?;
+        if name.topic().is_some() && bounds.topic_id.is_none() {
+            return Ok(None);
+        }
+        let line = self.generation(bounds.topic_id);
+        let metadata =
+            StreamMetadata { line, ..StreamMetadata::new(0, self.shared.timeline, JSON.to_owned()) };
+        // Readers with the same keys share a feed. The lowest bit of the ID selects whole records.
+        let keys = StreamKeys { name: name.clone(), id: line << 1 };
+        let stream = StreamHandle { keys, metadata: Arc::new(metadata), mod_revision: Revision(0) };
+        Ok(Some((stream, bounds.first.0..bounds.end.0)))
     }
 
-    /// Reads a page of records, starting at offset `from`.
+    /// Returns the stream for a reader of the log or a topic, and its end offset.
     ///
     /// # Errors
-    /// 410 if the records were trimmed, and 503 if the cluster does not respond.
-    pub(crate) async fn read_log(
+    /// 404 if there is no such topic, 410 if the reader's offset is gone, and 503 if the cluster does not respond.
+    pub(crate) async fn open_log(
         &self,
-        stream_keys: &StreamKeys,
-        from: u64,
-    ) -> Result<StreamPage, HttpError> {
-        let (_, LogBounds { first, end, revision, .. }) = self.log().await?;
-        let next = if from == 0 { first.0 } else { from };
-        if next < first.0 {
-            let text = format!("the records before offset {first} were trimmed: read from `offset=-1`");
-            return Err(HttpError::new(410, text));
+        name: &StreamName,
+        start: Option<ReadStartPosition>,
+        shows_records: bool,
+    ) -> Result<(StreamHandle, u64), HttpError> {
+        let offset = if let Some(ReadStartPosition::At(offset)) = start { Some(offset) } else { None };
+        let Some((mut stream, bounds)) = self.log(name).await? else {
+            return Err(if offset.is_some_and(|at| at.position > 0) {
+                deleted(name)
+            } else {
+                not_found(name)
+            });
+        };
+        if offset.is_some_and(|at| at.generation == stream.metadata.line && at.position < bounds.start) {
+            return Err(trimmed(bounds.start));
+        }
+        stream.keys.id |= u64::from(shows_records);
+        Ok((stream, bounds.end))
+    }
+
+    /// Reads a page of records, starting at offset `from`. Offset 0 stands for the first record that is not trimmed.
+    ///
+    /// # Errors
+    /// 410 if the records were trimmed or their topic was deleted, and 503 if the cluster does not respond.
+    pub(crate) async fn read_log(&self, stream: &StreamHandle, from: u64) -> Result<StreamPage, HttpError> {
+        let name = &stream.keys.name;
+        let current = self.log(name).await?.filter(|(now, _)| now.metadata.line == stream.metadata.line);
+        let (_, Range { start: first, end }) = current.ok_or_else(|| deleted(name))?;
+        let next = if from == 0 { first } else { from };
+        if next < first {
+            return Err(trimmed(first));
         }
         let mut page = StreamPage {
             parts: Vec::new(),
             next_position: next,
-            is_up_to_date: next >= end.0,
+            is_up_to_date: next >= end,
             is_closed: false,
-            revision,
+            revision: Revision(0),
         };
         if page.is_up_to_date {
             // Check the read permission even if there is nothing to read.
-            let checked = self.shared.client.offset_at(i64::MAX).await;
+            let checked = self.shared.client.offset_at_in(name.topic(), i64::MAX).await;
             return checked.map(|_| page).map_err(HttpError::from_read_error);
         }
-        let failed = |error: TailError| {
-            let rejected = match &error {
-                TailError::Failed(SubscriptionFailure::Rejected(rejected)) => {
-                    HttpError::from_permission_denied(rejected)
-                }
-                _ => None,
-            };
-            rejected.unwrap_or_else(|| {
-                HttpError::new(503, format!("the log cannot be read: {}", error_chain(&error)))
-            })
-        };
         let _permit = self.shared.log_reads.acquire().await;
-        let (mut tail, mut bytes) = (self.shared.client.tail(LogOffset(next)).await.map_err(failed)?, 0);
+        let (mut tail, mut bytes) = (self.tail_log(stream, LogOffset(next)).await.map_err(tail_error)?, 0);
         while bytes < PAGE_BYTES
-            && let Some(batch) = tail.next_batch_before(end).await.map_err(failed)?
+            && let Some(batch) = tail.next_batch_before(LogOffset(end)).await.map_err(tail_error)?
         {
-            let chunk = chunk(stream_keys, &batch);
+            let chunk = self.log_chunk(stream, &batch)?;
             bytes += chunk.data.len();
             page.next_position = batch.end_offset().0;
             page.parts.push(chunk.data);
         }
-        page.is_up_to_date = page.next_position >= end.0;
+        page.is_up_to_date = page.next_position >= end;
         Ok(page)
     }
 
-    /// Returns the hidden stream for a producer's sequence numbers, which its first request will create.
-    pub(crate) fn new_sequence_stream(&self, name: &StreamName) -> StreamHandle {
-        let stream_keys =
-            StreamKeys { name: name.clone(), id: rand::random_range(1..offset::OFFSET_PART_LIMIT) };
-        let metadata = Arc::new(StreamMetadata::new(stream_keys.id, self.shared.timeline, JSON.to_owned()));
-        StreamHandle { keys: stream_keys, metadata, mod_revision: Revision(0) }
+    /// Opens a tail of the log or topic that `stream` stands for.
+    pub(crate) async fn tail_log(&self, stream: &StreamHandle, from: LogOffset) -> Result<Tail, TailError> {
+        let filter = stream.keys.name.topic().map(RecordFilter::topic).unwrap_or_default();
+        self.shared.client.tail_filtered(from, filter).await
     }
 
-    /// Appends the records of one request to the log atomically.
+    /// Converts a batch of records to a chunk of messages.
     ///
     /// # Errors
-    /// Fails if the records were rejected, or if the outcome is unknown.
-    pub(crate) async fn append_to_log(&self, writers: &StreamWriters, append: AppendRequest) -> AppendResult {
-        if append.closes {
-            return Err(HttpError::new(405, "the log cannot be closed"));
+    /// 410 if the batch belongs to a newer topic with the same name.
+    pub(crate) fn log_chunk(&self, stream: &StreamHandle, batch: &TailBatch) -> Result<Chunk, HttpError> {
+        let topic = stream.keys.name.topic().and(batch.position.topic).map(|topic| topic.id);
+        if self.generation(topic) != stream.metadata.line {
+            return Err(deleted(&stream.keys.name));
         }
-        if append.bytes() > PART_BYTES_MAX {
-            let text = format!(
-                "a request to the log is limited to {PART_BYTES_MAX} bytes, including its keys: split the records \
-                 into several requests"
-            );
-            return Err(HttpError::new(413, text));
-        }
-        let name = match append.producer_seq.as_ref().map(|sequenced| &*sequenced.producer) {
-            Some(producer) if producer.len() > NAME_BYTES_MAX => {
-                let text = format!("a Producer-Id for the log is limited to {NAME_BYTES_MAX} bytes");
-                return Err(HttpError::malformed(text));
-            }
-            Some(producer) => StreamName::for_log_producer(producer),
-            None => StreamName::log(),
+        let to_message = |record: TailRecord| match stream.keys.id & 1 {
+            0 => message(record.into()),
+            _ => serde_json::to_string(&RecordJson::new(&record)).expect("a record is serializable"),
         };
-        let ack = writers.append(self, &name, append).await?;
-        let (stream, end) = self.log().await?;
-        let generation = stream.metadata.line;
-        // The original offset of a duplicate is not stored, so return the end of the log.
-        let position = if ack.is_duplicate { end.end.0 } else { ack.next_offset.position };
-        Ok(StreamAppendAck { next_offset: StreamOffset { position, generation }, ..ack })
+        Ok(Chunk::from_messages(batch.first_offset.0, batch.records().map(to_message)))
     }
 }
 
@@ -187,15 +222,6 @@ impl RecordKeySource {
             _ => {
                 Err(HttpError::malformed("a request may have only one Record-Key or Record-Key-Field header"))
             }
-        }
-    }
-
-    /// Returns the hash of this key source for the request digest, so that requests with different keys count as
-    /// different requests.
-    pub(crate) fn digest(&self) -> u64 {
-        match self {
-            Self::Same(key) => xxh3_64_with_seed(key, 1),
-            Self::Field(name) => xxh3_64_with_seed(name.as_bytes(), 2),
         }
     }
 
@@ -239,17 +265,6 @@ fn field(message: &RawValue, name: &str) -> Option<Bytes> {
         true => Some(value.to_owned().into()),
         false => serde_json::from_str::<String>(value).ok().map(Bytes::from),
     }
-}
-
-/// Converts a batch of records to a chunk of messages.
-pub(crate) fn chunk(stream_keys: &StreamKeys, batch: &TailBatch) -> Chunk {
-    let to_message = |record: TailRecord| match stream_keys.id {
-        WHOLE_RECORDS_ID => {
-            serde_json::to_string(&RecordJson::new(&record)).expect("a record is serializable")
-        }
-        _ => message(record.into()),
-    };
-    Chunk::from_messages(batch.first_offset.0, batch.records().map(to_message))
 }
 
 /// Converts a record to JSON: its value if that is JSON, and otherwise a string. A tombstone becomes null.

@@ -17,7 +17,7 @@ use crate::{
         per_principal_clients::AuthenticatedUser,
     },
     streams::{
-        routes::{GatewayState, STREAMS},
+        routes::{GatewayState, STREAMS, TOPICS},
         subscriptions,
     },
     web_ui::{self, WebUi},
@@ -91,7 +91,7 @@ impl Dispatcher {
             },
         };
         match request.uri().path() {
-            "/v1/log" => gateway.log(request).await,
+            path if path == "/v1/log" || path.starts_with(TOPICS) => gateway.log(request).await,
             path if path.len() > STREAMS.len() && path.starts_with(STREAMS) => gateway.stream(request).await,
             web_ui::LIVE_PATH => self.ui.live(gateway, &request).into_response(),
             web_ui::VALUE_PATH => web_ui::full_value(gateway, request).await.into_response(),

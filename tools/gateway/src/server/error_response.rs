@@ -10,7 +10,7 @@ use sequor_cli_common::exit_codes;
 use sequor_client::{
     AppendError, CallError, KvError, OpenProducerError, WriteOutcome,
     core::{NotAppliedError, OpenProducerFailure},
-    protocol::{KeyValue, Rejection as BrokerRejection},
+    protocol::{KeyValue, LimitedResourceKind, Rejection as BrokerRejection},
 };
 
 use crate::server::response::ResponseBuilder;
@@ -155,6 +155,9 @@ impl HttpError {
             }
             Some(rejected @ BrokerRejection::StorageQuotaExceeded { .. }) => {
                 Self::new(413, rejected.to_string())
+            }
+            Some(rejected @ BrokerRejection::TooMany { of: LimitedResourceKind::Topics, .. }) => {
+                Self::conflict(format!("nothing was stored: {rejected}"))
             }
             Some(BrokerRejection::TooLarge { .. }) => {
                 Self::new(413, format!("the request is too large: {}", error_chain(error)))

@@ -38,6 +38,7 @@ use self::{
 };
 use crate::{
     etcd::EtcdUserState,
+    log::{anonymous_sessions::SessionPool, log_producer::RequestOrder},
     server::{
         error_response::HttpError,
         watch_limit::{LOG_READS_MAX, WatchLimit},
@@ -72,6 +73,8 @@ pub(crate) struct StreamStoreInner {
     pub(crate) etcd: Arc<EtcdUserState>,
     /// One permit per read of the log that is in progress.
     pub(crate) log_reads: Semaphore,
+    pub(crate) log_sessions: SessionPool,
+    pub(crate) log_order: RequestOrder,
     /// When this gateway last renewed each stream's lease.
     renewals: Mutex<HashMap<ProducerId, Instant>>,
     /// Identifies the cluster's timeline. A restore changes it.
@@ -118,6 +121,8 @@ impl StreamStore {
             watches,
             etcd: Arc::default(),
             log_reads,
+            log_sessions: SessionPool::default(),
+            log_order: RequestOrder::default(),
             renewals,
             timeline,
             body_memory,

@@ -47,6 +47,8 @@ use crate::{
 
 /// URL path prefix of streams.
 pub(crate) const STREAMS: &str = "/v1/stream/";
+/// URL path prefix of topics.
+pub(crate) const TOPICS: &str = "/v1/log/";
 /// Maximum size of a request body in bytes. The official producers batch messages up to 1 MiB.
 const BODY_BYTES_MAX: usize = 8 << 20;
 /// Timeout for receiving a request body.
@@ -131,13 +133,17 @@ impl GatewayState {
     }
 
     pub(crate) async fn log(&self, request: Request) -> Response {
+        let name = match log::parse_name(request.uri().path().strip_prefix(TOPICS)) {
+            Ok(name) => name,
+            Err(rejection) => return rejection.into_response(),
+        };
         let response = match *request.method() {
-            Method::POST => self.append(&StreamName::log(), request).await,
-            Method::GET => self.read_log(request).await,
-            Method::HEAD => self.describe_log().await,
+            Method::POST => self.append(&name, request).await,
+            Method::GET => self.read_log(&name, request).await,
+            Method::HEAD => self.describe_log(&name).await,
             _ => Err(HttpError::new(
                 405,
-                "the log supports only GET, HEAD and POST: it cannot be created or deleted",
+                "the log and its topics support only GET, HEAD and POST: `sequor topic` manages topics",
             )
             .with_header("allow", "GET, HEAD, POST")),
         };
@@ -241,7 +247,7 @@ impl GatewayState {
         if body.is_empty() && !closes {
             return Err(HttpError::malformed("there is nothing to append: the body is empty"));
         }
-        let digest = xxh3_64(&body) ^ key_source.as_ref().map_or(0, RecordKeySource::digest);
+        let digest = xxh3_64(&body);
         let (data, count) = match &content_type {
             _ if body.is_empty() => (body, 0),
             None => {
@@ -262,19 +268,9 @@ impl GatewayState {
         });
         let has_data = count > 0;
         let keys = key_source.map_or(Ok(Vec::new()), |key_source| key_source.keys(&data))?;
-        let append = AppendRequest {
-            data,
-            count,
-            content_type,
-            seq,
-            producer_seq,
-            closes,
-            tokens,
-            is_for_log: to_log,
-            keys,
-        };
+        let append = AppendRequest { data, count, content_type, seq, producer_seq, closes };
         let appended = match to_log {
-            true => self.streams.append_to_log(&self.writers, append).await?,
+            true => self.streams.append_to_log(name, &append, &keys, &tokens).await?,
             false => self.writers.append(&self.streams, name, append).await?,
         };
         // The status is 200 for new data from a producer, and 204 otherwise.
@@ -321,9 +317,9 @@ impl GatewayState {
         self.read_from(handle, &params, end, &headers).await
     }
 
-    async fn describe_log(&self) -> Result<Response, HttpError> {
-        let (handle, end) = self.streams.log().await?;
-        let next = StreamOffset { position: end.end.0, generation: handle.metadata.line };
+    async fn describe_log(&self, name: &StreamName) -> Result<Response, HttpError> {
+        let (handle, bounds) = self.streams.log(name).await?.ok_or_else(|| log::not_found(name))?;
+        let next = StreamOffset { position: bounds.end, generation: handle.metadata.line };
         let response =
             ResponseBuilder::new(StatusCode::OK).with_header("content-type", &handle.metadata.content_type);
         Ok(response
@@ -332,14 +328,11 @@ impl GatewayState {
             .build(Body::empty()))
     }
 
-    async fn read_log(&self, request: Request) -> Result<Response, HttpError> {
+    async fn read_log(&self, name: &StreamName, request: Request) -> Result<Response, HttpError> {
         let params = ReadParams::parse(request.uri().query().unwrap_or_default())?;
         let headers = request.into_parts().0.headers;
-        let (mut handle, end) = self.streams.log().await?;
-        if params.shows_records {
-            handle.keys.id = log::WHOLE_RECORDS_ID;
-        }
-        self.read_from(handle, &params, end.end.0, &headers).await
+        let (handle, end) = self.streams.open_log(name, params.start, params.shows_records).await?;
+        self.read_from(handle, &params, end, &headers).await
     }
 
     /// Serves a read request. `end` is the position that `offset=now` resolves to.

@@ -10,8 +10,8 @@ use crate::server::error_response::HttpError;
 const NAME_BYTES_MAX: usize = 1024;
 /// The first segment of reserved paths, which are not streams.
 const RESERVED: &str = "__ds";
-/// The character that replaces `/` when a producer name is embedded in a stream name.
-const SLASH: &str = "\u{1f}";
+/// The reserved name of the log.
+const LOG: &str = "__ds/log";
 
 /// A stream name such as `orders` or `chats/42`. No segment is empty, `.` or `..`, so `//` can terminate a name within
 /// a key.
@@ -28,20 +28,19 @@ impl StreamName {
         Self::new(&decoded.map_err(|_| HttpError::malformed("a stream name must be valid UTF-8"))?)
     }
 
-    /// Returns the reserved name of the log, which is also the hidden stream for appends without a producer.
-    pub(crate) fn log() -> Self {
-        Self(format!("{RESERVED}/log"))
+    /// Returns the reserved name under which the log, or one of its topics, is read as a stream.
+    pub(crate) fn log(topic: Option<&str>) -> Self {
+        Self(topic.map_or_else(|| LOG.to_owned(), |topic| format!("{LOG}/{topic}")))
     }
 
-    /// Returns the name of the hidden stream for a named log producer. `client/protocol/src/acl.rs` also depends on
-    /// this format.
-    pub(crate) fn for_log_producer(producer: &str) -> Self {
-        Self(format!("{RESERVED}/log/{}", producer.replace('/', SLASH)))
-    }
-
-    /// Returns whether this is the log, or the hidden stream of a log producer.
+    /// Returns whether this is the log, or one of its topics.
     pub(crate) fn is_log(&self) -> bool {
-        self.0.strip_prefix(RESERVED).is_some_and(|rest| rest == "/log" || rest.starts_with("/log/"))
+        self.0 == LOG || self.topic().is_some()
+    }
+
+    /// Returns the topic that this name stands for, if any.
+    pub(crate) fn topic(&self) -> Option<&str> {
+        self.0.strip_prefix(LOG)?.strip_prefix('/')
     }
 
     /// Validates a name.

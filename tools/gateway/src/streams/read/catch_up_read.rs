@@ -33,7 +33,7 @@ impl StreamStore {
     /// Fails if the cluster does not respond.
     pub(crate) async fn read(&self, stream: &StreamHandle, from: u64) -> Result<StreamPage, HttpError> {
         if stream.keys.is_log() {
-            return self.read_log(&stream.keys, from).await;
+            return self.read_log(stream, from).await;
         }
         let mut page = StreamPage {
             parts: Vec::new(),

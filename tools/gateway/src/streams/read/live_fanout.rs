@@ -10,13 +10,8 @@ use sequor_client::{
 use tokio::sync::{OwnedSemaphorePermit, watch};
 
 use crate::{
-    log,
     server::error_response::{HttpError, error_chain},
-    streams::{
-        StreamHandle, StreamStore,
-        read::fanout_buffer::FeedBuffer,
-        storage::{key_layout::StreamKeys, message_chunk::Chunk},
-    },
+    streams::{StreamHandle, StreamStore, read::fanout_buffer::FeedBuffer, storage::message_chunk::Chunk},
 };
 
 impl StreamStore {
@@ -57,7 +52,7 @@ async fn run_feed(
 ) {
     let follow = async {
         match stream.keys.is_log() {
-            true => tail(&streams, &stream.keys, since.0, &feed).await,
+            true => tail(&streams, &stream, since.0, &feed).await,
             false => watch_data(&streams, &stream, since.1, &feed).await,
         }
     };
@@ -79,14 +74,15 @@ async fn run_feed(
 /// Publishes new records from a tail of the log to the live readers.
 async fn tail(
     streams: &StreamStore,
-    stream_keys: &StreamKeys,
+    stream: &StreamHandle,
     from: u64,
     feed: &watch::Sender<FeedBuffer>,
 ) -> Result<(), String> {
-    let mut tail = streams.shared.client.tail(Offset(from)).await.map_err(|error| error_chain(&error))?;
+    let mut tail = streams.tail_log(stream, Offset(from)).await.map_err(|error| error_chain(&error))?;
     loop {
         let batch = tail.next_batch().await.map_err(|error| error_chain(&error))?;
-        feed.send_modify(|buffer| buffer.push(log::chunk(stream_keys, &batch), batch.end_offset().0));
+        let chunk = streams.log_chunk(stream, &batch).map_err(|rejection| format!("{rejection:?}"))?;
+        feed.send_modify(|buffer| buffer.push(chunk, batch.end_offset().0));
     }
 }
 

@@ -45,7 +45,7 @@ pub(crate) struct StreamKeys {
 }
 
 impl StreamKeys {
-    /// Returns whether these keys stand for the cluster's log (`/v1/log`) rather than an ordinary stream.
+    /// Returns whether these keys stand for the cluster's log or a topic, rather than an ordinary stream.
     pub(crate) fn is_log(&self) -> bool {
         self.name.is_log()
     }
@@ -101,11 +101,6 @@ impl StreamKeys {
             KeyRange::Between { until, .. } => KeyRange::Between { from: from.into(), until },
             KeyRange::One(_) => unreachable!("a prefix is an interval"),
         }
-    }
-
-    /// Returns the range with the chunks that end before position `end`.
-    pub(crate) fn chunks_before(&self, end: u64) -> KeyRange {
-        KeyRange::between(self.chunk(0), self.chunk(end))
     }
 
     /// Parses a key in [`StreamKeys::data`] into its end position and whether it is the close marker. Returns `None`

@@ -16,8 +16,6 @@ use serde_json::value::RawValue;
 
 /// The format version, which is the first byte of a chunk.
 const FORMAT: u8 = 1;
-/// The value of `parts` for a chunk whose data is stored in the log as records.
-pub(crate) const IN_LOG: u32 = u32::MAX;
 /// Maximum size in bytes of a chunk's inline data, and of each part of a larger chunk.
 pub(crate) const PART_BYTES_MAX: usize = 768 << 10;
 
@@ -33,7 +31,7 @@ pub(crate) struct ChunkHeader {
     pub(crate) seq: Option<String>,
     /// A random tag by which the writing gateway recognizes its own chunk.
     pub(crate) tag: u64,
-    /// Number of keys that store the data. 0 means inline data, and [`IN_LOG`] means records in the log.
+    /// Number of keys that store the data. 0 means inline data.
     pub(crate) parts: u32,
     /// The append requests in this chunk, in order.
     pub(crate) requests: Vec<RequestSummary>,

@@ -3,7 +3,6 @@
 use std::{collections::VecDeque, sync::Arc};
 
 use bytes::Bytes;
-use sequor_client::protocol::Token;
 use tokio::sync::oneshot;
 
 use crate::{
@@ -32,19 +31,6 @@ pub(crate) struct AppendRequest {
     pub(crate) seq: Option<String>,
     pub(crate) producer_seq: Option<ProducerSeq>,
     pub(crate) closes: bool,
-    /// The fencing tokens from the `Fencing-Token` header.
-    pub(crate) tokens: Vec<Token>,
-    /// Whether the append goes to the log instead of a stream.
-    pub(crate) is_for_log: bool,
-    /// The key of each record, or empty if the records have no keys.
-    pub(crate) keys: Vec<Bytes>,
-}
-
-impl AppendRequest {
-    /// Returns the size of the data and the keys in bytes.
-    pub(crate) fn bytes(&self) -> usize {
-        self.data.len() + self.keys.iter().map(Bytes::len).sum::<usize>()
-    }
 }
 
 /// The result of a successful append.
@@ -71,19 +57,10 @@ pub(crate) struct PendingAppend {
 }
 
 impl PendingAppend {
-    /// Returns whether both appends can share a transaction. Appends to the log must have the same principal, epoch and
-    /// fencing tokens.
+    /// Returns whether both appends can share a transaction.
     fn can_batch_with(&self, other: &Self, permissions: &WritePermissions) -> bool {
-        let epoch = |pending: &Self| pending.append.producer_seq.as_ref().map(|sequenced| sequenced.epoch);
         let can_share = |pending: &Self| permissions.can_share(pending.streams.caller());
-        match self.append.is_for_log {
-            true => {
-                self.has_same_principal(other)
-                    && self.append.tokens == other.append.tokens
-                    && epoch(self) == epoch(other)
-            }
-            false => self.has_same_principal(other) || can_share(self) && can_share(other),
-        }
+        self.has_same_principal(other) || can_share(self) && can_share(other)
     }
 
     /// Returns whether both appends come from the same principal.
@@ -93,7 +70,7 @@ impl PendingAppend {
 
     fn bytes(&self) -> usize {
         let producer = self.append.producer_seq.as_ref().map_or(0, |sequenced| sequenced.producer.len());
-        self.append.bytes() + producer + REQUEST_OVERHEAD_BYTES
+        self.append.data.len() + producer + REQUEST_OVERHEAD_BYTES
     }
 }
 

@@ -127,7 +127,7 @@ impl StreamWriterTask {
     /// Writes the next batch of compatible requests, and responds to them.
     async fn serve(&mut self, waiting: &mut VecDeque<PendingAppend>) {
         let names = || waiting.iter().filter_map(|request| request.streams.caller());
-        if !self.name.is_log() && waiting.iter().any(|request| !request.has_same_principal(&waiting[0])) {
+        if waiting.iter().any(|request| !request.has_same_principal(&waiting[0])) {
             self.permissions.load(&self.own_streams, &self.name, names()).await;
         }
         let batch = take_batch(waiting, &self.permissions);
@@ -182,7 +182,7 @@ impl StreamWriterTask {
             if !streams.renew(&state.stream).await? {
                 return Err(streams.remove_expired(&state.stream).await);
             }
-            state.summarize(streams, &requests[0].append.tokens).await?;
+            state.summarize(streams).await?;
             state.read_producers(streams, requests).await?;
             let mut plan = state.plan(streams, permissions, requests).await?;
             match state.write(streams, &mut plan).await? {
@@ -191,9 +191,7 @@ impl StreamWriterTask {
                 StreamWriteOutcome::AclChanged => return Ok(None),
                 StreamWriteOutcome::Gone => {
                     self.state = None;
-                    if !self.name.is_log() {
-                        streams.find_unexpired(&self.name).await?;
-                    }
+                    streams.find_unexpired(&self.name).await?;
                 }
             }
         }

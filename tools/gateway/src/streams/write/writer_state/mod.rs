@@ -10,21 +10,19 @@ use std::collections::HashMap;
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use sequor_client::{
-    Compare, CompareOp, KeyRange, Op, RangeQuery, Record, Transaction,
-    protocol::{KeyValue, OpResult, Revision, Token, TxnResponse, encoding::size_of},
+    Compare, CompareOp, KeyRange, Op, RangeQuery,
+    protocol::{KeyValue, OpResult, encoding::size_of},
 };
-use serde_json::value::RawValue;
 
 use crate::{
-    log::log_producer::LogProducer,
-    server::error_response::{HttpError, error_chain},
+    server::error_response::HttpError,
     streams::{
         StreamHandle, StreamStore,
         offset::StreamOffset,
         postcard_value,
         storage::{
-            key_layout::{self, StreamKeys},
-            message_chunk::{Chunk, ChunkHeader, IN_LOG, ProducerSeq, RequestSummary},
+            key_layout::StreamKeys,
+            message_chunk::{Chunk, ChunkHeader, ProducerSeq, RequestSummary},
             metadata::mime_essence,
             producer_state::{DigestBlock, ProducerState, SequenceCheck},
         },
@@ -65,9 +63,6 @@ pub(crate) struct WriterState {
     unwritten_digest_blocks: HashMap<BlockId, DigestBlock>,
     /// Number of further writes that bypass group commit, because another gateway also writes to this stream.
     solo_writes_left: u32,
-    /// For appends to the log (`/v1/log`): the producer that writes the records, with the `Producer-Epoch` that it was
-    /// opened for.
-    log_producer: Option<(Option<u64>, LogProducer)>,
 }
 
 /// A change to a producer's state that has not been written to its state key yet.
@@ -82,16 +77,12 @@ struct ProducerChange {
 pub(crate) struct AppendPlan {
     requests: Vec<RequestSummary>,
     data: Vec<Bytes>,
-    /// The record keys for each entry of `data`.
-    keys: Vec<Vec<Bytes>>,
     end_position: u64,
     closed: Option<Option<ProducerSeq>>,
     stream_seq: Option<String>,
     /// The epoch and last sequence number of each producer in this plan.
     producer_sequences: HashMap<String, (u64, u64)>,
     results: Vec<AppendResult>,
-    /// The `Fencing-Token` values, which all requests share.
-    tokens: Vec<Token>,
     /// Compares that check the permissions of the principals that share this write. Empty for a single principal, whose
     /// own client does the write.
     permissions: Vec<Compare>,
@@ -109,7 +100,6 @@ impl AppendPlan {
         });
         if !append.data.is_empty() {
             self.data.push(append.data.clone());
-            self.keys.push(append.keys.clone());
         }
         self.stream_seq = append.seq.clone().or(self.stream_seq.take());
         if append.closes {
@@ -142,10 +132,7 @@ impl WriterState {
     /// # Errors
     /// 404 or 410 if the stream does not exist or was deleted, and 503 if the cluster does not respond.
     pub(crate) async fn load(streams: &StreamStore, name: &StreamName) -> Result<Self, HttpError> {
-        let stream = match streams.find(name).await {
-            Err(rejection) if rejection.status() == 404 && name.is_log() => streams.new_sequence_stream(name),
-            stream => stream?,
-        };
+        let stream = streams.find(name).await?;
         let (mut end, mut summarized_until) =
             (stream.metadata.start_position(), stream.metadata.start_position());
         let last = RangeQuery::new(stream.keys.data()).descending().limit(1);
@@ -165,7 +152,6 @@ impl WriterState {
             dirty_producers: HashMap::new(),
             unwritten_digest_blocks: HashMap::new(),
             solo_writes_left: 0,
-            log_producer: None,
         };
         let items = loaded.read_new_chunks(streams).await?;
         loaded.replay(streams, &items).await?;
@@ -259,7 +245,6 @@ impl WriterState {
             end_position: self.end_position,
             closed: self.closed.clone(),
             stream_seq: self.stream_seq.clone(),
-            tokens: pending.first().map(|entry| entry.append.tokens.clone()).unwrap_or_default(),
             permissions: permissions.to_vec(),
             ..AppendPlan::default()
         };
@@ -415,7 +400,6 @@ impl WriterState {
         }
         plan.requests.clear();
         plan.data.clear();
-        plan.keys.clear();
         (plan.end_position, plan.closed, plan.stream_seq) =
             (self.end_position, self.closed.clone(), self.stream_seq.clone());
     }
@@ -430,62 +414,33 @@ impl WriterState {
             return self.revalidate(streams).await;
         }
         let tag = rand::random();
-        let is_log = self.stream.keys.is_log();
         let parts = match &plan.data[..] {
-            _ if is_log => IN_LOG,
             // A large request is always alone in its batch.
             [data] => streams.put_parts(&self.stream.keys, tag, data, true).await?,
             _ => 0,
         };
         let write = self.build_write(plan, tag, parts);
-        if !is_log
-            && self.solo_writes_left == 0
-            && streams.shared.group_committer.write(write.clone()).await?
-        {
+        if self.solo_writes_left == 0 && streams.shared.group_committer.write(write.clone()).await? {
             return Ok(StreamWriteOutcome::Committed);
         }
         self.solo_writes_left = self.solo_writes_left.saturating_sub(1);
-        let mut transaction =
-            write.into_transaction().otherwise(Op::get(RangeQuery::new(self.keys_after_end())));
-        for (data, keys) in plan.data.iter().zip(&plan.keys).filter(|_| is_log) {
-            transaction = with_records(transaction, data, keys, streams.shared.client.wall_clock_ms())?;
-        }
-        let done = match is_log {
-            true => self.write_records(streams, plan, transaction).await?,
-            false => Some(streams.transact(transaction).await?),
-        };
-        if let Some(done) = done.as_ref().filter(|done| done.failed_compare.is_none() && !self.exists()) {
-            self.stream.mod_revision = done.revision;
-        }
-        // Clients that append to the log need the offsets of their records.
-        let (before, new_acks) =
-            (self.end_position, plan.results.iter_mut().flatten().filter(|entry| !entry.is_duplicate));
-        match done.as_ref().map(|done| (&done.failed_compare, done.offset)) {
-            Some((None, first)) => {
-                if let Some(first) = first {
-                    new_acks.for_each(|entry| {
-                        entry.next_offset.position = entry.next_offset.position - before + first.0;
-                    });
-                }
-                return Ok(StreamWriteOutcome::Committed);
-            }
-            Some((Some(unmet), _)) if unmet.compare == 0 => return Ok(StreamWriteOutcome::Gone),
-            Some((Some(unmet), _)) if unmet.compare as usize >= self.unchanged_compares().len() => {
+        let transaction = write.into_transaction().otherwise(Op::get(RangeQuery::new(self.keys_after_end())));
+        let done = streams.transact(transaction).await?;
+        match done.failed_compare.map(|unmet| unmet.compare as usize) {
+            None => return Ok(StreamWriteOutcome::Committed),
+            Some(0) => return Ok(StreamWriteOutcome::Gone),
+            Some(unmet) if unmet >= self.unchanged_compares().len() => {
                 return Ok(StreamWriteOutcome::AclChanged);
             }
-            _ => {}
+            Some(_) => {}
         }
-        let new = match done.and_then(|done| done.results.into_iter().next()) {
+        let new = match done.results.into_iter().next() {
             Some(OpResult::Get(new)) if new.rest.is_none() => new.items,
             _ => self.read_new_chunks(streams).await?,
         };
         // If the transaction was retried, the new chunk may be the one that this gateway wrote.
         let first = new.first().map(|item| self.stream.chunk(item)).transpose()?;
         if first.is_some_and(|first| first.header.tag == tag) {
-            if is_log {
-                let end = streams.log().await?.1.end.0;
-                new_acks.for_each(|entry| entry.next_offset.position = end);
-            }
             return Ok(StreamWriteOutcome::Committed);
         }
         self.solo_writes_left = WRITES_AFTER_CONFLICT;
@@ -494,14 +449,6 @@ impl WriterState {
 
     /// Checks that the cached state is still current, without writing.
     async fn revalidate(&mut self, streams: &StreamStore) -> Result<StreamWriteOutcome, HttpError> {
-        if !self.exists() {
-            let existing = streams.lookup(&self.stream.keys.name).await?;
-            return Ok(if existing.is_some() {
-                StreamWriteOutcome::Gone
-            } else {
-                StreamWriteOutcome::Committed
-            });
-        }
         let (alive, new) =
             tokio::join!(streams.kv().get(self.stream.keys.liveness_key()), self.read_new_chunks(streams));
         let new = new?;
@@ -510,38 +457,6 @@ impl WriterState {
             Some(_) if new.is_empty() => Ok(StreamWriteOutcome::Committed),
             Some(_) => self.replay(streams, &new).await.map(|()| StreamWriteOutcome::Conflict),
         }
-    }
-
-    /// Executes a transaction that appends records to the log, using the log producer. Returns `None` if the caller
-    /// must read the new chunks and plan again.
-    async fn write_records(
-        &mut self,
-        streams: &StreamStore,
-        plan: &AppendPlan,
-        transaction: Transaction,
-    ) -> Result<Option<TxnResponse>, HttpError> {
-        let (client, tokens) = (&streams.shared.client, plan.tokens.clone());
-        let request = plan.requests.iter().find_map(|entry| entry.sequenced.as_ref());
-        let epoch = request.map(|entry| entry.epoch);
-        let mut log_producer = match self.log_producer.take().filter(|(of, _)| *of == epoch) {
-            Some((_, log_producer)) => log_producer,
-            None => {
-                let state = request.and_then(|entry| self.producers.get(&entry.producer)?.as_ref());
-                let is_new = state.map(|state| state.epoch) != epoch;
-                let log_producer = LogProducer::for_request(client, request, is_new, tokens.clone())
-                    .await
-                    .map_err(HttpError::from_call_error)?;
-                log_producer.ok_or_else(|| {
-                    let text = "another client, such as `sequor append`, has opened this producer: use the next \
-                         Producer-Epoch to take it back";
-                    HttpError::new(403, text).with_header("producer-epoch", epoch.unwrap_or_default())
-                })?
-            }
-        };
-        let done =
-            log_producer.write(client, transaction, tokens).await.map_err(HttpError::from_call_error)?;
-        self.log_producer = done.is_some().then_some((epoch, log_producer));
-        Ok(done)
     }
 
     /// Reads the chunks that other gateways have written since the cached end.
@@ -559,17 +474,8 @@ impl WriterState {
         }
     }
 
-    /// Returns whether the stream exists. The hidden stream that holds a log producer's sequence numbers is created by
-    /// its first request.
-    fn exists(&self) -> bool {
-        self.stream.mod_revision > Revision(0)
-    }
-
     /// Returns the compares that check that the cached state is current.
     fn unchanged_compares(&self) -> Vec<Compare> {
-        if !self.exists() {
-            return vec![Compare::absent(key_layout::metadata(&self.stream.keys.name))];
-        }
         let alive = KeyRange::One(self.stream.keys.liveness_key());
         vec![
             Compare::Version(alive, CompareOp::Greater, 0),
@@ -588,12 +494,6 @@ impl WriterState {
             requests,
         };
         let mut then = Vec::new();
-        if !self.exists() {
-            let metadata =
-                serde_json::to_vec(&*self.stream.metadata).expect("stream metadata is serializable");
-            then.push(Op::put(key_layout::metadata(&stream_keys.name), metadata));
-            then.push(Op::put(stream_keys.liveness_key(), ""));
-        }
         let mut bytes = 0;
         if !plan.data.is_empty() {
             let requests = plan.requests.iter().filter(|entry| entry.count > 0).cloned().collect();
@@ -642,35 +542,9 @@ async fn read_producer(
     Ok((producer, state.map(|item| postcard_value(&item)).transpose()?))
 }
 
-/// Adds the messages of a request to a transaction, as records.
-///
-/// # Errors
-/// 413 if they do not fit into the transaction.
-fn with_records(
-    mut transaction: Transaction,
-    messages: &Bytes,
-    keys: &[Bytes],
-    timestamp: i64,
-) -> Result<Transaction, HttpError> {
-    let array = [b"[", &messages[..], b"]"].concat();
-    let parsed: Vec<&RawValue> = serde_json::from_slice(&array).expect("it was parsed before");
-    for (at, message) in parsed.into_iter().enumerate() {
-        let record =
-            Record { timestamp, key: keys.get(at).cloned(), ..Record::new(message.get().to_owned()) };
-        let larger = transaction.append(&record);
-        transaction = larger.map_err(|error| {
-            HttpError::new(
-                413,
-                format!("the records do not fit into one transaction: {}", error_chain(&error)),
-            )
-        })?;
-    }
-    Ok(transaction)
-}
-
 /// Returns the rejection for a request whose sequence number is not the next one. `epoch` is the producer's newest
 /// epoch.
-fn sequence_error(check: SequenceCheck, number: u64, epoch: u64) -> Option<HttpError> {
+pub(crate) fn sequence_error(check: SequenceCheck, number: u64, epoch: u64) -> Option<HttpError> {
     match check {
         SequenceCheck::Reused => {
             let text = format!(
@@ -692,6 +566,6 @@ fn sequence_error(check: SequenceCheck, number: u64, epoch: u64) -> Option<HttpE
 }
 
 /// Adds the headers that show a client that its sequence number was not accepted.
-fn with_sequence_headers(rejection: HttpError, expected: u64, received: u64) -> HttpError {
+pub(crate) fn with_sequence_headers(rejection: HttpError, expected: u64, received: u64) -> HttpError {
     rejection.with_header("producer-expected-seq", expected).with_header("producer-received-seq", received)
 }

@@ -1,7 +1,7 @@
 //! Summaries of a stream's producer states. Each state is stored under its own key, so that a writer can load it
 //! without reading all chunks.
 
-use sequor_client::{KeyRange, Op, Transaction, protocol::Token};
+use sequor_client::{KeyRange, Op, Transaction};
 
 use super::{BlockId, ProducerChange, WriterState};
 use crate::{
@@ -29,17 +29,13 @@ impl WriterState {
     ///
     /// # Errors
     /// Fails if the cluster is unavailable.
-    pub(crate) async fn summarize(
-        &mut self,
-        streams: &StreamStore,
-        tokens: &[Token],
-    ) -> Result<(), HttpError> {
+    pub(crate) async fn summarize(&mut self, streams: &StreamStore) -> Result<(), HttpError> {
         if self.chunks_since_summary.0 < CHUNKS_MAX && self.chunks_since_summary.1 < CHUNKS_BYTES_MAX {
             return Ok(());
         }
         while !self.dirty_producers.is_empty() || !self.unwritten_digest_blocks.is_empty() {
             let (transaction, items) = self.next_summary();
-            if !self.write_summary(streams, transaction, tokens).await? {
+            if streams.transact(transaction).await?.failed_compare.is_some() {
                 // Another gateway wrote to the stream concurrently. The next write refreshes the cached state.
                 return Ok(());
             }
@@ -77,10 +73,6 @@ impl WriterState {
                 break;
             }
         }
-        if self.stream.keys.is_log() {
-            // The last chunk marks where the summary ends. The earlier chunks hold no data, so delete them.
-            transaction = transaction.then(Op::delete(self.stream.keys.chunks_before(self.end_position)));
-        }
         (transaction, items)
     }
 
@@ -107,23 +99,5 @@ impl WriterState {
             ops.push(Op::delete(KeyRange::between(keys.digest_block(producer, 0, 0), end)));
         }
         (ops, size)
-    }
-
-    /// Writes a summary transaction. Returns `false` if another writer has written to the stream in the meantime.
-    async fn write_summary(
-        &mut self,
-        streams: &StreamStore,
-        transaction: Transaction,
-        tokens: &[Token],
-    ) -> Result<bool, HttpError> {
-        if !self.stream.keys.is_log() {
-            return Ok(streams.transact(transaction).await?.failed_compare.is_none());
-        }
-        // Write as the log producer, because a fence may apply to that producer.
-        let Some((epoch, mut log_producer)) = self.log_producer.take() else { return Ok(false) };
-        let response = log_producer.write(&streams.shared.client, transaction, tokens.to_vec()).await;
-        let Some(response) = response.map_err(HttpError::from_call_error)? else { return Ok(false) };
-        self.log_producer = Some((epoch, log_producer));
-        Ok(response.failed_compare.is_none())
     }
 }
