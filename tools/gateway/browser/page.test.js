@@ -78,6 +78,29 @@ test("opens the whole value of a truncated record or key, and the help", async (
   await press("Close");
 });
 
+test("lists topics and groups, goes to an offset or a time, and opens a record", async () => {
+  const order = `{"id":12345678901234567890,"note":"${MARKUP}"}\n`;
+  sequor(["append", "--topic", "shop/eu"], order.repeat(30));
+  await press("Groups");
+  await expectText("#console-list tr", /billing.*the log/);
+  await page.getByLabel("Name starts with").fill("shop/");
+  await press("Topics");
+  await press("shop/eu");
+  await expectText("#console-records", "the end offset is 30");
+  await page.getByLabel("Or from time").fill("2100-01-01T00:00");
+  await press("Go");
+  await expectText("#console-records", "no records from here on");
+  await page.getByLabel("From offset").fill("2");
+  await press("Go");
+  await press("2");
+  await expectText("#value dd", "shop/eu, offset 2");
+  await expectText("#value pre", `"id": 12345678901234567890, "note": "${MARKUP}"`);
+  await screenshot("record", false);
+  await press("Close");
+  await screenshot("console");
+  assert.equal(await page.locator("main img, #value img").count(), 0);
+});
+
 test("one of two workers acquires a lock, and the other is fenced", async () => {
   await press("Race for a lock");
   await expectText("#locks", /worker [AB] holds it\s*fencing token \d+/);
@@ -192,6 +215,7 @@ test("a gateway with bearer tokens prompts for one, and applies its ACL", async 
   await secured.keyboard.press("Escape");
   await expectText("#locks", "the ACL rule read state", secured);
   await expectText("#locks code", "read state", secured);
+  await expectText("#console-list", "read state", secured);
   assert.equal(await secured.getByRole("button", { name: "Stop" }).count(), 0);
   if (PICTURES) await secured.screenshot({ path: `${PICTURES}/with-a-token.png`, fullPage: true });
   await secured.close();

@@ -95,6 +95,7 @@ impl Dispatcher {
             path if path.len() > STREAMS.len() && path.starts_with(STREAMS) => gateway.stream(request).await,
             web_ui::LIVE_PATH => self.ui.live(gateway, &request).into_response(),
             web_ui::VALUE_PATH => web_ui::full_value(gateway, request).await.into_response(),
+            web_ui::CONSOLE_PATH => web_ui::console(gateway, request).await.into_response(),
             web_ui::BUTTON_PATH => self.ui.press(gateway, request).await.into_response(),
             path => web_ui::file(request.method(), path).unwrap_or_else(|| {
                 HttpError::new(404, "not found: streams are at /v1/stream/NAME").into_response()

@@ -7,12 +7,14 @@
 //! | `GET /page/live` | an endless NDJSON stream: an overview every second, | `cluster_status_feed.rs` |
 //! | | and the selected records and keys whenever they change | `live_view.rs`, `latest_records.rs`, `key_browser.rs` |
 //! | `GET /page/value` | the whole value of one record or key | `full_value.rs` |
+//! | `GET /page/console` | one page of topics, groups or records, or one record | `console.rs` |
 //! | `POST /page/press` | under `sequor dev` only: forwards a button press to it | `demo_actions.rs` |
 //!
 //! Each line is a full snapshot, so a slow browser simply skips some. All browser tabs of one user share the same reads
 //! (`shared_feeds.rs`), which use that user's permissions. Nothing is read while no tab is open.
 
 mod cluster_status_feed;
+mod console;
 mod demo_actions;
 mod full_value;
 mod key_browser;
@@ -36,6 +38,7 @@ use sequor_client::protocol::limits::{KEY_BYTES_MAX, NAME_BYTES_MAX};
 use tokio::sync::{Notify, watch};
 
 pub(crate) use self::{
+    console::console,
     full_value::full_value,
     static_files::{file, is_file},
 };
@@ -51,6 +54,8 @@ use crate::{
 pub(crate) const LIVE_PATH: &str = "/page/live";
 /// URL path from which the web UI reads a whole value.
 pub(crate) const VALUE_PATH: &str = "/page/value";
+/// URL path from which the console reads its pages.
+pub(crate) const CONSOLE_PATH: &str = "/page/console";
 /// URL path to which the web UI posts button presses.
 pub(crate) const BUTTON_PATH: &str = "/page/press";
 

@@ -3,6 +3,7 @@
 import { showBrokers } from "./brokers.js";
 import { showPanel } from "./buttons.js";
 import { showCharts } from "./charts.js";
+import { resetConsole, startConsole } from "./console.js";
 import { byId, fill, set, withCode } from "./dom.js";
 import { showEvents } from "./events.js";
 import { formatTime } from "./format.js";
@@ -51,6 +52,7 @@ const live = new Live({
     if (keys) showKeys(keys);
     if (log || keys) byId(log ? "records" : "keys").classList.remove("loading");
     if (!overview) return;
+    if (main.hidden) resetConsole();
     lastUpdateMs = Date.now();
     set(loginForm, { hidden: true });
     set(main, { hidden: false, className: "" });
@@ -97,4 +99,5 @@ onFilterInput("producer", "records", (producer) => ({ producer }));
 onFilterInput("prefix", "keys", (prefix) => ({ prefix, key: "" }));
 onKey((key) => live.setFilters({ key }));
 onExpand((parameters, signal) => live.get("page/value", parameters, signal));
+startConsole((parameters, signal) => live.get("page/console", parameters, signal));
 makeSectionsCollapsible();

@@ -1,0 +1,147 @@
+//! The web UI's console: pages of topics, groups and records, and single records. Each request reads one page, with the
+//! viewer's permissions.
+
+use axum::{
+    extract::Request,
+    http::{Method, StatusCode},
+    response::Response,
+};
+use sequor_cli_common::{
+    cluster_monitor::excerpt,
+    exit_codes::{CliError, CliExitCode},
+    record_json::RecordJson,
+};
+use sequor_client::{
+    Client, TailRecord,
+    protocol::{ListTopicsRequest, LogBounds, Offset, RecordFilter, limits::TOPIC_NAME_BYTES_MAX},
+};
+use serde_json::{Value, json};
+use tokio::time::timeout;
+
+use super::{
+    live_view::{READ_TIMEOUT, format_value},
+    parameter,
+};
+use crate::{
+    server::{error_response::HttpError, response::ResponseBuilder},
+    streams::routes::GatewayState,
+};
+
+/// Maximum number of rows in a page.
+const ROWS_MAX: u32 = 25;
+
+/// Responds to `?view=topics`, `groups`, `records` or `record` with JSON.
+///
+/// # Errors
+/// 400 for an invalid parameter, 403 if the viewer lacks an ACL rule, and 503 if the read fails.
+pub(crate) async fn console(gateway: &GatewayState, request: Request) -> Result<Response, HttpError> {
+    if request.method() != Method::GET {
+        return Err(HttpError::new(405, "this endpoint supports only GET").with_header("allow", "GET"));
+    }
+    let (query, client) = (request.uri().query().unwrap_or_default(), &gateway.streams.shared.client);
+    let text = |name| parameter(query, name, TOPIC_NAME_BYTES_MAX);
+    let number = |name| match text(name)? {
+        digits if digits.is_empty() => Ok(None),
+        digits => {
+            digits.parse().map(Some).map_err(|_| HttpError::malformed(format!("`{name}` must be a number")))
+        }
+    };
+    let (view, prefix, from, topic) = (text("view")?, text("prefix")?, text("from")?, text("topic")?);
+    let (offset, time_ms): (Option<u64>, _) = (number("offset")?, number("time")?);
+    let topic = Some(&*topic).filter(|topic| !topic.is_empty());
+    let read = async {
+        match &*view {
+            "topics" => Some(topics(client, &prefix, from).await),
+            "groups" => Some(groups(client, &prefix, &from).await),
+            "records" => Some(records(client, topic, offset, time_ms).await),
+            "record" => Some(record(client, topic, offset?).await),
+            _ => None,
+        }
+    };
+    let page = timeout(READ_TIMEOUT, read)
+        .await
+        .map_err(|_| HttpError::unavailable("no response from a leader"))?
+        .ok_or_else(|| {
+            HttpError::malformed("`view` must be `topics`, `groups`, `records`, or `record` with an offset")
+        })?
+        .map_err(|error| match error {
+            CliError::Message { exit: CliExitCode::NotAllowed, .. } => HttpError::new(403, error.to_string()),
+            _ => HttpError::unavailable(error.to_string()),
+        })?;
+    let response = ResponseBuilder::new(StatusCode::OK).with_header("content-type", "application/json");
+    Ok(response.with_header("cache-control", "no-store").build(page.to_string().into()))
+}
+
+async fn topics(client: &Client, prefix: &str, from: String) -> Result<Value, CliError> {
+    let page = client.call(ListTopicsRequest { from: from.max(prefix.to_owned()), limit: ROWS_MAX }).await?;
+    let rows = page.topics.iter().filter(|topic| topic.name.starts_with(prefix)).map(|topic| {
+        json!({ "name": topic.name, "records": topic.records(), "end": topic.end.0, "written_ms": topic.last_write_ms })
+    });
+    Ok(json!({ "rows": rows.collect::<Vec<_>>(), "next": page.next.filter(|next| next.starts_with(prefix)) }))
+}
+
+async fn groups(client: &Client, prefix: &str, from: &str) -> Result<Value, CliError> {
+    let mut lags = client.lags().await?;
+    lags.retain(|lag| lag.group.name.starts_with(prefix) && *lag.group.name >= *from);
+    lags.sort_by(|one, other| one.group.name.cmp(&other.group.name));
+    let rows = lags.iter().take(ROWS_MAX as usize).map(|lag| {
+        let group = &lag.group;
+        json!({ "name": group.name, "topic": group.filter.topic, "position": group.position.0, "lag": lag.records, "is_exact": lag.is_exact })
+    });
+    let next = lags.get(ROWS_MAX as usize).map(|lag| &lag.group.name);
+    Ok(json!({ "rows": rows.collect::<Vec<_>>(), "next": next }))
+}
+
+/// Returns the page that starts at an offset or a time. By default, it is the last page.
+async fn records(
+    client: &Client,
+    topic: Option<&str>,
+    offset: Option<u64>,
+    time_ms: Option<u64>,
+) -> Result<Value, CliError> {
+    // This also checks the read permission if there is nothing to read.
+    let at_time =
+        client.offset_at_in(topic, time_ms.and_then(|ms| ms.try_into().ok()).unwrap_or(i64::MAX)).await?;
+    let LogBounds { first, end, topic_id, .. } = client.bounds(topic).await?;
+    let wanted = offset.or(time_ms.map(|_| at_time.0)).unwrap_or(end.0.saturating_sub(ROWS_MAX.into()));
+    let from = Offset(wanted).clamp(first, end);
+    let row = |record: TailRecord| {
+        json!({
+            "offset": record.offset.0,
+            "topic": record.topic.as_ref().map(|topic| &*topic.name),
+            "timestamp": record.timestamp,
+            "key": record.key.as_deref().map(excerpt),
+            "value": record.value.as_deref().map(format_value),
+        })
+    };
+    let rows = read(client, topic, from, end.min(from.plus(ROWS_MAX.into())), row).await?;
+    let exists = topic.is_none() || topic_id.is_some();
+    Ok(
+        json!({ "rows": rows, "first": first.0, "end": end.0, "from": from.0, "size": ROWS_MAX, "exists": exists }),
+    )
+}
+
+/// Returns a whole record, or null if there is none at this offset.
+async fn record(client: &Client, topic: Option<&str>, offset: u64) -> Result<Value, CliError> {
+    let (bounds, offset) = (client.bounds(topic).await?, Offset(offset));
+    if !(bounds.first..bounds.end).contains(&offset) {
+        return Ok(Value::Null);
+    }
+    let whole = |record: TailRecord| json!(RecordJson::new(&record));
+    Ok(read(client, topic, offset, offset.plus(1), whole).await?.pop().unwrap_or_default())
+}
+
+async fn read(
+    client: &Client,
+    topic: Option<&str>,
+    from: Offset,
+    end: Offset,
+    convert: impl Fn(TailRecord) -> Value,
+) -> Result<Vec<Value>, CliError> {
+    let mut tail = client.tail_filtered(from, topic.map(RecordFilter::topic).unwrap_or_default()).await?;
+    let mut rows = Vec::new();
+    while let Some(record) = tail.next_before(end).await? {
+        rows.push(convert(record));
+    }
+    Ok(rows)
+}
