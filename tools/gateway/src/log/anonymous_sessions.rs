@@ -1,5 +1,5 @@
-//! The sessions that append requests without a `Producer-Id`. A session has one request in flight, so a rejected request
-//! leaves no gap in the sequence numbers of the others.
+//! The sessions that append requests without a `Producer-Id`. A session has one request in flight, so a rejected
+//! request leaves no gap in the sequence numbers of the others.
 
 use std::{
     sync::{Mutex, PoisonError},

@@ -86,7 +86,13 @@ async fn groups(client: &Client, prefix: &str, from: &str) -> Result<Value, CliE
     lags.sort_by(|one, other| one.group.name.cmp(&other.group.name));
     let rows = lags.iter().take(ROWS_MAX as usize).map(|lag| {
         let group = &lag.group;
-        json!({ "name": group.name, "topic": group.filter.topic, "position": group.position.0, "lag": lag.records, "is_exact": lag.is_exact })
+        json!({
+            "name": group.name,
+            "topic": group.filter.topic,
+            "position": group.position.0,
+            "lag": lag.records,
+            "is_exact": lag.is_exact,
+        })
     });
     let next = lags.get(ROWS_MAX as usize).map(|lag| &lag.group.name);
     Ok(json!({ "rows": rows.collect::<Vec<_>>(), "next": next }))
