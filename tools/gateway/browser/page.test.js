@@ -83,7 +83,7 @@ test("lists topics and groups, goes to an offset or a time, and opens a record",
   sequor(["append", "--topic", "shop/eu"], order.repeat(30));
   await press("Groups");
   await expectText("#console-list tr", /billing.*the log/);
-  await page.getByLabel("Name starts with").fill("shop/");
+  await page.locator("#console-prefix").fill("shop/");
   await press("Topics");
   await press("shop/eu");
   await expectText("#console-records", "the end offset is 30");
