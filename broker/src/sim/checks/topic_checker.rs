@@ -217,10 +217,14 @@ impl TopicChecker {
             *id = first.position.topic.map(|topic| topic.id);
         }
         let from = reader.next;
-        let expected = self.unread(reader).take_while(|(offset, _)| *offset < next);
-        let expected = expected.map(|(offset, it)| (offset.max(from), it.position, it.batch.digest()));
-        let found = batches.iter().map(|it| (it.offset.plus(it.skip.into()), it.position, it.batch.digest()));
-        if next < from || !found.eq(expected) {
+        let expected: Vec<_> = self.unread(reader).take_while(|(offset, _)| *offset < next).collect();
+        let is_equal = |(found, (offset, it)): (&DeliveredBatch, &(Offset, &ModelBatch))| {
+            found.offset.plus(found.skip.into()) == from.max(*offset)
+                && it.versions().any(|(position, batch)| {
+                    (position, batch.digest()) == (found.position, found.batch.digest())
+                })
+        };
+        if next < from || batches.len() != expected.len() || !batches.iter().zip(&expected).all(is_equal) {
             let offsets: Vec<_> = batches.iter().map(|batch| batch.offset.0).collect();
             return violated(format!("{reader:?} got the wrong batches up to offset {next}: {offsets:?}"));
         }

@@ -32,9 +32,28 @@ pub(super) struct ModelBatch {
     /// The entry with the newest copy of the batch.
     pub(super) stored_in: Index,
     pub(super) log_time_ms: u64,
+    /// The copies that relocations made without the trimmed records, oldest first.
+    shortened: Vec<(BatchPosition, Batch)>,
 }
 
 impl ModelBatch {
+    /// Iterates over the original and its shortened copies, oldest first.
+    pub(super) fn versions(&self) -> impl Iterator<Item = (BatchPosition, &Batch)> {
+        let copies = self.shortened.iter().map(|(position, batch)| (*position, batch));
+        std::iter::once((self.position, &self.batch)).chain(copies)
+    }
+
+    /// Returns whether a copy has exactly this batch's records from the topic offset `first` on, at their positions.
+    fn is_copied_from(&self, first: Offset, position: BatchPosition, copy: &Batch) -> bool {
+        let skipped = first.0.saturating_sub(self.topic_offsets().start.0);
+        let mut expected = BatchPosition { offset: self.position.offset.plus(skipped), ..self.position };
+        expected.topic.iter_mut().for_each(|topic| topic.offset = topic.offset.plus(skipped));
+        let ids = |batch: &Batch| (batch.producer(), batch.epoch(), batch.end_sequence());
+        let (Ok(original), Ok(copy)) = (self.batch.decompressed(), copy.decompressed()) else { return false };
+        position == expected
+            && ids(&copy) == ids(&original)
+            && copy.records().eq(original.records().skip(skipped as usize))
+    }
     pub(super) fn log_offsets(&self) -> Range<Offset> {
         self.position.offset..self.position.offset.plus(self.batch.count().into())
     }
@@ -46,7 +65,8 @@ impl ModelBatch {
     }
 
     pub(super) fn stored_bytes(&self) -> u64 {
-        (self.position.prefix_bytes() + self.batch.bytes().len()) as u64
+        let newest = self.shortened.last().map_or(&self.batch, |(_, batch)| batch);
+        (self.position.prefix_bytes() + newest.bytes().len()) as u64
     }
 }
 
@@ -181,7 +201,14 @@ impl TopicModel {
 
     fn append(&mut self, batch: Batch, position: BatchPosition) -> Result<(), String> {
         let Self { index, log_time_ms, .. } = *self;
-        let appended = ModelBatch { position, batch, appended_in: index, stored_in: index, log_time_ms };
+        let appended = ModelBatch {
+            position,
+            batch,
+            appended_in: index,
+            stored_in: index,
+            log_time_ms,
+            shortened: Vec::new(),
+        };
         if let Some(name) = appended.batch.topic() {
             if !self.ids.contains_key(name) {
                 self.create(name, TopicRetention::Log);
@@ -250,15 +277,22 @@ impl TopicModel {
         Ok(())
     }
 
-    fn relocate(&mut self, RelocateRecords { name, mut batches, .. }: RelocateRecords) -> Result<(), String> {
+    fn relocate(
+        &mut self,
+        RelocateRecords { name, first, mut batches, .. }: RelocateRecords,
+    ) -> Result<(), String> {
         let index = self.index;
         let topic = self.existing(&name)?;
         while !batches.is_empty() {
             let copy = StoredBatch::take_verified(&mut batches).map_err(|error| error.to_string())?;
-            let at = topic.batches.partition_point(|it| it.position.offset < copy.position.offset);
+            let batch = Batch::parse(copy.batch).map_err(|error| error.to_string())?;
+            let at = topic.batches.partition_point(|it| it.log_offsets().end <= copy.position.offset);
             match topic.batches.get_mut(at) {
-                Some(it) if it.position == copy.position && it.batch.bytes()[..] == copy.batch[..] => {
+                Some(it) if it.is_copied_from(first, copy.position, &batch) => {
                     it.stored_in = index;
+                    if copy.position != it.position {
+                        it.shortened.push((copy.position, batch));
+                    }
                 }
                 _ => return Err(format!("a relocated batch of topic {name} differs: {:?}", copy.position)),
             }
