@@ -231,7 +231,10 @@ fn producer_cannot_be_deleted_while_a_group_has_its_records_unprocessed() {
         member.commit(&order).await.unwrap();
         assert!(client.delete_producer("orders").await.unwrap());
         let rejected = client.delete_producer("origins").await.unwrap_err();
-        assert!(matches!(rejected.rejection(), Some(Rejection::ProducerInUse { .. })), "{rejected:?}");
+        assert!(
+            matches!(rejected, sequor_client::CallError::Rejected(Rejection::ProducerInUse { .. })),
+            "{rejected:?}"
+        );
     });
 }
 

@@ -17,11 +17,10 @@ use tokio::{
 
 use crate::{
     config::Config,
-    core::{TargetBroker, Transaction},
+    core::TargetBroker,
     durable_jobs::SweepSchedule,
     error::{AppendError, CallError, ConnectError, TooManySubscriptions},
     health::ConnectionHealth,
-    keys::kv::KvError,
     locks::{keep_alive::LeaseRenewer, shared_lease::SharedLeases, suspend_aware_clock::Stopwatch},
     network::{
         connection::ClientTransport,
@@ -33,9 +32,9 @@ use crate::{
     },
     protocol::{
         self, BrokerId, Epoch, FenceScope, GetEndRequest, GetStatusRequest, GetStatusResponse,
-        ListProducersRequest, ListProducersResponse, LogBounds, Member, Offset, Op, OpResult, ProducerId,
-        ReadConsistency, Request, ResolveRequest, ResolveResponse, Response, RetireRequest, RetireResponse,
-        Rpc, Sequence, Token,
+        ListProducersRequest, ListProducersResponse, LogBounds, Member, Offset, ProducerId, ReadConsistency,
+        Request, ResolveRequest, ResolveResponse, Response, RetireRequest, RetireResponse, Rpc, Sequence,
+        Token,
     },
 };
 
@@ -327,25 +326,18 @@ impl Client {
         self.call(RetireRequest { producer, epoch, delete: false }).await
     }
 
-    /// Deletes a producer name from the producer table, with the sequence numbers that gateways keep for it. Its
-    /// records stay, and the producer accepts no more writes. Opening the name later creates a new producer, whose
-    /// records are not deduplicated against the old ones. Returns `false` if the name does not exist.
+    /// Deletes a producer name from the producer table. Its records stay, and the producer accepts no more writes.
+    /// Opening the name later creates a new producer, whose records are not deduplicated against the old ones. Returns
+    /// `false` if the name does not exist.
     ///
     /// # Errors
     ///
-    /// Returns a [`KvError`] if a request is rejected or times out: call it again to finish the deletion. The request
-    /// is rejected with [`ProducerInUse`](protocol::Rejection::ProducerInUse) while a consumer group needs the name.
-    pub async fn delete_producer(&self, name: &str) -> Result<bool, KvError> {
-        let known = self.lookup(name).await?;
-        if let Some(known) = &known {
-            self.call(RetireRequest { producer: known.id, epoch: known.epoch, delete: true }).await?;
-        }
-        // With these keys, a gateway would treat the records of a new producer with this name as duplicates. Delete
-        // them even if the producer is gone, because an earlier call may have stopped at this point.
-        let deletions = protocol::http_sequence_keys(name).map(Op::delete);
-        let deleted = self.kv().transact(deletions.fold(Transaction::new(), Transaction::then)).await?;
-        let has_deleted = |result: &OpResult| matches!(result, OpResult::Deleted { count: 1.., .. });
-        Ok(known.is_some() || deleted.results.iter().any(has_deleted))
+    /// Returns [`CallError::Rejected`] with [`ProducerInUse`](protocol::Rejection::ProducerInUse) while a consumer
+    /// group needs the name. See [`Client::call`] for the other errors.
+    pub async fn delete_producer(&self, name: &str) -> Result<bool, CallError> {
+        let Some(known) = self.lookup(name).await? else { return Ok(false) };
+        self.call(RetireRequest { producer: known.id, epoch: known.epoch, delete: true }).await?;
+        Ok(true)
     }
 
     /// Returns the status that a single broker reports about itself, without a quorum: its Raft state, readiness, disk

@@ -24,11 +24,6 @@ const METADATA_KIND: &str = "about";
 const STREAM_KEY_KINDS: [&str; 5] = ["data", "parts", "producers", "numbers", "ends"];
 /// The kind of stream key with which a fork records that it needs the data of its source stream.
 const FORKS: &str = "forks";
-/// The stream that holds the sequence numbers of HTTP producers that append to the log. Each producer has a child
-/// stream.
-const LOG: &str = "__ds/log";
-/// The character that replaces `/` in a producer name when that name becomes part of a stream name.
-const SLASH: &str = "\u{1f}";
 
 /// One ACL rule: a permission or a quota of a client.
 ///
@@ -346,13 +341,6 @@ impl NamePattern {
     }
 }
 
-/// Returns the keys in which gateways store the sequence numbers of a producer that appends over HTTP.
-pub fn http_sequence_keys(producer: &str) -> impl Iterator<Item = KeyRange> {
-    let stream = format!("{LOG}/{}", producer.replace('/', SLASH));
-    let below = STREAM_KEY_KINDS.map(|kind| KeyRange::prefix(format!("{STREAMS}{kind}/{stream}//")));
-    below.into_iter().chain([KeyRange::one(format!("{STREAMS}{METADATA_KIND}/{stream}"))])
-}
-
 /// Returns the rule for the group or capture that owns the lock or producer with this name, if any.
 fn owner_rule(name: &str) -> Option<AclRule> {
     let owner = |keyspace: ReservedKeyspace| {
@@ -375,13 +363,8 @@ impl AclRule {
                 return vec![AclPermission::ReadState, AclPermission::Keys { keys, write: false }];
             }
             Self::ReadLog => return vec![AclPermission::ReadLog],
-            Self::AppendLog => {
-                return [vec![AclPermission::AppendLog], NamePattern::from(LOG).streams(true)].concat();
-            }
-            Self::Append(names) => {
-                let numbers = NamePattern(format!("{LOG}/{}", names.0.replace('/', SLASH)));
-                return [vec![AclPermission::Producers(names.clone())], numbers.streams(true)].concat();
-            }
+            Self::AppendLog => return vec![AclPermission::AppendLog],
+            Self::Append(names) => return vec![AclPermission::Producers(names.clone())],
             Self::Read(prefix) => return vec![keys(prefix, false)],
             Self::Write(prefix) => return vec![keys(prefix, true)],
             Self::ReadStream(names) => return names.streams(false),
@@ -487,15 +470,7 @@ impl AclRule {
             _ => return None,
         };
         let reads = matches!(grant, AclPermission::Keys { write: false, .. }) || kind == FORKS;
-        let producer = names.strip_prefix(LOG).and_then(|rest| rest.strip_prefix('/'));
-        if let Some(producer) = producer {
-            return Some(Self::Append(NamePattern(producer.replace(SLASH, "/"))));
-        }
-        Some(match names {
-            log if log == LOG => Self::AppendLog,
-            names if reads => Self::ReadStream(NamePattern(names)),
-            names => Self::WriteStream(NamePattern(names)),
-        })
+        Some(if reads { Self::ReadStream(NamePattern(names)) } else { Self::WriteStream(NamePattern(names)) })
     }
 
     /// Returns the key ranges of the client's other quotas on the same resource, which this quota replaces. Empty if
@@ -695,8 +670,6 @@ mod tests {
             "write stream:chats/7"
         );
         assert_eq!(required_rule(one(b"streams/forks/a//0001/b//0002"), true), "read stream:a");
-        assert_eq!(required_rule(one(b"streams/about/__ds/log"), true), "append log");
-        assert_eq!(required_rule(one(b"streams/about/__ds/log/shop\x1feu"), true), "append producer:shop/eu");
         assert_eq!(required_rule(one(b"streams/secrets"), true), "write keys:streams/secrets");
     }
 

@@ -46,7 +46,7 @@ mod topic;
 
 pub use acl::{
     ACL_PREFIX, ADMINISTRATOR, AclPermission, AclRule, NamePattern, ParseAclRuleError, QuotaKind,
-    ReservedKeyspace, TopicAccess, http_sequence_keys,
+    ReservedKeyspace, TopicAccess,
 };
 pub use audit_log::{AUDIT_ENTRIES_MAX, AUDIT_PREFIX, AuditEntry};
 pub use cdc_progress::{CAPTURE_PROGRESS_PREFIX, CdcProgress};

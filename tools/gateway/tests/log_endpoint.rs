@@ -10,7 +10,7 @@ use sequor_client::{
 use crate::gateway_harness::{Gateway, Http, producer_append, read_until};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn http_and_native_producers_share_one_name_and_fence_each_other() {
+async fn http_and_native_producers_share_one_name_and_the_native_one_fences() {
     let cluster = Cluster::start(1).await.unwrap();
     let gateways = [Gateway::start(&cluster), Gateway::start(&cluster)];
     let urls: Vec<_> = gateways.iter().map(|gateway| format!("{}/v1/log", gateway.url)).collect();
@@ -31,30 +31,25 @@ async fn http_and_native_producers_share_one_name_and_fence_each_other() {
     // A native client that opens the same producer continues after these records, and fences the HTTP producer.
     let own = client.producer("shop/eu").open().await.unwrap();
     own.append(Record::new("cluster")).await.unwrap();
-    // The 150 requests used ten epochs of the producer, and the native client has the next one.
-    for (at, number) in [(0, 150), (1, 150), (0, 149), (0, 0)] {
-        assert_eq!(send(at, 0, number, "\"http\"").await, (403, current(10)), "{number}");
+    for (at, epoch, number) in [(0, 0, 150), (1, 0, 149), (0, 0, 0), (1, 1_800_000_000_000, 0)] {
+        assert_eq!(send(at, epoch, number, "\"http\"").await, (403, current(epoch)), "{number}");
     }
-    // With a higher epoch, the HTTP producer takes the name back.
-    assert_eq!(send(1, 11, 0, "\"back\"").await, (200, current(11)));
-    assert_eq!(send(0, 11, 1, "\"end\"").await, (200, current(11)));
-    assert_eq!(send(0, 10, 0, "1").await, (403, current(11)));
-    assert!(own.append(Record::new("late, too")).await.is_err());
+    own.append(Record::new("still open")).await.unwrap();
 
     let mut tail = client.tail(Offset(0)).await.unwrap();
     let mut values = Vec::new();
-    for _ in 0..153 {
+    for _ in 0..152 {
         let read = tail.recv().await.unwrap();
         assert_eq!(&*read.producer, "shop/eu");
         values.push(String::from_utf8(read.value.unwrap().to_vec()).unwrap());
     }
     assert!(values[..150].iter().all(|value| value == "\"http\""));
-    assert_eq!(values[150..], ["cluster", "\"back\"", "\"end\""]);
-    assert_eq!(client.end().await.unwrap().end, Offset(153));
+    assert_eq!(values[150..], ["cluster", "still open"]);
+    assert_eq!(client.end().await.unwrap().end, Offset(152));
 
     let shop = client.lookup("shop/eu").await.unwrap().unwrap();
     client.retire(shop.id, shop.epoch).await.unwrap();
-    assert_eq!(send(0, 11, 2, "1").await.0, 410);
+    assert_eq!(send(0, 0, 150, "1").await.0, 410);
 
     // After the producer is deleted, the same request counts as a new write.
     assert!(client.delete_producer("shop/eu").await.unwrap());

@@ -14,7 +14,7 @@ use sequor_cli_common::{
     },
 };
 use sequor_client::{
-    CallError, Client, KvError,
+    CallError, Client,
     protocol::{self, AnnotateRequest, Rejection, ResolveResponse, Sequence},
 };
 use serde::Serialize;
@@ -351,11 +351,7 @@ pub(crate) fn delete_failure(error: CallError) -> CliError {
 
 async fn retire(client: &Client, name: &str, delete: bool) -> Result<(), CliError> {
     if delete {
-        let failure = |error| match error {
-            KvError::Read(error) => delete_failure(error),
-            error => error.into(),
-        };
-        if client.delete_producer(name).await.map_err(failure)? {
+        if client.delete_producer(name).await.map_err(delete_failure)? {
             return buffered_stdout::print_best_effort(&format!(
                 "{} is deleted: the name is free\n",
                 sanitize(name)

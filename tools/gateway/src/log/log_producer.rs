@@ -64,11 +64,9 @@ fn position(producer: &ProducerInfo) -> Option<(u64, u64)> {
         .then(|| (number(NUMBER_BITS), number(0) + batches_in_epoch(producer) as u64))
 }
 
-fn fenced(epoch: u64) -> HttpError {
-    let text = format!(
-        "another program has opened this producer: to take it back, use a Producer-Epoch above {epoch}"
-    );
-    HttpError::new(403, text).with_header("producer-epoch", epoch)
+fn fenced(epoch: u64, advice: &str) -> HttpError {
+    HttpError::new(403, format!("another program has opened this producer: {advice}"))
+        .with_header("producer-epoch", epoch)
 }
 
 /// Checks the request's epoch and sequence number. Returns the next `Producer-Seq` of its epoch.
@@ -78,13 +76,14 @@ fn check_order(producer: Option<&ProducerInfo>, request: &ProducerSeq) -> Result
         Some((producer, _)) if producer.retired => {
             return Err(HttpError::from_call_error(CallError::Rejected(Rejection::Retired)));
         }
-        Some((_, Some((current, _)))) if epoch < current => return Err(fenced(current)),
+        Some((_, Some((current, _)))) if epoch < current => {
+            return Err(fenced(current, &format!("to take it back, use a Producer-Epoch above {current}")));
+        }
         Some((_, Some((current, next)))) if epoch == current && sequence <= next => return Ok(next),
         Some((_, Some((current, next)))) if epoch == current => Some(SequenceCheck::Gap { expected: next }),
-        // A native client has replaced the instance ID. The brokers' epoch is above every earlier `Producer-Epoch` of
-        // a client that counts its epochs from 0.
-        Some((producer, None)) if sequence > 0 || epoch < producer.epoch.0 => {
-            return Err(fenced(epoch.max(producer.epoch.0 - 1)));
+        // A native client has replaced the instance ID, so a retry can no longer be told from a new epoch.
+        Some((_, None)) => {
+            return Err(fenced(epoch, "it does not use HTTP, so continue with another Producer-Id"));
         }
         Some(_) => (sequence > 0).then_some(SequenceCheck::NonZeroStart),
         None => ProducerState::check_order(None, epoch, sequence),
