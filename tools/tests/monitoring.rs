@@ -135,7 +135,7 @@ fn dashboard_alerts_and_docs_match_the_exported_metrics() {
     );
     // The leader may change meanwhile. Repeating the append gives the new leader request metrics too.
     let metrics = wait_for("a ready leader whose metrics include the requests and the records", || {
-        cluster.ok(&["append", "--producer", "p", input.to_str().unwrap()]);
+        cluster.ok(&["append", "--producer", "p", "--topic", "t", input.to_str().unwrap()]);
         let pages = pages();
         let added = appended(&pages) - before;
         assert!(added <= 3.0, "{added} records");
@@ -144,6 +144,7 @@ fn dashboard_alerts_and_docs_match_the_exported_metrics() {
                 && value(page, "sequor_ready") == 1.0
                 && page.contains("sequor_group_lag_records{group=\"g\",partition=\"\"} 3\n")
                 && page.contains("sequor_capture_retained_wal_bytes{capture=\"orders\"} 2048\n")
+                && page.contains("sequor_topic_end_offset{topic=\"t\"} 3\n")
                 && page.contains("sequor_group_members{group=\"g\",partition=\"\"} 0\n")
                 && page.contains("sequor_request_duration_seconds_bucket{stream=\"requests\",le=\"10\"}")
         };

@@ -50,6 +50,7 @@ fn commands_write_read_consume_and_manage_a_topic() {
         [json!(4), json!("orders"), json!(5)]
     );
     fails(&cluster, ("tail --topic missing", ""), 3, "does not exist");
+    fails(&cluster, ("consumer run typo --topic missing --until-end -- cat", ""), 3, "does not exist");
     fails(&cluster, ("tail --topic a*", ""), 2, "invalid name");
 
     let bill =
@@ -69,6 +70,27 @@ fn commands_write_read_consume_and_manage_a_topic() {
     ok(&cluster, &format!("{} --yes", in_use.split('`').nth(1).unwrap().trim_start_matches("sequor ")), "");
     ok(&cluster, "topic delete orders --yes", "");
     fails(&cluster, ("topic describe orders", ""), 3, "does not exist");
+}
+
+#[test]
+fn describe_top_and_check_report_a_trimmed_topic() {
+    let cluster = Cluster::start();
+    ok(&cluster, "append --topic orders", "a\nb\nc\n");
+    let ack = r#"sed -u 's/^{"offset":\([0-9]*\).*/{"ack":\1}/'"#;
+    cluster.ok(&["consumer", "run", "billing", "--topic", "orders", "--until-end", "--", "sh", "-c", ack]);
+    ok(&cluster, "append --topic orders", "d\ne\n");
+    ok(&cluster, "topic trim orders --before 4 --yes", "");
+
+    let top = ok(&cluster, "top", "");
+    assert!(top.lines().any(|line| line.split_whitespace().take(3).eq(["orders", "1", "5"])), "{top}");
+    let (_, findings, _) = run(&cluster, "check", "");
+    assert!(findings.contains("the topic orders was trimmed before"), "{findings}");
+
+    let described = ok(&cluster, "topic describe orders", "");
+    assert!(described.contains("never:") && described.contains("`sequor trim --before 5`"), "{described}");
+    ok(&cluster, "trim --before 5 --yes --no-wait", "");
+    let described: Value = serde_json::from_str(&ok(&cluster, "topic describe orders -o json", "")).unwrap();
+    assert_eq!(described["erasure"], "scheduled");
 }
 
 #[test]

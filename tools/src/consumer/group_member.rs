@@ -26,6 +26,7 @@ use super::{
     partitioned_member::process_partitions,
     processing_loop::process,
 };
+use crate::records::topic::find_topic;
 
 /// Delay before a member rejoins its group.
 const REJOIN_DELAY: Duration = Duration::from_secs(1);
@@ -53,7 +54,14 @@ impl GroupMember<'_> {
         if options.until_end {
             // Joining the group retries for as long as the cluster is unreachable. With `--until-end` that must be an
             // error instead, so contact the cluster first.
-            interruptions.run_until_signal(async { Ok(self.client.end().await?) }).await?;
+            // A missing topic is an error too: a mistyped name would otherwise succeed without processing anything.
+            let contact = async {
+                match self.topic {
+                    Some(name) => find_topic(self.client, name).await.map(drop),
+                    None => Ok(self.client.end().await.map(drop)?),
+                }
+            };
+            interruptions.run_until_signal(contact).await?;
         }
         let mut options = Arc::new(options);
         while let Err(failure) = self.join_and_process(&mut options, command, interruptions).await {

@@ -162,7 +162,7 @@ fn parse_retention(text: &str) -> Result<TopicRetention, String> {
         };
         if value.is_none_or(|value| value == 0 || slot.replace(value).is_some()) {
             return Err(
-                "expected log, forever, an age such as 7d, a size such as 10GB, or both, as in 7d,10GB"
+                "expected log, forever, an age such as 7d, a size such as 10GB (in capitals), or both, as in 7d,10GB"
                     .into(),
             );
         }
@@ -170,7 +170,7 @@ fn parse_retention(text: &str) -> Result<TopicRetention, String> {
     Ok(TopicRetention::Own { age_ms, bytes })
 }
 
-fn format_retention(retention: TopicRetention) -> String {
+pub(crate) fn format_retention(retention: TopicRetention) -> String {
     let age = retention.age_ms().map(|ms| humantime::format_duration(Duration::from_millis(ms)).to_string());
     // Print a size in the kind of unit in which it was given.
     let size = |bytes: u64| {

@@ -1,4 +1,4 @@
-//! The producers and the newest records, which `sequor top` shows in addition to the cluster overview.
+//! The topics, the producers and the newest records, which `sequor top` shows in addition to the cluster overview.
 
 use std::time::Duration;
 
@@ -9,20 +9,24 @@ use sequor_cli_common::{
 };
 use sequor_client::{
     Client, TailRecord,
-    protocol::{Offset, ProducerInfo},
+    protocol::{ListTopicsRequest, Offset, ProducerInfo, TopicInfo},
 };
 use tokio::time::timeout;
 
-/// Maximum number of producers that are listed.
-const PRODUCERS_MAX: u32 = 200;
+/// Maximum number of topics, and of producers, that are listed.
+const ROWS_MAX: u32 = 200;
 /// Maximum number of records that are shown.
 const RECORDS_MAX: u64 = 20;
-/// Timeout for reading the producers, or the records.
+/// Timeout for reading one list, or the records.
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The producers and the newest records. If a read fails, the earlier rows are kept.
+/// The topics, the producers and the newest records. If a read fails, the earlier rows are kept.
 #[derive(Clone, Debug, Default)]
 pub(super) struct LogActivity {
+    /// The first topics by name.
+    pub(super) topics: Vec<TopicInfo>,
+    /// Whether there are further topics.
+    pub(super) has_more_topics: bool,
     /// The first producers by name.
     pub(super) producers: Vec<ProducerInfo>,
     /// Why producers are missing from the list, if any are.
@@ -34,9 +38,12 @@ pub(super) struct LogActivity {
 }
 
 impl LogActivity {
-    pub(super) async fn read_producers(&mut self, client: &Client) {
+    /// Reads the producers and the topics, which need the same ACL rule.
+    pub(super) async fn read_lists(&mut self, client: &Client) {
         let read = async {
-            let page = client.producers(String::new(), PRODUCERS_MAX).await?;
+            let topics = client.call(ListTopicsRequest { from: String::new(), limit: ROWS_MAX }).await?;
+            (self.topics, self.has_more_topics) = (topics.topics, topics.next.is_some());
+            let page = client.producers(String::new(), ROWS_MAX).await?;
             self.producers = page.producers;
             Ok(match page.next {
                 Some(_) => Some("`sequor producer list` shows more producers".to_owned()),

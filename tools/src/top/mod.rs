@@ -42,8 +42,8 @@ const ACTIVITY_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = format!("\
-Shows the brokers, consumer groups, producers, locks and schedules, the events since it started and, if there is \
-space, the newest records. It only reads. The lists need the ACL rule `read state`, and the records `read log`.
+Shows the brokers, topics, consumer groups, producers, locks and schedules, the events since it started and, if there \
+is space, the newest records. It only reads. The lists need the ACL rule `read state`, and the records `read log`.
 
 {KEYS_HELP}
 
@@ -68,7 +68,7 @@ pub(crate) async fn run(args: TopArgs, global: &GlobalArgs) -> Result<(), CliErr
         }
         format => {
             let mut activity = LogActivity::default();
-            let (overview, ()) = tokio::join!(poller.poll_with_rates(), activity.read_producers(&client));
+            let (overview, ()) = tokio::join!(poller.poll_with_rates(), activity.read_lists(&client));
             print(overview, &activity, format.unwrap_or(OutputFormat::Table))
         }
     };
@@ -80,8 +80,8 @@ fn print(overview: ClusterOverview, activity: &LogActivity, format: OutputFormat
     buffered_stdout::print(&match format {
         OutputFormat::Json => serde_json::to_string(&overview).expect("all map keys are strings") + "\n",
         OutputFormat::Table => {
-            let tables =
-                TopTable::all(&overview, activity, SortOrder::Name, usize::MAX).map(|sheet| sheet.text());
+            let tables = TopTable::all(&overview, activity, SortOrder::Name, usize::MAX);
+            let tables: Vec<_> = tables.iter().map(TopTable::text).collect();
             format!("{}\n\n{}", tables::headline(&overview).1, tables.join("\n"))
         }
     })?;
@@ -103,7 +103,7 @@ async fn run_interactive(client: &Client, mut poller: OverviewPoller) -> Result<
     let reading = async {
         let mut activity = LogActivity::default();
         loop {
-            activity.read_producers(client).await;
+            activity.read_lists(client).await;
             activity.read_records(client).await;
             activity_tx.send_replace(activity.clone());
             sleep(ACTIVITY_INTERVAL).await;

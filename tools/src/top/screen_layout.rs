@@ -20,7 +20,7 @@ use sequor_cli_common::{
 
 use super::{
     log_activity::LogActivity,
-    tables::{SortOrder, TABLES, TopRow, TopTable, headline},
+    tables::{SortOrder, TopRow, TopTable, headline},
     terminal::KeyAction,
 };
 use crate::records::record_table::RecordTable;
@@ -183,7 +183,7 @@ impl DashboardState {
     /// Lays out the tables, the newest records and the newest events in `available_lines` lines.
     fn main_view(
         &self,
-        top_tables: &[TopTable; TABLES],
+        top_tables: &[TopTable],
         overview: &ClusterOverview,
         activity: &LogActivity,
         (width, available_lines): (usize, usize),
@@ -206,12 +206,7 @@ impl DashboardState {
     }
 
     /// Lays out all tables in `available_lines` lines.
-    fn tables(
-        &self,
-        top_tables: &[TopTable; TABLES],
-        width: usize,
-        available_lines: usize,
-    ) -> Vec<Line<'static>> {
+    fn tables(&self, top_tables: &[TopTable], width: usize, available_lines: usize) -> Vec<Line<'static>> {
         let note = |table: &TopTable| {
             table.note.as_ref().map_or_else(Vec::new, |note| wrap("", note, width, Style::new().dim()))
         };
@@ -219,7 +214,7 @@ impl DashboardState {
         let frame = |table: &TopTable| 1 + usize::from(!table.rows.is_empty()) + note(table).len();
         let taken = top_tables.iter().map(frame).sum();
         let shares = allocate_rows(
-            top_tables.each_ref().map(|table| table.rows.len()),
+            &top_tables.iter().map(|table| table.rows.len()).collect::<Vec<_>>(),
             available_lines.saturating_sub(taken),
         );
         let mut lines = Vec::new();
@@ -346,11 +341,12 @@ fn style(tone: RowStyle) -> Style {
 
 /// Returns how many rows each table shows within `available_lines` lines. The brokers have priority, but every
 /// non-empty table gets one row.
-fn allocate_rows(rows: [usize; TABLES], available_lines: usize) -> [usize; TABLES] {
-    let mut shares = rows.map(|rows| rows.min(1));
+fn allocate_rows(rows: &[usize], available_lines: usize) -> Vec<usize> {
+    let mut shares: Vec<_> = rows.iter().map(|rows| *rows.min(&1)).collect();
     shares[0] = rows[0].min(shares[0] + available_lines.saturating_sub(shares.iter().sum()));
     while shares.iter().sum::<usize>() < available_lines {
-        let Some(next) = (1..TABLES).filter(|at| shares[*at] < rows[*at]).min_by_key(|at| shares[*at]) else {
+        let Some(next) = (1..rows.len()).filter(|at| shares[*at] < rows[*at]).min_by_key(|at| shares[*at])
+        else {
             break;
         };
         shares[next] += 1;
@@ -390,9 +386,9 @@ mod tests {
 
     #[test]
     fn remaining_lines_are_shared_evenly_after_the_brokers() {
-        assert_eq!(allocate_rows([3, 50, 2, 50, 0], 13), [3, 4, 2, 4, 0]);
-        assert_eq!(allocate_rows([5, 1, 0, 1, 2], 100), [5, 1, 0, 1, 2]);
-        assert_eq!(allocate_rows([5, 9, 0, 9, 9], 0), [1, 1, 0, 1, 1]);
+        assert_eq!(allocate_rows(&[3, 50, 2, 50, 0], 13), [3, 4, 2, 4, 0]);
+        assert_eq!(allocate_rows(&[5, 1, 0, 1, 2], 100), [5, 1, 0, 1, 2]);
+        assert_eq!(allocate_rows(&[5, 9, 0, 9, 9], 0), [1, 1, 0, 1, 1]);
     }
 
     #[test]

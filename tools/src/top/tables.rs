@@ -14,16 +14,16 @@ use sequor_cli_common::{
         table::{RowStyle, Table},
     },
 };
-use sequor_client::protocol::{ProducerInfo, RaftRole};
+use sequor_client::protocol::{ProducerInfo, RaftRole, TopicInfo};
 
 use super::log_activity::LogActivity;
+use crate::records::topic::format_retention;
 
 /// Maximum number of characters of a name in a table. The detail view shows the whole name.
 const NAME_CHARACTERS_MAX: usize = 28;
 /// A group counts as stalled once its records have waited this many milliseconds.
 const WAITING_MS_MAX: u64 = 10_000;
-/// Number of tables on the dashboard.
-pub(super) const TABLES: usize = 5;
+
 /// The columns that the table of brokers omits if it does not fit: version, memory and uptime. The details have them.
 const OPTIONAL_BROKER_COLUMNS: [usize; 3] = [2, 9, 3];
 
@@ -33,8 +33,8 @@ pub(super) enum SortOrder {
     /// By name, or by id.
     #[default]
     Name,
-    /// Most urgent first: brokers by their lag and then their writes, groups by their lag, locks by their waiters, and
-    /// schedules by their failures and then their next fire time.
+    /// Most urgent first: brokers by their lag and then their writes, topics by their last write, groups by their lag,
+    /// locks by their waiters, and schedules by their failures and then their next fire time.
     Urgency,
 }
 
@@ -62,24 +62,27 @@ pub(super) struct TopRow {
 }
 
 impl TopTable {
-    /// Builds the tables of brokers, groups, producers, locks and schedules, for lines of `width` characters.
+    /// Builds the tables of brokers, topics (if there are any), groups, producers, locks and schedules, for lines of
+    /// `width` characters.
     pub(super) fn all(
         overview: &ClusterOverview,
         activity: &LogActivity,
         order: SortOrder,
         width: usize,
-    ) -> [Self; TABLES] {
+    ) -> Vec<Self> {
         let (now_ms, lists) = (overview.at_ms, &overview.lists);
         let mut brokers: Vec<_> = overview.brokers.iter().collect();
         let mut groups: Vec<_> = lists.groups.rows.iter().collect();
         let mut locks: Vec<_> = lists.locks.rows.iter().collect();
         let mut schedules: Vec<_> = lists.schedules.rows.iter().collect();
+        let mut topics: Vec<_> = activity.topics.iter().collect();
         groups.sort_by_key(|group| &group.name);
         if order == SortOrder::Urgency {
             let writes = |broker: &BrokerOverview| {
                 broker.current_metrics().and_then(|it| it.writes_per_s).map(|it| it as u64)
             };
             brokers.sort_by_key(|broker| (broker.reachable, Reverse((broker.lag_entries, writes(broker)))));
+            topics.sort_by_key(|topic| Reverse(topic.last_write_ms));
             groups.sort_by_key(|group| Reverse(group.lag));
             locks.sort_by_key(|lock| Reverse(lock.waiter_count));
             schedules.sort_by_key(|it| (Reverse(it.failures), it.next_ms.unwrap_or(i64::MAX)));
@@ -88,7 +91,7 @@ impl TopTable {
             "id", "role", "version", "uptime", "lag", "writes/s", "reads/s", "sync", "free", "memory",
             "clients",
         ];
-        [
+        let mut tables = vec![
             Self::new(
                 head,
                 3..11,
@@ -124,7 +127,16 @@ impl TopTable {
                 schedules.into_iter().map(|it| schedule(it, now_ms)),
                 note(&lists.schedules, "schedules"),
             ),
-        ]
+        ];
+        if !topics.is_empty() {
+            let head = ["topic", "records", "end offset", "size", "last write", "retention"];
+            let note = activity.has_more_topics.then(|| "`sequor topic list` shows more topics".to_owned());
+            tables.insert(
+                1,
+                Self::new(head, 1..5, (width, &[]), topics.into_iter().map(|it| topic(it, now_ms)), note),
+            );
+        }
+        tables
     }
 
     fn new<const COLUMNS: usize>(
@@ -300,6 +312,26 @@ fn group(group: &ConsumerGroupRow, now_ms: i64) -> (TopRow, [String; 6]) {
     ];
     let chart = Some(("lag", group.lag as f64));
     (TopRow { chart, ..TopRow::new(format!("group {}", group.name), tone, details) }, cells)
+}
+
+fn topic(topic: &TopicInfo, now_ms: i64) -> (TopRow, [String; 6]) {
+    let (name, records, end) =
+        (sanitize(&topic.name), format_thousands(topic.records()), format_thousands(topic.end.0));
+    let (size, retention) = (format_coarse_size(topic.bytes), format_retention(topic.retention));
+    let last_write_ms = topic.last_write_ms.map(u64::cast_signed);
+    let details = vec![
+        ("first offset", format_thousands(topic.first.0)),
+        ("end offset", end.clone()),
+        ("size", size.clone()),
+        ("last write", or_dash(last_write_ms.map(format_timestamp))),
+        ("retention", retention.clone()),
+    ];
+    let last_write = or_dash(last_write_ms.map(|ms| from_now(ms.min(now_ms), now_ms)));
+    let (cells, chart) = (
+        [abbreviate(&name), records, end, size, last_write, retention],
+        Some(("records", topic.records() as f64)),
+    );
+    (TopRow { chart, ..TopRow::new(format!("topic {name}"), RowStyle::Plain, details) }, cells)
 }
 
 fn producer(producer: &ProducerInfo) -> (TopRow, [String; 4]) {

@@ -1,9 +1,9 @@
 //! The metrics of a broker, in the Prometheus text format.
 //!
 //! Metric names are a stable interface: dashboards and alerts use them. `docs/monitoring.md` documents them, and a test
-//! checks that list. Labels contain the names of clients and consumer groups, but no keys or records.
+//! checks that list. Labels contain the names of clients, topics and groups, but no keys or records.
 
-use std::{collections::BTreeSet, fmt, fs, sync::atomic::Ordering::Relaxed, time::UNIX_EPOCH};
+use std::{cmp::Reverse, collections::BTreeSet, fmt, fs, sync::atomic::Ordering::Relaxed, time::UNIX_EPOCH};
 
 use prometheus_client::{
     collector::Collector,
@@ -20,6 +20,7 @@ use sequor_protocol::{
     CdcProgress, CertificateKind, ConnectionRejectReason, GROUP_OFFSET_PREFIX, GroupLag, KeyRange,
     LimitedResourceKind, RaftRole, ResourceUsage,
 };
+use sequor_state::topics::topic::Topic;
 
 use super::published_status::{MonitorState, StatusSnapshot};
 use crate::{
@@ -29,6 +30,9 @@ use crate::{
 
 /// The HTTP content type of the Prometheus text format.
 pub(super) const CONTENT_TYPE: &str = "text/plain; version=0.0.4";
+
+/// Maximum number of topics that have metrics, which bounds the number of time series.
+const TOPICS_MAX: usize = 1000;
 
 /// Renders all metrics.
 pub(super) fn render(monitor_state: &MonitorState) -> String {
@@ -57,6 +61,7 @@ pub(super) fn render(monitor_state: &MonitorState) -> String {
         families.raft(&snapshot);
         families.state(&snapshot);
         families.groups(&snapshot);
+        families.topics(&snapshot);
         families.captures(&snapshot);
         families.activity(&snapshot);
         families.network(&snapshot);
@@ -217,6 +222,30 @@ impl MetricsBuilder {
             "The limit of each resource in the state machine.",
             all(|usage| usage.limit),
         );
+    }
+
+    /// Adds the metrics of the largest topics. Only the leader reports them, like those of consumer groups.
+    fn topics(&mut self, snapshot: &StatusSnapshot) {
+        if snapshot.status.role != RaftRole::Leader {
+            return;
+        }
+        let mut topics: Vec<_> = snapshot.state.0.topics().iter_from("").collect();
+        topics.sort_by_key(|(_, topic)| Reverse(topic.bytes()));
+        topics.truncate(TOPICS_MAX);
+        let mut add_gauge = |name, help, value: fn(&Topic) -> u64| {
+            self.gauge(
+                name,
+                help,
+                topics.iter().map(|(name, topic)| ([("topic", name.to_string())], value(topic))),
+            );
+        };
+        add_gauge("sequor_topic_first_offset", "Topic offset of the first readable record.", |topic| {
+            topic.first().0
+        });
+        add_gauge("sequor_topic_end_offset", "Topic offset that the next record will get.", |topic| {
+            topic.end().0
+        });
+        add_gauge("sequor_topic_size_bytes", "Stored size of the topic's readable batches.", Topic::bytes);
     }
 
     /// Adds the consumer group metrics. Only the leader reports them, because a broker that is cut off from the cluster

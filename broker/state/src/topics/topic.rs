@@ -92,6 +92,12 @@ impl Topic {
         self.end
     }
 
+    /// Returns the stored size of the extents in bytes.
+    #[must_use]
+    pub fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
     /// Returns an upper bound for the entries that hold a copy of a removed record, or 0 if none was removed.
     #[must_use]
     pub fn removed_index(&self) -> Index {

@@ -37,7 +37,10 @@ fn check_group(group_name: &str, all: &[GroupStatus], wait: Duration) -> Vec<Fin
     };
     let missed = records(|it| it.missed, |it| it.is_missed_exact);
     if let Some(missed) = &missed {
-        let message = format!("has lost {missed}: the log was trimmed before the group processed them");
+        let topic = all[0].lag.group.filter.topic.as_deref();
+        let source =
+            topic.map_or_else(|| "the log".to_owned(), |topic| format!("the topic {}", sanitize(topic)));
+        let message = format!("has lost {missed}: {source} was trimmed before the group processed them");
         let advice = format!("`sequor consumer seek {quoted} --skip-trimmed` continues without them");
         report(Severity::Critical, message, advice);
     }

@@ -46,7 +46,8 @@ The new cluster has a new id and new certificates. Clients need the new context 
 
 --until restores the state from before a mistake (point-in-time recovery). It keeps only the records before that \
 offset. Find the offset with `sequor tail`. Records that were trimmed from the log before the backup stay \
-removed, unless a topic has kept them.
+removed, unless a topic still kept them at that time. To undo `topic delete` or `topic trim` for such records, restore \
+a backup from before that command.
 
 With --etcd, FILE comes from `etcdctl snapshot save`. Keys keep their revisions, versions and leases, and leases \
 keep their ids. Old revisions and users are not imported.
