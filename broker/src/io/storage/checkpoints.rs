@@ -33,11 +33,9 @@ use crate::{
 /// A checkpoint is due after this many bytes of log, regardless of the number of entries, because startup reads the log
 /// after the checkpoint.
 const CHECKPOINT_INTERVAL_BYTES: u64 = 256 << 20;
-/// With `keep_bytes`, a checkpoint is due after that size divided by this, because a trimmed segment stays for two
-/// checkpoints, and for two more if it needs a relocation.
+/// With `keep_bytes`, a checkpoint is due after that size divided by this, or after a segment if that is larger. A
+/// trimmed segment stays for two checkpoints, and for two more if it needs a relocation.
 const CHECKPOINTS_PER_WINDOW: u64 = 16;
-/// Limits how often a small `keep_bytes` makes a checkpoint due.
-const CHECKPOINTS_PER_SEGMENT_MAX: u64 = 4;
 /// Between two checkpoints, the log must grow by this multiple of the last checkpoint's size, so that a large state is
 /// written less often.
 const LOG_TO_CHECKPOINT_SIZE_RATIO: u64 = 2;
@@ -102,9 +100,7 @@ impl Checkpointer {
     fn interval_bytes(&self, core: &BrokerCore) -> u64 {
         let of_window =
             core.retention_policy().bytes.map_or(u64::MAX, |bytes| bytes / CHECKPOINTS_PER_WINDOW);
-        let interval = of_window
-            .max(core.log().settings().segment_bytes / CHECKPOINTS_PER_SEGMENT_MAX)
-            .min(CHECKPOINT_INTERVAL_BYTES);
+        let interval = of_window.max(core.log().settings().segment_bytes).min(CHECKPOINT_INTERVAL_BYTES);
         interval.max(self.checkpoint_bytes * LOG_TO_CHECKPOINT_SIZE_RATIO)
     }
 

@@ -71,16 +71,15 @@ fn trimmed(first: u64) -> HttpError {
     HttpError::new(410, format!("the records before offset {first} were trimmed: read from `offset=-1`"))
 }
 
-fn tail_error(error: TailError) -> HttpError {
-    let rejected = match &error {
+fn tail_error(error: &TailError) -> HttpError {
+    let rejected = match error {
         TailError::Failed(SubscriptionFailure::Rejected(
             gone @ (Rejection::OffsetOutOfRange { .. } | Rejection::Topic { .. }),
         )) => Some(HttpError::new(410, gone.to_string())),
         TailError::Failed(SubscriptionFailure::Rejected(other)) => HttpError::from_permission_denied(other),
         _ => None,
     };
-    rejected
-        .unwrap_or_else(|| HttpError::new(503, format!("the log cannot be read: {}", error_chain(&error))))
+    rejected.unwrap_or_else(|| HttpError::new(503, format!("the log cannot be read: {}", error_chain(error))))
 }
 
 impl StreamStore {
@@ -161,9 +160,11 @@ impl StreamStore {
             return checked.map(|_| page).map_err(HttpError::from_read_error);
         }
         let _permit = self.shared.log_reads.acquire().await;
-        let (mut tail, mut bytes) = (self.tail_log(stream, LogOffset(next)).await.map_err(tail_error)?, 0);
+        let (mut tail, mut bytes) =
+            (self.tail_log(stream, LogOffset(next)).await.map_err(|error| tail_error(&error))?, 0);
         while bytes < PAGE_BYTES
-            && let Some(batch) = tail.next_batch_before(LogOffset(end)).await.map_err(tail_error)?
+            && let Some(batch) =
+                tail.next_batch_before(LogOffset(end)).await.map_err(|error| tail_error(&error))?
         {
             let chunk = self.log_chunk(stream, &batch)?;
             bytes += chunk.data.len();
