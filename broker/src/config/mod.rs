@@ -16,7 +16,7 @@
 //! | `heartbeat_ms` | `SEQUOR_HEARTBEAT_MS` | 30 | interval between the leader's heartbeats |
 //! | `election_ms` | `SEQUOR_ELECTION_MS` | 150 | minimum election timeout; the maximum is twice that |
 //! | `commit_delay_ms` | `SEQUOR_COMMIT_DELAY_MS` | 3 | longest wait for more writes while many clients write |
-//! | `segment_bytes` | `SEQUOR_SEGMENT_BYTES` | 64 MiB | size of one log segment |
+//! | `segment_bytes` | `SEQUOR_SEGMENT_BYTES` | 64 MiB | size of one log segment; less if `keep_bytes` is below 1 GiB |
 //! | `mtu` | `SEQUOR_MTU` | 6500 | largest UDP payload that path MTU discovery may probe, in bytes |
 //! | `congestion_control` | `SEQUOR_CONGESTION_CONTROL` | `cubic` | `bbr` is faster on long paths with random loss |
 //! | `connections_max` | `SEQUOR_CONNECTIONS_MAX` | 1000 | maximum connected clients; administrators get 8 more |
@@ -55,6 +55,8 @@ const ENV_PREFIX: &str = "SEQUOR_";
 const FILE_BYTES_MAX: u64 = 1 << 20;
 /// Default size of a segment, in bytes.
 pub(crate) const SEGMENT_BYTES: u64 = 64 << 20;
+/// By default, `keep_bytes` spans at least this many segments, because the log is deleted in whole segments.
+const SEGMENTS_PER_WINDOW_MIN: u64 = 16;
 /// Minimum size of a segment, in bytes: two blocks of the maximum size.
 const SEGMENT_BYTES_MIN: u64 = 8 << 20;
 /// Maximum size of a segment that the log can address, in bytes.
@@ -84,6 +86,12 @@ const CHECKPOINT_ENTRIES_MAX: u64 = 1 << 40;
 /// Maximum `scrub_minutes`: one year.
 const SCRUB_MINUTES_MAX: u64 = 525_600;
 
+/// Returns the size of a segment for a configuration that sets none: a whole number of MiB.
+fn default_segment_bytes(keep_bytes: Option<u64>) -> u64 {
+    let of_window = keep_bytes.unwrap_or(u64::MAX) / SEGMENTS_PER_WINDOW_MIN;
+    (of_window >> 20 << 20).clamp(SEGMENT_BYTES_MIN, SEGMENT_BYTES)
+}
+
 /// The complete, validated configuration of one broker.
 ///
 /// Invariants, checked by [`Config::resolve`]:
@@ -108,7 +116,7 @@ pub struct Config {
     /// The longest time in milliseconds for which the leader gathers requests before it handles them, from 0 to 10. It
     /// waits only while at least 64 clients send thousands of writes per second, and never longer than a tick.
     pub commit_delay_ms: u64,
-    /// Size of one log segment, in bytes.
+    /// Size of one log segment, in bytes. The default is 1/16 of `keep_bytes`, at least 8 MiB and at most 64 MiB.
     pub segment_bytes: u64,
     /// Largest UDP payload that path MTU discovery may probe, in bytes.
     pub mtu: u16,
@@ -308,7 +316,7 @@ impl Config {
             heartbeat_ms: layer.heartbeat_ms.unwrap_or(30),
             election_ms: layer.election_ms.unwrap_or(150),
             commit_delay_ms: layer.commit_delay_ms.unwrap_or(3),
-            segment_bytes: layer.segment_bytes.unwrap_or(SEGMENT_BYTES),
+            segment_bytes: layer.segment_bytes.unwrap_or_else(|| default_segment_bytes(layer.keep_bytes)),
             mtu: layer.mtu.unwrap_or(6500),
             congestion_control: layer.congestion_control.unwrap_or_default(),
             connections_max: layer.connections_max.unwrap_or(CONNECTIONS_DEFAULT),

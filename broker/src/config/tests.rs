@@ -64,6 +64,18 @@ fn flags_override_environment_and_file_per_key() {
 }
 
 #[test]
+fn a_small_log_has_small_segments_unless_their_size_is_set() {
+    let segment_mib = |keep_bytes, segment_bytes| {
+        let flags = PartialConfig { keep_bytes: Some(keep_bytes), segment_bytes, ..PartialConfig::default() };
+        load(FILE, &[], flags).1.unwrap().segment_bytes >> 20
+    };
+    assert_eq!(segment_mib(100 << 30, None), 64);
+    assert_eq!(segment_mib(200_000_000, None), 11);
+    assert_eq!(segment_mib(50_000_000, None), 8);
+    assert_eq!(segment_mib(200_000_000, Some(32 << 20)), 32);
+}
+
+#[test]
 fn empty_and_unrelated_variables_are_ignored() {
     let environment = [("SEQUOR_ELECTION_MS", ""), ("SEQUOR_CONTEXT", "x.toml"), ("PATH", "/bin")];
     assert_eq!(load(FILE, &environment, PartialConfig::default()).1.unwrap().election_ms, 300);
