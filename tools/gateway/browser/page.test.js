@@ -79,7 +79,7 @@ test("opens the whole value of a truncated record or key, and the help", async (
 });
 
 test("lists topics and groups, goes to an offset or a time, and opens a record", async () => {
-  const order = `{"id":12345678901234567890,"note":"${MARKUP}"}\n`;
+  const order = `{"id":1,"id":12345678901234567890,"note":"${MARKUP}"}\n`;
   sequor(["append", "--topic", "shop/eu"], order.repeat(30));
   await press("Groups");
   await expectText("#console-list tr", /billing.*the log/);
@@ -87,14 +87,14 @@ test("lists topics and groups, goes to an offset or a time, and opens a record",
   await press("Topics");
   await press("shop/eu");
   await expectText("#console-records", "the end offset is 30");
-  await page.getByLabel("Or from time").fill("2100-01-01T00:00");
+  await page.getByLabel("Or from local time").fill("2100-01-01T00:00");
   await press("Go");
   await expectText("#console-records", "no records from here on");
   await page.getByLabel("From offset").fill("2");
   await press("Go");
   await press("2");
   await expectText("#value dd", "shop/eu, offset 2");
-  await expectText("#value pre", `"id": 12345678901234567890, "note": "${MARKUP}"`);
+  await expectText("#value pre", `"id": 1, "id": 12345678901234567890, "note": "${MARKUP}"`);
   await screenshot("record", false);
   await press("Close");
   await screenshot("console");

@@ -19,7 +19,11 @@ async function load(id, parameters, render) {
     return response.ok ? { page: await response.json() } : { error: await response.text() };
   };
   const { page, error } = await read().catch(() => ({ error: "The gateway is not responding." }));
-  if (newest.get(id) === signal) byId(id).replaceChildren(element("div", "", error ? note(error) : render(page)));
+  if (newest.get(id) !== signal) return;
+  const hadFocus = byId(id).contains(document.activeElement);
+  byId(id).replaceChildren(element("div", "", error ? note(error) : render(page)));
+  byId(id).scrollTop = 0;
+  if (hadFocus) byId(id).focus();
 }
 
 const note = (text) => element("p", "empty", withCode(text));
@@ -32,9 +36,9 @@ function action(text, onclick, classes = "link") {
 function showList(view, from = "") {
   const prefix = byId("console-prefix").value.trim();
   const topic = ({ name, records, end, written_ms }) =>
-    ["", action(name, () => browse(name)), formatNumber(records), formatNumber(end), formatTimestamp(written_ms ?? 0)];
+    ["", action(name, () => reveal(name)), formatNumber(records), formatNumber(end), formatTimestamp(written_ms ?? 0)];
   const group = ({ name, topic, position, lag, is_exact }) => {
-    const input = action(topic ?? "(the log)", () => browse(topic ?? "", { offset: position }));
+    const input = action(topic ?? "(the log)", () => reveal(topic ?? "", { offset: position }));
     return ["", name, input, `${is_exact ? "" : "at most "}${formatNumber(lag)}`];
   };
   const [columns, row] = view === "topics"
@@ -51,14 +55,23 @@ function showList(view, from = "") {
   ]);
 }
 
+/** Like `browse`, but also expands the section, which is collapsed on a phone. */
+function reveal(topic, start) {
+  const section = byId("console-records").closest("section");
+  if (section.dataset.expanded === "false") section.querySelector(".toggle").click();
+  section.scrollIntoView({ block: "nearest" });
+  browse(topic, start);
+}
+
 /** Shows records of a topic, or of the log if `topic` is empty. `start` has an `offset` or a `time`. */
 function browse(topic, start = {}) {
   set(byId("console-go").elements.topic, { value: topic });
+  const ofLog = (cell) => (topic === "" ? [cell] : []);
   const row = ({ offset, timestamp, topic: name, key, value }) => {
     const link = action(formatNumber(offset), () => open(topic, offset));
-    return ["", link, formatTimestamp(timestamp), name ?? "–", key ?? "–", value ?? "(tombstone)"];
+    return ["", link, formatTimestamp(timestamp), ...ofLog(name ?? "–"), key ?? "–", value ?? "(tombstone)"];
   };
-  const columns = [numeric("Offset"), numeric("Time"), ["Topic", "data"], ["Key", "data"], ["Value", "data"]];
+  const columns = [numeric("Offset"), numeric("Time"), ...ofLog(["Topic", "data"]), ["Key", "data"], ["Value", "data"]];
   load("console-records", { view: "records", topic, ...start }, ({ rows, first, end, from, size, exists }) => {
     if (!exists) return note("There is no such topic.");
     const go = (text, offset) => action(text, () => browse(topic, { offset }), "");

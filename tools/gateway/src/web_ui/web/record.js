@@ -3,23 +3,32 @@
 import { element } from "./dom.js";
 import { formatNumber, formatTimestamp } from "./format.js";
 
-/** Larger values are not indented, because deep nesting multiplies their size. */
-const FORMATTED_CHARACTERS_MAX = 100_000;
+/** Deeper levels get no further indentation, because it multiplies the size of a value. */
+const INDENTED_DEPTH_MAX = 16;
 
 const escapeControls = (text) =>
   text.replace(/(?![\n\t])[\p{Cc}\p{Bidi_Control}]/gu, (found) => `\\u{${found.codePointAt(0).toString(16)}}`);
 
 const decoded = (text, encoding) => (encoding ? `(binary, in base64) ${text}` : text);
 
-/** Indents JSON, and returns other text unchanged. Numbers keep all their digits. */
+/** A string, an empty object or array, white space, or a punctuation mark of JSON. */
+const JSON_TOKEN = /"(?:[^"\\]|\\.)*"|\{\s*\}|\[\s*\]|[\s{}[\],:]/g;
+
+/** Indents JSON, and returns other text unchanged. Only white space changes, so all digits and repeated names stay. */
 function indented(text) {
-  if (text.length > FORMATTED_CHARACTERS_MAX) return text;
   try {
-    const exact = (_, value, context) => (typeof value === "number" ? JSON.rawJSON(context.source) : value);
-    return JSON.stringify(JSON.parse(text, exact), null, 2);
+    JSON.parse(text);
   } catch {
     return text;
   }
+  let depth = 0;
+  const newline = (change) => `\n${"  ".repeat(Math.min((depth += change), INDENTED_DEPTH_MAX))}`;
+  return text.replace(JSON_TOKEN, (token) => {
+    if (token.length > 1) return token;
+    if ("{[".includes(token)) return token + newline(1);
+    if ("}]".includes(token)) return newline(-1) + token;
+    return { ",": `,${newline(0)}`, ":": ": " }[token] ?? "";
+  });
 }
 
 export function describeRecord(record) {
