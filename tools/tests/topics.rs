@@ -39,8 +39,8 @@ fn commands_write_read_consume_and_manage_a_topic() {
     fails(&cluster, ("append --topic orders --expect-offset 2", "d\n"), 3, "would get offset 3, not 2");
     ok(&cluster, "append --topic orders --expect-offset 3", "d\n");
     let script = "when\n end = 4 --topic orders\nthen\n append e --topic orders\n append f --topic audit\n";
-    ok(&cluster, "kv txn", script);
-    fails(&cluster, ("kv txn", script), 3, "end = 4 --topic orders");
+    assert!(ok(&cluster, "kv txn", script).contains("topic offsets 4, 0"));
+    fails(&cluster, ("kv txn", script), 3, "the end offset of the topic is now 5");
 
     assert_eq!(ok(&cluster, "tail --topic orders --from 2", ""), "c\nd\ne\n");
     assert_eq!(ok(&cluster, "tail --topic orders --since 1h -n 1", ""), "a\n");
@@ -90,7 +90,14 @@ fn describe_top_and_check_report_a_trimmed_topic() {
     assert!(described.contains("never:") && described.contains("`sequor trim --before 5`"), "{described}");
     ok(&cluster, "trim --before 5 --yes --no-wait", "");
     let described: Value = serde_json::from_str(&ok(&cluster, "topic describe orders -o json", "")).unwrap();
-    assert_eq!(described["erasure"], "scheduled");
+    assert_eq!(
+        (&described["erasure"], &described["erasure_delayed_by"]),
+        (&json!("scheduled"), &Value::Null)
+    );
+
+    ok(&cluster, "topic create audit --retention forever", "");
+    ok(&cluster, "append --topic audit", &format!("{}\n", "x".repeat(10_000)).repeat(500));
+    assert!(ok(&cluster, "topic describe orders", "").contains("The topic audit keeps"));
 }
 
 #[test]

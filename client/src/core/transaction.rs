@@ -112,6 +112,12 @@ impl Transaction {
             .for_each(|batch| batch.set_default_timestamp(timestamp));
     }
 
+    /// Returns the compares, in the order of [`FailedCompare::compare`](crate::protocol::FailedCompare::compare).
+    #[must_use]
+    pub fn compares(&self) -> &[Compare] {
+        &self.when
+    }
+
     /// Returns the number of sequence numbers that the transaction uses: one for itself, plus one for each record of
     /// the branch with more records.
     #[must_use]

@@ -28,7 +28,7 @@ use sequor_cli_common::{
     },
 };
 use sequor_client::{
-    CasResult, Client, KeyRange, KeyValue, Kv, KvError, Op, RangeQuery, Transaction, WatchEvent,
+    CasResult, Client, Compare, KeyRange, KeyValue, Kv, KvError, Op, RangeQuery, Transaction, WatchEvent,
     WatchRequest,
     protocol::{OpResult, ProducerId, Revision},
 };
@@ -443,6 +443,7 @@ async fn transact(
     line_format: LineFormat,
     output: &mut BufferedStdout,
 ) -> Result<(), CliError> {
+    let compares = transaction.compares().to_vec();
     let done = kv.transact(transaction).await?;
     let outcome = TxnResultJson::new(&done);
     match line_format {
@@ -453,12 +454,16 @@ async fn transact(
         None => Ok(()),
         Some(failed_compare) => {
             let condition = conditions.get(failed_compare.compare as usize).cloned().unwrap_or_default();
-            let fallback = match condition.starts_with("end ") {
-                true => format!("the end offset of the log is {}", done.end),
-                false if done.duplicate => {
+            let fallback = match compares.get(failed_compare.compare as usize) {
+                Some(Compare::End(..)) => format!("the end offset of the log is {}", done.end),
+                Some(Compare::TopicEnd(topic, ..)) => match kv.client().bounds(Some(topic)).await {
+                    Ok(bounds) => format!("the end offset of the topic is now {}", bounds.end),
+                    Err(_) => "the topic has another end offset".to_owned(),
+                },
+                _ if done.duplicate => {
                     "the response was lost, and the brokers no longer have the compared value".to_owned()
                 }
-                false => "there is no such key".to_owned(),
+                _ => "there is no such key".to_owned(),
             };
             let (found, condition) =
                 (describe_found(failed_compare.found.as_ref(), &fallback), truncate(&sanitize(&condition)));

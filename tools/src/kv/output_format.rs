@@ -135,6 +135,9 @@ pub(super) struct TxnResultJson<'a> {
     revision: u64,
     /// Offset of the first appended record.
     offset: Option<u64>,
+    /// For each run of appended records with the same topic, the topic offset of the first.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    topic_offsets: Vec<u64>,
     end: u64,
     results: Vec<OpResultJson<'a>>,
 }
@@ -184,6 +187,7 @@ impl<'a> TxnResultJson<'a> {
             failed_compare: done.failed_compare.as_ref().map(unmet),
             revision: done.revision.0,
             offset: done.offset.map(|offset| offset.0),
+            topic_offsets: done.topic_offsets.iter().map(|offset| offset.0).collect(),
             end: done.end.0,
             results: done.results.iter().map(response).collect(),
         }
@@ -213,7 +217,12 @@ impl fmt::Display for TxnResultJson<'_> {
             }
         }
         if let Some(offset) = self.offset {
-            writeln!(f, "appended at offset {offset}")?;
+            match self.topic_offsets.iter().map(u64::to_string).collect::<Vec<_>>().join(", ").as_str() {
+                "" => writeln!(f, "appended at offset {offset}")?,
+                in_topics => {
+                    writeln!(f, "appended at log offset {offset}, and at the topic offsets {in_topics}")?
+                }
+            }
         }
         let has_written = self.results.iter().any(|response| match response {
             OpResultJson::Put { .. } | OpResultJson::Added { .. } => true,

@@ -249,7 +249,9 @@ pub(crate) async fn run(args: TopicArgs, global: &GlobalArgs) -> Result<(), CliE
             }
             TopicCommand::List { prefix, output } => list(&client, &prefix.unwrap_or_default(), output).await,
             TopicCommand::Describe { name, output } => {
-                describe(&find_topic(&client, &name).await?, client.topic_erasure(&name).await?, output)
+                let (topic, erasure) =
+                    (find_topic(&client, &name).await?, client.topic_erasure(&name).await?);
+                describe(&topic, erasure, delaying_topic(&client, erasure).await.as_ref(), output)
             }
             TopicCommand::Alter { name, retention, yes } => {
                 let topic = find_topic(&client, &name).await?;
@@ -312,6 +314,22 @@ struct DescriptionJson<'a> {
     topic: TopicJson<'a>,
     erasure: &'static str,
     erasure_within_ms: Option<u64>,
+    erasure_delayed_by: Option<&'a str>,
+}
+
+/// Topics with their own retention can delay an erasure once they hold this many bytes: half of the smallest segment.
+const DELAYING_BYTES_MIN: u64 = 4 << 20;
+
+/// Returns the largest topic with its own retention, if such topics may keep old segments on disk. Returns `None` if
+/// the client may not list the topics.
+async fn delaying_topic(client: &Client, erasure: TopicErasure) -> Option<TopicInfo> {
+    if erasure == TopicErasure::Done {
+        return None;
+    }
+    let mut topics = client.topics("").await.ok()?;
+    topics.retain(|topic| topic.retention != TopicRetention::Log);
+    let kept_bytes: u64 = topics.iter().map(|topic| topic.bytes).sum();
+    topics.into_iter().max_by_key(|topic| topic.bytes).filter(|_| kept_bytes >= DELAYING_BYTES_MIN)
 }
 
 /// Returns a word for machines and a sentence that say when removed records leave the disks.
@@ -332,7 +350,10 @@ fn explain_erasure(topic: &TopicInfo, erasure: TopicErasure) -> (&'static str, S
         }
         TopicErasure::AfterTrim(offset) => (
             "never",
-            format!("never: {stays}, unless you set `keep_hours` or run `sequor trim --before {offset}`"),
+            format!(
+                "never: {stays}, unless you set `keep_hours` or run `sequor trim --before {offset}`. Both also remove \
+                 the records without a topic, and those of all topics with the log's retention"
+            ),
         ),
         TopicErasure::Blocked => (
             "never",
@@ -341,16 +362,35 @@ fn explain_erasure(topic: &TopicInfo, erasure: TopicErasure) -> (&'static str, S
     }
 }
 
-fn describe(topic: &TopicInfo, erasure: TopicErasure, format: OutputFormat) -> Result<(), CliError> {
+fn describe(
+    topic: &TopicInfo,
+    erasure: TopicErasure,
+    delaying: Option<&TopicInfo>,
+    format: OutputFormat,
+) -> Result<(), CliError> {
     let (word, sentence) = explain_erasure(topic, erasure);
+    let delay = delaying.map(|kept| {
+        let (name, size) = (sanitize(&kept.name), humanize::bytes(kept.bytes));
+        let text = format!(
+            "a segment with kept records stays until more has been trimmed than topics keep. The topic {name} keeps \
+             {size}: trim it, or wait for more records to pass through the log"
+        );
+        ("delay", text)
+    });
     buffered_stdout::print(&match format {
         OutputFormat::Json => {
             let erasure_within_ms = if let TopicErasure::Within(ms) = erasure { Some(ms) } else { None };
-            let json = DescriptionJson { topic: TopicJson::new(topic), erasure: word, erasure_within_ms };
+            let erasure_delayed_by = delaying.map(|kept| kept.name.as_str());
+            let json = DescriptionJson {
+                topic: TopicJson::new(topic),
+                erasure: word,
+                erasure_within_ms,
+                erasure_delayed_by,
+            };
             serde_json::to_string(&json).expect("a description has only string keys") + "\n"
         }
         OutputFormat::Table => {
-            let lines = COLUMNS.into_iter().zip(row(topic)).chain([("erasure", sentence)]);
+            let lines = COLUMNS.into_iter().zip(row(topic)).chain([("erasure", sentence)]).chain(delay);
             lines.map(|(label, value)| format!("{label:<14}{value}\n")).collect()
         }
     })

@@ -9,7 +9,9 @@ use sequor_cli_common::{
     },
     cluster_status::role,
     terminal::{
-        humanize::{format_coarse_ms, format_coarse_size, format_count, format_thousands, format_timestamp},
+        humanize::{
+            self, format_coarse_ms, format_coarse_size, format_count, format_thousands, format_timestamp,
+        },
         sanitize::sanitize,
         table::{RowStyle, Table},
     },
@@ -317,7 +319,7 @@ fn group(group: &ConsumerGroupRow, now_ms: i64) -> (TopRow, [String; 6]) {
 fn topic(topic: &TopicInfo, now_ms: i64) -> (TopRow, [String; 6]) {
     let (name, records, end) =
         (sanitize(&topic.name), format_thousands(topic.records()), format_thousands(topic.end.0));
-    let (size, retention) = (format_coarse_size(topic.bytes), format_retention(topic.retention));
+    let (size, retention) = (humanize::bytes(topic.bytes), format_retention(topic.retention));
     let last_write_ms = topic.last_write_ms.map(u64::cast_signed);
     let details = vec![
         ("first offset", format_thousands(topic.first.0)),
