@@ -83,7 +83,7 @@ pub enum AppendError {
     /// sent.
     #[error(
         "nothing was sent: only the first {fitting} records fit in one batch, which holds at most 65,536 records and \
-         960 KiB. Split the batch, or pass the records to `send`"
+         1,088 KiB. Split the batch, or pass the records to `send`"
     )]
     BatchTooLarge {
         /// Number of records that fit.

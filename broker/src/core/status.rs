@@ -166,7 +166,7 @@ impl BrokerCore {
             broker: self.settings.broker,
             incarnation: self.settings.incarnation,
             level: self.state.machine().level(),
-            batch_bytes_max: u32::try_from(wire::limits::BATCH_BYTES_MAX).expect("it is below 1 MiB"),
+            batch_bytes_max: u32::try_from(wire::limits::BATCH_BYTES_MAX).expect("it is below 2 MiB"),
             in_flight_batches_max: u32::try_from(wire::limits::IN_FLIGHT_BATCHES_MAX).expect("it is 4096"),
             leader: self.leader(),
             log_time_ms: self.replica.log_time_ms(self.replica.next_tick()),

@@ -49,7 +49,7 @@ pub(crate) fn put_effect(kind: u16, body: &impl Serialize, tail: &[u8], out: &mu
     put(body, out);
     out.put_slice(tail);
     let length = out.len() - length_at - 4;
-    let length = u32::try_from(length).expect("an effect fits an entry of at most 1 MiB");
+    let length = u32::try_from(length).expect("an effect fits an entry of less than 2 MiB");
     out[length_at..length_at + 4].copy_from_slice(&length.to_le_bytes());
 }
 
@@ -91,7 +91,7 @@ pub fn encode(header: EntryDataHeader, effects: &[EntryEffect]) -> Bytes {
     out.put_u16_le(FORMAT);
     out.put_u16_le(header.level);
     out.put_u32_le(
-        u32::try_from(effects.len()).expect("an entry of at most 1 MiB has fewer effects than a u32"),
+        u32::try_from(effects.len()).expect("an entry of less than 2 MiB has fewer effects than a u32"),
     );
     out.put_u64_le(header.log_time_ms);
     out.put_u64_le(header.wall_ms);

@@ -6,11 +6,12 @@
 use super::{InvalidRequestPart, Rejection};
 
 /// Maximum size of a Raft entry in bytes. It is also the most that a leader replicates per event-loop iteration.
-pub const ENTRY_BYTES_MAX: usize = 1 << 20;
-/// Maximum size of a batch in bytes: the entry limit minus space for the headers.
+pub const ENTRY_BYTES_MAX: usize = 1152 << 10;
+/// Maximum size of a batch in bytes: the entry limit minus space for the headers. It exceeds the 1 MiB up to which
+/// Kafka's clients fill a batch by default.
 pub const BATCH_BYTES_MAX: usize = ENTRY_BYTES_MAX - (64 << 10);
 /// Maximum size of a transaction, and of the response to a key read, in bytes.
-pub const KV_BYTES_MAX: usize = BATCH_BYTES_MAX;
+pub const KV_BYTES_MAX: usize = 960 << 10;
 /// Maximum size in bytes of a frame's body, unless the frame kind has a higher limit. A batch does not count towards
 /// the body.
 pub const BODY_BYTES_MAX: usize = 96 << 10;
@@ -119,7 +120,7 @@ pub(super) fn check_name(name: &str) -> Result<(), Rejection> {
     Ok(())
 }
 
-const _: () = assert!(BATCH_BYTES_MAX < ENTRY_BYTES_MAX);
+const _: () = assert!(KV_BYTES_MAX <= BATCH_BYTES_MAX && BATCH_BYTES_MAX < ENTRY_BYTES_MAX);
 const _: () = assert!(BATCH_RECORDS_MAX < BATCH_BYTES_MAX, "the smallest record takes a byte");
 const _: () = assert!(KEY_BYTES_MAX < BATCH_BYTES_MAX);
 const _: () = assert!(

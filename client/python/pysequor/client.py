@@ -423,7 +423,7 @@ class Producer(_handles.ProducerBase, _Closeable):
     def append_batch(self, records: Iterable[Data | Record]) -> range:
         """Appends records as one atomic batch, waits until it is committed, and returns their consecutive offsets.
 
-        Raises `NotWritten` if the batch exceeds 65,536 records or 960 KiB. Without records, the range is empty.
+        Raises `NotWritten` if the batch exceeds 65,536 records or 1,088 KiB. Without records, the range is empty.
         """
         call = self._submit(lambda native: _with_capacity(native).append_batch(_handles.to_list(records)))
         return range(*_wait(call))

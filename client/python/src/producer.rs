@@ -206,7 +206,7 @@ impl Producer {
         if let [first, _, ..] = &batches[..] {
             let text = format!(
                 "nothing was sent: only the first {} of {count} records fit in one batch, which holds at most 65,536 \
-                 records and 960 KiB. Split the batch, or use `extend`, which is not atomic",
+                 records and 1,088 KiB. Split the batch, or use `extend`, which is not atomic",
                 first.count()
             );
             return Err(BindingError::new(ExceptionKind::NotWritten, text).into());

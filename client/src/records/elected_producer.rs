@@ -225,7 +225,7 @@ impl ElectedProducer {
         self.end_term_if_cancelled(self.producer.append(record)).await
     }
 
-    /// Appends records as one atomic batch of at most 65,536 records and 960 KiB, and waits until it is durable on a
+    /// Appends records as one atomic batch of at most 65,536 records and 1,088 KiB, and waits until it is durable on a
     /// quorum.
     ///
     /// # Errors

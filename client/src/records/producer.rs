@@ -244,7 +244,7 @@ impl Producer {
     }
 
     /// Appends records as one atomic batch with consecutive offsets, and waits until it is durable on a quorum. A batch
-    /// holds at most 65,536 records and 960 KiB. Cancelling this call does not cancel the write.
+    /// holds at most 65,536 records and 1,088 KiB. Cancelling this call does not cancel the write.
     ///
     /// # Errors
     ///

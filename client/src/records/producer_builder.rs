@@ -127,7 +127,7 @@ impl ProducerBuilder {
         self
     }
 
-    /// Sets the maximum size in bytes of a batch that [`Producer::send`] builds, up to 960 KiB. Default: the client's
+    /// Sets the maximum size in bytes of a batch that [`Producer::send`] builds, up to 1,088 KiB. Default: the client's
     /// setting. Batches are [smaller on a slow link](Producer::batch_bytes).
     pub fn batch_bytes(mut self, bytes: usize) -> Self {
         self.limits.batch_bytes = bytes.min(BATCH_BYTES_MAX);

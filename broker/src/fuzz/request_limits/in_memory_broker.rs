@@ -231,7 +231,7 @@ fn start(disk: &MemoryDisk, now: MonotonicTime) -> BrokerCore {
     let identity =
         BrokerIdentity { cluster: CLUSTER.0, timeline: TIMELINE.0, broker: 1, incarnation: Some([1; 16]) };
     let sizes =
-        sequor_wal::LogSettings { segment_bytes: 2 << 20, block_bytes_max: 1 << 20, ..Default::default() };
+        sequor_wal::LogSettings { segment_bytes: 3 << 20, block_bytes_max: 5 << 18, ..Default::default() };
     let opened = open_trimmed(state.position(), Arc::new(disk.clone()), &identity, sizes, |_, _| {});
     let RecoveredLog { log, commit, .. } = opened.expect("the log is readable");
     let settings = CoreSettings {

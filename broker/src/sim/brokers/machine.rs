@@ -64,7 +64,7 @@ impl MachineConfig {
 
     /// The timers of `SMALL`, with segments that can hold the largest entry.
     pub(in crate::sim) const LARGE: Self =
-        Self { segment_bytes: 2 << 20, block_bytes_max: 1 << 20, ..Self::SMALL };
+        Self { segment_bytes: 3 << 20, block_bytes_max: 5 << 18, ..Self::SMALL };
 
     pub(in crate::sim) fn wal_settings(&self) -> sequor_wal::LogSettings {
         sequor_wal::LogSettings {

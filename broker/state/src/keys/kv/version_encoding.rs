@@ -121,7 +121,7 @@ impl<'a> StoredValueRef<'a> {
         if value.len() <= INLINE_BYTES_MAX {
             return Self::Inline(value);
         }
-        let at = u32::try_from(at).expect("an entry has at most 1 MiB");
+        let at = u32::try_from(at).expect("an entry has less than 2 MiB");
         let bytes = u32::try_from(value.len()).expect("a value is smaller than an entry");
         Self::InLog(ValueLocation { index, at, bytes, crc: crc32fast::hash(value) })
     }
